@@ -57,6 +57,8 @@ macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        // Aligned to sixteen it would pad every key, stamp and term by a third.
+        #[repr(Rust, packed(8))]
         pub struct $name(u128);
 
         impl $name {

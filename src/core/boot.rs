@@ -182,7 +182,7 @@ impl Core {
             self.spec(service, revision);
         }
         for task in self.store.tasks() {
-            self.routes.task_changed(task.id, Some(task));
+            self.routes.task_changed(task.id, &self.store);
         }
         for status in self.store.statuses().filter(|s| s.node == self.me) {
             self.deliveries.remember(status);

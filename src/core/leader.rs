@@ -12,6 +12,8 @@ use crate::schedule::NodeInfo;
 use crate::service::{self, Change, Memory, Orphan, ServiceState, View};
 use crate::wire::message::Digest;
 use rand::{RngExt, SeedableRng};
+use std::cell::LazyCell;
+use std::collections::btree_map::Entry;
 
 /// A voter that hasn't answered the first question is asked again after this.
 const ASK_AGAIN: Duration = Duration::from_millis(400);
@@ -48,7 +50,7 @@ impl Leading {
 
     pub(super) fn deadline(&self) -> Option<Mono> {
         // Until it has caught up it plans nothing.
-        [self.ask_at.or(self.plan_at), self.desk.at].into_iter().flatten().min()
+        sooner(self.ask_at.or(self.plan_at), self.desk.at)
     }
 
     pub(super) fn term(&self) -> Term {
@@ -273,23 +275,20 @@ impl Core {
     fn sweep(&self, decisions: &mut Vec<(Key, Option<Value>)>, facts: &mut Vec<(Key, Option<Value>)>, now: Now) {
         let stale = |r: &&Rollout| self.store.service(r.service).is_none();
         decisions.extend(self.store.rollouts().filter(stale).map(|r| (Key::Rollout(r.service), None)));
-        let in_use: BTreeSet<RevisionId> = self.store.tasks().map(|t| t.revision).collect();
-        let mut of_service: BTreeMap<ServiceId, Vec<RevisionId>> = BTreeMap::new();
-        for (service, revision) in self.store.all_revisions() {
-            of_service.entry(service).or_default().push(revision);
-        }
-        for (service, revisions) in of_service {
+        let in_use = LazyCell::new(|| self.store.tasks().map(|t| t.revision).collect::<BTreeSet<RevisionId>>());
+        let all: Vec<(ServiceId, RevisionId)> = self.store.all_revisions().collect();
+        for of_service in all.chunk_by(|(one, _), (next, _)| one == next) {
+            let (service, revisions) = (of_service[0].0, of_service.iter().map(|(_, revision)| *revision));
             let (named, history) = match self.store.service(service) {
                 Some(s) => {
-                    let own = revisions.iter().filter(|r| !s.is_of_earlier(**r)).count();
+                    let own = revisions.clone().filter(|r| !s.is_of_earlier(*r)).count();
                     ([Some(s.current), s.previous], own.min(limits::MAX_REVISIONS))
                 }
                 None if self.removed_lately(service, now) => continue,
                 None => ([None; 2], 0),
             };
             let excess = revisions.len() - history;
-            let oldest =
-                revisions.into_iter().take(excess).filter(|r| !named.contains(&Some(*r)) && !in_use.contains(r));
+            let oldest = revisions.take(excess).filter(|r| !named.contains(&Some(*r)) && !in_use.contains(r));
             facts.extend(oldest.map(|r| (Key::Revision(service, r), None)));
         }
         let already: BTreeSet<Key> = facts.iter().map(|(key, _)| key.clone()).collect();
@@ -322,7 +321,12 @@ impl Core {
             services.insert(service.id, ServiceState { service, specs: BTreeMap::new(), rollout, tasks: Vec::new() });
         }
         let mut orphans = Vec::new();
+        let mut inherited = BTreeSet::new();
+        let of_earlier = |id: TaskId| self.store.record(&Key::Task(id)).is_some_and(|r| r.stamp.term < term);
         for task in self.store.tasks() {
+            if task.node.is_none() && task.desired.is_live() && of_earlier(task.id) {
+                inherited.insert(task.id);
+            }
             let status = self.store.status_of(task);
             match services.get_mut(&task.service) {
                 Some(state) => state.tasks.push((task, status)),
@@ -335,12 +339,14 @@ impl Core {
         for state in services.values_mut() {
             let named = [Some(state.service.current), state.service.previous, state.rollout.map(|r| r.to)];
             let named = named.into_iter().chain([state.rollout.and_then(|r| r.from)]).flatten();
-            let all: BTreeSet<RevisionId> = named.chain(state.tasks.iter().map(|(t, _)| t.revision)).collect();
-            state.specs = all.into_iter().filter_map(|id| Some((id, self.specs.get(&id)?.clone()))).collect();
+            for id in named.chain(state.tasks.iter().map(|(t, _)| t.revision)) {
+                if let Entry::Vacant(place) = state.specs.entry(id)
+                    && let Some(spec) = self.specs.get(&id)
+                {
+                    place.insert(spec.clone());
+                }
+            }
         }
-        let of_earlier = |id: &TaskId| self.store.record(&Key::Task(*id)).is_some_and(|r| r.stamp.term < term);
-        let inherited = self.store.tasks().filter(|t| t.node.is_none() && t.desired.is_live()).map(|t| t.id);
-        let inherited = inherited.filter(of_earlier).collect();
         let is_template = Box::new(|file: &FileRef| self.is_template(file));
         View { services, nodes, orphans, inherited, history: self.task_history(), is_template }
     }

@@ -41,7 +41,7 @@ use crate::model::spec::{self, PublishMode, ServiceSpec};
 use crate::model::task::{TaskPhase, TaskStatus};
 use crate::plant::{Bug, is_planted};
 use crate::store::{self, Store};
-use crate::time::{Mono, Now, Wall};
+use crate::time::{Mono, Now, Wall, sooner};
 use crate::wire::codec;
 use crate::wire::message::Message;
 use crate::worker::{self, Assignment, Worker};
@@ -128,8 +128,7 @@ pub struct Core {
 impl Core {
     /// The next instant at which [`Event::Wake`] is due.
     pub fn deadline(&self) -> Option<Mono> {
-        let sooner = |next: Mono, at: Option<Mono>| at.map_or(next, |at| at.min(next));
-        let mut next = self.next_exchange.min(self.next_tidy);
+        let mut next = Some(self.next_exchange.min(self.next_tidy));
         next = sooner(next, self.membership.deadline());
         next = sooner(next, self.lease.deadline());
         next = sooner(next, self.worker.deadline());
@@ -140,8 +139,7 @@ impl Core {
         next = sooner(next, self.passing.at);
         next = sooner(next, self.leading.as_ref().and_then(|l| l.deadline()));
         let disk_in_trouble = self.outbox.trouble().is_some();
-        next = sooner(next, self.pending.iter().map(|p| p.next_look(disk_in_trouble)).min());
-        Some(next)
+        sooner(next, self.pending.iter().map(|p| p.next_look(disk_in_trouble)).min())
     }
 
     /// Rises whenever a record, a node's liveness or the lease has changed. Two things that the views show come without
@@ -490,7 +488,7 @@ impl Core {
                     leading.desk.due = true;
                 }
                 let (was, is) = (self.routes.service_of(id), self.store.task(id).map(|t| t.service));
-                self.routes.task_changed(id, self.store.task(id));
+                self.routes.task_changed(id, &self.store);
                 if is.is_none() {
                     self.deliveries.forget(id);
                 }
@@ -498,8 +496,8 @@ impl Core {
                 self.assign(id, now);
             }
             Key::TaskStatus(id) => {
-                self.routes.status_changed(id);
                 self.plan_soon(self.routes.service_of(id));
+                self.routes.task_changed(id, &self.store);
                 self.insist(id);
             }
             Key::Service(id) => {

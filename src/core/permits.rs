@@ -184,7 +184,7 @@ impl Core {
             for wish in wishes {
                 match self.judge(leading, node, &wish, now) {
                     Verdict::Yes => given.push(wish.task),
-                    Verdict::Later(at) => leading.desk.at = [leading.desk.at, at].into_iter().flatten().min(),
+                    Verdict::Later(at) => leading.desk.at = sooner(leading.desk.at, at),
                     Verdict::No => leading.memory.permits.drop_wish(node, wish.task),
                 }
             }

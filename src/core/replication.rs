@@ -89,7 +89,6 @@ impl Core {
 
     /// To a member, behind every write issued so far; nothing if its address isn't known.
     pub(super) fn send(&mut self, to: NodeId, message: &Message) {
-        let Some(addr) = self.address(to) else { return };
         // What is said every second anyway may get lost.
         let datagram = matches!(
             message,
@@ -102,7 +101,13 @@ impl Core {
                         | LeaseMessage::Renewed { .. }
                 )
         );
-        self.outbox.push(Effect::Send { to, addr, datagram, bytes: codec::encode(message) });
+        self.send_bytes(to, datagram, codec::encode(message));
+    }
+
+    fn send_bytes(&mut self, to: NodeId, datagram: bool, bytes: Vec<u8>) {
+        if let Some(addr) = self.address(to) {
+            self.outbox.push(Effect::Send { to, addr, datagram, bytes });
+        }
     }
 
     pub(super) fn reachable(&self) -> impl Iterator<Item = NodeId> {
@@ -143,12 +148,12 @@ impl Core {
     }
 
     /// In a big cluster what is new here is passed on, once, together with what comes in the same moment.
-    fn pass_on(&mut self, records: Vec<Record>, now: Now) {
+    fn pass_on(&mut self, records: Vec<Arc<Record>>, now: Now) {
         if records.is_empty() || self.membership.live_count() <= limits::PUSH_TO_ALL_NODES {
             return;
         }
         self.passing.at.get_or_insert(now.mono + PASS_ON_AFTER);
-        self.passing.records.extend(records);
+        self.passing.records.extend(records.into_iter().map(Arc::unwrap_or_clone));
     }
 
     pub(super) fn pass_on_what_came(&mut self, now: Now) {
@@ -177,13 +182,12 @@ impl Core {
         if targets.is_empty() {
             return;
         }
-        let mut rest = records.as_slice();
-        while !rest.is_empty() {
-            let (now, later) = rest.split_at(store::fits_one_message(rest));
-            rest = later;
-            let message = Message::Push { records: now.to_vec() };
+        let mut rest = records.into_iter();
+        while rest.len() > 0 {
+            let count = store::fits_one_message(rest.as_slice());
+            let bytes = codec::encode(&Message::Push { records: rest.by_ref().take(count).collect() });
             for node in targets {
-                self.send(*node, &message);
+                self.send_bytes(*node, false, bytes.clone());
             }
         }
     }

@@ -4,7 +4,6 @@ use super::deliveries::Target;
 use super::*;
 use crate::ids::ServiceId;
 use crate::model::spec::{PortOptions, PublishedPort};
-use crate::model::task::Task;
 use crate::routes::{self, Contested, Endpoint, Published, Router};
 use std::net::IpAddr;
 
@@ -14,8 +13,8 @@ pub(super) struct Routes {
     pub applied: u64,
     me: NodeId,
     router: Router,
-    /// Those that a table may lead to: not the past ones of other nodes, which are most.
-    tasks: BTreeMap<ServiceId, BTreeSet<TaskId>>,
+    /// Those that a table may lead to: what is said to run, and what has an address here. News of any other changes no table.
+    tasks: BTreeSet<(ServiceId, TaskId)>,
     service_of: BTreeMap<TaskId, ServiceId>,
     dirty: BTreeSet<ServiceId>,
     /// Who the members are, or which of them are down, has changed.
@@ -35,7 +34,7 @@ impl Routes {
             applied: 0,
             me,
             router: Router::new(me),
-            tasks: BTreeMap::new(),
+            tasks: BTreeSet::new(),
             service_of: BTreeMap::new(),
             dirty: BTreeSet::new(),
             members_dirty: true,
@@ -45,31 +44,29 @@ impl Routes {
         }
     }
 
-    /// As it is now; none if it is no more.
-    pub fn task_changed(&mut self, id: TaskId, task: Option<&Task>) {
-        let service = task.map(|t| t.service);
-        let was = match service {
-            Some(service) => self.service_of.insert(id, service),
+    /// Its record, its status or its container's address is another, or is no more.
+    pub fn task_changed(&mut self, id: TaskId, store: &Store) {
+        let task = store.task(id);
+        let was = match task {
+            Some(task) => self.service_of.insert(id, task.service),
             None => self.service_of.remove(&id),
         };
-        let matters = |t: &&Task| t.desired.is_live() || t.node == Some(self.me);
-        let stays = task.filter(matters).map(|t| t.service);
-        for left in was.into_iter().chain(service).filter(|s| Some(*s) != stays) {
-            if let Some(tasks) = self.tasks.get_mut(&left) {
-                tasks.remove(&id);
-                if tasks.is_empty() {
-                    self.tasks.remove(&left);
-                }
-            }
+        self.dirty.extend(was.filter(|service| self.tasks.remove(&(*service, id))));
+        let Some(task) = task else { return };
+        let runs = store.status_of(task).is_some_and(|status| status.phase == TaskPhase::Running);
+        let matters = match task.node == Some(self.me) {
+            true => runs || self.addresses.contains_key(&id),
+            false => runs && task.desired.is_live(),
+        };
+        if matters {
+            self.tasks.insert((task.service, id));
+            self.dirty.insert(task.service);
         }
-        if let Some(service) = stays {
-            self.tasks.entry(service).or_default().insert(id);
-        }
-        self.dirty.extend(was.into_iter().chain(service));
     }
 
-    pub fn status_changed(&mut self, task: TaskId) {
-        self.dirty.extend(self.service_of.get(&task));
+    fn tasks_of(&self, service: ServiceId) -> Vec<TaskId> {
+        let all = (service, TaskId::from_u128(0))..=(service, TaskId::from_u128(u128::MAX));
+        self.tasks.range(all).map(|(_, task)| *task).collect()
     }
 
     pub fn service_changed(&mut self, service: ServiceId) {
@@ -108,7 +105,7 @@ impl Core {
         let (mut changed, mut retold) = (false, false);
         for service in std::mem::take(&mut self.routes.dirty) {
             let targets = self.targets(service);
-            let tasks: Vec<TaskId> = self.routes.tasks.get(&service).into_iter().flatten().copied().collect();
+            let tasks = self.routes.tasks_of(service);
             for task in &tasks {
                 if self.routes.addresses.contains_key(task) {
                     targets.iter().for_each(|target| self.deliveries.give(*task, *target));
@@ -182,12 +179,15 @@ impl Core {
     /// just got one is made ready to be delivered to before others hear that it runs.
     pub(super) fn note_addresses(&mut self) {
         let mine = self.worker.addresses();
+        if mine == self.routes.addresses {
+            return;
+        }
         let old = std::mem::replace(&mut self.routes.addresses, mine);
         let changed = |task: &&TaskId| old.get(*task) != self.routes.addresses.get(*task);
         let changed: Vec<TaskId> = old.keys().chain(self.routes.addresses.keys()).filter(changed).copied().collect();
-        self.routes.ended |= !changed.is_empty();
+        self.routes.ended = true;
         for task in changed {
-            self.routes.status_changed(task);
+            self.routes.task_changed(task, &self.store);
         }
     }
 

@@ -1,5 +1,6 @@
 //! The composer by itself: one node alone, its disk in the test's hands. Whole clusters are the simulator's subject.
 
+use super::witness::OnDisk;
 use super::*;
 use crate::core::face::{Boot, FirstBoot, Refused, Reply, Request, RequestId, Timing};
 use crate::ids::{ClusterId, ObjectId, ServiceId};
@@ -543,10 +544,7 @@ fn a_first_start_is_one_write() {
     });
     let disk: BTreeMap<Vec<u8>, Vec<u8>> = first.unwrap().into_iter().filter_map(|(k, v)| Some((k, v?))).collect();
     assert!(disk.contains_key(DISK_LEASE) && disk.contains_key(DISK_BUMP));
-    assert!(
-        Core::record_on_disk(&disk, &Key::Cluster).is_some()
-            && Core::record_on_disk(&disk, &Key::NodePolicy(ME)).is_some()
-    );
+    assert!(disk.record(&Key::Cluster).is_some() && disk.record(&Key::NodePolicy(ME)).is_some());
 }
 
 /// It is still the service's current revision: the way back to it was no rollout, and whatever failed was passed over.

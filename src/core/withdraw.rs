@@ -77,6 +77,9 @@ impl Core {
     }
 
     pub(super) fn resend_withdrawals(&mut self, now: Now) {
+        if self.withdrawals.ours.is_empty() {
+            return;
+        }
         // One question a node and log: who holds a later record of it, and follows it, does so for all before.
         let mut questions: BTreeMap<(NodeId, Log), u32> = BTreeMap::new();
         for (task, withdrawal) in self.withdrawals.ours.iter_mut().filter(|(_, w)| w.resend_at <= now.mono) {
@@ -111,6 +114,9 @@ impl Core {
 
     /// Tells the worker of the tasks that nobody routes to any more. True if there were any.
     pub(super) fn check_withdrawals(&mut self, now: Now) -> bool {
+        if self.withdrawals.ours.is_empty() {
+            return false;
+        }
         let applied = self.routes.applied;
         let ours = &mut self.withdrawals.ours;
         let done: Vec<TaskId> = ours

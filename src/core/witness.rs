@@ -7,7 +7,6 @@ use crate::model::container::EngineOp;
 use crate::model::lease::Electorate;
 use crate::model::record::{Hlc, Log, Record, Stamp};
 use crate::model::service::Revision;
-use crate::store::Blob;
 use crate::time::Wall;
 use crate::wire::message::{Digest, LeaseMessage};
 use serde::{Deserialize, Serialize};
@@ -107,28 +106,9 @@ impl Core {
         ]
     }
 
-    /// What a disk holds of one key.
-    pub fn record_on_disk(durable: &BTreeMap<impl Blob, impl Blob>, key: &Key) -> Option<Record> {
-        store::record_on_disk(durable, key)
-    }
-
     /// Of which record an entry of a disk is, if it is a record's.
     pub fn key_on_disk(entry: &[u8]) -> Option<Key> {
         store::key_on_disk(entry)
-    }
-
-    pub fn records_on_disk(durable: &BTreeMap<impl Blob, impl Blob>) -> impl Iterator<Item = Record> {
-        store::records_on_disk(durable)
-    }
-
-    /// The record in which a life finds what it promised: its key on disk.
-    pub fn lease_on_disk(durable: &BTreeMap<impl Blob, impl Blob>) -> Option<lease::Durable> {
-        codec::decode(durable.get(DISK_LEASE)?.borrow(), limits::MAX_MESSAGE_BYTES).ok()
-    }
-
-    /// How far the disk holds a log; `None` if it says nothing of it.
-    pub fn log_on_disk(durable: &BTreeMap<impl Blob, impl Blob>, log: Log) -> Option<u32> {
-        store::log_on_disk(durable, log)
     }
 
     /// What a message that leaves a node says to be held durably, if it acknowledges writes.
@@ -155,6 +135,31 @@ impl Core {
             Ok(Message::Lease(LeaseMessage::Renewed { round, .. })) => Some(Term { round, node: to }),
             _ => None,
         }
+    }
+}
+
+/// What a disk holds, read as the next life would read it. What can't be read counts as absent.
+pub trait OnDisk {
+    fn bytes_of(&self, entry: &[u8]) -> Option<&[u8]>;
+
+    fn record(&self, key: &Key) -> Option<Record> {
+        codec::decode(self.bytes_of(&store::disk_record_key(key))?, limits::MAX_MESSAGE_BYTES).ok()
+    }
+
+    /// How far it holds a log.
+    fn log(&self, log: Log) -> Option<u32> {
+        codec::decode(self.bytes_of(&store::disk_log_key(log))?, limits::MAX_MESSAGE_BYTES).ok()
+    }
+
+    /// What its node has promised.
+    fn lease(&self) -> Option<lease::Durable> {
+        codec::decode(self.bytes_of(DISK_LEASE)?, limits::MAX_MESSAGE_BYTES).ok()
+    }
+}
+
+impl OnDisk for BTreeMap<Vec<u8>, Vec<u8>> {
+    fn bytes_of(&self, entry: &[u8]) -> Option<&[u8]> {
+        self.get(entry).map(Vec::as_slice)
     }
 }
 
@@ -222,7 +227,7 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// `promised`: see [`Core::lease_on_disk`].
+    /// `promised`: see [`OnDisk::lease`].
     pub fn boot(&mut self, core: &Core, promised: Term, now: Now) -> Look {
         let boot = Seen::Boot { node: core.me, hostname: core.fact.hostname.clone(), promised };
         let mut look = Look { at: now.mono.0, wall: now.wall, seen: vec![boot] };

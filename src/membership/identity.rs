@@ -92,8 +92,8 @@ pub(super) fn from_entry(entry: &MemberEntry) -> Member {
 pub(super) enum PacketError {
     #[error("no room for another item in this packet")]
     Full,
-    #[error("malformed item: {0}")]
-    Malformed(codec::CodecError),
+    #[error("malformed item")]
+    Malformed,
     #[error("bump {0} is beyond the highest allowed")]
     Bump(u64),
 }
@@ -114,13 +114,35 @@ fn write<T: Serialize>(item: &T, mut buf: impl BufMut) -> Result<(), PacketError
     Ok(())
 }
 
-fn read<T: DeserializeOwned>(mut buf: impl Buf) -> Result<T, PacketError> {
+fn read<T>(mut buf: impl Buf, take: impl FnOnce(&mut &[u8]) -> Option<T>) -> Result<T, PacketError> {
     // Foca reads from one slice, so the first chunk is all there is.
-    let chunk = buf.chunk();
-    let (item, rest) = codec::read_bare(chunk).map_err(PacketError::Malformed)?;
-    let used = chunk.len() - rest.len();
-    buf.advance(used);
+    let mut rest = buf.chunk();
+    let item = take(&mut rest).ok_or(PacketError::Malformed)?;
+    buf.advance(buf.chunk().len() - rest.len());
     Ok(item)
+}
+
+// Field by field, in the order in which serde writes them: each packet is read twice, by us and by foca, and most messages are packets.
+
+fn take_header(bytes: &mut &[u8]) -> Option<Header> {
+    let (src, src_incarnation) = (take_identity(bytes)?, codec::take_plain(bytes)?);
+    Some(Header { src, src_incarnation, dst: take_identity(bytes)?, message: take_variant(bytes)? })
+}
+
+fn take_member(bytes: &mut &[u8]) -> Option<Member> {
+    Some(Member::new(take_identity(bytes)?, codec::take_plain(bytes)?, take_variant(bytes)?))
+}
+
+#[inline(always)]
+fn take_identity(bytes: &mut &[u8]) -> Option<Identity> {
+    let node = NodeId::from_u128(bytes.try_get_u128().ok()?);
+    Some(Identity { node, addr: codec::take_plain(bytes)?, bump: codec::take_plain(bytes)? })
+}
+
+fn take_variant<T: DeserializeOwned>(bytes: &mut &[u8]) -> Option<T> {
+    let (variant, rest) = codec::read_bare(bytes).ok()?;
+    *bytes = rest;
+    Some(variant)
 }
 
 fn checked(identity: &Identity) -> Result<(), PacketError> {
@@ -135,7 +157,7 @@ impl foca::Codec<Identity> for PacketCodec {
     }
 
     fn decode_header(&mut self, buf: impl Buf) -> Result<Header, PacketError> {
-        let header: Header = read(buf)?;
+        let header = read(buf, take_header)?;
         checked(&header.src)?;
         checked(&header.dst)?;
         match &header.message {
@@ -151,7 +173,7 @@ impl foca::Codec<Identity> for PacketCodec {
     }
 
     fn decode_member(&mut self, buf: impl Buf) -> Result<Member, PacketError> {
-        let member: Member = read(buf)?;
+        let member = read(buf, take_member)?;
         checked(member.id())?;
         Ok(member)
     }
@@ -175,8 +197,9 @@ pub(super) fn peek(packet: &[u8]) -> Result<Peek<'_>, PacketError> {
 }
 
 /// The sender's incarnation, as the head of a packet of our own tells it.
-pub(super) fn peek_incarnation(packet: &[u8]) -> Option<u16> {
-    codec::read_bare::<(Identity, u16)>(packet).ok().map(|((_, incarnation), _)| incarnation)
+pub(super) fn peek_incarnation(mut packet: &[u8]) -> Option<u16> {
+    take_identity(&mut packet)?;
+    codec::take_plain(&mut packet)
 }
 
 impl Peek<'_> {
@@ -254,6 +277,28 @@ mod tests {
         PacketCodec.encode_header(&header, &mut bytes).unwrap();
         assert_eq!(peek_incarnation(&bytes), Some(700));
         assert_eq!(peek_incarnation(&bytes[..20]), None);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn whole_damaged_or_cut_short_an_item_reads_as_serde_would_read_it(
+            node: u128, addr: SocketAddr, bump: u64, incarnation: u16, damage: (u8, u8), cut: u8,
+        ) {
+            let src = Identity::new(NodeId::from_u128(node), addr, bump);
+            let harmed = |mut bytes: Vec<u8>| {
+                if let Some(byte) = bytes.get_mut(usize::from(damage.0)) {
+                    *byte = damage.1;
+                }
+                bytes.into_iter().skip(2).take(cut.into()).collect::<Vec<u8>>()
+            };
+            let member = harmed(codec::encode(&Member::new(src.clone(), incarnation, foca::State::Suspect)));
+            let message = foca::Message::Ack(7);
+            let header = harmed(codec::encode(&Header { src, src_incarnation: incarnation, dst: id(3, 4), message }));
+            let mut rest = member.as_slice();
+            assert_eq!(take_member(&mut rest).map(|read| (read, rest)), codec::read_bare(&member).ok());
+            let mut rest = header.as_slice();
+            assert_eq!(take_header(&mut rest).map(|read| (read, rest)), codec::read_bare(&header).ok());
+        }
     }
 
     #[test]

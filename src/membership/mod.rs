@@ -30,7 +30,7 @@ mod timers;
 use crate::ids::NodeId;
 use crate::limits::{self, MAX_MEMBERS, RESTART_GRACE};
 use crate::model::node::Liveness;
-use crate::time::Mono;
+use crate::time::{Mono, sooner};
 use crate::wire::message::{MemberEntry, MemberState, Message};
 use heal::Schedule;
 use identity::{Identity, Member as FocaMember};
@@ -418,12 +418,12 @@ impl Membership {
         if self.left {
             return None;
         }
-        let next = self.deadline.get().unwrap_or_else(|| {
-            let mine = [self.timers.deadline(), self.next_silence(), self.table.next_grace_end(), self.spread_at];
-            mine.into_iter().flatten().fold(self.schedule.deadline(), Mono::min)
-        });
-        self.deadline.set(Some(next));
-        Some(next)
+        if self.deadline.get().is_none() {
+            let detects = sooner(sooner(self.timers.deadline(), self.next_silence()), self.table.next_grace_end());
+            let tells = sooner(self.spread_at, Some(self.schedule.deadline()));
+            self.deadline.set(sooner(detects, tells));
+        }
+        self.deadline.get()
     }
 
     pub fn handle_deadline(&mut self, now: Mono) {
@@ -599,7 +599,7 @@ impl Membership {
     /// Brings our table in step with foca's list, whatever the reason for the difference; `about` whom, if not all.
     fn compare(&mut self, about: Option<Vec<NodeId>>, heard: Option<NodeId>) {
         let members: Vec<FocaMember> = match about {
-            Some(nodes) => self.swim.find_all(&nodes.into_iter().collect()).cloned().collect(),
+            Some(nodes) => self.swim.find_all(&nodes).cloned().collect(),
             None => {
                 self.swim.note_places();
                 self.swim.members().cloned().collect()

@@ -9,7 +9,7 @@ use crate::limits::MAX_GOSSIP_PACKET_BYTES;
 use foca::{Foca, NoCustomBroadcast, Notification};
 use rand::SeedableRng;
 use rand::rngs::ChaCha8Rng;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
 use std::time::Duration;
 
@@ -144,7 +144,7 @@ impl Swim {
     }
 
     /// Those of them that foca has heard of, in the order of its list.
-    pub fn find_all(&mut self, nodes: &BTreeSet<NodeId>) -> impl Iterator<Item = &Member> {
+    pub fn find_all(&mut self, nodes: &[NodeId]) -> impl Iterator<Item = &Member> {
         let mut places = Vec::with_capacity(nodes.len());
         for node in nodes {
             if let Some(place) = self.place(*node) {
@@ -153,6 +153,7 @@ impl Swim {
             }
         }
         places.sort_unstable();
+        places.dedup();
         places.into_iter().filter_map(|place| self.foca.iter_membership_state().nth(place))
     }
 

@@ -72,7 +72,7 @@ impl Timers {
     }
 
     pub fn deadline(&self) -> Option<Mono> {
-        self.queue.keys().next().map(|(at, _, _)| *at + self.frozen)
+        self.queue.first_key_value().map(|((at, _, _), _)| *at + self.frozen)
     }
 
     pub fn pop_due(&mut self, now: Mono) -> Option<Pending> {

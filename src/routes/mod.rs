@@ -151,13 +151,10 @@ impl Router {
         endpoints: impl Iterator<Item = Endpoint>,
     ) -> bool {
         let share = self.share(published, endpoints);
-        let old = self.shares.remove(&service).unwrap_or_default();
-        if old == share {
-            if !share.ports.is_empty() {
-                self.shares.insert(service, share);
-            }
+        if self.shares.get(&service).map_or(share.ports.is_empty(), |old| *old == share) {
             return false;
         }
+        let old = self.shares.remove(&service).unwrap_or_default();
         let mut table = RouteTable::clone(&self.table);
         table.local.retain(|target, _| !old.local.contains_key(target));
         table.leaving.extend(old.local.iter().map(|(target, at)| (*target, *at)));

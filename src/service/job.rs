@@ -38,7 +38,7 @@ impl ServicePlan<'_> {
     ) {
         self.rollout = None;
         self.end_earlier_runs();
-        self.give_up_lost(&Slots { wanted: self.tasks.values().map(|t| t.slot).collect() }, memory);
+        self.give_up_lost(&Slots { wanted: self.tasks.all().map(|t| t.slot).collect() }, memory);
         if let Some(at) = memory.next_engine_loss(self.now.mono) {
             self.wake_at(at);
         }
@@ -51,12 +51,12 @@ impl ServicePlan<'_> {
         }
         self.place_waiting(placer);
         // All slots' tasks are this run's history: what is done is known by them.
-        self.reap(&Slots { wanted: self.tasks.values().map(|t| t.slot).collect() }, memory);
+        self.reap(&Slots { wanted: self.tasks.all().map(|t| t.slot).collect() }, memory);
     }
 
     fn end_earlier_runs(&mut self) {
         let earlier: Vec<TaskId> =
-            self.tasks.values().filter(|t| t.revision != self.service.current).map(|t| t.id).collect();
+            self.tasks.all().filter(|t| t.revision != self.service.current).map(|t| t.id).collect();
         for id in earlier {
             self.raise(id, Desired::Remove, "the job was updated");
         }
@@ -68,12 +68,8 @@ impl ServicePlan<'_> {
             let policy = self.nodes.get(&node).map(|n| &n.policy);
             policy.is_some_and(|p| p.removed || p.availability == Availability::Drain)
         };
-        let leave: Vec<TaskId> = self
-            .tasks
-            .values()
-            .filter(|t| t.desired.is_live() && t.node.is_some_and(drained) && !self.has_ended(t))
-            .map(|t| t.id)
-            .collect();
+        let leave: Vec<TaskId> =
+            self.tasks.live().filter(|t| t.node.is_some_and(drained) && !self.has_ended(t)).map(|t| t.id).collect();
         for id in leave {
             self.raise(id, Desired::Shutdown, "node is drained");
         }
@@ -83,14 +79,14 @@ impl ServicePlan<'_> {
     fn leave_where_it_fails(&mut self, spec: &ServiceSpec, placer: &Placer) {
         let may_go = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && t.desired.is_live() && !self.has_ended(t);
         let fails = |t: &&Task| self.phase(t.id) >= TaskPhase::Failed && self.fails_here_for_good(t, spec, placer);
-        let leave: Vec<TaskId> = self.tasks.values().filter(may_go).filter(fails).map(|t| t.id).collect();
+        let leave: Vec<TaskId> = self.tasks.all().filter(may_go).filter(fails).map(|t| t.id).collect();
         for id in leave {
             self.raise(id, Desired::Shutdown, "failed repeatedly on this node");
         }
     }
 
     fn has_ended(&self, task: &Task) -> bool {
-        self.phase(task.id) == TaskPhase::Complete || self.status.get(&task.id).is_some_and(|s| s.is_given_up())
+        self.phase(task.id) == TaskPhase::Complete || self.tasks.status(task.id).is_some_and(|s| s.is_given_up())
     }
 
     /// Of a slot that is done, and of one that two holders have begun, one task is enough.
@@ -105,10 +101,10 @@ impl ServicePlan<'_> {
 
     fn tallies(&mut self, memory: &Memory) -> BTreeMap<Slot, Tally> {
         let told = |t: &&Task| t.revision == self.service.current && !t.desired.is_live();
-        let told: Vec<TaskId> = self.tasks.values().filter(told).map(|t| t.id).collect();
+        let told: Vec<TaskId> = self.tasks.all().filter(told).map(|t| t.id).collect();
         let stopping: BTreeSet<TaskId> = told.into_iter().filter(|id| !self.has_stopped(Some(*id), memory)).collect();
         let mut tallies: BTreeMap<Slot, Tally> = BTreeMap::new();
-        for task in self.tasks.values().filter(|t| t.revision == self.service.current) {
+        for task in self.tasks.all().filter(|t| t.revision == self.service.current) {
             let tally = tallies.entry(task.slot).or_default();
             if self.phase(task.id) == TaskPhase::Complete {
                 tally.done = true;
@@ -121,7 +117,7 @@ impl ServicePlan<'_> {
             }
         }
         for tally in tallies.values_mut() {
-            tally.active.sort_by_key(|id| (std::cmp::Reverse(self.phase(*id)), self.tasks[id].created, *id));
+            tally.active.sort_by_key(|id| (std::cmp::Reverse(self.phase(*id)), self.tasks[*id].created, *id));
         }
         tallies
     }

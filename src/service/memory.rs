@@ -17,14 +17,7 @@ const REST_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default, Clone)]
 pub struct Memory {
-    running: BTreeMap<TaskId, Mono>,
-    /// How long those that no longer do, or do again, once ran.
-    ran: BTreeMap<TaskId, Duration>,
-    starting: BTreeMap<TaskId, Mono>,
-    /// Told to stop, and not said to have ended.
-    stopping: BTreeMap<TaskId, Mono>,
-    ended: BTreeMap<TaskId, Mono>,
-    unplaced: BTreeMap<TaskId, Mono>,
+    tasks: BTreeMap<TaskId, Seen>,
     /// Attempts that tasks had behind them as this holder first looked: what came of those an earlier one has judged.
     attempts: Option<BTreeMap<TaskId, u32>>,
     /// Services that are to go back to what isn't known here.
@@ -36,6 +29,35 @@ pub struct Memory {
     hold_moves_until: Option<Mono>,
     at_rest: BTreeMap<ServiceId, Rest>,
     pub permits: Permits,
+}
+
+/// Since when a task is what it is.
+#[derive(Debug, Default, Clone)]
+struct Seen {
+    running: Option<Mono>,
+    /// How long it once ran, if it no longer does, or does again.
+    ran: Option<Duration>,
+    starting: Option<Mono>,
+    /// Told to stop, and not said to have ended.
+    stopping: Option<Mono>,
+    ended: Option<Mono>,
+    unplaced: Option<Mono>,
+}
+
+impl Seen {
+    fn observe(&mut self, task: &Task, phase: TaskPhase, now: Mono) {
+        if phase != TaskPhase::Running {
+            self.ran = self.ran.max(self.running.map(|since| now.since(since)));
+        }
+        let note = |since: &mut Option<Mono>, holds: bool| *since = holds.then_some(since.unwrap_or(now));
+        let (is_live, has_ended) = (task.desired.is_live(), phase >= TaskPhase::Complete);
+        let is_made = matches!(phase, TaskPhase::Ready | TaskPhase::Starting);
+        note(&mut self.running, phase == TaskPhase::Running);
+        note(&mut self.starting, is_made && task.desired == Desired::Running);
+        note(&mut self.stopping, !is_live && !has_ended);
+        note(&mut self.ended, has_ended);
+        note(&mut self.unplaced, is_live && task.node.is_none());
+    }
 }
 
 /// The last plan changed nothing of a service: planning it again changes nothing either, until something stirs it.
@@ -82,38 +104,21 @@ impl Memory {
 
     /// Notes since when each thing is as it is.
     pub(super) fn observe(&mut self, view: &View, now: Mono) {
-        let (mut running, mut starting, mut stopping, mut ended, mut unplaced) =
-            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        let ran = std::mem::take(&mut self.ran);
         let tasks = || view.services.values().flat_map(|s| &s.tasks);
         self.attempts.get_or_insert_with(|| tasks().filter_map(|(t, s)| Some((t.id, (*s)?.attempt))).collect());
-        for (task, status) in tasks() {
-            self.ran.extend(ran.get_key_value(&task.id));
-            let phase = status.map_or(TaskPhase::Pending, |s| s.phase);
-            if !task.desired.is_live() && phase < TaskPhase::Complete {
-                stopping.insert(task.id);
+        for (service, state) in &view.services {
+            if self.rests(*service, now).is_some() {
+                continue;
             }
-            match phase {
-                TaskPhase::Running => _ = running.insert(task.id),
-                TaskPhase::Ready | TaskPhase::Starting if task.desired == Desired::Running => {
-                    _ = starting.insert(task.id)
-                }
-                phase if phase >= TaskPhase::Complete => _ = ended.insert(task.id),
-                _ => {}
-            }
-            if task.node.is_none() && task.desired.is_live() {
-                unplaced.insert(task.id);
+            for (task, status) in &state.tasks {
+                let phase = status.map_or(TaskPhase::Pending, |s| s.phase);
+                self.tasks.entry(task.id).or_default().observe(task, phase, now);
             }
         }
-        for (task, since) in self.running.iter().filter(|(task, _)| !running.contains(task)) {
-            let ran = self.ran.entry(*task).or_default();
-            *ran = (*ran).max(now.since(*since));
+        if self.tasks.len() > tasks().count() {
+            let there: BTreeSet<TaskId> = tasks().map(|(task, _)| task.id).collect();
+            self.tasks.retain(|task, _| there.contains(task));
         }
-        keep(&mut self.running, &running, now);
-        keep(&mut self.starting, &starting, now);
-        keep(&mut self.stopping, &stopping, now);
-        keep(&mut self.ended, &ended, now);
-        keep(&mut self.unplaced, &unplaced, now);
         let lost_way = view.services.iter().filter(|(_, state)| state.lacks_the_way_back()).map(|(id, _)| *id);
         keep(&mut self.lost_way, &lost_way.collect(), now);
         let down = view.nodes.values().filter(|n| n.liveness == Liveness::Down && !n.policy.removed).map(|n| n.id);
@@ -125,8 +130,8 @@ impl Memory {
 
     /// Without a break, now or before it failed.
     pub(super) fn has_run_for(&self, task: TaskId, long: Duration, now: Mono) -> bool {
-        let runs = self.running.get(&task).map(|since| now.since(*since));
-        runs.max(self.ran.get(&task).copied()).is_some_and(|ran| ran >= long)
+        let Some(seen) = self.tasks.get(&task) else { return false };
+        seen.running.map(|since| now.since(since)).max(seen.ran).is_some_and(|ran| ran >= long)
     }
 
     /// It has failed in this holder's time.
@@ -136,23 +141,23 @@ impl Memory {
     }
 
     pub(super) fn running_since(&self, task: TaskId) -> Option<Mono> {
-        self.running.get(&task).copied()
+        self.tasks.get(&task)?.running
     }
 
     pub(super) fn starting_since(&self, task: TaskId) -> Option<Mono> {
-        self.starting.get(&task).copied()
+        self.tasks.get(&task)?.starting
     }
 
     pub(super) fn stopping_since(&self, task: TaskId) -> Option<Mono> {
-        self.stopping.get(&task).copied()
+        self.tasks.get(&task)?.stopping
     }
 
     pub(super) fn ended_since(&self, task: TaskId) -> Option<Mono> {
-        self.ended.get(&task).copied()
+        self.tasks.get(&task)?.ended
     }
 
     pub(super) fn unplaced_since(&self, task: TaskId) -> Option<Mono> {
-        self.unplaced.get(&task).copied()
+        self.tasks.get(&task)?.unplaced
     }
 
     pub(super) fn lost_way_since(&self, service: ServiceId) -> Option<Mono> {

@@ -17,6 +17,7 @@ mod reap;
 mod replace;
 mod rollout;
 mod slots;
+mod tasks;
 #[cfg(test)]
 mod tests;
 
@@ -32,10 +33,11 @@ use crate::model::spec::{ServiceSpec, UpdateConfig};
 use crate::model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
 use crate::plant::{Bug, is_planted};
 use crate::schedule::{Demand, NodeInfo, Placer, Vacating};
-use crate::time::{Mono, Now};
+use crate::time::{Mono, Now, sooner};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tasks::Tasks;
 
 /// An engine that doesn't answer for this long is taken for gone, as a node is (and about as fast). One that is started
 /// again at once, its containers living on, is back within it.
@@ -106,7 +108,7 @@ pub fn plan(view: &View, memory: &mut Memory, now: Now, new_id: &mut dyn FnMut()
             Some(wake) => wake,
             None => plan_service(view, state, memory, &mut placer, now, new_id, &mut out.changes),
         };
-        out.wake = [out.wake, wake].into_iter().flatten().min();
+        out.wake = sooner(out.wake, wake);
     }
     reap::orphans(view, memory, now, &mut out);
     out
@@ -163,7 +165,7 @@ fn takes_room(task: &Task, status: Option<&TaskStatus>) -> bool {
     !status.is_some_and(|s| s.is_over() && (!task.desired.is_live() || s.is_given_up()))
 }
 
-/// One service's planning: works on copies of its tasks, and tells at the end what has changed.
+/// One service's planning: decides step by step, and tells at the end what has changed.
 struct ServicePlan<'a> {
     service: &'a Service,
     specs: &'a BTreeMap<RevisionId, Arc<ServiceSpec>>,
@@ -171,12 +173,9 @@ struct ServicePlan<'a> {
     inherited: &'a BTreeSet<TaskId>,
     history: usize,
     is_template: &'a dyn Fn(&FileRef) -> bool,
-    before: BTreeMap<TaskId, &'a Task>,
-    status: BTreeMap<TaskId, &'a TaskStatus>,
-    tasks: BTreeMap<TaskId, Task>,
+    tasks: Tasks<'a>,
     /// Something is desired of a task that wasn't when this was last cleared.
     raised: bool,
-    removed: Vec<TaskId>,
     rollout_before: Option<&'a Rollout>,
     rollout: Option<Rollout>,
     now: Now,
@@ -194,11 +193,8 @@ impl<'a> ServicePlan<'a> {
             inherited: &view.inherited,
             history: view.history,
             is_template: &view.is_template,
-            before: state.tasks.iter().map(|(t, _)| (t.id, *t)).collect(),
-            status: state.tasks.iter().filter_map(|(t, s)| Some((t.id, (*s)?))).collect(),
-            tasks: state.tasks.iter().map(|(t, _)| (t.id, (*t).clone())).collect(),
+            tasks: Tasks::new(&state.tasks),
             raised: false,
-            removed: Vec::new(),
             rollout_before: state.rollout,
             rollout,
             now,
@@ -226,8 +222,10 @@ impl<'a> ServicePlan<'a> {
         self.begin_rollout(&spec, &slots, placer);
         self.account_failures(memory);
         // The failures may have turned the rollout round, to a revision with other slots: nothing goes before that.
-        let spec = self.specs.get(&self.target()).cloned().unwrap_or(spec);
-        let slots = self.wanted_slots(&spec, placer);
+        let (spec, slots) = match self.specs.get(&self.target()) {
+            Some(other) if !Arc::ptr_eq(other, &spec) => (other.clone(), self.wanted_slots(other, placer)),
+            _ => (spec, slots),
+        };
         self.let_go(&spec, &slots);
         self.fill_and_replace(&spec, &slots, memory, placer, new_id);
         self.finish_rollout(&spec, &slots, memory, placer);
@@ -244,9 +242,7 @@ impl<'a> ServicePlan<'a> {
             (_, Some(new)) => changes.push(Change::PutRollout(new)),
             (Some(_), None) => changes.push(Change::RemoveRollout(self.service.id)),
         }
-        changes.extend(self.removed.iter().map(|id| Change::RemoveTask(*id)));
-        let changed = self.tasks.into_values().filter(|task| self.before.get(&task.id).is_none_or(|old| *old != task));
-        changes.extend(changed.map(Change::PutTask));
+        changes.extend(self.tasks.into_changes());
     }
 
     /// The revision that slots are to run.
@@ -276,7 +272,7 @@ impl<'a> ServicePlan<'a> {
     // ---- questions about tasks
 
     fn phase(&self, id: TaskId) -> TaskPhase {
-        self.status.get(&id).map_or(TaskPhase::Pending, |s| s.phase)
+        self.tasks.status(id).map_or(TaskPhase::Pending, |s| s.phase)
     }
 
     fn is_over(&self, id: TaskId) -> bool {
@@ -308,7 +304,7 @@ impl<'a> ServicePlan<'a> {
         if !self.specs.get(&revision).is_some_and(once) {
             return true;
         }
-        let others = self.tasks.values().filter(|t| t.slot == slot && Some(t.id) != but);
+        let others = self.tasks.all().filter(|t| t.slot == slot && Some(t.id) != but);
         let until = others.filter_map(|t| self.may_run(t, memory)).max();
         if let Some(until) = until {
             self.wake_at(until);
@@ -317,12 +313,9 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn raise(&mut self, id: TaskId, desired: Desired, why: &str) {
-        let wall = self.now.wall;
-        if let Some(task) = self.tasks.get_mut(&id).filter(|t| t.desired < desired) {
+        if let Some(task) = self.tasks.get(id).filter(|t| t.desired < desired) {
             self.raised = true;
-            task.desired = desired;
-            task.updated = wall;
-            why.clone_into(&mut task.message);
+            self.tasks.put(Task { desired, updated: self.now.wall, message: why.to_owned(), ..*task });
         }
     }
 }

@@ -12,7 +12,7 @@ impl ServicePlan<'_> {
             Ok(node) => {
                 task.node = Some(node);
                 task.message.clear();
-                let old = task.replaces.and_then(|id| self.tasks.get(&id));
+                let old = task.replaces.and_then(|id| self.tasks.get(id));
                 let is_there = |old: &Task| old.node == Some(node) && self.takes_room(old);
                 match task.desired == Desired::Ready && old.is_some_and(is_there) {
                     true => placer.occupy_in_turn(node, task.service, spec),
@@ -25,8 +25,7 @@ impl ServicePlan<'_> {
 
     fn find_place(&self, task: &Task, spec: &ServiceSpec, placer: &Placer) -> Result<NodeId, String> {
         let avoid = self.failures_by_node(task.revision);
-        let old =
-            task.replaces.and_then(|id| self.tasks.get(&id)).filter(|t| t.desired.is_live() && self.takes_room(t));
+        let old = task.replaces.and_then(|id| self.tasks.get(id)).filter(|t| t.desired.is_live() && self.takes_room(t));
         // Of what it ran nothing may be known any more: it was made for a service of this name that was removed since.
         let frees = old.filter(|_| task.desired == Desired::Ready).and_then(|t| self.specs.get(&t.revision));
         let instead_of = old.and_then(|t| t.node).map(|node| Vacating { node, frees: frees.map(Arc::as_ref) });
@@ -49,9 +48,9 @@ impl ServicePlan<'_> {
         if successor.node.is_some() || successor.desired != Desired::Running {
             return false;
         }
-        let Some(old) = successor.replaces.and_then(|id| self.tasks.get(&id)) else { return false };
+        let Some(old) = successor.replaces.and_then(|id| self.tasks.get(id)) else { return false };
         let Some(spec) = self.specs.get(&successor.revision) else { return false };
-        let fails = !self.serves(old) && self.status.get(&old.id).is_some_and(|s| s.ever_failed());
+        let fails = !self.serves(old) && self.tasks.status(old.id).is_some_and(|s| s.ever_failed());
         fails
             && self.asks_for_other_than(old, spec)
             && !self.fits_as(Desired::Running, successor, placer)
@@ -68,14 +67,14 @@ impl ServicePlan<'_> {
     }
 
     fn takes_room(&self, task: &Task) -> bool {
-        takes_room(task, self.status.get(&task.id).copied())
+        takes_room(task, self.tasks.status(task.id))
     }
 
     /// What went well again long ago is no reason to crowd the other nodes.
     pub(super) fn failures_by_node(&self, revision: RevisionId) -> BTreeMap<NodeId, u32> {
         let mut failures = BTreeMap::new();
-        for task in self.tasks.values().filter(|t| t.revision == revision) {
-            if let (Some(node), Some(status)) = (task.node, self.status.get(&task.id))
+        for task in self.tasks.all().filter(|t| t.revision == revision) {
+            if let (Some(node), Some(status)) = (task.node, self.tasks.status(task.id))
                 && status.own_failures() > 0
                 && (status.phase >= TaskPhase::Failed || self.now.wall.since(status.since) < AVOIDED_FOR)
             {
@@ -87,11 +86,11 @@ impl ServicePlan<'_> {
 
     pub(super) fn place_waiting(&mut self, placer: &mut Placer) {
         let waiting: Vec<TaskId> =
-            self.tasks.values().filter(|t| t.node.is_none() && t.desired.is_live()).map(|t| t.id).collect();
+            self.tasks.all().filter(|t| t.node.is_none() && t.desired.is_live()).map(|t| t.id).collect();
         for id in waiting {
-            let mut task = self.tasks[&id].clone();
+            let mut task = self.tasks[id].clone();
             self.place(&mut task, placer);
-            self.tasks.insert(id, task);
+            self.tasks.put(task);
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use super::slots::Slots;
 use super::*;
+use std::cmp::Reverse;
 
 /// Tasks that a lost node was told to give up are forgotten after this; its containers, should it return, are
 /// stopped by the tombstone.
@@ -23,12 +24,12 @@ fn is_gone(
 
 impl ServicePlan<'_> {
     pub(super) fn reap(&mut self, slots: &Slots, memory: &Memory) {
-        let mut history: BTreeMap<Slot, Vec<(Option<Mono>, crate::time::Wall, TaskId)>> = BTreeMap::new();
+        let mut history = Vec::new();
         let mut forget = Vec::new();
         // What is done of a job is known by its tasks alone.
         let is_job = self.specs.get(&self.target()).is_some_and(|spec| spec.mode.is_job());
-        for task in self.tasks.values().filter(|t| !t.desired.is_live()) {
-            let status = self.status.get(&task.id).copied();
+        for task in self.tasks.all().filter(|t| !t.desired.is_live()) {
+            let status = self.tasks.status(task.id);
             let may_run = self.may_run(task, memory).is_some();
             if may_run || !is_gone(task, status, self.nodes, memory, self.now.mono) {
                 continue;
@@ -44,23 +45,17 @@ impl ServicePlan<'_> {
                 // By our own clock first: a wall clock that was set back would have the latest forgotten at once, and how
                 // often a slot was tried lately with them.
                 let ended = memory.ended_since(task.id);
-                history.entry(task.slot).or_default().push((ended, task.created, task.id));
+                history.push((task.slot, Reverse((ended, task.created, task.id))));
             } else {
                 forget.push(task.id);
             }
         }
-        for mut ended in history.into_values() {
-            ended.sort_unstable_by(|a, b| b.cmp(a));
+        history.sort_unstable();
+        for ended in history.chunk_by(|(one, _), (next, _)| one == next) {
             // The last one always stays: when a slot is tried again goes by it.
-            forget.extend(ended.into_iter().skip(self.history.max(1)).map(|(.., id)| id));
+            forget.extend(ended.iter().skip(self.history.max(1)).map(|(_, Reverse((.., id)))| *id));
         }
-        for id in forget {
-            self.tasks.remove(&id);
-            // One made and dropped within this very plan was never written.
-            if self.before.contains_key(&id) {
-                self.removed.push(id);
-            }
-        }
+        self.tasks.remove(forget);
     }
 }
 
@@ -68,7 +63,7 @@ impl ServicePlan<'_> {
 pub(super) fn orphans(view: &View, memory: &Memory, now: Now, out: &mut Plan) {
     for Orphan { task, status, spec } in &view.orphans {
         let until = spec.as_ref().and_then(|spec| memory.permits.may_run(task, spec, now.mono));
-        out.wake = [out.wake, until].into_iter().flatten().min();
+        out.wake = sooner(out.wake, until);
         if until.is_none() && is_gone(task, *status, view.nodes, memory, now.mono) {
             out.changes.push(Change::RemoveTask(task.id));
         } else if task.desired < Desired::Remove {

@@ -68,21 +68,23 @@ impl ServicePlan<'_> {
         self.give_up_lost(slots, memory);
         self.give_up_undone();
         // What fills a slot takes its place in the budget before another is stopped.
-        self.fill(slots, memory, placer, new_id);
+        let mut by_slot = self.slot_tasks(slots, memory);
+        self.fill(&mut by_slot, memory, placer, new_id);
         for _ in 0..STEPS {
-            let by_slot = self.slot_tasks(memory);
             self.raised = false;
-            let mut may_stop = self.budget(spec).saturating_sub(self.out_of_service(spec, slots, memory, placer));
-            for tasks in slots.wanted.iter().filter_map(|slot| by_slot.get(slot)) {
+            let out = self.let_go_in_the_middle(slots, memory) + self.out_of_service(spec, &by_slot, memory, placer);
+            let mut may_stop = self.budget(spec).saturating_sub(out);
+            for (_, tasks) in &by_slot {
                 self.drive(spec, tasks, &mut may_stop, memory, placer);
             }
             if !self.raised {
                 break;
             }
+            by_slot = self.slot_tasks(slots, memory);
         }
-        self.fill(slots, memory, placer, new_id);
+        self.fill(&mut by_slot, memory, placer, new_id);
         self.place_waiting(placer);
-        self.start_replacements(spec, slots, memory, placer, new_id);
+        self.start_replacements(spec, &by_slot, memory, placer, new_id);
     }
 
     // ---- slots without a task
@@ -93,12 +95,12 @@ impl ServicePlan<'_> {
         let on_lost =
             |t: &&Task| t.desired.is_live() && slots.wanted.contains(&t.slot) && matches!(t.slot, Slot::Replica(_));
         let lost: Vec<(TaskId, NodeId)> =
-            self.tasks.values().filter(on_lost).filter_map(|t| Some((t.id, t.node?))).collect();
+            self.tasks.all().filter(on_lost).filter_map(|t| Some((t.id, t.node?))).collect();
         for (id, node) in lost {
-            if !self.is_lost(node, memory) || self.status.get(&id).is_some_and(|s| s.is_given_up()) {
+            if !self.is_lost(node, memory) || self.tasks.status(id).is_some_and(|s| s.is_given_up()) {
                 continue;
             }
-            if let Some(until) = self.may_run(&self.tasks[&id], memory) {
+            if let Some(until) = self.may_run(&self.tasks[id], memory) {
                 self.wake_at(until);
                 continue;
             }
@@ -115,21 +117,25 @@ impl ServicePlan<'_> {
     fn give_up_undone(&mut self) {
         let stopped = |t: &Task| self.phase(t.id) == TaskPhase::Shutdown;
         let undone = |t: &&Task| t.desired.is_live() && (stopped(t) || self.inherited.contains(&t.id));
-        for id in self.tasks.values().filter(undone).map(|t| t.id).collect::<Vec<_>>() {
+        for id in self.tasks.all().filter(undone).map(|t| t.id).collect::<Vec<_>>() {
             self.raise(id, Desired::Shutdown, "undone by a change of the lease holder");
         }
     }
 
-    fn fill(&mut self, slots: &Slots, memory: &Memory, placer: &mut Placer, new_id: &mut dyn FnMut() -> TaskId) {
-        let by_slot = self.slot_tasks(memory);
-        for slot in &slots.wanted {
-            if by_slot.get(slot).is_some_and(|t| t.current.is_some()) {
-                continue;
-            }
+    fn fill(
+        &mut self,
+        by_slot: &mut [(Slot, SlotTasks)],
+        memory: &Memory,
+        placer: &mut Placer,
+        new_id: &mut dyn FnMut() -> TaskId,
+    ) {
+        for (slot, tasks) in by_slot.iter_mut().filter(|(_, tasks)| tasks.current.is_none()) {
             let revision = self.revision_to_make();
             let free = self.is_free(*slot, None, revision, memory);
             let desired = if free { Desired::Running } else { Desired::Ready };
-            self.create(new_id(), *slot, revision, None, desired, placer);
+            let id = new_id();
+            self.create(id, *slot, revision, None, desired, placer);
+            tasks.current = Some(id);
         }
     }
 
@@ -161,20 +167,20 @@ impl ServicePlan<'_> {
             task.desired = Desired::Ready;
         }
         self.place(&mut task, placer);
-        self.tasks.insert(id, task);
+        self.tasks.put(task);
     }
 
     // ---- slots with a task
 
     /// Takes a slot's tasks one step on. `may_stop` is how many slots that serve the budget lets stop now.
     fn drive(&mut self, spec: &ServiceSpec, tasks: &SlotTasks, may_stop: &mut usize, memory: &Memory, placer: &Placer) {
-        let Some(current) = tasks.current.map(|id| self.tasks[&id].clone()) else { return };
-        if self.serves(&current) {
+        let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return };
+        if !tasks.surplus.is_empty() && self.serves(&current) {
             for id in &tasks.surplus {
                 self.raise(*id, Desired::Shutdown, "another task has its slot");
             }
         }
-        let Some(successor) = tasks.successor.map(|id| self.tasks[&id].clone()) else {
+        let Some(successor) = tasks.successor.map(|id| self.tasks[id].clone()) else {
             return self.drive_alone(&current, memory);
         };
         if let Some(why) = self.not_wanted(spec, &current, &successor, memory, placer) {
@@ -226,16 +232,16 @@ impl ServicePlan<'_> {
 
     /// Those that wait for a place.
     fn unplaced(&self) -> impl Iterator<Item = &Task> {
-        self.tasks.values().filter(|t| t.node.is_none() && t.desired.is_live())
+        self.tasks.all().filter(|t| t.node.is_none() && t.desired.is_live())
     }
 
     fn is_served(&self, slot: Slot) -> bool {
-        self.tasks.values().any(|t| t.slot == slot && t.desired.is_live() && self.serves(t))
+        self.tasks.all().any(|t| t.slot == slot && t.desired.is_live() && self.serves(t))
     }
 
     /// The task that a successor waits for no longer runs, or nobody can tell, or its engine can't stop it.
     pub(super) fn has_stopped(&mut self, old: Option<TaskId>, memory: &Memory) -> bool {
-        let Some(old) = old.and_then(|id| self.tasks.get(&id)) else { return true };
+        let Some(old) = old.and_then(|id| self.tasks.get(id)) else { return true };
         let Some(node) = old.node else { return true };
         if old.desired.is_live() || self.is_over(old.id) || self.is_lost(node, memory) {
             return !old.desired.is_live();
@@ -304,7 +310,7 @@ impl ServicePlan<'_> {
             return None; // Not replaced but given up: see `give_up_lost`.
         }
         let paused = self.rollout.as_ref().filter(|r| r.state.is_paused());
-        let status = self.status.get(&task.id);
+        let status = self.tasks.status(task.id);
         if paused.is_none() && self.is_dirty(task) {
             // A paused node of a global service can't take the new version.
             let stuck = matches!(task.slot, Slot::Node(_)) && !node.is_ready();
@@ -338,7 +344,7 @@ impl ServicePlan<'_> {
     /// It has failed repeatedly, and there is another node to try. Elsewhere its attempts would be counted anew, and where there are to
     /// be only so many they would never end.
     pub(super) fn fails_here_for_good(&self, task: &Task, spec: &ServiceSpec, placer: &Placer) -> bool {
-        let repeatedly = self.status.get(&task.id).is_some_and(|s| s.own_failures() >= MOVE_AFTER_FAILURES);
+        let repeatedly = self.tasks.status(task.id).is_some_and(|s| s.own_failures() >= MOVE_AFTER_FAILURES);
         repeatedly && spec.task.restart.max_attempts == 0 && self.has_elsewhere(task, spec, placer)
     }
 
@@ -386,12 +392,17 @@ impl ServicePlan<'_> {
 
     /// Slots that are on their way back to serving, or came back less than the policy's delay ago. What was made ready may have
     /// to wait for them before it stops anything.
-    fn out_of_service(&mut self, spec: &ServiceSpec, slots: &Slots, memory: &Memory, placer: &Placer) -> usize {
-        let by_slot = self.slot_tasks(memory);
-        let mut out = self.let_go_in_the_middle(slots, memory);
-        for tasks in slots.wanted.iter().filter_map(|slot| by_slot.get(slot)) {
-            let Some(current) = tasks.current.map(|id| self.tasks[&id].clone()) else { continue };
-            let served = [tasks.current, tasks.successor].iter().flatten().any(|id| self.serves(&self.tasks[id]));
+    fn out_of_service(
+        &mut self,
+        spec: &ServiceSpec,
+        by_slot: &[(Slot, SlotTasks)],
+        memory: &Memory,
+        placer: &Placer,
+    ) -> usize {
+        let mut out = 0;
+        for (_, tasks) in by_slot {
+            let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { continue };
+            let served = [tasks.current, tasks.successor].iter().flatten().any(|id| self.serves(&self.tasks[*id]));
             let is_out = !served || tasks.successor.is_none();
             out += usize::from(is_out && self.in_transition(spec, &current, tasks.successor, memory, placer));
         }
@@ -404,8 +415,7 @@ impl ServicePlan<'_> {
         // What serves as its slot is let go is to be removed, not only to shut down.
         let was_replaced = |t: &&Task| t.desired == Desired::Shutdown && !self.is_over(t.id);
         let is_let_go = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && !slots.wanted.contains(&t.slot);
-        let let_go: Vec<_> =
-            self.tasks.values().filter(was_replaced).filter(is_let_go).map(|t| (t.id, t.slot)).collect();
+        let let_go: Vec<_> = self.tasks.all().filter(was_replaced).filter(is_let_go).map(|t| (t.id, t.slot)).collect();
         let stopping = let_go.into_iter().filter(|(id, _)| !self.has_stopped(Some(*id), memory));
         stopping.map(|(_, slot)| slot).collect::<BTreeSet<_>>().len()
     }
@@ -413,19 +423,18 @@ impl ServicePlan<'_> {
     fn start_replacements(
         &mut self,
         spec: &ServiceSpec,
-        slots: &Slots,
+        by_slot: &[(Slot, SlotTasks)],
         memory: &Memory,
         placer: &mut Placer,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
         let limit = self.budget(spec);
-        let by_slot = self.slot_tasks(memory);
         let (mut in_transition, mut held_up, mut prepared, mut beside) = (0, 0, 0, 0);
         let mut waiting = Vec::new();
-        for (slot, tasks) in by_slot.iter().filter(|(slot, _)| slots.wanted.contains(slot)) {
-            let Some(current) = tasks.current.map(|id| self.tasks[&id].clone()) else { continue };
+        for (slot, tasks) in by_slot {
+            let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { continue };
             if self.in_transition(spec, &current, tasks.successor, memory, placer) {
-                let successor = tasks.successor.map(|id| &self.tasks[&id]);
+                let successor = tasks.successor.map(|id| &self.tasks[id]);
                 let cause = successor.and_then(|_| self.cause(spec, &current, memory, placer));
                 if self.goes_beside(&current, cause.as_ref()) {
                     beside += 1;
@@ -472,17 +481,17 @@ impl ServicePlan<'_> {
             };
             let (id, revision) = (new_id(), self.revision_to_make());
             self.create(id, slot, revision, Some(current.id), desired, placer);
-            if !has_turn && !unbounded && self.tasks[&id].node.is_none() {
-                self.tasks.remove(&id); // Nobody waits for a place before his turn.
+            if !has_turn && !unbounded && self.tasks[id].node.is_none() {
+                self.tasks.remove(vec![id]); // Nobody waits for a place before his turn.
                 continue;
             }
             if goes_beside {
                 beside += 1;
-            } else if self.is_prepared(spec, &current, &self.tasks[&id]) {
+            } else if self.is_prepared(spec, &current, &self.tasks[id]) {
                 prepared += 1;
             } else {
                 in_transition += 1;
-                held_up += usize::from(self.tasks[&id].node.is_none());
+                held_up += usize::from(self.tasks[id].node.is_none());
             }
         }
     }
@@ -505,9 +514,9 @@ impl ServicePlan<'_> {
         placer: &Placer,
     ) -> bool {
         // One that failed is no longer on its way: what becomes of it is the failure action's affair.
-        let has_failed = |id: TaskId| self.status.get(&id).is_some_and(|s| s.ever_failed());
+        let has_failed = |id: TaskId| self.tasks.status(id).is_some_and(|s| s.ever_failed());
         // A global service's task on a node that is gone, or its successor: nothing of it is on its way.
-        let latest = successor.map_or(current, |id| &self.tasks[&id]);
+        let latest = successor.map_or(current, |id| &self.tasks[id]);
         if latest.node.is_some_and(|n| self.is_lost(n, memory)) {
             return false;
         }
@@ -539,7 +548,7 @@ impl ServicePlan<'_> {
     /// The successors of this task that failed to get ready, as far as they are remembered.
     fn failed_to_replace(&self, current: &Task) -> impl Iterator<Item = &Task> {
         let was_to_replace_it = move |t: &&Task| t.replaces == Some(current.id) && !t.desired.is_live();
-        self.tasks.values().filter(was_to_replace_it).filter(|t| self.phase(t.id) >= TaskPhase::Failed)
+        self.tasks.all().filter(was_to_replace_it).filter(|t| self.phase(t.id) >= TaskPhase::Failed)
     }
 
     /// A successor that failed to get ready was dropped a moment ago: not at once again, and later each time. Its tries

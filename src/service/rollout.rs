@@ -23,7 +23,7 @@ impl ServicePlan<'_> {
             self.rollout = Some(paused);
             return;
         }
-        let live = self.tasks.values().filter(|t| t.desired.is_live() && slots.wanted.contains(&t.slot));
+        let live = self.tasks.live().filter(|t| slots.wanted.contains(&t.slot));
         let dirty: Vec<&Task> = live
             .filter(|t| self.is_dirty(t) || self.is_sent_away(t, spec) && self.is_misplaced(t, spec, placer))
             .collect();
@@ -80,9 +80,9 @@ impl ServicePlan<'_> {
 
     /// What runs the target already was made by no rollout that counts, and how it did before is not held against one.
     fn acquit_what_is_there(&mut self) {
-        let there: BTreeSet<TaskId> = self.tasks.values().filter(|t| !self.is_dirty(t)).map(|t| t.id).collect();
-        for task in self.tasks.values_mut().filter(|t| there.contains(&t.id)) {
-            task.in_rollout = false;
+        let there: Vec<Task> = self.tasks.all().filter(|t| t.in_rollout && !self.is_dirty(t)).cloned().collect();
+        for task in there {
+            self.tasks.put(Task { in_rollout: false, ..task });
         }
     }
 
@@ -100,7 +100,7 @@ impl ServicePlan<'_> {
     /// What serves, if none of it is what `revision` asks for.
     fn runs_instead_of(&self, revision: RevisionId) -> Option<RevisionId> {
         let asked = self.specs.get(&revision)?;
-        let serving: Vec<&Task> = self.tasks.values().filter(|t| t.desired.is_live() && self.serves(t)).collect();
+        let serving: Vec<&Task> = self.tasks.live().filter(|t| self.serves(t)).collect();
         let other = |t: &&Task| self.specs.get(&t.revision).is_none_or(|has| asked.needs_replacement(has));
         if !serving.iter().all(other) {
             return None;
@@ -110,14 +110,14 @@ impl ServicePlan<'_> {
 
     /// Counts each failed task of an active rollout once, and acts when there are too many.
     pub(super) fn account_failures(&mut self, memory: &Memory) {
-        let Some(rollout) = self.rollout.clone().filter(|r| r.state.is_active()) else { return };
+        let Some(rollout) = self.rollout.as_ref().filter(|r| r.state.is_active()).cloned() else { return };
         let target = self.target();
         let Some(spec) = self.specs.get(&target).cloned() else { return };
         let config = self.config(&spec);
         let own = |t: &Task| !is_planted(Bug::FailuresOfOthers) || t.revision == target;
         // A later revision that asks for the same (a scale) takes over what an earlier one has started.
         let of_this: Vec<Task> =
-            self.tasks.values().filter(|t| t.in_rollout && !self.is_dirty(t) && own(t)).cloned().collect();
+            self.tasks.live().filter(|t| t.in_rollout && !self.is_dirty(t) && own(t)).cloned().collect();
         let mut failed = rollout.failed.clone();
         let mut last = None;
         for task in of_this.iter().filter(|t| !rollout.failed.contains(&t.id)) {
@@ -148,7 +148,7 @@ impl ServicePlan<'_> {
             FailureAction::Continue => {}
             FailureAction::Rollback if !rolling_back && can_roll_back => {
                 let to = rollout.to;
-                let spread = self.tasks.values().filter(|t| t.desired.is_live() && t.revision == to);
+                let spread = self.tasks.live().filter(|t| t.revision == to);
                 rollout.total = u32::try_from(spread.count()).unwrap_or(u32::MAX);
                 rollout.state = RolloutState::RollbackStarted;
                 rollout.message = format!("update rolled back {because}");
@@ -191,9 +191,9 @@ impl ServicePlan<'_> {
             return false;
         }
         let proven = memory.has_run_for(task.id, config.monitor, self.now.mono);
-        let Some(status) = self.status.get(&task.id) else {
+        let Some(status) = self.tasks.status(task.id) else {
             // What had no place before the rollout, or lost it in the middle, says nothing of the release.
-            let old = task.replaces.and_then(|id| self.tasks.get(&id));
+            let old = task.replaces.and_then(|id| self.tasks.get(id));
             return old.is_some_and(|old| old.desired.is_live()) && self.has_no_place(task, memory);
         };
         if (memory.has_failed(status) || status.is_over()) && !proven {
@@ -216,16 +216,15 @@ impl ServicePlan<'_> {
     /// that failed, without bringing the rollout to an end, is not waited for (Swarm's aren't, either): there it is tried
     /// again for as long as it takes. Nor is one that has ended for good, or has found no place.
     pub(super) fn finish_rollout(&mut self, spec: &ServiceSpec, slots: &Slots, memory: &Memory, placer: &Placer) {
-        let Some(mut rollout) = self.rollout.clone().filter(|r| r.state.is_active()) else { return };
+        let Some(mut rollout) = self.rollout.as_ref().filter(|r| r.state.is_active()).cloned() else { return };
         let config = self.config(spec);
         let target = self.target();
-        let by_slot = self.slot_tasks(memory);
-        let tried = self.tasks.values().filter(|t| rollout.failed.contains(&t.id) && !self.is_dirty(t));
+        let by_slot = self.slot_tasks(slots, memory);
+        let tried = self.tasks.all().filter(|t| rollout.failed.contains(&t.id) && !self.is_dirty(t));
         let tried: BTreeSet<Slot> = tried.map(|t| t.slot).collect();
         let (mut in_vain, mut left) = (0, 0);
-        for slot in &slots.wanted {
-            let Some(tasks) = by_slot.get(slot) else { return };
-            let Some(current) = tasks.current.map(|id| self.tasks[&id].clone()) else { return };
+        for (slot, tasks) in &by_slot {
+            let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return };
             // A node that is paused or away can't take the new version: it does when it is back.
             let absent =
                 matches!(current.slot, Slot::Node(node) if self.nodes.get(&node).is_some_and(|n| !n.is_ready()));
@@ -234,7 +233,7 @@ impl ServicePlan<'_> {
             }
             let sent_away = self.is_sent_away(&current, spec) && self.is_misplaced(&current, spec, placer);
             let serves = tasks.successor.is_none() && !self.is_dirty(&current) && self.serves(&current) && !sent_away;
-            let latest = tasks.successor.map_or_else(|| current.clone(), |id| self.tasks[&id].clone());
+            let latest = tasks.successor.map_or_else(|| current.clone(), |id| self.tasks[id].clone());
             // What was there before is no affair of this rollout.
             let foreign = !latest.in_rollout && !self.is_dirty(&latest);
             if !serves && (tried.contains(slot) || foreign && self.has_failed(&latest, spec, &config, memory)) {
@@ -247,7 +246,7 @@ impl ServicePlan<'_> {
                 continue;
             }
             if !serves {
-                let has_ended = self.status.get(&latest.id).is_some_and(|s| s.is_given_up());
+                let has_ended = self.tasks.status(latest.id).is_some_and(|s| s.is_given_up());
                 if !self.is_dirty(&latest) && (has_ended || self.has_no_place(&latest, memory)) {
                     left += 1;
                     continue;

@@ -35,19 +35,19 @@ impl ServicePlan<'_> {
     pub(super) fn let_go(&mut self, spec: &ServiceSpec, slots: &Slots) {
         let surplus: Vec<TaskId> = self
             .tasks
-            .values()
+            .all()
             .filter(|t| t.desired < Desired::Remove && !slots.wanted.contains(&t.slot))
             .map(|t| t.id)
             .collect();
         for id in surplus {
-            let keeps_history = matches!(spec.mode, Mode::Global) || !self.tasks[&id].desired.is_live();
+            let keeps_history = matches!(spec.mode, Mode::Global) || !self.tasks[id].desired.is_live();
             let desired = if keeps_history { Desired::Shutdown } else { Desired::Remove };
             self.raise(id, desired, self.why_not_wanted(id));
         }
     }
 
     fn why_not_wanted(&self, id: TaskId) -> &'static str {
-        match self.tasks[&id].slot {
+        match self.tasks[id].slot {
             Slot::Replica(_) => "scaled down",
             Slot::Node(node) => match self.nodes.get(&node) {
                 Some(n) if n.policy.availability == Availability::Drain => "node is drained",
@@ -58,9 +58,23 @@ impl ServicePlan<'_> {
 
     /// Keeps the slots that do best and opens the lowest free numbers.
     fn replica_slots(&self, replicas: u32) -> BTreeSet<Slot> {
+        let mut wanted = BTreeSet::new();
+        wanted.extend(self.tasks.live().map(|t| t.slot).filter(|slot| matches!(slot, Slot::Replica(_))));
+        if wanted.len() > replicas as usize {
+            self.drop_the_worst(&mut wanted, replicas);
+        }
+        let mut number = 1;
+        while wanted.len() < replicas as usize {
+            wanted.insert(Slot::Replica(number));
+            number += 1;
+        }
+        wanted
+    }
+
+    fn drop_the_worst(&self, wanted: &mut BTreeSet<Slot>, replicas: u32) {
         let mut on_node: BTreeMap<NodeId, u32> = BTreeMap::new();
         let mut slots: BTreeMap<Slot, (bool, Option<NodeId>)> = BTreeMap::new();
-        for task in self.tasks.values().filter(|t| t.desired.is_live() && matches!(t.slot, Slot::Replica(_))) {
+        for task in self.tasks.live().filter(|t| matches!(t.slot, Slot::Replica(_))) {
             let serves = self.serves(task);
             let entry = slots.entry(task.slot).or_insert((false, task.node));
             if serves && !entry.0 {
@@ -70,7 +84,6 @@ impl ServicePlan<'_> {
         for node in slots.values().filter_map(|(_, node)| *node) {
             *on_node.entry(node).or_default() += 1;
         }
-        let mut wanted: BTreeSet<Slot> = slots.keys().copied().collect();
         while wanted.len() > replicas as usize {
             // Not serving goes first, then from the node with most of the service, then the highest number.
             let worst = wanted.iter().max_by_key(|slot| {
@@ -83,12 +96,6 @@ impl ServicePlan<'_> {
                 *count -= 1;
             }
         }
-        let mut number = 1;
-        while wanted.len() < replicas as usize {
-            wanted.insert(Slot::Replica(number));
-            number += 1;
-        }
-        wanted
     }
 
     /// Every eligible node, and those that keep what they have: down ones until they return, paused ones.
@@ -96,7 +103,7 @@ impl ServicePlan<'_> {
         // A node that takes nothing new just now (paused, unreachable engine) is wanted only for what it has.
         let ready = |id: &NodeId| self.nodes.get(id).is_some_and(NodeInfo::is_ready);
         let mut wanted: BTreeSet<Slot> = placer.eligible(spec).into_iter().filter(ready).map(Slot::Node).collect();
-        for task in self.tasks.values().filter(|t| t.desired.is_live()) {
+        for task in self.tasks.live() {
             let Slot::Node(node) = task.slot else { continue };
             let Some(info) = self.nodes.get(&node) else { continue };
             let drained = info.policy.availability == Availability::Drain || info.policy.removed;
@@ -108,16 +115,24 @@ impl ServicePlan<'_> {
         wanted
     }
 
-    /// Sorts a slot's live tasks by their part in it.
-    pub(super) fn slot_tasks(&self, memory: &Memory) -> BTreeMap<Slot, SlotTasks> {
-        let mut live: BTreeMap<Slot, Vec<&Task>> = BTreeMap::new();
-        for task in self.tasks.values().filter(|t| t.desired.is_live()) {
-            live.entry(task.slot).or_default().push(task);
-        }
-        live.into_iter().map(|(slot, tasks)| (slot, self.cast(&tasks, memory))).collect()
+    /// Each wanted slot, with its live tasks sorted by their part in it.
+    pub(super) fn slot_tasks(&self, slots: &Slots, memory: &Memory) -> Vec<(Slot, SlotTasks)> {
+        let mut live = Vec::with_capacity(2 * slots.wanted.len());
+        live.extend(self.tasks.live());
+        live.sort_unstable_by_key(|task| task.slot);
+        let mut filled = live.chunk_by(|one, next| one.slot == next.slot).peekable();
+        let with_tasks = |slot: &Slot| {
+            while filled.next_if(|tasks| tasks[0].slot < *slot).is_some() {}
+            let tasks = filled.next_if(|tasks| tasks[0].slot == *slot).unwrap_or_default();
+            (*slot, self.cast(tasks, memory))
+        };
+        slots.wanted.iter().map(with_tasks).collect()
     }
 
     fn cast(&self, tasks: &[&Task], memory: &Memory) -> SlotTasks {
+        if let [only] = tasks {
+            return SlotTasks { current: Some(only.id), ..SlotTasks::default() };
+        }
         // The best comes first: serving, of the wanted revision, wanted to run, oldest.
         let clean = |t: &Task| !self.is_dirty(t);
         let lost = |t: &Task| t.node.is_some_and(|n| self.is_lost(n, memory));

@@ -17,6 +17,7 @@ pub use run::run;
 
 use crate::core::Core;
 use crate::core::face::{Boot, Effect, Event, MeshEvent, Notice, Reply, Request, RequestId};
+use crate::core::witness::OnDisk;
 use crate::ids::NodeId;
 use crate::model::container::{EngineEvent, OpId, Owner};
 use crate::model::record::Term;
@@ -142,7 +143,7 @@ impl Agent {
         }
         let (first_start, founded) = (first.is_some(), first.as_ref().is_some_and(|first| first.members.is_none()));
         let plane = plane::choose(&config, addr).await?;
-        let promised = Core::lease_on_disk(&durable).map_or(Term::ZERO, |lease| lease.promised);
+        let promised = durable.lease().map_or(Term::ZERO, |lease| lease.promised);
         let boot = Boot {
             cluster: identity.cluster(),
             node: identity.node(),

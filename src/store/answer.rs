@@ -165,7 +165,10 @@ impl Store {
             }
             if self.has_collected(&record) {
                 collected.push((log, number));
-            } else if self.merge(&record) {
+                continue;
+            }
+            let record = (self.keep)(record);
+            if self.merge(&record) {
                 fresh.push(record);
             }
         }
@@ -201,6 +204,6 @@ impl Store {
     /// that was put back by more than the retention can hold one.)
     fn has_collected(&self, record: &Record) -> bool {
         let (log, number) = record.place();
-        record.value.is_none() && number <= self.held.ever(log) && !self.records.contains_key(&record.key)
+        record.value.is_none() && number <= self.held.ever(log) && self.records.get(&record.key).is_none()
     }
 }

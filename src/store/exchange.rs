@@ -24,6 +24,7 @@ use crate::plant::{Bug, is_planted};
 use crate::time::{Mono, Now};
 use crate::wire::message::{Digest, Message, Scope};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// Up to so many logs the digest itself is not bigger than what it takes to find the difference.
 const FEW_LOGS: usize = 24;
@@ -128,7 +129,7 @@ impl Store {
     }
 
     /// Returns the records that were new here, for the caller to pass on in clusters too big to push to all.
-    pub fn handle_push(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) -> Vec<Record> {
+    pub fn handle_push(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) -> Vec<Arc<Record>> {
         records.sort_by_key(Record::place);
         let mut new = Vec::new();
         let mut moved = BTreeSet::new();
@@ -150,6 +151,7 @@ impl Store {
                 self.held.set(log, number);
                 moved.insert(log);
                 held.insert(log, number);
+                let record = (self.keep)(record);
                 self.merge(&record);
                 new.push(record);
             }

@@ -13,6 +13,7 @@ mod answer;
 mod exchange;
 mod held;
 mod peers;
+mod records;
 pub use answer::Delta;
 pub use exchange::fits_one_message;
 #[cfg(test)]
@@ -32,9 +33,8 @@ use crate::wire::message::{Digest, Message};
 use answer::Reading;
 use held::Held;
 use peers::Peers;
-use std::borrow::Borrow;
+use records::{Kind, Records};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ pub type Keep = fn(Record) -> Arc<Record>;
 
 pub struct Store {
     me: NodeId,
-    records: BTreeMap<Key, Arc<Record>>,
+    records: Records,
     /// The current version of each key by its place: what deltas are cut from.
     by_log: BTreeMap<(Log, u32), Arc<Record>>,
     keep: Keep,
@@ -79,7 +79,7 @@ pub struct Store {
     /// Old tombstones that every member has, and since when that is known here.
     held_by_all: BTreeMap<(Log, u32), Mono>,
     /// Logs that may have lost their last record since the last [`Store::commit`].
-    emptied: BTreeSet<Log>,
+    emptied: Vec<Log>,
     refused: u64,
     /// Whose clock was last complained of, and when.
     early_told: BTreeMap<NodeId, Mono>,
@@ -133,7 +133,7 @@ impl Store {
     ) -> Result<Self, LoadError> {
         let mut store = Self {
             me,
-            records: BTreeMap::new(),
+            records: Records::new(life),
             by_log: BTreeMap::new(),
             keep,
             held: Held::default(),
@@ -146,7 +146,7 @@ impl Store {
             rewound: false,
             buried: BTreeSet::new(),
             held_by_all: BTreeMap::new(),
-            emptied: BTreeSet::new(),
+            emptied: Vec::new(),
             refused: 0,
             early_told: BTreeMap::new(),
             out: VecDeque::new(),
@@ -167,7 +167,7 @@ impl Store {
                         return Err(LoadError::Time(key.clone()));
                     }
                     store.clock = store.clock.max(record.stamp.hlc);
-                    store.insert(record);
+                    store.insert(keep(record));
                 }
                 Some((&DISK_LOG, log)) => {
                     let log: Log = codec::decode(log, 64).map_err(error)?;
@@ -225,6 +225,7 @@ impl Store {
 
     // ---- reading
 
+    #[inline]
     pub fn get(&self, key: &Key) -> Option<&Value> {
         self.records.get(key)?.value.as_ref()
     }
@@ -248,7 +249,12 @@ impl Store {
 
     /// All of them, tombstones too, by key.
     pub fn records(&self) -> impl Iterator<Item = &Record> {
-        self.records.values().map(Arc::as_ref)
+        self.records.iter().map(Arc::as_ref)
+    }
+
+    /// Likewise, for who wants to keep them. A record never changes: one at the same address is the same.
+    pub fn shared_records(&self) -> impl Iterator<Item = &Arc<Record>> {
+        self.records.iter()
     }
 
     pub fn refused(&self) -> u64 {
@@ -294,16 +300,11 @@ impl Store {
     }
 
     fn has_records(&self, log: Log) -> bool {
-        self.by_log.range((log, 0)..=(log, u32::MAX)).next().is_some()
-    }
-
-    fn values(&self, range: RangeInclusive<Key>) -> impl Iterator<Item = &Value> {
-        self.records.range(range).filter_map(|(_, r)| r.value.as_ref())
+        self.by_log.range((log, 0)..).next().is_some_and(|((first, _), _)| *first == log)
     }
 
     pub fn services(&self) -> impl Iterator<Item = &Service> {
-        let all = Key::Service(ServiceId::from_u128(0))..=Key::Service(ServiceId::from_u128(u128::MAX));
-        self.values(all).filter_map(|v| if let Value::Service(s) = v { Some(s) } else { None })
+        self.records.values(Kind::Service).filter_map(|v| if let Value::Service(s) = v { Some(s) } else { None })
     }
 
     pub fn service(&self, id: ServiceId) -> Option<&Service> {
@@ -317,17 +318,13 @@ impl Store {
     pub fn revisions(&self, service: ServiceId) -> impl Iterator<Item = &Revision> {
         let at = |hlc, author| Key::Revision(service, RevisionId { hlc, author });
         let all = at(Hlc(0), NodeId::from_u128(0))..=at(Hlc(u64::MAX), NodeId::from_u128(u128::MAX));
-        self.values(all).filter_map(|v| if let Value::Revision(r) = v { Some(r) } else { None })
+        self.records.values_in(all).filter_map(|v| if let Value::Revision(r) = v { Some(r) } else { None })
     }
 
     /// Every revision of every service, even of those that are gone; oldest first within a service.
     pub fn all_revisions(&self) -> impl Iterator<Item = (ServiceId, RevisionId)> {
-        let bound = |service, n| {
-            let id = RevisionId { hlc: Hlc(n), author: NodeId::from_u128(if n == 0 { 0 } else { u128::MAX }) };
-            Key::Revision(ServiceId::from_u128(service), id)
-        };
-        let all = bound(0, 0)..=bound(u128::MAX, u64::MAX);
-        self.values(all).filter_map(|v| if let Value::Revision(r) = v { Some((r.service, r.id)) } else { None })
+        let named = |key: &Key| if let Key::Revision(service, id) = key { Some((*service, *id)) } else { None };
+        self.records.keys(Kind::Revision).filter_map(named)
     }
 
     pub fn revision(&self, service: ServiceId, id: RevisionId) -> Option<&Revision> {
@@ -345,20 +342,16 @@ impl Store {
     }
 
     pub fn rollouts(&self) -> impl Iterator<Item = &Rollout> {
-        let all = Key::Rollout(ServiceId::from_u128(0))..=Key::Rollout(ServiceId::from_u128(u128::MAX));
-        self.values(all).filter_map(|v| if let Value::Rollout(r) = v { Some(r) } else { None })
+        self.records.values(Kind::Rollout).filter_map(|v| if let Value::Rollout(r) = v { Some(r) } else { None })
     }
 
     pub fn tasks(&self) -> impl Iterator<Item = &Task> {
-        let all = Key::Task(TaskId::from_u128(0))..=Key::Task(TaskId::from_u128(u128::MAX));
-        self.values(all).filter_map(|v| if let Value::Task(t) = v { Some(t) } else { None })
+        self.records.values(Kind::Task).filter_map(|v| if let Value::Task(t) = v { Some(t) } else { None })
     }
 
     /// Tasks that are known to be gone.
     pub fn buried_tasks(&self) -> impl Iterator<Item = TaskId> {
-        let all = Key::Task(TaskId::from_u128(0))..=Key::Task(TaskId::from_u128(u128::MAX));
-        let buried = self.records.range(all).filter(|(_, r)| r.value.is_none());
-        buried.filter_map(|(key, _)| if let Key::Task(id) = key { Some(*id) } else { None })
+        self.records.tombstones().filter_map(|r| if let Key::Task(id) = r.key { Some(id) } else { None })
     }
 
     pub fn task(&self, id: TaskId) -> Option<&Task> {
@@ -381,14 +374,13 @@ impl Store {
     }
 
     pub fn statuses(&self) -> impl Iterator<Item = &TaskStatus> {
-        let all = Key::TaskStatus(TaskId::from_u128(0))..=Key::TaskStatus(TaskId::from_u128(u128::MAX));
-        self.values(all).filter_map(|v| if let Value::TaskStatus(s) = v { Some(s) } else { None })
+        self.records.values(Kind::Status).filter_map(|v| if let Value::TaskStatus(s) = v { Some(s) } else { None })
     }
 
     /// All of one kind, by id.
     pub fn objects(&self, kind: ObjectKind) -> impl Iterator<Item = &Object> {
         let all = Key::Object(kind, ObjectId::from_u128(0))..=Key::Object(kind, ObjectId::from_u128(u128::MAX));
-        self.values(all).filter_map(|v| if let Value::Object(o) = v { Some(o) } else { None })
+        self.records.values_in(all).filter_map(|v| if let Value::Object(o) = v { Some(o) } else { None })
     }
 
     pub fn object(&self, kind: ObjectKind, id: ObjectId) -> Option<&Object> {
@@ -400,14 +392,8 @@ impl Store {
 
     /// The ids of all nodes that a fact or a policy names.
     pub fn nodes(&self) -> Vec<NodeId> {
-        let (least, most) = (NodeId::from_u128(0), NodeId::from_u128(u128::MAX));
-        let named = |(key, record): (&Key, &Arc<Record>)| match key {
-            Key::NodeFact(id) | Key::NodePolicy(id) if record.value.is_some() => Some(*id),
-            _ => None,
-        };
-        let facts = self.records.range(Key::NodeFact(least)..=Key::NodeFact(most)).filter_map(named);
-        let policies = self.records.range(Key::NodePolicy(least)..=Key::NodePolicy(most)).filter_map(named);
-        let mut nodes: Vec<NodeId> = facts.chain(policies).collect();
+        let named = |key: &Key| if let Key::NodeFact(id) | Key::NodePolicy(id) = key { Some(*id) } else { None };
+        let mut nodes: Vec<NodeId> = self.records.keys(Kind::Node).filter_map(named).collect();
         nodes.sort_unstable();
         nodes.dedup();
         nodes
@@ -438,14 +424,14 @@ impl Store {
             debug_assert_eq!(key.is_decision(), term != Term::ZERO, "{key:?} under the wrong kind of term");
             let stamp = Stamp { term, hlc: self.tick(now), author: self.me };
             let seq = self.next_number();
-            let record = Record { key, value, stamp, seq };
-            self.take(record.clone());
+            let record = (self.keep)(Record { key, value, stamp, seq });
+            self.take(&record);
             records.push(record);
         }
         let stamps = records.iter().map(|r| r.stamp).collect();
         if !records.is_empty() {
             self.commit(&records, BTreeSet::from([self.own_log]));
-            self.out.push_back(Output::Push(records));
+            self.out.push_back(Output::Push(records.into_iter().map(Arc::unwrap_or_clone).collect()));
         }
         stamps
     }
@@ -467,14 +453,14 @@ impl Store {
     }
 
     /// Takes a record from elsewhere. True if it is now the version of its key.
-    fn merge(&mut self, record: &Record) -> bool {
+    fn merge(&mut self, record: &Arc<Record>) -> bool {
         if let Some(why) = objection(record) {
             self.refused += 1;
             self.out.push_back(Output::Refused { author: record.stamp.author, why });
             return false;
         }
         self.clock = self.clock.max(record.stamp.hlc);
-        self.take(record.clone())
+        self.take(record)
     }
 
     /// Too far ahead of our clock to be taken now. Unlike what breaks a rule it isn't passed over, for it may be our own
@@ -496,39 +482,36 @@ impl Store {
     }
 
     /// Replaces the key's version if this one is later.
-    fn take(&mut self, record: Record) -> bool {
-        if self.records.get(&record.key).is_some_and(|held| rank(held) >= rank(&record)) {
+    fn take(&mut self, record: &Arc<Record>) -> bool {
+        if self.records.get(&record.key).is_some_and(|held| rank(held) >= rank(record)) {
             return false;
         }
         self.out.push_back(Output::Changed(record.key.clone()));
-        self.insert(record);
+        self.insert(record.clone());
         true
     }
 
-    fn insert(&mut self, record: Record) {
-        let (key, place) = (record.key.clone(), record.place());
-        let record = (self.keep)(record);
-        if let Some(old) = self.records.insert(key, record.clone()) {
+    fn insert(&mut self, record: Arc<Record>) {
+        if let Some(old) = self.records.insert(record.clone()) {
             self.unplace(&old);
         }
-        self.by_log.insert(place, record);
+        self.by_log.insert(record.place(), record);
     }
 
     fn unplace(&mut self, old: &Record) {
         let (log, number) = old.place();
         self.by_log.remove(&(log, number));
-        self.emptied.insert(log);
+        if self.emptied.last() != Some(&log) {
+            self.emptied.push(log);
+        }
     }
 
     /// Persists these records (those that are still current) and how far their logs, and `moved`, are held here.
-    fn commit(&mut self, records: &[Record], moved: BTreeSet<Log>) {
-        let mut writes: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
-        for record in records.iter().filter(|r| self.records.get(&r.key).is_some_and(|held| held.place() == r.place()))
-        {
-            writes.insert(disk_record_key(&record.key), Some(codec::encode(record)));
-        }
-        let emptied = std::mem::take(&mut self.emptied);
-        for log in emptied.union(&moved) {
+    fn commit(&mut self, records: &[Arc<Record>], mut moved: BTreeSet<Log>) {
+        let current = records.iter().filter(|r| self.records.get(&r.key).is_some_and(|held| held.place() == r.place()));
+        let mut writes: Vec<_> = current.map(|r| (disk_record_key(&r.key), Some(codec::encode(r.as_ref())))).collect();
+        moved.extend(self.emptied.drain(..));
+        for log in &moved {
             let number = self.held.of(*log);
             let ours = log.author == self.me;
             if !self.has_records(*log) {
@@ -540,13 +523,14 @@ impl Store {
             }
             // How far our own lives came is never forgotten.
             match (self.held.of(*log), number) {
-                (0, _) if !ours => drop(writes.insert(disk_log_key(*log), None)),
-                (_, number) if number > 0 => drop(writes.insert(disk_log_key(*log), Some(codec::encode(&number)))),
+                (0, _) if !ours => writes.push((disk_log_key(*log), None)),
+                (_, number) if number > 0 => writes.push((disk_log_key(*log), Some(codec::encode(&number)))),
                 _ => {}
             }
         }
         if !writes.is_empty() {
-            self.out.push_back(Output::Persist(writes.into_iter().collect()));
+            writes.sort_unstable();
+            self.out.push_back(Output::Persist(writes));
         }
     }
 
@@ -556,7 +540,7 @@ impl Store {
     pub fn collect_tombstones(&mut self, members: &[NodeId], retention: Duration, now: Now) -> usize {
         let horizon = Wall(now.wall.0.saturating_sub(retention.as_millis() as u64));
         let is_old = |r: &&Record| r.stamp.hlc.wall() < horizon || is_planted(Bug::TombstoneEarly);
-        let old: Vec<&Record> = self.records().filter(|r| r.value.is_none()).filter(is_old).collect();
+        let old: Vec<&Record> = self.records.tombstones().filter(is_old).collect();
         let everywhere = |(log, number): &(Log, u32)| members.iter().all(|node| self.peer_has(*node, *log, *number));
         let since = |place| (place, self.held_by_all.get(&place).copied().unwrap_or(now.mono));
         let held_by_all: BTreeMap<_, Mono> = old.iter().map(|r| r.place()).filter(everywhere).map(since).collect();
@@ -614,36 +598,17 @@ fn objection(record: &Record) -> Option<&'static str> {
     foreign.then_some("a node's own fact written by another")
 }
 
-/// Bytes as whoever keeps a disk has them.
-pub trait Blob: Ord + Borrow<[u8]> {}
-impl<T: Ord + Borrow<[u8]>> Blob for T {}
-
-/// What a disk holds of one key.
-pub fn record_on_disk(durable: &BTreeMap<impl Blob, impl Blob>, key: &Key) -> Option<Record> {
-    codec::decode(durable.get(disk_record_key(key).as_slice())?.borrow(), limits::MAX_MESSAGE_BYTES).ok()
-}
-
 /// Of which record an entry of a disk is, if it is a record's.
 pub fn key_on_disk(entry: &[u8]) -> Option<Key> {
     codec::decode(entry.strip_prefix(&[DISK_RECORD])?, limits::MAX_MESSAGE_BYTES).ok()
 }
 
-/// All the records of a disk.
-pub fn records_on_disk(durable: &BTreeMap<impl Blob, impl Blob>) -> impl Iterator<Item = Record> {
-    let bounds = (Bound::Included([DISK_RECORD].as_slice()), Bound::Excluded([DISK_RECORD + 1].as_slice()));
-    let from = durable.range::<[u8], _>(bounds);
-    from.filter_map(|(_, bytes)| codec::decode(bytes.borrow(), limits::MAX_MESSAGE_BYTES).ok())
+/// The entry of a disk that holds this key's record.
+pub fn disk_record_key(key: &Key) -> Vec<u8> {
+    codec::encode_behind(DISK_RECORD, key)
 }
 
-fn disk_record_key(key: &Key) -> Vec<u8> {
-    [&[DISK_RECORD], codec::encode(key).as_slice()].concat()
-}
-
-/// What the disk says of a log.
-pub fn log_on_disk(durable: &BTreeMap<impl Blob, impl Blob>, log: Log) -> Option<u32> {
-    codec::decode(durable.get(disk_log_key(log).as_slice())?.borrow(), 64).ok()
-}
-
-fn disk_log_key(log: Log) -> Vec<u8> {
-    [&[DISK_LOG], codec::encode(&log).as_slice()].concat()
+/// The entry that says how far this log is held.
+pub fn disk_log_key(log: Log) -> Vec<u8> {
+    codec::encode_behind(DISK_LOG, &log)
 }

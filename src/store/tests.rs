@@ -308,10 +308,8 @@ fn a_disk_with_a_time_that_no_clock_shows_is_refused() {
 fn a_record_is_kept_once_for_its_key_and_its_place() {
     let mut store = Store::load(node(1), 1, Arc::new, []).unwrap();
     store.write(vec![(Key::Cluster, None)], Term::ZERO, at(1));
-    let key = Key::Cluster;
-    // By its key and by its place.
-    assert_eq!(Arc::strong_count(&store.records[&key]), 2);
-    let old = store.records[&key].clone();
+    let old = store.records.get(&Key::Cluster).unwrap().clone();
+    assert!(Arc::ptr_eq(&old, &store.by_log[&old.place()]));
     store.write(vec![(Key::Cluster, None)], Term::ZERO, at(2));
     assert_eq!((Arc::strong_count(&old), store.by_log.len()), (1, 1), "a version that is over is let go");
 }

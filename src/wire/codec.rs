@@ -29,8 +29,17 @@ pub enum CodecError {
 const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+    append([FORMAT_BINCODE2, VERSION], value)
+}
+
+/// For the keys of a disk, which begin with a letter for what they are of.
+pub fn encode_behind<T: Serialize>(letter: u8, value: &T) -> Vec<u8> {
+    append([letter, FORMAT_BINCODE2, VERSION], value)
+}
+
+fn append<const N: usize, T: Serialize>(head: [u8; N], value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(USUAL_BYTES);
-    bytes.extend([FORMAT_BINCODE2, VERSION]);
+    bytes.extend(head);
     // Writing to a Vec can't fail, and our types have no serializer that refuses: no maps of unknown length, no flatten.
     bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG).expect("encoding our own types into memory");
     bytes
@@ -68,6 +77,15 @@ pub fn read_bare<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecE
     let (value, used) =
         bincode::serde::decode_from_slice(bytes, config).map_err(|e| CodecError::Malformed(e.to_string()))?;
     Ok((value, bytes.get(used..).unwrap_or_default()))
+}
+
+/// A number or an address off the front of `bytes`: what [`read_bare`] would read, without the way through serde, which costs
+/// several times as much as so small a thing. (What is `Copy` allocates nothing, and needs no limit.)
+#[inline(always)]
+pub fn take_plain<T: bincode::Decode<()> + Copy>(bytes: &mut &[u8]) -> Option<T> {
+    let (value, used) = bincode::decode_from_slice(bytes, CONFIG).ok()?;
+    *bytes = bytes.get(used..)?;
+    Some(value)
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ use crate::model::node::EngineState;
 use crate::model::object::{PlannedFile, PlannedNetwork};
 use crate::model::spec::ServiceSpec;
 use crate::model::task::{Task, TaskStatus};
-use crate::time::{Mono, Now};
+use crate::time::{Mono, Now, sooner};
 use pieces::Pieces;
 use plan::ThisNode;
 use std::cell::Cell;
@@ -292,7 +292,7 @@ impl Worker {
         let wake = self.wake.get().unwrap_or_else(|| self.tasks.values().filter_map(Machine::wake).min());
         self.wake.set(Some(wake));
         let list = self.list.map(|(_, deadline)| deadline);
-        [wake, list, self.list_wake].into_iter().flatten().min()
+        sooner(wake, sooner(list, self.list_wake))
     }
 
     pub fn poll_output(&mut self) -> Option<Output> {

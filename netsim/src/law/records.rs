@@ -2,11 +2,12 @@
 //! a node says of a task. S6: hybrid time is bounded. S3: what was acknowledged is there, or something later.
 
 use super::Breach;
+use foldhash::fast::FixedState;
+use indexmap::IndexMap;
 use peer::law::status_moves_forward;
 use peer::model::record::{Hlc, Key, Stamp, Value};
 use peer::model::task::TaskStatus;
 use peer::time::Wall;
-use std::collections::BTreeMap;
 
 /// As the store orders the versions of a key: a node's removal is final.
 pub type Version = (bool, Stamp);
@@ -17,7 +18,7 @@ pub fn version(value: Option<&Value>, stamp: Stamp) -> Version {
 
 /// What one node was seen to have, within one life of its process or for as long as its disk keeps it.
 #[derive(Debug, Default)]
-pub struct Versions(BTreeMap<Key, Seen>);
+pub struct Versions(IndexMap<Key, Seen, FixedState>);
 
 #[derive(Debug)]
 struct Seen {

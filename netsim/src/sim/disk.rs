@@ -2,25 +2,63 @@
 //! a crash loses the groups that were not acknowledged, but for some that had already arrived.
 
 use super::rng::Rng;
+use foldhash::fast::FixedState;
+use indexmap::{IndexMap, IndexSet};
+use peer::core::Core;
 use peer::core::face::PersistId;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use peer::core::witness::OnDisk;
+use peer::model::record::Record;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 /// What is written once is shared by all that remember it: the disk, its earlier images, and the check of both.
 pub type Blob = Rc<[u8]>;
-pub type Image = BTreeMap<Blob, Blob>;
-pub type Writes = Vec<(Blob, Option<Blob>)>;
+pub type Writes = Rc<[(Blob, Option<Blob>)]>;
 
 /// Images kept for a rewind, one every so often.
 const IMAGE_EVERY_US: u64 = 10_000_000;
 const IMAGES: usize = 12;
+
+/// All that a disk holds at one moment.
+#[derive(Debug, Default, Clone, PartialEq)]
+pub struct Image(IndexMap<Blob, Blob, FixedState>);
+
+impl Image {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn records(&self) -> impl Iterator<Item = Record> {
+        self.0.keys().filter_map(|entry| self.record(&Core::key_on_disk(entry)?))
+    }
+
+    /// As a life begins from it.
+    pub fn to_map(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
+        self.0.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+    }
+
+    pub fn apply(&mut self, writes: &Writes) {
+        for (key, value) in writes.iter() {
+            match value {
+                Some(value) => self.0.insert(key.clone(), value.clone()),
+                None => self.0.swap_remove(key),
+            };
+        }
+    }
+}
+
+impl OnDisk for Image {
+    fn bytes_of(&self, entry: &[u8]) -> Option<&[u8]> {
+        self.0.get(entry).map(Rc::as_ref)
+    }
+}
 
 #[derive(Debug, Default)]
 pub struct Disk {
     image: Image,
     pending: VecDeque<(PersistId, Writes)>,
     /// What was written since somebody last asked; all of it may have changed if nobody has, or since it was put back.
-    touched: Option<BTreeSet<Blob>>,
+    touched: Option<IndexSet<Blob, FixedState>>,
     old: VecDeque<(u64, Image)>,
     keeps_images: bool,
     pub full_until: u64,
@@ -30,20 +68,6 @@ pub struct Disk {
     pub slow_us: u64,
     /// When the last write that was issued will be done: writes end in order.
     pub busy_until: u64,
-}
-
-fn apply(image: &mut Image, touched: &mut Option<BTreeSet<Blob>>, writes: Writes) {
-    for (key, value) in writes {
-        if let Some(touched) = touched
-            && !touched.contains(&key)
-        {
-            touched.insert(key.clone());
-        }
-        match value {
-            Some(value) => drop(image.insert(key, value)),
-            None => drop(image.remove(&key)),
-        }
-    }
 }
 
 impl Disk {
@@ -56,8 +80,8 @@ impl Disk {
     }
 
     /// The keys that were written since the last call, or none if everything may be another than it was.
-    pub fn touched(&mut self) -> Option<BTreeSet<Blob>> {
-        self.touched.replace(BTreeSet::new())
+    pub fn touched(&mut self) -> Option<IndexSet<Blob, FixedState>> {
+        self.touched.replace(IndexSet::default())
     }
 
     pub fn issue(&mut self, id: PersistId, writes: Writes) {
@@ -72,10 +96,15 @@ impl Disk {
                 self.old.pop_front();
             }
         }
-        while self.pending.front().is_some_and(|(first, _)| *first <= id) {
-            if let Some((_, writes)) = self.pending.pop_front() {
-                apply(&mut self.image, &mut self.touched, writes);
-            }
+        while let Some((_, writes)) = self.pending.pop_front_if(|(first, _)| *first <= id) {
+            self.apply(&writes);
+        }
+    }
+
+    fn apply(&mut self, writes: &Writes) {
+        self.image.apply(writes);
+        if let Some(touched) = &mut self.touched {
+            touched.extend(writes.iter().map(|(key, _)| key.clone()));
         }
     }
 
@@ -88,7 +117,7 @@ impl Disk {
     pub fn crash(&mut self, rng: &mut Rng) {
         let arrived = rng.index(self.pending.len() + 1);
         for (_, writes) in self.pending.drain(..).take(arrived).collect::<Vec<_>>() {
-            apply(&mut self.image, &mut self.touched, writes);
+            self.apply(&writes);
         }
         self.busy_until = 0;
         self.has_gap = false;
@@ -116,7 +145,7 @@ mod tests {
     use super::*;
 
     fn put(n: u8) -> Writes {
-        vec![([n].into(), Some([n].into()))]
+        [([n].into(), Some([n].into()))].into()
     }
 
     #[test]
@@ -128,7 +157,7 @@ mod tests {
             }
             disk.complete(PersistId(2), 1);
             disk.crash(&mut Rng::of(seed, "disk"));
-            let kept: Vec<u8> = disk.image().keys().map(|k| k[0]).collect();
+            let kept: Vec<u8> = disk.image().to_map().keys().map(|k| k[0]).collect();
             assert!(kept.len() >= 2 && kept.iter().copied().eq(1..=kept.len() as u8), "{kept:?}");
         }
     }
@@ -141,7 +170,7 @@ mod tests {
             disk.complete(PersistId(u64::from(n)), u64::from(n) * IMAGE_EVERY_US);
         }
         assert!(disk.rewind(5 * IMAGE_EVERY_US, 2 * IMAGE_EVERY_US));
-        assert_eq!(disk.image().len(), 2);
+        assert_eq!(disk.image().to_map().len(), 2);
         assert!(!disk.rewind(5 * IMAGE_EVERY_US, 0), "it was all forgotten");
     }
 }

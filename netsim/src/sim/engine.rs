@@ -51,6 +51,7 @@ impl Kind {
 
 #[derive(Debug, Clone)]
 pub struct Container {
+    id: String,
     pub plan: ContainerPlan,
     pub kind: Kind,
     pub state: ContainerState,
@@ -165,7 +166,7 @@ impl Engine {
     fn snapshot(&self) -> EngineEvent {
         let observed = |(name, c): (&String, &Container)| ObservedContainer {
             name: name.clone(),
-            id: format!("{:x}-{}", c.plan.task.as_u128(), c.plan.attempt),
+            id: c.id.clone(),
             task: c.plan.task,
             attempt: c.plan.attempt,
             state: c.state.clone(),
@@ -484,6 +485,7 @@ impl World {
                 engine.addresses = engine.addresses.wrapping_add(1);
                 let [high, low] = engine.addresses.to_be_bytes();
                 let container = Container {
+                    id: format!("{:x}-{}", plan.task.as_u128(), plan.attempt),
                     kind: Kind::of(&plan.spec.container.image),
                     plan: (**plan).clone(),
                     state: ContainerState::Created,

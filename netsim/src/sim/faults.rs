@@ -1,11 +1,11 @@
 //! Breaking things, as the plan says, and putting them back.
 
-use super::disk::Image;
 use super::plan::{Clogging, Fault};
 use super::trace::Mark;
 use super::world::{Ev, MS, SECOND, World};
 use peer::core::Core;
 use peer::core::face::{Event, Request, RequestId};
+use peer::core::witness::OnDisk;
 use peer::ids::NodeId;
 use peer::model::lease::Electorate;
 use peer::model::record::{Key, Value};
@@ -251,7 +251,7 @@ impl World {
         }
         self.end(n, false, true);
         let now = self.now;
-        let boot = self.boot(n, Image::new(), None);
+        let boot = self.boot(n, Default::default(), None);
         if Core::boot(boot, self.nodes[n].clock.now(now)).is_ok() {
             return self.violate("boot", || format!("n{n} starts without what it promised"));
         }
@@ -398,7 +398,7 @@ impl World {
     /// A majority of every electorate that anyone may go by is left without these; of the one in force, too, which its holder goes
     /// back to if it doesn't hear in time that the next was accepted (seed 30368 of rewind at 600 s).
     fn can_do_without(&self, node: usize, dead: &[usize]) -> bool {
-        let on_disk = |n: &super::world::Node| Core::lease_on_disk(n.disk.image()).map(|d| d.electorate);
+        let on_disk = |n: &super::world::Node| n.disk.image().lease().map(|d| d.electorate);
         let in_use = |n: &super::world::Node| n.core.as_ref().map(|c| c.electorate().clone());
         let known: Vec<Electorate> = self.nodes.iter().flat_map(|n| [on_disk(n), in_use(n)]).flatten().collect();
         let latest = known.iter().map(|e| e.id).max();

@@ -1,5 +1,6 @@
 //! Whole clusters in one process on virtual time: real cores, everything around them simulated, all from one plan.
 
+mod agenda;
 pub mod chaos;
 mod check;
 mod clock;

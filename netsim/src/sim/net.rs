@@ -10,7 +10,6 @@ use peer::core::face::Event;
 use peer::limits::MAX_MESSAGE_BYTES;
 use peer::wire::codec;
 use peer::wire::message::{LeaseMessage, Message};
-use std::rc::Rc;
 
 /// The agent's transport: silence that ends a connection, and how long a handshake may take.
 const IDLE_US: u64 = 15 * SECOND;
@@ -24,13 +23,11 @@ const AGAIN_US: u64 = 8 * SECOND;
 /// Waiting for a connection; beyond it the oldest go.
 const MAX_QUEUED: usize = 1_024;
 
-pub type Bytes = Rc<[u8]>;
-
 #[derive(Debug, Default)]
 enum State {
     #[default]
     Idle,
-    Dialing(Vec<(bool, Bytes)>),
+    Dialing(Vec<(bool, Vec<u8>)>),
     Up {
         /// Which life of the other side it was made with.
         life: u32,
@@ -42,7 +39,7 @@ struct Link {
     state: State,
     epoch: u32,
     /// Sent while the way was cut, to be repeated when it is not.
-    stalled: Vec<Bytes>,
+    stalled: Vec<Vec<u8>>,
     /// When the silence ends it, if nothing is heard before.
     dies_at: Option<u64>,
     /// How many cuts are on this way.
@@ -154,7 +151,6 @@ impl World {
         if self.nodes[from].banned.contains(&self.nodes[to].id) {
             return;
         }
-        let bytes: Bytes = bytes.into();
         match &mut self.net.link(from, to).state {
             State::Up { life } => {
                 let life = *life;
@@ -224,7 +220,7 @@ impl World {
         }
     }
 
-    fn transmit(&mut self, from: usize, to: usize, life: u32, datagram: bool, bytes: Bytes) {
+    fn transmit(&mut self, from: usize, to: usize, life: u32, datagram: bool, bytes: Vec<u8>) {
         if self.nodes[to].life != life || self.nodes[to].core.is_none() {
             self.probes.hit("a link was half open");
             self.doom(from, to, IDLE_US);

@@ -105,8 +105,7 @@ impl Rig {
 
     /// What the next life starts from.
     pub fn disk(&self, node: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
-        let image = self.world.nodes[node].disk.image();
-        image.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
+        self.world.nodes[node].disk.image().to_map()
     }
 
     pub fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {

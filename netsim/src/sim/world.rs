@@ -2,13 +2,14 @@
 //! Everything follows from the plan. What a core asks for is carried out by `net`, `disk`, `engine` and `mesh`; what it
 //! believes is compared with what is true in `check`.
 
+use super::agenda::Agenda;
 use super::check::{Checks, Violation};
 use super::clock::Clock;
-use super::disk::{Disk, Image, Writes};
+use super::disk::{Disk, Writes};
 use super::engine::{Engine, EngineEv};
 use super::hash::Hash;
 use super::mesh::{Clients, Mesh, MeshEv};
-use super::net::{Bytes, Net};
+use super::net::Net;
 use super::operator::Asked;
 use super::plan::Plan;
 use super::probes::Probes;
@@ -21,8 +22,7 @@ use peer::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer::model::container::OpId;
 use peer::model::node::Availability;
 use peer::model::record::{Key, Stamp, Term};
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub enum Ev {
         from: usize,
         to: usize,
         life: u32,
-        bytes: Bytes,
+        bytes: Vec<u8>,
     },
     Dialed {
         from: usize,
@@ -106,30 +106,6 @@ pub enum Ev {
     Tick,
 }
 
-/// In a box: a heap moves what it holds about.
-struct Entry {
-    at: u64,
-    seq: u64,
-    ev: Box<Ev>,
-}
-
-impl PartialEq for Entry {
-    fn eq(&self, other: &Self) -> bool {
-        (self.at, self.seq) == (other.at, other.seq)
-    }
-}
-impl Eq for Entry {}
-impl PartialOrd for Entry {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for Entry {
-    fn cmp(&self, other: &Self) -> Ordering {
-        (other.at, other.seq).cmp(&(self.at, self.seq))
-    }
-}
-
 pub struct Node {
     pub id: NodeId,
     pub core: Option<Core>,
@@ -183,8 +159,7 @@ pub struct World {
     pub now: u64,
     pub plan: Plan,
     pub cluster: ClusterId,
-    heap: BinaryHeap<Entry>,
-    seq: u64,
+    agenda: Agenda<Ev>,
     pub nodes: Vec<Node>,
     pub by_id: BTreeMap<NodeId, usize>,
     /// Whose machine was lost, and is another by now.
@@ -295,8 +270,7 @@ impl World {
         Self {
             now: 0,
             cluster: ClusterId::from_u128(rng.draw_u128()),
-            heap: BinaryHeap::new(),
-            seq: 0,
+            agenda: Agenda::new(),
             by_id,
             replaced: Vec::new(),
             net: Net::new(nodes.len(), seed, weather.loss_permille),
@@ -339,17 +313,16 @@ impl World {
     }
 
     pub fn push_at(&mut self, at: u64, ev: Ev) {
-        self.seq += 1;
-        self.heap.push(Entry { at: at.max(self.now), seq: self.seq, ev: Box::new(ev) });
+        self.push_in(at.saturating_sub(self.now), ev);
     }
 
     pub fn push_in(&mut self, after: u64, ev: Ev) {
-        self.push_at(self.now + after, ev);
+        self.agenda.put(self.now, after, ev);
     }
 
     /// What a node has said and nobody has heard yet, nobody will: the machine in its place may not be taken for the author.
     pub fn forget_in_flight(&mut self, sender: usize) {
-        self.heap.retain(|entry| !matches!(*entry.ev, Ev::Deliver { from, .. } if from == sender));
+        self.agenda.cancel(|ev| matches!(*ev, Ev::Deliver { from, .. } if from == sender));
     }
 
     pub fn index_of(&self, node: NodeId) -> Option<usize> {
@@ -367,19 +340,19 @@ impl World {
 
     /// One event; false if there is none left.
     pub fn advance(&mut self) -> bool {
-        let Some(Entry { at, ev, .. }) = self.heap.pop() else { return false };
+        self.advance_until(u64::MAX)
+    }
+
+    fn advance_until(&mut self, end: u64) -> bool {
+        let Some((at, ev)) = self.agenda.take_next(end) else { return false };
         self.now = at;
-        self.step(*ev);
+        self.step(ev);
         true
     }
 
     /// All that happens up to this instant.
     pub(super) fn run_to(&mut self, end: u64) {
-        while self.violation.is_none() && self.heap.peek().is_some_and(|entry| entry.at <= end) {
-            let Some(Entry { at, ev, .. }) = self.heap.pop() else { break };
-            self.now = at;
-            self.step(*ev);
-        }
+        while self.violation.is_none() && self.advance_until(end) {}
         self.now = end;
     }
 
@@ -415,7 +388,7 @@ impl World {
                 let banned = self.nodes[to].banned.contains(&self.nodes[from].id);
                 if self.nodes[to].life == life && !self.nodes[from].gone && !banned {
                     let from = self.nodes[from].id;
-                    self.feed(to, Event::Message { from, bytes: bytes.to_vec() });
+                    self.feed(to, Event::Message { from, bytes });
                 }
             }
             Ev::Dialed { from, to, epoch, began } => self.dialed(from, to, epoch, began),
@@ -494,7 +467,7 @@ impl World {
         }
         self.nodes[n].put_back = false;
         self.check_boot(n);
-        let image = self.nodes[n].disk.image().clone();
+        let image = self.nodes[n].disk.image().to_map();
         let first = if image.is_empty() { self.nodes[n].first.clone() } else { None };
         let boot = self.boot(n, image, first);
         let node = &mut self.nodes[n];
@@ -526,7 +499,7 @@ impl World {
     }
 
     /// What a life of the node starts from.
-    pub fn boot(&mut self, n: usize, durable: Image, first: Option<FirstBoot>) -> Boot {
+    pub fn boot(&mut self, n: usize, durable: BTreeMap<Vec<u8>, Vec<u8>>, first: Option<FirstBoot>) -> Boot {
         Boot {
             cluster: self.cluster,
             node: self.nodes[n].id,
@@ -536,7 +509,7 @@ impl World {
             agent_version: "sim".to_owned(),
             timing: self.timing(),
             delivers: true,
-            durable: durable.into_iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect(),
+            durable,
             first,
             keep: if self.gauge.is_some() { gauge::keep_once } else { Arc::new },
         }

@@ -5,6 +5,7 @@ use super::World;
 use crate::sim::disk::{Image, Writes};
 use peer::core::Core;
 use peer::core::face::PersistId;
+use peer::core::witness::OnDisk;
 use std::collections::VecDeque;
 
 /// What one node's disk must hold, told by what was issued and acknowledged alone.
@@ -12,15 +13,6 @@ use std::collections::VecDeque;
 pub struct Ledger {
     acknowledged: Image,
     issued: VecDeque<(PersistId, Writes)>,
-}
-
-fn apply(image: &mut Image, writes: &Writes) {
-    for (key, value) in writes {
-        match value {
-            Some(value) => drop(image.insert(key.clone(), value.clone())),
-            None => drop(image.remove(key)),
-        }
-    }
 }
 
 impl Ledger {
@@ -31,7 +23,7 @@ impl Ledger {
     /// This one is durable, and with it all before it.
     pub fn acknowledge(&mut self, id: PersistId) {
         while let Some((_, writes)) = self.issued.pop_front_if(|(first, _)| *first <= id) {
-            apply(&mut self.acknowledged, &writes);
+            self.acknowledged.apply(&writes);
         }
     }
 
@@ -45,7 +37,7 @@ impl Ledger {
         let mut fits = prefix == *image;
         for (_, writes) in self.issued.drain(..) {
             if !fits {
-                apply(&mut prefix, &writes);
+                prefix.apply(&writes);
                 fits = prefix == *image;
             }
         }
@@ -75,7 +67,7 @@ impl World {
         let Some(held) = Core::acknowledged_in(bytes) else { return };
         let image = self.nodes[n].disk.image();
         // A log of which nothing is left is not on the disk any more.
-        let on_disk = |log| Core::log_on_disk(image, log);
+        let on_disk = |log| image.log(log);
         let wrong = held.iter().find(|(log, number)| on_disk(**log).is_some_and(|disk| disk < **number));
         if let Some((log, number)) = wrong {
             let text = format!("n{n} acknowledges {number} of {log:?} while its disk has {:?}", on_disk(*log));

@@ -4,6 +4,7 @@
 use super::World;
 use crate::sim::trace::Mark;
 use peer::core::Core;
+use peer::core::witness::OnDisk;
 use peer::ids::NodeId;
 use peer::model::record::Term;
 
@@ -42,7 +43,7 @@ impl World {
         let Some(ballot) = Core::promise_in(to, bytes) else { return };
         let breach = self.check.grants[n].sends(n, ballot);
         self.judge(breach);
-        let promised = Core::lease_on_disk(self.nodes[n].disk.image()).map(|durable| durable.promised);
+        let promised = self.nodes[n].disk.image().lease().map(|durable| durable.promised);
         if promised.is_none_or(|promised| promised < ballot) {
             self.violate("L4", || format!("n{n} promises {} while its disk says {promised:?}", ballot.round));
         }

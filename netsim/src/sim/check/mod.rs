@@ -22,11 +22,12 @@ use crate::law::rollout::Budgets;
 use peer::core::Core;
 use peer::core::face::RequestId;
 use peer::ids::{NodeId, ServiceId, TaskId};
-use peer::model::record::{Hlc, Key, Stamp};
+use peer::model::record::{Hlc, Key, Record, Stamp};
 use peer::model::rollout::Rollout;
 use peer::model::task::TaskStatus;
 use peer::wire::message::Digest;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
@@ -76,6 +77,8 @@ pub struct Checks {
     pub(in crate::sim) durable: Vec<Versions>,
     /// What [`Core::changes`] said when a node's records were last looked at.
     looked: Vec<Option<u64>>,
+    /// And what they were, by key.
+    records: Vec<Vec<Arc<Record>>>,
     /// Up to which of each author's numbers a node's claims were looked at.
     claims: Vec<Digest>,
     /// Every write: its key, its stamp, and whether it is final.
@@ -123,6 +126,7 @@ impl Checks {
             versions: (0..nodes).map(|_| Versions::default()).collect(),
             durable: (0..nodes).map(|_| Versions::default()).collect(),
             looked: vec![None; nodes],
+            records: vec![Vec::new(); nodes],
             claims: vec![Digest::new(); nodes],
             written: BTreeMap::new(),
             tombstones: Tombstones::default(),
@@ -219,5 +223,6 @@ impl World {
         self.check.claims[n].clear();
         self.check.lives[n].clear();
         self.check.looked[n] = None;
+        self.check.records[n].clear();
     }
 }

@@ -7,11 +7,13 @@ use super::World;
 use crate::law::Breach;
 use crate::law::records::{covers, goes_back, runs_ahead, version};
 use peer::core::Core;
+use peer::core::witness::OnDisk;
 use peer::ids::NodeId;
 use peer::limits::MAX_CLOCK_DRIFT;
 use peer::model::record::{Hlc, Key, Record, Stamp, Value};
 use peer::time::Wall;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// More than any run counts hybrid time up without its clock: a step a write, sixteen milliseconds a life.
@@ -31,7 +33,15 @@ impl World {
         let seen = &mut self.check.versions[n];
         let mut wrong = None;
         let mut collected = 0;
-        for r in core.records() {
+        let records = &mut self.check.records[n];
+        let mut before = std::mem::replace(records, Vec::with_capacity(core.len())).into_iter().peekable();
+        for r in core.shared_records() {
+            while before.next_if(|old| !Arc::ptr_eq(old, r) && old.key <= r.key).is_some() {}
+            if let Some(judged) = before.next_if(|old| Arc::ptr_eq(old, r)) {
+                records.push(judged);
+                continue;
+            }
+            records.push(r.clone());
             wrong = seen.see(&r.key, version(r.value.as_ref(), r.stamp), r.value.is_none());
             wrong = wrong.or_else(|| runs_ahead(&r.key, r.stamp, furthest));
             if wrong.is_some() {
@@ -147,15 +157,15 @@ impl World {
         let mut wrong = None;
         match touched {
             None => {
-                for r in Core::records_on_disk(image) {
+                for r in image.records() {
                     wrong = wrong.or(durable.see(&r.key, version(r.value.as_ref(), r.stamp), r.value.is_none()));
                 }
-                let there = |key: &Key| Core::record_on_disk(image, key).is_some();
+                let there = |key: &Key| image.record(key).is_some();
                 wrong = wrong.or_else(|| durable.lost(there, |key| tombstones.last(key, id), may_go));
             }
             Some(touched) => {
                 for key in touched.iter().filter_map(|key| Core::key_on_disk(key)) {
-                    let breach = match Core::record_on_disk(image, &key) {
+                    let breach = match image.record(&key) {
                         Some(r) => durable.see(&key, version(r.value.as_ref(), r.stamp), r.value.is_none()),
                         None => durable.is_gone(&key, tombstones.last(&key, id), &may_go),
                     };
@@ -170,7 +180,7 @@ impl World {
     pub(in crate::sim) fn forget_unsaid(&mut self, n: usize) {
         let id = self.nodes[n].id;
         self.check.said.retain(|_, status| status.node != id);
-        for record in Core::records_on_disk(self.nodes[n].disk.image()) {
+        for record in self.nodes[n].disk.image().records() {
             if let Some(Value::TaskStatus(status)) = record.value.filter(|_| record.stamp.author == id) {
                 self.check.said.insert(status.task, status);
             }
@@ -181,7 +191,7 @@ impl World {
     pub(in crate::sim) fn check_booted(&mut self, n: usize) {
         self.check_disk(n);
         let Some(core) = self.nodes[n].core.as_ref() else { return };
-        let forgot = Core::records_on_disk(self.nodes[n].disk.image()).find(|r| {
+        let forgot = self.nodes[n].disk.image().records().find(|r| {
             let held = core.store().record(&r.key).map(|held| version(held.value.as_ref(), held.stamp));
             held.is_none_or(|held| held < version(r.value.as_ref(), r.stamp))
         });
@@ -195,7 +205,7 @@ impl World {
         let electorate = core.electorate();
         let has = |voter: &NodeId| {
             let Some(o) = self.index_of(*voter) else { return true };
-            let held = Core::record_on_disk(self.nodes[o].disk.image(), &key);
+            let held = self.nodes[o].disk.image().record(&key);
             self.nodes[o].lost_disk || covers(held.map(|r| version(r.value.as_ref(), r.stamp)), index)
         };
         let holders: Vec<_> = electorate.voters.iter().copied().filter(has).collect();
@@ -214,7 +224,7 @@ impl World {
 
     /// Taken without a majority: it is on the disk of who took it, and reaches the others when that can.
     pub(in crate::sim) fn kept(&mut self, n: usize, key: Key, index: Hlc) {
-        let held = Core::record_on_disk(self.nodes[n].disk.image(), &key);
+        let held = self.nodes[n].disk.image().record(&key);
         if !covers(held.map(|r| version(r.value.as_ref(), r.stamp)), index) {
             self.violate("S3", || format!("n{n} has taken {key:?} as pending, which isn't on its disk"));
         }

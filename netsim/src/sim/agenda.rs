@@ -1,0 +1,87 @@
+//! What is yet to happen, in the order of true time; what is due at one instant in the order in which it was put.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// Most of what happens was put on the agenda a moment before, and most of what stands on it (a plan's faults, timeouts) is far
+/// off: the former has a heap of its own, which stays small.
+const SOON_US: u64 = 250_000;
+
+/// When and the how manieth in one number, and where the event lies.
+type Heap = BinaryHeap<Reverse<(u128, usize)>>;
+
+pub struct Agenda<E> {
+    soon: Heap,
+    later: Heap,
+    /// Apart from the heaps, which move what they hold about.
+    events: Vec<Option<E>>,
+    vacant: Vec<usize>,
+    count: u64,
+}
+
+impl<E> Agenda<E> {
+    pub fn new() -> Self {
+        Self { soon: Heap::new(), later: Heap::new(), events: Vec::new(), vacant: Vec::new(), count: 0 }
+    }
+
+    #[inline]
+    pub fn put(&mut self, now: u64, after: u64, event: E) {
+        let place = self.reserve(now, after);
+        self.events[place] = Some(event);
+    }
+
+    fn reserve(&mut self, now: u64, after: u64) -> usize {
+        let place = self.vacant.pop().unwrap_or_else(|| {
+            self.events.push(None);
+            self.events.len() - 1
+        });
+        self.count += 1;
+        let heap = if after < SOON_US { &mut self.soon } else { &mut self.later };
+        heap.push(Reverse((u128::from(now + after) << 64 | u128::from(self.count), place)));
+        place
+    }
+
+    /// The next event and its time, unless that is after `end`.
+    #[inline]
+    pub fn take_next(&mut self, end: u64) -> Option<(u64, E)> {
+        loop {
+            let heap = if self.soon.peek() > self.later.peek() { &mut self.soon } else { &mut self.later };
+            let &Reverse((order, place)) = heap.peek()?;
+            let at = (order >> 64) as u64;
+            if at > end {
+                return None;
+            }
+            heap.pop();
+            self.vacant.push(place);
+            if let Some(event) = self.events[place].take() {
+                return Some((at, event));
+            }
+        }
+    }
+
+    pub fn cancel(&mut self, is_void: impl Fn(&E) -> bool) {
+        for event in &mut self.events {
+            event.take_if(|event| is_void(event));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_come_by_their_time_and_then_as_they_were_put_however_far_off_they_were() {
+        let mut agenda = Agenda::new();
+        agenda.put(0, SOON_US + 1, "last");
+        agenda.put(0, SOON_US, "second");
+        agenda.put(0, 7, "void");
+        agenda.put(0, 5, "first");
+        assert_eq!(agenda.take_next(4), None);
+        assert_eq!(agenda.take_next(5), Some((5, "first")));
+        agenda.cancel(|event| *event == "void");
+        agenda.put(5, SOON_US - 5, "third");
+        let rest: Vec<_> = std::iter::from_fn(|| agenda.take_next(u64::MAX)).collect();
+        assert_eq!(rest, [(SOON_US, "second"), (SOON_US, "third"), (SOON_US + 1, "last")]);
+    }
+}
