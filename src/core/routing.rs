@@ -13,7 +13,7 @@ pub(super) struct Routes {
     pub applied: u64,
     me: NodeId,
     router: Router,
-    /// Those that a table may lead to: what is said to run, and what has an address here. News of any other changes no table.
+    /// Those that a table may lead to: this node's, and of the others what is wanted and runs. News of any other changes no table.
     tasks: BTreeSet<(ServiceId, TaskId)>,
     service_of: BTreeMap<TaskId, ServiceId>,
     dirty: BTreeSet<ServiceId>,
@@ -44,7 +44,7 @@ impl Routes {
         }
     }
 
-    /// Its record, its status or its container's address is another, or is no more.
+    /// Its record or its status is another, or is no more.
     pub fn task_changed(&mut self, id: TaskId, store: &Store) {
         let task = store.task(id);
         let was = match task {
@@ -53,12 +53,7 @@ impl Routes {
         };
         self.dirty.extend(was.filter(|service| self.tasks.remove(&(*service, id))));
         let Some(task) = task else { return };
-        let runs = store.status_of(task).is_some_and(|status| status.phase == TaskPhase::Running);
-        let matters = match task.node == Some(self.me) {
-            true => runs || self.addresses.contains_key(&id),
-            false => runs && task.desired.is_live(),
-        };
-        if matters {
+        if task.node == Some(self.me) || routes::is_routable(task, store.status_of(task), Liveness::Alive) {
             self.tasks.insert((task.service, id));
             self.dirty.insert(task.service);
         }
@@ -187,7 +182,7 @@ impl Core {
         let changed: Vec<TaskId> = old.keys().chain(self.routes.addresses.keys()).filter(changed).copied().collect();
         self.routes.ended = true;
         for task in changed {
-            self.routes.task_changed(task, &self.store);
+            self.routes.dirty.extend(self.routes.service_of.get(&task));
         }
     }
 

@@ -311,7 +311,7 @@ fn whoever_foca_shuffles_is_found_where_he_is() {
     }
     assert!((1..200).all(|n| swim.find(id(n)).unwrap().id().node == id(n)));
     assert!(swim.find(id(200)).is_none());
-    let some: BTreeSet<NodeId> = (150..260).map(id).collect();
+    let some: Vec<NodeId> = (150..260).map(id).collect();
     let found: Vec<NodeId> = swim.find_all(&some).map(|member| member.id().node).collect();
     let listed: Vec<NodeId> =
         swim.members().map(|member| member.id().node).filter(|node| some.contains(node)).collect();

@@ -73,9 +73,8 @@ impl ServicePlan<'_> {
     /// What went well again long ago is no reason to crowd the other nodes.
     pub(super) fn failures_by_node(&self, revision: RevisionId) -> BTreeMap<NodeId, u32> {
         let mut failures = BTreeMap::new();
-        for task in self.tasks.all().filter(|t| t.revision == revision) {
-            if let (Some(node), Some(status)) = (task.node, self.tasks.status(task.id))
-                && status.own_failures() > 0
+        for (task, status) in self.tasks.failed().filter(|(task, _)| task.revision == revision) {
+            if let Some(node) = task.node
                 && (status.phase >= TaskPhase::Failed || self.now.wall.since(status.since) < AVOIDED_FOR)
             {
                 *failures.entry(node).or_default() += 1;

@@ -4,6 +4,7 @@
 use super::Change;
 use crate::ids::TaskId;
 use crate::model::task::{Task, TaskStatus};
+use std::cell::OnceCell;
 use std::ops::Index;
 
 pub(super) struct Tasks<'a> {
@@ -11,6 +12,8 @@ pub(super) struct Tasks<'a> {
     entries: Vec<Entry<'a>>,
     /// Those that have a record, and are to have none.
     removed: Vec<TaskId>,
+    /// Asked for with each task that is placed, and no plan changes it.
+    failed: OnceCell<Vec<&'a TaskStatus>>,
 }
 
 struct Entry<'a> {
@@ -46,7 +49,7 @@ impl<'a> Tasks<'a> {
             recorded.iter().map(|&(task, status)| Entry { id: task.id, status, version: Version::Recorded(task) });
         let mut entries: Vec<Entry> = entries.collect();
         entries.sort_unstable_by_key(|entry| entry.id);
-        Self { entries, removed: Vec::new() }
+        Self { entries, removed: Vec::new(), failed: OnceCell::new() }
     }
 
     /// In the order of their ids.
@@ -65,6 +68,13 @@ impl<'a> Tasks<'a> {
 
     pub fn status(&self, id: TaskId) -> Option<&'a TaskStatus> {
         self.entries[self.find(id).ok()?].status
+    }
+
+    /// Those of which some attempt has ended by itself.
+    pub fn failed(&self) -> impl Iterator<Item = (&Task, &TaskStatus)> {
+        let statuses = self.entries.iter().filter_map(|entry| entry.status);
+        let failed = self.failed.get_or_init(|| statuses.filter(|status| status.own_failures() > 0).collect());
+        failed.iter().filter_map(|status| Some((self.get(status.task)?, *status)))
     }
 
     /// A new one, or another version of one that is there.

@@ -508,7 +508,7 @@ impl Store {
 
     /// Persists these records (those that are still current) and how far their logs, and `moved`, are held here.
     fn commit(&mut self, records: &[Arc<Record>], mut moved: BTreeSet<Log>) {
-        let current = records.iter().filter(|r| self.records.get(&r.key).is_some_and(|held| held.place() == r.place()));
+        let current = records.iter().filter(|r| self.records.get(&r.key).is_some_and(|held| Arc::ptr_eq(held, r)));
         let mut writes: Vec<_> = current.map(|r| (disk_record_key(&r.key), Some(codec::encode(r.as_ref())))).collect();
         moved.extend(self.emptied.drain(..));
         for log in &moved {

@@ -51,7 +51,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// `seed` is drawn at random, so that nobody knows which keys collide.
+    /// `seed` is drawn at random, so that no choice of names makes keys collide in every life. It is no secret from members, who are trusted.
     pub fn new(seed: u64) -> Self {
         let hasher = FixedState::with_seed(seed);
         Self { hasher, all: HashTable::new(), live: Default::default(), tombstones: Ordered::new() }

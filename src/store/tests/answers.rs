@@ -254,3 +254,21 @@ fn who_passes_on_what_we_wrote_is_not_taken_to_hold_what_we_wrote_since() {
     assert!(store.peer_holds(voter, author, first));
     assert!(!store.peer_holds(voter, author, store.own_seq()));
 }
+
+/// No honest node gives two records one number. If one does, the disk must not end with the one that lost.
+#[test]
+fn of_two_records_in_one_place_the_disk_gets_the_one_that_is_held() {
+    let mut net = Net::new(2);
+    let first = fact_of(1_000, 1, net.now());
+    let buried = Record { value: None, ..fact_of(1_000, 1, net.now()) };
+    let (base, upto) = (Digest::from([(first.place().0, 0)]), Digest::from([first.place()]));
+    let records = vec![first, buried.clone()];
+    net.wires.push((
+        node(2),
+        node(1),
+        Message::Delta { nonce: 0, scope: Scope::All, base, records, upto, more: false },
+    ));
+    net.deliver_all();
+    net.restart(node(1));
+    assert_eq!(net.stores[&node(1)].record(&buried.key), Some(&buried));
+}
