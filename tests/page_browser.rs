@@ -423,7 +423,8 @@ async fn the_page_finds_its_agent_again_after_a_restart() {
     browser.until("how to change it", "document.body.innerText.includes('peer dashboard')").await;
     browser.open(&format!("http://{addr}/#token={fresh}")).await;
     browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    browser.until("the form", "document.querySelector('form[aria-label=Scale] input')").await;
+    // That of before the token may stand a moment longer, with a button that does nothing.
+    browser.until("the form", "document.querySelector('form[aria-label=Scale] button:enabled')").await;
     browser.enter("form[aria-label=Scale] input", "1").await;
     browser.click("form[aria-label=Scale] button").await;
     browser
