@@ -198,11 +198,12 @@ impl World {
     }
 
     /// Logs of which only tombstones are left, of an age that not all clocks agree on: those that run ahead, or once did
-    /// before they were set back (seed 20148 of swarm at 600 s), have collected them, those that are behind will.
+    /// before they were set back (seed 20148 of swarm at 600 s), have collected them, those that are behind will. The clocks of the
+    /// dead count too: who joined after one had collected, and read the log from it, never gets them.
     fn waning(&self, live: &[(usize, &Core)]) -> BTreeSet<Log> {
         let retention = self.timing().tombstone_retention;
         let wall = |n: usize| self.nodes[n].clock.now(self.now).wall;
-        let latest = live.iter().map(|(n, _)| self.nodes[*n].clock.latest_wall(self.now)).max().unwrap_or(Wall(0));
+        let latest = self.nodes.iter().map(|node| node.clock.latest_wall(self.now)).max().unwrap_or(Wall(0));
         let mut alive = BTreeSet::new();
         let mut disputed = BTreeSet::new();
         for (n, core) in live {
