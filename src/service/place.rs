@@ -57,7 +57,7 @@ impl ServicePlan<'_> {
             && self.fits_as(Desired::Ready, successor, placer)
     }
 
-    fn asks_for_other_than(&self, old: &Task, spec: &ServiceSpec) -> bool {
+    pub(super) fn asks_for_other_than(&self, old: &Task, spec: &ServiceSpec) -> bool {
         self.specs.get(&old.revision).is_some_and(|has| spec.needs_replacement(has))
     }
 
@@ -81,6 +81,24 @@ impl ServicePlan<'_> {
             }
         }
         failures
+    }
+
+    /// Holders that didn't know of each other may have given one port of a node to two slots. The task that came second would be
+    /// refused by the engine for ever, and its claim would keep the other from being updated there: its slot waits for a place instead.
+    pub(super) fn give_up_crowded_out(&mut self) {
+        let ports = |task: &Task| {
+            let ports = self.specs.get(&task.revision).into_iter().flat_map(|spec| spec.host_ports());
+            ports.filter(|port| port.published != 0).map(|port| (port.protocol, port.published))
+        };
+        let is_crowded_out = |task: &Task| {
+            let beside = || self.tasks.live().filter(|t| t.node == task.node && t.slot != task.slot && self.serves(t));
+            ports(task).any(|port| beside().flat_map(ports).any(|taken| taken == port))
+        };
+        let refused = self.tasks.failed().filter(|(t, s)| t.desired.is_live() && s.phase == TaskPhase::Rejected);
+        let out: Vec<TaskId> = refused.filter(|(task, _)| is_crowded_out(task)).map(|(task, _)| task.id).collect();
+        for id in out {
+            self.raise(id, Desired::Shutdown, "another task has its port on this node");
+        }
     }
 
     pub(super) fn place_waiting(&mut self, placer: &mut Placer) {

@@ -36,7 +36,7 @@ enum Cause {
     Updated,
     Drained,
     Unfit(String),
-    /// Its release is paused for failing, and what ran before is known.
+    /// It fails while a rollout is paused, and doesn't run what ran before that.
     FailingRelease,
     FailingHere,
 }
@@ -67,6 +67,7 @@ impl ServicePlan<'_> {
         }
         self.give_up_lost(slots, memory);
         self.give_up_undone();
+        self.give_up_crowded_out();
         // What fills a slot takes its place in the budget before another is stopped.
         let mut by_slot = self.slot_tasks(slots, memory);
         self.fill(&mut by_slot, memory, placer, new_id);
@@ -318,8 +319,11 @@ impl ServicePlan<'_> {
         }
         let failing = status.is_some_and(|s| s.phase >= TaskPhase::Failed);
         if let Some(rollout) = paused {
-            let unproven = task.in_rollout && task.revision != self.revision_to_make();
-            if failing && unproven && rollout.from.is_some() {
+            // Also what an earlier rollout has left, which this one was to replace and now never will.
+            let before = self.revision_to_make();
+            let is_left_over = || self.specs.get(&before).is_some_and(|spec| self.asks_for_other_than(task, spec));
+            let unproven = || task.revision != before && (task.in_rollout || is_left_over());
+            if failing && unproven() && rollout.from.is_some() {
                 return Some(Cause::FailingRelease);
             }
         }

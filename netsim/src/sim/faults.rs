@@ -232,6 +232,10 @@ impl World {
         } else if self.nodes[n].is_refused {
             self.wipe(n, SECOND);
             if self.nodes[n].is_refused {
+                // While it leads no voter is added that could take its place (docs/operations.md).
+                if self.healed && self.holder() == Some(n) {
+                    self.restart(n, SECOND);
+                }
                 self.disturb(SECOND);
                 self.push_in(SECOND, Ev::End(number));
             }
@@ -380,6 +384,22 @@ impl World {
             let request = Request::RemoveNode { id, force: true };
             self.feed(node, Event::Request { id: RequestId(self.next_request), request });
         }
+    }
+
+    /// Who is removed hears of it by being turned away. One whose disk was put back to before any of the present members joined has
+    /// nobody to call, and nobody calls it any more: its operator switches it off.
+    pub(super) fn switch_off_stranded(&mut self) {
+        let is_stranded = |(n, core): &(usize, &Core)| {
+            let node = &self.nodes[*n];
+            let mut others = self.nodes.iter().filter(|other| other.id != node.id && !other.gone).peekable();
+            node.lost_disk
+                && others.peek().is_some()
+                && others.all(|other| other.banned.contains(&node.id) && core.life(other.id).is_none())
+        };
+        let Some((n, _)) = self.live().find(is_stranded) else { return };
+        self.trace.say(self.now, Some(n), || "was removed, knows nobody, and is switched off".to_owned());
+        self.nodes[n].gone = true;
+        self.end(n, false, true);
     }
 
     /// What it forgets takes all others to tell, or enough of those that are certain; some of all are lost for good without an

@@ -445,6 +445,7 @@ impl World {
             self.heal();
         } else if self.healed {
             self.remove_replaced();
+            self.switch_off_stranded();
             self.look_whether_settled();
         }
     }
