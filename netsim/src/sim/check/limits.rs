@@ -4,24 +4,32 @@ use super::World;
 use peer::core::face::{PersistId, RequestId};
 use peer::limits::{MAX_GOSSIP_PACKET_BYTES, MAX_MESSAGE_BYTES, MAX_REVISIONS};
 use peer::model::container::OpId;
-use std::collections::BTreeMap;
+use peer::store::Store;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// What a message adds around a packet of membership.
 const ENVELOPE_BYTES: usize = 16;
+
+/// The most revisions of one service that are kept though no task was made of them.
+fn longest_history(store: &Store) -> usize {
+    let in_use: BTreeSet<_> = store.tasks().map(|task| task.revision).collect();
+    let mut of_service: BTreeMap<_, usize> = BTreeMap::new();
+    // Those of an earlier service of its name go when its last tasks have.
+    let is_own = |service, revision| store.service(service).is_none_or(|s| !s.is_of_earlier(revision));
+    for (service, _) in store.all_revisions().filter(|(service, id)| is_own(*service, *id) && !in_use.contains(id)) {
+        *of_service.entry(service).or_default() += 1;
+    }
+    of_service.into_values().max().unwrap_or(0)
+}
 
 impl World {
     pub(super) fn check_sizes(&mut self, n: usize) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let over = core.sizes().into_iter().find(|(_, size, most)| size > most);
-        let mut of_service: BTreeMap<_, usize> = BTreeMap::new();
-        // Those of an earlier service of its name go when its last tasks have.
-        let is_own = |service, revision| core.store().service(service).is_none_or(|s| !s.is_of_earlier(revision));
-        for (service, _) in core.store().all_revisions().filter(|(service, revision)| is_own(*service, *revision)) {
-            *of_service.entry(service).or_default() += 1;
-        }
-        // The holder clears away; what was added meanwhile, and what tasks still run, comes on top.
+        // Only a holder clears away, and the others come to hold what it does (S1). What was added since its last plan comes on top.
         let most = 2 * MAX_REVISIONS;
-        let revisions = of_service.into_values().max().filter(|count| *count > most);
+        let decides = core.decides(self.nodes[n].clock.now(self.now).mono);
+        let revisions = decides.then(|| longest_history(core.store())).filter(|count| *count > most);
         if let Some((what, size, most)) = over.or(revisions.map(|count| ("revisions of a service", count, most))) {
             self.violate("limit", || format!("n{n}: {size} {what}, at most {most} are allowed"));
         }
