@@ -1,17 +1,18 @@
 //! Across all areas: every queue and table stays within its bound, and nothing is asked or answered twice.
 
 use super::World;
+use peer::core::Core;
 use peer::core::face::{PersistId, RequestId};
 use peer::limits::{MAX_GOSSIP_PACKET_BYTES, MAX_MESSAGE_BYTES, MAX_REVISIONS};
 use peer::model::container::OpId;
-use peer::store::Store;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a message adds around a packet of membership.
 const ENVELOPE_BYTES: usize = 16;
 
 /// The most revisions of one service that are kept though no task was made of them.
-fn longest_history(store: &Store) -> usize {
+fn longest_history(core: &Core) -> usize {
+    let store = core.store();
     let in_use: BTreeSet<_> = store.tasks().map(|task| task.revision).collect();
     let mut of_service: BTreeMap<_, usize> = BTreeMap::new();
     // Those of an earlier service of its name go when its last tasks have.
@@ -29,7 +30,7 @@ impl World {
         // Only a holder clears away, and the others come to hold what it does (S1). What was added since its last plan comes on top.
         let most = 2 * MAX_REVISIONS;
         let decides = core.decides(self.nodes[n].clock.now(self.now).mono);
-        let revisions = decides.then(|| longest_history(core.store())).filter(|count| *count > most);
+        let revisions = decides.then(|| longest_history(core)).filter(|count| *count > most);
         if let Some((what, size, most)) = over.or(revisions.map(|count| ("revisions of a service", count, most))) {
             self.violate("limit", || format!("n{n}: {size} {what}, at most {most} are allowed"));
         }
