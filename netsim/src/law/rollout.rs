@@ -60,6 +60,7 @@ pub struct Budgets {
     disrupted: BTreeMap<(ServiceId, Slot), u64>,
     /// Tasks that were let go with their slot, and those that they replaced.
     given_up: BTreeSet<TaskId>,
+    called_off: BTreeSet<TaskId>,
 }
 
 impl Budgets {
@@ -89,7 +90,8 @@ impl Budgets {
     pub fn stopped(&mut self, task: &Task, now: u64, is_over: impl FnMut(ServiceId, Slot) -> bool) -> Vec<Breach> {
         let Some(policy) = self.policies.get(&task.service).copied() else { return Vec::new() };
         let parallelism = policy.parallelism;
-        if task.replaces.iter().chain([&task.id]).any(|id| self.given_up.contains(id)) {
+        let is_given_up = task.replaces.iter().chain([&task.id]).any(|id| self.given_up.contains(id));
+        if is_given_up || self.called_off.contains(&task.id) {
             return Vec::new();
         }
         let mut found = Vec::new();
@@ -119,6 +121,12 @@ impl Budgets {
         if LET_GO.contains(&task.message.as_str()) {
             self.given_up.extend(task.replaces.into_iter().chain([task.id]));
         }
+    }
+
+    /// A successor is told to stop by a holder who has heard neither of it nor of what it was to replace that it serves. It may
+    /// come up while the order travels; to rule that out, a mended release would have to wait until the bad one has timed out.
+    pub fn called_off(&mut self, successor: TaskId) {
+        self.called_off.insert(successor);
     }
 
     /// Slots that are served again, or whose replacement failed, or that are wanted no more, count no longer.

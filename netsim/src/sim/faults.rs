@@ -415,6 +415,15 @@ impl World {
         self.live().any(|(other, _)| other != node && self.net.is_cut_any(node, other))
     }
 
+    /// The same where the holder is down for a while, and neither this disk nor that of any node that runs knows of its term.
+    pub(super) fn last_term_is_down_with_its_holder(&self, node: usize) -> bool {
+        let Some((term, holder)) = self.check.holders.last() else { return false };
+        let holder = &self.nodes[holder];
+        let comes_back = holder.id == term.node && holder.core.is_none() && !holder.gone && !holder.put_back;
+        let knows = |n: usize| self.nodes[n].disk.image().lease().is_some_and(|lease| lease.promised >= term);
+        comes_back && !knows(node) && !self.live().any(|(other, _)| knows(other))
+    }
+
     /// A majority of every electorate that anyone may go by is left without these; of the one in force, too, which its holder goes
     /// back to if it doesn't hear in time that the next was accepted (seed 30368 of rewind at 600 s).
     fn can_do_without(&self, node: usize, dead: &[usize]) -> bool {

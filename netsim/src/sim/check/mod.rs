@@ -67,7 +67,7 @@ impl Tombstones {
 pub struct Checks {
     /// What each node's disk must hold.
     pub disks: Vec<disk::Ledger>,
-    holders: Holders,
+    pub holders: Holders,
     pub(in crate::sim) grants: Vec<Grants>,
     pub(in crate::sim) lives: Vec<Lives>,
     /// The latest life of every node, as membership numbers them.

@@ -4,7 +4,7 @@
 use super::World;
 use crate::law::rollout::is_replaced;
 use peer::ids::{ServiceId, TaskId};
-use peer::model::task::{Slot, Task, TaskPhase, TaskStatus};
+use peer::model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
 
 impl World {
     /// A serving container is about to get its SIGTERM.
@@ -60,6 +60,16 @@ impl World {
             for breach in breaches {
                 self.judge(Some(breach));
             }
+        }
+    }
+
+    /// The holder `n` has just written this task.
+    pub(super) fn note_called_off(&mut self, n: usize, task: &Task) {
+        let (Some(core), Some(old)) = (self.nodes[n].core.as_ref(), task.replaces) else { return };
+        let runs = |id| core.store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
+        let old_stays = core.store().task(old).is_some_and(|t| t.desired.is_live());
+        if task.desired == Desired::Shutdown && old_stays && !runs(old) && !runs(task.id) {
+            self.check.budgets.called_off(task.id);
         }
     }
 

@@ -111,7 +111,10 @@ impl World {
                 self.violate("P1", || format!("n{n} decides {key:?} under term {term} without holding it: {terms:?}"));
             }
             match &record.value {
-                Some(Value::Task(task)) => self.check_decided(n, task),
+                Some(Value::Task(task)) => {
+                    self.note_called_off(n, task);
+                    self.check_decided(n, task);
+                }
                 Some(Value::Rollout(rollout)) => {
                     let known = self.check.rollouts.entry(rollout.service).or_default();
                     let from = self.nodes[n].rollouts.get(&rollout.service).copied();

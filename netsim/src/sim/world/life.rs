@@ -17,7 +17,7 @@ impl World {
                 None => return self.push_in(500 * MS, Ev::Start { node: n }),
             }
         }
-        if self.nodes[n].put_back && self.is_cut_from_anyone(n) {
+        if self.nodes[n].put_back && (self.is_cut_from_anyone(n) || self.last_term_is_down_with_its_holder(n)) {
             return self.push_in(500 * MS, Ev::Start { node: n });
         }
         self.nodes[n].put_back = false;
