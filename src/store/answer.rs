@@ -185,6 +185,11 @@ impl Store {
         let has_ended =
             |(log, number): &(&Log, &u32)| self.held.of(**log) < **number && **number <= self.held.ever(**log);
         held.extend(upto.iter().filter(has_ended));
+        // Read whole, and all of it superseded here: no digest will ever say so, and `from` may be refusing what superseded it.
+        // Of our own lives no more is said than the disk keeps.
+        let is_superseded = |log: &Log| !by_number && joins_on.contains(log) && self.held.of(*log) == 0;
+        let may_say = |log: &Log, number: &u32| log.author != self.me || self.mine.get(&log.life) >= Some(number);
+        held.extend(upto.iter().filter(|(log, number)| is_superseded(log) && may_say(log, number)));
         self.commit(&fresh, moved);
         if !collected.is_empty() {
             self.send(from, Message::Collected { places: collected });

@@ -25,6 +25,30 @@ fn a_record_from_the_far_future_is_refused() {
     assert!(!net.stores[&node(1)].peer_holds(node(2), node(1), seq));
 }
 
+/// A holder waits for this word of its voters before it changes the electorate, as it must to be rid of the one that is ahead.
+#[test]
+fn a_log_that_only_refused_records_supersede_is_still_said_to_be_held() {
+    for author in [node(2), node(1)] {
+        let mut net = Net::new(2);
+        let now = net.now();
+        let store = net.stores.get_mut(&author).unwrap();
+        let settings = ClusterSettings { created: Wall(0), join_secret: "old".into() };
+        store.write(vec![(Key::Cluster, Some(Value::Cluster(settings)))], Term::ZERO, now);
+        let seq = store.own_seq();
+        net.settle(author);
+        net.deliver_all();
+        net.restart(node(1));
+        write_ahead(&mut net);
+        net.deliver_all();
+        net.restart(node(1));
+        let holder = net.stores.get_mut(&node(2)).unwrap();
+        holder.peers.forget(node(1));
+        holder.peers.remember_whole(BTreeSet::from([node(1)]));
+        net.exchange();
+        assert!(net.stores[&node(2)].peer_holds(node(1), author, seq), "the log of {author:?}");
+    }
+}
+
 /// A machine that starts with its clock at 1970 refuses all that others wrote. It must not say that it holds it.
 #[test]
 fn who_has_a_clock_far_behind_holds_nothing_until_it_is_set() {

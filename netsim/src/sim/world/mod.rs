@@ -127,6 +127,8 @@ pub struct Node {
     pub slow_until: u64,
     pub slow_cost: u64,
     busy_until: u64,
+    /// When what it couldn't take is tried again. What comes later queues behind that, also if its pause has grown longer since.
+    queued_until: u64,
     wake_at: u64,
     /// Removed from the cluster, or left for good.
     pub gone: bool,
@@ -247,6 +249,7 @@ impl World {
                     slow_until: 0,
                     slow_cost: 0,
                     busy_until: 0,
+                    queued_until: 0,
                     wake_at: u64::MAX,
                     // Those that join later are not there yet.
                     gone: n >= plan.nodes,
@@ -376,7 +379,9 @@ impl World {
             let free = node.paused_until.max(node.busy_until);
             if free > self.now {
                 if !matches!(ev, Ev::LinkDead { .. }) {
-                    self.push_at(free, ev);
+                    let at = if node.queued_until > self.now { node.queued_until.min(free) } else { free };
+                    node.queued_until = at;
+                    self.push_at(at, ev);
                     return;
                 }
             } else if node.slow_until > self.now {
