@@ -8,11 +8,12 @@ use page_support::{PATIENCE, deploy};
 use peer::core::face::Request;
 use peer::core::view::Since;
 use peer::model::node::Availability;
+use peer::model::record::Key;
 use peer::shell::demo::Demo;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
@@ -215,8 +216,20 @@ async fn a_lease_that_moved_while_a_node_was_away_is_no_news_to_it_and_one_that_
     }
     let other = (holder + 1) % 3;
     let mut stream = Stream::open(&demo.socket(other), "").await;
+    let away = demo.agent(holder).unwrap().node;
     demo.kill(holder).await;
     stream.until("the next holder", |event| is(event, "lease", "acquire")).await;
+    // A voter tells that as it grants. The lease has moved only by the time of its new holder's first record.
+    let has_moved = async || {
+        let stamp =
+            demo.agent(other).unwrap().handle.query(|core| core.store().record(&Key::Electorate).map(|r| r.stamp));
+        let now = UNIX_EPOCH.elapsed().unwrap().as_millis();
+        stamp.await.unwrap().is_some_and(|stamp| stamp.author != away && u128::from(stamp.hlc.wall().0) < now)
+    };
+    while !has_moved().await {
+        assert!(Instant::now() < deadline, "the next holder's record");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
     demo.restart(holder).await.unwrap();
     while held(&demo, holder).await.0 != held(&demo, other).await.0 {
         assert!(Instant::now() < deadline, "{:?}, not {:?}", held(&demo, holder).await, held(&demo, other).await);
