@@ -2,7 +2,7 @@
 //! the page says was tried is tried. Without a docker CLI each test says that it was skipped.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer::shell::demo::Demo;
+use peer_demo::Demo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Output;
 use std::time::Duration;

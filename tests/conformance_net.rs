@@ -1,12 +1,11 @@
 //! The suite that the simulator's network passes too, on real QUIC over loopback.
-#![cfg(feature = "shell")]
 
 mod conformance;
 mod net_support;
 
 use conformance::net::{Heard, Subject};
 use net_support::{DEADLINE, Life, Node, founder, loopback, member_of, set, start_mortal};
-use peer::shell::net::NetEvent;
+use peer_transport::NetEvent;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
@@ -28,7 +27,7 @@ impl OnLoopback {
         Some(Self { nodes: identities.iter().map(|id| alive(start_mortal(id, loopback()))).collect(), runtime })
     }
 
-    fn number(&self, id: peer::ids::NodeId) -> usize {
+    fn number(&self, id: peer_model::ids::NodeId) -> usize {
         self.nodes.iter().position(|(_, node)| node.id() == id).expect("one of the three")
     }
 }

@@ -2,14 +2,14 @@
 //! built-in engine. What needs real kills and real engines is told by the lab (`netsim/tests/lab_story.rs`).
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer::core::Core;
-use peer::core::face::{Accepted, Refused, Request};
-use peer::ids::{ServiceId, TaskId};
-use peer::model::container::Owner;
-use peer::model::node::{Availability, Liveness};
-use peer::model::rollout::{Rollout, RolloutState};
-use peer::model::task::TaskPhase;
-use peer::shell::demo::Demo;
+use peer_core::Core;
+use peer_core::face::{Accepted, Refused, Request};
+use peer_demo::Demo;
+use peer_model::container::Owner;
+use peer_model::ids::{ServiceId, TaskId};
+use peer_model::node::{Availability, Liveness};
+use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::task::TaskPhase;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -540,7 +540,7 @@ async fn a_removed_node_is_shut_out() {
     story.request(0, Request::RemoveNode { id: removed, force: true }).await.unwrap();
     let mut gone = story.demo.agents[2].take().unwrap();
     let ended = timeout(PATIENCE, gone.ended()).await.expect("the removed agent ends by itself");
-    assert_eq!(ended, peer::shell::agent::Ended::Removed);
+    assert_eq!(ended, peer_agent::Ended::Removed);
     assert_eq!(story.demo.engine.containers(owner), [], "its containers end with its membership");
     story.until_serving(0, "demo/greeter:1", 6).await;
     story
@@ -553,7 +553,7 @@ async fn a_removed_node_is_shut_out() {
     if story.demo.restart(2).await.is_ok() {
         let mut back = story.demo.agents[2].take().unwrap();
         let ended = timeout(PATIENCE, back.ended()).await.expect("it is told, and ends");
-        assert_eq!(ended, peer::shell::agent::Ended::Removed);
+        assert_eq!(ended, peer_agent::Ended::Removed);
     }
     assert_eq!(story.ask(1, |core| core.nodes().len()).await, 2);
     story.demo.end().await;

@@ -4,8 +4,8 @@
 
 mod tools_support;
 
-use peer::core::Core;
-use peer::core::view::TaskView;
+use peer_core::Core;
+use peer_core::view::TaskView;
 use std::time::Duration;
 use tokio::io::AsyncBufReadExt;
 use tokio::process::Command;

@@ -8,22 +8,21 @@
 //! - `PEER_TEST_IMAGE_BAD`: exits with 1 soon after its start.
 //!
 //! Without them the Docker half says that it is skipped, and why.
-#![cfg(feature = "shell")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod conformance;
 
 use conformance::engine::{Images, PORT, check, exit_code, health};
 use futures_util::StreamExt;
-use peer::ids::{ClusterId, NodeId, TaskId};
-use peer::model::container::{
+use peer_engine::{DemoEngine, DockerEngine, Engine, EngineHandle, spawn};
+use peer_model::container::{
     ContainerPlan, ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpError, OpId, Owner,
 };
-use peer::model::spec::{
+use peer_model::ids::{ClusterId, NodeId, TaskId};
+use peer_model::spec::{
     ContainerSpec, Dns, Healthcheck, LogDriver, Mount, MountKind, Protocol, PublishMode, PublishedPort, Resources,
     Ulimit,
 };
-use peer::shell::engine::{DemoEngine, DockerEngine, Engine, EngineHandle, spawn};
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;

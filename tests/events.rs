@@ -5,11 +5,11 @@
 mod page_support;
 
 use page_support::{PATIENCE, deploy};
-use peer::core::face::Request;
-use peer::core::view::Since;
-use peer::model::node::Availability;
-use peer::model::record::Key;
-use peer::shell::demo::Demo;
+use peer_core::face::Request;
+use peer_core::view::Since;
+use peer_demo::Demo;
+use peer_model::node::Availability;
+use peer_model::record::Key;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;

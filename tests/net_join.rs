@@ -1,15 +1,14 @@
 //! Joining: who gets in, what the others are told, and what a joiner makes of it.
-#![cfg(feature = "shell")]
 
 mod net_support;
 
 use net_support::*;
-use peer::ids::NodeId;
-use peer::shell::clock::wall;
-use peer::shell::identity::token::{generate_secret, same_secret};
-use peer::shell::identity::{BadToken, DataDir, Identity, Token};
-use peer::shell::net::{JoinAsk, JoinError, JoinRefusal, JoinService, Joined, join};
-use peer::wire::message::{MemberEntry, MemberState};
+use peer_identity::token::{generate_secret, same_secret};
+use peer_identity::{BadToken, DataDir, Identity, Token};
+use peer_model::ids::NodeId;
+use peer_model::wire::message::{MemberEntry, MemberState};
+use peer_runtime::clock::wall;
+use peer_transport::{JoinAsk, JoinError, JoinRefusal, JoinService, Joined, join};
 use quinn::ConnectionError;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};

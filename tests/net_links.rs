@@ -1,15 +1,14 @@
 //! Links between members: what gets through, who is kept out, and what happens when a side stops, dies or moves.
-#![cfg(feature = "shell")]
 
 mod net_support;
 
 use net_support::*;
-use peer::limits::MAX_MESSAGE_BYTES;
-use peer::shell::clock::wall;
-use peer::shell::identity::{Identity, NodeName, Pem, certs};
-use peer::shell::net::{NetConfig, NetEvent};
-use peer::time::Wall;
-use peer::wire::codec;
+use peer_identity::{Identity, NodeName, Pem, certs};
+use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::time::Wall;
+use peer_model::wire::codec;
+use peer_runtime::clock::wall;
+use peer_transport::{NetConfig, NetEvent};
 use quinn::{ConnectionError, VarInt};
 use std::collections::BTreeSet;
 use std::net::UdpSocket;

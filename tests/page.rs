@@ -5,7 +5,7 @@
 mod page_support;
 
 use page_support::{Stream, deploy, http, link_of};
-use peer::shell::demo::Demo;
+use peer_demo::Demo;
 use serde_json::{Value, json};
 
 /// The stream's picture once `is_so` holds of it.

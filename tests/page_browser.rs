@@ -8,8 +8,8 @@ mod page_support;
 
 use browser::Browser;
 use page_support::{deploy, http, link_of};
-use peer::shell::agent::Dashboard;
-use peer::shell::demo::Demo;
+use peer_agent::Dashboard;
+use peer_demo::Demo;
 use serde_json::{Map, Value, json};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -527,9 +527,9 @@ async fn serve_world(listener: TcpListener, world: Map<String, Value>, changing:
                 )
             };
             let answer = match line.split(' ').nth(1) {
-                Some("/") => file("text/html; charset=utf-8", include_str!("../src/shell/page/assets/page.html")),
-                Some("/page.css") => file("text/css", include_str!("../src/shell/page/assets/page.css")),
-                Some("/page.js") => file("text/javascript", include_str!("../src/shell/page/assets/page.js")),
+                Some("/") => file("text/html; charset=utf-8", include_str!("../src/dashboard/src/assets/page.html")),
+                Some("/page.css") => file("text/css", include_str!("../src/dashboard/src/assets/page.css")),
+                Some("/page.js") => file("text/javascript", include_str!("../src/dashboard/src/assets/page.js")),
                 Some("/live") => {
                     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\n";
                     let picture = format!("{head}event: picture\ndata: {}\n\n", Value::Object(world));

@@ -4,7 +4,7 @@
 
 mod tools_support;
 
-use peer::core::view::TaskView;
+use peer_core::view::TaskView;
 use std::time::Duration;
 use tokio::time::Instant;
 use tools_support::{PATIENCE, Tools};

@@ -2,9 +2,9 @@
 //! on whatever node. Without a docker CLI on the path the test says that it was skipped.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer::shell::agent::{Agent, AgentConfig, Join};
-use peer::shell::demo::{address, config};
-use peer::shell::engine::{AnyEngine, DemoEngine};
+use peer_agent::{Agent, AgentConfig, Join};
+use peer_demo::{address, config};
+use peer_engine::{AnyEngine, DemoEngine};
 use std::net::TcpListener;
 use std::path::Path;
 use std::time::Duration;

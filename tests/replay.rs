@@ -2,7 +2,7 @@
 //! peer cluster: every answer has the same status, and every field that was there, with the same types. More may be there.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer::shell::demo::Demo;
+use peer_demo::Demo;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -2,8 +2,8 @@
 //! their sockets. Without a docker CLI on the path the test says that it was skipped.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer::shell::agent::{self, AgentConfig, Ended};
-use peer::shell::demo::config;
+use peer_agent::{AgentConfig, Ended};
+use peer_demo::config;
 use std::path::Path;
 use std::time::Duration;
 use tokio::process::Command;
@@ -30,7 +30,7 @@ fn standby(dir: &Path, number: usize) -> AgentConfig {
 impl Node {
     async fn start(config: AgentConfig) -> Self {
         let stop = CancellationToken::new();
-        let life = tokio::spawn(agent::run(config.clone(), stop.clone().cancelled_owned()));
+        let life = tokio::spawn(peer_agent::run(config.clone(), stop.clone().cancelled_owned()));
         let node = Self { config, stop, life };
         let deadline = Instant::now() + PATIENCE;
         while !node.docker("info").await.0 {

@@ -7,7 +7,7 @@
 mod page_support;
 
 use page_support::{PATIENCE, deploy};
-use peer::shell::demo::Demo;
+use peer_demo::Demo;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;

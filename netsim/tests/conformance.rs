@@ -6,9 +6,9 @@ mod conformance;
 
 use conformance::{disk, engine, net};
 use netsim::sim::rig::{Rig, Writes};
-use peer::core::face::{Event, PersistId};
-use peer::ids::TaskId;
-use peer::model::container::{EngineEvent, EngineOp, OpId};
+use peer_core::face::{Event, PersistId};
+use peer_model::container::{EngineEvent, EngineOp, OpId};
+use peer_model::ids::TaskId;
 
 /// Each story with several seeds, one after the other.
 const SEEDS: std::ops::Range<u64> = 1..13;

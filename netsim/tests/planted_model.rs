@@ -2,7 +2,7 @@
 //! process's.
 
 use netsim::model::hunt::{OF_THE_LEASE, hunt};
-use peer::plant::plant;
+use peer_model::injected_bugs::plant;
 
 #[test]
 fn every_planted_bug_of_the_lease_is_caught() {

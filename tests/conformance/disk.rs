@@ -1,6 +1,6 @@
 //! A disk takes groups of writes, reports each in order, and forgets nothing that it reported as done.
 
-use peer::core::face::PersistId;
+use peer_core::face::PersistId;
 use std::collections::BTreeMap;
 
 pub type Contents = BTreeMap<Vec<u8>, Vec<u8>>;

@@ -1,13 +1,13 @@
 //! An engine and the driver in front of it: operations that may be asked twice, answers with the engine's words, and
 //! observations that show what came of every operation that was answered before them.
 
-use peer::ids::{NodeId, ServiceId, TaskId};
-use peer::model::container::{
+use peer_model::container::{
     ContainerPlan, ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpError, OpId,
 };
-use peer::model::spec::template::TemplateContext;
-use peer::model::spec::{ContainerSpec, Healthcheck, Placement, Resources, RestartPolicy, TaskSpec};
-use peer::model::task::Slot;
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::spec::template::TemplateContext;
+use peer_model::spec::{ContainerSpec, Healthcheck, Placement, Resources, RestartPolicy, TaskSpec};
+use peer_model::task::Slot;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

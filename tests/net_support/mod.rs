@@ -1,11 +1,11 @@
 //! Nodes on loopback with real QUIC, and a client that keeps to no rules.
 #![allow(dead_code)]
 
-use peer::ids::{ClusterId, NodeId};
-use peer::shell::clock::wall;
-use peer::shell::identity::{Identity, NodeName, Pem, certs};
-use peer::shell::net::{JoinRefusal, JoinService, Net, NetConfig, NetEvent, Timing};
-use peer::wire::codec;
+use peer_identity::{Identity, NodeName, Pem, certs};
+use peer_model::ids::{ClusterId, NodeId};
+use peer_model::wire::codec;
+use peer_runtime::clock::wall;
+use peer_transport::{JoinRefusal, JoinService, Net, NetConfig, NetEvent, Timing};
 use quinn::crypto::rustls::QuicClientConfig;
 use quinn::{Connection, ConnectionError, Endpoint};
 use rcgen::PublicKeyData;

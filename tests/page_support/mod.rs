@@ -1,8 +1,8 @@
 //! A small HTTP client, and the page's stream as a page reads it.
 #![allow(dead_code)]
 
-use peer::core::face::Request;
-use peer::shell::demo::Demo;
+use peer_core::face::Request;
+use peer_demo::Demo;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

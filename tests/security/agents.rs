@@ -1,16 +1,16 @@
 //! Real agents in this process, and as processes of their own.
 
 use crate::net_support::{DEADLINE, Node, loopback, nobody_joins, patient};
-use peer::core::Core;
-use peer::core::face::{Reply, Request};
-use peer::ids::NodeId;
-use peer::model::node::Liveness;
-use peer::shell::agent::{Agent, AgentConfig, Join};
-use peer::shell::clock::wall;
-use peer::shell::demo::{address, config, free_udp_port};
-use peer::shell::engine::{AnyEngine, DemoEngine};
-use peer::shell::identity::{Identity, Token};
-use peer::shell::net::{self, JoinError, Joined, Net, NetConfig};
+use peer_agent::{Agent, AgentConfig, Join};
+use peer_core::Core;
+use peer_core::face::{Reply, Request};
+use peer_demo::{address, config, free_udp_port};
+use peer_engine::{AnyEngine, DemoEngine};
+use peer_identity::{Identity, Token};
+use peer_model::ids::NodeId;
+use peer_model::node::Liveness;
+use peer_runtime::clock::wall;
+use peer_transport::{JoinError, Joined, Net, NetConfig};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -65,7 +65,7 @@ impl Running {
     pub async fn joined_with(&self, token: &Token) -> Result<Joined, JoinError> {
         let listen = SocketAddr::from(([0, 0, 0, 0], 7373));
         let addrs = [self.agent.addr];
-        let joining = net::join(&addrs, token, "stranger", listen, wall());
+        let joining = peer_transport::join(&addrs, token, "stranger", listen, wall());
         timeout(DEADLINE, joining).await.expect("an end of the join")
     }
 

@@ -2,9 +2,9 @@
 
 use crate::agents::{Process, command, spawn, start};
 use crate::net_support::{self, DEADLINE, Rogue, closed, founder, loopback, member_of, until};
-use peer::ids::NodeId;
-use peer::shell::demo::address;
-use peer::shell::identity::{Token, token::generate_secret};
+use peer_demo::address;
+use peer_identity::{Token, token::generate_secret};
+use peer_model::ids::NodeId;
 use quinn::ConnectionError;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};

@@ -1,10 +1,10 @@
 //! With a token that is old, cut short or guessed.
 
 use crate::agents::{pair, start};
-use peer::core::face::Request;
-use peer::shell::identity::Token;
-use peer::shell::identity::token::generate_secret;
-use peer::shell::net::JoinError;
+use peer_core::face::Request;
+use peer_identity::Token;
+use peer_identity::token::generate_secret;
+use peer_transport::JoinError;
 
 fn refusal(error: JoinError) -> String {
     match error {

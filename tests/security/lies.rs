@@ -2,16 +2,16 @@
 
 use crate::agents::{Running, pair, without_a_core};
 use crate::net_support::{DEADLINE, Node, Rogue, closed};
-use peer::core::face::Request;
-use peer::ids::{NodeId, TaskId};
-use peer::limits::MAX_MESSAGE_BYTES;
-use peer::model::node::{Availability, Liveness, NodePolicy};
-use peer::model::record::{Hlc, Key, Log, Record, Stamp, Term, Value};
-use peer::model::task::{Desired, TaskPhase, TaskStatus};
-use peer::shell::identity::{Identity, NodeName, certs};
-use peer::shell::net::NetEvent;
-use peer::wire::codec;
-use peer::wire::message::{Digest, LeaseMessage, MemberEntry, MemberState, Message, Scope};
+use peer_core::face::Request;
+use peer_identity::{Identity, NodeName, certs};
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::node::{Availability, Liveness, NodePolicy};
+use peer_model::record::{Hlc, Key, Log, Record, Stamp, Term, Value};
+use peer_model::task::{Desired, TaskPhase, TaskStatus};
+use peer_model::wire::codec;
+use peer_model::wire::message::{Digest, LeaseMessage, MemberEntry, MemberState, Message, Scope};
+use peer_transport::NetEvent;
 use quinn::ConnectionError;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -88,9 +88,9 @@ impl Liar {
 /// Later than anything that was written so far in these tests, and not too far ahead.
 fn later() -> Hlc {
     static TOLD: AtomicU64 = AtomicU64::new(0);
-    let now = peer::shell::clock::wall();
+    let now = peer_runtime::clock::wall();
     let minutes = TOLD.fetch_add(1, Ordering::Relaxed);
-    Hlc::new(peer::time::Wall(now.0 + (60 + minutes) * 60 * 1_000), 0)
+    Hlc::new(peer_model::time::Wall(now.0 + (60 + minutes) * 60 * 1_000), 0)
 }
 
 async fn service(on: &Running, replicas: u32) {
@@ -101,7 +101,7 @@ async fn service(on: &Running, replicas: u32) {
     });
     on.request(Request::CreateService { spec_json: spec.to_string(), auth: None }).await.unwrap();
     on.until("all tasks run", move |core| {
-        let running = |t: &peer::core::view::TaskView| t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running);
+        let running = |t: &peer_core::view::TaskView| t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running);
         core.tasks().iter().filter(|t| running(t)).count() == replicas as usize
     })
     .await;
@@ -127,7 +127,7 @@ async fn a_certificate_made_with_the_cas_key_under_anothers_id_is_refused() {
     let key = certs::new_key().unwrap();
     let mint = |node| {
         let name = NodeName { node, cluster: identity.cluster() };
-        let cert = certs::issue(name, &key, &issuer, peer::shell::clock::wall()).unwrap();
+        let cert = certs::issue(name, &key, &issuer, peer_runtime::clock::wall()).unwrap();
         let pem = |text: &str| rustls_pki_types::pem::PemObject::from_pem_slice(text.as_bytes()).unwrap();
         let chain = vec![pem(&cert), identity.ca().clone()];
         let key = rustls_pki_types::PrivateKeyDer::try_from(key.serialize_der()).unwrap();
@@ -162,9 +162,9 @@ async fn under_ones_own_name_nothing_can_be_said_that_is_anothers_to_say() {
     let term = one.ask(|core| core.cluster().holder.unwrap().1).await;
     let refused = one.ask(|core| core.cluster().refused_records).await;
 
-    let false_fact = peer::model::node::NodeFact { hostname: "elsewhere".into(), nano_cpus: 1, ..fact.clone() };
+    let false_fact = peer_model::node::NodeFact { hostname: "elsewhere".into(), nano_cpus: 1, ..fact.clone() };
     let failed = TaskStatus { phase: TaskPhase::Failed, error: "a lie".into(), ..status.clone() };
-    let stopped = peer::model::task::Task { desired: Desired::Shutdown, ..record.clone() };
+    let stopped = peer_model::task::Task { desired: Desired::Shutdown, ..record.clone() };
     let lies = vec![
         liar.own(Key::NodeFact(id), Value::NodeFact(false_fact), Term::ZERO, later()),
         liar.own(Key::TaskStatus(task), Value::TaskStatus(failed), Term::ZERO, later()),
@@ -207,7 +207,7 @@ async fn what_is_made_up_in_a_nodes_name_it_refuses_itself_or_outdoes() {
     let (one, two, mut liar) = a_pair_and_a_liar(dir.path()).await;
     let id = two.id();
     let fact = two.ask(move |core| core.node(id).unwrap().fact.unwrap()).await;
-    let false_fact = peer::model::node::NodeFact { hostname: "elsewhere".into(), ..fact.clone() };
+    let false_fact = peer_model::node::NodeFact { hostname: "elsewhere".into(), ..fact.clone() };
     let forged = |log: Log, number: u32| Record {
         key: Key::NodeFact(id),
         value: Some(Value::NodeFact(false_fact.clone())),

@@ -2,14 +2,14 @@
 
 use crate::agents::{pair, start, without_a_core};
 use crate::net_support::{Rogue, closed};
-use peer::core::face::Request;
-use peer::ids::NodeId;
-use peer::model::node::NodePolicy;
-use peer::model::record::{Hlc, Key, Log, Record, Stamp, Term, Value};
-use peer::shell::clock::wall;
-use peer::shell::identity::Identity;
-use peer::wire::codec;
-use peer::wire::message::Message;
+use peer_core::face::Request;
+use peer_identity::Identity;
+use peer_model::ids::NodeId;
+use peer_model::node::NodePolicy;
+use peer_model::record::{Hlc, Key, Log, Record, Stamp, Term, Value};
+use peer_model::wire::codec;
+use peer_model::wire::message::Message;
+use peer_runtime::clock::wall;
 use quinn::ConnectionError;
 use std::net::SocketAddr;
 

@@ -2,12 +2,12 @@
 
 use crate::agents::{Running, pair, without_a_core};
 use crate::net_support::{DEADLINE, founder, loopback, member_of, start, until};
-use peer::core::face::Request;
-use peer::ids::NodeId;
-use peer::model::node::{Availability, NodePolicy};
-use peer::model::record::{Hlc, Key, Log, Record, Stamp, Term, Value};
-use peer::wire::codec;
-use peer::wire::message::Message;
+use peer_core::face::Request;
+use peer_model::ids::NodeId;
+use peer_model::node::{Availability, NodePolicy};
+use peer_model::record::{Hlc, Key, Log, Record, Stamp, Term, Value};
+use peer_model::wire::codec;
+use peer_model::wire::message::Message;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use tokio::net::UdpSocket;
@@ -132,7 +132,7 @@ async fn a_message_that_is_said_again_undoes_nothing_that_came_after_it() {
     let dir = tempfile::tempdir().unwrap();
     let (one, two) = pair(dir.path()).await;
     let member = without_a_core(one.joined_with(&one.token().await).await.unwrap().identity);
-    let (id, hlc) = (two.id(), Hlc::new(peer::shell::clock::wall(), 0));
+    let (id, hlc) = (two.id(), Hlc::new(peer_runtime::clock::wall(), 0));
     let first = Message::Push { records: vec![policy(id, member.id(), 1, Availability::Drain, hlc)] };
     let tell = |message: &Message| member.net.send(one.id(), one.agent.addr, codec::encode(message), false);
     tell(&first);

@@ -3,8 +3,8 @@
 
 use crate::agents::{Process, command, spawn, start, without_a_core};
 use crate::net_support::{DEADLINE, Rogue, until};
-use peer::wire::codec;
-use peer::wire::message::Message;
+use peer_model::wire::codec;
+use peer_model::wire::message::Message;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;

@@ -1,10 +1,10 @@
 //! A command-line tool against real agents of this process over the built-in engine.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer::core::Core;
-use peer::core::view::TaskView;
-use peer::model::task::TaskPhase;
-use peer::shell::demo::Demo;
+use peer_core::Core;
+use peer_core::view::TaskView;
+use peer_demo::Demo;
+use peer_model::task::TaskPhase;
 use std::process::Output;
 use std::time::Duration;
 use tokio::process::Command;

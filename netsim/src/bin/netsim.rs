@@ -152,16 +152,19 @@ enum Command {
     Lab(netsim::lab::cli::Cli),
 }
 
-#[cfg(feature = "plant")]
+#[cfg(feature = "inject-bugs")]
 fn plant(name: &str) -> Result<()> {
-    let bug = peer::plant::Bug::ALL.iter().find(|b| b.name() == name).with_context(|| format!("no bug {name:?}"))?;
-    peer::plant::plant(Some(*bug));
+    let bug = peer_model::injected_bugs::Bug::ALL
+        .iter()
+        .find(|b| b.name() == name)
+        .with_context(|| format!("no bug {name:?}"))?;
+    peer_model::injected_bugs::plant(Some(*bug));
     Ok(())
 }
 
-#[cfg(not(feature = "plant"))]
+#[cfg(not(feature = "inject-bugs"))]
 fn plant(name: &str) -> Result<()> {
-    bail!("to plant {name} build with --features plant")
+    bail!("to plant {name} build with --features inject-bugs")
 }
 
 fn plan_of(text: &str, what: &What) -> Result<Plan> {
@@ -307,16 +310,16 @@ fn measure(sizes: &[scale::Size], options: &scale::Options, json: bool) -> Resul
 
 /// Some of the lease's are left to the model check (`netsim model`, `planted_model.rs`), one to the lease's own tests. Not
 /// insisting is left to the core's: what it costs takes a coincidence that no seed meets (docs/netsim.md).
-fn sought() -> impl Iterator<Item = peer::plant::Bug> {
-    use peer::plant::Bug::{NoDoubt, NoInsisting};
+fn sought() -> impl Iterator<Item = peer_model::injected_bugs::Bug> {
+    use peer_model::injected_bugs::Bug::{NoDoubt, NoInsisting};
     let elsewhere = |bug| netsim::model::hunt::is_the_model_checks(bug) || matches!(bug, NoDoubt | NoInsisting);
-    peer::plant::Bug::ALL.iter().copied().filter(move |bug| !elsewhere(*bug))
+    peer_model::injected_bugs::Bug::ALL.iter().copied().filter(move |bug| !elsewhere(*bug))
 }
 
 /// A planted bug is the whole process's, so each gets one of its own.
 fn planted(seeds: u64, jobs: usize) -> Result<()> {
-    if !cfg!(feature = "plant") {
-        bail!("to plant bugs build with --features plant");
+    if !cfg!(feature = "inject-bugs") {
+        bail!("to plant bugs build with --features inject-bugs");
     }
     let me = std::env::current_exe()?;
     let bugs = Mutex::new(sought());

@@ -2,9 +2,9 @@
 //! electorates follow on each other so that no two can be acted under side by side.
 
 use super::Breach;
-use peer::law::majorities_meet;
-use peer::model::lease::Electorate;
-use peer::model::record::Term;
+use peer_model::invariants::majorities_meet;
+use peer_model::lease::Electorate;
+use peer_model::record::Term;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Holders {
@@ -109,7 +109,7 @@ impl Grants {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer::ids::NodeId;
+    use peer_model::ids::NodeId;
 
     fn ballot(round: u64, node: u128) -> Term {
         Term { round, node: NodeId::from_u128(node) }

@@ -2,8 +2,8 @@
 //! M3 nobody is known in a life that never began.
 
 use super::Breach;
-use peer::ids::NodeId;
-use peer::model::node::Liveness;
+use peer_model::ids::NodeId;
+use peer_model::node::Liveness;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What one node, within one life of its process, has held of the lives of others.

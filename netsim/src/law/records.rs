@@ -4,10 +4,10 @@
 use super::Breach;
 use foldhash::fast::FixedState;
 use indexmap::IndexMap;
-use peer::law::status_moves_forward;
-use peer::model::record::{Hlc, Key, Stamp, Value};
-use peer::model::task::TaskStatus;
-use peer::time::Wall;
+use peer_model::invariants::status_moves_forward;
+use peer_model::record::{Hlc, Key, Stamp, Value};
+use peer_model::task::TaskStatus;
+use peer_model::time::Wall;
 
 /// As the store orders the versions of a key: a node's removal is final.
 pub type Version = (bool, Stamp);
@@ -121,8 +121,8 @@ pub fn covers(held: Option<Version>, index: Hlc) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer::ids::{NodeId, ServiceId};
-    use peer::model::record::Term;
+    use peer_model::ids::{NodeId, ServiceId};
+    use peer_model::record::Term;
 
     fn at(hlc: u64) -> Version {
         (false, Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: NodeId::from_u128(1) })

@@ -5,11 +5,11 @@ use super::rollout::{Budgets, is_replaced};
 use super::seat::Seat;
 use super::tasks::spreads_a_paused_release;
 use super::{Breach, lease::Holders};
-use peer::core::witness::{Look, Seen};
-use peer::ids::{NodeId, ServiceId, TaskId};
-use peer::model::record::{Hlc, Key, Stamp, Term, Value};
-use peer::model::spec;
-use peer::model::task::{Slot, Task};
+use peer_core::witness::{Look, Seen};
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::record::{Hlc, Key, Stamp, Term, Value};
+use peer_model::spec;
+use peer_model::task::{Slot, Task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 

@@ -1,12 +1,12 @@
 //! Each law is broken by a doctored trace, and found; the same story told rightly breaks none.
 
 use super::*;
-use peer::model::node::{Availability, NodePolicy};
-use peer::model::record::RevisionId;
-use peer::model::rollout::{Rollout, RolloutState};
-use peer::model::service::{Revision, Service};
-use peer::model::task::{Desired, TaskPhase, TaskStatus};
-use peer::time::Wall;
+use peer_model::node::{Availability, NodePolicy};
+use peer_model::record::RevisionId;
+use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::service::{Revision, Service};
+use peer_model::task::{Desired, TaskPhase, TaskStatus};
+use peer_model::time::Wall;
 
 const ALWAYS: Range<u64> = 0..u64::MAX;
 

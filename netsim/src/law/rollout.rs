@@ -2,12 +2,12 @@
 //! with start-first, and in a drain of what bears one replica more, the last serving task of a slot is stopped only for one that serves. U3: a rollout's account is kept.
 
 use super::Breach;
-use peer::ids::{ServiceId, TaskId};
-use peer::law::rollout_moves_forward;
-use peer::model::record::{RevisionId, Stamp};
-use peer::model::rollout::Rollout;
-use peer::model::spec::{self, Order, UpdateConfig};
-use peer::model::task::{Slot, Task};
+use peer_model::ids::{ServiceId, TaskId};
+use peer_model::invariants::rollout_moves_forward;
+use peer_model::record::{RevisionId, Stamp};
+use peer_model::rollout::Rollout;
+use peer_model::spec::{self, Order, UpdateConfig};
+use peer_model::task::{Slot, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The holder's words for stops that replace nothing within the budget.

@@ -1,12 +1,12 @@
 //! One node as its trace tells of it: what it holds, believes and routes to, after each thing that was seen.
 
 use super::records::{Version, version};
-use peer::core::witness::{Look, Seen};
-use peer::ids::{NodeId, ServiceId, TaskId};
-use peer::model::record::{Key, RevisionId, Term, Value};
-use peer::model::rollout::Rollout;
-use peer::model::service::Service;
-use peer::model::task::{Task, TaskPhase, TaskStatus};
+use peer_core::witness::{Look, Seen};
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::record::{Key, RevisionId, Term, Value};
+use peer_model::rollout::Rollout;
+use peer_model::service::Service;
+use peer_model::task::{Task, TaskPhase, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,11 +2,11 @@
 //! not spread, and nothing goes back to an old release by itself.
 
 use super::Breach;
-use peer::ids::TaskId;
-use peer::model::record::RevisionId;
-use peer::model::rollout::Rollout;
-use peer::model::spec::{NodeAttribute, Protocol, ServiceSpec};
-use peer::model::task::Task;
+use peer_model::ids::TaskId;
+use peer_model::record::RevisionId;
+use peer_model::rollout::Rollout;
+use peer_model::spec::{NodeAttribute, Protocol, ServiceSpec};
+use peer_model::task::Task;
 use std::collections::BTreeSet;
 
 /// `n` runs a container of the task; `places` are the nodes of all its running containers, this one too.

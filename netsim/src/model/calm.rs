@@ -2,9 +2,9 @@
 
 use super::state::{Letter, Peer, State, index, node_id};
 use super::{STEP, World};
-use peer::ids::NodeId;
-use peer::lease::Output;
-use peer::model::node::Liveness;
+use peer_lease::Output;
+use peer_model::ids::NodeId;
+use peer_model::node::Liveness;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Grants' lives that it may take: one that was given, one that is assumed after a restart or heard of with a later electorate,

@@ -3,7 +3,7 @@
 use super::scenarios::{brief, closed, of_rivals, open};
 use super::walk::walk;
 use super::{Reach, search};
-use peer::plant::Bug;
+use peer_model::injected_bugs::Bug;
 
 /// Known bugs of the lease, and the scenario that finds each soon. The simulator finds the first four too, and is asked for all
 /// others.

@@ -1,6 +1,6 @@
 //! The lease's own code under a model checker: every order of events that a bound allows, not the likely ones.
 //!
-//! What runs is [`peer::lease::Lease`] itself, without its jitter. Round it stands the least world that keeps the driver's
+//! What runs is [`peer_lease::Lease`] itself, without its jitter. Round it stands the least world that keeps the driver's
 //! promise (a send leaves after the writes before it):
 //!
 //! - messages once sent may arrive at any time, in any order, any number of times, or never;
@@ -23,10 +23,10 @@ mod state;
 mod steps;
 pub mod walk;
 
-use peer::lease::{Timing, Upkeep};
-use peer::model::lease::Electorate;
-use peer::model::node::Liveness;
-use peer::time::Mono;
+use peer_lease::{Timing, Upkeep};
+use peer_model::lease::Electorate;
+use peer_model::node::Liveness;
+use peer_model::time::Mono;
 use stateright::{Checker, HasDiscoveries, Model};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,7 +3,7 @@
 use super::state::{State, node_id};
 use super::{Scenario, World, calm};
 use crate::sim::hash::Hash as Digest;
-use peer::ids::NodeId;
+use peer_model::ids::NodeId;
 use stateright::Property;
 use std::hash::{Hash, Hasher};
 

@@ -2,10 +2,10 @@
 
 use super::state::node_id;
 use super::{Bounds, STEP, Scenario};
-use peer::lease::{Timing, Upkeep};
-use peer::model::lease::{Electorate, ElectorateId};
-use peer::model::node::Liveness::{self, Alive, Down};
-use peer::model::record::Term;
+use peer_lease::{Timing, Upkeep};
+use peer_model::lease::{Electorate, ElectorateId};
+use peer_model::node::Liveness::{self, Alive, Down};
+use peer_model::record::Term;
 use std::time::Duration;
 
 /// A lease that the slowest clock still sees alive after one step, when it can be renewed; and voters whose grants outlive that by

@@ -6,12 +6,12 @@ use super::{DAWN, STEP, Scenario};
 use crate::law::Breach;
 use crate::law::lease::{Electorates, Holders};
 use crate::sim::hash::Hash as Digest;
-use peer::ids::NodeId;
-use peer::lease::{Durable, Lease};
-use peer::model::node::Liveness;
-use peer::model::record::Term;
-use peer::time::Mono;
-use peer::wire::message::LeaseMessage;
+use peer_lease::{Durable, Lease};
+use peer_model::ids::NodeId;
+use peer_model::node::Liveness;
+use peer_model::record::Term;
+use peer_model::time::Mono;
+use peer_model::wire::message::LeaseMessage;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -146,7 +146,7 @@ pub fn term(term: Term) -> String {
     if term == Term::ZERO { "0".to_owned() } else { format!("{}.n{}", term.round, index(term.node)) }
 }
 
-fn told(electorate: &peer::model::lease::Electorate) -> String {
+fn told(electorate: &peer_model::lease::Electorate) -> String {
     let voters: Vec<String> = electorate.voters.iter().map(|v| format!("n{}", index(*v))).collect();
     format!("({} v{}: {})", term(electorate.id.term), electorate.id.version, voters.join(" "))
 }

@@ -3,9 +3,9 @@
 use super::state::{Letter, Peer, State, index, node_id, term};
 use super::{World, properties};
 use crate::law::Breach;
-use peer::lease::{Durable, Output};
-use peer::plant::{Bug, is_planted};
-use peer::wire::message::LeaseMessage;
+use peer_lease::{Durable, Output};
+use peer_model::injected_bugs::{Bug, is_planted};
+use peer_model::wire::message::LeaseMessage;
 use stateright::{Model, Property};
 use std::collections::VecDeque;
 use std::sync::Arc;

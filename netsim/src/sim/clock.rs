@@ -1,8 +1,8 @@
 //! A node's clocks: both run off by a fixed rate, the wall clock is wrong from the start and may jump, the monotonic
 //! one starts again with the machine.
 
-use peer::plant::{Bug, is_planted};
-use peer::time::{Mono, Now, Wall};
+use peer_model::injected_bugs::{Bug, is_planted};
+use peer_model::time::{Mono, Now, Wall};
 
 /// 2026-01-01: where true wall time begins.
 const EPOCH_MS: u64 = 1_767_225_600_000;

@@ -4,10 +4,10 @@
 use super::rng::Rng;
 use foldhash::fast::FixedState;
 use indexmap::{IndexMap, IndexSet};
-use peer::core::Core;
-use peer::core::face::PersistId;
-use peer::core::witness::OnDisk;
-use peer::model::record::Record;
+use peer_core::Core;
+use peer_core::face::PersistId;
+use peer_core::witness::OnDisk;
+use peer_model::record::Record;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 

@@ -6,9 +6,9 @@
 use super::rng::Rng;
 use super::trace::Mark;
 use super::world::{Ev, MS, SECOND, World};
-use peer::core::face::Event;
-use peer::ids::TaskId;
-use peer::model::container::*;
+use peer_core::face::Event;
+use peer_model::container::*;
+use peer_model::ids::TaskId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;

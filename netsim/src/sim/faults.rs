@@ -3,12 +3,12 @@
 use super::plan::{Clogging, Fault};
 use super::trace::Mark;
 use super::world::{Ev, MS, SECOND, World};
-use peer::core::Core;
-use peer::core::face::{Event, Request, RequestId};
-use peer::core::witness::OnDisk;
-use peer::ids::NodeId;
-use peer::model::lease::Electorate;
-use peer::model::record::{Key, Value};
+use peer_core::Core;
+use peer_core::face::{Event, Request, RequestId};
+use peer_core::witness::OnDisk;
+use peer_model::ids::NodeId;
+use peer_model::lease::Electorate;
+use peer_model::record::{Key, Value};
 
 /// How long after a disturbance things may still be in its wake.
 const WAKE_US: u64 = 45 * SECOND;

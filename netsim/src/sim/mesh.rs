@@ -2,10 +2,10 @@
 //! spread over the replicas of a table, tried elsewhere when one refuses, and wait a little at a port without any.
 
 use super::world::{Ev, MS, SECOND, World};
-use peer::core::face::{Event, MeshEvent};
-use peer::ids::{NodeId, TaskId};
-use peer::model::spec::Protocol;
-use peer::routes::RouteTable;
+use peer_core::face::{Event, MeshEvent};
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::spec::Protocol;
+use peer_routing::RouteTable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

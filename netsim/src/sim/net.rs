@@ -6,10 +6,10 @@ use super::rng::Rng;
 use super::scale::gauge::{self, Traffic};
 use super::trace::Mark;
 use super::world::{Ev, MS, SECOND, World};
-use peer::core::face::Event;
-use peer::limits::MAX_MESSAGE_BYTES;
-use peer::wire::codec;
-use peer::wire::message::{LeaseMessage, Message};
+use peer_core::face::Event;
+use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::wire::codec;
+use peer_model::wire::message::{LeaseMessage, Message};
 
 /// The agent's transport: silence that ends a connection, and how long a handshake may take.
 const IDLE_US: u64 = 15 * SECOND;

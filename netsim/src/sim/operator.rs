@@ -4,10 +4,10 @@
 use super::plan::Op;
 use super::spec;
 use super::world::{Ev, MS, World};
-use peer::core::face::{Event, Reply, Request, RequestId};
-use peer::ids::{NodeId, ServiceId};
-use peer::model::node::{Availability, Liveness};
-use peer::model::record::Key;
+use peer_core::face::{Event, Reply, Request, RequestId};
+use peer_model::ids::{NodeId, ServiceId};
+use peer_model::node::{Availability, Liveness};
+use peer_model::record::Key;
 
 #[derive(Debug, Clone)]
 pub struct Asked {

@@ -46,9 +46,9 @@ impl Rates {
 }
 
 /// The law that the bug broke: not one that this seed breaks without it, too.
-#[cfg(feature = "plant")]
+#[cfg(feature = "inject-bugs")]
 fn broken(profile: Profile, seed: u64) -> Option<String> {
-    use peer::plant::{Bug, is_planted, plant};
+    use peer_model::injected_bugs::{Bug, is_planted, plant};
     let plan = draw(seed, profile, SIZE);
     let law = run(&plan, Tell::Nothing).violation?.law;
     let planted = Bug::ALL.iter().copied().find(|bug| is_planted(*bug));
@@ -59,7 +59,7 @@ fn broken(profile: Profile, seed: u64) -> Option<String> {
 }
 
 /// Without the feature nothing can be planted, and `netsim planted` has said so.
-#[cfg(not(feature = "plant"))]
+#[cfg(not(feature = "inject-bugs"))]
 fn broken(profile: Profile, seed: u64) -> Option<String> {
     run(&draw(seed, profile, SIZE), Tell::Nothing).violation.map(|violation| violation.law)
 }

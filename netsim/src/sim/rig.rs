@@ -3,9 +3,9 @@
 
 use super::plan::{Plan, Weather};
 use super::world::{SECOND, World};
-use peer::core::face::{Event, PersistId};
-use peer::ids::NodeId;
-use peer::model::container::{EngineOp, OpId};
+use peer_core::face::{Event, PersistId};
+use peer_model::container::{EngineOp, OpId};
+use peer_model::ids::NodeId;
 use std::collections::{BTreeMap, VecDeque};
 
 pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;

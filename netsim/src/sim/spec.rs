@@ -1,7 +1,7 @@
 //! What operators write: Docker's ServiceSpec as JSON, from a few knobs, and changes to one that was read.
 
 use super::plan::{Change, SpecKnobs};
-use peer::model::spec::STOP_AFTER_DISCONNECT;
+use peer_model::spec::STOP_AFTER_DISCONNECT;
 use serde_json::{Value, json};
 
 const MS_NS: u64 = 1_000_000;
@@ -96,15 +96,15 @@ mod tests {
             no_policy: false,
         };
         let first = spec_json("web", &knobs);
-        let spec = peer::model::spec::parse(&first).unwrap();
+        let spec = peer_model::spec::parse(&first).unwrap();
         assert_eq!(spec.update.parallelism, 2);
         for change in [Change::Image("app:2".into()), Change::Replicas(5), Change::Force] {
             let text = changed(&first, &change).unwrap();
             assert_ne!(text, first);
-            peer::model::spec::parse(&text).unwrap();
+            peer_model::spec::parse(&text).unwrap();
         }
         let once = SpecKnobs { stop_after_s: 20, start_first: false, ..knobs.clone() };
-        let spec = peer::model::spec::parse(&spec_json("web", &once)).unwrap();
+        let spec = peer_model::spec::parse(&spec_json("web", &once)).unwrap();
         assert_eq!(spec.task.container.stop_after_disconnect, Some(std::time::Duration::from_secs(20)));
         let global = SpecKnobs { replicas: None, ..knobs };
         assert_eq!(changed(&spec_json("web", &global), &Change::Replicas(2)), None);

@@ -2,14 +2,14 @@
 
 extern crate libfuzzer_sys;
 
-use peer::core::Core;
-use peer::core::face::{Boot, Effect, Event, FirstBoot, PersistId, Reply, Request, RequestId, Timing};
-use peer::ids::{ClusterId, NodeId};
-use peer::limits::DELIVERY_PORTS;
-use peer::model::node::Availability;
-use peer::routes::{Reach, RouteTable};
-use peer::time::{Mono, Now, Wall};
-use peer::wire::message::{MemberEntry, MemberState};
+use peer_core::Core;
+use peer_core::face::{Boot, Effect, Event, FirstBoot, PersistId, Reply, Request, RequestId, Timing};
+use peer_model::ids::{ClusterId, NodeId};
+use peer_model::limits::DELIVERY_PORTS;
+use peer_model::node::Availability;
+use peer_routing::{Reach, RouteTable};
+use peer_model::time::{Mono, Now, Wall};
+use peer_model::wire::message::{MemberEntry, MemberState};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use super::story::Story;
 use crate::lab::{Lab, http};
 use crate::law::tasks::runs_alone;
 use anyhow::{Context, Result};
-use peer::ids::TaskId;
+use peer_model::ids::TaskId;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use crate::lab::Lab;
 use crate::law::seat::Seat;
 use anyhow::{Context, Result};
-use peer::core::witness::Look;
+use peer_core::witness::Look;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
@@ -41,7 +41,7 @@ impl Trace {
                 },
             };
             for seen in &look.seen {
-                changed |= matches!(seen, peer::core::witness::Seen::Record { .. });
+                changed |= matches!(seen, peer_core::witness::Seen::Record { .. });
                 self.seat.take(&look, seen);
             }
             self.looks.push(look);

@@ -14,7 +14,7 @@ use crate::law::Breach;
 use crate::law::replay::Replay;
 use crate::sim::rng::Rng;
 use anyhow::{Context, Result, ensure};
-use peer::ids::TaskId;
+use peer_model::ids::TaskId;
 use std::collections::BTreeSet;
 use std::fs;
 use std::ops::Range;

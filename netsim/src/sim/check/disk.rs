@@ -3,9 +3,9 @@
 
 use super::World;
 use crate::sim::disk::{Image, Writes};
-use peer::core::Core;
-use peer::core::face::PersistId;
-use peer::core::witness::OnDisk;
+use peer_core::Core;
+use peer_core::face::PersistId;
+use peer_core::witness::OnDisk;
 use std::collections::VecDeque;
 
 /// What one node's disk must hold, told by what was issued and acknowledged alone.

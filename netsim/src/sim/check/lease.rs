@@ -3,10 +3,10 @@
 
 use super::World;
 use crate::sim::trace::Mark;
-use peer::core::Core;
-use peer::core::witness::OnDisk;
-use peer::ids::NodeId;
-use peer::model::record::Term;
+use peer_core::Core;
+use peer_core::witness::OnDisk;
+use peer_model::ids::NodeId;
+use peer_model::record::Term;
 
 impl World {
     pub(super) fn check_lease(&mut self, n: usize) {

@@ -1,10 +1,10 @@
 //! Across all areas: every queue and table stays within its bound, and nothing is asked or answered twice.
 
 use super::World;
-use peer::core::Core;
-use peer::core::face::{PersistId, RequestId};
-use peer::limits::{MAX_GOSSIP_PACKET_BYTES, MAX_MESSAGE_BYTES, MAX_REVISIONS};
-use peer::model::container::OpId;
+use peer_core::Core;
+use peer_core::face::{PersistId, RequestId};
+use peer_model::container::OpId;
+use peer_model::limits::{MAX_GOSSIP_PACKET_BYTES, MAX_MESSAGE_BYTES, MAX_REVISIONS};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a message adds around a packet of membership.

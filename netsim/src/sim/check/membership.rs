@@ -2,9 +2,9 @@
 //! taken for down.
 
 use super::World;
-use peer::core::Core;
-use peer::ids::NodeId;
-use peer::model::node::Liveness;
+use peer_core::Core;
+use peer_model::ids::NodeId;
+use peer_model::node::Liveness;
 use std::time::Duration;
 
 /// Longer than any announcement is put off.

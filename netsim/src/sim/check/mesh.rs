@@ -3,8 +3,8 @@
 
 use super::World;
 use crate::sim::world::SECOND;
-use peer::model::task::{Task, TaskPhase};
-use peer::routes::{Backend, RouteTable};
+use peer_model::task::{Task, TaskPhase};
+use peer_routing::{Backend, RouteTable};
 
 /// Whoever has just started, or was cut off a moment ago, may not know yet what there is.
 const BEARINGS_US: u64 = 15 * SECOND;

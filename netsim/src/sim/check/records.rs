@@ -6,12 +6,12 @@
 use super::World;
 use crate::law::Breach;
 use crate::law::records::{covers, goes_back, runs_ahead, version};
-use peer::core::Core;
-use peer::core::witness::OnDisk;
-use peer::ids::NodeId;
-use peer::limits::MAX_CLOCK_DRIFT;
-use peer::model::record::{Hlc, Key, Record, Stamp, Value};
-use peer::time::Wall;
+use peer_core::Core;
+use peer_core::witness::OnDisk;
+use peer_model::ids::NodeId;
+use peer_model::limits::MAX_CLOCK_DRIFT;
+use peer_model::record::{Hlc, Key, Record, Stamp, Value};
+use peer_model::time::Wall;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 
 use super::World;
 use crate::law::rollout::is_replaced;
-use peer::ids::{ServiceId, TaskId};
-use peer::model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::ids::{ServiceId, TaskId};
+use peer_model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
 
 impl World {
     /// A serving container is about to get its SIGTERM.

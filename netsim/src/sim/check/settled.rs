@@ -5,13 +5,13 @@
 use super::World;
 use crate::sim::engine::Kind;
 use crate::sim::world::{QUIET_US, SETTLE_US};
-use peer::core::Core;
-use peer::ids::NodeId;
-use peer::model::node::Liveness;
-use peer::model::record::{Log, Record};
-use peer::model::spec::ServiceSpec;
-use peer::time::Wall;
-use peer::wire::message::Digest;
+use peer_core::Core;
+use peer_model::ids::NodeId;
+use peer_model::node::Liveness;
+use peer_model::record::{Log, Record};
+use peer_model::spec::ServiceSpec;
+use peer_model::time::Wall;
+use peer_model::wire::message::Digest;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -8,13 +8,13 @@ use crate::law::rollout::moves_forward_from_some;
 use crate::law::tasks::{Taken, goes_back_a_release, has_its_slot_alone, runs_alone, spreads_a_paused_release};
 use crate::sim::engine::Container;
 use crate::sim::world::SECOND;
-use peer::core::Core;
-use peer::ids::{NodeId, TaskId};
-use peer::model::container::EngineOp;
-use peer::model::node::{Availability, Liveness};
-use peer::model::record::{Key, Record, Term, Value};
-use peer::model::spec;
-use peer::model::task::{Desired, Slot, Task};
+use peer_core::Core;
+use peer_model::container::EngineOp;
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::node::{Availability, Liveness};
+use peer_model::record::{Key, Record, Term, Value};
+use peer_model::spec;
+use peer_model::task::{Desired, Slot, Task};
 
 /// Of the moments at which a holder has just decided, every so many are planned for again.
 const SECOND_THOUGHTS_AT: u64 = 4;

@@ -5,13 +5,13 @@
 use super::World;
 use crate::sim::engine::Kind;
 use crate::sim::world::SECOND;
-use peer::core::Core;
-use peer::core::view::ServiceView;
-use peer::ids::{NodeId, ServiceId, TaskId};
-use peer::model::node::{Availability, Liveness};
-use peer::model::rollout::RolloutState;
-use peer::model::spec::{Mode, Protocol, PublishMode, ServiceSpec};
-use peer::model::task::{Slot, Task};
+use peer_core::Core;
+use peer_core::view::ServiceView;
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::node::{Availability, Liveness};
+use peer_model::rollout::RolloutState;
+use peer_model::spec::{Mode, Protocol, PublishMode, ServiceSpec};
+use peer_model::task::{Slot, Task};
 use std::collections::BTreeSet;
 
 /// A start may take a minute, and what it replaces some seconds to stop.

@@ -3,10 +3,10 @@
 use crate::sim::plan::{Change, Op, Plan, PlannedOp, SpecKnobs, Weather};
 use crate::sim::rng::Rng;
 use crate::sim::world::{Ev, MS, SECOND, World};
-use peer::ids::ServiceId;
-use peer::model::node::Liveness;
-use peer::model::record::{Key, Record};
-use peer::wire::codec;
+use peer_model::ids::ServiceId;
+use peer_model::node::Liveness;
+use peer_model::record::{Key, Record};
+use peer_model::wire::codec;
 use std::collections::BTreeSet;
 
 /// A crash that somebody hasn't seen by then counts as this long.

@@ -3,10 +3,10 @@
 
 use crate::sim::disk::Blob;
 use crate::sim::world::World;
-use peer::ids::NodeId;
-use peer::model::record::{Hlc, Key, Log, Record, Term};
-use peer::wire::codec;
-use peer::wire::message::{LeaseMessage, Message};
+use peer_model::ids::NodeId;
+use peer_model::record::{Hlc, Key, Log, Record, Term};
+use peer_model::wire::codec;
+use peer_model::wire::message::{LeaseMessage, Message};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -147,7 +147,7 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer::model::record::Stamp;
+    use peer_model::record::Stamp;
 
     #[test]
     fn what_many_cores_hold_is_kept_once_and_what_differs_is_not_confused() {

@@ -4,14 +4,14 @@
 
 use super::super::spec;
 use crate::sim::plan::SpecKnobs;
-use peer::core::Core;
-use peer::core::face::*;
-use peer::ids::{ClusterId, NodeId};
-use peer::model::container::{EngineEvent, EngineInfo};
-use peer::model::node::Availability;
-use peer::time::{Mono, Now, Wall};
-use peer::wire::codec;
-use peer::wire::message::{MemberEntry, MemberState, Message};
+use peer_core::Core;
+use peer_core::face::*;
+use peer_model::container::{EngineEvent, EngineInfo};
+use peer_model::ids::{ClusterId, NodeId};
+use peer_model::node::Availability;
+use peer_model::time::{Mono, Now, Wall};
+use peer_model::wire::codec;
+use peer_model::wire::message::{MemberEntry, MemberState, Message};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;

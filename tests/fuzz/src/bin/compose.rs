@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer::cli::stack::compose::{Source, Variables, load};
+use peer_cli::stack::compose::{Source, Variables, load};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 

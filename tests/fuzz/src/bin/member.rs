@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer::core::face::Event;
+use peer_core::face::Event;
 use peer_fuzz::{Node, boot, frames, id};
 use std::time::Duration;
 

@@ -3,4 +3,4 @@
 
 use libfuzzer_sys::fuzz_target;
 
-fuzz_target!(|data: &[u8]| peer::shell::mesh::fuzz::proxy_header(data));
+fuzz_target!(|data: &[u8]| peer_mesh::fuzz::proxy_header(data));

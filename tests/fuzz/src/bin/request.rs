@@ -2,8 +2,8 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer::core::face::Request;
-use peer::model::object::ObjectKind;
+use peer_core::face::Request;
+use peer_model::object::ObjectKind;
 use peer_fuzz::{Node, frames};
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer::core::face::{Event, Request};
+use peer_core::face::{Event, Request};
 use peer_fuzz::{Node, frames, id};
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Writes what the targets start from, `seeds DIR`: what two nodes said to each other, what one wrote, specifications.
 
-use peer::core::face::{Event, Request};
+use peer_core::face::{Event, Request};
 use peer_fuzz::{Node, frame, id};
 use std::io;
 use std::path::Path;
@@ -80,7 +80,7 @@ fn main() -> io::Result<()> {
         write("request", &number.to_string(), &input)?;
     }
     write("compose", "all", COMPOSE.as_bytes())?;
-    // Kind, task, target, and two datagrams: `peer::shell::mesh::fuzz` publishes this one.
+    // Kind, task, target, and two datagrams: `peer_mesh::fuzz` publishes this one.
     for kind in [1_u8, 3, 5] {
         let header = [&[kind][..], &0x7065_6572_u128.to_be_bytes(), &80_u16.to_be_bytes()].concat();
         write("tunnel", &kind.to_string(), &[&header[..], &[0, 3], b"one", &[0, 0]].concat())?;

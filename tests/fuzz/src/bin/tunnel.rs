@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer::shell::mesh::fuzz;
+use peer_mesh::fuzz;
 use std::sync::LazyLock;
 use tokio::runtime::{Builder, Runtime};
 

@@ -2,9 +2,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer::limits::MAX_MESSAGE_BYTES;
-use peer::wire::codec;
-use peer::wire::message::Message;
+use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::wire::codec;
+use peer_model::wire::message::Message;
 
 fuzz_target!(|data: &[u8]| {
     if let Ok(message) = codec::decode::<Message>(data, MAX_MESSAGE_BYTES) {

@@ -1,0 +1,57 @@
+//! Looking after all links at once, now and then: one that another makes superfluous is closed, and a peer that has not
+//! answered what was sent is asked after.
+
+use super::links::Link;
+use super::shared::Shared;
+use super::{knock, reason};
+use peer_runtime::clock::beat;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// Packets in and out so far.
+#[derive(Clone, Copy, Default)]
+struct Traffic {
+    sent: u64,
+    received: u64,
+}
+
+/// Until nobody uses the network any more.
+pub async fn run(shared: Weak<Shared>) {
+    let mut look = beat(LOOK_EVERY);
+    let mut seen = BTreeMap::new();
+    loop {
+        look.tick().await;
+        let Some(shared) = shared.upgrade() else { return };
+        seen = look_after(&shared, &seen);
+    }
+}
+
+/// `seen`: the links' traffic at the last look, by their numbers. Returns what it is now.
+fn look_after(shared: &Shared, seen: &BTreeMap<u64, Traffic>) -> BTreeMap<u64, Traffic> {
+    let mut now = BTreeMap::new();
+    for (link, is_redundant) in shared.all_links() {
+        if is_redundant {
+            reason::close(&link.conn, reason::SETTLED);
+        }
+        let stats = link.conn.stats();
+        let traffic = Traffic { sent: stats.udp_tx.datagrams, received: stats.udp_rx.datagrams };
+        let before = seen.get(&link.number).copied().unwrap_or_default();
+        let is_unanswered = traffic.sent > before.sent && traffic.received == before.received;
+        now.insert(link.number, traffic);
+        if is_unanswered && !link.knocking.swap(true, Ordering::Relaxed) {
+            shared.tasks.spawn(ask_after(link));
+        }
+    }
+    now
+}
+
+async fn ask_after(link: Arc<Link>) {
+    if knock::is_shut(link.remote()).await {
+        reason::close(&link.conn, reason::GONE);
+    }
+    link.knocking.store(false, Ordering::Relaxed);
+}

@@ -1,0 +1,71 @@
+//! Reading one link until it ends: datagrams and whole streams become messages, a bidirectional stream is a tunnel,
+//! which the mesh reads. A stream that is too long or too slow is stopped; the link lives on. When nobody takes the
+//! events, reading stops, and QUIC's flow control tells the sender.
+
+use super::NetEvent;
+use super::links::Link;
+use super::reason::{self, STREAM_TOO_LARGE, STREAM_TOO_SLOW};
+use super::shared::Shared;
+use peer_model::limits::MAX_MESSAGE_BYTES;
+use quinn::{ConnectionError, ReadToEndError, RecvStream};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::time::timeout;
+
+pub async fn run(shared: Arc<Shared>, link: Arc<Link>) {
+    let error = read(&shared, &link).await;
+    tracing::debug!(node = %link.node, addr = %link.remote(), "link ended: {}", reason::explain(&error));
+    shared.unregister(&link);
+}
+
+async fn read(shared: &Arc<Shared>, link: &Arc<Link>) -> ConnectionError {
+    loop {
+        let arrived = tokio::select! {
+            datagram = link.conn.read_datagram() => datagram.map(|bytes| Some(message(link, bytes.to_vec()))),
+            stream = link.conn.accept_uni() => stream.map(|recv| {
+                link.touch();
+                link.busy.fetch_add(1, Ordering::Relaxed);
+                shared.tasks.spawn(read_message(shared.clone(), link.clone(), recv));
+                None
+            }),
+            stream = link.conn.accept_bi() => stream.map(|(send, recv)| {
+                link.tunnels.store(true, Ordering::Relaxed);
+                Some(NetEvent::Tunnel { from: link.node, send, recv })
+            }),
+        };
+        match arrived {
+            Ok(Some(event)) => {
+                // Nobody listens any more once the agent has stopped.
+                let _ = shared.events.send(event).await;
+            }
+            Ok(None) => {}
+            Err(error) => return error,
+        }
+    }
+}
+
+fn message(link: &Link, bytes: Vec<u8>) -> NetEvent {
+    link.touch();
+    NetEvent::Message { from: link.node, bytes }
+}
+
+async fn read_message(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream) {
+    let node = link.node;
+    match timeout(shared.timing.message, recv.read_to_end(MAX_MESSAGE_BYTES)).await {
+        Ok(Ok(bytes)) => {
+            let _ = shared.events.send(message(&link, bytes)).await;
+        }
+        Ok(Err(ReadToEndError::TooLong)) => {
+            tracing::warn!(%node, "refused a message of more than {MAX_MESSAGE_BYTES} bytes");
+            // Fails only if the stream has ended by itself.
+            let _ = recv.stop(STREAM_TOO_LARGE);
+        }
+        // Reset by the sender, or the connection ended.
+        Ok(Err(ReadToEndError::Read(_))) => {}
+        Err(_) => {
+            tracing::warn!(%node, "gave up on a message that took too long");
+            let _ = recv.stop(STREAM_TOO_SLOW);
+        }
+    }
+    link.busy.fetch_sub(1, Ordering::Relaxed);
+}

@@ -1,0 +1,103 @@
+//! Generic resources whose pieces have names (`gpu=UUID1`): which of them each task of this node has. The lease holder only counts them.
+//!
+//! The law: no two tasks that may run have the same piece. One that waits for another to stop, to take over from it, is created with that
+//! one's pieces where no others are free. What a container has stands in a label of it, so that the next life of the agent knows.
+
+use super::Worker;
+use super::task::{Machine, Step};
+use peer_model::container::{ContainerState, ObservedContainer};
+use peer_model::generic::{self, Generic, Names};
+use peer_model::ids::TaskId;
+use peer_model::task::{Desired, Task};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Default)]
+pub(super) struct Pieces {
+    pub here: Names,
+    given: BTreeMap<TaskId, Names>,
+}
+
+impl Pieces {
+    /// The task's own, of each kind that has names; the same ones until it has ended.
+    pub fn take(&mut self, task: &Task, wanted: &Generic) -> Result<Names, String> {
+        if let Some(given) = self.given.get(&task.id) {
+            return Ok(given.clone());
+        }
+        let before = task.replaces.filter(|_| task.desired == Desired::Ready);
+        let mut mine = Names::new();
+        for (kind, count) in wanted {
+            let Some(all) = self.here.get(kind) else { continue };
+            let of = |held: &Names| held.get(kind).cloned().unwrap_or_default();
+            let taken: BTreeSet<String> = self.given.values().flat_map(of).collect();
+            let others = self.given.iter().filter(|(other, _)| Some(**other) != before);
+            let others: BTreeSet<String> = others.flat_map(|(_, held)| of(held)).collect();
+            let (free, soon) = (all.iter().filter(|n| !taken.contains(*n)), all.iter().filter(|n| taken.contains(*n)));
+            let names = free.chain(soon.filter(|n| !others.contains(*n)));
+            let names: Vec<String> = names.take(usize::try_from(*count).unwrap_or(usize::MAX)).cloned().collect();
+            if (names.len() as u64) < *count {
+                return Err(format!(
+                    "{count} {kind} are reserved, and {} of {} are free on this node",
+                    names.len(),
+                    all.len()
+                ));
+            }
+            mine.insert(kind.clone(), names);
+        }
+        self.given.insert(task.id, mine.clone());
+        Ok(mine)
+    }
+
+    pub fn give_back(&mut self, task: TaskId) {
+        self.given.remove(&task);
+    }
+}
+
+impl Worker {
+    /// What containers of an earlier life have, or of tasks that are not known here.
+    pub(super) fn note_pieces(&mut self) {
+        let tasks = &self.tasks;
+        self.pieces.given.retain(|task, _| tasks.contains_key(task));
+        let live = |c: &&ObservedContainer| !matches!(c.state, ContainerState::Exited { .. }) && !c.pieces.is_empty();
+        for container in self.containers.values().flat_map(BTreeMap::values).filter(live) {
+            self.pieces.given.entry(container.task).or_insert_with(|| generic::parse_names(&container.pieces));
+        }
+    }
+}
+
+impl Machine {
+    /// No container of it has any, and none is about to. What is to be started again keeps its own meanwhile.
+    pub(super) fn has_no_pieces(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
+        let restarts = self.step == Step::Over && self.desired() == Desired::Running && !self.status.is_given_up();
+        matches!(self.step, Step::Pull | Step::Over | Step::Gone) && !restarts && !self.may_run_by(containers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::{order, spec};
+
+    fn task(id: u128, desired: Desired, replaces: Option<u128>) -> Task {
+        Task { replaces: replaces.map(TaskId::from_u128), ..order(id, desired, spec()).task }
+    }
+
+    #[test]
+    fn no_piece_is_given_twice_but_to_who_takes_over() {
+        let mut pieces = Pieces { here: generic::parse_names("gpu=a,gpu=b,gpu=c"), ..Pieces::default() };
+        let mut take = |id, desired, replaces, count| {
+            let names =
+                pieces.take(&task(id, desired, replaces), &[("gpu".to_owned(), count), ("ssd".to_owned(), 1)].into());
+            names.map(|names| names["gpu"].join(" "))
+        };
+        assert_eq!(take(1, Desired::Running, None, 2).unwrap(), "a b");
+        assert_eq!(take(1, Desired::Running, None, 2).unwrap(), "a b", "it keeps them");
+        assert_eq!(
+            take(2, Desired::Running, Some(1), 2).unwrap_err(),
+            "2 gpu are reserved, and 1 of 3 are free on this node"
+        );
+        assert_eq!(take(3, Desired::Ready, Some(1), 2).unwrap(), "c a", "when it starts, the first has stopped");
+        pieces.give_back(TaskId::from_u128(1));
+        let again = pieces.take(&task(4, Desired::Running, None), &[("gpu".to_owned(), 1)].into());
+        assert_eq!(again.unwrap()["gpu"], ["b"]);
+    }
+}
