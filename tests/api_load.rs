@@ -1,10 +1,13 @@
-//! Two hundred clients of the API at once: readers, writers with stale versions, followers of logs, and connections that
-//! break. No answer may be wrong, and afterwards nothing may be left of them: descriptors, tasks of the runtime, memory.
-//! Ten seconds, or PEER_LOAD_SECONDS (issue 5 wants 120).
+//! Load and latency tests of the API.
 //!
-//! And how long `GET /services` takes with many services, beside the same question to a Docker Engine where
-//! PEER_DOCKER_SOCKET names one (PEER_DOCKER_IMAGE: of what its containers are made). In a release build:
-//! `cargo test --release --test api_load -- --nocapture`.
+//! The load test runs 200 concurrent clients: readers, writers with stale versions, log followers,
+//! and clients that abort their connections. Every response must be correct, and no file
+//! descriptors, runtime tasks or memory may leak. It runs for 10 seconds, or for
+//! `PEER_LOAD_SECONDS` (use 120 for a soak test).
+//!
+//! The latency test measures `GET /services` with many services. If `PEER_DOCKER_SOCKET` is set, it
+//! also measures how long that Docker Engine takes to list as many containers, created from
+//! `PEER_DOCKER_IMAGE`. Use a release build: `cargo test --release --test api_load -- --nocapture`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use http_body_util::{BodyExt, Full};
@@ -26,14 +29,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const SERVICES: usize = 20;
-/// Of each kind of client: 200 in all.
+/// The number of clients of each kind, 200 in total.
 const READERS: usize = 120;
 const WRITERS: usize = 40;
 const FOLLOWERS: usize = 20;
 const BREAKERS: usize = 20;
-/// What may come and go in agents that are at rest.
+/// Tolerance for descriptor and task counts, which also fluctuate in idle agents.
 const SLACK: usize = 12;
-/// The records of all those updates, and what an allocator keeps.
+/// Allows for the records that the updates write and for memory that the allocator retains.
 const MAX_GROWTH_BYTES: usize = 384 * 1024 * 1024;
 
 fn setting(name: &str) -> Option<String> {
@@ -41,10 +44,10 @@ fn setting(name: &str) -> Option<String> {
 }
 
 fn number(name: &str, otherwise: usize) -> usize {
-    setting(name).map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name}: want a number")))
+    setting(name).map_or(otherwise, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
-/// Ends the connection's task with itself, as a client's process would.
+/// Aborts the connection's task on drop, which simulates a client process that exits.
 struct Ends(AbortHandle);
 
 impl Drop for Ends {
@@ -53,7 +56,7 @@ impl Drop for Ends {
     }
 }
 
-/// On a connection of its own, as docker's CLI does it.
+/// Sends a request on a new connection, as the Docker CLI does.
 async fn open(socket: &Path, method: Method, path: &str, body: Option<Value>) -> (Response<Incoming>, Ends) {
     let stream = UnixStream::connect(socket).await.unwrap();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
@@ -72,7 +75,7 @@ async fn call(socket: &Path, method: Method, path: &str, body: Option<Value>) ->
         let value = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).unwrap() };
         (status, value)
     };
-    timeout(PATIENCE, asking).await.unwrap_or_else(|_| panic!("{method} {path} isn't answered"))
+    timeout(PATIENCE, asking).await.unwrap_or_else(|_| panic!("{method} {path} timed out"))
 }
 
 async fn get(socket: &Path, path: &str) -> Value {
@@ -108,7 +111,7 @@ struct Load {
     ids: Vec<String>,
     until: Instant,
     counts: Counts,
-    /// Which version of which service an update was accepted for.
+    /// The (service index, version) pairs for which an update was accepted.
     taken: Mutex<BTreeSet<(usize, u64)>>,
 }
 
@@ -117,7 +120,8 @@ impl Load {
         Instant::now() < self.until
     }
 
-    /// Updates of one service go to one node: two that meet on different nodes are another story (DESIGN, rule 3).
+    /// Returns the socket that receives all updates of `service`. Concurrent updates on different
+    /// nodes are outside the scope of this test.
     fn home(&self, service: usize) -> &Path {
         &self.sockets[service % self.sockets.len()]
     }
@@ -133,12 +137,16 @@ impl Load {
                     let listed = get(socket, "/v1.47/services?status=true").await;
                     let services = listed.as_array().unwrap();
                     let names: BTreeSet<&str> = services.iter().map(|s| s["Spec"]["Name"].as_str().unwrap()).collect();
-                    assert_eq!((names.len(), services.len()), (SERVICES, SERVICES), "each service once: {names:?}");
+                    assert_eq!(
+                        (names.len(), services.len()),
+                        (SERVICES, SERVICES),
+                        "each service must be listed once: {names:?}"
+                    );
                     for service in services {
                         let version = service["Version"]["Index"].as_u64().unwrap();
                         let id = service["ID"].as_str().unwrap().to_owned();
                         let before = versions.insert(id, version).unwrap_or_default();
-                        assert!(version >= before, "a version went back from {before} to {version}");
+                        assert!(version >= before, "the version decreased from {before} to {version}");
                     }
                 }
                 1 => {
@@ -163,7 +171,8 @@ impl Load {
         }
     }
 
-    /// Of those who saw one version one is let through, and everybody else is told.
+    /// Updates a service in a loop. At most one update per version may succeed. All others must
+    /// fail with "out of sequence".
     async fn write(&self, n: usize) {
         let service = n % SERVICES;
         let (socket, id) = (self.home(service), &self.ids[service]);
@@ -175,16 +184,16 @@ impl Load {
             let mut spec = found["Spec"].clone();
             spec["Labels"]["written"] = json!(format!("{n}.{round}"));
             let path = format!("/services/{id}/update?version={version}");
-            // The second is stale in any case.
+            // The second attempt reuses the version, so it is always stale.
             for (try_, may_pass) in [(spec.clone(), true), (spec, false)] {
                 let (status, answer) = call(socket, Method::POST, &path, Some(try_)).await;
                 if status == 200 {
-                    assert!(may_pass, "{id}: a version that was used up was accepted");
+                    assert!(may_pass, "{id}: an update with a stale version was accepted");
                     let first = self.taken.lock().unwrap().insert((service, version));
                     assert!(first, "{id}: two updates of version {version} were accepted");
                     self.counts.taken.fetch_add(1, Ordering::Relaxed);
                     let now = get(socket, &format!("/services/{id}")).await["Version"]["Index"].as_u64().unwrap();
-                    assert!(now > version, "what was accepted is seen by who reads after it");
+                    assert!(now > version, "a read after an accepted update must return a newer version");
                 } else {
                     let message = answer["message"].as_str().unwrap_or_default();
                     assert!(message.contains("out of sequence"), "{status}: {answer}");
@@ -200,10 +209,11 @@ impl Load {
             let (response, _ends) = open(&self.sockets[n % self.sockets.len()], Method::GET, &path, None).await;
             assert_eq!(response.status(), 200);
             let mut body = response.into_body();
-            let first = timeout(PATIENCE, body.frame()).await.expect("a line of the log");
+            let first = timeout(PATIENCE, body.frame()).await.expect("timed out waiting for a log line");
             let bytes = first.unwrap().unwrap().into_data().unwrap();
-            assert!(bytes[0] <= 3 && bytes[1..4] == [0, 0, 0], "docker's frames: {bytes:?}");
-            // Nobody says goodbye to a log that is followed.
+            assert!(bytes[0] <= 3 && bytes[1..4] == [0, 0, 0], "expected a Docker stream frame: {bytes:?}");
+            // Follow briefly, then drop the connection without a clean shutdown, as real clients
+            // do.
             let _ = timeout(Duration::from_millis(200), body.frame()).await;
             self.counts.followed.fetch_add(1, Ordering::Relaxed);
         }
@@ -223,7 +233,7 @@ impl Load {
             round += 1;
             let mut stream = UnixStream::connect(&self.sockets[round % self.sockets.len()]).await.unwrap();
             let _ = stream.write_all(parts[round % parts.len()]).await;
-            // Some wait a moment for what comes, others are gone at once.
+            // Some clients wait briefly for a response. The others disconnect immediately.
             if round.is_multiple_of(3) {
                 let _ = timeout(Duration::from_millis(50), stream.read_u8()).await;
             }
@@ -266,7 +276,7 @@ async fn two_hundred_clients_get_no_wrong_answer_and_leave_nothing_behind() {
         while !get(socket, "/services?status=true").await.as_array().is_some_and(|all| {
             all.len() == SERVICES && all.iter().all(|service| service["ServiceStatus"]["RunningTasks"] == 1)
         }) {
-            assert!(Instant::now() < deadline, "every service runs, and both nodes know");
+            assert!(Instant::now() < deadline, "timed out waiting for both nodes to report all services as running");
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -299,34 +309,35 @@ async fn two_hundred_clients_get_no_wrong_answer_and_leave_nothing_behind() {
     let Counts { reads, taken, stale, followed, broken } = &load.counts;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     println!(
-        "in {time:?}: {} reads, {} updates taken and {} refused as stale, {} logs followed, {} connections broken",
+        "in {time:?}: {} reads, {} updates accepted and {} rejected as stale, {} logs followed, {} connections aborted",
         count(reads),
         count(taken),
         count(stale),
         count(followed),
         count(broken)
     );
-    for (what, counter) in [("reads", reads), ("updates", taken), ("refusals", stale), ("logs", followed)] {
-        assert!(count(counter) > 0, "there were {what}");
+    for (what, counter) in [("reads", reads), ("updates", taken), ("rejections", stale), ("logs", followed)] {
+        assert!(count(counter) > 0, "the run produced no {what}");
     }
 
-    // Requests that were broken off end within their own bounds.
+    // Aborted requests end when their timeouts expire, so poll until the resources are released.
     let deadline = Instant::now() + PATIENCE;
     let after = loop {
         let now = usage();
         if now.descriptors <= before.descriptors + SLACK && now.tasks <= before.tasks + SLACK {
             break now;
         }
-        assert!(Instant::now() < deadline, "something is left: {before:?}, and {now:?} after it");
+        assert!(Instant::now() < deadline, "resources leaked: {before:?} before the load, {now:?} after it");
         sleep(Duration::from_millis(50)).await;
     };
-    println!("before {before:?}, at most {} MiB, after {after:?}", most >> 20);
+    println!("before {before:?}, peak {} MiB, after {after:?}", most >> 20);
     let grown = most.max(after.bytes).saturating_sub(before.bytes);
     assert!(grown < MAX_GROWTH_BYTES, "memory grew by {} MiB", grown >> 20);
     demo.end().await;
 }
 
-/// Of so many of the same request one after the other, each on a connection of its own.
+/// Sends the same request repeatedly, each time on a new connection, and returns the sorted
+/// latencies.
 async fn times(socket: &Path, path: &str, entries: usize) -> Vec<Duration> {
     const REQUESTS: usize = 300;
     let mut times = Vec::new();
@@ -368,20 +379,22 @@ async fn many_services_are_listed_quickly() {
     }
     let ours = times(&socket, "/services", many).await;
     println!("GET /services with {many}: p50 {:?}, p99 {:?}", percentile(&ours, 50), percentile(&ours, 99));
-    // Far from what it takes: this is no measurement on a busy machine, and the aim is 50 ms on a quiet one.
+    // The limit is generous because the test machine may be busy. The target on an idle machine is
+    // 50 ms.
     assert!(percentile(&ours, 50) < Duration::from_secs(1), "{ours:?}");
     if let Some(docker) = setting("PEER_DOCKER_SOCKET").map(PathBuf::from) {
         let theirs = of_docker(&docker, many).await;
         let (us, them) = (percentile(&ours, 99), percentile(&theirs, 99));
         println!("GET /containers/json of dockerd with {many}: p50 {:?}, p99 {them:?}", percentile(&theirs, 50));
-        println!("p99 of ours to theirs: {:.2}", us.as_secs_f64() / them.as_secs_f64());
+        println!("p99 ratio of peer to dockerd: {:.2}", us.as_secs_f64() / them.as_secs_f64());
     }
     demo.end().await;
 }
 
-/// An engine's list of as many containers, which are made for it (and don't run), and removed.
+/// Creates `count` containers without starting them, measures how long the engine takes to list
+/// them, and removes them.
 async fn of_docker(socket: &Path, many: usize) -> Vec<Duration> {
-    let image = setting("PEER_DOCKER_IMAGE").expect("PEER_DOCKER_IMAGE: an image that the engine has");
+    let image = setting("PEER_DOCKER_IMAGE").expect("set PEER_DOCKER_IMAGE to an image that exists on the engine");
     let spec = json!({ "Image": image, "Cmd": ["/x"], "Labels": { "peer.load": "1" } });
     let mut made = Vec::new();
     for _ in 0..many {

@@ -1,5 +1,7 @@
-//! `docs/compat.md` against the docker CLI on the path: every flag of every swarm-mode command stands there, and what
-//! the page says was tried is tried. Without a docker CLI each test says that it was skipped.
+//! Checks the Docker compatibility document against the Docker CLI in `PATH`.
+//!
+//! The document must list every flag of every swarm-mode command, and each example command in it
+//! must have the documented result. Without a Docker CLI, each test reports that it was skipped.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use peer_demo::Demo;
@@ -15,12 +17,12 @@ const STACK: &str = "services: {web: {image: 'demo/greeter:1', deploy: {update_c
 async fn has_docker() -> bool {
     let has = Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success());
     if !has {
-        println!("SKIPPED: there is no docker CLI on the path to hold docs/compat.md against");
+        println!("SKIPPED: the compatibility tests need the docker CLI in PATH");
     }
     has
 }
 
-/// The flags that the page names, by command ("service create").
+/// Returns the documented flags, keyed by command (for example "service create").
 fn documented() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
     let mut commands: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for section in PAGE.split("\n### docker ").skip(1) {
@@ -32,9 +34,9 @@ fn documented() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
     commands
 }
 
-/// The long options of a help text.
+/// Returns the long options in a help text.
 fn flags(help: &str) -> BTreeSet<&str> {
-    // What stands further in goes on with an explanation.
+    // Lines with deeper indentation continue the description of an option.
     let options = help.lines().filter(|line| line.find('-').is_some_and(|at| at <= 6 && line[..at].trim().is_empty()));
     options.filter_map(|line| line.split([' ', ',']).find(|word| word.starts_with("--"))).collect()
 }
@@ -67,8 +69,8 @@ async fn every_flag_of_every_swarm_command_has_its_place() {
             missing.extend(flags.iter().filter(|flag| !known.contains(*flag)).map(|flag| format!("{command} {flag}")));
         }
     }
-    assert!(seen > 200, "the CLI's help was understood: {seen} flags");
-    assert!(missing.is_empty(), "docs/compat.md doesn't say how it is with: {missing:#?}");
+    assert!(seen > 200, "failed to parse the CLI's help: found only {seen} flags");
+    assert!(missing.is_empty(), "missing from the compatibility document: {missing:#?}");
 }
 
 async fn help(command: &str) -> String {
@@ -76,21 +78,22 @@ async fn help(command: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The rows under "Tried": the arguments, whether they work, and what they say.
+/// Parses the table of example commands. Each row has the arguments, whether the command succeeds,
+/// and a fragment of its output.
 fn tried() -> Vec<(&'static str, bool, &'static str)> {
     let table = PAGE.split("\n## Tried\n").nth(1).unwrap();
     let rows = table.lines().filter_map(|line| line.strip_prefix("| `"));
-    let row = |row: &'static str| {
+    let parse_row = |row: &'static str| {
         let (args, rest) = row.split_once("` | ").unwrap();
         let (verdict, says) = rest.split_once(" |").unwrap();
         let works = match verdict {
             "works" => true,
             "refused" => false,
-            other => panic!("{other:?} is no verdict: {row}"),
+            other => panic!("unknown outcome {other:?} in row: {row}"),
         };
         (args, works, says.trim_end_matches('|').trim())
     };
-    rows.map(row).collect()
+    rows.map(parse_row).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,7 +102,7 @@ async fn what_the_page_says_was_tried_comes_out_so() {
         return;
     }
     let rows = tried();
-    assert!(rows.len() > 50, "the table was understood: {} rows", rows.len());
+    assert!(rows.len() > 50, "failed to parse the table: found only {} rows", rows.len());
     let demo = Demo::start(2).await.unwrap();
     demo.wait_formed(2).await.unwrap();
     let dir = tempfile::tempdir().unwrap();
@@ -113,13 +116,13 @@ async fn what_the_page_says_was_tried_comes_out_so() {
         command.current_dir(dir.path()).kill_on_drop(true);
         command.arg("--host").arg(format!("unix://{}", demo.socket(0).display())).args(args.split(' '));
         let running = tokio::time::timeout(PATIENCE, command.output()).await;
-        let Output { status, stdout, stderr } = running.unwrap_or_else(|_| panic!("docker {args} hangs")).unwrap();
+        let Output { status, stdout, stderr } = running.unwrap_or_else(|_| panic!("docker {args} timed out")).unwrap();
         let text = format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
         println!("$ docker {args}\n{text}");
         if status.success() != works || !text.contains(says) {
             wrong.push(format!(
-                "docker {args}: want {}, {says:?}; got {status}: {text}",
-                if works { "success" } else { "refusal" }
+                "docker {args}: expected {}, {says:?}; got {status}: {text}",
+                if works { "success" } else { "failure" }
             ));
         }
     }

@@ -1,4 +1,5 @@
-//! The suite that the simulator's network passes too, on real QUIC over loopback.
+//! Runs the network conformance suite on real QUIC over loopback. The simulator's network passes
+//! the same suite.
 
 mod conformance;
 mod net_support;
@@ -9,7 +10,7 @@ use peer_transport::NetEvent;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
 
-/// Each node in a runtime of its own, so that one can be killed.
+/// Three nodes on loopback. Each has its own runtime, so that a test can kill it.
 struct OnLoopback {
     nodes: Vec<(Option<Life>, Node)>,
     runtime: Runtime,
@@ -28,25 +29,25 @@ impl OnLoopback {
     }
 
     fn number(&self, id: peer_model::ids::NodeId) -> usize {
-        self.nodes.iter().position(|(_, node)| node.id() == id).expect("one of the three")
+        self.nodes.iter().position(|(_, node)| node.id() == id).expect("the id belongs to a test node")
     }
 }
 
 impl Subject for OnLoopback {
     fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: &[u8]) {
         let (to, (life, node)) = (&self.nodes[to].1, &self.nodes[from]);
-        let _inside = life.as_ref().expect("only who lives sends").enter();
+        let _inside = life.as_ref().expect("the sending node is running").enter();
         node.net.send(to.id(), to.addr, bytes.to_vec(), datagram);
     }
 
     fn next(&mut self, at: usize) -> Heard {
         loop {
             let event = self.runtime.block_on(async { timeout(DEADLINE, self.nodes[at].1.events.recv()).await });
-            match event.unwrap_or_else(|_| panic!("node {at} heard nothing")).expect("the net runs") {
+            match event.unwrap_or_else(|_| panic!("node {at} received no event")).expect("the transport is running") {
                 NetEvent::Message { from, bytes } => return Heard::Message { from: self.number(from), bytes },
                 NetEvent::LinkLost { node } => return Heard::Lost(self.number(node)),
                 NetEvent::LinkUp { .. } | NetEvent::Unattended { .. } | NetEvent::Refused { .. } => {}
-                NetEvent::Tunnel { .. } => panic!("nobody opened a tunnel"),
+                NetEvent::Tunnel { .. } => panic!("unexpected tunnel"),
             }
         }
     }
@@ -67,9 +68,9 @@ impl Subject for OnLoopback {
     }
 
     fn ban(&mut self, by: usize, node: usize) {
-        let _inside = self.nodes[by].0.as_ref().expect("only who lives bans").enter();
+        let _inside = self.nodes[by].0.as_ref().expect("the banning node is running").enter();
         self.nodes[by].1.net.ban(&set(self.nodes[node].1.id()));
     }
 }
 
-conformance::stories!(net, OnLoopback::new());
+conformance::conformance_tests!(net, OnLoopback::new());

@@ -1,5 +1,7 @@
-//! `peer demo` as a visitor sees it: the tour from its first line to its last, and chaos from which nodes come back. Over the
-//! built-in engine; what they printed is read, Ctrl-C ends them, and nothing is left.
+//! End-to-end tests of `peer demo --tour` and `peer demo --chaos`.
+//!
+//! The tests run the binary with the built-in engine, check its output, stop it with Ctrl-C and
+//! check that it leaves no files behind.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -48,8 +50,8 @@ impl Demo {
                     }
                 }
                 Err(error) => {
-                    let over = if error == RecvTimeoutError::Timeout { "" } else { " (it has ended)" };
-                    panic!("waited for {what}{over}; it said:\n{}", self.seen.join("\n"))
+                    let over = if error == RecvTimeoutError::Timeout { "" } else { " (the process has exited)" };
+                    panic!("did not receive {what}{over}; output:\n{}", self.seen.join("\n"))
                 }
             }
         }
@@ -58,10 +60,10 @@ impl Demo {
     fn end(mut self, dir: &Path) {
         for entry in std::fs::read_dir(dir).unwrap() {
             let mode = entry.unwrap().metadata().unwrap().permissions().mode();
-            assert_eq!(mode & 0o077, 0, "what is in there is its user's alone");
+            assert_eq!(mode & 0o077, 0, "only the owner may access the demo's files");
         }
         kill_process(Pid::from_raw(self.child.id().cast_signed()).unwrap(), Signal::INT).unwrap();
-        self.until("its goodbye", |line| line.contains("cleaning up"));
+        self.until("the cleanup message", |line| line.contains("cleaning up"));
         let status = self.child.wait().unwrap();
         assert!(status.success(), "{status}");
         let left: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
@@ -74,17 +76,19 @@ fn the_tour_tells_the_whole_story_and_no_greeting_fails_in_it() {
     let dir = tempfile::tempdir().unwrap();
     let page = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let mut demo = Demo::start(dir.path(), &["--tour", "--nodes", "3", "--pace", "1", "--dashboard", &page]);
-    demo.until("the page, where it was asked for", |line| line.contains(&format!("http://{page}/#token=")));
-    demo.until("more of them", |line| line.ends_with("peer service scale greeters=5"));
-    let counted = demo.until("the update under load", |line| line.contains("greetings were asked for"));
+    demo.until("the dashboard link with the requested address", |line| {
+        line.contains(&format!("http://{page}/#token="))
+    });
+    demo.until("the scale command", |line| line.ends_with("peer service scale greeters=5"));
+    let counted = demo.until("the update under load", |line| line.contains("requests were sent"));
     assert!(counted.ends_with("; 0 failed."), "{counted}");
-    demo.until("the bad version", |line| line.contains("greeter:bad"));
-    demo.until("the way back", |line| line.ends_with("peer service rollback greeters"));
+    demo.until("the update to the broken image", |line| line.contains("greeter:bad"));
+    demo.until("the rollback command", |line| line.ends_with("peer service rollback greeters"));
     demo.until("the drain", |line| line.ends_with("peer node update --availability drain node3"));
     demo.until("the crash", |line| line.starts_with("$ kill -9 "));
-    demo.until("a list of nodes that shows it", |line| line.contains(" node2 ") && line.contains("Down"));
-    demo.until("its return", |line| line.starts_with("node2 is back"));
-    demo.until("the end", |line| line.contains("That was the tour"));
+    demo.until("a node list that shows node2 as down", |line| line.contains(" node2 ") && line.contains("Down"));
+    demo.until("the restart of node2", |line| line.starts_with("node2 is back"));
+    demo.until("the end of the tour", |line| line.contains("The tour is complete"));
     demo.end(dir.path());
 }
 
@@ -94,11 +98,11 @@ fn chaos_kills_and_freezes_and_what_fell_stands_up_again() {
     let mut demo = Demo::start(dir.path(), &["--chaos", "--nodes", "3", "--pace", "1", "--dashboard", "none"]);
     demo.until("the warning", |line| line.contains("at random"));
     for _ in 0..2 {
-        demo.until("a blow", |line| line.starts_with("chaos: node"));
-        let back = demo.until("a return", |line| line.contains(" is back") || line.contains(" thaws"));
+        demo.until("an injected fault", |line| line.starts_with("chaos: node"));
+        let back = demo.until("a node's recovery", |line| line.contains(" is back") || line.contains(" resumes"));
         assert!(!back.contains("node1"), "{back}");
     }
-    assert!(!demo.seen.iter().any(|line| line.contains("#token=")), "there is no page");
+    assert!(!demo.seen.iter().any(|line| line.contains("#token=")), "the dashboard must be disabled");
     demo.end(dir.path());
 }
 

@@ -1,5 +1,7 @@
-//! The story on real agents in this process: real QUIC on loopback, real files, the real mesh and API, over the
-//! built-in engine. What needs real kills and real engines is told by the lab (`netsim/tests/lab_story.rs`).
+//! Cluster scenarios with real agents that run in the test process.
+//!
+//! The agents use QUIC on loopback, real files, the routing mesh and the API. Only the engine is
+//! fake. Scenarios that need killed processes or a real Docker Engine run in the `netsim` lab.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use peer_core::Core;
@@ -21,11 +23,12 @@ use tokio::time::{Instant, timeout};
 
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// A port that is free on every address of the demo's nodes at this moment.
+/// Returns a port that is currently free on the addresses of all demo nodes.
 fn free_port() -> u16 {
     std::net::TcpListener::bind("0.0.0.0:0").unwrap().local_addr().unwrap().port()
 }
 
+/// A demo cluster and the port that its test service publishes.
 struct Story {
     demo: Demo,
     port: u16,
@@ -71,7 +74,7 @@ impl Story {
         self.demo.agent(node).unwrap().handle.query(question).await.unwrap()
     }
 
-    /// Waits for a level, asking again and again.
+    /// Polls the node's core until the predicate holds. Panics after `WAIT_TIMEOUT`.
     async fn until(&self, node: usize, what: &str, is_so: impl Fn(&Core) -> bool + Send + Sync + Clone + 'static) {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -79,11 +82,16 @@ impl Story {
             if self.ask(node, move |core| is_so(core)).await {
                 return;
             }
-            assert!(Instant::now() < deadline, "not so after {PATIENCE:?}: {what}\n{}", self.picture(node).await);
+            assert!(
+                Instant::now() < deadline,
+                "timed out after {PATIENCE:?} waiting for: {what}\n{}",
+                self.picture(node).await
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
+    /// Formats the node's view of all nodes and tasks, for failure messages.
     async fn picture(&self, node: usize) -> String {
         self.ask(node, |core| {
             let names: BTreeMap<_, _> =
@@ -91,7 +99,7 @@ impl Story {
             let tasks = core.tasks().into_iter().map(|t| {
                 let status = t.status.map(|s| format!("{} attempt {} {}", s.phase.as_str(), s.attempt, s.error));
                 format!(
-                    "{:?} on {:?}: want {} have {status:?} {}",
+                    "{:?} on {:?}: desired {} actual {status:?} {}",
                     t.task.slot,
                     t.task.node.map(|n| &names[&n]),
                     t.task.desired.as_str(),
@@ -101,14 +109,14 @@ impl Story {
             let nodes = core
                 .nodes()
                 .into_iter()
-                .map(|n| format!("{:?} {:?} holder {} voter {}", names[&n.id], n.liveness, n.is_holder, n.is_voter));
+                .map(|n| format!("{:?} {:?} leader {} voter {}", names[&n.id], n.liveness, n.is_holder, n.is_voter));
             nodes.chain(tasks).collect::<Vec<_>>().join("\n")
         })
         .await
     }
 
     async fn until_serving(&self, node: usize, image: &'static str, replicas: usize) {
-        self.until(node, &format!("{replicas} replicas of {image} run and nothing else"), move |core| {
+        self.until(node, &format!("exactly {replicas} tasks run, all with {image}"), move |core| {
             let live: Vec<_> = core.tasks().into_iter().filter(|t| t.task.desired.is_live()).collect();
             live.len() == replicas
                 && live.iter().all(|t| {
@@ -119,6 +127,7 @@ impl Story {
         .await;
     }
 
+    /// Returns the live tasks assigned to `node`, as reported by the node `observer`.
     async fn tasks_on(&self, asked: usize, node: usize) -> BTreeSet<TaskId> {
         let id = self.demo.configs[node].hostname.clone();
         self.ask(asked, move |core| {
@@ -138,7 +147,7 @@ impl Story {
                 core.nodes().into_iter().find(|n| n.is_holder).and_then(|n| n.fact).map(|f| f.hostname)
             })
             .await
-            .expect("somebody holds the lease");
+            .expect("the cluster should have a leader");
         self.demo.configs.iter().position(|c| c.hostname == hostname).unwrap()
     }
 
@@ -152,7 +161,7 @@ impl Story {
         self.request(by, request).await.unwrap();
     }
 
-    /// An endless loop of requests at each of these nodes, until it is ended; every one must be answered.
+    /// Starts one client per node. Each sends requests in a loop until the load is stopped.
     fn load(&self, nodes: &[usize]) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let clients = nodes.iter().map(|node| {
@@ -176,6 +185,7 @@ struct Load {
 }
 
 impl Load {
+    /// Stops the clients and returns how often each response or error occurred.
     async fn end(self) -> BTreeMap<String, u32> {
         self.stop.store(true, Ordering::Relaxed);
         let mut all = BTreeMap::new();
@@ -188,7 +198,7 @@ impl Load {
     }
 }
 
-/// "greeter 1" or "greeter 2"; one connection for one request.
+/// Sends one request on a new connection. Returns "greeter 1" or "greeter 2".
 async fn get(ip: IpAddr, port: u16) -> Result<String, String> {
     let exchange = async {
         let mut stream = TcpStream::connect((ip, port)).await?;
@@ -199,14 +209,14 @@ async fn get(ip: IpAddr, port: u16) -> Result<String, String> {
     };
     let answer = timeout(Duration::from_secs(10), exchange)
         .await
-        .map_err(|_| "no answer in 10 s")?
+        .map_err(|_| "no response in 10 s")?
         .map_err(|e| e.to_string())?;
     let body = answer.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
     let words: Vec<&str> = body.split_whitespace().skip(2).take(2).collect();
     if words.len() == 2 && answer.starts_with("HTTP/1.1 200") {
         Ok(words.join(" "))
     } else {
-        Err(format!("answered {answer:?}"))
+        Err(format!("unexpected response {answer:?}"))
     }
 }
 
@@ -239,7 +249,7 @@ async fn create_scale_update_pause_roll_back_and_drain() {
         })
         .await;
     story
-        .until(1, "the failure is told in the task's row", |core| {
+        .until(1, "the task status reports the failure", |core| {
             core.tasks().iter().any(|t| t.status.as_ref().is_some_and(|s| s.error.contains("non-zero exit (1)")))
         })
         .await;
@@ -258,7 +268,7 @@ async fn create_scale_update_pause_roll_back_and_drain() {
     story.set(0, 2, Availability::Drain).await;
     let deadline = Instant::now() + PATIENCE;
     while story.tasks_on(0, 3).await.len() < 5 {
-        assert!(Instant::now() < deadline, "all on the last node\n{}", story.picture(0).await);
+        assert!(Instant::now() < deadline, "all tasks should move to the last node\n{}", story.picture(0).await);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     story.until_serving(0, "demo/greeter:2", 5).await;
@@ -276,7 +286,7 @@ async fn an_update_that_no_node_fits_says_why_it_waits_and_stops_nothing() {
     let spec_json = story.spec("demo/greeter:1", 2, serde_json::json!({"TaskTemplate": task}));
     story.request(1, Request::UpdateService { id, version: None, spec_json, auth: None }).await.unwrap();
     story
-        .until(0, "the update says what it waits for", move |core| {
+        .until(0, "the rollout reports why it is waiting", move |core| {
             let waits = |m: &str| m.starts_with("update in progress; waiting: ") && m.contains("zone==mars");
             core.service(id).and_then(|s| s.rollout).is_some_and(|r| waits(&r.message))
         })
@@ -290,7 +300,7 @@ async fn an_update_that_no_node_fits_says_why_it_waits_and_stops_nothing() {
     assert_eq!((running, renewed), (2, 0));
     story.request(0, Request::RollbackService { id, version: None, to: None }).await.unwrap();
     story
-        .until(1, "the way back is complete, and nothing waits", move |core| {
+        .until(1, "the rollback is complete and no longer waiting", move |core| {
             let done = |r: &Rollout| !r.state.is_active() && !r.message.contains("waiting");
             core.service(id).is_some_and(|s| s.running == 2 && s.rollout.as_ref().is_some_and(done))
         })
@@ -298,7 +308,7 @@ async fn an_update_that_no_node_fits_says_why_it_waits_and_stops_nothing() {
     story.demo.end().await;
 }
 
-/// Requests on one connection, over and over, until told to end; how many were answered.
+/// Sends requests on one connection until `stop` is set. Returns the number of responses.
 async fn kept(ip: IpAddr, port: u16, stop: Arc<AtomicBool>) -> Result<usize, String> {
     let told = |error: std::io::Error| error.to_string();
     let mut stream = TcpStream::connect((ip, port)).await.map_err(told)?;
@@ -306,25 +316,28 @@ async fn kept(ip: IpAddr, port: u16, stop: Arc<AtomicBool>) -> Result<usize, Str
     while !stop.load(Ordering::Relaxed) {
         stream.write_all(b"GET / HTTP/1.1\r\nHost: greeters\r\n\r\n").await.map_err(told)?;
         let mut answer = Vec::new();
-        // The greeting's one line ends the answer.
+        // The body is a single line, so its newline ends the response.
         while !answer.windows(4).any(|four| four == b"\r\n\r\n")
             || !answer.ends_with(b"\n")
             || answer.ends_with(b"\r\n")
         {
             let read = timeout(Duration::from_secs(10), stream.read_buf(&mut answer)).await;
-            if read.map_err(|_| "no answer in 10 s")?.map_err(told)? == 0 {
-                return Err(format!("ended after {answered} answers: {:?}", String::from_utf8_lossy(&answer)));
+            if read.map_err(|_| "no response in 10 s")?.map_err(told)? == 0 {
+                return Err(format!(
+                    "connection closed after {answered} responses: {:?}",
+                    String::from_utf8_lossy(&answer)
+                ));
             }
         }
         if !answer.starts_with(b"HTTP/1.1 200") {
-            return Err(format!("answered {:?}", String::from_utf8_lossy(&answer)));
+            return Err(format!("unexpected response {:?}", String::from_utf8_lossy(&answer)));
         }
         answered += 1;
     }
     Ok(answered)
 }
 
-/// Through tunnels, too: of three replicas two are on other nodes.
+/// Also covers tunnels: for each client, two of the three replicas are on other nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn on_an_http_aware_port_a_kept_connection_outlives_a_kill_and_an_update() {
     let story = Story::start(3).await;
@@ -338,7 +351,7 @@ async fn on_an_http_aware_port_a_kept_connection_outlives_a_kill_and_an_update()
     let stop = Arc::new(AtomicBool::new(false));
     let clients =
         [0, 1, 2].map(|node| tokio::spawn(kept(story.demo.configs[node].publish_on, story.port, stop.clone())));
-    // Nobody is told of this one beforehand.
+    // This container is killed without being deregistered first.
     let task = *story.tasks_on(0, 1).await.first().unwrap();
     let attempt = move |core: &Core| {
         let tasks = core.tasks();
@@ -346,7 +359,7 @@ async fn on_an_http_aware_port_a_kept_connection_outlives_a_kill_and_an_update()
     };
     let first = story.ask(0, attempt).await;
     assert!(story.demo.engine.kill(task));
-    story.until(0, "it runs again", move |core| attempt(core) > first).await;
+    story.until(0, "the container is restarted", move |core| attempt(core) > first).await;
     story.until_serving(0, "demo/greeter:1", 3).await;
     let spec_json = spec("demo/greeter:2");
     story.request(1, Request::UpdateService { id, version: None, spec_json, auth: None }).await.unwrap();
@@ -354,7 +367,7 @@ async fn on_an_http_aware_port_a_kept_connection_outlives_a_kill_and_an_update()
     stop.store(true, Ordering::Relaxed);
     for client in clients {
         let answered = client.await.unwrap().unwrap();
-        assert!(answered > 10, "{answered} answers");
+        assert!(answered > 10, "only {answered} responses");
     }
     story.demo.end().await;
 }
@@ -380,7 +393,8 @@ async fn the_holder_dies_in_the_middle_of_an_update() {
     story.demo.end().await;
 }
 
-/// Not ended, as if the answer were whole, and not left waiting for as long as a tunnel may be silent.
+/// A clean close would make a truncated response look complete. The client must not have to wait
+/// for the tunnel's idle timeout either.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_to_a_node_that_dies_is_reset() {
     let mut story = Story::start(3).await;
@@ -394,7 +408,8 @@ async fn a_connection_to_a_node_that_dies_is_reset() {
     story.until_serving(other, "demo/greeter:1", 1).await;
     let ip = story.demo.configs[other].publish_on;
     let mut client = TcpStream::connect((ip, story.port)).await.unwrap();
-    // The first request is answered, so the connection stands; the second is never said to its end.
+    // The response to the first request proves that the connection is established. The second
+    // request is left incomplete.
     client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     let mut buffer = [0; 1024];
     assert!(timeout(PATIENCE, client.read(&mut buffer)).await.unwrap().unwrap() > 0);
@@ -420,9 +435,13 @@ async fn a_dead_nodes_tasks_run_elsewhere_and_its_return_moves_nothing_else() {
     story.demo.restart(2).await.unwrap();
     story.until(0, "the third node is back", |core| core.nodes().iter().all(|n| n.liveness == Liveness::Alive)).await;
     story.until_serving(0, "demo/greeter:1", 6).await;
-    assert!(story.tasks_on(0, 2).await.is_empty(), "its old tasks were given up\n{}", story.picture(0).await);
+    assert!(
+        story.tasks_on(0, 2).await.is_empty(),
+        "the old tasks of the node should be abandoned\n{}",
+        story.picture(0).await
+    );
     for (node, before) in kept.iter().enumerate() {
-        assert!(story.tasks_on(0, node).await.is_superset(before), "node {node} kept what it had");
+        assert!(story.tasks_on(0, node).await.is_superset(before), "node {node} should keep its tasks");
     }
     story.demo.end().await;
 }
@@ -439,18 +458,18 @@ async fn without_a_quorum_writes_are_taken_and_carried_out_later() {
     story
         .until(0, "both are down", |core| core.nodes().iter().filter(|n| n.liveness == Liveness::Down).count() == 2)
         .await;
-    // Who held the lease may still carry out what it has decided, and decide more, until that ends.
-    story.until(0, "nobody holds the lease", |core| core.nodes().iter().all(|n| !n.is_holder)).await;
+    // The leader can still make and apply decisions until its lease expires.
+    story.until(0, "the cluster has no leader", |core| core.nodes().iter().all(|n| !n.is_holder)).await;
     let accepted = story.update(0, id, "demo/greeter:2", 3).await;
     assert!(accepted.warnings.iter().any(|w| w.contains("pending: held by 1 of 3 nodes")), "{accepted:?}");
     story
         .until(0, "the write is shown as pending", move |core| core.service(id).is_some_and(|s| s.pending.is_some()))
         .await;
-    // A container that crashes is restarted here, without anybody's leave, and the port answers.
+    // The node restarts a crashed container without a leader, and the port still responds.
     let task = *mine.first().unwrap();
     assert!(story.demo.engine.kill(task));
     story
-        .until(0, "it runs again", move |core| {
+        .until(0, "the container is restarted", move |core| {
             let view = core.tasks().into_iter().find(|t| t.task.id == task);
             view.and_then(|t| t.status).is_some_and(|s| s.attempt == 1 && s.phase == TaskPhase::Running)
         })
@@ -460,7 +479,8 @@ async fn without_a_quorum_writes_are_taken_and_carried_out_later() {
     story.demo.restart(2).await.unwrap();
     story.until_serving(1, "demo/greeter:2", 3).await;
     story.until(0, "nothing is pending", move |core| core.service(id).is_some_and(|s| s.pending.is_none())).await;
-    // Its next life doesn't know yet who holds what it wrote, which was carried out all the same.
+    // After a restart, the node has no record yet of which peers store its write. The write was
+    // applied, so it must not be reported as pending.
     story.demo.kill(0).await;
     story.demo.restart(0).await.unwrap();
     assert_eq!(story.ask(0, move |core| core.service(id).map(|s| s.pending)).await, Some(None));
@@ -485,15 +505,14 @@ async fn what_may_run_at_most_once_stops_itself_when_it_is_alone() {
     }
     let alone = Instant::now();
     story
-        .until(home, "it has stopped, and is ready to go on", |core| {
+        .until(home, "the task is stopped and ready to restart", |core| {
             let status = core.tasks().into_iter().find_map(|t| t.status);
             status.is_some_and(|s| {
-                s.phase == TaskPhase::Ready
-                    && s.past.iter().any(|p| p.error.contains("no contact with the lease holder"))
+                s.phase == TaskPhase::Ready && s.past.iter().any(|p| p.error.contains("no contact with the leader"))
             })
         })
         .await;
-    // It had last asked up to a quarter of its time before.
+    // The last permit request was sent at most a quarter of the 10 s before the disconnect.
     assert!(alone.elapsed() > Duration::from_secs(5), "{:?}", alone.elapsed());
     assert!(get(story.demo.configs[home].publish_on, story.port).await.is_err());
     for node in &others {
@@ -520,7 +539,7 @@ async fn a_graceful_restart_moves_nothing() {
         let restarted = story
             .ask(asked, |core| core.tasks().iter().any(|t| t.status.as_ref().is_some_and(|s| s.attempt > 0)))
             .await;
-        assert!(!restarted, "no container was restarted");
+        assert!(!restarted, "no container should be restarted");
     }
     story.demo.end().await;
 }
@@ -530,7 +549,7 @@ async fn a_removed_node_is_shut_out() {
     let mut story = Story::start(3).await;
     story.create("demo/greeter:1", 6).await;
     story.until_serving(0, "demo/greeter:1", 6).await;
-    // Of two voters neither can be spared.
+    // With only two voters, a quorum needs both.
     story.until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
     let removed = story.demo.agent(2).unwrap().node;
     let owner = Owner { cluster: story.demo.agent(2).unwrap().identity.cluster(), node: removed };
@@ -539,20 +558,20 @@ async fn a_removed_node_is_shut_out() {
     assert!(matches!(refused, Err(Refused::Invalid(ref why)) if why.contains("is not down")), "{refused:?}");
     story.request(0, Request::RemoveNode { id: removed, force: true }).await.unwrap();
     let mut gone = story.demo.agents[2].take().unwrap();
-    let ended = timeout(PATIENCE, gone.ended()).await.expect("the removed agent ends by itself");
+    let ended = timeout(PATIENCE, gone.ended()).await.expect("the removed agent should exit");
     assert_eq!(ended, peer_agent::Ended::Removed);
-    assert_eq!(story.demo.engine.containers(owner), [], "its containers end with its membership");
+    assert_eq!(story.demo.engine.containers(owner), [], "a removed node should remove its containers");
     story.until_serving(0, "demo/greeter:1", 6).await;
     story
-        .until(0, "nothing is told of what ran there", move |core| {
+        .until(0, "no task of the removed node is listed", move |core| {
             core.tasks().iter().all(|t| t.task.node != Some(removed))
         })
         .await;
     story.until(1, "two nodes are left", |core| core.nodes().len() == 2).await;
-    // With its old certificate it gets nothing more.
+    // The old certificate no longer gives access to the cluster.
     if story.demo.restart(2).await.is_ok() {
         let mut back = story.demo.agents[2].take().unwrap();
-        let ended = timeout(PATIENCE, back.ended()).await.expect("it is told, and ends");
+        let ended = timeout(PATIENCE, back.ended()).await.expect("the rejected agent should exit");
         assert_eq!(ended, peer_agent::Ended::Removed);
     }
     assert_eq!(story.ask(1, |core| core.nodes().len()).await, 2);
@@ -569,8 +588,8 @@ async fn the_sole_voter_of_two_leaves_for_good() {
     let removed = story.demo.agent(voter).unwrap().node;
     story.request(survivor, Request::RemoveNode { id: removed, force: true }).await.unwrap();
     let mut gone = story.demo.agents[voter].take().unwrap();
-    timeout(PATIENCE, gone.ended()).await.expect("the removed agent ends by itself");
-    // The one that is left leads, carries on and takes new orders.
+    timeout(PATIENCE, gone.ended()).await.expect("the removed agent should exit");
+    // The remaining node becomes the leader, runs the service and accepts new writes.
     story.until_serving(survivor, "demo/greeter:1", 2).await;
     story.update(survivor, id, "demo/greeter:2", 2).await;
     story.until_serving(survivor, "demo/greeter:2", 2).await;

@@ -1,5 +1,7 @@
-//! Docker's own CLI, unmodified, against real agents of this process over the built-in engine: stacks with their
-//! networks, secrets and configs, from any node. Without a docker CLI on the path each test says that it was skipped.
+//! Tests of the unmodified Docker CLI against in-process agents with the built-in engine.
+//!
+//! They cover stacks, networks, secrets, configs, jobs and logs, through any node. If `docker` is
+//! not in `PATH`, each test prints `SKIPPED` and returns.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod tools_support;
@@ -14,13 +16,14 @@ use tools_support::{PATIENCE, Tools};
 
 async fn start(nodes: usize) -> Option<Tools> {
     if !Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success()) {
-        println!("SKIPPED: there is no docker CLI on the path, so Docker's own tools were not tried");
+        println!("SKIPPED: Docker CLI tests: docker is not in PATH");
         return None;
     }
     Some(Tools::start("docker", nodes).await)
 }
 
-/// Until a node has the same view of something as was just written on another.
+/// Repeats the command until it succeeds and its output satisfies the predicate. Use it to wait for
+/// a write to replicate to `node`.
 async fn until(tools: &Tools, node: usize, args: &str, is_so: impl Fn(&str) -> bool) -> String {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -30,7 +33,7 @@ async fn until(tools: &Tools, node: usize, args: &str, is_so: impl Fn(&str) -> b
             return text;
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(Instant::now() < deadline, "docker {args} still says {text}{stderr}");
+        assert!(Instant::now() < deadline, "timed out; docker {args} still prints {text}{stderr}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -62,7 +65,7 @@ async fn a_stack_is_deployed_changed_and_removed_without_a_trace() {
     tools.file("motd", "hello");
     tools.run(0, "stack deploy --detach=false --resolve-image never -c compose.yml st").await;
 
-    // Every task has its files, also those on nodes that heard of them from others.
+    // Every task has its files, including tasks on nodes that received them by replication.
     for task in tools.running("st_web", 3).await {
         let file = |target: &str| tools.demo.engine.file(task.task.id, target);
         assert_eq!(file("/run/secrets/token").as_deref(), Some(b"hunter2".as_slice()));
@@ -70,9 +73,13 @@ async fn a_stack_is_deployed_changed_and_removed_without_a_trace() {
         assert_eq!(file("/etc/motd").as_deref(), Some(b"hello".as_slice()));
     }
     for task in tools.running("st_worker", 3).await {
-        assert_eq!(tools.demo.engine.file(task.task.id, "/run/secrets/token"), None, "it asked for none");
+        assert_eq!(
+            tools.demo.engine.file(task.task.id, "/run/secrets/token"),
+            None,
+            "the service references no secret"
+        );
     }
-    // The secret stands nowhere on a disk.
+    // No node stores the secret in plain text or base64.
     for index in 0..3 {
         let state = tools.demo.configs[index].data_dir.join("state.redb");
         let bytes = std::fs::read(&state).unwrap_or_else(|error| panic!("{}: {error}", state.display()));
@@ -88,7 +95,7 @@ async fn a_stack_is_deployed_changed_and_removed_without_a_trace() {
         assert!(tools.refused(1, &format!("{kind} rm {name}")).await.contains("in use by"), "{kind}");
     }
 
-    // Another node takes the changed file, and the change is rolled out.
+    // Deploying the changed file through another node starts a rollout.
     tools.file(
         "compose.yml",
         &STACK.replace("demo/greeter:1\n    networks: [front]\n", "demo/greeter:2\n    networks: [front]\n"),
@@ -105,7 +112,7 @@ async fn a_stack_is_deployed_changed_and_removed_without_a_trace() {
     for kind in ["service", "secret", "config", "network"] {
         until(&tools, 1, &format!("{kind} ls -q"), str::is_empty).await;
     }
-    // Removed, its name is free again for other content.
+    // The name of a removed secret can be reused with different content.
     tools.file("token", "another");
     tools.run(1, "secret create st_token token").await;
     tools.demo.end().await;
@@ -114,7 +121,7 @@ async fn a_stack_is_deployed_changed_and_removed_without_a_trace() {
 #[tokio::test(flavor = "multi_thread")]
 async fn jobs_run_to_their_end_once_and_again_when_they_are_updated() {
     let Some(tools) = start(3).await else { return };
-    // The CLI itself waits for the end, by the numbers that it finds in the service and its tasks.
+    // The CLI waits for completion, using the counts in the service and its tasks.
     let out = tools
         .run(0, "service create --mode replicated-job --replicas 5 --max-concurrent 2 --name five demo/job:1")
         .await;
@@ -133,7 +140,7 @@ async fn jobs_run_to_their_end_once_and_again_when_they_are_updated() {
     let first = ids("five").await;
     assert_eq!(first.len(), 5, "{first:?}");
     assert!(first.iter().all(|task| task.ends_with("|Complete")), "{first:?}");
-    // Nothing that runs for ever: an update is another run, and what changes nothing is none.
+    // An update runs the job again, unless the update changes nothing.
     tools.run(2, "service update --label-rm nothing five").await;
     assert_eq!(ids("five").await, first);
     let out = tools.run(2, "service update --force five").await;
@@ -155,7 +162,7 @@ async fn what_a_service_needs_must_be_there_first() {
     assert!(missing.contains("network nothing not found"), "{missing}");
     let bridge = tools.refused(0, "service create --network bridge demo/greeter:1").await;
     assert!(bridge.contains("not supported; host is"), "{bridge}");
-    // A secret that a stopped rollout may still fall back to is in use.
+    // A secret is in use while a paused rollout can still roll back to it.
     tools.run(0, "secret create x x").await;
     tools.run(0, "service create -q --update-monitor 50ms --name web --secret x demo/greeter:1").await;
     tools.run(0, "service update -d --secret-rm x --image demo/greeter:bad web").await;
@@ -185,13 +192,13 @@ async fn a_login_is_refreshed_without_restarting_anything() {
     login("YW5uOm5ldw==");
     tools.run(0, "service update -q --with-registry-auth web").await;
     let new = tools.ask(0, auth).await;
-    assert_eq!((old.len(), new.len()), (1, 1), "no revision for it");
+    assert_eq!((old.len(), new.len()), (1, 1), "new credentials must not create a revision");
     assert!(old[0].is_some() && new[0].is_some() && old != new);
     assert_eq!(tools.running("web", 1).await[0].task.id, before);
     tools.demo.end().await;
 }
 
-/// The lines of a running command, as they come.
+/// Line-by-line reader of a running command's standard output.
 struct Lines {
     lines: tokio::io::Lines<tokio::io::BufReader<tokio::process::ChildStdout>>,
     _command: tokio::process::Child,
@@ -229,10 +236,10 @@ async fn logs_come_from_every_node_and_a_missing_one_costs_its_own_lines() {
     }
     let stamped = tools.run(1, "service logs --timestamps --raw web").await;
     let times: Vec<&str> = stamped.lines().filter_map(|line| line.split(' ').next()).collect();
-    assert!(times.len() == 3 && times.is_sorted(), "by time: {stamped}");
+    assert!(times.len() == 3 && times.is_sorted(), "lines should be sorted by time: {stamped}");
     assert_eq!(tools.run(1, "service logs --tail 0 web").await, "");
 
-    // A follower hears the end of the old tasks and the first words of the new.
+    // `--follow` shows the last lines of the old tasks and the first lines of the new ones.
     let mut follower = Lines::of(tools.command_of("docker", 1, "service logs --follow web"));
     for _ in 0..3 {
         follower.until("greeter: listening on").await;
@@ -248,7 +255,7 @@ async fn logs_come_from_every_node_and_a_missing_one_costs_its_own_lines() {
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stderr}");
     assert!(stdout.contains("@node1") && stdout.contains("@node2"), "{stdout}");
-    assert!(stderr.contains("@node3") && stderr.contains("are missing: it is down"), "{stderr}");
+    assert!(stderr.contains("@node3") && stderr.contains("are missing: the node is down"), "{stderr}");
     tools.demo.end().await;
 }
 
@@ -267,7 +274,8 @@ async fn templates_in_secrets_and_configs_are_filled_in_for_each_task() {
     assert!(wrong.contains("unknown template") && wrong.contains(".Task.Slot"), "{wrong}");
     let shown = tools.run(1, "config inspect --format {{.Spec.Templating.Name}} app").await;
     assert_eq!(shown, "golang\n");
-    // Without the token among the service's own the template can't be filled in: the task says so.
+    // The template cannot be rendered unless the service also references the `token` secret. The
+    // task reports this error.
     let service = "--update-monitor 50ms --secret url --config source=app,target=/etc/app --env LEVEL=debug";
     tools.run(0, &format!("service create -d --name bare {service} demo/greeter:1")).await;
     let said =

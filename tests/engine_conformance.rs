@@ -1,13 +1,17 @@
-//! What every engine must do, tried with each: the demo engine always, a Docker Engine where one is offered. What the
-//! simulator's engine must do, too, is told in `tests/conformance/engine.rs` and tried here through the runner.
+//! Conformance tests for container engines.
 //!
+//! The tests always run against the demo engine, and against a Docker Engine if one is configured.
+//! The scenarios that the simulator's engine must also pass are in `tests/conformance/engine.rs`.
+//! This file runs them through the engine runner.
 //!
-//! - `PEER_TEST_DOCKER_SOCK`: the path of its socket; this process must be able to reach its containers' addresses.
-//! - `PEER_TEST_IMAGE_OK`: a server on TCP port 5000 that exits with 0 on SIGTERM and on SIGUSR1, ignores SIGTERM with `DEAF=1`
-//!   in its environment, and has `/greeter --check`, which exits with 0 once the port is open.
-//! - `PEER_TEST_IMAGE_BAD`: exits with 1 soon after its start.
+//! The Docker tests need these variables, and report that they were skipped without them:
 //!
-//! Without them the Docker half says that it is skipped, and why.
+//! - `PEER_TEST_DOCKER_SOCK`: the path of the engine's socket. This process must be able to reach
+//!   the addresses of the engine's containers.
+//! - `PEER_TEST_IMAGE_OK`: an image with a server on TCP port 5000. The server exits with 0 on
+//!   SIGTERM and SIGUSR1, but ignores SIGTERM if `DEAF=1` is set. The image contains `/greeter
+//!   --check`, which exits with 0 once the port is open.
+//! - `PEER_TEST_IMAGE_BAD`: an image that exits with 1 soon after it starts.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod conformance;
@@ -36,19 +40,19 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Longer than anything here may take on a busy machine.
+/// Longer than any operation in these tests takes on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 type Outage = Box<dyn Fn(bool) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
 
-/// One engine on trial, with what differs between them.
+/// An engine under test, with its engine-specific images and controls.
 struct Subject<E> {
     engine: E,
     ok: String,
     bad: String,
     healthy: (String, Healthcheck),
     unhealthy: (String, Healthcheck),
-    /// Takes the engine away, or gives it back.
+    /// Makes the engine unavailable (`true`) or available again (`false`).
     outage: Outage,
     owner: Owner,
 }
@@ -104,7 +108,8 @@ fn docker() -> Option<Subject<DockerEngine>> {
     })
 }
 
-/// A socket before the engine's, which can be shut: then there is nothing at its path.
+/// A proxy in front of the engine's socket. It simulates an outage by removing its own socket and
+/// closing all connections.
 #[derive(Clone)]
 struct Door {
     engine: PathBuf,
@@ -155,7 +160,7 @@ fn plan(image: &str) -> ContainerPlan {
     conformance::engine::plan(TaskId::from_u128(unique()), image)
 }
 
-/// The subject behind the runner and the watcher, as an agent has it.
+/// An engine behind the runner and the watcher, set up as in an agent.
 struct Driven {
     events: mpsc::Receiver<EngineEvent>,
     handle: EngineHandle,
@@ -170,9 +175,10 @@ impl Driven {
         let inside = runtime.enter();
         let subject = make()?;
         let (sender, events) = mpsc::channel(100);
-        // Ends with its runtime.
+        // The spawned tasks end when the runtime is dropped, so the token is never cancelled.
         let handle = spawn(subject.engine.clone(), subject.owner, sender, CancellationToken::new());
-        // An address that refuses at once stands for a registry; the words are the engine's own.
+        // An address that refuses connections acts as the registry. The error text comes from the
+        // engine, so only the address is expected in it.
         let missing = ("127.0.0.1:9/no/such-image:1".to_owned(), "127.0.0.1:9".to_owned());
         let Subject { ok, bad, healthy, unhealthy, outage, .. } = subject;
         drop(inside);
@@ -187,7 +193,7 @@ impl conformance::engine::Subject for Driven {
 
     fn next(&mut self) -> EngineEvent {
         let event = self.runtime.block_on(async { timeout(PATIENCE, self.events.recv()).await });
-        event.expect("the awaited event did not come").expect("the runner ended")
+        event.expect("timed out waiting for an engine event").expect("the runner ended")
     }
 
     fn outage(&mut self, down: bool) {
@@ -203,16 +209,16 @@ impl conformance::engine::Subject for Driven {
     }
 }
 
-macro_rules! shared {
+macro_rules! shared_suite {
     ($module:ident: $make:path) => {
         mod $module {
-            crate::conformance::stories!(engine, crate::Driven::new($make));
+            crate::conformance::conformance_tests!(engine, crate::Driven::new($make));
         }
     };
 }
 
-shared!(demo_driven: crate::demo);
-shared!(docker_driven: crate::docker);
+shared_suite!(demo_driven: crate::demo);
+shared_suite!(docker_driven: crate::docker);
 
 impl<E: Engine> Subject<E> {
     async fn run(&self, op: EngineOp) -> Result<(), OpError> {
@@ -222,7 +228,7 @@ impl<E: Engine> Subject<E> {
     async fn run_for(&self, owner: Owner, op: EngineOp) -> Result<(), OpError> {
         let what = format!("{op:?}");
         let result = timeout(PATIENCE, self.engine.execute(owner, op)).await;
-        result.unwrap_or_else(|_| panic!("{what} did not end"))
+        result.unwrap_or_else(|_| panic!("{what} timed out"))
     }
 
     async fn create(&self, plan: &ContainerPlan) -> Result<(), OpError> {
@@ -262,7 +268,7 @@ impl<E: Engine> Subject<E> {
         self.find(plan).await.map(|c| c.state)
     }
 
-    /// Lists until the container is as wanted.
+    /// Polls the container list until the container's state satisfies `predicate`.
     async fn await_state(&self, plan: &ContainerPlan, wanted: impl Fn(&ContainerState) -> bool) -> ContainerState {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -270,7 +276,7 @@ impl<E: Engine> Subject<E> {
             if let Some(state) = state.as_ref().filter(|state| wanted(state)) {
                 return state.clone();
             }
-            assert!(Instant::now() < deadline, "not as wanted: {state:?}");
+            assert!(Instant::now() < deadline, "timed out waiting for the expected state; last state: {state:?}");
             sleep(Duration::from_millis(20)).await;
         }
     }
@@ -284,7 +290,7 @@ async fn ask(at: std::net::IpAddr, port: u16) -> String {
     answer
 }
 
-async fn a_container_answers_at_its_address<E: Engine>(subject: Subject<E>) {
+async fn container_responds_at_its_address<E: Engine>(subject: Subject<E>) {
     let plan = plan(&subject.ok);
     subject.run(EngineOp::Pull { image: subject.ok.clone(), auth: None }).await.unwrap();
     subject.started(&plan).await;
@@ -293,14 +299,16 @@ async fn a_container_answers_at_its_address<E: Engine>(subject: Subject<E>) {
     let answer = ask(running.address.expect("a running container has an address"), PORT).await;
     assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("Hello from greeter"), "{answer}");
     subject.stop(&plan, None, PATIENCE).await.unwrap();
-    let Some(ContainerState::Exited { at, .. }) = subject.state(&plan).await else { panic!("it runs on") };
+    let Some(ContainerState::Exited { at, .. }) = subject.state(&plan).await else {
+        panic!("the container is still running")
+    };
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
     assert!(now.abs_diff(at.0) < 60_000, "exited at {at:?}, now {now}");
     subject.remove(&plan).await.unwrap();
 }
 
-/// Two agents share an engine; neither sees or touches what is the other's.
-async fn foreign_containers_are_left_alone<E: Engine>(subject: Subject<E>) {
+/// When two agents share an engine, neither can list or modify the other's containers.
+async fn containers_of_other_owners_are_hidden_and_protected<E: Engine>(subject: Subject<E>) {
     let plan = plan(&subject.ok);
     subject.started(&plan).await;
     for foreign in [Owner { node: NodeId::from_u128(1), ..subject.owner }, owner()] {
@@ -321,23 +329,23 @@ async fn foreign_containers_are_left_alone<E: Engine>(subject: Subject<E>) {
     subject.remove(&plan).await.unwrap();
 }
 
-async fn changes_are_hinted_at<E: Engine>(subject: Subject<E>) {
+async fn container_creation_triggers_change_notification<E: Engine>(subject: Subject<E>) {
     let plan = plan(&subject.ok);
     let mut changes = subject.engine.changes(subject.owner);
     subject.create(&plan).await.unwrap();
-    let hint = timeout(PATIENCE, changes.next()).await.expect("no hint of the creation");
+    let hint = timeout(PATIENCE, changes.next()).await.expect("no change notification after the container was created");
     assert_eq!(hint, Some(Ok(())));
     subject.remove(&plan).await.unwrap();
 }
 
 macro_rules! conformance {
-    ($engine:ident: $($story:ident),* $(,)?) => {
+    ($engine:ident: $($scenario:ident),* $(,)?) => {
         mod $engine {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-                async fn $story() {
+                async fn $scenario() {
                     if let Some(subject) = super::$engine() {
-                        super::$story(subject).await;
+                        super::$scenario(subject).await;
                     }
                 }
             )*
@@ -345,14 +353,18 @@ macro_rules! conformance {
     };
 }
 
-macro_rules! everywhere {
-    ($($story:ident),* $(,)?) => {
-        conformance!(demo: $($story),*);
-        conformance!(docker: $($story),*);
+macro_rules! for_each_engine {
+    ($($scenario:ident),* $(,)?) => {
+        conformance!(demo: $($scenario),*);
+        conformance!(docker: $($scenario),*);
     };
 }
 
-everywhere!(a_container_answers_at_its_address, foreign_containers_are_left_alone, changes_are_hinted_at);
+for_each_engine!(
+    container_responds_at_its_address,
+    containers_of_other_owners_are_hidden_and_protected,
+    container_creation_triggers_change_notification
+);
 
 #[tokio::test]
 async fn docker_stops_the_deaf_and_by_any_signal() {
@@ -362,7 +374,7 @@ async fn docker_stops_the_deaf_and_by_any_signal() {
     subject.probe(&deaf, PORT, PATIENCE).await.unwrap();
     let began = Instant::now();
     subject.stop(&deaf, None, Duration::from_secs(1)).await.unwrap();
-    assert!(began.elapsed() >= Duration::from_secs(1), "the grace is given: {:?}", began.elapsed());
+    assert!(began.elapsed() >= Duration::from_secs(1), "the grace period was cut short: {:?}", began.elapsed());
     assert_eq!(subject.state(&deaf).await.as_ref().and_then(exit_code), Some(137));
     subject.start(&deaf).await.unwrap();
     subject.probe(&deaf, PORT, PATIENCE).await.unwrap();
@@ -371,7 +383,8 @@ async fn docker_stops_the_deaf_and_by_any_signal() {
     subject.remove(&deaf).await.unwrap();
 }
 
-/// A real engine takes every field in the form in which we send it; the port is bound on this machine too.
+/// A real engine accepts every field in the format that the driver sends. The published port is
+/// also reachable on this machine.
 #[tokio::test]
 async fn docker_takes_a_rich_spec() {
     let Some(subject) = docker() else { return };
@@ -445,8 +458,12 @@ async fn docker_does_without_the_registry_where_the_image_is_here() {
     subject.run(EngineOp::Pull { image: subject.ok.clone(), auth: None }).await.unwrap();
     let again = Instant::now();
     subject.run(EngineOp::Pull { image: subject.ok.clone(), auth: None }).await.unwrap();
-    // A registry that is asked and doesn't answer is waited for for five.
-    assert!(again.elapsed() < Duration::from_secs(4), "the next task doesn't ask again: {:?}", again.elapsed());
+    // A pull that contacts an unresponsive registry waits five seconds for it.
+    assert!(
+        again.elapsed() < Duration::from_secs(4),
+        "the second pull must not contact the registry: {:?}",
+        again.elapsed()
+    );
 }
 
 #[tokio::test]
@@ -456,11 +473,11 @@ async fn the_demo_crashes_a_task_on_request_and_lets_others_live() {
     subject.started(&victim).await;
     subject.started(&other).await;
     let addresses: Vec<_> = subject.list().await.iter().map(|c| c.address.unwrap()).collect();
-    assert_ne!(addresses[0], addresses[1], "each has its own");
+    assert_ne!(addresses[0], addresses[1], "each container must have its own address");
     assert!(subject.engine.kill(victim.task));
     let state = subject.await_state(&victim, |state| exit_code(state).is_some()).await;
     assert_eq!(exit_code(&state), Some(137));
-    assert!(!subject.engine.kill(victim.task), "it is dead already");
+    assert!(!subject.engine.kill(victim.task), "the container has already exited");
     assert!(subject.state(&other).await.as_ref().and_then(health).is_some());
 }
 

@@ -1,5 +1,5 @@
-//! What happens in the cluster, as anybody hears of it: `/events` of real agents over the built-in engine, with another node's
-//! doings in it, and `peer events`.
+//! Tests of cluster events: `GET /events` and `peer events` on real agents with the built-in
+//! engine, including events caused on other nodes.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod page_support;
@@ -29,16 +29,22 @@ impl Stream {
         let request = format!("GET /v1.47/events?{query} HTTP/1.1\r\nHost: peer\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut lines = BufReader::new(stream).lines();
-        // What happens from here on is in it.
-        while !timeout(PATIENCE, lines.next_line()).await.expect("an answer").unwrap().expect("an answer").is_empty() {}
+        // Skip the response headers. The stream contains every event that occurs after them.
+        while !timeout(PATIENCE, lines.next_line())
+            .await
+            .expect("response headers")
+            .unwrap()
+            .expect("response headers")
+            .is_empty()
+        {}
         Self { lines, seen: Vec::new() }
     }
 
-    /// Until one came of which it holds.
+    /// Reads events until one satisfies the predicate, and returns that event.
     async fn until(&mut self, what: &str, is_it: impl Fn(&Value) -> bool) -> Value {
         let reading = async {
             loop {
-                let line = self.lines.next_line().await.unwrap().expect("the stream goes on");
+                let line = self.lines.next_line().await.unwrap().expect("the stream should stay open");
                 if let Ok(event) = serde_json::from_str::<Value>(&line)
                     && event.is_object()
                 {
@@ -51,7 +57,7 @@ impl Stream {
         };
         match timeout(PATIENCE, reading).await {
             Ok(event) => event,
-            Err(_) => panic!("waited for {what}; there came {:#?}", self.seen),
+            Err(_) => panic!("timed out waiting for {what}; received {:#?}", self.seen),
         }
     }
 
@@ -72,7 +78,7 @@ fn says<'a>(event: &'a Value, attribute: &str) -> &'a str {
 async fn one_stream_tells_of_nodes_services_tasks_rollouts_and_the_lease() {
     let mut demo = Demo::start(3).await.unwrap();
     demo.wait_formed(3).await.unwrap();
-    // Of a node that has no part in it.
+    // Subscribe on a node that handles none of the requests below.
     let mut stream = Stream::open(&demo.socket(2), "filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D").await;
     let id = deploy(&demo, 2).await;
     let started = |event: &Value| is(event, "task", "update") && says(event, "state.new") == "running";
@@ -80,13 +86,13 @@ async fn one_stream_tells_of_nodes_services_tasks_rollouts_and_the_lease() {
     assert_eq!((created["Actor"]["ID"].as_str(), says(&created, "name")), (Some(id.as_str()), "greeters"));
     assert_eq!(says(&created, "by"), "node1");
     let change = says(&created, "change").to_owned();
-    let running = stream.until("a task that runs", started).await;
+    let running = stream.until("a running task", started).await;
     assert_eq!(says(&running, "com.docker.swarm.service.name"), "greeters");
-    assert_eq!(says(&running, "change"), change, "which change it is that made this task");
+    assert_eq!(says(&running, "change"), change, "the event should name the change that created the task");
     assert!(says(&running, "name").starts_with("greeters."));
     assert!(!says(&running, "node.name").is_empty());
     if stream.count(started) < 2 {
-        stream.until("the other one", started).await;
+        stream.until("the second running task", started).await;
     }
 
     let spec = json!({
@@ -101,7 +107,7 @@ async fn one_stream_tells_of_nodes_services_tasks_rollouts_and_the_lease() {
     let updated = stream.until("the update", |event| is(event, "service", "update")).await;
     assert_eq!((says(&updated, "replicas.old"), says(&updated, "replicas.new")), ("2", "3"));
     assert_eq!((says(&updated, "image.old"), says(&updated, "image.new")), ("demo/greeter:1", "demo/greeter:2"));
-    let completed = stream.until("the rollout's end", |event| is(event, "rollout", "completed")).await;
+    let completed = stream.until("the completed rollout", |event| is(event, "rollout", "completed")).await;
     assert_eq!((says(&completed, "change"), says(&completed, "failed")), (says(&updated, "change"), "0"));
     let as_docker = |event: &Value| is(event, "service", "update") && says(event, "updatestate.new") == "completed";
     assert_eq!(stream.count(as_docker), 1);
@@ -114,20 +120,20 @@ async fn one_stream_tells_of_nodes_services_tasks_rollouts_and_the_lease() {
     assert_eq!((says(&drained, "availability.old"), says(&drained, "availability.new")), ("active", "drain"));
     assert_eq!(drained["Actor"]["ID"], node3.to_string());
 
-    // (Not the founder, which may be the only voter yet.)
+    // Do not kill the first node: it may still be the only voter.
     demo.kill(1).await;
     let gone = |event: &Value| is(event, "node", "update") && says(event, "state.new") == "down";
     assert_eq!(says(&stream.until("the crash", gone).await, "name"), "node2");
     let remove = Request::RemoveService { id: id.parse().unwrap() };
     demo.agent(0).unwrap().handle.request(remove).await.unwrap();
-    stream.until("the service's end", |event| is(event, "service", "remove")).await;
-    stream.until("a task's end", |event| is(event, "task", "remove")).await;
+    stream.until("the removal of the service", |event| is(event, "service", "remove")).await;
+    stream.until("the removal of a task", |event| is(event, "task", "remove")).await;
     let times: Vec<u64> = stream.seen.iter().map(|event| event["timeNano"].as_u64().unwrap()).collect();
-    assert!(times.is_sorted_by(|a, b| a < b), "times tell events apart");
+    assert!(times.is_sorted_by(|a, b| a < b), "timestamps should be strictly increasing");
     assert!(stream.seen.iter().all(|event| event["scope"] == "swarm"));
     assert!(!stream.seen.iter().any(|event| event.to_string().contains("SECRET")));
 
-    // The same, from what was kept, as the command line shows it.
+    // `peer events` returns the same events from the agent's history.
     let host = format!("unix://{}", demo.socket(2).display());
     let output = tokio::task::spawn_blocking(move || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_peer"));
@@ -151,7 +157,7 @@ async fn who_holds_the_lease_is_told_at_the_start_and_what_was_there_is_not() {
     let mut stream = Stream::open(&demo.socket(0), "since=0").await;
     let acquired = stream.until("the lease", |event| is(event, "lease", "acquire")).await;
     assert_eq!(says(&acquired, "name"), "node1");
-    assert_eq!(stream.count(|event| event["Type"] == "node"), 0, "what was there at the start is no news");
+    assert_eq!(stream.count(|event| event["Type"] == "node"), 0, "the initial state should produce no event");
     demo.end().await;
 }
 
@@ -162,9 +168,10 @@ async fn a_node_that_returns_tells_what_happens_and_not_what_has_happened() {
     let mut stream = Stream::open(&demo.socket(0), "since=1").await;
     let before = deploy(&demo, 1).await;
     let runs = |event: &Value| is(event, "task", "update") && says(event, "state.new") == "running";
-    stream.until("its task", runs).await;
+    stream.until("a running task", runs).await;
     demo.kill(1).await;
-    // Written while it was away: news to it, but old.
+    // The stopped node receives this write only after its restart. By then the write is old and
+    // must not produce an event.
     let remove = Request::RemoveService { id: before.parse().unwrap() };
     demo.agent(0).unwrap().handle.request(remove).await.unwrap();
     demo.restart(1).await.unwrap();
@@ -174,7 +181,7 @@ async fn a_node_that_returns_tells_what_happens_and_not_what_has_happened() {
     let availability = Some(Availability::Pause);
     let pause = Request::UpdateNode { id: node2, version: None, availability, labels: None };
     demo.agent(0).unwrap().handle.request(pause).await.unwrap();
-    returned.until("what happens now", |event| is(event, "node", "update")).await;
+    returned.until("a new event", |event| is(event, "node", "update")).await;
     let old = |event: &Value| {
         event["Type"] == "service"
             || is(event, "task", "create")
@@ -182,7 +189,7 @@ async fn a_node_that_returns_tells_what_happens_and_not_what_has_happened() {
             || is(event, "lease", "acquire")
     };
     assert_eq!(returned.count(old), 0, "{:#?}", returned.seen);
-    // Since when the lease is held all nodes say alike, whoever was there as it was got.
+    // All nodes report the same lease start time, even if they were down when it was acquired.
     let deadline = Instant::now() + PATIENCE;
     while held(&demo, 1).await != held(&demo, 0).await {
         assert!(Instant::now() < deadline, "{:?} and {:?}", held(&demo, 0).await, held(&demo, 1).await);
@@ -191,7 +198,7 @@ async fn a_node_that_returns_tells_what_happens_and_not_what_has_happened() {
     demo.end().await;
 }
 
-/// Who holds the lease, and since when, by a node's word.
+/// Returns the leader with its term, and the start of its lease, as reported by one node.
 async fn held(demo: &Demo, index: usize) -> (Option<String>, Option<Since>) {
     let view = demo.agent(index).unwrap().handle.query(|core| core.cluster()).await.unwrap();
     (view.holder.map(|(node, term)| format!("{node} {}", term.round)), view.holder_since)
@@ -204,10 +211,10 @@ async fn a_lease_that_moved_while_a_node_was_away_is_no_news_to_it_and_one_that_
     let holds = async |index: usize| {
         demo.agent(index).unwrap().handle.query(|core| core.node(core.cluster().node).unwrap().is_holder).await.unwrap()
     };
-    // One voter alone takes the lease with it.
+    // Wait for three voters. If the only voter crashes, no other node can acquire the lease.
     let deadline = Instant::now() + PATIENCE;
     while demo.agent(1).unwrap().handle.query(|core| core.cluster().voters.len()).await.unwrap() < 3 {
-        assert!(Instant::now() < deadline, "three voters");
+        assert!(Instant::now() < deadline, "timed out waiting for three voters");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let mut holder = 0;
@@ -218,8 +225,9 @@ async fn a_lease_that_moved_while_a_node_was_away_is_no_news_to_it_and_one_that_
     let mut stream = Stream::open(&demo.socket(other), "").await;
     let away = demo.agent(holder).unwrap().node;
     demo.kill(holder).await;
-    stream.until("the next holder", |event| is(event, "lease", "acquire")).await;
-    // A voter tells that as it grants. The lease has moved only by the time of its new holder's first record.
+    stream.until("the next leader", |event| is(event, "lease", "acquire")).await;
+    // A voter emits that event when it grants the lease. The time of the leader change is that of
+    // the new leader's first record, so wait until that time has passed.
     let has_moved = async || {
         let stamp =
             demo.agent(other).unwrap().handle.query(|core| core.store().record(&Key::Electorate).map(|r| r.stamp));
@@ -227,7 +235,7 @@ async fn a_lease_that_moved_while_a_node_was_away_is_no_news_to_it_and_one_that_
         stamp.await.unwrap().is_some_and(|stamp| stamp.author != away && u128::from(stamp.hlc.wall().0) < now)
     };
     while !has_moved().await {
-        assert!(Instant::now() < deadline, "the next holder's record");
+        assert!(Instant::now() < deadline, "timed out waiting for the new leader's first record");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     demo.restart(holder).await.unwrap();
@@ -242,20 +250,22 @@ async fn a_lease_that_moved_while_a_node_was_away_is_no_news_to_it_and_one_that_
     let pause = Request::UpdateNode { id, version: None, availability: Some(Availability::Pause), labels: None };
     demo.agent(other).unwrap().handle.request(pause).await.unwrap();
     returned
-        .until("what happens now", |event| is(event, "node", "update") && says(event, "availability.new") == "pause")
+        .until("a new event", |event| is(event, "node", "update") && says(event, "availability.new") == "pause")
         .await;
     assert_eq!(returned.count(|event| is(event, "lease", "acquire")), 0, "{:#?}", returned.seen);
 
-    // Two of three are gone: whoever held it can't renew it, and says so.
+    // With two of three nodes down, the lease cannot be renewed. The remaining node reports its
+    // loss.
     for index in (0..3).filter(|index| *index != other) {
         demo.kill(index).await;
     }
-    stream.until("the end of the lease", |event| is(event, "lease", "lose")).await;
+    stream.until("the loss of the lease", |event| is(event, "lease", "lose")).await;
     assert_eq!(held(&demo, other).await, (None, None));
     demo.end().await;
 }
 
-/// Whoever leads sees what happened and what it decides on that at one go: told is the cause before what comes of it.
+/// The leader observes the failure and pauses the rollout in a single step. It must still emit the
+/// cause before the effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tasks_failure_is_told_before_the_pause_that_it_leads_to() {
     let demo = Demo::start(1).await.unwrap();
@@ -268,8 +278,9 @@ async fn a_tasks_failure_is_told_before_the_pause_that_it_leads_to() {
     let update = Request::UpdateService { id, version: None, spec_json: spec.to_string(), auth: None };
     demo.agent(0).unwrap().handle.request(update).await.unwrap();
     stream.until("the pause", |event| is(event, "rollout", "paused")).await;
-    let began = stream.seen.iter().position(|event| is(event, "rollout", "updating")).expect("it began");
+    let began =
+        stream.seen.iter().position(|event| is(event, "rollout", "updating")).expect("the rollout should have started");
     let failed = stream.seen.iter().position(|event| event["Type"] == "task" && says(event, "state.new") == "failed");
-    assert!(began < failed.expect("what failed comes first"), "{:#?}", stream.seen);
+    assert!(began < failed.expect("the failure should precede the pause"), "{:#?}", stream.seen);
     demo.end().await;
 }

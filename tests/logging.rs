@@ -1,5 +1,7 @@
-//! What two real agents log, at the highest level and as JSON: a change is followed from the command to the other node's container,
-//! and no secret is in any line.
+//! Tests of the JSON logs of two real agents at trace level.
+//!
+//! A change must be traceable from the API request to the container on the other node, and no log
+//! line may contain a secret.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use serde_json::{Value, json};
@@ -13,7 +15,7 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(60);
 const ENV_SECRET: &str = "hunter2-of-the-environment";
 const LOGIN: &str = "bG9naW4tb2YtdGhlLXJlZ2lzdHJ5LWh1bnRlcjI=";
-/// "content-of-a-secret-hunter2"
+/// Base64 of "content-of-a-secret-hunter2".
 const SECRET_BASE64: &str = "Y29udGVudC1vZi1hLXNlY3JldC1odW50ZXIy";
 
 struct Agent {
@@ -46,7 +48,7 @@ impl Agent {
         }
         let child = command.stdout(Stdio::null()).stderr(File::create(&log).unwrap()).spawn().unwrap();
         let agent = Self { child, socket, log };
-        until("the agent's socket answers", || UnixStream::connect(&agent.socket).is_ok());
+        until("the agent's socket accepts connections", || UnixStream::connect(&agent.socket).is_ok());
         agent
     }
 
@@ -67,7 +69,7 @@ impl Agent {
 
     fn lines(&self) -> Vec<Value> {
         let text = std::fs::read_to_string(&self.log).unwrap();
-        // The last one may be half written.
+        // The last line may be incomplete.
         let whole = text.rsplit_once('\n').map_or("", |(whole, _)| whole);
         whole.lines().map(|line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {line}"))).collect()
     }
@@ -76,7 +78,7 @@ impl Agent {
 fn until(what: &str, is_so: impl Fn() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !is_so() {
-        assert!(Instant::now() < deadline, "waited for: {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -88,7 +90,7 @@ fn a_change_is_followed_over_nodes_and_no_secret_is_logged() {
     let token = first.call("GET", "/peer/token", "", None)["Token"].as_str().unwrap().to_owned();
     let at = first.call("GET", "/peer/status", "", None)["Node"]["Addr"].as_str().unwrap().to_owned();
     let second = Agent::start(dir.path(), 2, Some((&at, &token)));
-    until("both are ready", || first.call("GET", "/peer/status", "", None)["Nodes"]["Ready"] == 2);
+    until("both nodes are ready", || first.call("GET", "/peer/status", "", None)["Nodes"]["Ready"] == 2);
     let secret = json!({"Name": "s", "Data": SECRET_BASE64});
     let secret = first.call("POST", "/secrets/create", "", Some(&secret))["ID"].as_str().unwrap().to_owned();
     let spec = json!({
@@ -114,9 +116,9 @@ fn a_change_is_followed_over_nodes_and_no_secret_is_logged() {
     };
     until("the first node's task runs", || running(&first));
     until("the second node's task runs", || running(&second));
-    // The command, from the API's first word on it, is known by the name that its client gave it; and from when it was accepted on
-    // by its change too, which is its name on every node.
-    let accepted = of_change(&first, "change accepted").expect("the command's line");
+    // Every log line of the request carries the client's request id. Once the change is accepted,
+    // the lines also carry the change id, which is the same on every node.
+    let accepted = of_change(&first, "change accepted").expect("a log line for the accepted change");
     assert_eq!(accepted["service"], "web");
     let span = &accepted["spans"][0];
     assert_eq!(
@@ -125,14 +127,16 @@ fn a_change_is_followed_over_nodes_and_no_secret_is_logged() {
     );
     assert_eq!((&span["path"], &span["change"]), (&json!("/services/create"), &json!(change)));
     let answered = first.lines().into_iter().find(|line| line["message"] == "api" && line["spans"][0] == *span);
-    assert_eq!(answered.expect("the API's last word on it")["status"], 201);
-    // Who gives no name is given one.
+    assert_eq!(answered.expect("a log line for the API response")["status"], 201);
+    // The agent generates a request id if the client sends none.
     let named = |line: &Value| line["message"] == "api" && line["spans"][0]["path"] == "/secrets/create";
-    let id = first.lines().into_iter().find(named).expect("the secret's line")["spans"][0]["request"].clone();
+    let id =
+        first.lines().into_iter().find(named).expect("a log line for the secret's creation")["spans"][0]["request"]
+            .clone();
     assert!(id.as_str().is_some_and(|id| id.len() == 16 && id.bytes().all(|b| b.is_ascii_hexdigit())), "{id}");
-    // The engine's calls on the other node stand in spans of the change.
+    // Engine calls on the other node are logged in spans that carry the change id.
     let started = second.lines().into_iter().find(|line| line["message"] == "starting the container: done");
-    let spans = started.expect("a call of the engine")["spans"].clone();
+    let spans = started.expect("a log line for the engine call")["spans"].clone();
     assert_eq!((&spans[0]["name"], &spans[0]["change"]), (&json!("engine"), &json!(change)));
 
     let rotated = first.call("POST", "/peer/token/rotate", "", None)["Token"].as_str().unwrap().to_owned();
@@ -153,7 +157,7 @@ fn a_change_is_followed_over_nodes_and_no_secret_is_logged() {
     ];
     for agent in [&first, &second] {
         let text = std::fs::read_to_string(&agent.log).unwrap();
-        assert!(text.lines().count() > 100, "there is a log to look at");
+        assert!(text.lines().count() > 100, "the log is unexpectedly short");
         for secret in &secrets {
             assert!(secret.len() > 10, "{secret}");
             let line = text.lines().find(|line| line.contains(secret.as_str()));

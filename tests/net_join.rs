@@ -1,4 +1,4 @@
-//! Joining: who gets in, what the others are told, and what a joiner makes of it.
+//! Tests of joining a cluster: admission, rejection, and the errors that the joining node reports.
 
 mod net_support;
 
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 const JOIN: &[u8] = b"peer-join/1";
 
-/// A founder who admits whoever knows the secret, and remembers who asked.
+/// A founding node that admits any client with the correct secret and records all join attempts.
 struct Desk {
     node: Node,
     token: Token,
@@ -53,7 +53,7 @@ fn desk() -> Desk {
 
 async fn join_as(hostname: &str, addr: SocketAddr, token: &Token) -> Result<Joined, JoinError> {
     let listen = SocketAddr::from(([0, 0, 0, 0], 7373));
-    timeout(DEADLINE, join(&[addr], token, hostname, listen, wall())).await.expect("an end of the join")
+    timeout(DEADLINE, join(&[addr], token, hostname, listen, wall())).await.expect("the join timed out")
 }
 
 #[tokio::test]
@@ -68,10 +68,10 @@ async fn with_the_token_a_stranger_becomes_a_member() {
         let asked = desk.asked.lock().unwrap();
         assert_eq!(asked[0].node, joined.identity.node());
         assert_eq!(asked[0].hostname, "box");
-        // It didn't know its address; the cluster saw it.
+        // The client sent an unspecified address, so the server used the source address.
         assert_eq!(asked[0].addr, SocketAddr::new(desk.node.addr.ip(), 7373));
     }
-    // It survives a restart, talks as a member, and can admit in turn.
+    // The identity can be saved and loaded, can create tokens, and can connect as a member.
     let root = tempfile::tempdir().unwrap();
     let dir = DataDir::open(root.path().join("data")).unwrap();
     dir.save(&joined.identity).unwrap();
@@ -174,22 +174,22 @@ async fn many_join_at_once_and_each_becomes_somebody_else() {
 async fn the_join_desk_takes_no_messages_no_garbage_and_no_novels() {
     let mut desk = desk();
     let rogue = Rogue::new(None, JOIN);
-    // Messages and datagrams are for members.
+    // Messages and datagrams are ignored on a join connection.
     let conn = rogue.connect(&desk.node).await.unwrap();
     let mut stream = conn.open_uni().await.unwrap();
     let _ = stream.write_all(b"a message").await;
     let _ = conn.send_datagram("a datagram".into());
-    // Garbage is refused in words.
+    // A malformed request is rejected with a reason.
     let (mut send, mut recv) = conn.open_bi().await.unwrap();
     send.write_all(b"garbage").await.unwrap();
     send.finish().unwrap();
-    let answer = timeout(DEADLINE, recv.read_to_end(10_000)).await.expect("an answer").unwrap();
+    let answer = timeout(DEADLINE, recv.read_to_end(10_000)).await.expect("timed out waiting for a response").unwrap();
     assert!(String::from_utf8_lossy(&answer).contains("can't read the request"), "{answer:?}");
     conn.close(0u32.into(), b"");
-    // A novel isn't read to its end.
+    // An oversized request is not read completely.
     let conn = rogue.connect(&desk.node).await.unwrap();
     let (mut send, _recv) = conn.open_bi().await.unwrap();
-    let _ = timeout(DEADLINE, send.write_all(&[0; 200_000])).await.expect("an end");
+    let _ = timeout(DEADLINE, send.write_all(&[0; 200_000])).await.expect("the write timed out");
     assert!(matches!(closed(&conn).await, ConnectionError::ApplicationClosed(_)));
     assert!(desk.asked.lock().unwrap().is_empty());
     let friend = start(&member_of(&desk.node.identity));

@@ -1,4 +1,5 @@
-//! Links between members: what gets through, who is kept out, and what happens when a side stops, dies or moves.
+//! Tests of links between members: delivery, authentication, and peers that stop, crash or change
+//! their address.
 
 mod net_support;
 
@@ -30,12 +31,12 @@ async fn messages_go_both_ways_small_large_and_as_datagrams() {
     assert_eq!(b.text_from(&a).await, "hello");
     b.send(&a, "hello yourself", true);
     assert_eq!(a.text_from(&b).await, "hello yourself");
-    // Once for a fresh link, once for one whose path MTU is known.
+    // The first round uses a new link, and the second a link whose path MTU is known.
     for _ in 0..2 {
         let large = "x".repeat(MAX_MESSAGE_BYTES);
         a.send(&b, &large, false);
         assert!(b.text_from(&a).await == large);
-        // Too large for a datagram: takes a stream instead.
+        // This is too large for a datagram, so it is sent on a stream.
         let medium = "y".repeat(20_000);
         b.send(&a, &medium, true);
         assert!(a.text_from(&b).await == medium);
@@ -76,7 +77,7 @@ async fn two_that_dial_each_other_at_once_lose_nothing_and_keep_one_connection()
             assert_eq!(got, all);
         }
         until("one connection is left", || a.net.connections(b.id()) == 1 && b.net.connections(a.id()) == 1).await;
-        // Still in order, and the settling was no loss.
+        // The remaining link works, and closing the duplicate did not emit `LinkLost`.
         b.heard_only(&a).await;
         a.heard_only(&b).await;
     }
@@ -110,7 +111,7 @@ async fn a_restart_without_a_goodbye_is_noticed_long_before_the_idle_timeout() {
     let addr = b.addr;
     drop((life, b));
     let (_life, mut b) = start_mortal(&identity, addr);
-    // Whatever we send tells the new life of b that there is something to reset.
+    // Any packet on the old connection makes the restarted agent send a stateless reset.
     a.send(&b, "lost in the old connection", true);
     a.link_lost(b.id()).await;
     a.send(&b, "after", false);
@@ -128,7 +129,7 @@ async fn a_restarted_node_that_calls_replaces_its_dead_connection() {
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
     drop((life, b));
-    // Elsewhere this time, so that nobody answers at the old address.
+    // Restart on another port, so that the old address sends no stateless reset.
     let (_life, mut b) = start_mortal(&identity, loopback());
     b.send(&a, "here I am", false);
     assert_eq!(a.text_from(&b).await, "here I am");
@@ -164,9 +165,9 @@ async fn a_killed_agent_on_a_living_machine_is_noticed_long_before_the_idle_time
     assert_eq!(b.text_from(&a).await, "before");
     let (id, addr) = (b.id(), b.addr);
     drop((life, b));
-    a.net.send(id, addr, b"anybody?".to_vec(), true);
+    a.net.send(id, addr, b"ping".to_vec(), true);
     a.link_lost(id).await;
-    // Nor does a new connection wait for the handshake's timeout: the machine says that nobody listens.
+    // A new dial also fails before the handshake timeout, because the host reports the closed port.
     let error = a.net.open_tunnel(id, addr).await.unwrap_err();
     assert!(error.why.contains("nothing listens"), "{error}");
 }
@@ -184,9 +185,9 @@ async fn a_dead_peer_is_told_by_silence_in_the_end() {
     assert_eq!(b.text_from(&a).await, "before");
     let (id, addr) = (b.id(), b.addr);
     drop((life, b));
-    // The port is open, so nobody says that it isn't.
+    // Keep the port open, so that the host sends no ICMP error.
     let mut mute = Err(std::io::ErrorKind::NotFound.into());
-    until("the dead node's port can be had", || {
+    until("the dead node's port can be bound", || {
         mute = UdpSocket::bind(addr);
         mute.is_ok()
     })
@@ -202,7 +203,7 @@ async fn a_node_of_another_cluster_is_refused_by_both_sides() {
     let (by, removed, why) = stranger.refused().await;
     assert_eq!((by, removed), (a.id(), false));
     assert!(why.contains("another cluster"), "{why}");
-    // And one that does not mind whom it talks to.
+    // The server also rejects a client that does not verify the server's certificate.
     let rogue = Rogue::new(Some(&stranger.identity), MEMBER);
     let error = match rogue.connect(&a).await {
         Ok(conn) => closed(&conn).await,
@@ -215,7 +216,7 @@ async fn a_node_of_another_cluster_is_refused_by_both_sides() {
 #[tokio::test]
 async fn a_certificate_signed_by_a_ca_that_borrows_our_names_is_refused() {
     let (mut a, friend) = pair();
-    // Right node id, right cluster id, wrong CA.
+    // The node id and the cluster id are correct, but the CA is different.
     let name = friend.identity.name();
     let ca = certs::new_ca(name.cluster, &certs::new_key().unwrap(), wall()).unwrap();
     let forger = Identity::found(wall()).unwrap();
@@ -237,13 +238,13 @@ async fn a_certificate_signed_by_a_ca_that_borrows_our_names_is_refused() {
 async fn a_stranger_without_a_certificate_gets_a_reason_and_nothing_else() {
     let (mut a, friend) = pair();
     let conn = Rogue::new(None, MEMBER).connect(&a).await.unwrap();
-    // Whatever it hurries to say is not read.
+    // Data that is sent before the rejection must not be delivered.
     let hurried = async {
         let mut stream = conn.open_uni().await.ok()?;
         stream.write_all(&codec::encode(&(7u64,))).await.ok()?;
         stream.finish().ok()
     };
-    let _ = timeout(DEADLINE, hurried).await.expect("an end");
+    let _ = timeout(DEADLINE, hurried).await.expect("the write timed out");
     let _ = conn.send_datagram("psst".into());
     match closed(&conn).await {
         ConnectionError::ApplicationClosed(close) => {
@@ -275,18 +276,19 @@ async fn a_banned_node_loses_its_connections_and_gets_no_new_one() {
     a.link_lost(b.id()).await;
     b.link_lost(a.id()).await;
     assert!(matches!(closed(&rogues).await, ConnectionError::ApplicationClosed(_)));
-    // It learns why, when it tries again.
+    // The banned node receives the reason when it reconnects.
     b.send(&a, "hello?", false);
     let (by, removed, why) = b.refused().await;
     assert_eq!((by, removed), (a.id(), true));
     assert!(why.contains("removed"), "{why}");
-    // With the very configuration that got in before: no session is resumed past the ban.
+    // Reuse the client configuration that succeeded before. Session resumption must not bypass the
+    // ban.
     let error = match rogue.connect(&a).await {
         Ok(conn) => closed(&conn).await,
         Err(error) => error,
     };
     assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
-    // Nor do we call it.
+    // The banning node does not dial the banned node either.
     a.send(&b, "gone", false);
     a.send(&b, "gone", true);
     assert!(a.net.open_tunnel(b.id(), b.addr).await.unwrap_err().why.contains("removed"));
@@ -294,7 +296,7 @@ async fn a_banned_node_loses_its_connections_and_gets_no_new_one() {
     a.heard_only(&friend).await;
 }
 
-/// It has containers to stop, and may have nothing to say for a while.
+/// A removed node must stop its containers, so it needs the reason even if it does not reconnect.
 #[tokio::test]
 async fn a_banned_node_is_told_why_by_what_closes_its_connection() {
     let founder = founder();
@@ -326,9 +328,9 @@ async fn another_node_at_the_address_is_not_taken_for_the_one_meant() {
     a.net.send(elsewhere.node(), b.addr, b"for you alone".to_vec(), false);
     let (by, _, why) = a.refused().await;
     assert_eq!(by, elsewhere.node());
-    assert!(why.contains("another node") && why.contains(&b.id().to_string()), "{why}");
+    assert!(why.contains("different node") && why.contains(&b.id().to_string()), "{why}");
     let error = a.net.open_tunnel(elsewhere.node(), b.addr).await.unwrap_err();
-    assert!(error.why.contains("another node"), "{error}");
+    assert!(error.why.contains("different node"), "{error}");
     b.heard_only(&a).await;
 }
 
@@ -349,12 +351,12 @@ async fn an_expired_certificate_is_refused_until_it_is_renewed() {
     assert!(why.contains("not valid"), "{why}");
     let renewed = Arc::new(old.renewed(wall(), false).unwrap().expect("due"));
     a.net.replace_identity(renewed).unwrap();
-    until("the renewed certificate is taken", || {
+    until("the renewed certificate is accepted", || {
         a.send(&b, "hello", false);
         a.net.is_connected(b.id())
     })
     .await;
-    // And the other way round, from a node that has no link yet.
+    // The renewed certificate is also used for incoming connections from a new node.
     let mut c = start(&member_of(&founder));
     c.send(&a, "hello", false);
     assert_eq!(a.text_from(&c).await, "hello");
@@ -367,9 +369,13 @@ async fn a_message_too_long_is_stopped_and_the_link_lives_on() {
     let conn = Rogue::new(Some(&member_of(&friend.identity)), MEMBER).connect_as_member(&a).await;
     let mut stream = conn.open_uni().await.unwrap();
     let flood = vec![0; 4 * MAX_MESSAGE_BYTES];
-    let error = timeout(DEADLINE, stream.write_all(&flood)).await.expect("a verdict").unwrap_err();
+    let error = timeout(DEADLINE, stream.write_all(&flood))
+        .await
+        .expect("timed out waiting for the stream to be stopped")
+        .unwrap_err();
     assert_eq!(error, quinn::WriteError::Stopped(VarInt::from_u32(1)));
-    // One byte too many may all be there before the verdict is; it is no message all the same.
+    // A message that is one byte too large may arrive completely before it is stopped. It must
+    // still be dropped.
     send_uni(&conn, &flood[..=MAX_MESSAGE_BYTES]).await;
     send_uni(&conn, b"shorter").await;
     assert_eq!(a.message().await.1, b"shorter");
@@ -385,7 +391,8 @@ async fn a_message_too_slow_is_stopped_and_holds_up_nobody() {
     slow.write_all(b"and then").await.unwrap();
     send_uni(&conn, b"quick").await;
     assert_eq!(a.message().await.1, b"quick");
-    let code = timeout(DEADLINE, slow.stopped()).await.expect("a verdict").unwrap();
+    let code =
+        timeout(DEADLINE, slow.stopped()).await.expect("timed out waiting for the stream to be stopped").unwrap();
     assert_eq!(code, Some(VarInt::from_u32(2)));
     send_uni(&conn, b"again").await;
     assert_eq!(a.message().await.1, b"again");
@@ -447,7 +454,7 @@ async fn a_tunnel_carries_bytes_both_ways_and_says_who_opened_it() {
     assert_eq!(recv.read_to_end(100).await.unwrap(), b"ping");
     send.write_all(b"pong").await.unwrap();
     send.finish().unwrap();
-    assert_eq!(timeout(DEADLINE, opened).await.expect("an answer").unwrap(), b"pong");
+    assert_eq!(timeout(DEADLINE, opened).await.expect("timed out waiting for the response").unwrap(), b"pong");
 }
 
 #[tokio::test]
@@ -462,7 +469,7 @@ async fn nobody_at_the_address_is_an_error_for_a_tunnel_and_nothing_for_a_messag
         a.net.send(absent, addr, vec![0; 10_000], false);
     }
     let error = a.net.open_tunnel(absent, addr).await.unwrap_err();
-    assert!(error.to_string().contains("no answer"), "{error}");
+    assert!(error.to_string().contains("no response"), "{error}");
     let friend = start(&member_of(&founder));
     a.heard_only(&friend).await;
 }

@@ -1,6 +1,8 @@
-//! What twenty open pages cost the agent that serves them: the binary in a process of its own, with the built-in engine, while
-//! something changes twice a second; without pages and with them, in one run. Figures are printed, not judged: the machine
-//! may be busy.
+//! Benchmark of the CPU and memory that 20 dashboard clients cost an agent.
+//!
+//! The agent runs in its own process with the built-in engine, and a service changes twice per
+//! second. One run measures without clients and then with them. Results are printed but not
+//! asserted, because the machine may be busy.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod page_support;
@@ -34,7 +36,7 @@ fn peer(socket: &Path, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The agent's own word on itself: CPU seconds, and resident bytes.
+/// Returns the CPU seconds and resident bytes from the agent's own metrics.
 async fn usage(addr: SocketAddr) -> (f64, f64) {
     let (status, text) = http(addr, "GET", "/metrics", None, None).await;
     assert_eq!(status, 200);
@@ -42,7 +44,8 @@ async fn usage(addr: SocketAddr) -> (f64, f64) {
     (value("peer_process_cpu_seconds_total "), value("peer_process_resident_memory_bytes "))
 }
 
-/// The share of one CPU, and bytes, while the service goes from one size to another and back.
+/// Repeatedly scales the service down and up. Returns the agent's usage as a fraction of one CPU,
+/// and its resident bytes.
 async fn measured(addr: SocketAddr, token: &str, service: &str) -> (f64, f64) {
     let (before, _) = usage(addr).await;
     let begun = Instant::now();
@@ -50,8 +53,8 @@ async fn measured(addr: SocketAddr, token: &str, service: &str) -> (f64, f64) {
     while begun.elapsed() < MEASURE {
         let replicas = if more { TASKS } else { TASKS - 1 };
         more = !more;
-        let act = json!({"do": "scale", "service": service, "replicas": replicas});
-        assert_eq!(http(addr, "POST", "/act", Some(token), Some(act)).await.0, 200);
+        let act = json!({"action": "scale", "service": service, "replicas": replicas});
+        assert_eq!(http(addr, "POST", "/actions", Some(token), Some(act)).await.0, 200);
         next += CHANGE_EVERY;
         sleep_until(next).await;
     }
@@ -80,7 +83,7 @@ async fn twenty_open_pages_are_told_in_cpu_and_memory() {
     let _agent = Agent(agent);
     let deadline = Instant::now() + PATIENCE;
     while std::os::unix::net::UnixStream::connect(&socket).is_err() {
-        assert!(Instant::now() < deadline, "the agent's socket answers");
+        assert!(Instant::now() < deadline, "timed out waiting for the agent's socket");
         sleep(Duration::from_millis(20)).await;
     }
     let (tasks, link) = (TASKS.to_string(), peer(&socket, &["dashboard"]));
@@ -91,11 +94,11 @@ async fn twenty_open_pages_are_told_in_cpu_and_memory() {
         &["service", "create", "-d", "--name", "web", "--replicas", &tasks, "--no-resolve-image", "demo/greeter:1"],
     );
     let mut stream = Stream::open(addr, None).await;
-    let running = |stream: &Stream| stream.all("t/").filter(|task: &&Value| task["phase"] == "running").count();
+    let running = |stream: &Stream| stream.all("task/").filter(|task: &&Value| task["phase"] == "running").count();
     while running(&stream) < TASKS as usize {
-        assert!(stream.next().await, "the stream goes on");
+        assert!(stream.next().await, "the stream should stay open");
     }
-    let service = stream.all("s/").next().unwrap()["id"].as_str().unwrap().to_owned();
+    let service = stream.all("service/").next().unwrap()["id"].as_str().unwrap().to_owned();
     drop(stream);
 
     let alone = measured(addr, &token, &service).await;
@@ -111,7 +114,7 @@ async fn twenty_open_pages_are_told_in_cpu_and_memory() {
     pages.iter().for_each(|page| page.abort());
     let mib = |bytes: f64| bytes / f64::from(1 << 20);
     println!(
-        "{PAGES} pages, {TASKS} tasks, a change every {} ms: {:.1} % of a CPU and {:.1} MiB with them, {:.1} % and {:.1} MiB without",
+        "{PAGES} clients, {TASKS} tasks, a change every {} ms: {:.1} % of a CPU and {:.1} MiB with clients, {:.1} % and {:.1} MiB without",
         CHANGE_EVERY.as_millis(),
         100.0 * watched.0,
         mib(watched.1),

@@ -1,5 +1,7 @@
-//! `peer secret`, `peer config` and `peer stack` against real agents of this process over the built-in engine. What they
-//! print is held against docker's own CLI where there is one.
+//! Tests of `peer secret`, `peer config` and `peer stack` against in-process agents with the
+//! built-in engine.
+//!
+//! If the Docker CLI is installed, the tests also compare the output with Docker's.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod tools_support;
@@ -13,15 +15,15 @@ async fn start(nodes: usize) -> Tools {
     Tools::start(env!("CARGO_BIN_EXE_peer"), nodes).await
 }
 
-/// Docker's CLI says the same, if there is one.
+/// Asserts that `peer` and `docker` print the same output. Skipped if `docker` is missing.
 async fn as_docker(tools: &Tools, args: &str) {
     let Ok(output) = tools.command_of("docker", 0, args).output().await else {
-        return println!("SKIPPED: there is no docker CLI on the path to hold peer {args} against");
+        return println!("SKIPPED: comparison of peer {args} with Docker: docker is not in PATH");
     };
     assert_eq!(tools.run(0, args).await, String::from_utf8_lossy(&output.stdout), "{args}");
 }
 
-/// The same with a format that has blanks in it.
+/// Like `assert_matches_docker`, but with a `--format` value that may contain spaces.
 async fn same_format(tools: &Tools, command: &str, format: &str) {
     let Ok(output) = tools.command_of("docker", 0, command).args(["--format", format]).output().await else { return };
     let ours =
@@ -30,7 +32,7 @@ async fn same_format(tools: &Tools, command: &str, format: &str) {
     assert_eq!(ours, theirs, "{command} --format {format:?}");
 }
 
-/// What each running task of the service finds in a file.
+/// Returns the content of the file `target` in each running task of the service.
 async fn content(tools: &Tools, service: &'static str, count: usize, target: &str) -> Vec<String> {
     let tasks = tools.running(service, count).await;
     let read = |task: &TaskView| tools.demo.engine.file(task.task.id, target).unwrap_or_default();
@@ -45,7 +47,7 @@ async fn secrets_and_configs_are_listed_as_docker_does_and_updated_as_it_cannot(
     let id = tools.run(0, "secret create --label tier=front token token").await;
     assert_eq!(id.trim().len(), 25, "{id}");
     let taken = tools.refused(0, "secret create token token").await;
-    let told = "error: secret token already exists\nhint: to give it new content: peer secret update token FILE\n";
+    let told = "error: secret token already exists\nhint: to change its content: peer secret update token FILE\n";
     assert_eq!(taken, told);
     tools.run(1, "config create motd motd").await;
     for args in [
@@ -86,7 +88,8 @@ async fn secrets_and_configs_are_listed_as_docker_does_and_updated_as_it_cannot(
     tools.run(0, &format!("service create {flags} --name other demo/greeter:1")).await;
     let other = tools.running("other", 1).await[0].task.id;
 
-    // One command, from any node: both services run with the new content when it returns; the third isn't touched.
+    // One command on any node updates both services before it returns. The third service is not
+    // restarted.
     tools.file("token", "two");
     let said = tools.run(1, "secret update -q token token").await;
     assert_eq!(said, "token.v2\n");
@@ -99,15 +102,23 @@ async fn secrets_and_configs_are_listed_as_docker_does_and_updated_as_it_cannot(
         "{used}"
     );
 
-    // By the name of any version; the labels go along.
+    // The name of any version identifies the secret. New versions inherit the labels.
     tools.file("token", "three");
     for _ in 0..2 {
-        assert_eq!(tools.run(0, "secret update -q token.v2 token").await, "token.v3\n", "the same again is no change");
+        assert_eq!(
+            tools.run(0, "secret update -q token.v2 token").await,
+            "token.v3\n",
+            "identical content should create no version"
+        );
     }
     assert_eq!(tools.run(0, "secret ls -q --filter label=tier=front").await.lines().count(), 3);
     tools.run(0, "service rollback -q web").await;
-    assert_eq!(content(&tools, "web", 2, "/run/secrets/token").await, ["two", "two"], "the older version is there");
-    // The update takes along who had stayed behind.
+    assert_eq!(
+        content(&tools, "web", 2, "/run/secrets/token").await,
+        ["two", "two"],
+        "the older version should still exist"
+    );
+    // The update also applies to services that still use an older version.
     tools.file("token", "four");
     tools.run(0, "secret update -q token token").await;
     assert_eq!(content(&tools, "web", 2, "/run/secrets/token").await, ["four", "four"]);
@@ -122,9 +133,17 @@ async fn secrets_and_configs_are_listed_as_docker_does_and_updated_as_it_cannot(
 
     tools.run(0, "service rm web api other").await;
     tools.run(0, "secret rm token").await;
-    assert_eq!(tools.run(0, "secret update -q token token").await, "token.v4\n", "the newest still has this content");
+    assert_eq!(
+        tools.run(0, "secret update -q token token").await,
+        "token.v4\n",
+        "the newest version already has this content"
+    );
     tools.file("token", "five");
-    assert_eq!(tools.run(0, "secret update -q token token").await, "token.v5\n", "though the first is gone");
+    assert_eq!(
+        tools.run(0, "secret update -q token token").await,
+        "token.v5\n",
+        "an update should work after the first version is removed"
+    );
     tools.run(0, "secret rm token.v2 token.v3 token.v4 token.v5").await;
     tools.run(0, "config rm motd motd.v2").await;
     tools.demo.end().await;
@@ -174,9 +193,12 @@ async fn a_stack_is_deployed_compared_rolled_back_and_removed() {
     let (success, out, err) = tools.said(0, deploy).await;
     assert!(success && err.contains("services.worker.build: not supported"), "{err}");
     let of_networks = err.matches("names resolve only between containers of one node").count();
-    assert_eq!(of_networks, 1, "two networks and two services on them are one warning: {err}");
+    assert_eq!(of_networks, 1, "the warning should be printed once for all networks: {err}");
     let at = |what: &str| out.find(what).unwrap_or_else(|| panic!("no {what:?} in {out}"));
-    assert!(at("st_worker: converged") < at("Creating service st_web"), "what web depends on comes first: {out}");
+    assert!(
+        at("st_worker: converged") < at("Creating service st_web"),
+        "the dependency of web should be deployed first: {out}"
+    );
     assert!(at("Creating service st_web") < at("st_web: converged"));
     assert_eq!(content(&tools, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
     assert_eq!(content(&tools, "st_web", 2, "/etc/motd").await, ["hello", "hello"]);
@@ -186,23 +208,27 @@ async fn a_stack_is_deployed_compared_rolled_back_and_removed() {
     assert!(tools.run(1, "stack ps st").await.contains("st_web.2"));
     assert!(tools.refused(1, "stack ps other").await.contains("no such stack: other"));
 
-    // Said again, nothing changes: not a task is replaced, and nothing there is to be said.
+    // Deploying the same file again replaces no task, and the diff is empty.
     let ids = |tasks: Vec<TaskView>| tasks.iter().map(|t| t.task.id).collect::<Vec<_>>();
     let before = ids(tools.running("st_web", 2).await);
     let (success, out, err) = tools.said(1, "stack diff --exit-code -c compose.yml st").await;
-    assert_eq!((success, out.as_str(), err.as_str()), (true, "", NO_CHANGES), "on stderr: a pipeline reads no lines");
+    assert_eq!(
+        (success, out.as_str(), err.as_str()),
+        (true, "", NO_CHANGES),
+        "an empty diff should write only to stderr"
+    );
     let said = tools.run(1, deploy).await;
     assert!(said.contains("Unchanged service st_web") && said.contains("Unchanged service st_worker"), "{said}");
     assert_eq!(ids(tools.running("st_web", 2).await), before);
 
-    // A changed file, with a changed secret in it, is one rollout; and one rollback.
+    // A changed file and a changed secret cause one rollout, and one rollback reverts both.
     let workers = ids(tools.running("st_worker", 2).await);
     tools.file("compose.yml", &STACK.replace(":-1}", ":-2}"));
     tools.file("token", "two");
     let (success, diff, _) = tools.said(0, "stack diff --exit-code -c compose.yml st").await;
     assert!(!success, "{diff}");
     assert!(
-        diff.starts_with("~ secret st_token: other content; replaces the tasks of st_web\n~ service st_web\n"),
+        diff.starts_with("~ secret st_token: content changed; replaces the tasks of st_web\n~ service st_web\n"),
         "{diff}"
     );
     assert!(
@@ -215,21 +241,21 @@ async fn a_stack_is_deployed_compared_rolled_back_and_removed() {
     tools.run(0, "stack rollback st").await;
     assert_eq!(Tools::images(&tools.running("st_web", 2).await), ["demo/greeter:1"; 2]);
     assert_eq!(content(&tools, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
-    assert_eq!(ids(tools.running("st_worker", 2).await), workers, "that deploy hadn't changed it");
+    assert_eq!(ids(tools.running("st_worker", 2).await), workers, "the rollback should skip the unchanged service");
 
-    // What can't be deployed fails a pipeline, and says what to look at.
+    // A failed deploy exits with an error and prints a hint.
     tools.file("bad.yml", &STACK.replace("greeter:${TAG:-1}", "greeter:bad"));
     let paused = tools.refused(0, "stack deploy --resolve-image never -c bad.yml st").await;
     assert!(paused.contains("service update paused") && paused.contains("hint: see why"), "{paused}");
     tools.run(1, "stack rollback -q st").await;
     assert_eq!(Tools::images(&tools.running("st_web", 2).await), ["demo/greeter:1"; 2]);
-    // Said again it doesn't go forward to what failed.
+    // A second rollback does not return to the failed revision.
     let (success, out, err) = tools.said(1, "stack rollback -q st").await;
     assert_eq!((success, out.as_str()), (true, ""));
-    assert!(err.starts_with("service st_web has been taken back already: left as it is; "), "{err}");
+    assert!(err.starts_with("service st_web was already rolled back: skipped; "), "{err}");
     assert_eq!(Tools::images(&tools.running("st_web", 2).await), ["demo/greeter:1"; 2]);
 
-    // In a pipeline the deploy itself goes back, and only behind what it has changed.
+    // With `--rollback-on-failure`, the deploy rolls back only what it changed.
     let (success, out, err) =
         tools.said(0, "stack deploy -q --rollback-on-failure --resolve-image never -c bad.yml st").await;
     assert!(!success && err.contains("error: service update paused") && err.contains(" (non-zero exit ("), "{err}");
@@ -238,10 +264,10 @@ async fn a_stack_is_deployed_compared_rolled_back_and_removed() {
     tools.file("typo.yml", &STACK.replace("deploy: {mode", "deploy: {placement: {constraints: [nonsense]}, mode"));
     let (success, out, _) =
         tools.said(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml st").await;
-    assert!(!success && !out.contains("Rolling back"), "nothing was changed: {out}");
+    assert!(!success && !out.contains("Rolling back"), "a deploy that changed nothing should not roll back: {out}");
     let (_, _, err) =
         tools.said(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml other").await;
-    assert!(err.contains("none of its services is there") && err.contains("peer stack rm other"), "{err}");
+    assert!(err.contains("the stack has no services") && err.contains("peer stack rm other"), "{err}");
     let left = tools.run(0, "stack rm other").await;
     assert!(left.contains("Removing secret") && left.contains("Removing network other_front"), "{left}");
     tools.file("unknown.yml", &STACK.replace("image:", "imagge: x\n    image:"));
@@ -252,13 +278,13 @@ async fn a_stack_is_deployed_compared_rolled_back_and_removed() {
             "{unknown}"
         );
     }
-    // What only the cluster refuses is told by the file's keys, too.
+    // Errors from the server also refer to the keys of the Compose file.
     let bad = "deploy: {placement: {constraints: [nonsense]}, mode";
     tools.file("refused.yml", &STACK.replace("deploy: {mode", bad));
     let refused = tools.refused(0, "stack deploy --resolve-image never -c refused.yml st").await;
     assert!(refused.contains("error: services.worker.deploy.placement.constraints[0]: "), "{refused}");
 
-    // A service that the files have no more goes only when that is asked for.
+    // A service that is no longer in the file is removed only with `--prune`.
     let without = STACK.replace("    depends_on: [worker]\n", "");
     let without =
         format!("{}networks{}", without.split("  worker:").next().unwrap(), STACK.split("\nnetworks").nth(1).unwrap());
@@ -268,7 +294,7 @@ async fn a_stack_is_deployed_compared_rolled_back_and_removed() {
     assert_eq!(tools.running("st_worker", 2).await.len(), 2);
     tools.file("typo.yml", &without.replace("{replicas: 2, ", "{placement: {constraints: [nonsense]}, replicas: 2, "));
     tools.refused(0, "stack deploy -q --prune --rollback-on-failure --resolve-image never -c typo.yml st").await;
-    assert_eq!(tools.running("st_worker", 2).await.len(), 2, "a typo costs no service");
+    assert_eq!(tools.running("st_worker", 2).await.len(), 2, "a failed deploy must not prune services");
     let said = tools.run(0, "stack deploy -q --prune --resolve-image never -c less.yml st").await;
     assert!(said.contains("Removing service st_worker"), "{said}");
     tools.running("st_worker", 0).await;
@@ -281,7 +307,7 @@ async fn a_stack_is_deployed_compared_rolled_back_and_removed() {
     tools.demo.end().await;
 }
 
-/// A newcomer's second update was as bad as the first, and the rollback led from the one to the other.
+/// After two failed updates in a row, a rollback from the second to the first cannot succeed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rollback_to_what_can_not_run_fails_and_names_the_revision_that_can() {
     let tools = start(2).await;
@@ -291,7 +317,7 @@ async fn a_rollback_to_what_can_not_run_fails_and_names_the_revision_that_can() 
         let paused =
             tools.refused(0, &format!("service update --no-resolve-image --image demo/greeter:{image} web")).await;
         assert!(paused.contains("service update paused") && paused.contains("rollback --to 1 web"), "{paused}");
-        // The slot that was tried runs the old version again.
+        // The slot with the failed task runs the old version again.
         tools.running("web", 2).await;
     }
     let failed = tools.refused(1, "service rollback --to 2 web").await;
@@ -301,13 +327,13 @@ async fn a_rollback_to_what_can_not_run_fails_and_names_the_revision_that_can() 
     );
     let history = tools.run(1, "service history --format {{.Revision}}|{{.Changes}}|{{.Note}} web").await;
     assert_eq!(
-        history, "3|image|rolled back from\n2|image|current, the rollback to it is paused\n1||still serves\n",
-        "what it ran before is the way back"
+        history, "3|image|rolled back\n2|image|current, rollback paused\n1||still serving\n",
+        "the history should show which revision still runs"
     );
     let back = tools.run(1, "service rollback --to 1 web").await;
     assert!(back.contains("2 out of 2 tasks") && back.contains("converged"), "{back}");
     let history = tools.run(0, "service history --format {{.Revision}}|{{.Note}} web").await;
-    assert_eq!(history, "3|\n2|rolled back from\n1|current, rolled back to\n");
+    assert_eq!(history, "3|\n2|rolled back\n1|current, restored by rollback\n");
     tools.demo.end().await;
 }
 
@@ -323,7 +349,7 @@ async fn what_ran_on_a_node_that_is_down_is_neither_counted_nor_without_a_reason
     let down = format!(", {lost} on nodes that are down");
     loop {
         let status = tools.run(0, "status").await;
-        // Never more than are there: from the moment that the node is seen down.
+        // As soon as the node is reported as down, its tasks must not count as running.
         if status.contains(&down) && status.contains("6 running") {
             break;
         }
@@ -338,7 +364,7 @@ async fn what_ran_on_a_node_that_is_down_is_neither_counted_nor_without_a_reason
     tools.demo.end().await;
 }
 
-/// As bash does at a Tab behind the last word.
+/// Returns the completions that bash offers for Tab at the end of `typed`.
 async fn offered(tools: &Tools, node: usize, typed: &str) -> Vec<String> {
     const TAB: &str = r#"
         source <(peer completions bash)
@@ -371,7 +397,7 @@ async fn a_shell_offers_the_names_there_are() {
         ("peer service logs we", &["web"]),
         ("peer node update --availability dr", &["drain"]),
         ("peer secret rm ", &["token"]),
-        // A new name, and then a file.
+        // The first argument is a new name and has no completions. The second is a file.
         ("peer secret create to", &[""]),
         ("peer secret create new to", &["token"]),
         ("peer service update --secret-rm t", &["token"]),

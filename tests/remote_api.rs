@@ -1,5 +1,8 @@
-//! The API over TCP with docker's own CLI: nobody without a client's certificate, everybody with one, until it is revoked,
-//! on whatever node. Without a docker CLI on the path the test says that it was skipped.
+//! Tests of the TCP API with the Docker CLI.
+//!
+//! Every node accepts a client with a valid client certificate until the certificate is revoked,
+//! and rejects all other clients. Without a Docker CLI in `PATH`, the test reports that it was
+//! skipped.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use peer_agent::{Agent, AgentConfig, Join};
@@ -27,7 +30,7 @@ async fn said(program: &str, dir: &Path, args: &[&str]) -> (bool, String) {
     command.env("DOCKER_CONFIG", dir).env_remove("DOCKER_CONTEXT").env_remove("DOCKER_HOST").env_remove("PEER_HOST");
     command.args(args).current_dir(dir).kill_on_drop(true);
     let output = tokio::time::timeout(PATIENCE, command.output()).await;
-    let output = output.unwrap_or_else(|_| panic!("{program} {args:?} hangs")).unwrap();
+    let output = output.unwrap_or_else(|_| panic!("{program} {args:?} timed out")).unwrap();
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     println!("$ {program} {args:?}\n{text}");
     (output.status.success(), text)
@@ -38,7 +41,8 @@ struct Clients<'a> {
 }
 
 impl Clients<'_> {
-    /// `certs`: the directory with the three files, or nothing.
+    /// Runs `docker` against the node's TCP API. `certs` is the directory with `ca.pem`, `cert.pem`
+    /// and `key.pem`, or `None` to connect without TLS.
     async fn docker(&self, on: &AgentConfig, certs: Option<&str>, command: &str) -> (bool, String) {
         let host = format!("tcp://{}", on.api.unwrap());
         let mut args = vec!["--host".to_owned(), host];
@@ -53,7 +57,7 @@ impl Clients<'_> {
         said("docker", self.dir, &args).await
     }
 
-    /// `peer` from afar, with docker's flags.
+    /// Runs `peer` against the node's TCP API, with the same TLS flags as `docker`.
     async fn peer_from_afar(&self, on: &AgentConfig, certs: &str, command: &str) -> (bool, String) {
         let host = format!("tcp://{}", on.api.unwrap());
         let files = ["ca.pem", "cert.pem", "key.pem"].map(|file| format!("{certs}/{file}"));
@@ -73,7 +77,7 @@ impl Clients<'_> {
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_come_in_by_certificate_and_stay_out_once_it_is_revoked() {
     if !Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success()) {
-        println!("SKIPPED: there is no docker CLI on the path, so the API over TCP was not tried");
+        println!("SKIPPED: the TCP API test needs the docker CLI in PATH");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -85,8 +89,8 @@ async fn clients_come_in_by_certificate_and_stay_out_once_it_is_revoked() {
     assert!(issued.0 && issued.1.contains("ann/key.pem"), "{issued:?}");
     let key = std::fs::metadata(dir.path().join("ann/key.pem")).unwrap();
     assert_eq!(std::os::unix::fs::PermissionsExt::mode(&key.permissions()) & 0o777, 0o600);
-    assert!(!clients.peer(&one, "cert issue --client ann --out ann").await.0, "nothing is overwritten");
-    assert!(clients.peer(&one, "cert issue --client Ann_1 --out x").await.1.contains("no client's name"));
+    assert!(!clients.peer(&one, "cert issue --client ann --out ann").await.0, "existing files must not be overwritten");
+    assert!(clients.peer(&one, "cert issue --client Ann_1 --out x").await.1.contains("not a valid client name"));
 
     let unknown = clients.peer(&two, "cert revoke nosuch").await;
     assert!(
@@ -94,7 +98,7 @@ async fn clients_come_in_by_certificate_and_stay_out_once_it_is_revoked() {
         "{unknown:?}"
     );
 
-    // By one certificate into every node, the local engine's part and services as on the socket.
+    // One certificate is valid on every node, and commands work as they do on the Unix socket.
     for node in [&one, &two] {
         let (works, text) = clients.docker(node, Some("ann"), "node ls").await;
         assert!(works && text.contains("node1"), "{text}");
@@ -106,12 +110,13 @@ async fn clients_come_in_by_certificate_and_stay_out_once_it_is_revoked() {
     let (works, text) = clients.peer_from_afar(&two, "ann", "service ls").await;
     assert!(works && text.contains("web"), "{text}");
     let (works, text) = clients.peer_from_afar(&two, "ann", "service logs --tail 1 web").await;
-    assert!(works, "a streamed answer: {text}");
+    assert!(works, "a streamed response failed: {text}");
     let bare = ["-H", &format!("tcp://{}", one.api.unwrap()), "node", "ls"];
     let (works, text) = said(env!("CARGO_BIN_EXE_peer"), dir.path(), &bare).await;
     assert!(!works && text.contains("--tlscacert is missing") && text.contains("peer cert issue"), "{text}");
 
-    // Nobody else: without TLS, without a certificate, with a node's own, with one of another CA.
+    // Other clients are rejected: without TLS or a certificate, with a node certificate, or with a
+    // certificate from another CA.
     assert!(!clients.docker(&one, None, "node ls").await.0);
     let copy = |to: &str, cert: &Path, key: &Path| {
         let to = dir.path().join(to);
@@ -121,18 +126,21 @@ async fn clients_come_in_by_certificate_and_stay_out_once_it_is_revoked() {
         std::fs::copy(key, to.join("key.pem")).unwrap();
     };
     copy("node", &one.data_dir.join("node.pem"), &one.data_dir.join("node-key.pem"));
-    assert!(!clients.docker(&one, Some("node"), "node ls").await.0, "a member is no client");
+    assert!(
+        !clients.docker(&one, Some("node"), "node ls").await.0,
+        "a node certificate must not be accepted as a client certificate"
+    );
     let elsewhere = tempfile::tempdir().unwrap();
     let (other, stranger) = start(elsewhere.path(), 3, None).await;
-    assert!(clients.peer(&other, "cert issue --client ann --out stranger").await.0);
-    let strange = dir.path().join("stranger");
+    assert!(clients.peer(&other, "cert issue --client ann --out foreign").await.0);
+    let strange = dir.path().join("foreign");
     copy("mixed", &strange.join("cert.pem"), &strange.join("key.pem"));
     assert!(!clients.docker(&one, Some("mixed"), "node ls").await.0);
     assert!(!clients.peer_from_afar(&one, "mixed", "node ls").await.0);
-    let (works, text) = clients.peer_from_afar(&one, "stranger", "node ls").await;
-    assert!(!works && text.contains("can't prove that it is an agent of this cluster"), "{text}");
+    let (works, text) = clients.peer_from_afar(&one, "foreign", "node ls").await;
+    assert!(!works && text.contains("cannot verify that tcp://"), "{text}");
 
-    // Revoked on one node, refused on all; a certificate that is issued later holds.
+    // A revocation on one node applies to all nodes. A certificate that is issued later is valid.
     assert!(clients.peer(&two, "cert revoke ann").await.0);
     let deadline = Instant::now() + PATIENCE;
     for node in [&one, &two] {
@@ -144,13 +152,13 @@ async fn clients_come_in_by_certificate_and_stay_out_once_it_is_revoked() {
                 assert!(!works && text.contains("was revoked"), "{text}");
                 break;
             }
-            assert!(Instant::now() < deadline, "the revocation gets to every node");
+            assert!(Instant::now() < deadline, "timed out waiting for the revocation to reach every node");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
     assert!(clients.peer(&two, "cert issue --client ann --out again").await.0);
     assert!(clients.docker(&two, Some("again"), "node ls").await.0);
-    // The old one stays out when the node comes back.
+    // The revoked certificate is still rejected after the node restarts.
     first.stop().await;
     let engine = AnyEngine::Demo(DemoEngine::new().on_host(&one.hostname));
     let first = Agent::start(one.clone(), engine).await.unwrap();

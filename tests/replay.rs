@@ -1,5 +1,8 @@
-//! What the docker CLI asked of a real swarm, and what that answered (docker 28.2.2, dockerd 20.10.24; `recorded/`), asked of a
-//! peer cluster: every answer has the same status, and every field that was there, with the same types. More may be there.
+//! Replays recorded Docker Swarm API traffic against a `peer` cluster.
+//!
+//! The recording in `recorded/` was made with docker 28.2.2 and dockerd 20.10.24. Each response
+//! must have the recorded status and every recorded field with the same JSON type. Additional
+//! fields are allowed.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use peer_demo::Demo;
@@ -12,26 +15,26 @@ use tokio::time::Instant;
 const RECORDED: &str = include_str!("recorded/conversations.json");
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What a peer cluster leaves out on purpose: the places, and why.
+/// JSON paths that `peer` omits on purpose, each with the reason.
 const LEFT_OUT: &[(&str, &str)] = &[
-    // The built-in engine has no plugins, and isn't Docker's.
-    ("Description.Engine.Plugins", "the engine's"),
-    ("Description.TLSInfo", "nodes are proven by ids and not by a subject"),
-    ("TLSInfo.CertIssuer", "likewise"),
-    ("Plugins.", "likewise"),
-    ("SecurityOptions", "likewise"),
+    // The demo engine is not Docker and has no plugins.
+    ("Description.Engine.Plugins", "depends on the engine"),
+    ("Description.TLSInfo", "nodes are authenticated by id, not by certificate subject"),
+    ("TLSInfo.CertIssuer", "nodes are authenticated by id, not by certificate subject"),
+    ("Plugins.", "depends on the engine"),
+    ("SecurityOptions", "depends on the engine"),
     ("IPAM.Config", "each node's engine chooses the addresses of its bridge"),
-    ("ContainerSpec.Isolation", "Windows; the CLI doesn't show it"),
-    ("TaskTemplate.Runtime", "written only where it was said; the CLI doesn't read it"),
-    ("Placement.Platforms", "the CLI writes them, from what a registry says"),
-    ("NetworksAttachments", "a bridge of the node's own, whose addresses mean nothing elsewhere"),
+    ("ContainerSpec.Isolation", "Windows only; the CLI does not show it"),
+    ("TaskTemplate.Runtime", "returned only if the client set it; the CLI does not read it"),
+    ("Placement.Platforms", "the CLI fills this in from the registry's response"),
+    ("NetworksAttachments", "the bridge is node-local, so its addresses are meaningless on other nodes"),
     ("Endpoint.VirtualIPs", "there are no virtual addresses"),
-    // The CLI reads them for `docker swarm update`, which is refused.
-    ("Spec.Raft", "no raft"),
-    ("Spec.EncryptionConfig", "no lock"),
-    ("Swarm.Cluster", "in /swarm"),
+    // The CLI reads these only for `docker swarm update`, which `peer` rejects.
+    ("Spec.Raft", "peer does not use Raft"),
+    ("Spec.EncryptionConfig", "peer has no autolock"),
+    ("Swarm.Cluster", "available from /swarm"),
 ];
-/// Of /info and /version, which are the local engine's but for these.
+/// The fields of `/info` that are compared. The other fields come from the local engine.
 const OURS_OF_INFO: &[&str] = &[
     "Swarm",
     "ID",
@@ -56,7 +59,7 @@ impl Api {
         let asking = async {
             let mut stream = UnixStream::connect(self.demo.socket(0)).await.unwrap();
             let body = body.map(Value::to_string).unwrap_or_default();
-            // As 1.0, the answer ends with the connection.
+            // With HTTP/1.0, the server closes the connection at the end of the response.
             let head = format!(
                 "{method} /v1.41{path} HTTP/1.0\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
                 body.len()
@@ -66,24 +69,26 @@ impl Api {
             stream.read_to_string(&mut text).await.unwrap();
             text
         };
-        let text = tokio::time::timeout(PATIENCE, asking).await.unwrap_or_else(|_| panic!("{method} {path} hangs"));
+        let text = tokio::time::timeout(PATIENCE, asking).await.unwrap_or_else(|_| panic!("{method} {path} timed out"));
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         (status, serde_json::from_str(body).unwrap_or(Value::Null))
     }
 
-    /// The exchange as it was recorded.
+    /// Returns the first exchange recorded for the CLI command `command` whose path starts with
+    /// `path`.
     fn recorded(&self, from: &str, path: &str) -> Value {
         let is_it = |e: &&Value| e["from"] == from && e["path"].as_str().unwrap().starts_with(path);
         self.recorded.iter().find(is_it).unwrap_or_else(|| panic!("{from} {path} was not recorded")).clone()
     }
 
-    /// Asks what was asked then, at `path`, with `request`; the answer must be as it was.
+    /// Sends `request` to `path` with the recorded method and returns the response. Differences
+    /// from the recorded response are added to `mismatches`.
     async fn replay(&mut self, from: &str, path_then: &str, path: &str, request: Option<Value>) -> Value {
         let then = self.recorded(from, path_then);
         let (status, answer) = self.ask(then["method"].as_str().unwrap(), path, request.as_ref()).await;
         if status != then["status"] {
-            self.wrong.push(format!("{from} {path}: {} then, {status} now: {answer}", then["status"]));
+            self.wrong.push(format!("{from} {path}: expected status {}, got {status}: {answer}", then["status"]));
         }
         compare(&then["answer"], &answer, "", &mut |what| self.wrong.push(format!("{from} {path}: {what}")));
         answer
@@ -93,10 +98,10 @@ impl Api {
 fn kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
-        Value::Bool(_) => "a truth",
+        Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
-        Value::String(_) => "a text",
-        Value::Array(_) => "a list",
+        Value::String(_) => "a string",
+        Value::Array(_) => "an array",
         Value::Object(_) => "an object",
     }
 }
@@ -109,7 +114,7 @@ fn compare(then: &Value, now: &Value, at: &str, wrong: &mut impl FnMut(String)) 
         (Value::Object(then), Value::Object(now)) => {
             for (key, value) in then {
                 let at = if at.is_empty() { key.clone() } else { format!("{at}.{key}") };
-                // Labels, options and the like are by names that are nobody's fields.
+                // The keys of these maps are user data, not schema fields, so they may be missing.
                 let free = ["Labels", "Options", "Sysctls"].iter().any(|map| at.contains(&format!("{map}.")));
                 match now.get(key) {
                     Some(found) => compare(value, found, &at, wrong),
@@ -126,7 +131,7 @@ fn compare(then: &Value, now: &Value, at: &str, wrong: &mut impl FnMut(String)) 
             }
         }
         (then, now) if kind(then) == kind(now) => {}
-        (then, now) => wrong(format!("{at} was {} and is {}", kind(then), kind(now))),
+        (then, now) => wrong(format!("{at}: expected {}, got {}", kind(then), kind(now))),
     }
 }
 
@@ -137,7 +142,8 @@ async fn recorded_conversations_are_answered_with_every_field_of_the_same_type()
     let recorded = serde_json::from_str(RECORDED).unwrap();
     let mut api = Api { demo, recorded, wrong: Vec::new() };
 
-    // What the rich service needs, made by the requests of then.
+    // Replay the requests that create the dependencies of the "rich" service, which uses many
+    // options.
     for (from, path) in [
         ("29-secret-create", "/secrets/create"),
         ("32-config-create", "/configs/create"),
@@ -153,7 +159,7 @@ async fn recorded_conversations_are_answered_with_every_field_of_the_same_type()
     let configs =
         api.replay(rich, "/configs?", "/configs?filters=%7B%22name%22%3A%7B%22motd%22%3Atrue%7D%7D", None).await;
 
-    // The same service, of an image that the built-in engine has.
+    // Create the recorded service, but with an image that the demo engine has.
     let mut spec = api.recorded(rich, "/services/create")["request"].clone();
     let task = &mut spec["TaskTemplate"];
     task["ContainerSpec"]["Image"] = json!("demo/greeter:1");
@@ -163,7 +169,7 @@ async fn recorded_conversations_are_answered_with_every_field_of_the_same_type()
     task["Placement"]["Constraints"] = json!(["node.platform.os==linux"]);
     task["Placement"]["Platforms"] = Value::Null;
     spec["Name"] = json!("rich");
-    // It has a port of its node's, of which there is one here.
+    // The service publishes a host port and the cluster has one node, so only one replica fits.
     spec["Mode"]["Replicated"]["Replicas"] = json!(1);
     spec["UpdateConfig"]["Order"] = json!("stop-first");
     spec["UpdateConfig"]["Monitor"] = json!(100_000_000);
@@ -176,7 +182,7 @@ async fn recorded_conversations_are_answered_with_every_field_of_the_same_type()
         if answer.as_array().is_some_and(|tasks| !tasks.is_empty() && tasks.iter().all(running)) {
             break;
         }
-        assert!(Instant::now() < deadline, "rich doesn't run: {answer}");
+        assert!(Instant::now() < deadline, "the service \"rich\" is not running: {answer}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let service =
@@ -184,7 +190,7 @@ async fn recorded_conversations_are_answered_with_every_field_of_the_same_type()
     api.replay("38-service-ps-rich", "/tasks?", tasks, None).await;
     api.replay("40-service-ls-two", "/services?", "/services?status=true", None).await;
 
-    // An update, with its status.
+    // Update the service and compare its update status.
     spec["TaskTemplate"]["ForceUpdate"] = json!(1);
     let update = format!("/services/rich/update?version={}", service["Version"]["Index"]);
     assert_eq!(api.ask("POST", &update, Some(&spec)).await.0, 200);
@@ -194,14 +200,14 @@ async fn recorded_conversations_are_answered_with_every_field_of_the_same_type()
         if answer["UpdateStatus"]["State"] == "completed" {
             break;
         }
-        assert!(Instant::now() < deadline, "the update doesn't end: {}", answer["UpdateStatus"]);
+        assert!(Instant::now() < deadline, "the update did not complete: {}", answer["UpdateStatus"]);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let then = api.recorded("10-service-update-image", "/services/greeters")["answer"]["UpdateStatus"].clone();
     let (_, now) = api.ask("GET", "/services/rich?insertDefaults=false", None).await;
     compare(&then, &now["UpdateStatus"], "UpdateStatus", &mut |what| api.wrong.push(what));
 
-    // Nodes, and the cluster.
+    // Compare the node and cluster endpoints.
     let nodes = api.replay("03-node-ls", "/nodes", "/nodes", None).await;
     let node = format!("/nodes/{}", nodes[0]["ID"].as_str().unwrap());
     api.replay("18-node-inspect", "/nodes/", &node, None).await;
@@ -221,7 +227,7 @@ async fn recorded_conversations_are_answered_with_every_field_of_the_same_type()
         }
     }
 
-    // And what is refused.
+    // Compare error responses and removals.
     api.replay("41-service-create-duplicate", "/services/create", "/services/create", Some(spec)).await;
     api.replay("44-service-inspect-missing", "/services/missing", "/services/missing?insertDefaults=true", None).await;
     api.replay("51-node-rm-refused", "/nodes/", &node, None).await;

@@ -1,5 +1,7 @@
-//! `peer start --standby` with Docker's own CLI: agents that belong to no cluster, made members and let go again through
-//! their sockets. Without a docker CLI on the path the test says that it was skipped.
+//! Tests of `peer start --standby` with the Docker CLI.
+//!
+//! A standby agent belongs to no cluster. It joins and leaves clusters through requests on its
+//! socket. Without a Docker CLI in `PATH`, the test reports that it was skipped.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use peer_agent::{AgentConfig, Ended};
@@ -21,7 +23,8 @@ struct Node {
 
 fn standby(dir: &Path, number: usize) -> AgentConfig {
     let mut config = AgentConfig { standby: true, ..config(dir, number).unwrap() };
-    // Given back and taken again in the middle of the story: not of those that somebody else may be given meanwhile.
+    // The agent releases this port and binds it again during the test. Use a port below the
+    // ephemeral range, so that the kernel does not assign it to another process in between.
     let own = u16::try_from(std::process::id() % 6_000).unwrap() * 2 + u16::try_from(number).unwrap();
     config.listen.set_port(20_000 + own);
     config
@@ -34,8 +37,8 @@ impl Node {
         let node = Self { config, stop, life };
         let deadline = Instant::now() + PATIENCE;
         while !node.docker("info").await.0 {
-            assert!(!node.life.is_finished(), "the agent has ended: {:?}", node.life.await);
-            assert!(Instant::now() < deadline, "the agent doesn't answer");
+            assert!(!node.life.is_finished(), "the agent exited: {:?}", node.life.await);
+            assert!(Instant::now() < deadline, "the agent does not respond");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         node
@@ -43,9 +46,9 @@ impl Node {
 
     async fn stop(self) -> AgentConfig {
         self.stop.cancel();
-        let ended = tokio::time::timeout(PATIENCE, self.life).await.expect("the agent stops");
+        let ended = tokio::time::timeout(PATIENCE, self.life).await.expect("timed out waiting for the agent to stop");
         assert_eq!(ended.unwrap().unwrap(), Ended::Stopped);
-        assert!(!self.config.socket.exists(), "its socket goes with it");
+        assert!(!self.config.socket.exists(), "the agent must remove its socket when it stops");
         self.config
     }
 
@@ -55,7 +58,7 @@ impl Node {
         command.env_remove("DOCKER_HOST").kill_on_drop(true);
         command.arg("--host").arg(format!("unix://{}", self.config.socket.display())).args(args.split(' '));
         let running = tokio::time::timeout(PATIENCE, command.output()).await;
-        let output = running.unwrap_or_else(|_| panic!("docker {args} hangs")).unwrap();
+        let output = running.unwrap_or_else(|_| panic!("docker {args} timed out")).unwrap();
         let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         println!("{}$ docker {args}\n{text}", self.config.hostname);
         (output.status.success(), text)
@@ -69,7 +72,7 @@ impl Node {
 
     async fn refused(&self, args: &str, why: &str) {
         let (success, text) = self.docker(args).await;
-        assert!(!success && text.contains(why), "docker {args} should be refused with {why:?}: {text}");
+        assert!(!success && text.contains(why), "docker {args} should fail with {why:?}: {text}");
     }
 
     async fn until(&self, args: &str, is_so: impl Fn(&str) -> bool) -> String {
@@ -79,13 +82,16 @@ impl Node {
             if success && is_so(&text) {
                 return text;
             }
-            assert!(Instant::now() < deadline, "docker {args} still says {text}");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for the expected output of docker {args}; last output: {text}"
+            );
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
-/// The words after `docker swarm join --token` in what an init prints.
+/// Extracts the token and the address from the join command that `docker swarm init` prints.
 fn join_words(text: &str) -> (String, String) {
     let mut words = text.split_whitespace().skip_while(|word| *word != "--token").skip(1);
     (words.next().unwrap().to_owned(), words.next().unwrap().to_owned())
@@ -94,7 +100,7 @@ fn join_words(text: &str) -> (String, String) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_on_standby_becomes_a_member_and_leaves_as_docker_has_it() {
     if !Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success()) {
-        println!("SKIPPED: there is no docker CLI on the path, so standby was not tried");
+        println!("SKIPPED: the standby test needs the docker CLI in PATH");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -106,12 +112,12 @@ async fn a_node_on_standby_becomes_a_member_and_leaves_as_docker_has_it() {
     one.refused("service create demo/greeter:1", "This node is not a swarm manager").await;
     one.refused("swarm leave", "This node is not part of a swarm").await;
     one.refused("swarm init --autolock", "has no lock").await;
-    one.refused("swarm init --cert-expiry 24h", "--cert-expiry: no counterpart").await;
+    one.refused("swarm init --cert-expiry 24h", "--cert-expiry: not supported").await;
     one.refused("swarm init --force-new-cluster", "peer cluster recover").await;
     one.refused("swarm init --advertise-addr nosuch0", "invalid advertise address").await;
     one.refused("swarm join --token SWMTKN-1-a-b 127.0.0.1", "a token of Docker Swarm").await;
     one.refused("swarm join --token nonsense 127.0.0.1", "token").await;
-    // An address that isn't this machine's: nothing of the attempt is left.
+    // The address does not belong to this machine. The failed attempt must leave no state behind.
     one.refused("swarm init --listen-addr 192.0.2.7:7373", "192.0.2.7").await;
     assert!(one.works("info").await.contains("Swarm: inactive"));
     assert!(!one.config.data_dir.join("member.json").exists() && !one.config.data_dir.join("identity.json").exists());
@@ -126,24 +132,25 @@ async fn a_node_on_standby_becomes_a_member_and_leaves_as_docker_has_it() {
     assert!(said.contains("This node joined a swarm as a manager"), "{said}");
     one.until("node ls", |text| text.contains("node2") && text.contains("Drain")).await;
 
-    // What was made through the API outlives the process.
+    // A cluster that was created through the API survives a restart of its agents.
     let (one, two) = (one.stop().await, two.stop().await);
     let (one, two) = (Node::start(one).await, Node::start(two).await);
     one.until("node ls", |text| text.matches("Ready").count() == 2 && text.contains("Leader")).await;
 
-    // Left, it is as it was before, at once, and may come again.
+    // A node that leaves returns to standby immediately and can join again.
     two.works("swarm leave --force").await;
     assert!(two.works("info").await.contains("Swarm: inactive"));
     one.until("node ls", |text| !text.contains("node2")).await;
     two.works(&format!("swarm join --token {token} {addr}")).await;
     one.until("node ls", |text| text.contains("node2") && !text.contains("Drain")).await;
 
-    // Removed from elsewhere it is on standby, too; and the last one takes the cluster with it.
+    // A node that is removed also returns to standby. When the last node leaves, the cluster no
+    // longer exists.
     one.works("node rm --force node2").await;
     two.until("info", |text| text.contains("Swarm: inactive")).await;
     one.works("swarm leave --force").await;
     let (again, _) = join_words(&one.works("swarm init").await);
-    assert_ne!(again, token, "another cluster");
+    assert_ne!(again, token, "the new cluster must have a different token");
     assert!(!one.works("node ls").await.contains("node2"));
     one.stop().await;
     two.stop().await;

@@ -1,7 +1,10 @@
-//! `peer top` and the tables in a real terminal (tmux), compared with what they looked like: the agent behind them is made up
-//! of files, so that every screen is the same on every machine. And on a real agent: live, and the terminal whole afterwards.
+//! Tests of `peer top` and the CLI's tables in a real terminal (tmux).
 //!
-//! The snapshots are `tests/top/*.txt`; with `UPDATE_SNAPSHOTS=1` they are written anew.
+//! The snapshot test uses a fake agent with fixed responses, so every machine shows the same
+//! screens. A second test uses real agents to check live updates and that the terminal is restored
+//! on exit.
+//!
+//! The snapshots are in `tests/top/*.txt`. Run with `UPDATE_SNAPSHOTS=1` to regenerate them.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod page_support;
@@ -17,17 +20,17 @@ use std::time::Instant;
 
 const PEER: &str = env!("CARGO_BIN_EXE_peer");
 
-/// A terminal of its own: a tmux server that nothing else speaks to.
+/// A terminal on a private tmux server.
 struct Terminal {
     socket: PathBuf,
     _dir: tempfile::TempDir,
 }
 
 impl Terminal {
-    /// `None`, loudly, where there is no tmux.
+    /// Opens a terminal with a shell. Prints `SKIPPED` and returns `None` if tmux is missing.
     fn open(width: u32, height: u32) -> Option<Self> {
         if Command::new("tmux").arg("-V").output().is_err() {
-            eprintln!("SKIPPED: nothing was tried in a terminal: tmux is missing (apt-get install tmux)");
+            eprintln!("SKIPPED: terminal tests: tmux is missing (apt-get install tmux)");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -53,13 +56,13 @@ impl Terminal {
 
     fn tmux(&self, args: &[&str]) -> String {
         let mut command = Command::new("tmux");
-        // Letters beyond ASCII, whatever this machine's locale is.
+        // `-u` enables UTF-8 regardless of the machine's locale.
         let output = command.arg("-u").arg("-S").arg(&self.socket).args(args).env("TERM", "xterm").output().unwrap();
         assert!(output.status.success(), "tmux {args:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// What is typed, and Enter.
+    /// Types `line` and presses Enter.
     fn run(&self, line: &str) {
         self.tmux(&["send-keys", "-l", line]);
         self.key("Enter");
@@ -79,7 +82,7 @@ impl Terminal {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let screen = self.screen();
-            // The terminal draws line by line: what is seen again was seen whole.
+            // The terminal draws line by line. Two equal captures show that drawing has finished.
             if is_so(&screen) && self.screen() == screen {
                 return screen;
             }
@@ -95,7 +98,7 @@ impl Drop for Terminal {
     }
 }
 
-/// Compares with the snapshot of this name.
+/// Asserts that `screen` equals the snapshot called `name`.
 fn looks_like(name: &str, screen: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/top").join(format!("{name}.txt"));
     if std::env::var_os("UPDATE_SNAPSHOTS").is_some() {
@@ -103,7 +106,12 @@ fn looks_like(name: &str, screen: &str) {
         std::fs::write(&path, format!("{screen}\n")).unwrap();
     }
     let known = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(known.trim_end(), screen.trim_end(), "{} (UPDATE_SNAPSHOTS=1 writes it anew)", path.display());
+    assert_eq!(
+        known.trim_end(),
+        screen.trim_end(),
+        "{} differs (set UPDATE_SNAPSHOTS=1 to regenerate it)",
+        path.display()
+    );
 }
 
 fn ago(seconds: i64) -> String {
@@ -111,7 +119,8 @@ fn ago(seconds: i64) -> String {
     format!("{:.9}", now - jiff::SignedDuration::from_secs(seconds))
 }
 
-/// Three nodes, one of them down; a service that is being updated and one whose update is paused.
+/// Returns the fake agent's response for an API path. The cluster has three nodes, one of them
+/// down, an updating service and a service with a paused update.
 fn answer(path: &str) -> Value {
     let node = |n: u32, state: &str, leader: bool| {
         json!({
@@ -175,14 +184,14 @@ fn answer(path: &str) -> Value {
         ]),
         _ if path.starts_with("/peer/status") => json!({
             "ClusterID": "c", "Quorum": true, "Node": {"Hostname": "node1", "Addr": "10.0.0.1:7373"},
-            "Holder": {"Hostname": "node1", "Term": 4}, "Nodes": {"Total": 3, "Ready": 2, "Away": 0, "Down": 1},
-            "Troubles": ["published port 80 can't be opened on node2: address in use"],
+            "Leader": {"Hostname": "node1", "Term": 4}, "Nodes": {"Total": 3, "Ready": 2, "Away": 0, "Down": 1},
+            "Warnings": ["published port 80 can't be opened on node2: address in use"],
         }),
         _ => json!({}),
     }
 }
 
-/// Answers on a socket until the test is over.
+/// Serves fake API responses until the process exits. Returns the socket's path.
 fn made_up_agent(dir: &Path) -> PathBuf {
     let path = dir.join("peer.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -195,14 +204,14 @@ fn made_up_agent(dir: &Path) -> PathBuf {
                 while lines.next().is_some_and(|line| line.is_ok_and(|line| !line.is_empty())) {}
                 let path = first.split(' ').nth(1).unwrap();
                 if path.starts_with("/events") {
-                    // 09:00:00 on the first of January.
+                    // 2026-01-01 09:00:00 UTC.
                     let event = json!({
                         "Type": "task", "Action": "update", "scope": "swarm", "timeNano": 1_767_258_000_000_000_000u64,
                         "Actor": {"ID": "t", "Attributes": {"name": "web.2", "state.old": "preparing", "state.new": "starting"}},
                     });
                     let text = format!("HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\r\n{event}\n");
                     let _ = stream.write_all(text.as_bytes());
-                    // Goes on, with nothing more to say, until the other side hangs up.
+                    // Keep the stream open, without more events, until the client disconnects.
                     let _ = lines.next();
                     return;
                 }
@@ -228,14 +237,14 @@ fn the_screen_the_tables_and_the_plain_text_look_as_they_did() {
     let screen = terminal.until("the whole screen", |screen| screen.contains("task update"));
     looks_like("screen", &screen);
     terminal.key("Tab");
-    terminal.until("the services are chosen", |screen| screen.contains(">Services"));
+    terminal.until("the services pane to be selected", |screen| screen.contains(">Services"));
     terminal.key("Enter");
-    looks_like("services-alone", &terminal.until("the services alone", |screen| !screen.contains("Nodes")));
+    looks_like("services-alone", &terminal.until("only the services pane", |screen| !screen.contains("Nodes")));
     terminal.tmux(&["resize-window", "-x", "60", "-y", "14"]);
     terminal.key("Enter");
     terminal.key("Tab");
     terminal.key("Tab");
-    looks_like("small", &terminal.until("all in little room", |screen| screen.contains(">Tasks")));
+    looks_like("small", &terminal.until("all panes in a small window", |screen| screen.contains(">Tasks")));
     terminal.key("q");
     terminal.until("the prompt again", |screen| screen.trim_end().ends_with('$'));
     terminal.tmux(&["resize-window", "-x", "160", "-y", "40"]);
@@ -262,15 +271,15 @@ async fn a_real_cluster_is_shown_live_and_the_terminal_is_whole_afterwards() {
         terminal.run(&format!("clear; export PEER_HOST={host}; alias p={PEER}; stty -a > before; clear"));
         terminal.run("p top");
         terminal.until("both nodes", |screen| screen.contains("2 of 2 nodes ready"));
-        terminal.until("what to do", |screen| screen.contains("peer service create"));
+        terminal.until("the hint for an empty cluster", |screen| screen.contains("peer service create"));
     });
     deploy(&demo, 2).await;
     tokio::task::block_in_place(|| {
         terminal.until("the tasks", |screen| screen.contains("2 tasks running") && screen.contains("greeters.2"));
-        terminal.until("its event", |screen| screen.contains("service create"));
-        // Each way out leaves the terminal as it was.
+        terminal.until("the creation event", |screen| screen.contains("service create"));
+        // Every way of exiting must restore the terminal.
         let before = terminal.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]);
-        assert_eq!(before.trim(), "1 0", "it draws on a screen of its own");
+        assert_eq!(before.trim(), "1 0", "top should use the alternate screen");
         let outs: [(&str, &dyn Fn()); 3] = [
             ("q", &|| terminal.key("q")),
             ("Ctrl-C", &|| terminal.key("C-c")),
@@ -282,7 +291,7 @@ async fn a_real_cluster_is_shown_live_and_the_terminal_is_whole_afterwards() {
             }),
         ];
         for (name, out) in outs {
-            terminal.until("it is drawn", |screen| screen.contains("q quit"));
+            terminal.until("top to be drawn", |screen| screen.contains("q quit"));
             out();
             terminal.until(name, |screen| !screen.contains("q quit") && screen.trim_end().ends_with('$'));
             let flags = terminal.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]);

@@ -1,31 +1,37 @@
-//! The lab's test image: a static HTTP server on port 5000 that tells its version, over UDP too. `greeter VERSION [MODE]`.
+//! The lab's test server: a static binary that reports its version on port 5000, over HTTP and UDP.
 //!
-//! Modes: `crash` exits with 1 soon after its start; `exit` dies at once on SIGTERM; `slow` takes five seconds to stop;
-//! otherwise requests in flight are finished first, and a kept connection is ended at the answer to its next request if
-//! that comes within a second. SIGUSR1 means the same as SIGTERM; `DEAF=1` in the environment
-//! ignores SIGTERM. A request for `/slow` takes 1.5 s. `greeter --check` exits with 0 once the port is open, and
-//! `greeter --sick` with 1, for health checks.
+//! Usage: `greeter VERSION [MODE]`. By default, SIGTERM starts a graceful shutdown. The server
+//! finishes requests in flight, and closes a keep-alive connection after its next response if that
+//! request arrives within one second. The modes are:
+//!
+//! - `crash`: exits with status 1 at startup.
+//! - `exit`: exits immediately on SIGTERM.
+//! - `slow`: takes five seconds to stop.
+//!
+//! SIGUSR1 has the same effect as SIGTERM. With `DEAF=1` in the environment, SIGTERM is ignored. A
+//! request for `/slow` takes 1.5 s. For health checks, `greeter --check` exits with 0 if the port
+//! is open, and `greeter --sick` always exits with 1.
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-static STOP: AtomicBool = AtomicBool::new(false);
-static BUSY: AtomicUsize = AtomicUsize::new(0);
-static OPEN: AtomicUsize = AtomicUsize::new(0);
+static STOPPING: AtomicBool = AtomicBool::new(false);
+static ACTIVE_REQUESTS: AtomicUsize = AtomicUsize::new(0);
+static OPEN_CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
 const SIGUSR1: i32 = 10;
 const SIGTERM: i32 = 15;
-const IGNORE: usize = 1;
+const SIG_IGN: usize = 1;
 
 extern "C" {
     fn signal(number: i32, handler: usize) -> usize;
 }
 
-extern "C" fn finish(_: i32) {
-    STOP.store(true, Ordering::SeqCst);
+extern "C" fn stop_gracefully(_: i32) {
+    STOPPING.store(true, Ordering::SeqCst);
 }
 
-extern "C" fn die(_: i32) {
+extern "C" fn exit_immediately(_: i32) {
     std::process::exit(0);
 }
 
@@ -37,23 +43,23 @@ fn main() {
         ("--sick", _) | (_, "crash") => std::process::exit(1),
         _ => {}
     }
-    let stop = if mode == "exit" { die as extern "C" fn(i32) } else { finish } as usize;
-    let deaf = std::env::var("DEAF").is_ok_and(|deaf| deaf == "1");
+    let stop_handler = if mode == "exit" { exit_immediately as extern "C" fn(i32) } else { stop_gracefully } as usize;
+    let ignore_sigterm = std::env::var("DEAF").is_ok_and(|value| value == "1");
     unsafe {
-        signal(SIGTERM, if deaf { IGNORE } else { stop });
-        signal(SIGUSR1, stop);
+        signal(SIGTERM, if ignore_sigterm { SIG_IGN } else { stop_handler });
+        signal(SIGUSR1, stop_handler);
     }
-    // Before the one that is knocked at to see whether it is ready.
+    // Bind UDP first, because the readiness probe checks only the TCP port.
     let socket = UdpSocket::bind("0.0.0.0:5000").unwrap();
     let listener = TcpListener::bind("0.0.0.0:5000").unwrap();
     let slow_stop = mode == "slow";
     std::thread::spawn(move || {
-        let mut lingered = 0;
+        let mut shutdown_ticks = 0;
         loop {
             std::thread::sleep(Duration::from_millis(10));
-            lingered += usize::from(STOP.load(Ordering::SeqCst));
-            let done = OPEN.load(Ordering::SeqCst) == 0 || lingered > 100;
-            if lingered > 0 && done && BUSY.load(Ordering::SeqCst) == 0 {
+            shutdown_ticks += usize::from(STOPPING.load(Ordering::SeqCst));
+            let done = OPEN_CONNECTIONS.load(Ordering::SeqCst) == 0 || shutdown_ticks > 100;
+            if shutdown_ticks > 0 && done && ACTIVE_REQUESTS.load(Ordering::SeqCst) == 0 {
                 if slow_stop {
                     std::thread::sleep(Duration::from_secs(5));
                 }
@@ -62,38 +68,38 @@ fn main() {
         }
     });
     let host = std::fs::read_to_string("/etc/hostname").unwrap_or_default();
-    // Where several services run it, each says whose it is.
-    let of = std::env::var("SERVICE").map(|service| format!(" of {service}")).unwrap_or_default();
-    let body = format!("Hello from greeter {version} {}{of}\n", host.trim());
-    let answer = body.clone();
+    // Include the service name, so that clients can distinguish services that share this image.
+    let suffix = std::env::var("SERVICE").map(|service| format!(" of {service}")).unwrap_or_default();
+    let body = format!("Hello from greeter {version} {}{suffix}\n", host.trim());
+    let response = body.clone();
     std::thread::spawn(move || {
         while let Ok((_, from)) = socket.recv_from(&mut [0; 4096]) {
-            let _ = socket.send_to(answer.as_bytes(), from);
+            let _ = socket.send_to(response.as_bytes(), from);
         }
     });
     for stream in listener.incoming().flatten() {
         let (mut stream, body) = (stream, body.clone());
-        OPEN.fetch_add(1, Ordering::SeqCst);
+        OPEN_CONNECTIONS.fetch_add(1, Ordering::SeqCst);
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(count @ 1..) = stream.read(&mut buffer) {
-                BUSY.fetch_add(1, Ordering::SeqCst);
+                ACTIVE_REQUESTS.fetch_add(1, Ordering::SeqCst);
                 if buffer[..count].starts_with(b"GET /slow ") {
                     std::thread::sleep(Duration::from_millis(1_500));
                 }
-                // Asked to, or because the end is near.
-                let asked = String::from_utf8_lossy(&buffer[..count]).contains("\r\nConnection: close\r\n");
-                let last = asked || STOP.load(Ordering::SeqCst);
+                // Close the connection if the client requested it or the server is shutting down.
+                let close_requested = String::from_utf8_lossy(&buffer[..count]).contains("\r\nConnection: close\r\n");
+                let last = close_requested || STOPPING.load(Ordering::SeqCst);
                 let close = if last { "Connection: close\r\n" } else { "" };
-                let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n{close}\r\n{body}", body.len());
-                let _ = stream.write_all(answer.as_bytes());
-                BUSY.fetch_sub(1, Ordering::SeqCst);
+                let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n{close}\r\n{body}", body.len());
+                let _ = stream.write_all(response.as_bytes());
+                ACTIVE_REQUESTS.fetch_sub(1, Ordering::SeqCst);
                 if last {
                     break;
                 }
             }
             drop(stream);
-            OPEN.fetch_sub(1, Ordering::SeqCst);
+            OPEN_CONNECTIONS.fetch_sub(1, Ordering::SeqCst);
         });
     }
 }

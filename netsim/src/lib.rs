@@ -1,6 +1,11 @@
-//! Chaos for peer. [`sim`]: whole clusters of real cores in one process, deterministic, on virtual time.
-//! [`lab`]: real nodes on one machine, each a network namespace with its own Docker Engine. [`law`]: what must be true in both.
-//! [`model`]: the lease alone, in every order of events that a bound allows.
+//! Fault-injection tools for `peer`.
+//!
+//! - [`sim`]: a deterministic simulator. It runs the real cores of a whole cluster in one process,
+//!   on virtual time.
+//! - [`lab`]: real nodes on one machine. Each node is a network namespace with its own Docker
+//!   Engine.
+//! - [`invariants`]: the invariant checkers that the simulator and the lab share.
+//! - [`model_check`]: a bounded model checker for the lease protocol.
 
 pub mod lab;
 pub mod law;

@@ -1,4 +1,5 @@
-//! The simulator's engine, disk and network keep what the real ones keep: the suites are one.
+//! Runs the conformance suites of the real engine, disk and network drivers against the simulated
+//! ones.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 #[path = "../../tests/conformance/mod.rs"]
@@ -10,7 +11,7 @@ use peer_core::face::{Event, PersistId};
 use peer_model::container::{EngineEvent, EngineOp, OpId};
 use peer_model::ids::TaskId;
 
-/// Each story with several seeds, one after the other.
+/// Each scenario runs once with each of these seeds.
 const SEEDS: std::ops::Range<u64> = 1..13;
 
 struct SimEngine {
@@ -31,8 +32,8 @@ impl engine::Subject for SimEngine {
 
     fn next(&mut self) -> EngineEvent {
         loop {
-            // What else comes is the core's own, which is not on trial.
-            if let Event::Engine(event) = self.rig.next(0).expect("an event of the engine") {
+            // Skip other events. They result from the core's boot, which is not under test.
+            if let Event::Engine(event) = self.rig.next(0).expect("the engine should send an event") {
                 return event;
             }
         }
@@ -59,12 +60,13 @@ impl engine::Subject for SimEngine {
 }
 
 mod the_engine {
-    crate::conformance::stories!(engine, crate::SEEDS.map(crate::SimEngine::new));
+    crate::conformance::conformance_tests!(engine, crate::SEEDS.map(crate::SimEngine::new));
 }
 
 struct SimDisk(Rig);
 
-/// The core of the first life wrote under ids of its own.
+/// Offset for the suite's write ids, so that they are higher than those the core used during its
+/// boot.
 const FIRST: u64 = 1_000_000;
 
 impl SimDisk {
@@ -84,7 +86,7 @@ impl disk::Subject for SimDisk {
 
     fn next(&mut self) -> disk::Report {
         loop {
-            match self.0.next(0).expect("a report of the disk") {
+            match self.0.next(0).expect("the disk should report the write") {
                 Event::Persisted(PersistId(id)) if id > FIRST => return disk::Report::Done(PersistId(id - FIRST)),
                 Event::PersistFailed { id: PersistId(id), .. } => {
                     return disk::Report::Failed(PersistId(id - FIRST));
@@ -106,27 +108,27 @@ impl disk::Subject for SimDisk {
     }
 }
 
-/// Other than what the core keeps there.
+/// Returns whether this is one of the suite's fixed keys, as opposed to a key that the core wrote.
 fn suites_own(key: &[u8]) -> bool {
     [b"last".as_slice(), b"with it"].contains(&key)
 }
 
 mod the_disk {
-    crate::conformance::stories!(
+    crate::conformance::conformance_tests!(
         crate::conformance::disk,
         crate::SEEDS.map(crate::SimDisk::new),
-        writes_are_reported_in_their_order,
-        what_was_reported_survives_and_of_the_rest_a_beginning,
-        what_is_replaced_or_deleted_stays_so,
-        the_next_life_goes_on_from_what_it_found,
-        a_full_disk_says_so_and_takes_writes_again_once_freed,
+        writes_are_reported_in_order,
+        crash_keeps_reported_writes_and_prefix_of_others,
+        overwrites_and_deletions_survive_crash,
+        restart_continues_from_stored_contents,
+        full_disk_fails_writes_until_space_is_freed,
     );
 }
 
 struct SimNet(Rig);
 
-/// Before every message of a story: the cores' own are not on trial.
-const MARK: &[u8] = b"story:";
+/// Prefix of the suite's messages. It distinguishes them from the messages of the cores.
+const MARK: &[u8] = b"suite:";
 
 impl SimNet {
     fn new(seed: u64) -> Self {
@@ -141,7 +143,7 @@ impl net::Subject for SimNet {
 
     fn next(&mut self, at: usize) -> net::Heard {
         loop {
-            match self.0.next(at).unwrap_or_else(|| panic!("node {at} heard nothing")) {
+            match self.0.next(at).unwrap_or_else(|| panic!("node {at} received no event")) {
                 Event::Message { from, bytes } => {
                     if let Some(bytes) = bytes.strip_prefix(MARK) {
                         let from = self.0.index_of(from).unwrap();
@@ -172,5 +174,5 @@ impl net::Subject for SimNet {
 }
 
 mod the_net {
-    crate::conformance::stories!(net, crate::SEEDS.map(crate::SimNet::new));
+    crate::conformance::conformance_tests!(net, crate::SEEDS.map(crate::SimNet::new));
 }

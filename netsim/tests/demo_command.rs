@@ -1,5 +1,8 @@
-//! `peer demo` as a newcomer meets it: the commands that it prints are run as they stand, a node is killed as it says,
-//! and after Ctrl-C nothing is left. Over the built-in engine, and over a real Docker Engine where there is root for one.
+//! End-to-end tests of `peer demo`.
+//!
+//! The tests run the commands that the demo prints, exactly as printed, including the one that
+//! kills a node. After Ctrl-C, nothing may remain. They use the built-in engine, and also a real
+//! Docker Engine if they run as root.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 use netsim::lab::{Lab, LabConfig, wait_until};
@@ -10,16 +13,16 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// The peer binary of this build: cargo puts it two levels above the test's own.
+/// Returns the `peer` binary of this build, which is two levels above the test binary.
 fn peer_binary() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().join("peer")
 }
 
-/// A running `peer demo`, and what it printed so far.
+/// A running `peer demo` and its output so far.
 struct Demo {
     process: Child,
-    /// Runs a command where the demo's addresses are.
+    /// Command prefix that enters the demo's network namespace and environment.
     inside: Vec<String>,
     log: PathBuf,
     ended: bool,
@@ -58,7 +61,7 @@ impl Demo {
         self.ended
     }
 
-    /// The line that it printed for the user to run, up to its comment.
+    /// Returns the first suggested command that starts with `prefix`, without its trailing comment.
     fn line(&self, begins: &str) -> String {
         let text = self.text();
         let line = text.lines().filter_map(|line| line.strip_prefix("  ")).find(|line| line.starts_with(begins));
@@ -66,7 +69,7 @@ impl Demo {
         line.split("   #").next().unwrap().trim().to_owned()
     }
 
-    /// Runs a printed line in a shell that has done the printed `export`.
+    /// Runs a suggested command in a shell, after the suggested `export`.
     fn run(&self, begins: &str) -> Output {
         let script = format!("{}; {}", self.line("export "), self.line(begins));
         let words = [&self.inside[..], &["bash".to_owned(), "-c".to_owned(), script]].concat();
@@ -89,13 +92,13 @@ impl Demo {
         wait_until(what, PATIENCE, is_so).unwrap_or_else(|error| panic!("{error}\n{}", self.text()));
     }
 
-    /// Ctrl-C.
+    /// Sends SIGINT and checks that the demo cleans up.
     fn end(mut self) {
         let dir = self.dir();
         signal("INT", self.process.id());
         wait_until("the demo ends", PATIENCE, || self.has_ended()).unwrap();
         assert!(self.process.wait().unwrap().success(), "{}", self.text());
-        assert!(!dir.exists(), "{} is left", dir.display());
+        assert!(!dir.exists(), "{} was not removed", dir.display());
         assert_eq!(agents_in(&dir), Vec::<String>::new());
     }
 }
@@ -103,7 +106,7 @@ impl Demo {
 impl Drop for Demo {
     fn drop(&mut self) {
         if !self.has_ended() {
-            // A failed test: the demo cleans up after itself here, too.
+            // The test failed. Let the demo clean up anyway.
             signal("INT", self.process.id());
             let _ = self.process.wait();
         }
@@ -115,7 +118,7 @@ fn signal(name: &str, pid: u32) {
     assert!(Command::new("kill").args(["-s", name, &pid.to_string()]).status().unwrap().success());
 }
 
-/// Command lines of the agents whose data lies there.
+/// Returns the command lines of the agents whose data directories are in `dir`.
 fn agents_in(dir: &Path) -> Vec<String> {
     let lines = fs::read_dir("/proc").unwrap().filter_map(|entry| {
         let line = fs::read(entry.ok()?.path().join("cmdline")).ok()?;
@@ -124,13 +127,13 @@ fn agents_in(dir: &Path) -> Vec<String> {
     lines.filter(|line| line.contains(&format!("--data-dir {}", dir.display()))).collect()
 }
 
-/// Every printed command in its order, the kill included.
+/// Runs every suggested command in order, including the kill.
 fn follow_the_printed_lines(demo: &Demo) {
     assert_eq!(demo.ok("peer node ls").matches(" Ready ").count(), 4);
     assert!(demo.ok("curl http://127.0.0.1:").starts_with("Hello from greeter 1 "));
     assert!(demo.ok("curl http://127.0.0.4:").starts_with("Hello from greeter 1 "));
     demo.ok("peer service scale");
-    // The first of the two.
+    // The demo prints two update commands. The first one uses a working image.
     assert!(demo.line("peer service update").contains("greeter:2 "));
     demo.ok("peer service update");
     assert!(demo.ok("curl http://127.0.0.4:").starts_with("Hello from greeter 2 "));
@@ -145,7 +148,7 @@ fn follow_the_printed_lines(demo: &Demo) {
 
     demo.ok("kill -9");
     demo.until("the killed node is down", || demo.ok("peer node ls").contains(" Down "));
-    demo.until("it is back", || demo.said("node2 is back"));
+    demo.until("node2 has restarted", || demo.said("node2 is back"));
     demo.until("all are ready", || demo.ok("peer node ls").matches(" Ready ").count() == 4);
     assert!(demo.ok("curl http://127.0.0.1:").starts_with("Hello from greeter 2 "));
 }
@@ -175,7 +178,7 @@ fn agents_do_not_outlive_a_killed_demo() {
     signal("KILL", demo.process.id());
     demo.process.wait().unwrap();
     demo.ended = true;
-    demo.until("the agents have ended", || agents_in(&dir).is_empty());
+    demo.until("the agents have exited", || agents_in(&dir).is_empty());
     fs::remove_dir_all(&dir).unwrap();
 }
 
@@ -194,9 +197,11 @@ fn the_demo_over_a_real_docker_engine() {
         assert!(output.status.success(), "{output:?}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    // Its containers are in the engine's network, so the demo is, too. `auto` finds the engine by DOCKER_HOST.
+    // The demo must run in the engine's network namespace to reach the containers. `auto` finds the
+    // engine through DOCKER_HOST.
     let inside = ["ip", "netns", "exec", "peerlab1", "env", &format!("DOCKER_HOST=unix://{socket}")];
-    // From outside of that network the containers are out of reach: the demo says so and plays them itself.
+    // Outside that namespace the containers are unreachable. The demo reports this and falls back
+    // to the built-in engine.
     let outside = Demo::start("auto", &["env", &format!("DOCKER_HOST=unix://{socket}")]);
     assert!(outside.said("its containers can't be reached from here"), "{}", outside.text());
     assert!(outside.ok("curl http://127.0.0.1:").starts_with("Hello from greeter 1 "));
@@ -209,7 +214,11 @@ fn the_demo_over_a_real_docker_engine() {
     follow_the_printed_lines(&demo);
     assert!(docker(&["ps", "--filter", "label=peer.demo"]).contains("greeters.1."));
     demo.end();
-    assert_eq!(docker(&["ps", "-aq", "--no-trunc"]).trim(), foreign.trim(), "only what isn't the demo's is left");
+    assert_eq!(
+        docker(&["ps", "-aq", "--no-trunc"]).trim(),
+        foreign.trim(),
+        "only the unrelated container should remain"
+    );
     assert!(!docker(&["images"]).contains("demo/greeter"));
     lab.down().unwrap();
 }

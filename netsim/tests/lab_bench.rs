@@ -1,5 +1,7 @@
-//! Docker Swarm and peer on the same real engines, once each, by one short measurement: both are formed, driven and cleared
-//! away, and the page and the figures are written. Skipped, loudly, where there is no root or no dockerd.
+//! Smoke test of the benchmark against Docker Swarm.
+//!
+//! It runs one short step on both orchestrators and checks the written reports. Without root or
+//! dockerd, it prints `SKIPPED` and passes.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod common;
@@ -27,7 +29,7 @@ fn both_sides_are_measured_and_the_page_is_written() {
     let figures: Value =
         serde_json::from_str(&fs::read_to_string(docs.path().join("benchmarks.json")).unwrap()).unwrap();
     let rows = figures["rows"].as_array().unwrap();
-    for wanted in ["5 nodes formed", "rollback of 5"] {
+    for wanted in ["form a 5-node cluster", "rollback of 5"] {
         let row = rows.iter().find(|row| row["name"].as_str().unwrap().starts_with(wanted));
         let row = row.unwrap_or_else(|| panic!("no row {wanted:?} in {figures}"));
         assert!(row["swarm"].is_f64() && row["peer"].is_f64() && row["ratio"].is_f64(), "{row}");

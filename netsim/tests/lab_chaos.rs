@@ -1,5 +1,7 @@
-//! Chaos on real agents and engines, a minute from a fixed seed and a minute from a fresh one, which is printed and can be
-//! given again by `PEER_CHAOS_SEED`. Skipped, loudly, where there is no root or no dockerd.
+//! Chaos tests on real agents and engines: one minute with a fixed seed and one with a new seed.
+//!
+//! The new seed is printed; set `PEER_CHAOS_SEED` to reuse it. Without root or dockerd, the tests
+//! print `SKIPPED` and pass.
 #![allow(clippy::disallowed_methods)]
 
 mod common;
@@ -13,14 +15,14 @@ fn hold(seed: u64) {
     let peer = common::peer_binary();
     let missing = Lab::missing().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
     if let Some(why) = missing {
-        eprintln!("SKIPPED: the chaos on real engines did not run: {why}");
+        eprintln!("SKIPPED: the chaos test on real engines did not run: {why}");
         return;
     }
-    let before = common::before();
+    let before = common::clean_host_resources();
     let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
     let config = ChaosConfig { dir, peer, nodes: 5, lasts: Duration::from_secs(60), seed, out: None };
     let verdict = run(&config).unwrap();
-    assert_eq!(common::everything(), before, "left behind");
+    assert_eq!(common::host_resources(), before, "the lab left resources behind");
     assert!(verdict.breaches.is_empty(), "seed {seed}: {:#?}", verdict.breaches);
 }
 

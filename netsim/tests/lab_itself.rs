@@ -1,5 +1,7 @@
-//! The lab keeps its law: it leaves nothing behind, however its maker ends, and touches nothing that it didn't make.
-//! Skipped, loudly, where there is no root or no dockerd.
+//! Tests of the lab's own guarantees.
+//!
+//! The lab must leave nothing behind, however its creating process exits, and must not modify
+//! resources that it did not create. Without root or dockerd, the tests print `SKIPPED` and pass.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -25,7 +27,7 @@ fn dir(name: &str) -> PathBuf {
     PathBuf::from(format!("/tmp/li{}{name}", std::process::id()))
 }
 
-/// The program, as another process than this one.
+/// Runs the `lab` program as a separate process.
 fn lab(dir: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));
     command.arg("--dir").arg(dir).args(args).stdin(Stdio::null()).output().unwrap()
@@ -55,7 +57,7 @@ fn any_process_can_use_it_and_take_it_down() {
         return;
     }
     let dir = dir("a");
-    let mine = common::everything();
+    let mine = common::host_resources();
     Lab::up(LabConfig { nodes: 2, dir: dir.clone(), peer: None }).unwrap().keep();
 
     lab_refuses(&dir, &["up", "--no-agents"], "exists: is a lab up already?");
@@ -63,17 +65,17 @@ fn any_process_can_use_it_and_take_it_down() {
     assert!(!self::dir("b").exists());
     lab_refuses(&dir, &["kill", "3"], "there is no node 3: this lab has 1 to 2");
     lab_refuses(&dir, &["start", "1"], "no agents");
-    lab_refuses(&dir, &["engine-start", "1"], "runs already");
+    lab_refuses(&dir, &["engine-start", "1"], "is already running");
     assert_eq!(lab(&dir, &["exec", "1", "--", "sh", "-c", "exit 7"]).status.code(), Some(7));
 
-    // Each has an engine of its own, and its images from the registry.
+    // Each node has its own engine and pulls images from the registry.
     let run = ["exec", "2", "--", "docker", "run", "-d", "--name", "one"];
     lab_ok(&dir, &[&run[..], &[&image("1")]].concat());
     assert!(lab_ok(&dir, &["exec", "2", "docker", "ps"]).contains("greeter:1"));
     assert!(!lab_ok(&dir, &["exec", "1", "docker", "ps"]).contains("greeter:1"));
     assert_eq!(lab_ok(&dir, &["exec", "2", "hostname", "-I"]).split_whitespace().next(), Some(address(2).as_str()));
 
-    // A cut is silent and between two; `heal` mends it.
+    // A cut silently drops packets, only between the two nodes. `heal` removes it.
     let ping = |from: &str, to: usize| {
         lab(&dir, &["exec", from, "curl", "-s", "-m", "1", &format!("http://{}:1/", address(to))]).status.code()
     };
@@ -84,21 +86,21 @@ fn any_process_can_use_it_and_take_it_down() {
     lab_ok(&dir, &["heal"]);
     assert_eq!((ping("1", 2), ping("2", 1)), (refused, refused));
 
-    // Without power all is dead at once; the disk is there when it returns.
+    // A power cut stops everything. The data on disk survives.
     lab_ok(&dir, &["power-off", "2"]);
     let status = lab_ok(&dir, &["status"]);
     let line = |n: usize| status.lines().nth(n).unwrap();
-    assert!(line(0).contains("engine runs") && line(0).contains("cable plugged"), "{status}");
-    assert!(line(1).contains("engine is not running") && line(1).contains("cable pulled"), "{status}");
+    assert!(line(0).contains("engine is running") && line(0).contains("link up"), "{status}");
+    assert!(line(1).contains("engine is not running") && line(1).contains("link down"), "{status}");
     lab_ok(&dir, &["power-on", "2"]);
     assert!(
         lab_ok(&dir, &["exec", "2", "docker", "ps", "-a"]).contains("Exited"),
-        "its container was killed and is kept"
+        "the killed container should still exist"
     );
 
     lab_ok(&dir, &["down"]);
     assert!(!dir.exists());
-    assert_eq!(common::everything(), mine);
+    assert_eq!(common::host_resources(), mine);
     lab_refuses(&dir, &["down"], "no lab in");
 }
 
@@ -107,10 +109,10 @@ fn nothing_is_left_when_its_maker_is_ended() {
     if !can_run() {
         return;
     }
-    // At once, and in the middle of the engines' start.
+    // Send the signal either immediately or while the engines are starting.
     for (signal, late) in [("INT", false), ("INT", true), ("KILL", true)] {
         let dir = dir("k");
-        let mine = common::everything();
+        let mine = common::host_resources();
         let mut maker = Command::new(env!("CARGO_BIN_EXE_lab"))
             .arg("--dir")
             .arg(&dir)
@@ -124,7 +126,7 @@ fn nothing_is_left_when_its_maker_is_ended() {
         sh(&format!("kill -{signal} {}", maker.id()));
         assert!(!maker.wait().unwrap().success());
         wait_until(&format!("{} is gone", dir.display()), PATIENCE, || !dir.exists()).unwrap();
-        assert_eq!(common::everything(), mine, "SIG{signal}, {}", if late { "late" } else { "at once" });
+        assert_eq!(common::host_resources(), mine, "SIG{signal}, {}", if late { "late" } else { "at once" });
     }
 }
 
@@ -133,12 +135,12 @@ fn a_lab_that_died_with_its_guard_is_buried_by_the_next() {
     if !can_run() {
         return;
     }
-    let mine = common::everything();
+    let mine = common::host_resources();
     let up = |dir: &Path, nodes| Lab::up(LabConfig { nodes, dir: dir.to_owned(), peer: None });
     for cleared in [false, true] {
         let (dead, next) = (dir("d"), dir("n"));
         up(&dead, 2).unwrap().keep();
-        // All of a machine's processes end at once, and perhaps its temporary files are cleared.
+        // Kill all of the lab's processes. In the second pass, also delete its directory.
         for pid in sh(&format!("grep -lzsx PEERLAB_DIR={} /proc/[0-9]*/environ", dead.display())).lines() {
             sh(&format!("kill -KILL {}", pid.split('/').nth(2).unwrap()));
         }
@@ -147,7 +149,7 @@ fn a_lab_that_died_with_its_guard_is_buried_by_the_next() {
         }
         up(&next, 1).unwrap().down().unwrap();
         assert!(!dead.exists() && !next.exists());
-        assert_eq!(common::everything(), mine, "cleared: {cleared}");
+        assert_eq!(common::host_resources(), mine, "cleared: {cleared}");
     }
 }
 
@@ -156,13 +158,13 @@ fn nothing_is_left_when_up_fails() {
     if !can_run() {
         return;
     }
-    let (dir, mine) = (dir("f"), common::everything());
+    let (dir, mine) = (dir("f"), common::host_resources());
     let Err(error) = Lab::up(LabConfig { nodes: 1, dir: dir.clone(), peer: Some("/bin/false".into()) }) else {
         panic!()
     };
-    assert!(format!("{error:#}").contains("the agent of node 1 ended"), "{error:#}");
+    assert!(format!("{error:#}").contains("the agent of node 1 exited"), "{error:#}");
     assert!(!dir.exists());
-    assert_eq!(common::everything(), mine);
+    assert_eq!(common::host_resources(), mine);
 }
 
 #[test]
@@ -170,7 +172,7 @@ fn what_it_did_not_make_stays() {
     if !can_run() {
         return;
     }
-    // No other test's lab gets as far, should this one's end leave it behind.
+    // Use the highest node number, so that a leftover from this test cannot block other tests.
     let (foreign, dir) = (namespace(NODES_MAX), dir("s"));
     let config = || LabConfig { nodes: NODES_MAX, dir: dir.clone(), peer: None };
     sh(&format!("ip netns add {foreign}"));
@@ -178,19 +180,19 @@ fn what_it_did_not_make_stays() {
     assert!(refused.contains(&format!("{foreign} exists")), "{refused}");
     assert!(sh("ip netns list").contains(&foreign) && !dir.exists());
 
-    // An older lab's state file gives no right to what another has made since.
+    // A stale state file must not allow removing a resource that another lab created later.
     sh(&format!("ip -n {foreign} link set lo alias 'peerlab /tmp/another'"));
     fs::create_dir(&dir).unwrap();
     lab_refuses(&dir, &["down"], "no lab in");
-    let state = format!(r#"{{"version": 1, "nodes": 2, "peer": null, "made": ["{foreign}"]}}"#);
+    let state = format!(r#"{{"version": 1, "nodes": 2, "peer": null, "resources": ["{foreign}"]}}"#);
     fs::write(dir.join("lab.json"), state).unwrap();
-    lab_refuses(&dir, &["down"], &format!("{foreign} is not this lab's"));
+    lab_refuses(&dir, &["down"], &format!("{foreign} belongs to another lab"));
     assert!(sh("ip netns list").contains(&foreign));
     sh(&format!("ip netns del {foreign}"));
     lab_ok(&dir, &["down"]);
     assert!(!dir.exists());
 
-    // A directory with something else in it is nobody's lab.
+    // A directory without a state file is not a lab, and must not be deleted.
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("precious"), "").unwrap();
     assert!(Lab::up(config()).map(|_| ()).unwrap_err().to_string().contains("exists"));

@@ -1,9 +1,11 @@
-//! The story on real engines: four nodes in namespaces of their own, each with its own dockerd, images pulled from a
-//! registry. Skipped, loudly, where there is no root or no dockerd.
+//! End-to-end test of a service's lifecycle on four real engines: create, scale, update, roll back,
+//! drain and remove.
+//!
+//! Without root or dockerd, the tests print `SKIPPED` and pass.
 
 mod common;
 
-use common::{Cluster, load};
+use common::{Cluster, start_load};
 use netsim::lab::{address, image};
 
 #[test]
@@ -17,29 +19,30 @@ fn the_story_on_real_engines_in_userspace() {
 }
 
 fn story(mesh: &str) {
-    let Some(cluster) = Cluster::up_on(4, mesh) else { return };
+    let Some(cluster) = Cluster::up_with_mesh(4, mesh) else { return };
     cluster.create(2, "greeters", 9000, &[]);
     for node in 1..=4 {
-        assert!(cluster.until_answers(node, 9000).starts_with("Hello from greeter 1 "), "node {node}");
+        assert!(cluster.wait_response(node, 9000).starts_with("Hello from greeter 1 "), "node {node}");
     }
     cluster.peer(3, &["service", "scale", "greeters=5"]);
-    cluster.until_running(1, "greeters", "1", 5);
+    cluster.wait_running(1, "greeters", "1", 5);
     answers_evenly(&cluster, 9000, 5);
 
-    // Endless requests at two nodes during the update: both versions seen, none failed, then only the new one.
-    let loads = [load(1, 9000), load(3, 9000)];
+    // Under load on two nodes, the update serves both versions and fails no request. Afterwards
+    // only the new version responds.
+    let loads = [start_load(1, 9000), start_load(3, 9000)];
     cluster.peer(2, &["service", "update", "--image", &image("2"), "greeters"]);
-    cluster.until_running(1, "greeters", "2", 5);
+    cluster.wait_running(1, "greeters", "2", 5);
     let mut seen = std::collections::BTreeSet::new();
     for load in loads {
-        seen.extend(load.end());
+        seen.extend(load.stop());
     }
     assert_eq!(seen, ["1", "2"].map(str::to_owned).into());
     for node in 1..=4 {
-        assert!(cluster.until_answers(node, 9000).starts_with("Hello from greeter 2 "), "node {node}");
+        assert!(cluster.wait_response(node, 9000).starts_with("Hello from greeter 2 "), "node {node}");
     }
 
-    // A bad image pauses the update, and `ps` says why; so does one that never gets healthy.
+    // An image that crashes or never becomes healthy pauses the update, and `ps` shows the reason.
     for (bad, why) in [("crash", "non-zero exit (1)"), ("sick", "unhealthy")] {
         let paused = cluster.try_peer(1, &["service", "update", "--image", &image(bad), "greeters"]);
         assert_eq!(paused.status.code(), Some(1), "{paused:?}");
@@ -51,43 +54,46 @@ fn story(mesh: &str) {
             assert!(pretty.contains(line), "{line:?} is missing in\n{pretty}");
         }
         cluster.peer(3, &["service", "rollback", "greeters"]);
-        cluster.until_running(1, "greeters", "2", 5);
+        cluster.wait_running(1, "greeters", "2", 5);
     }
 
-    // Drain one, under load; then all but one; then let them back in.
-    let loads = [load(1, 9000), load(4, 9000)];
+    // Under load, drain one node and then all but one. Then reactivate them.
+    let loads = [start_load(1, 9000), start_load(4, 9000)];
     cluster.peer(1, &["node", "update", "--availability", "drain", "node2"]);
-    cluster.until(1, "node2 runs nothing", || {
+    cluster.wait_until(1, "node2 runs nothing", || {
         let rows = cluster.running(1, "greeters");
         rows.len() == 5 && rows.iter().all(|row| row.node != "node2") && cluster.containers(2, "greeters").is_empty()
     });
     for node in ["node3", "node4"] {
         cluster.peer(4, &["node", "update", "--availability", "drain", node]);
     }
-    cluster.until(1, "everything runs on node1", || {
+    cluster.wait_until(1, "everything runs on node1", || {
         let rows = cluster.running(1, "greeters");
         rows.len() == 5 && rows.iter().all(|row| row.node == "node1")
     });
     for load in loads {
-        load.end();
+        load.stop();
     }
-    assert!(cluster.until_answers(3, 9000).contains("greeter 2"), "a drained node's port answers");
+    assert!(cluster.wait_response(3, 9000).contains("greeter 2"), "a drained node should still serve the port");
     let table = cluster.peer(2, &["node", "ls"]);
     assert_eq!(table.matches(" Drain ").count(), 3, "{table}");
     for node in ["node2", "node3", "node4"] {
         cluster.peer(2, &["node", "update", "--availability", "active", node]);
     }
     cluster.peer(2, &["service", "scale", "greeters=8"]);
-    cluster.until(1, "the new replicas go where there is room", || {
+    cluster.wait_until(1, "the new replicas run on the reactivated nodes", || {
         let rows = cluster.running(1, "greeters");
         rows.len() == 8 && rows.iter().filter(|row| row.node != "node1").count() == 3
     });
     cluster.peer(1, &["service", "rm", "greeters"]);
-    cluster.until(1, "nothing is left of it", || (1..=4).all(|node| cluster.containers(node, "greeters").is_empty()));
-    cluster.end();
+    cluster.wait_until(1, "all containers of the service have stopped", || {
+        (1..=4).all(|node| cluster.containers(node, "greeters").is_empty())
+    });
+    cluster.tear_down();
 }
 
-/// From the machine itself by its address and by loopback, from another node, from a container there, and from outside.
+/// Checks round-robin balancing for clients on the node itself (by loopback and by address), on
+/// another node, and in a container.
 fn answers_evenly(cluster: &Cluster, port: u16, replicas: usize) {
     let from = |node: usize, tool: &str, at: &str| {
         let script = format!("for n in $(seq {}); do {tool} http://{at}:{port}/ || exit 1; echo; done", 2 * replicas);
@@ -104,7 +110,8 @@ fn answers_evenly(cluster: &Cluster, port: u16, replicas: usize) {
     from(1, curl, "localhost");
     from(1, curl, &address(1));
     from(2, curl, &address(1));
-    // A container that is none of the replicas; what it is called by is known to its engine.
+    // Use the network of a container that is not a replica. Its pid is valid only in the engine's
+    // pid namespace.
     let client = cluster.docker(1, &["run", "-d", "--name", "asks", "--entrypoint", "/greeter", &image("1"), "1"]);
     let pid = cluster.docker(1, &["inspect", "--format", "{{.State.Pid}}", client.trim()]);
     let engine = cluster.lab.engine_pid(1).unwrap();

@@ -1,5 +1,7 @@
-//! Docker's own CLI against agents over real engines: a stack with networks, a secret, a config and a volume, from its
-//! first deployment to its removal without a trace. Skipped, loudly, where there is no root or no dockerd.
+//! Tests of the `docker` CLI against agents on real engines.
+//!
+//! They cover a stack with networks, a secret, a config and a volume, from deployment to complete
+//! removal. Without root or dockerd, the tests print `SKIPPED` and pass.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use netsim::lab::{Lab, LabConfig, address, image, wait_until};
@@ -10,7 +12,7 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// With the lab's image put in.
+/// A Compose file. The test replaces `IMAGE` with the lab's image.
 const STACK: &str = r"
 services:
   web:
@@ -28,7 +30,7 @@ configs: {motd: {file: ./motd}}
 ";
 const DEPLOY: &str = "stack deploy --detach=false --resolve-image never -c compose.yml st";
 
-/// The peer binary of this build: cargo puts it two levels above the test's own.
+/// Returns the `peer` binary of this build, which is two levels above the test binary.
 fn peer_binary() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().join("peer")
@@ -76,7 +78,7 @@ impl Tools {
             worked && is_so(&last)
         });
         if let Err(error) = looked {
-            panic!("{error}: node {node} still says {last}");
+            panic!("{error}: last output on node {node}: {last}");
         }
         last
     }
@@ -101,7 +103,7 @@ fn a_stack_on_real_engines_from_deployment_to_removal() {
         fs::write(tools.dir.path().join(name), content).unwrap();
     }
     tools.until(1, "node ls", |table| table.matches(" Ready ").count() == 2);
-    // The lab's own words reach the agent, and the engine where that is asked for.
+    // `lab exec` points `docker` at the agent, or at the engine with `--engine`.
     let lab = |args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));
         command.arg("--dir").arg(&tools.lab.config.dir).args(args).output().unwrap()
@@ -125,13 +127,14 @@ fn a_stack_on_real_engines_from_deployment_to_removal() {
         assert_eq!(String::from_utf8_lossy(&owner.stdout).trim(), "7 8 400");
         let kind = Command::new("stat").args(["-f", "-c", "%T", source]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&kind.stdout).trim(), "tmpfs", "in memory");
-        // The engine's own resolver answers to these names.
+        // These aliases make the engine's embedded DNS server resolve the names.
         let networks = tools.run(node, &format!("inspect {}", id.trim()));
         assert!(networks.contains(r#""tasks.st_web""#) && networks.contains(r#""st_back""#), "{networks}");
     }
     let (worked, refused) = tools.command(&tools.lab.socket(2), "secret rm st_token");
     assert!(!worked && refused.contains("in use by the following service: st_web"), "{refused}");
-    // Each network once, as what the operator asked for, though a bridge stands for it.
+    // Each network is listed once, as the overlay that the stack requested, although a bridge
+    // implements it.
     let networks = tools.run(1, "network ls --format {{.Name}}={{.Driver}}={{.Scope}}");
     assert_eq!(networks.matches("st_front=").count(), 1, "{networks}");
     assert!(networks.contains("st_front=overlay=swarm") && networks.contains("bridge=bridge=local"), "{networks}");
@@ -147,14 +150,15 @@ fn a_stack_on_real_engines_from_deployment_to_removal() {
         for list in ["ps -aq", "secret ls -q", "config ls -q", "network ls -q --filter name=st_"] {
             tools.until(node, list, str::is_empty);
         }
-        // Nor is a bridge left on the engine itself.
+        // The bridges must also be removed from the engine.
         let bridges = "network ls -q --filter label=peer.network";
         let gone = || tools.command(&tools.lab.engine_socket(node), bridges) == (true, String::new());
         wait_until("no bridge is left", PATIENCE, gone).unwrap();
     }
 }
 
-/// What Swarm refuses, and templates: as the engines themselves have it, by Docker's own CLI.
+/// Covers options that Swarm rejects, and templates. Inspects the resulting containers with the
+/// `docker` CLI.
 #[test]
 fn the_nodes_network_devices_and_templates_on_real_engines() {
     let Some(tools) = Tools::start(2) else { return };

@@ -1,5 +1,6 @@
-//! The lease's own code under the model checker: each scenario to its end, and random walks where there is none.
-//! The bounds of an optimised build, which are those of `netsim model`, are wider than those of a debug build.
+//! Model checks of the lease protocol: exhaustive searches, and random walks for large scenarios.
+//!
+//! A release build uses the same bounds as `netsim model`. A debug build uses smaller ones.
 
 use netsim::model::scenarios::{brief, closed, open};
 use netsim::model::walk::walk;
@@ -12,7 +13,7 @@ fn holds(name: &str) {
     println!("{report}");
     assert_eq!(report.violation, None);
     assert!(report.exhaustive);
-    assert!(report.never.is_empty(), "proves little: {:?}", report.never);
+    assert!(report.never.is_empty(), "the search never reached these states: {:?}", report.never);
     assert!(report.states > 10_000, "{} states", report.states);
 }
 
@@ -60,5 +61,5 @@ fn random_walks_keep_the_laws() {
         assert_eq!(walked.violation, None);
         reigns += walked.reigns;
     }
-    assert!(reigns > 200, "too few to prove anything: {reigns}");
+    assert!(reigns > 200, "too few terms for a meaningful test: {reigns}");
 }

@@ -1,12 +1,15 @@
-//! The net catches fish: each known bug, planted, breaks a law in one of the first 200 seeds; which one, and which law, is printed
-//! (`--nocapture`). In how many seeds it does tells `netsim planted --seeds 10`.
+//! Tests the simulator itself: each injected bug must violate an invariant within the first 200
+//! seeds.
+//!
+//! Run with `--nocapture` to see the seed and the invariant. `netsim injected --seeds 10` prints
+//! detection rates.
 #![allow(clippy::disallowed_methods)]
 
 use std::process::Command;
 
 #[test]
 fn every_planted_bug_is_caught() {
-    let output = Command::new(env!("CARGO_BIN_EXE_netsim")).args(["planted", "--seeds", "0", "--jobs", "2"]).output();
+    let output = Command::new(env!("CARGO_BIN_EXE_netsim")).args(["injected", "--seeds", "0", "--jobs", "2"]).output();
     let output = output.unwrap();
     let told = String::from_utf8_lossy(&output.stdout);
     println!("{told}");

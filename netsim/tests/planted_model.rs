@@ -1,5 +1,6 @@
-//! The model check can fail: each known bug of the lease, planted, breaks a law. In one test, as a planted bug is the whole
-//! process's.
+//! Checks that the model checker detects every known bug of the lease protocol when it is injected.
+//!
+//! This is a single test because an injected bug affects the whole process.
 
 use netsim::model::hunt::{OF_THE_LEASE, hunt};
 use peer_model::injected_bugs::plant;

@@ -1,4 +1,4 @@
-//! Whole clusters on virtual time: a fresh slice of seeds, the same run twice, and what was once found.
+//! Simulator tests: a few seeds of each profile, determinism, and the regression plans in `seeds/`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use netsim::sim::chaos::{Profile, Size, draw};
@@ -9,7 +9,7 @@ use std::path::Path;
 
 const SIZE: Size = Size { nodes: 5, secs: 60 };
 
-/// A few seeds of a profile, each of which must hold.
+/// Runs the seeds with this profile and asserts that none violates an invariant.
 fn hold(profile: Profile, seeds: impl Iterator<Item = u64>) {
     for seed in seeds {
         let outcome = run(&draw(seed, profile, SIZE), Tell::Nothing);
@@ -61,17 +61,18 @@ fn a_plan_survives_its_file() {
     }
 }
 
-/// Until then the founder is the only voter: if it is lost for good, so is the cluster.
+/// Until then the founder is the only voter, and losing it permanently would lose the cluster.
 #[test]
 fn a_young_cluster_soon_has_three_voters() {
     for seed in 1..21 {
         let took = Cluster::comes_of_age(3, seed);
         println!("seed {seed}: {took} s");
-        assert!(took <= 1.0, "seed {seed}: three vote after {took} s");
+        assert!(took <= 1.0, "seed {seed}: reaching three voters took {took} s");
     }
 }
 
-/// Each file tells in its `story` what was found, and in `guards` which law it broke.
+/// Each file describes a fixed bug in `description`, and names the invariant that it violated in
+/// `invariant`.
 #[test]
 fn what_was_once_found_stays_mended() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds");
@@ -79,7 +80,7 @@ fn what_was_once_found_stays_mended() {
     files.sort();
     for file in files.iter().filter(|f| f.extension().is_some_and(|e| e == "toml")) {
         let plan = Plan::parse(&std::fs::read_to_string(file).unwrap()).unwrap();
-        assert!(!plan.guards.is_empty(), "{}: which law does it guard?", file.display());
+        assert!(!plan.guards.is_empty(), "{}: the `invariant` key is missing", file.display());
         let outcome = run(&plan, Tell::Nothing);
         assert_eq!(outcome.violation, None, "{}: {}", file.display(), plan.story);
     }

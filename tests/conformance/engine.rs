@@ -1,5 +1,5 @@
-//! An engine and the driver in front of it: operations that may be asked twice, answers with the engine's words, and
-//! observations that show what came of every operation that was answered before them.
+//! Conformance suite for engine drivers. Operations are idempotent, errors contain the engine's
+//! message, and each container list reflects all operations that completed before it.
 
 use peer_model::container::{
     ContainerPlan, ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpError, OpId,
@@ -12,34 +12,41 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Where the images' servers listen.
+/// The port on which the test images listen.
 pub const PORT: u16 = 5000;
-/// Longer than anything here takes.
+/// A timeout that no operation in this suite should reach.
 pub const LONG: Duration = Duration::from_secs(30);
 
-/// What the engine on trial can run.
+/// The test images for the engine under test.
 #[derive(Debug, Clone)]
 pub struct Images {
-    /// Serves on [`PORT`] and ends at once on SIGTERM, with 0.
+    /// Serves on [`PORT`] and exits with code 0 immediately on SIGTERM.
     pub ok: String,
-    /// Exits soon after its start.
+    /// Exits soon after it starts.
     pub bad: String,
-    /// No registry has it; the engine's words hold the second text.
+    /// An image that no registry has, and a fragment of the expected error message.
     pub missing: (String, String),
+    /// An image and a health check that passes on it.
     pub healthy: (String, Healthcheck),
+    /// An image and a health check that fails on it.
     pub unhealthy: (String, Healthcheck),
 }
 
+/// The engine driver under test.
 pub trait Subject {
+    /// Starts an operation.
     fn submit(&mut self, op: OpId, what: EngineOp);
+    /// Waits for the next event.
     fn next(&mut self) -> EngineEvent;
-    /// Takes the engine away, or gives it back.
+    /// Makes the engine unreachable, or reachable again.
     fn outage(&mut self, down: bool);
+    /// Returns the images that this engine can run.
     fn images(&self) -> Images;
-    /// One that no container of an earlier trial was named after.
+    /// Returns a task id that no earlier test has used.
     fn new_task(&mut self) -> TaskId;
 }
 
+/// Returns a minimal container configuration.
 pub fn plan(task: TaskId, image: &str) -> ContainerPlan {
     let container = ContainerSpec { image: image.to_owned(), ..Default::default() };
     let spec = TaskSpec {
@@ -77,6 +84,7 @@ pub fn plan(task: TaskId, image: &str) -> ContainerPlan {
     }
 }
 
+/// Returns a health check that runs `test` at short intervals.
 pub fn check(test: &[&str]) -> Healthcheck {
     Healthcheck {
         test: test.iter().map(|word| (*word).to_owned()).collect(),
@@ -87,6 +95,7 @@ pub fn check(test: &[&str]) -> Healthcheck {
     }
 }
 
+/// Returns the exit code of an exited container.
 pub fn exit_code(state: &ContainerState) -> Option<i64> {
     match state {
         ContainerState::Exited { code, .. } => Some(*code),
@@ -94,6 +103,7 @@ pub fn exit_code(state: &ContainerState) -> Option<i64> {
     }
 }
 
+/// Returns the health of a running container.
 pub fn health(state: &ContainerState) -> Option<Health> {
     match state {
         ContainerState::Running { health } => Some(*health),
@@ -101,13 +111,14 @@ pub fn health(state: &ContainerState) -> Option<Health> {
     }
 }
 
-/// A subject whose engine has come up.
+/// A driver whose engine is reachable, with helpers that run operations to completion.
 struct Trial<'a, S> {
     subject: &'a mut S,
     images: Images,
     ops: u64,
-    /// The last list, and how many there were.
+    /// The latest container list.
     observed: Vec<ObservedContainer>,
+    /// The number of lists received.
     lists: u64,
 }
 
@@ -119,17 +130,17 @@ impl<'a, S: Subject> Trial<'a, S> {
         trial
     }
 
-    /// `Reachable`, then a list, with nothing between.
+    /// Expects `Reachable`, followed directly by a container list.
     fn comes_up(&mut self) {
         match self.subject.next() {
             EngineEvent::Reachable(info) => {
                 assert!(!info.version.is_empty() && info.nano_cpus > 0 && info.memory_bytes > 0, "{info:?}");
             }
-            other => panic!("{other:?} before it was reachable"),
+            other => panic!("expected Reachable, got {other:?}"),
         }
         match self.subject.next() {
             EngineEvent::Observed(all) => self.observed = all,
-            other => panic!("{other:?}, but a list follows at once"),
+            other => panic!("expected a container list directly after Reachable, got {other:?}"),
         }
     }
 
@@ -139,7 +150,7 @@ impl<'a, S: Subject> Trial<'a, S> {
         OpId(self.ops)
     }
 
-    /// Takes one event; an answer is given back.
+    /// Processes one event. Returns it if it is the result of an operation.
     fn step(&mut self) -> Option<(OpId, Result<(), OpError>)> {
         match self.subject.next() {
             EngineEvent::Done { op, result } => return Some((op, result)),
@@ -147,7 +158,7 @@ impl<'a, S: Subject> Trial<'a, S> {
                 self.observed = all;
                 self.lists += 1;
             }
-            other => panic!("{other:?}, though nobody touched the engine"),
+            other => panic!("unexpected event: {other:?}"),
         }
         None
     }
@@ -156,7 +167,7 @@ impl<'a, S: Subject> Trial<'a, S> {
         let op = self.submit(what);
         loop {
             if let Some((done, result)) = self.step() {
-                assert_eq!(done, op, "an answer that nobody waits for");
+                assert_eq!(done, op, "result of an unexpected operation");
                 return result;
             }
         }
@@ -202,11 +213,11 @@ impl<'a, S: Subject> Trial<'a, S> {
         self.run(EngineOp::Probe { name: plan.name.clone(), port, within })
     }
 
-    /// Asked for anew: by the time a list is answered an observation has come.
+    /// Requests a fresh container list. The list must arrive before the operation's result.
     fn list(&mut self) -> Vec<ObservedContainer> {
         let before = self.lists;
         self.run(EngineOp::List).unwrap();
-        assert!(self.lists > before, "a list was answered before it was told");
+        assert!(self.lists > before, "the List operation completed before its list arrived");
         self.observed.clone()
     }
 
@@ -218,31 +229,31 @@ impl<'a, S: Subject> Trial<'a, S> {
         self.find(plan).map(|c| c.state)
     }
 
-    /// Nobody asks: the driver tells by itself.
+    /// Waits until the driver reports a matching state without a `List` request.
     fn await_state(&mut self, plan: &ContainerPlan, wanted: impl Fn(&ContainerState) -> bool) -> ContainerState {
         loop {
             let state = self.observed.iter().find(|c| c.name == plan.name).map(|c| &c.state);
             if let Some(state) = state.filter(|state| wanted(state)) {
                 return state.clone();
             }
-            assert_eq!(self.step(), None, "an answer that nobody waits for");
+            assert_eq!(self.step(), None, "result of an unexpected operation");
         }
     }
 }
 
-/// The life of a container from the first pull to the second removal.
+/// Runs a container from pull to removal and repeats each operation.
 pub fn a_container_lives_and_goes(subject: &mut impl Subject) {
     let mut trial = Trial::begin(subject);
     let plan = trial.plan(&trial.images.ok.clone());
     trial.pull(&plan.spec.container.image);
     trial.create(&plan).unwrap();
-    trial.create(&plan).expect("creating twice is creating once");
+    trial.create(&plan).expect("create should be idempotent");
     let all = trial.list();
     assert_eq!(all.len(), 1, "{all:?}");
     assert_eq!((all[0].task, all[0].attempt, &all[0].state), (plan.task, 0, &ContainerState::Created));
 
     trial.start(&plan).unwrap();
-    trial.start(&plan).expect("starting twice is starting once");
+    trial.start(&plan).expect("start should be idempotent");
     trial.probe(&plan, PORT, LONG).unwrap();
     let running = trial.find(&plan).unwrap();
     assert_eq!(health(&running.state), Some(Health::None));
@@ -250,17 +261,18 @@ pub fn a_container_lives_and_goes(subject: &mut impl Subject) {
 
     trial.stop(&plan, None, LONG).unwrap();
     let stopped = trial.find(&plan).unwrap();
-    assert_eq!(exit_code(&stopped.state), Some(0), "an observation after the stop shows it: {stopped:?}");
+    assert_eq!(exit_code(&stopped.state), Some(0), "the list after a stop shows the exit: {stopped:?}");
     assert_eq!((stopped.pid, stopped.address), (None, None));
-    trial.stop(&plan, None, LONG).expect("stopping twice is stopping once");
+    trial.stop(&plan, None, LONG).expect("stop should be idempotent");
 
     trial.remove(&plan).unwrap();
-    trial.remove(&plan).expect("removing twice is removing once");
-    trial.stop(&plan, None, LONG).expect("what is gone doesn't run");
+    trial.remove(&plan).expect("remove should be idempotent");
+    trial.stop(&plan, None, LONG).expect("stopping a removed container should succeed");
     assert_eq!(trial.list(), []);
     assert!(matches!(trial.start(&plan), Err(OpError::Refused(_))));
 }
 
+/// Pulling or creating a missing image fails with the engine's message.
 pub fn images_that_are_not_there_are_refused_with_words(subject: &mut impl Subject) {
     let mut trial = Trial::begin(subject);
     let (image, words_of_it) = trial.images.missing.clone();
@@ -272,6 +284,7 @@ pub fn images_that_are_not_there_are_refused_with_words(subject: &mut impl Subje
     assert_eq!(trial.list(), []);
 }
 
+/// A container that exits is reported with its exit code, and its probe fails.
 pub fn a_crash_is_seen_with_its_code(subject: &mut impl Subject) {
     let mut trial = Trial::begin(subject);
     let plan = trial.plan(&trial.images.bad.clone());
@@ -280,10 +293,11 @@ pub fn a_crash_is_seen_with_its_code(subject: &mut impl Subject) {
     let state = trial.await_state(&plan, |state| exit_code(state).is_some());
     let told = format!("exited with {}", exit_code(&state).unwrap());
     assert!(matches!(&error, OpError::Refused(words) if words.contains(&told)), "{error:?}, not {told}");
-    trial.start(&plan).expect("it may be tried again");
+    trial.start(&plan).expect("an exited container should start again");
     trial.remove(&plan).unwrap();
 }
 
+/// SIGKILL and removal both end a running container.
 pub fn sigkill_and_removal_end_a_running_container(subject: &mut impl Subject) {
     let mut trial = Trial::begin(subject);
     let image = trial.images.ok.clone();
@@ -298,7 +312,7 @@ pub fn sigkill_and_removal_end_a_running_container(subject: &mut impl Subject) {
     trial.remove(&killed).unwrap();
 }
 
-/// A stop that is asked to wait does not hold up what concerns other containers.
+/// A slow operation on one container does not delay operations on another.
 pub fn operations_of_different_containers_go_side_by_side(subject: &mut impl Subject) {
     let mut trial = Trial::begin(subject);
     let (image, never) = (trial.images.ok.clone(), 1);
@@ -312,7 +326,7 @@ pub fn operations_of_different_containers_go_side_by_side(subject: &mut impl Sub
             break op;
         }
     };
-    assert_eq!(first, create, "the probe ({probe:?}) held it up");
+    assert_eq!(first, create, "the probe ({probe:?}) delayed the create");
     let removal = trial.submit(EngineOp::Remove { name: waits.name.clone() });
     let mut answers = BTreeMap::new();
     while answers.len() < 2 {
@@ -321,10 +335,14 @@ pub fn operations_of_different_containers_go_side_by_side(subject: &mut impl Sub
         }
     }
     assert_eq!(answers.remove(&removal), Some(Ok(())));
-    assert!(matches!(answers.remove(&probe), Some(Err(OpError::Refused(_)))), "what is gone isn't waited for");
+    assert!(
+        matches!(answers.remove(&probe), Some(Err(OpError::Refused(_)))),
+        "the probe fails when its container is removed"
+    );
     trial.remove(&other).unwrap();
 }
 
+/// A probe of a closed port ends at its timeout.
 pub fn a_probe_gives_up_in_time(subject: &mut impl Subject) {
     let mut trial = Trial::begin(subject);
     let plan = trial.plan(&trial.images.ok.clone());
@@ -335,6 +353,7 @@ pub fn a_probe_gives_up_in_time(subject: &mut impl Subject) {
     assert!(matches!(trial.probe(&plan, PORT, LONG), Err(OpError::Refused(_))));
 }
 
+/// The results of health checks appear in the container list.
 pub fn health_checks_are_reported(subject: &mut impl Subject) {
     let mut trial = Trial::begin(subject);
     let images = trial.images.clone();
@@ -349,6 +368,7 @@ pub fn health_checks_are_reported(subject: &mut impl Subject) {
     trial.remove(&unhealthy).unwrap();
 }
 
+/// Creating a different attempt under an existing container name fails.
 pub fn another_attempt_under_the_same_name_is_a_conflict(subject: &mut impl Subject) {
     let mut trial = Trial::begin(subject);
     let first = trial.plan(&trial.images.ok.clone());
@@ -360,7 +380,7 @@ pub fn another_attempt_under_the_same_name_is_a_conflict(subject: &mut impl Subj
     trial.remove(&first).unwrap();
 }
 
-/// Gone once, back once, and what happened meanwhile is seen.
+/// An outage and the recovery are each reported once, and the container is listed again afterwards.
 pub fn an_outage_is_told_once_and_survived(subject: &mut impl Subject) {
     let mut trial = Trial::begin(subject);
     let plan = trial.plan(&trial.images.ok.clone());
@@ -378,7 +398,7 @@ pub fn an_outage_is_told_once_and_survived(subject: &mut impl Subject) {
     let op = trial.submit(EngineOp::Start { name: plan.name.clone() });
     match trial.subject.next() {
         EngineEvent::Done { op: answered, result: Err(OpError::Unreachable(_)) } => assert_eq!(answered, op),
-        other => panic!("{other:?}, not that it is out of reach"),
+        other => panic!("expected an Unreachable error, got {other:?}"),
     }
 
     trial.subject.outage(false);

@@ -1,50 +1,54 @@
-//! What the core relies on in whoever drives it, told once and tried with each driver: the real ones (`tests/conformance_real.rs`,
-//! `tests/engine_conformance.rs`) and the simulator's (`netsim/tests/conformance.rs`), so that neither drifts from the other.
+//! Conformance suites for the behaviour that the core requires of its drivers.
 //!
-//! The suites know the core's own terms only. A subject waits for its next event and panics when none comes.
+//! The same suites run against the real drivers (engine, network and storage) and the simulated
+//! ones (`netsim/tests/conformance.rs`), so that they cannot diverge.
+//!
+//! The suites use only the core's types. A driver's `next` method waits for an event and panics if
+//! none arrives.
 #![allow(dead_code)]
 
 pub mod disk;
 pub mod engine;
 pub mod net;
 
-/// Makes a test of each story of a suite; it is told to each subject in turn (an `Option`, or any other iterator).
-macro_rules! stories {
+/// Generates one `#[test]` per scenario of a suite. Each test runs against every driver in
+/// `$subjects`, which may be an `Option` or any other iterable.
+macro_rules! conformance_tests {
     (engine, $subjects:expr) => {
-        crate::conformance::stories!(
+        crate::conformance::conformance_tests!(
             crate::conformance::engine,
             $subjects,
-            a_container_lives_and_goes,
-            images_that_are_not_there_are_refused_with_words,
-            a_crash_is_seen_with_its_code,
+            container_lifecycle_operations_are_idempotent,
+            missing_image_fails_with_engine_message,
+            crash_is_reported_with_exit_code,
             sigkill_and_removal_end_a_running_container,
-            operations_of_different_containers_go_side_by_side,
-            a_probe_gives_up_in_time,
+            operations_on_different_containers_run_concurrently,
+            probe_of_closed_port_times_out,
             health_checks_are_reported,
-            another_attempt_under_the_same_name_is_a_conflict,
-            an_outage_is_told_once_and_survived,
+            new_attempt_with_same_name_conflicts,
+            outage_is_reported_once_and_driver_recovers,
         );
     };
     (net, $subjects:expr) => {
-        crate::conformance::stories!(
+        crate::conformance::conformance_tests!(
             crate::conformance::net,
             $subjects,
-            messages_arrive_whole_both_ways_and_say_from_whom,
-            a_burst_arrives_whole_and_nothing_of_it_twice,
-            datagrams_arrive_as_they_were_sent,
-            a_goodbye_is_told_to_the_others,
-            a_new_life_hears_nothing_that_was_meant_for_the_old,
-            nothing_gets_past_a_ban,
+            messages_arrive_intact_with_sender,
+            burst_arrives_completely_without_duplicates,
+            datagrams_arrive_unmodified,
+            graceful_close_is_reported_to_peers,
+            restarted_node_receives_no_messages_for_old_generation,
+            ban_blocks_messages,
         );
     };
-    ($suite:path, $subjects:expr, $($story:ident),* $(,)?) => {
+    ($suite:path, $subjects:expr, $($scenario:ident),* $(,)?) => {
         $(
             #[test]
-            fn $story() {
+            fn $scenario() {
                 use $suite as suite;
-                IntoIterator::into_iter($subjects).for_each(|mut subject| suite::$story(&mut subject));
+                IntoIterator::into_iter($subjects).for_each(|mut subject| suite::$scenario(&mut subject));
             }
         )*
     };
 }
-pub(crate) use stories;
+pub(crate) use conformance_tests;

@@ -1,4 +1,4 @@
-//! Nodes on loopback with real QUIC, and a client that keeps to no rules.
+//! Test helpers: nodes that use real QUIC on loopback, and a client that can violate the protocol.
 #![allow(dead_code)]
 
 use peer_identity::{Identity, NodeName, Pem, certs};
@@ -21,8 +21,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Far beyond the deadline: a link that is told lost in these tests is told by something other than silence, and
-/// a handshake that fails doesn't fail by waiting, however slow the machine is.
+/// Returns timeouts far above [`DEADLINE`]. A lost link or a failed handshake in a test is then
+/// never caused by a timeout, even on a slow machine.
 pub fn patient() -> Timing {
     let (idle, handshake) = (DEADLINE * 4, DEADLINE * 2);
     Timing { idle, handshake, linger: Duration::from_millis(500), ..Timing::default() }
@@ -36,7 +36,7 @@ pub fn founder() -> Arc<Identity> {
     Arc::new(Identity::found(wall()).unwrap())
 }
 
-/// Another member of the founder's cluster.
+/// Creates the identity of another member of the founder's cluster.
 pub fn member_of(founder: &Identity) -> Arc<Identity> {
     let key = certs::new_key().unwrap();
     let node = certs::node_of_key(&key.subject_public_key_info());
@@ -47,7 +47,7 @@ pub fn member_of(founder: &Identity) -> Arc<Identity> {
 }
 
 pub fn nobody_joins() -> JoinService {
-    Arc::new(|_| Box::pin(async { Err(JoinRefusal::Other("nobody joins in this test".to_owned())) }))
+    Arc::new(|_| Box::pin(async { Err(JoinRefusal::Other("joins are disabled in this test".to_owned())) }))
 }
 
 pub struct Node {
@@ -82,21 +82,21 @@ impl Node {
     pub async fn next(&mut self, awaited: &str) -> NetEvent {
         timeout(DEADLINE, self.events.recv())
             .await
-            .unwrap_or_else(|_| panic!("waited for {awaited}"))
-            .expect("the net runs")
+            .unwrap_or_else(|_| panic!("timed out waiting for {awaited}"))
+            .expect("the transport is running")
     }
 
-    /// The first event that `pick` takes; others pass by.
+    /// Returns the first event for which `filter` returns `Some`, and discards earlier ones.
     pub async fn wait<T>(&mut self, awaited: &str, mut pick: impl FnMut(NetEvent) -> Option<T>) -> T {
         let found = async {
             loop {
-                let event = self.events.recv().await.expect("the net runs");
+                let event = self.events.recv().await.expect("the transport is running");
                 if let Some(found) = pick(event) {
                     return found;
                 }
             }
         };
-        timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("waited for {awaited}"))
+        timeout(DEADLINE, found).await.unwrap_or_else(|_| panic!("timed out waiting for {awaited}"))
     }
 
     pub async fn message(&mut self) -> (NodeId, Vec<u8>) {
@@ -126,28 +126,30 @@ impl Node {
         .await
     }
 
-    /// Nothing came from anybody until a message from `friend` got through.
+    /// Sends a message from `sender` to this node, and asserts that no event from another node
+    /// arrives before it.
     pub async fn heard_only(&mut self, friend: &Node) {
         friend.send(self, "still there", false);
         loop {
-            match self.next("a friend's message").await {
+            match self.next("the expected sender's message").await {
                 NetEvent::Message { from, bytes } => {
-                    assert_eq!(from, friend.id(), "a stranger got through");
+                    assert_eq!(from, friend.id(), "received a message from an unexpected node");
                     assert_eq!(bytes, b"still there");
                     return;
                 }
-                NetEvent::LinkUp { node } => assert_eq!(node, friend.id(), "a stranger has a link"),
+                NetEvent::LinkUp { node } => assert_eq!(node, friend.id(), "an unexpected node has a link"),
                 other => panic!("{other:?}"),
             }
         }
     }
 }
 
-/// A runtime of its own for a node that is to be killed without a goodbye.
+/// A separate runtime for one node. Dropping it simulates a crash, because no connection is closed
+/// gracefully.
 pub struct Life(Option<tokio::runtime::Runtime>);
 
 impl Life {
-    /// What is spawned while the guard lives dies with this node.
+    /// Enters the runtime. Tasks that are spawned while the guard exists are killed with this node.
     pub fn enter(&self) -> tokio::runtime::EnterGuard<'_> {
         self.0.as_ref().unwrap().enter()
     }
@@ -170,7 +172,7 @@ pub fn start_mortal(identity: &Arc<Identity>, listen: SocketAddr) -> (Life, Node
                 let addr = net.local_addr().unwrap();
                 break Node { net, events, identity: identity.clone(), addr };
             }
-            // The socket of the former life may take a moment to go.
+            // The previous runtime may take a moment to release the socket.
             Err(e) => assert!(Instant::now() < deadline, "{e}"),
         }
         std::thread::sleep(Duration::from_millis(5));
@@ -178,21 +180,23 @@ pub fn start_mortal(identity: &Arc<Identity>, listen: SocketAddr) -> (Life, Node
     (Life(Some(runtime)), node)
 }
 
-/// Waits for a level, never for an edge.
+/// Polls `condition` until it is true, and panics after [`DEADLINE`]. The condition must stay true
+/// once it is reached.
 pub async fn until(awaited: &str, mut is: impl FnMut() -> bool) {
     let reached = async {
         while !is() {
             sleep(Duration::from_millis(5)).await;
         }
     };
-    timeout(DEADLINE, reached).await.unwrap_or_else(|_| panic!("waited until {awaited}"));
+    timeout(DEADLINE, reached).await.unwrap_or_else(|_| panic!("timed out waiting until {awaited}"));
 }
 
 pub fn set(node: NodeId) -> BTreeSet<NodeId> {
     BTreeSet::from([node])
 }
 
-/// Believes every server, shows what it is told to, speaks what it is told to.
+/// A client that accepts any server certificate and presents any given certificate and ALPN
+/// protocol.
 #[derive(Clone)]
 pub struct Rogue {
     endpoint: Endpoint,
@@ -227,10 +231,10 @@ impl Rogue {
     pub async fn call(&self, node: NodeId, addr: SocketAddr) -> Result<Connection, ConnectionError> {
         let name = NodeName { node, cluster: ClusterId::from_u128(1) }.dns();
         let connecting = self.endpoint.connect_with(self.config.clone(), addr, &name).unwrap();
-        timeout(DEADLINE, connecting).await.expect("an answer to a handshake")
+        timeout(DEADLINE, connecting).await.expect("the handshake timed out")
     }
 
-    /// Connects and says hello, as a member does.
+    /// Connects and exchanges hellos, as a member does.
     pub async fn connect_as_member(&self, to: &Node) -> Connection {
         self.call_as_member(to.id(), to.addr).await
     }

@@ -1,4 +1,4 @@
-//! A real browser, driven by the WebDriver protocol (W3C recommendation of 2018): Debian's chromium and its driver.
+//! W3C WebDriver client that controls headless Chromium through chromedriver.
 
 use crate::page_support::{PATIENCE, http};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use tokio::time::Instant;
 
+/// A browser session. Dropping it kills the driver and the browser.
 pub struct Browser {
     driver: Child,
     addr: SocketAddr,
@@ -18,7 +19,7 @@ pub struct Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // With all the processes of its browser.
+        // Kill the process group, which includes the browser's processes.
         if let Some(group) = Pid::from_raw(self.driver.id().cast_signed()) {
             let _ = kill_process_group(group, Signal::KILL);
         }
@@ -27,22 +28,21 @@ impl Drop for Browser {
 }
 
 impl Browser {
-    /// `None`, loudly, where there is no browser.
+    /// Starts a browser with the given window size in pixels. Prints `SKIPPED` and returns `None`
+    /// if chromedriver is missing.
     pub async fn start(width: u32, height: u32) -> Option<Self> {
         let mut command = Command::new("chromedriver");
         let command = command.arg("--port=0").stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
         let driver = command.spawn();
         let Ok(mut driver) = driver else {
-            eprintln!(
-                "SKIPPED: the page was not tried in a browser: chromedriver is missing (apt-get install chromium-driver)"
-            );
+            eprintln!("SKIPPED: browser tests: chromedriver is missing (apt-get install chromium-driver)");
             return None;
         };
         let lines = BufReader::new(driver.stdout.take().unwrap()).lines();
         let port = lines
             .map_while(Result::ok)
             .find_map(|line| line.split("successfully on port ").nth(1)?.trim_end_matches('.').parse::<u16>().ok())
-            .expect("the driver says its port");
+            .expect("chromedriver should print its port");
         let mut browser = Self { driver, addr: ([127, 0, 0, 1], port).into(), session: String::new() };
         let options = json!({
             "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-background-networking",
@@ -68,25 +68,25 @@ impl Browser {
         self.call("POST", &format!("{}/url", self.session), json!({"url": url})).await;
     }
 
-    /// What the function's body returns in the page.
+    /// Runs `body` as a JavaScript function in the current document and returns its result.
     pub async fn eval(&self, body: &str) -> Value {
         self.call("POST", &format!("{}/execute/sync", self.session), json!({"script": body, "args": []})).await
     }
 
-    /// What the browser's own tools answer (the DevTools protocol).
+    /// Sends a Chrome DevTools Protocol command and returns its result.
     pub async fn devtools(&self, command: &str, params: Value) -> Value {
         let body = json!({"cmd": command, "params": params});
         self.call("POST", &format!("{}/goog/cdp/execute", self.session), body).await
     }
 
-    /// Until the expression is true in the page.
+    /// Polls until the JavaScript expression is truthy. Panics after `WAIT_TIMEOUT`.
     pub async fn until(&self, what: &str, expression: &str) {
         let deadline = Instant::now() + PATIENCE;
         let script = format!("return Boolean({expression})");
         while self.eval(&script).await != true {
             if Instant::now() > deadline {
                 let text = self.eval("return document.body.innerText").await;
-                panic!("waited for {what}; the page says:\n{}", text.as_str().unwrap_or_default());
+                panic!("timed out waiting for {what}; the dashboard shows:\n{}", text.as_str().unwrap_or_default());
             }
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
@@ -105,21 +105,21 @@ impl Browser {
         self.call("POST", &format!("{element}/click"), json!({})).await;
     }
 
-    /// In place of what stood there, key by key.
+    /// Clears the input field and types `text` into it.
     pub async fn enter(&self, css: &str, text: &str) {
         let element = self.element(css).await;
         self.call("POST", &format!("{element}/clear"), json!({})).await;
         self.call("POST", &format!("{element}/value"), json!({"text": text})).await;
     }
 
-    /// To whatever has the focus, as somebody without a mouse would.
+    /// Presses and releases a key on the focused element.
     pub async fn press(&self, key: &str) {
         let keys = json!([{"type": "keyDown", "value": key}, {"type": "keyUp", "value": key}]);
         let actions = json!({"actions": [{"type": "key", "id": "keyboard", "actions": keys}]});
         self.call("POST", &format!("{}/actions", self.session), actions).await;
     }
 
-    /// Kept beside the build's other output.
+    /// Saves a screenshot under Cargo's temporary target directory.
     pub async fn screenshot(&self, name: &str) {
         use base64::Engine;
         let image = self.call("GET", &format!("{}/screenshot", self.session), Value::Null).await;
@@ -129,7 +129,8 @@ impl Browser {
         std::fs::write(dir.join(format!("{name}.png")), image).unwrap();
     }
 
-    /// Errors in the console since the last call, but for those that contain `excused`.
+    /// Returns the console errors and warnings since the last call, except those that contain
+    /// `ignored`.
     pub async fn errors(&self, excused: Option<&str>) -> Vec<String> {
         let log = self.call("POST", &format!("{}/se/log", self.session), json!({"type": "browser"})).await;
         let severe =

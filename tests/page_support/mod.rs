@@ -1,4 +1,4 @@
-//! A small HTTP client, and the page's stream as a page reads it.
+//! Test helpers for the dashboard: a minimal HTTP client and a reader of the update stream.
 #![allow(dead_code)]
 
 use peer_core::face::Request;
@@ -13,13 +13,14 @@ use tokio::time::timeout;
 
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Where a node's page is, and its token.
+/// Returns the address and token of a node's dashboard.
 pub fn link_of(demo: &Demo, node: usize) -> (SocketAddr, String) {
-    let link = demo.agent(node).unwrap().page.clone().expect("the demo serves pages");
+    let link = demo.agent(node).unwrap().page.clone().expect("the demo should serve a dashboard");
     let (addr, token) = link.strip_prefix("http://").unwrap().split_once("/#token=").unwrap();
     (addr.parse().unwrap(), token.to_owned())
 }
 
+/// Creates the `greeters` service through the first node and returns its id.
 pub async fn deploy(demo: &Demo, replicas: u32) -> String {
     let spec = json!({
         "Name": "greeters",
@@ -49,7 +50,7 @@ fn is_whole(answer: &[u8]) -> bool {
     length.is_some_and(|length| body.len() >= length)
 }
 
-/// Status and body.
+/// Sends one HTTP request and returns the response's status and body.
 pub async fn http(
     addr: SocketAddr,
     method: &str,
@@ -61,59 +62,60 @@ pub async fn http(
     let call = async {
         let mut stream = TcpStream::connect(addr).await.unwrap();
         stream.write_all(head(method, addr, path, token, &body).as_bytes()).await.unwrap();
-        // Not until the end: some servers leave the connection open, whatever they are told.
+        // Do not rely on EOF: some servers ignore `Connection: close`.
         let mut answer = Vec::new();
         while !is_whole(&answer) && stream.read_buf(&mut answer).await.unwrap() > 0 {}
         String::from_utf8(answer).unwrap()
     };
-    let answer = timeout(PATIENCE, call).await.expect("an answer");
+    let answer = timeout(PATIENCE, call).await.expect("timed out waiting for a response");
     let (head, body) = answer.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
-/// `GET /live`, and what it has added up to.
+/// Client of the `GET /live` stream, with the state accumulated from it.
 pub struct Stream {
     socket: TcpStream,
-    /// All that came, as it came.
+    /// The raw text received so far.
     pub text: String,
     read: usize,
+    /// The current state by key: the snapshot with all later changes applied.
     pub seen: BTreeMap<String, Value>,
-    /// What happened, in its order.
+    /// The cluster events received so far, in order.
     pub happened: Vec<Value>,
 }
 
 impl Stream {
-    /// With its first picture.
+    /// Connects and reads the initial snapshot.
     pub async fn open(addr: SocketAddr, token: Option<&str>) -> Self {
         let mut socket = TcpStream::connect(addr).await.unwrap();
-        socket.write_all(head("GET", addr, "/live", token, "").as_bytes()).await.unwrap();
+        socket.write_all(head("GET", addr, "/stream", token, "").as_bytes()).await.unwrap();
         let mut stream = Self { socket, text: String::new(), read: 0, seen: BTreeMap::new(), happened: Vec::new() };
         assert!(stream.next().await);
         stream
     }
 
+    /// Returns the entries whose key starts with `prefix`.
     pub fn all(&self, kind: &str) -> impl Iterator<Item = &Value> {
         self.seen.iter().filter(move |(key, _)| key.starts_with(kind)).map(|(_, value)| value)
     }
 
-    /// Takes one event in; false at the stream's end.
+    /// Reads and applies one server-sent event. Returns `false` at the end of the stream.
     pub async fn next(&mut self) -> bool {
         let mut buffer = [0u8; 16 * 1024];
         loop {
-            // The data of an event is one line; chunk sizes stand on lines of their own.
+            // An event's data is one line. HTTP chunk sizes are on separate lines and are ignored.
             if let Some(end) = self.text[self.read..].find("\n\n") {
                 let event = self.text[self.read..self.read + end].to_owned();
                 self.read += end + 2;
                 let Some(data) = event.lines().find_map(|line| line.strip_prefix("data: ")) else { continue };
-                if event.contains("event: happened") {
+                if event.contains("event: events") {
                     self.happened.extend(serde_json::from_str::<Vec<Value>>(data).unwrap());
                 } else {
-                    self.take(event.contains("event: picture"), data);
+                    self.take(event.contains("event: snapshot"), data);
                 }
                 return true;
             }
-            match timeout(PATIENCE, self.socket.read(&mut buffer)).await.expect("the page says something now and then")
-            {
+            match timeout(PATIENCE, self.socket.read(&mut buffer)).await.expect("timed out waiting for stream data") {
                 Ok(0) | Err(_) => return false,
                 Ok(count) => self.text.push_str(std::str::from_utf8(&buffer[..count]).unwrap()),
             }

@@ -1,4 +1,4 @@
-//! Real agents in this process, and as processes of their own.
+//! Test harness that runs real agents, either in this process or as child processes.
 
 use crate::net_support::{DEADLINE, Node, loopback, nobody_joins, patient};
 use peer_agent::{Agent, AgentConfig, Join};
@@ -33,13 +33,13 @@ pub async fn start_as(config: AgentConfig) -> Running {
     Running { config, agent }
 }
 
-/// Two that see each other alive, one of which holds the lease.
+/// Starts a two-node cluster. Returns when each node sees both nodes alive and a leader is elected.
 pub async fn pair(dir: &Path) -> (Running, Running) {
     let one = start(dir, 1, None).await;
     let two = start(dir, 2, Some(one.join().await)).await;
     for agent in [&one, &two] {
         agent
-            .until("both are alive and somebody holds the lease", |core| {
+            .until("both nodes are alive and a leader is elected", |core| {
                 let alive = core.nodes().iter().filter(|n| n.liveness == Liveness::Alive && n.fact.is_some()).count();
                 alive == 2 && core.cluster().holder.is_some() && !core.cluster().join_secret.is_empty()
             })
@@ -61,12 +61,12 @@ impl Running {
         Join { host: self.agent.addr.to_string(), token: self.agent.token().await.unwrap() }
     }
 
-    /// A stranger's attempt to become a member.
+    /// Tries to join this agent's cluster as a new node with `token`.
     pub async fn joined_with(&self, token: &Token) -> Result<Joined, JoinError> {
         let listen = SocketAddr::from(([0, 0, 0, 0], 7373));
         let addrs = [self.agent.addr];
-        let joining = peer_transport::join(&addrs, token, "stranger", listen, wall());
-        timeout(DEADLINE, joining).await.expect("an end of the join")
+        let joining = peer_transport::join(&addrs, token, "joiner", listen, wall());
+        timeout(DEADLINE, joining).await.expect("the join timed out")
     }
 
     pub async fn ask<T: Send + 'static>(&self, question: impl FnOnce(&Core) -> T + Send + 'static) -> T {
@@ -84,7 +84,7 @@ impl Running {
             if self.ask(move |core| is_so(core)).await {
                 return;
             }
-            assert!(Instant::now() < deadline, "waited until {awaited}");
+            assert!(Instant::now() < deadline, "timed out waiting until {awaited}");
             sleep(Duration::from_millis(10)).await;
         }
     }
@@ -95,7 +95,7 @@ impl Running {
     }
 }
 
-/// The network half of a member, without a core: it says what it is told to.
+/// Starts a member's transport without a core, so that a test can send arbitrary messages.
 pub fn without_a_core(identity: Identity) -> Node {
     let identity = Arc::new(identity);
     let mut config = NetConfig::new(loopback(), identity.clone());
@@ -105,7 +105,7 @@ pub fn without_a_core(identity: Identity) -> Node {
     Node { net, events, identity, addr }
 }
 
-/// An agent as a process of its own, to be looked at from outside.
+/// An agent in a child process, which tests inspect from outside.
 pub struct Process {
     pub child: Child,
     pub socket: PathBuf,
@@ -118,7 +118,8 @@ impl Drop for Process {
     }
 }
 
-/// `peer start` over the built-in engine, with all that it needs to stand beside others, and `more`.
+/// Builds a `peer start` command that uses the demo engine. `number` gives the agent its own
+/// address, socket and data directory.
 pub fn command(dir: &Path, number: usize, more: &[&str]) -> Command {
     let ip = address(number);
     let listen = SocketAddr::new(ip, free_udp_port(ip).unwrap()).to_string();
@@ -135,7 +136,7 @@ pub async fn spawn(mut command: Command, socket: PathBuf) -> Process {
     let process = Process { child: command.spawn().unwrap(), socket };
     let deadline = Instant::now() + DEADLINE;
     while std::os::unix::net::UnixStream::connect(&process.socket).is_err() {
-        assert!(Instant::now() < deadline, "the agent's socket answers");
+        assert!(Instant::now() < deadline, "timed out waiting for the agent's socket");
         sleep(Duration::from_millis(20)).await;
     }
     process
@@ -156,7 +157,8 @@ impl Process {
         std::fs::read_dir(self.proc("fd")).unwrap().count()
     }
 
-    /// What `peer` says when it is asked through this agent.
+    /// Runs the `peer` CLI against this agent. Returns whether it succeeded, and its stdout and
+    /// stderr.
     pub fn peer(&self, args: &[&str]) -> (bool, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_peer"));
         let output = command.arg("-H").arg(format!("unix://{}", self.socket.display())).args(args).output().unwrap();

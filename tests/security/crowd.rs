@@ -1,4 +1,5 @@
-//! Ten thousand at the door who say nothing: what they cost stays bounded, and whoever is honest gets in meanwhile.
+//! Connection flood tests. With 10,000 silent connections, an agent's resource use must stay
+//! bounded and legitimate clients must still be served.
 
 use crate::agents::{Process, command, spawn, start};
 use crate::net_support::{self, DEADLINE, Rogue, closed, founder, loopback, member_of, until};
@@ -19,12 +20,14 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, sleep, timeout};
 
 const CROWD: usize = 10_000;
-/// At a time on our side, which has to keep them too.
+/// Limits concurrent handshakes, because the test process must also keep state for each one.
 const AT_ONCE: usize = 500;
-/// More than what a few hundred half-open connections take in a build without optimisation, and far less than ten thousand would.
+/// More than a few hundred half-open connections use in a debug build, and far less than 10,000
+/// would use.
 const MAX_GROWTH_KIB: u64 = 96 * 1024;
 
-/// As many descriptors as this process may have; how many connections it can hold with them.
+/// Raises this process's file descriptor limit to the maximum. Returns how many connections the
+/// flood can use.
 fn crowd_of_descriptors() -> usize {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
@@ -32,13 +35,16 @@ fn crowd_of_descriptors() -> usize {
     let most = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let crowd = CROWD.min(usize::try_from(most).unwrap_or(CROWD).saturating_sub(1_000));
     if crowd < CROWD {
-        println!("only {most} descriptors here: {crowd} connections instead of {CROWD}");
+        println!("the descriptor limit is {most}: using {crowd} connections instead of {CROWD}");
     }
     crowd
 }
 
-/// Lets each connection begin: its first packet, the server's demand to prove the address, the proof. All else it swallows, so
-/// that the server waits for the rest of each handshake.
+/// Starts a UDP proxy that leaves every QUIC handshake with `server` half-open.
+///
+/// For each connection, the proxy forwards the client's first packet, the server's Retry packet and
+/// the client's reply to it. It drops all other packets. Returns the proxy's address and a counter
+/// of Retry packets.
 async fn black_hole_before(server: SocketAddr) -> (SocketAddr, Arc<AtomicUsize>) {
     const PER_CONNECTION: u32 = 2;
     let front = UdpSocket::bind(loopback()).await.unwrap();
@@ -61,7 +67,7 @@ async fn black_hole_before(server: SocketAddr) -> (SocketAddr, Arc<AtomicUsize>)
                     }
                 }
                 Ok((len, _)) = upstream.recv_from(&mut back) => {
-                    // The long header's type "Retry" (RFC 9000, 17.2.5).
+                    // Match long-header packets of type Retry (RFC 9000, section 17.2.5).
                     if let Some(client) = client.filter(|_| back[0] & 0xf0 == 0xf0) {
                         count.fetch_add(1, Ordering::Relaxed);
                         let _ = front.send_to(&back[..len], client).await;
@@ -73,7 +79,8 @@ async fn black_hole_before(server: SocketAddr) -> (SocketAddr, Arc<AtomicUsize>)
     (addr, proven)
 }
 
-/// Of a packet with a long header: what tells connections of one client apart.
+/// Returns the source connection id of a long-header packet, which distinguishes the connections of
+/// one client.
 fn source_id(packet: &[u8]) -> Option<Vec<u8>> {
     let long = packet.first()? & 0x80 != 0;
     let their_len = usize::from(*packet.get(5)?);
@@ -89,7 +96,7 @@ fn ready(agent: &Process) -> usize {
 async fn until_ready(agent: &Process, nodes: usize) {
     let deadline = Instant::now() + DEADLINE;
     while ready(agent) != nodes {
-        assert!(Instant::now() < deadline, "{nodes} nodes are ready: {}", agent.get("/peer/status"));
+        assert!(Instant::now() < deadline, "timed out waiting for {nodes} ready nodes: {}", agent.get("/peer/status"));
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -115,14 +122,14 @@ async fn ten_thousand_half_open_connections_keep_nobody_out() {
         let rogue = rogue.clone();
         tokio::spawn(async move {
             let begun = timeout(Duration::from_secs(1), rogue.call(NodeId::from_u128(1), way)).await;
-            assert!(begun.is_err(), "nothing is let through that could end a handshake: {begun:?}");
+            assert!(begun.is_err(), "the proxy must not let a handshake finish: {begun:?}");
         })
     };
     let mut third = None;
     for round in 0..CROWD / AT_ONCE {
         let crowd: Vec<_> = (0..AT_ONCE).map(|_| begins()).collect();
         if round == 5 {
-            // In the middle of it a machine joins, from the address that the crowd comes from.
+            // During the flood, a node joins from the address that the flood comes from.
             third = Some(member(3).await);
         }
         for one in crowd {
@@ -132,18 +139,20 @@ async fn ten_thousand_half_open_connections_keep_nobody_out() {
         if round == CROWD / AT_ONCE / 2 {
             half = most;
         }
-        assert!(ready(&first) >= 2, "the members stay connected");
+        assert!(ready(&first) >= 2, "the members must stay connected");
     }
     until_ready(&first, 3).await;
-    // How many had to prove it depends on how fast this machine is: `a_crowd_has_to_prove_its_address_…` shows that.
+    // The number of Retry packets depends on the speed of this machine, so it is only printed.
+    // `handshake_flood_triggers_address_validation_and_member_still_connects` checks that they are
+    // sent.
     let (growth, proven) = (most.saturating_sub(before), proven.load(Ordering::Relaxed));
     let later = most - half;
     println!(
-        "{CROWD} half-open, {proven} from a proven address: {before} KiB, {growth} more at most, {later} of it in the second half"
+        "{CROWD} half-open connections, {proven} Retry packets: {before} KiB before, peak growth {growth} KiB, {later} KiB of it in the second half"
     );
     assert!(
         growth < MAX_GROWTH_KIB && later < MAX_GROWTH_KIB / 4,
-        "{growth} KiB more, {later} of it in the second half"
+        "memory grew by {growth} KiB, {later} KiB of it in the second half"
     );
     drop((second, third));
 }
@@ -151,7 +160,7 @@ async fn ten_thousand_half_open_connections_keep_nobody_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crowd_has_to_prove_its_address_and_leaves_room_for_a_member() {
     let founder = founder();
-    // Its handshakes last longer than this test.
+    // This server's handshake timeout is longer than the test.
     let server = net_support::start(&founder);
     let (way, proven) = black_hole_before(server.addr).await;
     let (rogue, to) = (Rogue::new(None, b"peer-join/1"), server.id());
@@ -159,7 +168,7 @@ async fn a_crowd_has_to_prove_its_address_and_leaves_room_for_a_member() {
         let rogue = rogue.clone();
         tokio::spawn(async move { rogue.call(to, way).await });
     }
-    until("those who come late are asked to prove their address", || proven.load(Ordering::Relaxed) > 0).await;
+    until("the server requires address validation", || proven.load(Ordering::Relaxed) > 0).await;
     Rogue::new(Some(&member_of(&founder)), b"peer/1").connect_as_member(&server).await;
 }
 
@@ -173,12 +182,12 @@ async fn silent_joiners_make_way_for_one_who_has_the_token() {
         silent.push(rogue.call(one.id(), one.agent.addr).await.unwrap());
     }
     one.joined_with(&one.token().await).await.unwrap();
-    // Who was there longest had to go, and was told so.
+    // The server closed the oldest connection and sent a reason.
     match closed(&silent[0]).await {
         ConnectionError::ApplicationClosed(close) => assert_eq!(close.reason, b"busy, try again"[..]),
         other => panic!("{other:?}"),
     }
-    // Guessing from the crowd is bounded as from anybody.
+    // The rate limit for wrong tokens also applies during a flood.
     let guess = Token::new(*one.token().await.ca(), &generate_secret().unwrap()).unwrap();
     for _ in 0..5 {
         one.joined_with(&guess).await.unwrap_err();
@@ -186,7 +195,7 @@ async fn silent_joiners_make_way_for_one_who_has_the_token() {
     assert!(one.joined_with(&one.token().await).await.unwrap_err().to_string().contains("too many wrong tokens"));
 }
 
-/// The answer's first line.
+/// Sends a GET request and returns the HTTP version and status code, such as "HTTP/1.1 200".
 async fn ask(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, path: &str, host: &str) -> String {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
@@ -195,7 +204,7 @@ async fn ask(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, path: &str, 
     String::from_utf8(answer).unwrap()
 }
 
-/// As docker's CLI does with a client's certificate.
+/// Requests `/_ping` with a client certificate, as the Docker CLI does.
 async fn asked_with_certificate(certs: &Path, addr: SocketAddr) -> String {
     let read = |file: &str| std::fs::read(certs.join(file)).unwrap();
     let mut roots = rustls::RootCertStore::empty();
@@ -232,17 +241,17 @@ async fn ten_thousand_silent_clients_of_the_api_and_the_page_keep_nobody_out() {
             silent.push(TcpStream::connect(addr).await.unwrap());
             if number % 1_000 == 999 {
                 assert_eq!(
-                    timeout(DEADLINE, asked_with_certificate(&certs, api)).await.expect("an answer"),
+                    timeout(DEADLINE, asked_with_certificate(&certs, api)).await.expect("the request timed out"),
                     "HTTP/1.1 200"
                 );
                 let host = page.to_string();
                 let looked = ask(TcpStream::connect(page).await.unwrap(), "/metrics", &host);
-                assert_eq!(timeout(DEADLINE, looked).await.expect("an answer"), "HTTP/1.1 200");
+                assert_eq!(timeout(DEADLINE, looked).await.expect("the request timed out"), "HTTP/1.1 200");
             }
         }
         let (open, growth) = (agent.descriptors(), agent.resident_kib().saturating_sub(before));
-        println!("{crowd} silent at {addr}: {open} descriptors, {growth} KiB more");
+        println!("{crowd} silent connections to {addr}: {open} descriptors, memory grew by {growth} KiB");
         assert!(open < 1_000, "{open} descriptors");
-        assert!(growth < MAX_GROWTH_KIB, "{growth} KiB more");
+        assert!(growth < MAX_GROWTH_KIB, "memory grew by {growth} KiB");
     }
 }

@@ -1,4 +1,4 @@
-//! With a token that is old, cut short or guessed.
+//! Join attempts with a rotated, truncated or guessed token.
 
 use crate::agents::{pair, start};
 use peer_core::face::Request;
@@ -44,7 +44,7 @@ async fn five_guesses_and_the_address_is_silent_even_for_the_right_token() {
     }
     let shut = refusal(one.joined_with(&token).await.unwrap_err());
     assert!(shut.contains("too many wrong tokens"), "{shut}");
-    // Each node counts for itself: who was mistaken there may still come in here.
+    // The rate limit is per node, so the same address can still join through the other node.
     two.joined_with(&token).await.unwrap();
 }
 
@@ -54,12 +54,12 @@ async fn of_a_token_every_part_counts() {
     let one = start(dir.path(), 1, None).await;
     let (token, text) = (one.token().await, one.agent.token().await.unwrap());
     for cut in 0..text.len() {
-        assert!(Token::parse(&text[..cut]).is_err(), "cut to {cut}");
+        assert!(Token::parse(&text[..cut]).is_err(), "token truncated to {cut} bytes");
     }
-    // The right secret behind another cluster's digest is shown to nobody.
+    // If the token has another cluster's CA digest, the client stops before it sends the secret.
     let elsewhere = Token::new([7; 32], token.secret()).unwrap();
     assert!(matches!(one.joined_with(&elsewhere).await.unwrap_err(), JoinError::OtherCluster { .. }));
-    // The right digest with a secret that differs in its last letter is a wrong token.
+    // A token with the correct digest is rejected if the last character of its secret differs.
     let mut secret = token.secret().to_owned();
     let last = if secret.pop() == Some('0') { '1' } else { '0' };
     secret.push(last);

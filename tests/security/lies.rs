@@ -1,4 +1,5 @@
-//! A member that lies about others. What binds what to whom is said in docs/threat-model.md; here each lie is told.
+//! Tests with a malicious member that forges certificates, records and messages of other nodes.
+//! Each test covers one forgery from the threat model.
 
 use crate::agents::{Running, pair, without_a_core};
 use crate::net_support::{DEADLINE, Node, Rogue, closed};
@@ -19,11 +20,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// A member's identity and network without a core behind: it keeps to no rules.
+/// A member with a valid identity and transport but no core, so it can violate the protocol.
 struct Liar {
     node: Node,
-    /// Which life of its own it writes in, and what it wrote in it so far.
+    /// The generation of the log that this member writes to.
     life: u32,
+    /// The number of records written to that log.
     wrote: u32,
 }
 
@@ -42,14 +44,15 @@ impl Liar {
         self.node.net.send(to.id(), to.agent.addr, codec::encode(message), false);
     }
 
-    /// Under its own name and the next number of its own log.
+    /// Builds a record that this member authors, with the next sequence number of its log.
     fn own(&mut self, key: Key, value: Value, term: Term, hlc: Hlc) -> Record {
         self.wrote += 1;
         let log = Log { author: self.id(), life: self.life };
         Record { key, value: Some(value), stamp: Stamp { term, hlc, author: self.id() }, seq: log.seq(self.wrote) }
     }
 
-    /// Everything that a node holds, as any member may ask. It must know where to answer, so it is told of a member.
+    /// Fetches the version vector of `from`, which any member may request. The attacker first
+    /// announces itself as a member, so that the node has an address for the response.
     async fn learn(&mut self, from: &Running) -> Digest {
         let (node, addr) = (self.id(), self.node.addr);
         let me = MemberEntry { node, addr, bump: 1, incarnation: 0, state: MemberState::Alive };
@@ -57,7 +60,7 @@ impl Liar {
         while Instant::now() < deadline {
             self.tell(from, &Message::Members { members: vec![me.clone()], reply: false });
             self.tell(from, &Message::Ask { nonce: 7, scope: Scope::All, digest: Digest::new(), in_return: true });
-            // One may have overtaken the other.
+            // The request may arrive before the announcement, so the outer loop retries.
             while let Ok(Some(event)) = timeout(Duration::from_millis(300), self.node.events.recv()).await {
                 let NetEvent::Message { bytes, .. } = event else { continue };
                 if let Ok(Message::Delta { nonce: 7, upto, more: false, .. }) = codec::decode(&bytes, MAX_MESSAGE_BYTES)
@@ -66,26 +69,28 @@ impl Liar {
                 }
             }
         }
-        panic!("waited for the answer to a question");
+        panic!("timed out waiting for the anti-entropy response");
     }
 
-    /// Tells these in one piece with something harmless, and returns when that was taken: so all of it was looked at.
+    /// Pushes `forged_records` and a valid marker record in one message, then waits until the
+    /// marker is applied. At that point the node has processed all records of the message.
     async fn is_heard(&mut self, by: &Running, lies: Vec<Record>) {
         let (id, label) = (self.id(), format!("{}", self.life));
-        let labels = BTreeMap::from([("told".to_owned(), label.clone())]);
+        let labels = BTreeMap::from([("marker".to_owned(), label.clone())]);
         let policy = NodePolicy { labels, ..NodePolicy::new(id) };
         let harmless = self.own(Key::NodePolicy(id), Value::NodePolicy(policy), Term::ZERO, later());
         let records = lies.into_iter().chain([harmless]).collect();
         self.tell(by, &Message::Push { records });
-        by.until("the liar is heard", move |core| {
-            core.node(id).is_some_and(|node| node.policy.labels.get("told") == Some(&label))
+        by.until("the marker record is applied", move |core| {
+            core.node(id).is_some_and(|node| node.policy.labels.get("marker") == Some(&label))
         })
         .await;
         (self.life, self.wrote) = (self.life + 1, 0);
     }
 }
 
-/// Later than anything that was written so far in these tests, and not too far ahead.
+/// Returns a timestamp that is later than all earlier writes in these tests, but within the allowed
+/// clock skew.
 fn later() -> Hlc {
     static TOLD: AtomicU64 = AtomicU64::new(0);
     let now = peer_runtime::clock::wall();
@@ -110,8 +115,8 @@ async fn service(on: &Running, replicas: u32) {
 async fn task_of(node: &Running) -> (TaskId, TaskStatus) {
     let id = node.id();
     node.ask(move |core| {
-        let task = core.tasks().into_iter().find(|t| t.task.node == Some(id)).expect("a task here");
-        (task.task.id, task.status.expect("its status"))
+        let task = core.tasks().into_iter().find(|t| t.task.node == Some(id)).expect("the node has a task");
+        (task.task.id, task.status.expect("the task has a status"))
     })
     .await
 }
@@ -120,7 +125,7 @@ async fn task_of(node: &Running) -> (TaskId, TaskStatus) {
 async fn a_certificate_made_with_the_cas_key_under_anothers_id_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (one, two, liar) = a_pair_and_a_liar(dir.path()).await;
-    // As every member, the liar holds the CA's key.
+    // Like every member, the attacker has the CA key.
     let identity: &Identity = &liar.node.identity;
     let ca_key = rcgen::KeyPair::from_pem(&identity.pem().ca_key).unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(&identity.pem().ca, ca_key).unwrap();
@@ -140,14 +145,15 @@ async fn a_certificate_made_with_the_cas_key_under_anothers_id_is_refused() {
     match error {
         ConnectionError::ConnectionClosed(close) => {
             let why = String::from_utf8_lossy(&close.reason).into_owned();
-            assert!(why.contains("another node's key"), "{why}");
+            assert!(why.contains("does not match its key"), "{why}");
         }
         other => panic!("{other:?}"),
     }
-    // It isn't the making that is refused: under the id of its own key it is a member's certificate.
+    // Issuing a certificate is not the problem: it is accepted if its node id is derived from its
+    // own key.
     let own = certs::node_of_key(&rcgen::PublicKeyData::subject_public_key_info(&key));
     let conn = mint(own).call(one.id(), one.agent.addr).await.unwrap();
-    timeout(DEADLINE, conn.accept_uni()).await.expect("a hello").unwrap();
+    timeout(DEADLINE, conn.accept_uni()).await.expect("timed out waiting for the hello stream").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,18 +169,18 @@ async fn under_ones_own_name_nothing_can_be_said_that_is_anothers_to_say() {
     let refused = one.ask(|core| core.cluster().refused_records).await;
 
     let false_fact = peer_model::node::NodeFact { hostname: "elsewhere".into(), nano_cpus: 1, ..fact.clone() };
-    let failed = TaskStatus { phase: TaskPhase::Failed, error: "a lie".into(), ..status.clone() };
+    let failed = TaskStatus { phase: TaskPhase::Failed, error: "forged".into(), ..status.clone() };
     let stopped = peer_model::task::Task { desired: Desired::Shutdown, ..record.clone() };
     let lies = vec![
         liar.own(Key::NodeFact(id), Value::NodeFact(false_fact), Term::ZERO, later()),
         liar.own(Key::TaskStatus(task), Value::TaskStatus(failed), Term::ZERO, later()),
-        // Under the holder's term, and under none.
+        // Forge the assignment once with the leader's term and once without a term.
         liar.own(Key::Task(task), Value::Task(stopped.clone()), term, later()),
         liar.own(Key::Task(task), Value::Task(stopped), Term::ZERO, later()),
     ];
     liar.is_heard(&one, lies).await;
     let after = one.ask(|core| core.cluster().refused_records).await;
-    assert_eq!(after - refused, 4, "each lie is counted");
+    assert_eq!(after - refused, 4, "every forged record must be counted as rejected");
     assert_eq!(one.ask(move |core| core.node(id).unwrap().fact).await, Some(fact));
     let now = one.ask(move |core| core.tasks().into_iter().find(|t| t.task.id == task).unwrap()).await;
     assert_eq!((now.task, now.status), (record, Some(status)));
@@ -186,15 +192,15 @@ async fn a_word_about_anothers_task_is_corrected_by_the_node_that_has_it() {
     let (one, two, mut liar) = a_pair_and_a_liar(dir.path()).await;
     service(&one, 4).await;
     let (task, status) = task_of(&two).await;
-    // As if the task were the liar's own.
-    let own = TaskStatus { node: liar.id(), phase: TaskPhase::Failed, error: "a lie".into(), ..status.clone() };
+    // The status claims that the task runs on the attacker's node.
+    let own = TaskStatus { node: liar.id(), phase: TaskPhase::Failed, error: "forged".into(), ..status.clone() };
     let lie = liar.own(Key::TaskStatus(task), Value::TaskStatus(own), Term::ZERO, later());
     liar.tell(&two, &Message::Push { records: vec![lie.clone()] });
     liar.is_heard(&one, vec![lie]).await;
     let here = two.id();
     for node in [&one, &two] {
-        node.until("its node has the last word", move |core| {
-            let task = core.tasks().into_iter().find(|t| t.task.id == task).expect("it is still assigned");
+        node.until("the assigned node's status wins", move |core| {
+            let task = core.tasks().into_iter().find(|t| t.task.id == task).expect("the task is still assigned");
             task.status.is_some_and(|status| status.node == here && status.phase == TaskPhase::Running)
         })
         .await;
@@ -214,16 +220,17 @@ async fn what_is_made_up_in_a_nodes_name_it_refuses_itself_or_outdoes() {
         stamp: Stamp { term: Term::ZERO, hlc: later(), author: id },
         seq: log.seq(number),
     };
-    // In the log of the life that it lives: nobody but itself writes there.
+    // Forge a record in the log of the node's current generation. The node is the only writer of
+    // that log, so it rejects the record.
     let held = liar.learn(&two).await;
-    let (log, last) = held.into_iter().find(|(log, _)| log.author == id).expect("its log");
+    let (log, last) = held.into_iter().find(|(log, _)| log.author == id).expect("the node has a log");
     liar.tell(&two, &Message::Push { records: vec![forged(log, last + 1)] });
     let (base, upto) = (Digest::from([(log, last)]), Digest::from([(log, u32::MAX)]));
     let records = vec![forged(log, last + 1)];
     liar.tell(&two, &Message::Delta { nonce: 0, scope: Scope::All, base, records, upto, more: false });
     liar.is_heard(&two, Vec::new()).await;
     assert_eq!(two.ask(move |core| core.node(id).unwrap().fact).await, Some(fact.clone()));
-    // Its own writes are numbered as if nothing had been said.
+    // The forged record must not affect the sequence numbers of the node's own writes.
     let update = Request::UpdateNode { id, version: None, availability: Some(Availability::Pause), labels: None };
     let warnings = two.request(update).await.unwrap().warnings;
     assert!(warnings.is_empty(), "{warnings:?}");
@@ -231,7 +238,8 @@ async fn what_is_made_up_in_a_nodes_name_it_refuses_itself_or_outdoes() {
         core.node(id).unwrap().policy.availability == Availability::Pause
     })
     .await;
-    // In a life that may have been: it can't know, and says what is true again.
+    // Forge a record in the log of another generation. The node cannot rule out that this
+    // generation existed, so it overwrites the record with its real description.
     let earlier = Log { author: id, life: log.life.wrapping_add(1) };
     for node in [&one, &two] {
         liar.tell(node, &Message::Push { records: vec![forged(earlier, 1)] });
@@ -239,19 +247,21 @@ async fn what_is_made_up_in_a_nodes_name_it_refuses_itself_or_outdoes() {
     liar.is_heard(&one, Vec::new()).await;
     for node in [&one, &two] {
         let fact = fact.clone();
-        node.until("the node's own word stands", move |core| core.node(id).unwrap().fact.as_ref() == Some(&fact)).await;
+        node.until("the node's real description wins", move |core| core.node(id).unwrap().fact.as_ref() == Some(&fact))
+            .await;
     }
 }
 
-/// "You hold all of that node's log, up to the last number there is": what keeps the node's writes from the one who believes it (docs/threat-model.md)
-/// does no more than that, and no longer than the node's life.
+/// The attacker claims that the receiver has another node's log up to the maximum sequence number.
+/// This known attack makes the receiver ignore that node's writes. It must have no other effect,
+/// and it must end when that node restarts and begins a new log.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_claim_beyond_all_bounds_ends_with_the_life_that_it_is_about() {
     let dir = tempfile::tempdir().unwrap();
     let (one, two, mut liar) = a_pair_and_a_liar(dir.path()).await;
     let id = two.id();
     let held = liar.learn(&one).await;
-    let (log, last) = held.into_iter().find(|(log, _)| log.author == id).expect("its log");
+    let (log, last) = held.into_iter().find(|(log, _)| log.author == id).expect("the node has a log");
     for base in [last, u32::MAX, u32::MAX] {
         let (base, upto) = (Digest::from([(log, base)]), Digest::from([(log, u32::MAX)]));
         let claim = Message::Delta { nonce: 0, scope: Scope::All, base, records: Vec::new(), upto, more: false };
@@ -280,9 +290,11 @@ async fn who_is_said_to_be_dead_says_that_he_lives() {
         liar.tell(&one, &Message::Members { members: vec![dead], reply: false });
     }
     liar.is_heard(&one, Vec::new()).await;
-    one.until("the accused is alive", move |core| core.node(id).is_some_and(|node| node.liveness == Liveness::Alive))
-        .await;
-    one.until("its task is where it was", move |core| {
+    one.until("the node that was reported down is alive", move |core| {
+        core.node(id).is_some_and(|node| node.liveness == Liveness::Alive)
+    })
+    .await;
+    one.until("the task is still assigned to the same node", move |core| {
         core.tasks().into_iter().any(|t| t.task.id == task && t.task.node == Some(id) && t.task.desired.is_live())
     })
     .await;

@@ -1,5 +1,7 @@
-//! The security trial (docs/threat-model.md): each test is an attempt on real agents over real QUIC and real sockets, or on their
-//! processes, and shows what becomes of it and that whoever is honest is served meanwhile.
+//! Security tests for the threat model.
+//!
+//! Each test attacks real agents over QUIC, over sockets or through their processes. It checks the
+//! outcome of the attack, and that legitimate clients are still served.
 #![cfg(target_os = "linux")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 

@@ -1,5 +1,5 @@
-//! Names that would lead out of where they belong. A bind mount names a path of the node and may: it is by design as strong as in
-//! Docker (docs/threat-model.md).
+//! Path traversal tests for names. Bind mounts are exempt by design: as in Docker, they can refer
+//! to any path on the node.
 
 use crate::agents::{command, spawn};
 use serde_json::{Value, json};
@@ -57,16 +57,16 @@ async fn no_name_leads_anywhere() {
         let (status, text) = post(socket, "/services/create", &as_file(target));
         assert!(status == 400 && text.contains(".."), "{target}: {status} {text}");
     }
-    // Elsewhere within the container is what Docker allows.
+    // Docker allows an absolute target inside the container.
     assert_eq!(post(socket, "/services/create", &as_file("/etc/app/key")).0, 201);
     let bind = service("binds", json!({"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}));
-    assert_eq!(post(socket, "/services/create", &bind).0, 201, "a bind may name any path, as in Docker");
+    assert_eq!(post(socket, "/services/create", &bind).0, 201, "a bind mount may use any path, as in Docker");
     for stack in ["../x", "a/b", ".."] {
         let (done, text) = agent.peer(&["stack", "ps", stack]);
         assert!(!done && text.contains("invalid value"), "{stack}: {text}");
     }
     for client in ["../x", "a/b", "a.b"] {
         let (done, text) = agent.peer(&["cert", "issue", "--client", client, "--out", "certs"]);
-        assert!(!done && text.contains("no client's name"), "{client}: {text}");
+        assert!(!done && text.contains("not a valid client name"), "{client}: {text}");
     }
 }

@@ -1,4 +1,5 @@
-//! What another user of the machine finds of an agent's process: its socket, its files, its arguments, its memory.
+//! Tests that other local users cannot get secrets or access from an agent's socket, files,
+//! arguments or memory.
 
 use crate::agents::{Process, command, spawn};
 use crate::net_support::DEADLINE;
@@ -12,24 +13,25 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// By convention nobody's.
+/// The conventional uid and gid of the unprivileged account.
 const NOBODY: u32 = 65_534;
 
 fn is_root() -> bool {
     rustix::process::geteuid().is_root() || {
-        println!("SKIPPED: only root can be another user");
+        println!("SKIPPED: switching to another user requires root");
         false
     }
 }
 
-/// A directory that everybody may look into, so that what is tried is the files in it.
+/// Creates a world-readable directory, so that tests check the permissions of the files inside it.
 fn open_dir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
     dir
 }
 
-/// The binary where everybody may run it: a checkout may lie in somebody's home.
+/// Copies the binary to `dir` so that any user can run it. The checkout may be in a private home
+/// directory.
 fn binary(dir: &Path) -> std::path::PathBuf {
     let copy = dir.join("peer");
     std::fs::copy(env!("CARGO_BIN_EXE_peer"), &copy).unwrap();
@@ -51,10 +53,11 @@ async fn the_socket_and_the_data_are_closed_to_other_users() {
         (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     };
     let (done, text) = asks(NOBODY, NOBODY);
-    assert!(!done && text.contains("not allowed to speak to the agent"), "{text}");
+    assert!(!done && text.contains("permission denied while connecting to the agent"), "{text}");
     let socket = std::fs::metadata(&agent.socket).unwrap();
     assert_eq!((socket.uid(), socket.permissions().mode() & 0o777), (0, 0o660));
-    // It was the mode that kept it out: in the socket's group the same user gets in.
+    // The same user has access as a member of the socket's group, so the file mode caused the
+    // rejection.
     let (done, text) = asks(NOBODY, socket.gid());
     assert!(done && text.contains("node1"), "{text}");
 
@@ -81,7 +84,7 @@ async fn a_token_on_the_command_line_is_gone_from_there_when_the_agent_runs() {
         assert_eq!(agent.get("/peer/status")["Cluster"]["ID"], first.get("/peer/status")["Cluster"]["ID"]);
         let arguments = std::fs::read_to_string(agent.proc("cmdline")).unwrap();
         assert!(!arguments.contains(secret) && !arguments.contains("--token"), "{arguments}");
-        // The rest is as it was.
+        // The other arguments are unchanged.
         assert!(
             arguments.contains("--label\0zone=east") && arguments.contains(&format!("--join\0{at}")),
             "{arguments}"
@@ -94,7 +97,7 @@ async fn a_token_on_the_command_line_is_gone_from_there_when_the_agent_runs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_an_agent_says_where_it_is_written_down_lets_nobody_in() {
     let dir = tempfile::tempdir().unwrap();
-    let said = dir.path().join("said");
+    let said = dir.path().join("output.log");
     let page = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap();
     let mut command = command(dir.path(), 1, &["--dashboard", &page.to_string()]);
     let log = std::fs::File::create(&said).unwrap();
@@ -108,7 +111,7 @@ async fn what_an_agent_says_where_it_is_written_down_lets_nobody_in() {
         if text.contains("peer token") {
             break text;
         }
-        assert!(Instant::now() < deadline, "it says how to add a node: {text}");
+        assert!(Instant::now() < deadline, "timed out waiting for the instructions to add a node: {text}");
         std::thread::sleep(Duration::from_millis(10));
     };
     for secret in [token.rsplit('-').next().unwrap(), link.split("token=").nth(1).unwrap()] {
@@ -116,9 +119,9 @@ async fn what_an_agent_says_where_it_is_written_down_lets_nobody_in() {
     }
 }
 
-/// How a process ends whose core would be dumped if it could.
+/// Runs a command that must be killed by a signal. Returns whether it dumped core.
 fn core_of(mut command: Command) -> bool {
-    // Of the directory it runs in.
+    // Any core file is written to the command's working directory.
     let status = command.status().unwrap();
     assert!(status.signal().is_some(), "{status}");
     status.core_dumped()
@@ -142,9 +145,9 @@ async fn an_agent_leaves_no_core_dump_and_is_not_to_be_looked_into() {
         }
         command
     };
-    // What the machine does with others.
+    // For comparison, report whether this machine dumps core for an ordinary process.
     let others = core_of(shell("ulimit -c unlimited; kill -ABRT $$"));
-    println!("another process's core is dumped here: {others}");
+    println!("an ordinary process dumps core on this machine: {others}");
 
     let words = command(&home, 1, &["--dashboard", "none"]);
     let words: Vec<String> = words.get_args().map(|arg| arg.to_string_lossy().into_owned()).collect();
@@ -155,12 +158,15 @@ async fn an_agent_leaves_no_core_dump_and_is_not_to_be_looked_into() {
     let limits = std::fs::read_to_string(agent.proc("limits")).unwrap();
     let core = limits.lines().find(|line| line.starts_with("Max core file size")).unwrap();
     assert!(core.split_whitespace().filter(|word| *word == "0").count() == 2, "{core}");
-    // The kernel gives what tells of such a process's memory to root alone.
+    // The kernel makes root the owner of the `/proc` files of a non-dumpable process.
     assert_eq!(std::fs::metadata(agent.proc("environ")).unwrap().uid(), 0);
     if as_nobody {
         let mut look = Command::new("cat");
         look.arg(agent.proc("environ")).uid(NOBODY).gid(NOBODY);
-        assert!(!look.output().unwrap().status.success(), "its own user can't look into it");
+        assert!(
+            !look.output().unwrap().status.success(),
+            "the agent's own user must not be able to read its environment"
+        );
     }
     rustix::process::kill_process(rustix::process::Pid::from_child(&agent.child), rustix::process::Signal::ABORT)
         .unwrap();
@@ -170,7 +176,7 @@ async fn an_agent_leaves_no_core_dump_and_is_not_to_be_looked_into() {
             Some(status) => break status,
             None => std::thread::sleep(Duration::from_millis(10)),
         }
-        assert!(Instant::now() < deadline, "it ends");
+        assert!(Instant::now() < deadline, "timed out waiting for the agent to exit");
     };
     assert!(status.signal().is_some() && !status.core_dumped(), "{status}");
 }
@@ -204,7 +210,7 @@ async fn no_secret_is_in_the_metrics_or_on_the_page() {
     post(&agent, "/services/create", &spec);
     let deadline = Instant::now() + DEADLINE;
     while agent.get("/services?status=true")[0]["ServiceStatus"]["RunningTasks"] != 1 {
-        assert!(Instant::now() < deadline, "the task runs");
+        assert!(Instant::now() < deadline, "timed out waiting for the task to run");
         std::thread::sleep(Duration::from_millis(20));
     }
     let token = agent.get("/peer/token")["Token"].as_str().unwrap().to_owned();
@@ -218,12 +224,12 @@ async fn no_secret_is_in_the_metrics_or_on_the_page() {
         link.split("token=").nth(1).unwrap(),
         key.lines().nth(1).unwrap(),
     ];
-    for path in ["/metrics", "/live", "/history/web", "/logs/web", "/network", "/page.js", "/"] {
+    for path in ["/metrics", "/stream", "/history/web", "/logs/web", "/network", "/page.js", "/"] {
         let mut stream = TcpStream::connect(page).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {page}\r\nConnection: close\r\n\r\n").unwrap();
         let mut answer = Vec::new();
-        // A stream without end is read for as long as the timeout.
+        // An endless stream is read until the read timeout expires.
         let _ = stream.read_to_end(&mut answer);
         let answer = String::from_utf8_lossy(&answer);
         assert!(answer.starts_with("HTTP/1.1 "), "{path}: {answer}");

@@ -1,4 +1,4 @@
-//! With the certificate of a node that was removed, or of another cluster.
+//! Connection attempts with the certificate of a removed node or of another cluster's member.
 
 use crate::agents::{pair, start, without_a_core};
 use crate::net_support::{Rogue, closed};
@@ -13,7 +13,7 @@ use peer_runtime::clock::wall;
 use quinn::ConnectionError;
 use std::net::SocketAddr;
 
-/// Whom TLS itself turns away.
+/// Asserts that the node rejects `identity` during the TLS handshake.
 async fn is_refused(identity: &Identity, node: NodeId, addr: SocketAddr) {
     let error = match Rogue::new(Some(identity), b"peer/1").call(node, addr).await {
         Ok(conn) => closed(&conn).await,
@@ -29,7 +29,7 @@ async fn a_removed_nodes_certificate_opens_no_door_anywhere_nor_after_a_restart(
     let joined = one.joined_with(&one.token().await).await.unwrap();
     let mut gone = without_a_core(joined.identity.clone());
     let id = gone.id();
-    // It says something of itself, so that there is something to remove.
+    // Publish a record about the node, so that the cluster has a node to remove.
     let record = Record {
         key: Key::NodePolicy(id),
         value: Some(Value::NodePolicy(NodePolicy::new(id))),
@@ -43,12 +43,12 @@ async fn a_removed_nodes_certificate_opens_no_door_anywhere_nor_after_a_restart(
     one.request(removed).await.unwrap();
     gone.link_lost(one.id()).await;
     for node in [&one, &two] {
-        node.until("it knows of the removal", move |core| core.is_removed(id)).await;
+        node.until("the removal has replicated", move |core| core.is_removed(id)).await;
         is_refused(&joined.identity, node.id(), node.agent.addr).await;
     }
     let two = two.again().await;
     is_refused(&joined.identity, two.id(), two.agent.addr).await;
-    // Nor does anybody call it.
+    // The restarted node does not connect to the removed node either.
     assert!(!gone.net.is_connected(two.id()));
 }
 

@@ -1,4 +1,4 @@
-//! What was recorded on the way, sent again; and what a member said, said twice.
+//! Replay attacks: recorded datagrams that are sent again, and messages that a member repeats.
 
 use crate::agents::{Running, pair, without_a_core};
 use crate::net_support::{DEADLINE, founder, loopback, member_of, start, until};
@@ -12,10 +12,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use tokio::net::UdpSocket;
 
-/// Somebody on the way, who passes everything on and keeps what goes one way.
+/// A man-in-the-middle UDP proxy. It forwards all datagrams and records those from the client to
+/// the server.
 struct OnTheWay {
     addr: SocketAddr,
-    /// The side that the server sees.
+    /// The socket that faces the server.
     upstream: Arc<UdpSocket>,
     recorded: Arc<Mutex<Vec<Vec<u8>>>>,
 }
@@ -56,15 +57,16 @@ async fn recorded_datagrams_of_a_connection_say_nothing_a_second_time() {
     b.net.send(b_to(&a), way.addr, b"in a datagram".to_vec(), true);
     assert_eq!(a.text_from(&b).await, "in a datagram");
     let recorded = way.recorded.lock().unwrap().clone();
-    assert!(recorded.len() >= 4, "a handshake and two messages were recorded");
-    // From where they came and from elsewhere, in their order and in the other.
+    assert!(recorded.len() >= 4, "expected a recorded handshake and two messages");
+    // Replay from the original address and from another one, in both forward and reverse order.
     let elsewhere = UdpSocket::bind(loopback()).await.unwrap();
     for socket in [&*way.upstream, &elsewhere] {
         for datagram in recorded.iter().chain(recorded.iter().rev()) {
             socket.send_to(datagram, a.addr).await.unwrap();
         }
     }
-    // Nothing was heard twice, nobody seems to have a second connection, and the first one lives.
+    // No message is delivered twice, no second connection appears, and the original connection
+    // still works.
     loop {
         friend.send(&a, "still there", false);
         let (from, text) = a.message().await;
@@ -83,7 +85,7 @@ async fn recorded_datagrams_of_a_connection_say_nothing_a_second_time() {
             }
         }
     });
-    assert_eq!(wait.await.expect("a message"), b"new");
+    assert_eq!(wait.await.expect("timed out waiting for the message"), b"new");
 }
 
 fn b_to(a: &crate::net_support::Node) -> NodeId {
@@ -136,22 +138,24 @@ async fn a_message_that_is_said_again_undoes_nothing_that_came_after_it() {
     let first = Message::Push { records: vec![policy(id, member.id(), 1, Availability::Drain, hlc)] };
     let tell = |message: &Message| member.net.send(one.id(), one.agent.addr, codec::encode(message), false);
     tell(&first);
-    one.until("it is taken", move |core| core.node(id).unwrap().policy.availability == Availability::Drain).await;
+    one.until("the record is applied", move |core| core.node(id).unwrap().policy.availability == Availability::Drain)
+        .await;
     let update = Request::UpdateNode { id, version: None, availability: Some(Availability::Active), labels: None };
     one.request(update).await.unwrap();
     let records = one.ask(|core| core.cluster().records).await;
     for _ in 0..20 {
         tell(&first);
     }
-    // The same behind something new, of which is known that it was heard.
+    // Send the old record again with a new marker record. Once the marker is applied, the replay
+    // has been processed.
     let marker = policy(member.id(), member.id(), 2, Availability::Pause, Hlc(hlc.0 + 1));
     tell(&Message::Push { records: vec![policy(id, member.id(), 1, Availability::Drain, hlc), marker] });
     let other = member.id();
-    one.until("the rest is heard", move |core| {
+    one.until("the marker record is applied", move |core| {
         core.node(other).is_some_and(|n| n.policy.availability == Availability::Pause)
     })
     .await;
     assert_eq!(availability(id, &one).await, Availability::Active);
     assert_eq!(one.ask(|core| core.cluster().records).await, records + 1);
-    until("the links live", || member.net.is_connected(one.id())).await;
+    until("the member is connected", || member.net.is_connected(one.id())).await;
 }

@@ -1,4 +1,4 @@
-//! A command-line tool against real agents of this process over the built-in engine.
+//! Test harness that runs a CLI against in-process agents with the built-in engine.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use peer_core::Core;
@@ -12,10 +12,11 @@ use tokio::time::Instant;
 
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
+/// A demo cluster and the CLI program under test.
 pub struct Tools {
     program: &'static str,
     pub demo: Demo,
-    /// Where it runs, and what it takes for its user's settings.
+    /// The CLI's working directory, also used as `DOCKER_CONFIG`.
     pub dir: tempfile::TempDir,
 }
 
@@ -30,7 +31,7 @@ impl Tools {
         std::fs::write(self.dir.path().join(name), content).unwrap();
     }
 
-    /// `program` at one of the nodes, in words between spaces.
+    /// Builds a command that runs `program` against the given node. `args` is split at spaces.
     pub fn command_of(&self, program: &str, node: usize, args: &str) -> Command {
         let mut command = Command::new(program);
         command.env("DOCKER_CONFIG", self.dir.path()).env_remove("DOCKER_CONTEXT").env_remove("DOCKER_HOST");
@@ -41,10 +42,10 @@ impl Tools {
 
     pub async fn output(&self, node: usize, args: &str) -> Output {
         let running = self.command_of(self.program, node, args).output();
-        tokio::time::timeout(PATIENCE, running).await.unwrap_or_else(|_| panic!("{args} hangs")).unwrap()
+        tokio::time::timeout(PATIENCE, running).await.unwrap_or_else(|_| panic!("{args} timed out")).unwrap()
     }
 
-    /// Whether it succeeded, its standard output and its standard error.
+    /// Runs the CLI and returns whether it succeeded, its standard output and its standard error.
     pub async fn said(&self, node: usize, args: &str) -> (bool, String, String) {
         let output = self.output(node, args).await;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -53,14 +54,14 @@ impl Tools {
         (output.status.success(), out, err)
     }
 
-    /// Its standard output; it must succeed.
+    /// Runs the CLI, asserts that it succeeds and returns its standard output.
     pub async fn run(&self, node: usize, args: &str) -> String {
         let (success, out, err) = self.said(node, args).await;
         assert!(success, "{args}: {out}{err}");
         out
     }
 
-    /// Its standard error; it must fail.
+    /// Runs the CLI, asserts that it fails and returns its standard error.
     pub async fn refused(&self, node: usize, args: &str) -> String {
         let (success, out, err) = self.said(node, args).await;
         assert!(!success, "{args} should fail: {out}");
@@ -71,7 +72,7 @@ impl Tools {
         self.demo.agent(node).unwrap().handle.query(question).await.unwrap()
     }
 
-    /// The running tasks of the service, once there are as many as wanted.
+    /// Waits until the service has exactly `count` live tasks, all running, and returns them.
     pub async fn running(&self, service: &'static str, count: usize) -> Vec<TaskView> {
         let deadline = Instant::now() + PATIENCE;
         loop {

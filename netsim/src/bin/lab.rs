@@ -1,4 +1,4 @@
-//! See `netsim::lab::cli`.
+//! Entry point of the `lab` program. The commands are in `netsim::lab::cli`.
 
 use clap::Parser;
 use netsim::lab::cli::{Cli, run};
@@ -7,7 +7,7 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     match run(Cli::parse()) {
         Ok(()) => ExitCode::SUCCESS,
-        // What went wrong and why, without a backtrace whatever the environment says.
+        // Print the error and its causes, but never a backtrace, even if `RUST_BACKTRACE` is set.
         Err(error) => {
             eprintln!("error: {error:#}");
             ExitCode::FAILURE

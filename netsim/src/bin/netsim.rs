@@ -1,4 +1,4 @@
-//! The simulator's command line. See docs/netsim.md.
+//! Command line of the simulator, the model checker and the lab.
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
@@ -20,8 +20,32 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Text at the end of `netsim --help`.
+const OVERVIEW: &str = "\
+Plans:
+  A plan describes one run: the cluster size, the operator requests and the faults.
+  PLAN is either a seed (a number), from which a plan is generated, or the path of a TOML plan
+  file such as those in netsim/seeds/. The same plan always produces the same run.
+
+Profiles (--profile) select the faults of a generated plan:
+  calm    no faults
+  one     one kind of fault, repeated
+  swarm   a random subset of the fault kinds (\"swarm testing\", unrelated to Docker Swarm)
+  storm   all fault kinds except disk rollback
+  rewind  disks restored from old snapshots, plus a few other fault kinds
+  all     each of the above (sweep only)
+
+Examples:
+  netsim sweep --seeds 1..100      Run seeds 1 to 99 (B of A..B is excluded)
+  netsim replay 42                 Print the event log of seed 42
+  netsim shrink 42 --runs 400 --out small.toml
+                                   Minimize a failing plan in at most 400 runs and save it
+  netsim model --restarts 1        Model-check the lease with at most one node restart
+
+A simulated run has failed only if it prints VIOLATION, followed by the id of the invariant.";
+
 #[derive(Parser)]
-#[command(name = "netsim", about = "Whole clusters of peer on virtual time, from one seed")]
+#[command(name = "netsim", about = "Deterministic cluster simulator for peer", after_help = OVERVIEW)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -29,142 +53,175 @@ struct Cli {
 
 #[derive(clap::Args, Clone)]
 struct What {
-    /// Of what is drawn from a seed, as the next two; a plan file has its own. `all` is for sweeps
+    /// Which faults a plan generated from a seed contains
+    ///
+    /// calm:   no faults
+    /// one:    one kind of fault, repeated
+    /// swarm:  a random subset of the fault kinds
+    /// storm:  all fault kinds except disk rollback
+    /// rewind: disks restored from old snapshots, plus a few other fault kinds
+    /// all:    each of the above (sweep only)
+    ///
+    /// A plan file overrides --profile, --nodes and --secs.
+    #[arg(verbatim_doc_comment)]
     #[arg(long, default_value = "swarm", value_parser = ["calm", "one", "swarm", "storm", "rewind", "all"])]
     profile: String,
+    /// Number of nodes at the start of the run
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=MAX_NODES as u64))]
     nodes: u64,
-    /// Simulated seconds with faults; what follows until the cluster has settled comes on top
+    /// Simulated seconds during which faults occur; the run then continues until the cluster
+    /// converges
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u64).range(1..=MAX_SECS))]
     secs: u64,
-    /// A known bug to plant (needs the feature `plant`)
-    #[arg(long)]
+    /// Inject the known bug with this name (requires `--features inject-bugs`)
+    #[arg(long, value_name = "BUG")]
     plant: Option<String>,
 }
 
 #[derive(clap::Args)]
 struct Sweep {
-    /// A..B
-    #[arg(long, required_unless_present = "commit")]
+    /// Seeds to run, from A up to but not including B
+    #[arg(long, value_name = "A..B", required_unless_present = "commit")]
     seeds: Option<String>,
-    /// A commit's whole hash: a slice of seeds that is its own, 500 long
+    /// Run 500 seeds derived from this full Git commit hash
     #[arg(long, conflicts_with = "seeds")]
     commit: Option<String>,
     #[command(flatten)]
     what: What,
+    /// Number of threads
     #[arg(long, default_value_t = 1)]
     jobs: usize,
-    /// Begins no run after so many CPU-seconds
+    /// Start no new run after this many CPU seconds
     #[arg(long)]
     cpu_secs: Option<f64>,
-    /// Runs every n-th seed twice and compares
-    #[arg(long, default_value_t = 50)]
+    /// Run every Nth seed twice to check determinism; 0 disables the check
+    #[arg(long, value_name = "N", default_value_t = 50)]
     twice: u64,
-    /// Ends after this many failing seeds
+    /// Stop after this many failed runs
     #[arg(long, default_value_t = 10)]
     failures: u64,
-    /// Fails only if more runs than this broke a law: a change that breaks one breaks it in many, and what one in
-    /// thousands breaks is hardly that change's doing
+    /// Exit successfully if at most this many runs violate an invariant
+    ///
+    /// A regression usually fails many runs. One failure in thousands is probably an older bug.
     #[arg(long, default_value_t = 0)]
     rare: u64,
-    /// Fails if a probe was never hit
+    /// Fail if a coverage probe (a named rare code path) was not reached in any run
     #[arg(long)]
     probes: bool,
 }
 
 #[derive(Subcommand)]
 enum Command {
-    /// One seed, with its figures
+    /// Run one seed and print a one-line summary
     Run {
+        /// Seed from which the plan is generated
         seed: u64,
         #[command(flatten)]
         what: What,
     },
-    /// Many seeds
+    /// Run many seeds and print statistics and coverage
     Sweep(Sweep),
-    /// The story of a seed or of a plan file
+    /// Run a seed or a plan file and print its event log
     Replay {
-        /// A seed or a file
+        /// A seed, or the path of a TOML plan file
         plan: String,
         #[command(flatten)]
         what: What,
-        /// Single requests too
+        /// Also print each record write and each failed client request
         #[arg(long)]
         verbose: bool,
     },
-    /// The smallest plan that breaks the same law
+    /// Reduce a failing plan to a small one that violates the same invariant
     Shrink {
+        /// A seed, or the path of a TOML plan file
         plan: String,
         #[command(flatten)]
         what: What,
+        /// Write the reduced plan to this file instead of standard output
         #[arg(long)]
         out: Option<PathBuf>,
+        /// Maximum number of simulator runs to spend on the search
         #[arg(long, default_value_t = 400)]
         runs: usize,
     },
-    /// The plan of a seed, as TOML; or the run as a picture
+    /// Print a plan as TOML, or draw its run as an HTML timeline
     Show {
+        /// A seed, or the path of a TOML plan file
         plan: String,
         #[command(flatten)]
         what: What,
-        /// Writes a space-time picture of the run, one file that needs nothing else
+        /// Run the plan and write its timeline to this self-contained HTML file
         #[arg(long)]
         html: Option<PathBuf>,
     },
-    /// Plants each known bug and tells in how many seeds it is caught (needs the feature `plant`)
+    /// Inject each known bug and report how many seeds detect it (requires `--features inject-bugs`)
     Planted {
-        /// This one alone
+        /// Inject only the bug with this name
         #[arg(long)]
         bug: Option<String>,
-        /// Of each profile
+        /// Number of seeds to run for each profile; if none detects the bug, seeds up to 200 are
+        /// tried
         #[arg(long, default_value_t = 20)]
         seeds: u64,
+        /// Number of child processes
         #[arg(long, default_value_t = 2)]
         jobs: usize,
     },
-    /// The lease's own code in every order of events that a bound allows
+    /// Model-check the lease protocol: explore every order of events within a bound
     Model(netsim::model::cli::Cli),
-    /// Figures of big clusters, as a table
+    /// Benchmark large simulated clusters and print a table
     Scale {
-        /// Sizes of clusters, each with rows of its own if it is to have others: 100,3000:rest+update
+        /// Cluster sizes, each optionally with its own rows, for example 100,3000:idle+update
         #[arg(long, value_delimiter = ',', default_value = "100,1000")]
         nodes: Vec<scale::Size>,
-        /// Only these: rest, update, detect, peace, stalls, halves, holder, place
-        #[arg(long, value_delimiter = ',')]
+        /// Measure only these rows (default: all)
+        ///
+        /// idle:            traffic of an idle cluster
+        /// update:          time for a write to reach every node
+        /// detect:          time to detect a crashed node
+        /// false-positives: healthy nodes that are marked down
+        /// stalls:          effect of short process pauses
+        /// partition:       recovery after a split into two halves
+        /// failover:        time to replace a crashed leader
+        /// schedule:        time to schedule 50 tasks per node
+        #[arg(long, verbatim_doc_comment, value_delimiter = ',')]
         rows: Vec<String>,
+        /// Seed for all random choices
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Node-hours without a crash at each loss
+        /// Node-hours to simulate for the false-positives row, at each loss rate
         #[arg(long, default_value_t = 20.0)]
         hours: f64,
+        /// Number of crashes for the detect row, and of pauses for the stalls row
         #[arg(long, default_value_t = 20)]
         crashes: usize,
-        /// Crashes of the lease holder
+        /// Number of leader crashes for the failover row
         #[arg(long, default_value_t = 20)]
         holders: usize,
-        /// Packets lost, in permille, for crashes and peace
+        /// Packet loss rates in permille, for the detect and false-positives rows
         #[arg(long, value_delimiter = ',', default_value = "0,10,50,100")]
         losses: Vec<u32>,
+        /// Print JSON instead of a Markdown table
         #[arg(long)]
         json: bool,
     },
-    /// Real nodes on this machine, and chaos on them
+    /// Run real nodes on this machine and inject faults into them
     Lab(netsim::lab::cli::Cli),
 }
 
 #[cfg(feature = "inject-bugs")]
-fn plant(name: &str) -> Result<()> {
+fn inject_bug(name: &str) -> Result<()> {
     let bug = peer_model::injected_bugs::Bug::ALL
         .iter()
         .find(|b| b.name() == name)
-        .with_context(|| format!("no bug {name:?}"))?;
+        .with_context(|| format!("unknown bug name {name:?}"))?;
     peer_model::injected_bugs::plant(Some(*bug));
     Ok(())
 }
 
 #[cfg(not(feature = "inject-bugs"))]
-fn plant(name: &str) -> Result<()> {
-    bail!("to plant {name} build with --features inject-bugs")
+fn inject_bug(name: &str) -> Result<()> {
+    bail!("cannot inject {name}: rebuild netsim with `--features inject-bugs`")
 }
 
 fn plan_of(text: &str, what: &What) -> Result<Plan> {
@@ -172,17 +229,19 @@ fn plan_of(text: &str, what: &What) -> Result<Plan> {
         return drawn(seed, what);
     }
     if let Some(name) = &what.plant {
-        plant(name)?;
+        inject_bug(name)?;
     }
     let read = || -> Result<Plan> { Ok(Plan::parse(&std::io::read_to_string(std::fs::File::open(text)?)?)?) };
-    read().with_context(|| format!("neither a seed nor a plan that can be read: {text}"))
+    read().with_context(|| format!("{text} is neither a seed nor a readable plan file"))
 }
 
 fn drawn(seed: u64, what: &What) -> Result<Plan> {
     if let Some(name) = &what.plant {
-        plant(name)?;
+        inject_bug(name)?;
     }
-    let Some(profile) = Profile::parse(&what.profile) else { bail!("one seed has one profile, not {}", what.profile) };
+    let Some(profile) = Profile::parse(&what.profile) else {
+        bail!("--profile {} only works with `netsim sweep`: choose a single profile", what.profile)
+    };
     Ok(chaos::draw(seed, profile, Size { nodes: what.nodes as usize, secs: what.secs }))
 }
 
@@ -190,13 +249,13 @@ fn verdict(outcome: &Outcome) -> String {
     match &outcome.violation {
         Some(v) => format!("VIOLATION {} at {:.6} s: {}", v.law, v.at_us as f64 / 1e6, v.text),
         None => format!(
-            "ok: settled {} s after the faults; {} events, {} requests ({} failed), {} messages",
+            "ok: converged {} s after the faults ended; {} events, {} client requests served, {} unserved (allowed), {} messages",
             outcome.settle_secs, outcome.events, outcome.requests, outcome.failed_requests, outcome.messages
         ),
     }
 }
 
-/// Who reads our output may have seen enough (`| head`).
+/// Installs a panic hook that exits quietly when stdout is closed, as with `netsim ... | head`.
 fn end_with_the_reader() {
     let tell = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -209,7 +268,8 @@ fn end_with_the_reader() {
 
 fn main() -> Result<()> {
     end_with_the_reader();
-    // A violation is told by its text; the place of a panic in a core is told by the hook.
+    // The panic hook prints the location of a panic in a core. The violation contains only its
+    // message.
     match Cli::parse().command {
         Command::Run { seed, what } => {
             let outcome = run(&drawn(seed, &what)?, Tell::Nothing);
@@ -227,8 +287,8 @@ fn main() -> Result<()> {
         Command::Shrink { plan, what, out, runs } => {
             let plan = plan_of(&plan, &what)?;
             let first = run(&plan, Tell::Nothing);
-            let Some(broken) = first.violation else { bail!("this plan breaks nothing") };
-            // Not found out after minutes of work.
+            let Some(broken) = first.violation else { bail!("nothing to shrink: this plan violates no invariant") };
+            // Create the file first, so that a bad path fails before minutes of work.
             let out =
                 out.map(|path| std::fs::File::create(&path).with_context(|| path.display().to_string())).transpose()?;
             let mut tell = |p: &Plan| {
@@ -247,7 +307,7 @@ fn main() -> Result<()> {
         }
         Command::Model(model) => {
             if let Some(name) = &model.plant {
-                plant(name)?;
+                inject_bug(name)?;
             }
             finish(netsim::model::cli::run(&model)?)
         }
@@ -255,7 +315,7 @@ fn main() -> Result<()> {
             measure(&nodes, &scale::Options { seed, rows, hours, crashes, holders, losses }, json)
         }
         Command::Planted { bug: Some(bug), seeds, .. } => {
-            plant(&bug)?;
+            inject_bug(&bug)?;
             let rates = Rates::measure(seeds);
             println!("{bug}: {rates}");
             finish(rates.is_caught())
@@ -281,7 +341,7 @@ fn main() -> Result<()> {
 fn measure(sizes: &[scale::Size], options: &scale::Options, json: bool) -> Result<()> {
     let mut rows = sizes.iter().flat_map(|size| &size.rows).chain(&options.rows);
     if let Some(row) = rows.find(|row| !scale::ROWS.contains(&row.as_str())) {
-        bail!("no row {row:?}; there are {}", scale::ROWS.join(", "));
+        bail!("unknown row {row:?}; valid rows: {}", scale::ROWS.join(", "));
     }
     let mut all = Vec::new();
     for scale::Size { nodes, rows } in sizes {
@@ -291,11 +351,11 @@ fn measure(sizes: &[scale::Size], options: &scale::Options, json: bool) -> Resul
         let mut tell = |f: &scale::Figure| {
             eprintln!("{:>7.1} CPU-s  {} nodes, {}: {}", cpu_seconds() - began, f.nodes, f.row, f.text);
         };
-        if options.rows.is_empty() || options.rows.iter().any(|row| row != "place") {
+        if options.rows.is_empty() || options.rows.iter().any(|row| row != "schedule") {
             all.extend(scale::measure(*nodes, options, &mut tell));
         }
-        if options.rows.is_empty() || options.rows.iter().any(|row| row == "place") {
-            let figure = scale::place(*nodes, cpu_seconds).context("a core does not boot")?;
+        if options.rows.is_empty() || options.rows.iter().any(|row| row == "schedule") {
+            let figure = scale::place(*nodes, cpu_seconds).context("scheduler benchmark: a core failed to boot")?;
             tell(&figure);
             all.push(figure);
         }
@@ -308,18 +368,22 @@ fn measure(sizes: &[scale::Size], options: &scale::Options, json: bool) -> Resul
     finish(all.iter().all(|figure| figure.row != "VIOLATION"))
 }
 
-/// Some of the lease's are left to the model check (`netsim model`, `planted_model.rs`), one to the lease's own tests. Not
-/// insisting is left to the core's: what it costs takes a coincidence that no seed meets (docs/netsim.md).
+/// Returns the injected bugs that the simulator is expected to detect.
+///
+/// The model checker (`netsim model`) covers some lease bugs, and the lease's unit tests cover one
+/// more. The core's unit tests cover the bug in which a node does not republish a deleted task
+/// status, because no known seed triggers it.
 fn sought() -> impl Iterator<Item = peer_model::injected_bugs::Bug> {
     use peer_model::injected_bugs::Bug::{NoDoubt, NoInsisting};
     let elsewhere = |bug| netsim::model::hunt::is_the_model_checks(bug) || matches!(bug, NoDoubt | NoInsisting);
     peer_model::injected_bugs::Bug::ALL.iter().copied().filter(move |bug| !elsewhere(*bug))
 }
 
-/// A planted bug is the whole process's, so each gets one of its own.
+/// Measures the detection rate of each bug in a child process, because an injected bug is
+/// process-wide.
 fn planted(seeds: u64, jobs: usize) -> Result<()> {
     if !cfg!(feature = "inject-bugs") {
-        bail!("to plant bugs build with --features inject-bugs");
+        bail!("cannot inject bugs: rebuild netsim with `--features inject-bugs`");
     }
     let me = std::env::current_exe()?;
     let bugs = Mutex::new(sought());
@@ -329,8 +393,8 @@ fn planted(seeds: u64, jobs: usize) -> Result<()> {
             scope.spawn(|| {
                 while let Some(bug) = bugs.lock().unwrap_or_else(std::sync::PoisonError::into_inner).next() {
                     let mut child = std::process::Command::new(&me);
-                    child.args(["planted", "--bug", bug.name(), "--seeds", &seeds.to_string()]);
-                    // Panics in cores are violations here, and told by their law.
+                    child.args(["injected", "--bug", bug.name(), "--seeds", &seeds.to_string()]);
+                    // Hide panic messages. A panic in a core is reported on stdout as a violation.
                     let ended = child.stderr(std::process::Stdio::null()).output();
                     let good = ended.as_ref().is_ok_and(|ended| ended.status.success());
                     missed.fetch_add(u64::from(!good), Ordering::Relaxed);
@@ -343,7 +407,7 @@ fn planted(seeds: u64, jobs: usize) -> Result<()> {
         }
     });
     let missed = missed.into_inner();
-    println!("{} bugs were planted, {missed} not caught", sought().count());
+    println!("{} bugs injected, {missed} not detected", sought().count());
     finish(missed == 0)
 }
 
@@ -352,19 +416,20 @@ fn finish(good: bool) -> Result<()> {
 }
 
 fn range(text: &str) -> Result<Range<u64>> {
-    let (from, to) = text.split_once("..").context("seeds are given as A..B")?;
-    let seed =
-        |text: &str| text.parse::<u64>().with_context(|| format!("{text:?} is no seed: seeds are given as A..B"));
+    let (from, to) = text.split_once("..").context("--seeds must have the form A..B (B is excluded)")?;
+    let seed = |text: &str| {
+        text.parse::<u64>().with_context(|| format!("{text:?} is not a seed: --seeds must have the form A..B"))
+    };
     let range = seed(from)?..seed(to)?;
     if range.is_empty() {
-        bail!("no seed lies in {text}");
+        bail!("the range {text} is empty: A..B excludes B");
     }
     Ok(range)
 }
 
-/// After so many runs a sweep says how far it is.
+/// A sweep prints its progress once per this many runs.
 const PROGRESS: u64 = 100;
-/// Seeds in the slice of a commit; how many are run, the time decides.
+/// Number of seeds derived from a commit. `--cpu-secs` may end the sweep before all have run.
 const COMMIT_SEEDS: u64 = 500;
 
 #[derive(Default)]
@@ -374,17 +439,18 @@ struct Total {
     probes: Probes,
     slowest: (u64, u64),
     settle: Vec<u64>,
-    /// By law: how long it was unmet after the faults, in each run in which it was.
+    /// For each invariant, the seconds it needed to hold again after the faults. Contains one entry
+    /// per run in which it did not hold immediately.
     pending: BTreeMap<&'static str, Vec<u64>>,
     requests: u64,
     failed_requests: u64,
 }
 
-/// The slice of seeds that a commit names: far from those of its neighbours and from the small ones of tests.
+/// Derives a seed range from a commit hash. The range avoids the small seeds that tests use.
 fn slice_of(commit: &str) -> Result<Range<u64>> {
     let digits = commit.get(..12).filter(|_| commit.len() >= 40);
     let number = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    let number = number.with_context(|| format!("{commit:?} is no commit's whole hash (git rev-parse HEAD)"))?;
+    let number = number.with_context(|| format!("{commit:?} is not a full commit hash: use `git rev-parse HEAD`"))?;
     let first = (number % 1_000_000_000 + 1) * 1_000;
     Ok(first..first + COMMIT_SEEDS)
 }
@@ -393,7 +459,7 @@ fn sweep(how: &Sweep) -> Result<()> {
     let range = match (&how.seeds, &how.commit) {
         (Some(seeds), _) => range(seeds)?,
         (None, Some(commit)) => slice_of(commit)?,
-        (None, None) => bail!("which seeds?"),
+        (None, None) => bail!("no seeds given: pass --seeds or --commit"),
     };
     let what = &how.what;
     let profiles: Vec<String> = match what.profile.as_str() {
@@ -402,7 +468,7 @@ fn sweep(how: &Sweep) -> Result<()> {
     };
     let kinds: Vec<What> = profiles.iter().map(|p| What { profile: p.clone(), ..what.clone() }).collect();
     drawn(0, &kinds[0])?;
-    println!("seeds {}..{} of {}", range.start, range.end, profiles.join(", "));
+    println!("seeds {}..{} (end excluded), profiles: {}", range.start, range.end, profiles.join(", "));
     let next = AtomicU64::new(0);
     let runs = (range.end.saturating_sub(range.start)) * kinds.len() as u64;
     let failures = AtomicU64::new(0);
@@ -430,7 +496,7 @@ fn sweep(how: &Sweep) -> Result<()> {
             }
             if how.twice > 0 && seed.is_multiple_of(how.twice) && run(&plan, Tell::Nothing).hash != outcome.hash {
                 strayed.fetch_add(1, Ordering::Relaxed);
-                println!("seed {seed} went another way the second time ({})", replay());
+                println!("seed {seed} is not deterministic: a second run had a different hash ({})", replay());
             }
             let mut total = total.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             total.runs += 1;
@@ -449,7 +515,7 @@ fn sweep(how: &Sweep) -> Result<()> {
         }
     };
     if how.jobs <= 1 {
-        // The allocator is faster where there never was a second thread.
+        // The allocator is faster in a process that has never had a second thread.
         work();
     } else {
         std::thread::scope(|scope| {
@@ -464,14 +530,14 @@ fn sweep(how: &Sweep) -> Result<()> {
     let at = |share: f64| total.settle.get((total.settle.len() as f64 * share) as usize).copied().unwrap_or(0);
     let (failed, strayed) = (failures.into_inner(), strayed.into_inner());
     println!(
-        "{} runs of profile {}: {failed} failed; {} node-seconds in {cpu:.1} CPU-seconds: {:.0} a second",
+        "{} runs of profile {}: {failed} failed; simulated {} node-seconds in {cpu:.1} CPU-seconds ({:.0} per CPU-second)",
         total.runs,
         what.profile,
         total.node_secs,
         total.node_secs as f64 / cpu
     );
     println!(
-        "settled after {} s (p50), {} s (p99); {} requests, {} failed; most events: seed {} with {}",
+        "converged after {} s (p50), {} s (p99); {} client requests served, {} unserved (allowed); most events: seed {} with {}",
         at(0.5),
         at(0.99),
         total.requests,
@@ -482,19 +548,19 @@ fn sweep(how: &Sweep) -> Result<()> {
     for (law, secs) in &mut total.pending {
         secs.sort_unstable();
         let (runs, half, most) = (secs.len(), secs[secs.len() / 2], secs[secs.len() - 1]);
-        println!("{law} was unmet after the faults in {runs} runs, for {half} s (p50), {most} s at most");
+        println!("recovery time after the faults: {law} took {half} s (p50), {most} s (max) in {runs} runs");
     }
     for (name, count) in &total.probes.0 {
         println!("{count:>8} {name}");
     }
     let never = total.probes.never(profiles.iter().any(|p| p == "rewind"));
     for name in &never {
-        println!("   NEVER {name}");
+        println!("       0 {name} (not reached; this fails the sweep only with --probes)");
     }
     finish(failed <= how.rare && strayed == 0 && (never.is_empty() || !how.probes))
 }
 
-/// This process's, of all its threads.
+/// Returns the CPU time used by all threads of this process, or 0 if it cannot be read.
 fn cpu_seconds() -> f64 {
     let Ok(file) = std::fs::File::open("/proc/self/stat") else { return 0.0 };
     let Ok(text) = std::io::read_to_string(file) else { return 0.0 };

@@ -1,4 +1,4 @@
-//! The agents, their client, and whole nodes: power off and on.
+//! Control of the lab's agents, of the `peer` client, and of each node's power.
 
 use super::http::ask;
 use super::process::{alive, kill, record, search_path, sh, wait_until};
@@ -10,12 +10,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::PoisonError;
 
-/// What an agent takes of its machine.
+/// Resources that one agent uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AgentSize {
+    /// Resident memory in MiB.
     pub resident_mib: u64,
+    /// Number of open file descriptors.
     pub open_files: u64,
-    /// Of its data directory.
+    /// Size of the data directory in KiB.
     pub disk_kib: u64,
 }
 
@@ -27,7 +29,8 @@ impl fmt::Display for AgentSize {
 }
 
 impl Lab {
-    /// With a token it joins the first node's cluster; without one it goes on where it was, or makes a cluster.
+    /// Starts an agent and waits until it responds. With a token, the agent joins the cluster of
+    /// node 1. Without one, it resumes from its data directory or creates a cluster.
     pub fn start_agent(&self, node: usize, token: Option<&str>) -> Result<()> {
         let mut command = self.agent_command(node)?;
         if let Some(token) = token {
@@ -36,18 +39,19 @@ impl Lab {
         self.run_agent(node, command, || self.peer(node, &["status"]).is_ok_and(|o| o.status.success()))
     }
 
-    /// In no cluster: `POST /swarm/init` or `/swarm/join` at its socket makes it a member.
+    /// Starts an agent that belongs to no cluster. `POST /swarm/init` or `/swarm/join` on its
+    /// socket makes it a member.
     pub fn start_agent_on_standby(&self, node: usize) -> Result<()> {
         let mut command = self.agent_command(node)?;
         command.arg("--standby");
         self.run_agent(node, command, || ask(&self.socket(node), "GET", "/_ping", None).is_ok())
     }
 
-    /// It logs to [`Lab::log_file`].
+    /// Builds the command that starts an agent. Its output goes to [`Lab::log_file`].
     fn agent_command(&self, node: usize) -> Result<Command> {
         let peer = self.program(node)?;
         if alive(&self.agent_file(node)).is_some() {
-            bail!("the agent of node {node} runs already");
+            bail!("the agent of node {node} is already running");
         }
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_file(node))?;
         let mut command = self.marked("ip");
@@ -55,7 +59,7 @@ impl Lab {
         command.arg("--data-dir").arg(self.agent_data(node)).arg("--socket").arg(self.socket(node));
         command.arg("--engine").arg(format!("unix://{}", self.engine_socket(node).display()));
         command.args(["--advertise-addr", &address(node), "--hostname", &format!("node{node}")]);
-        // It remembers what it was told at its first start.
+        // The agent persists this setting, so a later start without the flag keeps it.
         if let Some(mesh) = &self.agents.mesh {
             command.args(["--mesh", mesh]);
         }
@@ -74,19 +78,19 @@ impl Lab {
         programs.get(&node).or(self.config.peer.as_ref()).cloned().context("this lab has no agents")
     }
 
-    /// From its next start on the node's agent is the lab's binary, whatever it was.
+    /// Removes the node's binary override, so that its next start uses the lab's binary.
     pub fn upgrade(&self, node: usize) {
         self.agents.programs.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
     }
 
-    /// Starts an agent that is a member already, and doesn't wait for it.
+    /// Starts an agent that is already a cluster member, without waiting for it.
     pub fn spawn_agent(&self, node: usize) -> Result<()> {
         let command = self.agent_command(node)?;
         self.spawn(node, command)
     }
 
     fn spawn(&self, node: usize, mut command: Command) -> Result<()> {
-        // `ip netns exec` and `setsid` become the agent: the pid is its own.
+        // `ip netns exec` and `setsid` exec the agent, so the child's pid is the agent's pid.
         let child = command.spawn()?;
         record(&self.agent_file(node), child.id())?;
         self.account(node, child.id())
@@ -94,41 +98,44 @@ impl Lab {
 
     fn run_agent(&self, node: usize, command: Command, answers: impl Fn() -> bool) -> Result<()> {
         self.spawn(node, command)?;
-        wait_until(&format!("the agent of node {node} answers"), UP_LIMIT, || {
+        wait_until(&format!("the agent of node {node} responds"), UP_LIMIT, || {
             answers() || alive(&self.agent_file(node)).is_none()
         })?;
         if alive(&self.agent_file(node)).is_none() {
             let log = fs::read_to_string(self.log_file(node)).unwrap_or_default();
-            bail!("the agent of node {node} ended: {}", log.lines().last().unwrap_or("without a word"));
+            bail!("the agent of node {node} exited: {}", log.lines().last().unwrap_or("(empty log)"));
         }
         Ok(())
     }
 
-    /// SIGKILL: as a power cut would, for the agent alone.
+    /// Sends SIGKILL to the agent and waits for it to exit. The engine keeps running.
     pub fn kill_agent(&self, node: usize) -> Result<()> {
         kill(&self.agent_file(node), "KILL").with_context(|| format!("the agent of node {node}"))
     }
 
-    /// SIGTERM.
+    /// Sends SIGTERM to the agent and waits for it to exit.
     pub fn stop_agent(&self, node: usize) -> Result<()> {
         kill(&self.agent_file(node), "TERM").with_context(|| format!("the agent of node {node}"))
     }
 
-    /// SIGSTOP or SIGCONT.
+    /// Sends a signal, such as `STOP` or `CONT`, to the agent.
     pub fn signal_agent(&self, node: usize, signal: &str) -> Result<()> {
         sh(&format!("kill -{signal} {}", self.agent_pid(node)?))
     }
 
-    /// What the agent of a lab that was brought up with traces believed, promised and did, over all its lives.
+    /// Returns the path of the agent's trace, which covers all of its generations. The file exists
+    /// only if [`AgentOptions::traced`] is set.
     pub fn trace_file(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("trace.jsonl")
     }
 
+    /// Returns the path of the agent's log.
     pub fn log_file(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("peer.log")
     }
 
-    /// A power cut: agent, engine and containers are gone at once, and so is the node from the network.
+    /// Simulates a power cut: takes the link down and kills the agent, the engine and the
+    /// containers.
     pub fn power_off(&self, node: usize) -> Result<()> {
         self.set_link(node, false)?;
         if alive(&self.agent_file(node)).is_some() {
@@ -137,18 +144,20 @@ impl Lab {
         self.kill_engine(node)
     }
 
-    /// What was on its disk is there.
+    /// Restores power: brings the link up and starts the engine and the agent with their existing
+    /// data.
     pub fn power_on(&self, node: usize) -> Result<()> {
         self.set_link(node, true)?;
         self.start_engine(node)?;
         if self.config.peer.is_some() { self.start_agent(node, None) } else { Ok(()) }
     }
 
+    /// Returns true if the node's agent process is running.
     pub fn agent_runs(&self, node: usize) -> bool {
         alive(&self.agent_file(node)).is_some()
     }
 
-    /// The agent's data directory.
+    /// Returns the agent's data directory.
     pub(super) fn agent_data(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("peer")
     }
@@ -157,22 +166,24 @@ impl Lab {
         self.node_dir(node).join("peer.pid")
     }
 
+    /// Returns the path of the agent's API socket.
     pub fn socket(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("peer.sock")
     }
 
+    /// Returns the agent's pid. Fails if the agent is not running.
     pub fn agent_pid(&self, node: usize) -> Result<u32> {
         alive(&self.agent_file(node)).with_context(|| format!("the agent of node {node} is not running"))
     }
 
-    /// `peer ARGS` against a node's agent.
+    /// Runs `peer ARGS` against a node's agent.
     pub fn peer(&self, node: usize, args: &[&str]) -> Result<Output> {
         let peer = self.config.peer.as_ref().context("this lab has no agents")?;
         let host = format!("unix://{}", self.socket(node).display());
         Ok(Command::new(peer).args(["-H", &host]).args(args).stdin(Stdio::null()).output()?)
     }
 
-    /// Likewise, but ended after so many seconds.
+    /// Like [`Lab::peer`], but kills the command after `seconds`.
     pub fn peer_within(&self, node: usize, seconds: u64, args: &[&str]) -> Result<Output> {
         let peer = self.config.peer.as_ref().context("this lab has no agents")?;
         let host = format!("unix://{}", self.socket(node).display());
@@ -181,6 +192,7 @@ impl Lab {
         Ok(command.stdin(Stdio::null()).output()?)
     }
 
+    /// Like [`Lab::peer`], but returns stdout and fails on a non-zero exit status.
     pub fn peer_ok(&self, node: usize, args: &[&str]) -> Result<String> {
         let output = self.peer(node, args)?;
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -188,12 +200,13 @@ impl Lab {
         Ok(out.into_owned())
     }
 
-    /// Any command in a node's network, with both clients pointed at its sockets.
+    /// Runs a command in a node's network namespace. `PEER_HOST` points to the node's agent and
+    /// `DOCKER_HOST` to its engine.
     pub fn exec(&self, node: usize, command: &[String]) -> Result<Output> {
         Ok(self.command(node, command).stdin(Stdio::null()).output()?)
     }
 
-    /// As [`Lab::exec`], for the caller to run.
+    /// Builds the command that [`Lab::exec`] would run.
     pub fn command(&self, node: usize, command: &[String]) -> Command {
         let mut run = Command::new("ip");
         run.args(["netns", "exec", &namespace(node)]).args(command);
@@ -204,6 +217,7 @@ impl Lab {
         run
     }
 
+    /// Measures the resources that a running agent uses.
     pub fn agent_size(&self, node: usize) -> Result<AgentSize> {
         let pid = self.agent_pid(node)?;
         let resident_mib = super::bench::memory_kib(pid, "Rss")? / 1024;
@@ -211,13 +225,13 @@ impl Lab {
         Ok(AgentSize { resident_mib, open_files, disk_kib: self.disk_kib(node)? })
     }
 
-    /// One line for each node: what of it runs.
+    /// Returns one line per node with the state of its engine, agent and link.
     pub fn status(&self) -> String {
-        let runs = |pid: Result<u32>| pid.map_or("is not running".to_owned(), |pid| format!("runs ({pid})"));
+        let runs = |pid: Result<u32>| pid.map_or("is not running".to_owned(), |pid| format!("is running (pid {pid})"));
         let line = |node: usize| {
             let (engine, agent) = (runs(self.engine_pid(node)), runs(self.agent_pid(node)));
-            let cable = if self.is_plugged(node) { "plugged" } else { "pulled" };
-            format!("node {node} {}: engine {engine}, agent {agent}, cable {cable}\n", address(node))
+            let cable = if self.is_plugged(node) { "up" } else { "down" };
+            format!("node {node} {}: engine {engine}, agent {agent}, link {cable}\n", address(node))
         };
         (1..=self.config.nodes).map(line).collect()
     }

@@ -1,6 +1,8 @@
-//! What orchestration costs: a service's creation against the same engines doing the same pulls, creates and starts
-//! alone, and what a lone agent takes while nothing happens. Ratios of one run on one machine, rounds interleaved, because a shared machine's
-//! seconds mean little by themselves.
+//! Benchmark of orchestration overhead: `lab bench`.
+//!
+//! It compares the creation of a service with the same pulls, creates and starts sent directly to
+//! the engines. It also measures one idle agent. Absolute times are noisy on a shared machine, so
+//! the rounds are interleaved and the result is a ratio.
 
 use super::http::{ask, json};
 use super::{Lab, LabConfig, image, wait_until};
@@ -13,22 +15,29 @@ use std::time::{Duration, Instant};
 
 const SERVICE: &str = "bench";
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Between two looks at what is being timed.
+/// Polling interval while an operation is being timed.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
-/// A fresh agent settles before it counts as idle.
+/// Wait after startup before the idle measurement begins.
 const SETTLE: Duration = Duration::from_secs(10);
 
+/// Settings of the overhead benchmark.
 #[derive(Debug, Clone)]
 pub struct BenchConfig {
+    /// The lab's directory.
     pub dir: PathBuf,
+    /// Path of the `peer` binary.
     pub peer: PathBuf,
+    /// Cluster size for the creation benchmark.
     pub nodes: usize,
+    /// Replicas of the created service. At least 1.
     pub replicas: usize,
+    /// Measured rounds, not counting the warm-up round. At least 1.
     pub rounds: usize,
+    /// Duration of the idle measurement.
     pub idle: Duration,
 }
 
-/// What a run found.
+/// Results of the overhead benchmark.
 pub struct Report {
     config: BenchConfig,
     idle: Idle,
@@ -36,28 +45,29 @@ pub struct Report {
     foreign_cores: f64,
 }
 
-/// One agent alone with its engine.
+/// Resource use of an idle single-node cluster.
 struct Idle {
     rss_kib: u64,
     pss_kib: u64,
     agent_cpu_s: f64,
     engine_cpu_s: f64,
-    /// The same engine before it had an agent.
+    /// CPU time of the same engine after the agent was stopped.
     engine_alone_cpu_s: f64,
     wall_s: f64,
 }
 
-/// Until all replicas run.
+/// Seconds until all replicas run, without and with peer.
 struct Round {
     alone_s: f64,
     peer_s: f64,
 }
 
+/// Runs the idle and creation benchmarks, each in a new lab.
 pub fn run(config: BenchConfig) -> Result<Report> {
-    ensure!(config.rounds > 0 && config.replicas > 0, "--rounds and --replicas want at least 1");
+    ensure!(config.rounds > 0 && config.replicas > 0, "--rounds and --replicas must be at least 1");
     let lab = |nodes| LabConfig { nodes, dir: config.dir.clone(), peer: Some(config.peer.clone()) };
     let began = BusyTime::now()?;
-    eprintln!("A lone agent, idle for {} s ...", config.idle.as_secs());
+    eprintln!("Measuring one idle agent for {} s ...", config.idle.as_secs());
     let mut alone = Lab::up(lab(1))?;
     let idle = idle(&alone, config.idle)?;
     alone.down()?;
@@ -67,7 +77,7 @@ pub fn run(config: BenchConfig) -> Result<Report> {
     let image = image("1");
     wait_until("all nodes are ready", PATIENCE, || ready(&many).is_ok_and(|count| count == config.nodes))?;
     let mut create = Vec::new();
-    // The first of each is thrown away: caches fill.
+    // Round 0 warms the caches and is discarded.
     for round in 0..=config.rounds {
         let (alone_s, peer_s) = if round % 2 == 0 {
             let alone = engines_alone(&many, &image, config.replicas)?;
@@ -90,8 +100,9 @@ fn ready(lab: &Lab) -> Result<usize> {
     Ok(nodes.as_array().into_iter().flatten().filter(|node| node["Status"]["State"] == "ready").count())
 }
 
-/// The ideal: somebody knows at once where everything goes, and asks all engines side by side for what agents ask of
-/// them: is the image there, pull it once, then create and start each container.
+/// Returns the seconds that an ideal orchestrator with no scheduling delay would take. It sends the
+/// same requests as the agents, to all engines in parallel: inspect the image, pull it once, then
+/// create and start each container.
 fn engines_alone(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     forget(lab, image)?;
     let took = start_on_engines(lab, image, replicas)?;
@@ -99,7 +110,7 @@ fn engines_alone(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     Ok(took)
 }
 
-/// How long it takes until so many more run, spread evenly.
+/// Starts `replicas` more containers, spread evenly over the engines. Returns the elapsed seconds.
 pub(super) fn start_on_engines(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     let began = Instant::now();
     let nodes: Vec<_> = (1..=lab.config.nodes)
@@ -151,7 +162,8 @@ fn start_on(socket: &Path, container: &str) -> Result<()> {
     ask(socket, "POST", &format!("/containers/{container}/start"), None).map(drop)
 }
 
-/// How long it takes to stop the last node's containers one by one, each followed by the start of one made beforehand elsewhere.
+/// Imitates a drain of the last node and returns the elapsed seconds. Stops its containers one at a
+/// time, and after each starts a replacement that was already created on another node.
 pub(super) fn move_on_engines(lab: &Lab, image: &str) -> Result<f64> {
     let last = lab.config.nodes;
     let moves = containers(lab, last)?.into_iter().enumerate().map(|(turn, old)| {
@@ -172,7 +184,8 @@ fn joined(thread: thread::JoinHandle<Result<()>>) -> Result<()> {
     thread.join().unwrap_or_else(|_| bail!("a thread panicked"))
 }
 
-/// One request to an agent that doesn't hold the lease if it can be helped, until all run as that agent tells.
+/// Creates the service through the last node, which is normally not the leader. Returns the seconds
+/// until that node reports all replicas as running.
 fn by_peer(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     forget(lab, image)?;
     let socket = lab.socket(lab.config.nodes);
@@ -202,7 +215,7 @@ fn by_peer(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
     took.context("not timed")
 }
 
-/// On every node, so that it must be pulled again.
+/// Removes the image from every node, so that the next start must pull it.
 fn forget(lab: &Lab, image: &str) -> Result<()> {
     for node in 1..=lab.config.nodes {
         let socket = lab.engine_socket(node);
@@ -213,12 +226,12 @@ fn forget(lab: &Lab, image: &str) -> Result<()> {
     Ok(())
 }
 
-/// All of a node's, by id: the lab has no others.
+/// Returns the ids of all containers on a node, including stopped ones.
 pub(super) fn containers(lab: &Lab, node: usize) -> Result<Vec<String>> {
     listed(lab, node, "/containers/json?all=1")
 }
 
-/// Likewise, those that run.
+/// Returns the ids of the running containers on a node.
 pub(super) fn containers_running(lab: &Lab, node: usize) -> Result<Vec<String>> {
     listed(lab, node, "/containers/json")
 }
@@ -244,31 +257,35 @@ fn idle(lab: &Lab, wall: Duration) -> Result<Idle> {
     Ok(Idle { rss_kib, pss_kib, agent_cpu_s, engine_cpu_s, engine_alone_cpu_s: cpu_s(engine)? - before, wall_s })
 }
 
-/// dockerd is the child of the engine's pid 1.
+/// Returns the pid of dockerd, which is the child of the engine's init process.
 pub(super) fn engine_pid(lab: &Lab, node: usize) -> Result<u32> {
     let init = lab.engine_pid(node)?;
     let children = fs::read_to_string(format!("/proc/{init}/task/{init}/children"))?;
     children.split_whitespace().next().and_then(|word| word.parse().ok()).context("the engine has no process")
 }
 
-/// User and system time of all its threads, the ended ones included.
+/// Returns the user and system CPU seconds of a process, including threads that have exited.
 pub(super) fn cpu_s(pid: u32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // Behind the command's name, which may hold anything.
+    // Skip the command name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or_default().split_whitespace().collect();
-    let ticks: u64 =
-        fields.get(11..13).context("a short stat")?.iter().filter_map(|word| word.parse::<u64>().ok()).sum();
-    // USER_HZ is 100 on every Linux that Docker runs on.
+    let ticks: u64 = fields
+        .get(11..13)
+        .context("/proc/PID/stat has too few fields")?
+        .iter()
+        .filter_map(|word| word.parse::<u64>().ok())
+        .sum();
+    // USER_HZ is 100 on every Linux platform that Docker supports.
     Ok(ticks as f64 / 100.0)
 }
 
 pub(super) fn memory_kib(pid: u32, key: &str) -> Result<u64> {
     let rollup = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
     let line = rollup.lines().find_map(|line| line.strip_prefix(&format!("{key}:")));
-    line.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).context("a strange smaps_rollup")
+    line.and_then(|rest| rest.split_whitespace().next()?.parse().ok()).context("cannot parse /proc/PID/smaps_rollup")
 }
 
-/// The machine's processor time from some moment on, of everything that runs on it.
+/// Stopwatch for the CPU time of the whole machine.
 pub(super) struct BusyTime {
     at: Instant,
     ticks: u64,
@@ -279,12 +296,12 @@ impl BusyTime {
         let stat = fs::read_to_string("/proc/stat")?;
         let line = stat.lines().next().context("/proc/stat is empty")?;
         let ticks: Vec<u64> = line.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
-        // All but idle and waiting for the disk.
+        // Count all states except idle and iowait.
         let busy = ticks.iter().take(8).sum::<u64>() - ticks.iter().skip(3).take(2).sum::<u64>();
         Ok(Self { at: Instant::now(), ticks: busy })
     }
 
-    /// Seconds.
+    /// Returns the CPU seconds used since the stopwatch started.
     pub(super) fn spent(&self) -> Result<f64> {
         Ok((Self::now()?.ticks - self.ticks) as f64 / 100.0)
     }
@@ -323,12 +340,13 @@ impl Report {
             ("idle_cpu_agent", percent(idle.agent_cpu_s), "% of a core", Some(0.5)),
             ("idle_cpu_engine_with_agent", percent(idle.engine_cpu_s), "% of a core", None),
             ("idle_cpu_engine_alone", percent(idle.engine_alone_cpu_s), "% of a core", None),
-            ("machine_busy", self.foreign_cores, "cores, all in all", None),
+            ("machine_busy", self.foreign_cores, "cores in total", None),
         ]
     }
 
+    /// Renders the results as a plain-text table.
     pub fn table(&self) -> String {
-        let mut text = format!("{:<28} {:>9} {:<18} {}\n", "what", "median", "unit", "aim");
+        let mut text = format!("{:<28} {:>9} {:<18} {}\n", "metric", "median", "unit", "goal");
         for (what, value, unit, aim) in self.figures() {
             let aim = match aim {
                 Some(aim) if value <= aim => format!("<= {aim} reached"),
@@ -341,6 +359,7 @@ impl Report {
         text
     }
 
+    /// Returns the results as JSON, including every round.
     pub fn json(&self) -> Value {
         let figures: serde_json::Map<String, Value> =
             self.figures().into_iter().map(|(what, value, unit, _)| (what.to_owned(), json!([value, unit]))).collect();
@@ -368,7 +387,7 @@ mod tests {
     #[test]
     fn this_process_can_be_measured() {
         let pid = std::process::id();
-        // Not compared: it may grow between the two.
+        // RSS and PSS are not compared, because the process may grow between the two readings.
         assert!(memory_kib(pid, "Rss").unwrap() > 0 && memory_kib(pid, "Pss").unwrap() > 0);
         let before = cpu_s(pid).unwrap();
         assert!((0.0..3600.0).contains(&before));

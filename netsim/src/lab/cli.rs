@@ -1,9 +1,9 @@
-//! The lab by hand, as `lab` and as `netsim lab`.
+//! Command line of the lab, available as `lab` and as `netsim lab`.
 
 use super::against::{self, AgainstConfig};
 use super::bench::{self, BenchConfig};
 use super::chaos::{self, ChaosConfig};
-use super::faults::{self as broken, FaultsConfig, Scenario};
+use super::faults::{self as fault_scenarios, FaultsConfig, Scenario};
 use super::load::faults::{self, Fault};
 use super::load::stories::{self, Story, StoryConfig};
 use super::load::{self, Load, LoadConfig, Mode};
@@ -18,236 +18,290 @@ use std::time::Duration;
 
 const USUAL_DIR: &str = "/tmp/peerlab";
 
+/// Arguments of the `lab` program.
 #[derive(Debug, Parser)]
 #[command(
     name = "lab",
-    about = "Real nodes on one machine: a network namespace, a Docker Engine and a peer agent each"
+    about = "Run real nodes on one machine, each with a network namespace, a Docker Engine and a peer agent"
 )]
 pub struct Cli {
-    /// Where the lab keeps its files (short: unix sockets lie in it)
+    /// Directory for the lab's files (keep the path short: it contains Unix sockets)
     #[arg(long, global = true, default_value = USUAL_DIR)]
     dir: PathBuf,
     #[command(subcommand)]
     command: Task,
 }
 
+/// Subcommands of the `lab` program.
 #[derive(Debug, Subcommand)]
 pub enum Task {
-    /// Bring up N nodes, with test images and agents
+    /// Start a lab with N nodes, test images and agents
     Up {
+        /// Number of nodes
         #[arg(long, default_value_t = 4)]
         nodes: usize,
-        /// Engines only
+        /// Start only the engines
         #[arg(long)]
         no_agents: bool,
-        /// What carries the agents' mesh: kernel or userspace (default: as agents choose)
+        /// Data plane of the mesh: kernel or userspace (default: the agents choose)
         #[arg(long)]
         mesh: Option<String>,
-        /// The peer binary (default: the one beside this program)
+        /// Path of the peer binary (default: next to this program)
         #[arg(long, env = "PEER_BIN")]
         peer: Option<PathBuf>,
     },
-    /// Run a command in a node's network, with PEER_HOST and DOCKER_HOST set to its agent's socket
+    /// Run a command in a node's network namespace, with PEER_HOST and DOCKER_HOST set to its
+    /// agent's socket
     Exec {
-        /// Set DOCKER_HOST to the engine's own socket, as it is where the lab has no agents
+        /// Set DOCKER_HOST to the engine's socket instead (always the case in a lab without agents)
         #[arg(long)]
         engine: bool,
+        /// Node number
         node: usize,
+        /// Command and arguments
         #[arg(trailing_var_arg = true, required = true)]
         command: Vec<String>,
     },
-    /// Whether a lab can run here; says what is missing otherwise
+    /// Check that this machine can run a lab, and report what is missing
     Check,
-    /// Wait for the end of who brings a lab up
+    /// Tear down the lab if the process that created it dies
     #[command(hide = true)]
     Guard,
-    /// What runs on each node
+    /// Show the state of each node's engine, agent and link
     Status,
-    /// Cut a node's power: agent, engine, containers and network are gone at once
-    PowerOff { node: usize },
-    /// Give it back
-    PowerOn { node: usize },
+    /// Cut a node's power: take its link down and kill its agent, engine and containers
+    PowerOff {
+        /// Node number
+        node: usize,
+    },
+    /// Restore a node's power
+    PowerOn {
+        /// Node number
+        node: usize,
+    },
     /// Start a node's agent
-    Start { node: usize },
+    Start {
+        /// Node number
+        node: usize,
+    },
     /// Stop a node's agent (SIGTERM)
-    Stop { node: usize },
+    Stop {
+        /// Node number
+        node: usize,
+    },
     /// Kill a node's agent (SIGKILL)
-    Kill { node: usize },
+    Kill {
+        /// Node number
+        node: usize,
+    },
     /// Kill a node's engine with all its containers
-    EngineKill { node: usize },
+    EngineKill {
+        /// Node number
+        node: usize,
+    },
     /// Start a node's engine
-    EngineStart { node: usize },
-    /// Pull or plug a node's cable
-    Link { node: usize, state: String },
-    /// Let nothing pass between two nodes
-    Cut { a: usize, b: usize },
-    /// Undo cuts and pulled cables
+    EngineStart {
+        /// Node number
+        node: usize,
+    },
+    /// Set a node's network link up or down
+    Link {
+        /// Node number
+        node: usize,
+        /// Either "up" or "down"
+        state: String,
+    },
+    /// Drop all packets between two nodes
+    Cut {
+        /// First node
+        a: usize,
+        /// Second node
+        b: usize,
+    },
+    /// Remove all partitions and packet loss, and bring all links up
     Heal,
-    /// End everything and leave nothing
+    /// Stop the lab and remove everything that it created
     Down,
-    /// What orchestration costs: create against the engines alone, and an idle agent; or everything against Docker Swarm (in
-    /// a lab of its own)
+    /// Measure service creation and idle overhead, or compare with Docker Swarm (starts its own
+    /// lab)
     Bench {
-        /// Swarm and peer in turns on the same engines; writes benchmarks.md and benchmarks.json
+        /// Compare with another orchestrator on the same engines; writes benchmarks.md and
+        /// benchmarks.json
         #[arg(long, value_enum, conflicts_with_all = ["nodes", "replicas", "idle", "json"])]
         against: Option<Against>,
-        /// With --against: which measurements (default: all); rows of the others stay as they are
+        /// With --against: steps to run (default: all); other rows keep their previous results
         #[arg(long, requires = "against", value_delimiter = ',', value_parser = PossibleValuesParser::new(against::step_names()))]
         steps: Vec<String>,
-        /// With --against: where benchmarks.md and benchmarks.json are
+        /// With --against: directory of benchmarks.md and benchmarks.json
         #[arg(long, requires = "against", default_value = "docs")]
         docs: PathBuf,
+        /// Number of nodes
         #[arg(long, default_value_t = 3)]
         nodes: usize,
+        /// Replicas of the created service
         #[arg(long, default_value_t = 5)]
         replicas: usize,
+        /// Number of measured rounds
         #[arg(long, default_value_t = 7)]
         rounds: usize,
-        /// Seconds for which the idle agent is watched
+        /// Duration of the idle measurement, in seconds
         #[arg(long, default_value_t = 60)]
         idle: u64,
-        /// The peer binary (default: the one beside this program)
+        /// Path of the peer binary (default: next to this program)
         #[arg(long, env = "PEER_BIN")]
         peer: Option<PathBuf>,
-        /// Write the figures here, too
+        /// Also write the results to this JSON file
         #[arg(long)]
         json: Option<PathBuf>,
     },
-    /// Ask a published port of the lab that is up, from outside, and tell apart how requests fail
+    /// Send load to a published port of the running lab, and classify failed requests
     Load {
-        /// The nodes to ask (default: all)
+        /// Nodes to send requests to (default: all)
         #[arg(long, value_delimiter = ',')]
         nodes: Vec<usize>,
+        /// Published port
         #[arg(long, default_value_t = 9_000)]
         port: u16,
+        /// How clients use connections
         #[arg(long, value_enum, default_value_t = Mode::New)]
         mode: Mode,
-        /// At once, at each node
+        /// Concurrent clients per node
         #[arg(long, default_value_t = 10)]
         clients: usize,
+        /// Total number of requests
         #[arg(long, default_value_t = 20_000)]
         requests: u64,
-        /// Hold so many idle connections instead, through the first of the nodes, and tell what its agent takes for them
+        /// Instead, hold this many idle connections through the first node and report its agent's
+        /// memory growth
         #[arg(long, conflicts_with_all = ["mode", "clients", "requests"])]
         idle: Option<usize>,
     },
-    /// What operators do all day, under load at every node: no request may fail (in a lab of its own)
+    /// Run routine operations under load and check that no request fails (starts its own lab)
     Stories {
+        /// Number of nodes
         #[arg(long, default_value_t = 3)]
         nodes: usize,
-        /// Which (default: all)
+        /// Scenarios to run (default: all)
         #[arg(value_enum)]
         stories: Vec<Story>,
-        /// The image's tag: 1 finishes requests on SIGTERM, exit dies at once
+        /// Image tag: "1" finishes requests on SIGTERM, "exit" exits immediately
         #[arg(long, default_value = "1")]
         tag: String,
-        /// What carries the mesh
+        /// Data plane of the mesh
         #[arg(long, default_value = "kernel", value_parser = ["kernel", "userspace"])]
         mesh: String,
-        /// Of each mode, at each port of each node
+        /// Clients per mode, port and node
         #[arg(long, default_value_t = 2)]
         clients: usize,
-        /// Of each story
+        /// Requests per scenario
         #[arg(long, default_value_t = 200_000)]
         requests: u64,
-        /// Milliseconds that a client rests after each answer: without it the load takes every CPU there is
+        /// Pause after each response, in milliseconds; with 0 the load uses all available CPU
         #[arg(long, default_value_t = 0)]
         rest: u64,
-        /// A story's load ends after so many seconds, however few requests there were
+        /// Stop a scenario's load after this many seconds, even if --requests is not reached
         #[arg(long, default_value_t = 1_800)]
         at_most: u64,
-        /// The peer binary (default: the one beside this program)
+        /// Path of the peer binary (default: next to this program)
         #[arg(long, env = "PEER_BIN")]
         peer: Option<PathBuf>,
     },
-    /// Break a replica, a node and an agent under load: how many requests fail, and for how long (in a lab of its own)
+    /// Fail a replica, a node and an agent under load; report how many requests fail and for how
+    /// long (starts its own lab)
     MeshFaults {
+        /// Number of nodes
         #[arg(long, default_value_t = 3)]
         nodes: usize,
-        /// Which (default: all)
+        /// Faults to inject (default: all)
         #[arg(value_enum)]
         faults: Vec<Fault>,
-        /// What carries the mesh
+        /// Data plane of the mesh
         #[arg(long, default_value = "kernel", value_parser = ["kernel", "userspace"])]
         mesh: String,
-        /// Of each mode, at each port of each node
+        /// Clients per mode, port and node
         #[arg(long, default_value_t = 2)]
         clients: usize,
-        /// Milliseconds that a client rests after each answer
+        /// Pause after each response, in milliseconds
         #[arg(long, default_value_t = 5)]
         rest: u64,
-        /// The peer binary (default: the one beside this program)
+        /// Path of the peer binary (default: next to this program)
         #[arg(long, env = "PEER_BIN")]
         peer: Option<PathBuf>,
     },
-    /// What a published port costs, against a direct connection and Docker's own port (in labs of its own; ab and wrk ask)
+    /// Compare a published port with a direct connection and with Docker's own port (starts its own
+    /// labs; needs ab and wrk)
     MeshBench {
-        /// What carries the mesh, one after the other
+        /// Data planes to measure, in order
         #[arg(long, value_delimiter = ',', default_value = "kernel,userspace", value_parser = ["kernel", "userspace"])]
         mesh: Vec<String>,
+        /// Number of measured rounds
         #[arg(long, default_value_t = 5)]
         rounds: usize,
-        /// New connections, for each figure
+        /// Requests per measurement with new connections
         #[arg(long, default_value_t = 20_000)]
         requests: u64,
-        /// For each figure over kept connections
+        /// Duration of each keep-alive measurement
         #[arg(long, default_value_t = 5)]
         seconds: u64,
-        /// The peer binary (default: the one beside this program)
+        /// Path of the peer binary (default: next to this program)
         #[arg(long, env = "PEER_BIN")]
         peer: Option<PathBuf>,
-        /// Write all rounds here, too
+        /// Also write all rounds to this JSON file
         #[arg(long)]
         json: Option<PathBuf>,
     },
-    /// Break nodes, cables and engines while operators and users work, heal, and judge by the simulator's laws (in a lab of
-    /// its own)
+    /// Inject random faults under load, heal them, and check the simulator's invariants (starts its
+    /// own lab)
     Chaos {
+        /// Number of nodes
         #[arg(long, default_value_t = 5)]
         nodes: usize,
+        /// Duration of the run, excluding startup and convergence
         #[arg(long, default_value_t = 5)]
         minutes: u64,
-        /// Decides what breaks and what operators do, and when
+        /// Seed for the faults, the operators' commands and their timing
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// The peer binary (default: the one beside this program)
+        /// Path of the peer binary (default: next to this program)
         #[arg(long, env = "PEER_BIN")]
         peer: Option<PathBuf>,
-        /// Keep the agents' traces and logs here if a law was broken
+        /// Save traces and logs in this directory if an invariant is violated
         #[arg(long)]
         out: Option<PathBuf>,
     },
-    /// Break one thing after the other, each to its end and under load, heal, and judge by the simulator's laws (each in a lab of
-    /// its own)
+    /// Run named fault scenarios under load and check the simulator's invariants (starts one lab
+    /// per scenario)
     Faults {
-        /// Which (default: all; upgrade only with --old)
+        /// Scenarios to run (default: all; upgrade only with --old)
         #[arg(value_enum)]
         scenarios: Vec<Scenario>,
-        /// Decides whom it befalls, when, and what operators do
+        /// Seed for the affected nodes, the timing and the operators' commands
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Of kills, and of joins
+        /// Repetitions in the kills and joins scenarios
         #[arg(long, default_value_t = 200)]
         times: usize,
-        /// The peer binary that agents are upgraded from
+        /// Path of the peer binary to upgrade from
         #[arg(long, env = "PEER_OLD_BIN")]
         old: Option<PathBuf>,
-        /// The peer binary (default: the one beside this program)
+        /// Path of the peer binary (default: next to this program)
         #[arg(long, env = "PEER_BIN")]
         peer: Option<PathBuf>,
-        /// Keep the agents' traces and logs here if a law was broken
+        /// Save traces and logs in this directory if an invariant is violated
         #[arg(long)]
         out: Option<PathBuf>,
     },
 }
 
+/// An orchestrator to compare peer with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Against {
+    /// Docker Swarm
     Swarm,
 }
 
 impl Task {
-    /// Which nodes it is about.
+    /// Returns the node numbers in the command's arguments, for validation.
     fn nodes(&self) -> Vec<usize> {
         match self {
             Task::Exec { node, .. }
@@ -277,35 +331,39 @@ impl Task {
     }
 }
 
-/// The one that was named, or the one beside this program.
+/// Returns the given `peer` binary, or by default the one next to this program. Fails if it does
+/// not exist.
 fn binary(named: Option<PathBuf>) -> Result<PathBuf> {
     let peer = named.unwrap_or(std::env::current_exe()?.with_file_name("peer"));
-    ensure!(peer.exists(), "{} does not exist: build it, or name it with --peer", peer.display());
+    ensure!(peer.exists(), "{} does not exist: build it, or pass its path with --peer", peer.display());
     Ok(peer)
 }
 
-/// Until the lab's maker has said that all is well, or has ended; then the lab goes.
+/// Runs the watchdog. Tears down the lab if stdin closes before the creating process dismisses the
+/// watchdog.
 fn guard(dir: PathBuf) -> Result<()> {
     let mut word = String::new();
-    // A pipe that breaks has ended, too.
+    // A read error is treated like end of file.
     let _ = std::io::stdin().read_line(&mut word);
     if word != "dismissed\n" && dir.exists() {
-        eprintln!("lab: its maker has ended: taking down what is up");
+        eprintln!("lab: the process that created the lab has exited; tearing the lab down");
         Lab::attach(dir)?.down()?;
     }
     Ok(())
 }
 
-/// What must be said besides, to mean the lab in this directory.
+/// Returns the `--dir` argument that selects this lab, or an empty string for the default
+/// directory.
 fn place(dir: &Path) -> String {
     if dir == Path::new(USUAL_DIR) { String::new() } else { format!(" --dir {}", dir.display()) }
 }
 
+/// Runs a `lab` command.
 pub fn run(Cli { dir, command }: Cli) -> Result<()> {
     if let Task::Chaos { nodes, minutes, seed, peer, out } = command {
         let (peer, lasts) = (binary(peer)?, Duration::from_secs(60 * minutes));
         let verdict = chaos::run(&ChaosConfig { dir, peer, nodes, lasts, seed, out })?;
-        ensure!(verdict.breaches.is_empty(), "{} laws were broken", verdict.breaches.len());
+        ensure!(verdict.breaches.is_empty(), "{} invariant violations", verdict.breaches.len());
         return Ok(());
     }
     if let Task::Faults { scenarios, seed, times, old, peer, out } = command {
@@ -314,9 +372,9 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         let played: Vec<Scenario> =
             Scenario::value_variants().iter().copied().filter(|scenario| named(scenario) && can(scenario)).collect();
         let old = old.map(|old| binary(Some(old))).transpose()?;
-        let rows = broken::run(&FaultsConfig { dir, peer: binary(peer)?, seed, times, old, out }, &played)?;
+        let rows = fault_scenarios::run(&FaultsConfig { dir, peer: binary(peer)?, seed, times, old, out }, &played)?;
         let breaches: usize = rows.iter().map(|row| row.breaches.len()).sum();
-        ensure!(breaches == 0, "{breaches} laws were broken");
+        ensure!(breaches == 0, "{breaches} invariant violations");
         return Ok(());
     }
     if let Task::Bench { against: Some(Against::Swarm), steps, docs, rounds, peer, .. } = command {
@@ -335,7 +393,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         let stories = if stories.is_empty() { Story::ALL.to_vec() } else { stories };
         let (rest, at_most) = (Duration::from_millis(rest), Duration::from_secs(at_most));
         let config = StoryConfig { tag, clients, rest, requests, at_most };
-        ensure!(nodes >= 2, "--nodes {nodes}: want at least 2");
+        ensure!(nodes >= 2, "--nodes {nodes}: must be at least 2");
         let mut lab = Lab::up_on(LabConfig { nodes, dir, peer: Some(binary(peer)?) }, &mesh)?;
         let rows = stories::run(&lab, &stories, &config)?;
         lab.down()?;
@@ -344,7 +402,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         return Ok(());
     }
     if let Task::MeshFaults { nodes, faults, mesh, clients, rest, peer } = command {
-        ensure!(nodes >= 3, "--nodes {nodes}: want at least 3");
+        ensure!(nodes >= 3, "--nodes {nodes}: must be at least 3");
         let faults = if faults.is_empty() { Fault::ALL.to_vec() } else { faults };
         let rest = Duration::from_millis(rest);
         let config = StoryConfig { tag: "1".to_owned(), clients, rest, requests: 0, at_most: Duration::ZERO };
@@ -372,7 +430,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
     }
     if let Task::Up { nodes, no_agents, mesh, peer } = command {
         let peer = if no_agents { None } else { Some(binary(peer)?) };
-        println!("Bringing up {nodes} nodes in {} ...", dir.display());
+        println!("Starting {nodes} nodes in {} ...", dir.display());
         let place = place(&dir);
         let config = LabConfig { nodes, dir, peer };
         let lab = match mesh {
@@ -382,10 +440,10 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         let (images, has_agents, socket) = (image("1"), lab.config.peer.is_some(), lab.socket(1));
         lab.keep();
         let ask = if has_agents { "peer node ls" } else { "docker info" };
-        println!("Up. Images: {images}, and :2, :crash, :sick, :exit, :slow-stop.");
-        println!("Try: lab{place} exec 1 {ask}; lab{place} down ends it.");
+        println!("The lab is up. Images: {images}, and the tags :2, :crash, :sick, :exit, :slow-stop.");
+        println!("Try: lab{place} exec 1 {ask}. To stop: lab{place} down");
         if has_agents {
-            println!("Any docker client, on node 1: export DOCKER_HOST=unix://{}", socket.display());
+            println!("To use a Docker client with node 1: export DOCKER_HOST=unix://{}", socket.display());
         }
         return Ok(());
     }
@@ -418,7 +476,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
             let (before, after) = stories::idle(&lab, node, port, count)?;
             let grown = after.saturating_sub(before);
             println!(
-                "node {node}: {count} idle connections: resident {before} KiB, then {after} KiB: {grown} KiB more"
+                "node {node}: {count} idle connections: resident memory grew from {before} KiB to {after} KiB (+{grown} KiB)"
             );
         }
         Task::Load { nodes, port, mode, clients, requests, idle: None } => {
@@ -448,7 +506,11 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         }
         Task::Start { node } => {
             lab.start_agent(node, None)?;
-            println!("Node {node}'s agent runs ({}); its log: {}", lab.agent_pid(node)?, lab.log_file(node).display());
+            println!(
+                "The agent of node {node} is running (pid {}); log: {}",
+                lab.agent_pid(node)?,
+                lab.log_file(node).display()
+            );
         }
         Task::Stop { node } => lab.stop_agent(node)?,
         Task::Kill { node } => lab.kill_agent(node)?,
@@ -458,13 +520,13 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
             let up = match state.as_str() {
                 "up" => true,
                 "down" => false,
-                other => anyhow::bail!("link {node} {other}: want up or down"),
+                other => anyhow::bail!("link {node} {other}: expected up or down"),
             };
             lab.set_link(node, up)?;
         }
         Task::Cut { a, b } => lab.cut(a, b)?,
         Task::Heal => lab.heal()?,
-        Task::Down => lab.down().context("not everything could be removed")?,
+        Task::Down => lab.down().context("teardown was incomplete")?,
     }
     Ok(())
 }

@@ -1,6 +1,8 @@
-//! Wall clocks of the nodes' own. All nodes share the kernel's, so a small library is preloaded into the agents that adds
-//! to what the kernel says: everything in an agent goes by it, certificates too. Its monotonic clock stays true, as it
-//! does where somebody sets a machine's clock.
+//! Per-node wall clocks.
+//!
+//! All nodes share the kernel's clock, so a preloaded library adds an offset to each agent's wall
+//! clock. The offset affects the whole agent, including certificate validation. The monotonic clock
+//! is unchanged, just as when an administrator sets a machine's clock.
 
 use super::Lab;
 use anyhow::{Context, Result};
@@ -9,7 +11,7 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 impl Lab {
-    /// Compiles the library, and has every clock be right.
+    /// Compiles the preload library and sets every node's offset to zero.
     pub(super) fn make_clocks(&self) -> Result<()> {
         let build = self.config.dir.join("image");
         fs::write(build.join("clock.rs"), include_str!("../../images/clock.rs"))?;
@@ -20,7 +22,7 @@ impl Lab {
         (1..=self.config.nodes).try_for_each(|node| Ok(fs::write(self.clock_file(node), 0_i64.to_ne_bytes())?))
     }
 
-    /// What an agent's environment needs for it.
+    /// Returns the environment variables that enable the library in a node's agent.
     pub(super) fn clock_of(&self, node: usize) -> [(&'static str, PathBuf); 2] {
         [("LD_PRELOAD", self.config.dir.join("image/libclock.so")), ("PEERLAB_CLOCK", self.clock_file(node))]
     }
@@ -29,12 +31,14 @@ impl Lab {
         self.node_dir(node).join("clock")
     }
 
-    /// Sets the wall clock of a node's agent so many seconds ahead of the true one, at once.
+    /// Sets an agent's wall clock `offset_secs` ahead of real time, with immediate effect. Requires
+    /// [`AgentOptions::adjustable_clocks`](super::AgentOptions::adjustable_clocks).
     pub fn set_clock(&self, node: usize, ahead_secs: i64) -> Result<()> {
         let file = self.clock_file(node);
         let open = File::options().write(true).open(&file);
-        let open = open.with_context(|| format!("{}: were the agents started with clocks?", file.display()))?;
-        // In place: the agent has these bytes mapped.
+        let open =
+            open.with_context(|| format!("{}: were the agents started with adjustable clocks?", file.display()))?;
+        // Overwrite in place, because the agent has the file memory-mapped.
         Ok(open.write_all_at(&ahead_secs.to_ne_bytes(), 0)?)
     }
 }

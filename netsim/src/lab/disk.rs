@@ -1,17 +1,17 @@
-//! The disk under an agent's data directory: small, full, or put back to what it was.
+//! Disk faults for an agent's data directory: a full disk, and restore from a snapshot.
 
 use super::Lab;
 use super::process::sh_ok;
 use anyhow::{Result, ensure};
 use std::path::PathBuf;
 
-/// Much more than a cluster of the lab writes.
+/// Size of the small file system. Much larger than the data of a lab cluster.
 const SMALL_MIB: u64 = 48;
 
 impl Lab {
-    /// Puts what the agent has on a small file system of its own. The agent must not run.
+    /// Moves the agent's data to its own small tmpfs. Fails if the agent is running.
     pub fn shrink_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.agent_runs(node), "the agent of node {node} still writes to its disk");
+        ensure!(!self.agent_runs(node), "the agent of node {node} is running: stop it before changing its disk");
         let data = self.agent_data(node).display().to_string();
         self.sh(&format!(
             "mv {data} {data}.was && mkdir -m 700 {data} && mount -t tmpfs -o size={SMALL_MIB}m,mode=700 peerlab {data} \
@@ -19,14 +19,15 @@ impl Lab {
         ))
     }
 
-    /// Writes to the small disk until nothing fits any more.
+    /// Fills the file system that [`Lab::shrink_disk`] created.
     pub fn fill_disk(&self, node: usize) -> Result<()> {
         let ballast = self.ballast(node).display().to_string();
-        // Blocks of a page: what is left would be room for the agent's next write.
+        // Use page-sized blocks. Larger blocks could leave space for the agent's next write.
         ensure!(!sh_ok(&format!("dd if=/dev/zero of={ballast} bs=4k")), "{ballast}: the disk doesn't fill up");
         Ok(())
     }
 
+    /// Reverts [`Lab::fill_disk`].
     pub fn free_disk(&self, node: usize) -> Result<()> {
         Ok(std::fs::remove_file(self.ballast(node))?)
     }
@@ -35,34 +36,35 @@ impl Lab {
         self.agent_data(node).join("ballast")
     }
 
-    /// Keeps a copy of what the agent has now. The agent must not run.
+    /// Saves a snapshot of the data directory. Fails if the agent is running.
     pub fn copy_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.agent_runs(node), "the agent of node {node} still writes to its disk");
+        ensure!(!self.agent_runs(node), "the agent of node {node} is running: stop it before changing its disk");
         let data = self.agent_data(node).display().to_string();
         self.sh(&format!("rm -rf {data}.copy && cp -a {data} {data}.copy"))
     }
 
-    /// Puts the copy in the place of what the agent has. The agent must not run.
+    /// Replaces the data directory with its snapshot. Fails if the agent is running.
     pub fn rewind_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.agent_runs(node), "the agent of node {node} still writes to its disk");
+        ensure!(!self.agent_runs(node), "the agent of node {node} is running: stop it before changing its disk");
         let data = self.agent_data(node).display().to_string();
         self.sh(&format!("test -d {data}.copy && rm -rf {data} && cp -a {data}.copy {data}"))
     }
 
-    /// An agent that left its cluster begins anew with an empty directory.
+    /// Deletes the data directory, so that the agent can join as a new node. Fails if the agent is
+    /// running.
     pub fn wipe_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.agent_runs(node), "the agent of node {node} still writes to its disk");
+        ensure!(!self.agent_runs(node), "the agent of node {node} is running: stop it before changing its disk");
         Ok(std::fs::remove_dir_all(self.agent_data(node))?)
     }
 
-    /// What an agent's data takes.
+    /// Returns the total size of the files in the data directory, in KiB.
     pub fn disk_kib(&self, node: usize) -> Result<u64> {
         let entries = std::fs::read_dir(self.agent_data(node))?;
         let sizes = entries.map(|entry| Ok(entry?.metadata()?.len())).collect::<Result<Vec<_>>>()?;
         Ok(sizes.iter().sum::<u64>() / 1024)
     }
 
-    /// As the lab goes.
+    /// Unmounts the small file systems during teardown.
     pub(super) fn unmount_disks(&self) {
         for node in 1..=self.config.nodes {
             let data = self.agent_data(node).display().to_string();

@@ -1,4 +1,4 @@
-//! The end of a lab: everything goes, whoever made it and however far it came.
+//! Lab teardown. Works from any process, and also for a lab that was only partly created.
 
 use super::process::{end_marked, sh_ok, wait_until};
 use super::{CGROUP, Lab};
@@ -8,7 +8,8 @@ use std::time::Duration;
 const GONE_LIMIT: Duration = Duration::from_secs(30);
 
 impl Lab {
-    /// Ends everything and leaves nothing. Goes on past what fails; says at the end whether all is gone.
+    /// Stops all processes of the lab and removes everything that it created. Continues after a
+    /// failed step, and returns an error if anything remains.
     pub fn down(&mut self) -> Result<()> {
         self.owned = false;
         let dir = self.config.dir.display();
@@ -22,7 +23,7 @@ impl Lab {
             ));
             sh_ok(&format!("! mountpoint -q {dir}/cg && rm -rf --one-file-system {dir} && test ! -e {dir}"))
         };
-        // The state file stays while something that it tells of does.
+        // Keep the directory and its state file while any process or network resource remains.
         ended.and(network)?;
         wait_until(&format!("{dir} is gone"), GONE_LIMIT, cleared)?;
         if let Some(mut guard) = self.guard.take() {

@@ -1,6 +1,11 @@
-//! A node's own Docker Engine. The traps: libnetwork wants a fresh `/sys` in the node's namespaces, which hides the
-//! cgroups, so those are bound in from a copy; two paths below `/run` are fixed and need a tmpfs each; tini as pid 1
-//! makes one SIGKILL end a whole engine with its containers.
+//! One Docker Engine per node.
+//!
+//! Running several engines on one machine needs these workarounds:
+//!
+//! - libnetwork needs a fresh `/sys` in the node's namespaces. That hides the cgroups, so they are
+//!   bind-mounted from a copy.
+//! - Two paths under `/run` are hard-coded, so each gets a private tmpfs.
+//! - tini runs as pid 1, so that one SIGKILL stops the engine and all of its containers.
 
 use super::process::{alive, kill, record, sh, sh_ok, wait_until};
 use super::{CGROUP, Lab, SUBNET, UP_LIMIT, http, namespace};
@@ -9,7 +14,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// An engine that is only busy does.
+/// An engine that is busy but not hung responds within this time.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 const CPU_GROUPS: &str = "/sys/fs/cgroup/cpuacct";
 
@@ -18,7 +23,7 @@ fn cpu_group(node: usize) -> PathBuf {
 }
 
 impl Lab {
-    /// Starts it and waits until it answers.
+    /// Starts a node's engine and waits until it responds.
     pub fn start_engine(&self, node: usize) -> Result<()> {
         self.spawn_engine(node)?;
         self.await_engine(node)
@@ -26,14 +31,15 @@ impl Lab {
 
     pub(super) fn spawn_engine(&self, node: usize) -> Result<()> {
         if alive(&self.engine_file(node)).is_some() {
-            bail!("the engine of node {node} runs already");
+            bail!("the engine of node {node} is already running");
         }
         let (at, root) = (self.node_dir(node).display().to_string(), self.config.dir.display().to_string());
         fs::create_dir_all(self.node_dir(node).join("data"))?;
         let pid_file = self.node_dir(node).join("engine.init");
-        // The last of an earlier start must not be taken for this one's.
+        // Remove the pid file of a previous start, so that it is not mistaken for the new one.
         let _ = fs::remove_file(&pid_file);
-        // The shell reads its own pid, which tini inherits, as the host counts: before the new /proc is mounted.
+        // The shell reads its pid before it mounts the new /proc, so it gets the pid in the host's
+        // namespace. tini inherits that pid.
         let group = cpu_group(node).display().to_string();
         let inside = format!(
             "set -e; if [ -d {CPU_GROUPS} ]; then mkdir -p {group}; echo 0 > {group}/cgroup.procs; fi; hostname node{node}; read -r pid _ < /proc/self/stat; mount -t proc proc /proc; \
@@ -53,7 +59,7 @@ impl Lab {
             .stderr(log)
             .spawn()
             .context("starting dockerd")?;
-        // Known before anything else is done, so that whoever takes the lab down finds it.
+        // Record the pid first, so that a teardown can find the process.
         wait_until(&format!("the engine of node {node} has a process"), UP_LIMIT, || {
             fs::read_to_string(&pid_file).is_ok_and(|text| text.ends_with('\n'))
                 || starter.try_wait().is_ok_and(|s| s.is_some())
@@ -62,19 +68,21 @@ impl Lab {
         record(&self.engine_file(node), pid.trim().parse()?).map_err(|_| self.engine_trouble(node))
     }
 
-    /// Counts a process with its node's processor time, where there is cgroup v1; engines see to it themselves.
+    /// Adds a process to its node's CPU accounting group. Does nothing without cgroup v1. An engine
+    /// joins the group in its start script.
     pub(super) fn account(&self, node: usize, pid: u32) -> Result<()> {
         let group = cpu_group(node);
         if fs::metadata(CPU_GROUPS).is_err() {
             return Ok(());
         }
         fs::create_dir_all(&group)?;
-        // Its threads with it; one that has ended already needs no account.
+        // This moves all of its threads. Ignore errors: the process may already have exited.
         let _ = fs::write(group.join("cgroup.procs"), pid.to_string());
         Ok(())
     }
 
-    /// Seconds that a node's engine, containers and agent have taken since the lab came up; `None` where it isn't counted.
+    /// Returns the CPU seconds that a node's engine, containers and agent have used since the lab
+    /// started, or `None` without CPU accounting.
     pub(super) fn cpu_s(&self, node: usize) -> Option<f64> {
         let nanoseconds = fs::read_to_string(cpu_group(node).join("cpuacct.usage")).ok()?;
         Some(nanoseconds.trim().parse::<f64>().ok()? / 1e9)
@@ -82,7 +90,7 @@ impl Lab {
 
     pub(super) fn await_engine(&self, node: usize) -> Result<()> {
         let ping = format!("curl -sf -m 2 --unix-socket {} http://docker/_ping", self.engine_socket(node).display());
-        wait_until(&format!("the engine of node {node} answers"), UP_LIMIT, || {
+        wait_until(&format!("the engine of node {node} responds"), UP_LIMIT, || {
             sh_ok(&ping) || alive(&self.engine_file(node)).is_none()
         })?;
         if alive(&self.engine_file(node)).is_none() {
@@ -91,24 +99,25 @@ impl Lab {
         Ok(())
     }
 
-    /// Its own last words: the log goes with the lab.
+    /// Builds an error that quotes the end of the engine's log, because teardown deletes the log.
     fn engine_trouble(&self, node: usize) -> anyhow::Error {
         let log = fs::read_to_string(self.engine_log(node)).unwrap_or_default();
         let last: Vec<&str> = log.lines().rev().take(5).collect();
-        anyhow::anyhow!("the engine of node {node} ended: {}", last.into_iter().rev().collect::<Vec<_>>().join("\n"))
+        anyhow::anyhow!("the engine of node {node} exited: {}", last.into_iter().rev().collect::<Vec<_>>().join("\n"))
     }
 
-    /// SIGTERM, as when it is upgraded: its containers end with it.
+    /// Stops the engine with SIGTERM, as an upgrade would. Its containers stop too.
     pub fn stop_engine(&self, node: usize) -> Result<()> {
         kill(&self.engine_file(node), "TERM").with_context(|| format!("the engine of node {node}"))
     }
 
-    /// SIGKILL to the engine's pid 1: the kernel ends everything in it, containers included.
+    /// Sends SIGKILL to the engine's pid 1. The kernel then kills every process in its namespace,
+    /// including the containers.
     pub fn kill_engine(&self, node: usize) -> Result<()> {
         kill(&self.engine_file(node), "KILL").with_context(|| format!("the engine of node {node}"))
     }
 
-    /// SIGSTOP or SIGCONT to dockerd alone: its containers go on.
+    /// Sends a signal, such as `STOP` or `CONT`, to dockerd only. The containers keep running.
     pub fn signal_engine(&self, node: usize, signal: &str) -> Result<()> {
         let init = self.engine_pid(node)?;
         let children = fs::read_to_string(format!("/proc/{init}/task/{init}/children"))?;
@@ -118,8 +127,8 @@ impl Lab {
         sh(&format!("kill -{signal} {}", dockerd.with_context(|| format!("node {node} has no dockerd"))?))
     }
 
-    /// Of an engine that doesn't answer: the stacks of all that dockerd is doing, kept where its next start leaves them.
-    /// `None` if it answers.
+    /// Saves the goroutine stacks of a hung engine in a file that survives a restart, and returns
+    /// its path. Returns `None` if the engine responds.
     pub fn engine_stacks(&self, node: usize) -> Result<Option<PathBuf>> {
         if http::ask_within(ANSWERS_WITHIN, &self.engine_socket(node), "GET", "/info", None).is_ok() {
             return Ok(None);
@@ -130,13 +139,14 @@ impl Lab {
             let told = log.lines().rev().find_map(|line| line.split_once("goroutine stacks written to "))?.1;
             Some(PathBuf::from(told.trim_end_matches('"')))
         };
-        wait_until(&format!("the engine of node {node} says what it does"), UP_LIMIT, || written().is_some())?;
+        wait_until(&format!("the engine of node {node} has written its stack dump"), UP_LIMIT, || written().is_some())?;
         let kept = self.node_dir(node).join("engine-stacks.log");
-        fs::copy(written().context("its log has gone")?, &kept)?;
+        fs::copy(written().context("the engine's log no longer names the stack dump")?, &kept)?;
         Ok(Some(kept))
     }
 
-    /// Takes the engine's socket from where everybody looks for it, or puts it back.
+    /// Renames the engine's socket so that clients cannot find it, or restores it if `hidden` is
+    /// false.
     pub fn move_socket(&self, node: usize, away: bool) -> Result<()> {
         let (here, there) = (self.engine_socket(node), self.node_dir(node).join("docker.sock.away"));
         let (from, to) = if away { (here, there) } else { (there, here) };
@@ -151,15 +161,18 @@ impl Lab {
         self.node_dir(node).join("engine.pid")
     }
 
+    /// Returns the path of the engine's log.
     pub fn engine_log(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("engine.log")
     }
 
+    /// Returns the path of the engine's API socket.
     pub fn engine_socket(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("docker.sock")
     }
 
-    /// Of the engine's own init, below which everything of it runs.
+    /// Returns the pid of the engine's init process, the ancestor of dockerd and all containers.
+    /// Fails if the engine is not running.
     pub fn engine_pid(&self, node: usize) -> Result<u32> {
         alive(&self.engine_file(node)).with_context(|| format!("the engine of node {node} is not running"))
     }

@@ -1,5 +1,7 @@
-//! Whoever brings a lab up may end at any moment: by Ctrl-C, a panic, a test runner's SIGKILL. A process of its own
-//! waits at a pipe for that, and takes the lab down; the kernel closes the pipe however its other end died.
+//! Watchdog process that tears down a lab when the process that created it dies.
+//!
+//! The creator can die at any time, from Ctrl-C, a panic or a test runner's SIGKILL. The watchdog
+//! reads from a pipe, which the kernel closes in all of these cases.
 
 use super::process::{GUARD_MARK, search_path};
 use anyhow::{Context, Result};
@@ -8,30 +10,31 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+/// Handle to a running watchdog process.
 pub struct Guard(Child);
 
 impl Guard {
-    /// The `lab` program waits as long as this process lives.
+    /// Starts a watchdog for the lab in `dir`. It waits until this process exits or dismisses it.
     pub fn post(dir: &Path) -> Result<Self> {
         let lab = program().context("the lab program is not built: cargo build -p netsim")?;
-        // Out of the terminal's reach: Ctrl-C is for the maker alone.
+        // Use a new session, so that Ctrl-C in the terminal does not reach the watchdog.
         let child = Command::new("setsid")
             .args(lab)
             .arg("--dir")
             .arg(dir)
-            .arg("guard")
+            .arg("watchdog")
             .env("PATH", search_path())
             .env(GUARD_MARK, dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()
-            .context("starting the lab's guard")?;
+            .context("starting the lab's watchdog")?;
         Ok(Self(child))
     }
 
-    /// The lab is to stay, or is gone.
+    /// Stops the watchdog without a teardown. Used when the lab is detached or already removed.
     pub fn dismiss(&mut self) {
-        // A guard that is gone needs no word.
+        // Ignore errors: the watchdog may already have exited.
         if let Some(mut pipe) = self.0.stdin.take() {
             let _ = pipe.write_all(b"dismissed\n");
         }
@@ -39,7 +42,8 @@ impl Guard {
     }
 }
 
-/// This program, under either of its names, or the one that cargo built beside this test.
+/// Returns the command that runs the lab CLI: `netsim lab`, or the `lab` binary next to this
+/// executable or one directory above it.
 fn program() -> Option<Vec<OsString>> {
     let this = std::env::current_exe().ok()?;
     if this.file_name().is_some_and(|name| name == "netsim") {

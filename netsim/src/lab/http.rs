@@ -1,5 +1,6 @@
-//! Requests to the sockets of a lab's engines and agents. HTTP/1.0, so that no answer comes in chunks and the end of
-//! the connection is the end of the answer.
+//! Minimal HTTP client for the Unix sockets of engines and agents.
+//!
+//! It uses HTTP/1.0, so responses are never chunked and end when the connection closes.
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
@@ -10,12 +11,13 @@ use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
-/// The answer's body if it was a success; its message otherwise.
+/// Sends a request and returns the response body. A status other than 2xx is an error that includes
+/// the body.
 pub fn ask(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Result<String> {
     ask_within(LIMIT, socket, method, path, body)
 }
 
-/// Likewise, but an error if nothing comes for so long.
+/// Like [`request`], with a custom read timeout.
 pub fn ask_within(limit: Duration, socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Result<String> {
     let (status, answer) = exchange(limit, socket, method, path, body)
         .with_context(|| format!("{method} {path} at {}", socket.display()))?;
@@ -25,10 +27,12 @@ pub fn ask_within(limit: Duration, socket: &Path, method: &str, path: &str, body
     Ok(answer)
 }
 
+/// Like [`request`], but parses the body as JSON. An empty body becomes `Null`.
 pub fn json(socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
     json_within(LIMIT, socket, method, path, body)
 }
 
+/// Like [`request_json`], with a custom read timeout.
 pub fn json_within(limit: Duration, socket: &Path, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
     let answer = ask_within(limit, socket, method, path, body)?;
     if answer.trim().is_empty() { Ok(Value::Null) } else { Ok(serde_json::from_str(&answer)?) }
@@ -46,7 +50,11 @@ fn exchange(limit: Duration, socket: &Path, method: &str, path: &str, body: Opti
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer)?;
     let answer = String::from_utf8_lossy(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n").context("no answer")?;
-    let status = head.split_whitespace().nth(1).and_then(|word| word.parse().ok()).context("no status")?;
+    let (head, body) = answer.split_once("\r\n\r\n").context("incomplete HTTP response")?;
+    let status = head
+        .split_whitespace()
+        .nth(1)
+        .and_then(|word| word.parse().ok())
+        .context("the HTTP response has no status code")?;
     Ok((status, body.to_owned()))
 }

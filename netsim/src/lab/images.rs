@@ -1,4 +1,5 @@
-//! The lab's registry on the bridge, and the test images in it: what nodes run they have really pulled.
+//! The lab's image registry and test images. The registry listens on the bridge, so nodes perform
+//! real pulls.
 
 use super::process::{record, sh_ok, wait_until};
 use super::{Lab, SUBNET};
@@ -10,7 +11,7 @@ use std::time::Duration;
 const PORT: u16 = 5555;
 const UP_LIMIT: Duration = Duration::from_secs(20);
 
-/// Tag, the greeter's arguments, and what else stands in the Dockerfile.
+/// Tag, greeter arguments and extra Dockerfile lines of each test image.
 const IMAGES: [(&str, &[&str], &str); 6] = [
     ("1", &["1"], ""),
     ("2", &["2"], ""),
@@ -20,12 +21,13 @@ const IMAGES: [(&str, &[&str], &str); 6] = [
     ("sick", &["sick"], "HEALTHCHECK --interval=500ms --timeout=2s --retries=2 CMD [\"/greeter\", \"--sick\"]\n"),
 ];
 
-/// The name of the greeter's image with this tag.
+/// Returns the full name of the greeter image with this tag.
 pub fn image(tag: &str) -> String {
     format!("{SUBNET}.254:{PORT}/greeter:{tag}")
 }
 
-/// Its pid is kept beside the lab's other files: it outlives the process that brought the lab up.
+/// Starts the registry and waits until it responds. Its pid is saved in the lab's directory,
+/// because it may outlive this process.
 pub fn serve(lab: &Lab) -> Result<()> {
     let (addr, dir) = (format!("{SUBNET}.254:{PORT}"), lab.config.dir.join("registry"));
     fs::create_dir_all(&dir)?;
@@ -46,14 +48,14 @@ pub fn serve(lab: &Lab) -> Result<()> {
         .context("starting docker-registry")?;
     record(&pid_file(lab), process.id())?;
     let ping = format!("curl -sf -m 2 http://{addr}/v2/");
-    wait_until("the registry answers", UP_LIMIT, || sh_ok(&ping))
+    wait_until("the registry responds", UP_LIMIT, || sh_ok(&ping))
 }
 
 fn pid_file(lab: &Lab) -> PathBuf {
     lab.config.dir.join("registry.pid")
 }
 
-/// A static greeter, since nothing can be had from outside.
+/// Compiles the greeter as a static binary, because the lab cannot download a base image.
 pub fn compile(lab: &Lab) -> Result<()> {
     let build = lab.config.dir.join("image");
     fs::create_dir_all(&build)?;
@@ -62,7 +64,7 @@ pub fn compile(lab: &Lab) -> Result<()> {
     lab.sh(&format!("cd {} && {rustc}", build.display()))
 }
 
-/// The images from scratch, made on the first node, which keeps none of them.
+/// Builds the test images on node 1, pushes them to the registry, and removes the local copies.
 pub fn fill(lab: &Lab) -> Result<()> {
     let build = lab.config.dir.join("image");
     let at = build.display();
@@ -79,13 +81,13 @@ pub fn fill(lab: &Lab) -> Result<()> {
     forget(lab)
 }
 
-/// Takes the images from all engines: their next pull has everything to fetch.
+/// Removes all images from all engines, so that the next pull downloads every layer.
 pub fn forget(lab: &Lab) -> Result<()> {
     for node in 1..=lab.config.nodes {
         let docker = format!("docker -H unix://{}", lab.engine_socket(node).display());
         lab.sh(&format!("{docker} image prune -af"))?;
         let left = sh_ok(&format!("test -n \"$({docker} image ls -q)\""));
-        ensure!(!left, "node {node} still has images that something uses");
+        ensure!(!left, "node {node} still has images that are in use");
     }
     Ok(())
 }

@@ -1,7 +1,9 @@
-//! What a published port costs: requests through the mesh against the same client connecting straight to a container,
-//! and against Docker's own published port. The client is a node of its own, from outside. Rounds are interleaved and each
-//! is compared with its own direct one; CPU time (all of the machine's, softirq included) for 10,000 requests is the
-//! figure to trust on a shared machine.
+//! Benchmark of published ports: `lab mesh-bench`.
+//!
+//! It compares requests through the mesh with a direct connection to a container and with Docker's
+//! own published port. The client runs on a separate node. Paths are interleaved, and each is
+//! compared with the direct path of the same round. On a shared machine, the most reliable metric
+//! is the CPU time per 10,000 requests, which covers the whole machine and includes softirq time.
 
 use super::bench::{BusyTime, median};
 use super::http::{ask, json};
@@ -14,30 +16,35 @@ use std::process::Output;
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Asks the others, and runs nothing.
+/// The node that sends the requests. It runs no task.
 const CLIENT: usize = 4;
 const NODES: usize = 4;
-/// At once, as issue and prototypes have it.
+/// Number of concurrent connections.
 const CONNECTIONS: &str = "30";
-/// The client's addresses, one for each load of new connections: one that used its ports again would meet what the nodes still
-/// track of the earlier connections (TIME_WAIT), and wait for a repeated SYN.
+/// Last octets of the client's source addresses. Each load of new connections uses the next
+/// address. Reused source ports would collide with TIME_WAIT entries that the nodes still track,
+/// and the client would wait for a SYN retransmission.
 const SOURCES: std::ops::RangeInclusive<usize> = 100..=249;
-/// Where each is published.
+/// Published port of the single replica on node 1.
 const LOCAL: u16 = 9_100;
 const MIXED: u16 = 9_101;
 const AWARE: u16 = 9_102;
 const DOCKER: u16 = 9_103;
 
+/// Settings of the mesh benchmark.
 #[derive(Debug, Clone)]
 pub struct MeshBenchConfig {
+    /// The lab's directory.
     pub dir: PathBuf,
+    /// Path of the `peer` binary.
     pub peer: PathBuf,
-    /// `kernel` or `userspace`.
+    /// Data plane to measure: `kernel` or `userspace`.
     pub mesh: String,
+    /// Measured rounds, not counting the warm-up round.
     pub rounds: usize,
-    /// New connections, for one figure.
+    /// Requests per measurement with new connections.
     pub requests: u64,
-    /// For one figure over kept connections.
+    /// Duration of each keep-alive measurement.
     pub seconds: u64,
 }
 
@@ -56,7 +63,7 @@ impl Path {
 
     fn name(self) -> &'static str {
         match self {
-            Self::Direct => "straight to the container",
+            Self::Direct => "direct to the container",
             Self::Docker => "Docker's own published port",
             Self::Local => "one local replica",
             Self::Remote => "one replica on another node",
@@ -65,7 +72,7 @@ impl Path {
         }
     }
 
-    /// At most so many times the CPU time of a direct request (issue 4).
+    /// Returns the goal for CPU time, as a multiple of the CPU time of a direct request.
     fn aim(self, userspace: bool) -> Option<f64> {
         match self {
             Self::Local if userspace => Some(1.6),
@@ -76,7 +83,7 @@ impl Path {
     }
 }
 
-/// Of one load on one path.
+/// Results of one load on one path.
 #[derive(Debug, Clone, Copy, Default)]
 struct Figures {
     per_second: f64,
@@ -85,23 +92,25 @@ struct Figures {
     failed: u64,
 }
 
-/// One round on one path: a connection a request, and kept ones.
+/// Results of one path in one round, with new connections and with keep-alive.
 struct Round {
     path: Path,
     new: Figures,
     kept: Figures,
 }
 
+/// Results of the mesh benchmark for one data plane.
 pub struct MeshReport {
     config: MeshBenchConfig,
     userspace: bool,
     rounds: Vec<Vec<Round>>,
 }
 
+/// Runs the benchmark in a new lab. Fails if `ab` or `wrk` is missing, or if any request fails.
 pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
     ensure!(
         config.rounds > 0 && config.requests > 0 && config.seconds > 0,
-        "want at least 1 round, request and second"
+        "--rounds, --requests and --seconds must be at least 1"
     );
     let tools =
         ["ab", "wrk"].into_iter().filter(|tool| !super::process::sh_ok(&format!("command -v {tool} >/dev/null")));
@@ -112,7 +121,7 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
     let userspace = is_userspace(&lab)?;
     let container = prepare(&lab)?;
     let mut rounds = Vec::new();
-    // The first is thrown away: caches fill.
+    // Round 0 warms the caches and is discarded.
     for number in 0..=config.rounds {
         let mut round = Vec::new();
         for path in Path::ALL {
@@ -129,7 +138,7 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
             let new = new_connections(&lab, &address(from), &target, &config)?;
             let kept = kept_connections(&lab, &target, &config)?;
             eprintln!(
-                "  {} round {number}, {:<30} {:>7.0}/s {:.2} s, kept {:>7.0}/s {:.2} s",
+                "  {} round {number}, {:<30} {:>7.0}/s {:.2} s, keep-alive {:>7.0}/s {:.2} s",
                 config.mesh,
                 path.name(),
                 new.per_second,
@@ -148,7 +157,8 @@ pub fn run(config: MeshBenchConfig) -> Result<MeshReport> {
     Ok(MeshReport { config, userspace, rounds })
 }
 
-/// Services and a container as every path wants them; the container's address, to which the client has a way.
+/// Creates the services and the standalone container for all paths. Returns the container's
+/// address, to which the client gets a route.
 fn prepare(lab: &Lab) -> Result<String> {
     let image = image("1");
     until_ready(lab, 1)?;
@@ -171,13 +181,13 @@ fn prepare(lab: &Lab) -> Result<String> {
     ask(&engine, "POST", &format!("/containers/{id}/start"), None)?;
     let inspected = json(&engine, "GET", &format!("/containers/{id}/json"), None)?;
     let container = inspected["NetworkSettings"]["IPAddress"].as_str().context("no address")?.to_owned();
-    // Straight: the node forwards what is meant for its container, and nothing else is done to it.
+    // Direct path: node 1 only forwards the packets to the container, without NAT.
     lab.sh(&format!("ip netns exec {} iptables -I DOCKER-USER -d {container} -j ACCEPT", namespace(1)))?;
     lab.sh(&format!("ip netns exec {} ip route add {container} via {}", namespace(CLIENT), address(1)))?;
     for (node, port) in [(1, LOCAL), (2, LOCAL), (1, MIXED), (1, AWARE), (1, DOCKER)] {
         let url = format!("http://{}:{port}/", address(node));
         let answers = || client(lab, &["curl", "-sf", "-m", "5", &url]).is_ok();
-        wait_until(&format!("{url} answers"), PATIENCE, answers)?;
+        wait_until(&format!("{url} responds"), PATIENCE, answers)?;
     }
     Ok(container)
 }
@@ -191,10 +201,11 @@ fn client(lab: &Lab, command: &[&str]) -> Result<String> {
 
 fn new_connections(lab: &Lab, from: &str, target: &str, config: &MeshBenchConfig) -> Result<Figures> {
     let (requests, url) = (config.requests.to_string(), format!("http://{target}/"));
-    // From earlier, after many rounds.
+    // Ignore errors: after many rounds the addresses repeat, so this one may already exist.
     let _ = client(lab, &["ip", "addr", "add", &format!("{from}/24"), "dev", "eth0"]);
     let busy = BusyTime::now()?;
-    // -l: replicas tell their names, so that lengths differ. ab speaks HTTP/1.0 and waits for the end of each connection.
+    // `-l` accepts varying response lengths, because each replica includes its name. ab uses
+    // HTTP/1.0 and waits for each connection to close.
     let told = client(
         lab,
         &["ab", "-q", "-l", "-B", from, "-H", "Connection: close", "-c", CONNECTIONS, "-n", &requests, &url],
@@ -217,7 +228,8 @@ fn kept_connections(lab: &Lab, target: &str, config: &MeshBenchConfig) -> Result
     let cpu_s = busy.spent()?;
     let per_second = number_behind(&told, "Requests/sec:")?;
     let made = per_second * config.seconds as f64;
-    // "Socket errors: connect 0, read 2, write 0, timeout 0", where there were any.
+    // wrk prints this line only if there were errors: "Socket errors: connect 0, read 2, write 0,
+    // timeout 0".
     let errors = told.lines().find_map(|line| line.trim().strip_prefix("Socket errors:")).unwrap_or_default();
     let failed = errors.split(|c: char| !c.is_ascii_digit()).filter_map(|word| word.parse::<u64>().ok()).sum();
     Ok(Figures {
@@ -228,7 +240,7 @@ fn kept_connections(lab: &Lab, target: &str, config: &MeshBenchConfig) -> Result
     })
 }
 
-/// The first word behind the first line that begins so.
+/// Returns the word after `key` on the first line that starts with `key`.
 fn behind<'t>(text: &'t str, key: &str) -> Result<&'t str> {
     let rest = text.lines().find_map(|line| line.trim().strip_prefix(key));
     rest.and_then(|rest| rest.split_whitespace().next()).with_context(|| format!("no {key:?} in: {text}"))
@@ -239,7 +251,8 @@ fn number_behind(text: &str, key: &str) -> Result<f64> {
     word.parse().with_context(|| format!("{key} {word}"))
 }
 
-/// As wrk tells durations: `317.00us`, `12.34ms`, `1.02s`.
+/// Parses the duration after `key` in wrk's format (`317.00us`, `12.34ms`, `1.02s`) as
+/// milliseconds.
 fn milliseconds_behind(text: &str, key: &str) -> Result<f64> {
     let word = behind(text, key)?;
     let at = word.find(|c: char| c.is_ascii_alphabetic()).with_context(|| format!("{key} {word}"))?;
@@ -254,18 +267,18 @@ fn milliseconds_behind(text: &str, key: &str) -> Result<f64> {
 }
 
 impl MeshReport {
-    /// The median over the rounds of what `of` says of a path's round and the direct one's.
+    /// Returns the median of `metric` over all rounds. `metric` receives the results of `path` and
+    /// of the direct path.
     fn median_of(&self, path: Path, of: impl Fn(&Round, &Round) -> f64) -> f64 {
         let figure = |round: &Vec<Round>| Some(of(round.iter().find(|r| r.path == path)?, round.first()?));
         median(self.rounds.iter().filter_map(figure))
     }
 
-    /// In Markdown.
+    /// Renders the results as a Markdown table.
     pub fn table(&self) -> String {
         let plane = if self.userspace { "userspace" } else { "kernel" };
         let mut text = format!(
-            "| {plane} path | new: req/s, p99 ms | CPU s / 10k | of direct | kept: req/s, p99 ms | CPU s / 10k | of direct | aim (CPU of new, of direct) |\n\
-             |---|---|---|---|---|---|---|---|\n"
+            "| {plane} path | new connections: req/s, p99 ms | CPU s / 10k | vs. direct | keep-alive: req/s, p99 ms | CPU s / 10k | vs. direct | goal (CPU of new connections vs. direct) |\n|---|---|---|---|---|---|---|---|\n"
         );
         for path in Path::ALL {
             let of = |figure: fn(&Round) -> f64| self.median_of(path, |round, _| figure(round));
@@ -288,10 +301,11 @@ impl MeshReport {
         text
     }
 
+    /// Returns the results of every round as JSON.
     pub fn json(&self) -> Value {
         let figures =
             |f: &Figures| json!({"per_second": f.per_second, "p99_ms": f.p99_ms, "cpu_s_per_10k": f.cpu_s_per_10k});
-        let round = |r: &Round| json!({"path": r.path.name(), "new": figures(&r.new), "kept": figures(&r.kept)});
+        let round = |r: &Round| json!({"path": r.path.name(), "new": figures(&r.new), "keep_alive": figures(&r.kept)});
         json!({
             "mesh": if self.userspace { "userspace" } else { "kernel" },
             "requests": self.config.requests,

@@ -1,10 +1,16 @@
-//! Several whole nodes on one machine: a network namespace, a private mount, pid and uts namespace and a `dockerd` for
-//! each, joined by a bridge, with a registry on it and a peer agent in each. Needs root, `dockerd`, `docker-registry`,
-//! `ip`, `iptables`, `nft` and `tini`.
+//! The lab: a cluster of real nodes on one machine.
 //!
-//! The law: it touches nothing that it didn't make, and leaves nothing behind. What it makes carries its mark and is
-//! noted in its state file beforehand; [`Lab::down`] works from any process; a [`Lab`] that is dropped, or whose process
-//! dies in any way, is taken down; what is left of one that died with its guard, by the next [`Lab::up`].
+//! Each node has its own network, mount, pid and UTS namespaces, a `dockerd` and a peer agent. A
+//! bridge connects the nodes and an image registry. Nodes are numbered from 1. The lab needs root,
+//! `dockerd`, `docker-registry`, `ip`, `iptables`, `nft` and `tini`.
+//!
+//! The lab never modifies a resource that it did not create, and it leaves nothing behind:
+//!
+//! - Its processes and network resources carry a marker. Network resources are also listed in the
+//!   state file before they are created.
+//! - [`Lab::down`] works from any process.
+//! - A [`Lab`] is torn down when it is dropped. If its process dies, a watchdog tears it down.
+//! - If the watchdog dies too, the next [`Lab::up`] removes the remains.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -45,46 +51,51 @@ const SUBNET: &str = "10.77.0";
 const BRIDGE: &str = "br-peerlab";
 const CGROUP: &str = "peerlab";
 const UP_LIMIT: Duration = Duration::from_secs(60);
-/// The most nodes that a lab may have.
+/// Maximum number of nodes in a lab.
 pub const NODES_MAX: usize = 20;
-/// A unix socket's path has 107 bytes; dockerd and containerd add up to 50 of their own.
+/// A Unix socket path is limited to 107 bytes, and dockerd and containerd append up to 50.
 const DIR_LEN_MAX: usize = 40;
 
+/// Settings of a lab.
 #[derive(Debug, Clone)]
 pub struct LabConfig {
+    /// Number of nodes, from 1 to [`NODES_MAX`].
     pub nodes: usize,
+    /// Directory for all of the lab's files. Must be an absolute path, shorter than 40 bytes, that
+    /// does not exist yet.
     pub dir: PathBuf,
-    /// The `peer` binary; `None` starts no agents.
+    /// Path of the `peer` binary. With `None`, the lab has no agents.
     pub peer: Option<PathBuf>,
 }
 
-/// How a lab's agents are started.
+/// Options for starting a lab's agents.
 #[derive(Debug, Default)]
 pub struct Agents {
-    /// They write down what there is to judge, see [`Lab::trace_file`].
+    /// Makes the agents write traces for invariant checking. See [`Lab::trace_file`].
     pub traced: bool,
-    /// What they are told by `--mesh`, if anything.
+    /// Value of the agents' `--mesh` flag, if any.
     pub mesh: Option<String>,
-    /// Not with the lab, but when somebody does it.
+    /// Leaves starting the agents to the caller.
     pub later: bool,
-    /// Their wall clocks can be set, see [`Lab::set_clock`].
+    /// Enables [`Lab::set_clock`].
     pub clocks: bool,
-    /// Which binary a node's agent is, where it isn't the lab's.
+    /// Binaries to use instead of [`LabConfig::peer`], by node number.
     pub programs: Mutex<BTreeMap<usize, PathBuf>>,
 }
 
-/// A running lab, or one that an earlier process left running.
+/// Handle to a running lab, which this process or another one started.
 pub struct Lab {
+    /// The settings that the lab was started with.
     pub config: LabConfig,
     agents: Agents,
     made: BTreeSet<String>,
-    /// Taken down when dropped.
+    /// True if dropping this handle tears the lab down.
     owned: bool,
     guard: Option<Guard>,
 }
 
 impl Lab {
-    /// Why the lab can't run here, if it can't.
+    /// Returns the first prerequisite that this machine lacks, or `None` if a lab can run here.
     pub fn missing() -> Option<String> {
         if !sh_ok("test \"$(id -u)\" = 0") {
             return Some("it needs root".to_owned());
@@ -108,34 +119,40 @@ impl Lab {
             .map(|tool| format!("{tool} is not installed"))
     }
 
+    /// Starts a lab with default agent options.
     pub fn up(config: LabConfig) -> Result<Self> {
         Self::up_with(config, Agents::default())
     }
 
-    /// With engines alone: agents are started later, if at all.
+    /// Starts a lab with engines only. The caller can start agents later.
     pub fn up_bare(config: LabConfig) -> Result<Self> {
         Self::up_with(config, Agents { later: true, ..Agents::default() })
     }
 
-    /// With agents whose mesh this carries: `kernel` or `userspace`.
+    /// Starts a lab whose agents use this data plane: `kernel` or `userspace`.
     pub fn up_on(config: LabConfig, mesh: &str) -> Result<Self> {
         Self::up_with(config, Agents { mesh: Some(mesh.to_owned()), ..Agents::default() })
     }
 
+    /// Starts a lab. Fails if a prerequisite is missing, the settings are invalid, or another lab
+    /// is running. A partly started lab is torn down.
     pub fn up_with(config: LabConfig, agents: Agents) -> Result<Self> {
         if let Some(why) = Self::missing() {
             bail!("the lab can't run here: {why}");
         }
-        ensure!((1..=NODES_MAX).contains(&config.nodes), "--nodes {}: want 1 to {NODES_MAX}", config.nodes);
+        ensure!((1..=NODES_MAX).contains(&config.nodes), "--nodes {}: must be 1 to {NODES_MAX}", config.nodes);
         let dir = config.dir.display();
-        // It stands in commands.
+        // The path is inserted into shell commands without quoting.
         let plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
         ensure!(
             config.dir.is_absolute() && dir.to_string().chars().all(plain),
-            "--dir {dir}: want a plain absolute path"
+            "--dir {dir}: must be an absolute path with only letters, digits and /._-"
         );
-        ensure!(config.dir.as_os_str().len() < DIR_LEN_MAX, "--dir {dir}: too long for unix sockets in it");
-        ensure!(!config.dir.exists(), "{dir} exists: is a lab up already? End it with: lab down");
+        ensure!(
+            config.dir.as_os_str().len() < DIR_LEN_MAX,
+            "--dir {dir}: too long for the Unix socket paths inside it"
+        );
+        ensure!(!config.dir.exists(), "{dir} exists: is a lab up already? Stop it with: lab down");
         Self::bury_the_dead()?;
         Self::check_names(config.nodes)?;
         let made = Self::names(config.nodes).collect();
@@ -148,14 +165,15 @@ impl Lab {
         Ok(lab)
     }
 
-    /// A lab that is up already, whoever brought it up.
+    /// Returns a handle to the running lab in `dir`. Dropping the handle does not tear the lab
+    /// down.
     pub fn attach(dir: PathBuf) -> Result<Self> {
         let State { nodes, peer, made } = State::load(&dir)?;
         let config = LabConfig { nodes, dir, peer };
         Ok(Self { config, agents: Agents::default(), made, owned: false, guard: None })
     }
 
-    /// Leaves it running when this value, or this process, goes.
+    /// Leaves the lab running after this handle is dropped and this process exits.
     pub fn keep(mut self) {
         self.owned = false;
         if let Some(mut guard) = self.guard.take() {
@@ -189,21 +207,22 @@ impl Lab {
         Ok(())
     }
 
-    /// That the lab has such a node.
+    /// Fails if the lab has no node with this number.
     pub fn check(&self, node: usize) -> Result<()> {
         let count = self.config.nodes;
         ensure!((1..=count).contains(&node), "there is no node {node}: this lab has 1 to {count}");
         Ok(())
     }
 
-    /// A command that carries the lab's mark, and with it everything that it starts.
+    /// Returns a command with the lab's marker in its environment. Child processes inherit the
+    /// marker.
     fn marked(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.env(MARK, &self.config.dir).env("PATH", search_path()).stdin(Stdio::null());
         command
     }
 
-    /// What makes something of the lab.
+    /// Runs a shell command with the lab's marker. Fails on a non-zero exit status.
     fn sh(&self, command: &str) -> Result<()> {
         let output = self.marked("bash").args(["-c", command]).output()?;
         ensure!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr).trim());
@@ -225,15 +244,17 @@ impl Drop for Lab {
     }
 }
 
+/// Returns the IPv4 address of a node.
 pub fn address(node: usize) -> String {
     format!("{SUBNET}.{node}")
 }
 
-/// The network namespace of a node.
+/// Returns the name of a node's network namespace.
 pub fn namespace(node: usize) -> String {
     format!("peerlab{node}")
 }
 
+/// Returns the name of the host side of a node's veth pair.
 fn link(node: usize) -> String {
     format!("vpeerlab{node}")
 }

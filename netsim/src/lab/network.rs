@@ -1,7 +1,8 @@
-//! The bridge, a namespace and a cable for each node, and their faults.
+//! The lab's network and its faults: one bridge, and a namespace and a veth link per node.
 //!
-//! What the lab makes carries the lab's directory as its alias, and stands in the state file before it exists: only what
-//! both say is ours is ever removed.
+//! Each resource is listed in the state file before it is created, and then gets an interface alias
+//! with the lab's directory. Teardown removes only listed resources, and never one with another
+//! lab's alias.
 
 use super::process::{has_life, sh_ok, shell};
 use super::{Agents, BRIDGE, Lab, LabConfig, NODES_MAX, SUBNET, address, link, namespace};
@@ -9,36 +10,36 @@ use anyhow::{Result, ensure};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-/// In front of the lab's directory in an alias.
+/// Precedes the lab's directory in an interface alias.
 const MARKED: &str = "peerlab ";
 
-/// The table whose rules drop packets by chance.
+/// Name of the nftables table that drops random packets.
 const LOSSES: &str = "peerlab";
 
-/// A namespace or a link.
+/// An existing network namespace or link.
 struct Thing {
     is_namespace: bool,
-    /// Its alias.
+    /// The link's alias. For a namespace, the alias of its loopback interface.
     mark: Option<String>,
 }
 
 impl Lab {
-    /// The names of everything that the network is to be made of.
+    /// Returns the names of all namespaces and links of a lab of this size.
     pub(super) fn names(nodes: usize) -> impl Iterator<Item = String> {
         std::iter::once(BRIDGE.to_owned()).chain((1..=nodes).flat_map(|node| [namespace(node), link(node)]))
     }
 
-    /// Nothing of these names may be there before the lab makes it.
+    /// Fails if a namespace or link that the lab needs already exists.
     pub(super) fn check_names(nodes: usize) -> Result<()> {
         for name in Self::names(nodes) {
             let there = Self::look_at(&name).is_some();
-            ensure!(!there, "{name} exists: another lab is up (end it with: lab down), or somebody else made it");
+            ensure!(!there, "{name} exists: another lab is up (stop it with: lab down), or another program created it");
         }
         Ok(())
     }
 
-    /// Takes away what is left of labs that died together with their guards, as when everything on a machine is ended at
-    /// once: it stands in the way of every later lab, and nobody else will.
+    /// Removes the remains of labs that died together with their watchdogs, for example when all
+    /// processes on the machine were killed. The remains would block every later lab.
     pub fn bury_the_dead() -> Result<()> {
         let names: Vec<String> = Self::names(NODES_MAX).collect();
         let mark = |name: &String| Self::look_at(name)?.mark?.strip_prefix(MARKED).map(PathBuf::from);
@@ -47,7 +48,8 @@ impl Lab {
             if let Ok(mut dead) = Self::attach(dir.clone()) {
                 dead.down()?;
             } else {
-                // Its directory was cleared away, and is not ours to guess at.
+                // The state file is gone. Remove only the network resources that carry this lab's
+                // alias.
                 let made = names.iter().filter(|name| mark(name).as_ref() == Some(&dir)).cloned().collect();
                 let config = LabConfig { nodes: 0, dir, peer: None };
                 let agents = Agents::default();
@@ -57,7 +59,7 @@ impl Lab {
         Ok(())
     }
 
-    /// `None` if there is no namespace or link of this name.
+    /// Looks up a namespace or link by name.
     fn look_at(name: &str) -> Option<Thing> {
         let is_namespace = sh_ok(&format!("ip netns list | grep -qE '^{name}( |$)'"));
         let look = if is_namespace { format!("ip -n {name} link show lo") } else { format!("ip link show {name}") };
@@ -90,36 +92,37 @@ impl Lab {
         ))
     }
 
-    /// Removes what the lab made; what carries another lab's mark stays, and is an error.
+    /// Removes the lab's namespaces and links. Stops with an error at one that has another lab's
+    /// alias.
     pub(super) fn remove_network(&self) -> Result<()> {
         for name in &self.made {
             let Some(Thing { is_namespace, mark }) = Self::look_at(name) else { continue };
-            // Without a mark: it was made, and its maker ended before it could mark it.
-            ensure!(mark.as_ref().is_none_or(|mark| *mark == self.alias()), "{name} is not this lab's: {mark:?}");
+            // A missing alias means that the creating process died before it could set the alias.
+            ensure!(mark.as_ref().is_none_or(|mark| *mark == self.alias()), "{name} belongs to another lab: {mark:?}");
             sh_ok(&if is_namespace { format!("ip netns del {name}") } else { format!("ip link del {name}") });
         }
         Ok(())
     }
 
-    /// Pulls or plugs a node's cable.
+    /// Sets a node's link up or down.
     pub fn set_link(&self, node: usize, up: bool) -> Result<()> {
         self.sh(&format!("ip link set {} {}", link(node), if up { "up" } else { "down" }))
     }
 
-    /// Nothing passes between the two, in either direction, and neither is told.
+    /// Silently drops all packets between two nodes, in both directions.
     pub fn cut(&self, a: usize, b: usize) -> Result<()> {
         ensure!(a != b, "a node can't be cut from itself");
         self.deafen(a, b)?;
         self.deafen(b, a)
     }
 
-    /// What `from` sends doesn't arrive at `node`, and neither is told.
+    /// Silently drops the packets that `node` receives from `from`.
     pub fn deafen(&self, node: usize, from: usize) -> Result<()> {
-        // In front of everything that dockerd does, for what is delivered here and what is passed on.
+        // Insert the rule before dockerd's rules, for both local and forwarded packets.
         self.drop_rule("-I", node, from)
     }
 
-    /// Undoes one [`Lab::deafen`].
+    /// Reverts one call of [`Lab::block_from`].
     pub fn undeafen(&self, node: usize, from: usize) -> Result<()> {
         self.drop_rule("-D", node, from)
     }
@@ -132,14 +135,16 @@ impl Lab {
         ))
     }
 
-    /// Of the packets that come to a node from others so many of a hundred are lost from now on; 0 loses none.
+    /// Drops `percent` percent of the packets that `node` receives from other nodes. 0 disables the
+    /// loss.
     pub fn lose(&self, node: usize, percent: u32) -> Result<()> {
         let nft = format!("ip netns exec {} nft", namespace(node));
         self.sh(&format!("{nft} add table ip {LOSSES} && {nft} delete table ip {LOSSES}"))?;
         if percent == 0 {
             return Ok(());
         }
-        // Before anything is tracked or sent on. Users come from the bridge's own address, and what they send arrives.
+        // Drop before connection tracking and forwarding. Clients use the bridge's address and are
+        // exempt.
         let rules = format!(
             "table ip {LOSSES} {{ chain losses {{ type filter hook prerouting priority -350; \
              ip saddr {SUBNET}.0/24 ip saddr != {SUBNET}.254 numgen random mod 100 < {percent} drop; }}; }}"
@@ -147,7 +152,7 @@ impl Lab {
         self.sh(&format!("{nft} '{rules}'"))
     }
 
-    /// Undoes cuts, losses and pulled cables.
+    /// Removes all partitions and packet loss, and brings all links up.
     pub fn heal(&self) -> Result<()> {
         for node in 1..=self.config.nodes {
             let ns = namespace(node);
@@ -161,7 +166,7 @@ impl Lab {
         Ok(())
     }
 
-    /// What a node's cable has carried, both ways.
+    /// Returns the total bytes sent and received on a node's link.
     pub(super) fn cable_bytes(&self, node: usize) -> Result<u64> {
         let count = |name: &str| -> Result<u64> {
             let text = std::fs::read_to_string(format!("/sys/class/net/{}/statistics/{name}", link(node)))?;

@@ -1,5 +1,7 @@
-//! Commands, and processes that outlive who started them: told by a pid file, and by their start time, so that a number
-//! used again is never taken for them.
+//! Shell commands, and tracking of processes that outlive their parent.
+//!
+//! A pid file stores both the pid and the start time, so a reused pid is never mistaken for a lab
+//! process.
 
 use anyhow::{Context, Result, ensure};
 use std::fs;
@@ -9,21 +11,21 @@ use std::time::{Duration, Instant};
 
 const END_LIMIT: Duration = Duration::from_secs(20);
 
-/// A process of the lab, as its pid file has it.
+/// The contents of a pid file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Process {
     pid: u32,
-    /// Clock ticks after boot.
+    /// Start time, in clock ticks since boot.
     started: u64,
 }
 
-/// Keeps a process that we have started to be found again.
+/// Writes the pid file of a process. Fails if the process has already exited.
 pub fn record(file: &Path, pid: u32) -> Result<()> {
-    let started = started(pid).with_context(|| format!("process {pid} has ended already"))?;
+    let started = started(pid).with_context(|| format!("process {pid} has already exited"))?;
     Ok(fs::write(file, format!("{pid} {started}\n"))?)
 }
 
-/// The process that the file tells of, if it still runs.
+/// Returns the pid in the pid file, if that process is still running.
 pub fn alive(file: &Path) -> Option<u32> {
     let text = fs::read_to_string(file).ok()?;
     let (pid, ticks) = text.trim().split_once(' ')?;
@@ -31,41 +33,44 @@ pub fn alive(file: &Path) -> Option<u32> {
     (started(process.pid) == Some(process.started)).then_some(process.pid)
 }
 
-/// Ends a process that we started; an error if it doesn't run.
+/// Sends `signal` to the process in the pid file and waits for it to exit. Fails if it is not
+/// running.
 pub fn kill(file: &Path, signal: &str) -> Result<()> {
-    let pid = alive(file).with_context(|| format!("{}: it is not running", file.display()))?;
+    let pid = alive(file).with_context(|| format!("{}: the process is not running", file.display()))?;
     sh(&format!("kill -{signal} {pid}"))?;
-    wait_until(&format!("process {pid} has ended"), END_LIMIT, || alive(file).is_none())
+    wait_until(&format!("process {pid} has exited"), END_LIMIT, || alive(file).is_none())
 }
 
-/// `None` if there is no such process, or only what its parent hasn't looked at yet.
+/// Returns the start time of a process, or `None` if it does not exist or is a zombie.
 fn started(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // Behind the command's name, which may hold anything.
+    // Skip the command name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit(") ").next()?.split_whitespace().collect();
     if fields.first() == Some(&"Z") { None } else { fields.get(19)?.parse().ok() }
 }
 
-/// In the environment of everything that a lab starts, and so of what that starts: the lab's directory.
+/// Environment variable that marks every process of a lab, including descendants. Its value is the
+/// lab's directory.
 pub const MARK: &str = "PEERLAB_DIR";
 
-/// In the environment of a lab's guard, which is no part of it: likewise.
-pub const GUARD_MARK: &str = "PEERLAB_GUARD";
+/// Environment variable that marks a lab's watchdog. It differs from [`MARKER_ENV`], so that
+/// teardown does not kill the watchdog.
+pub const GUARD_MARK: &str = "PEERLAB_WATCHDOG";
 
-/// Something of the lab runs, or somebody who'll take it down.
+/// Returns true if any process of the lab in `dir`, or its watchdog, is running.
 pub fn has_life(dir: &Path) -> bool {
     [MARK, GUARD_MARK].iter().any(|mark| !marked(&format!("{mark}={}", dir.display())).is_empty())
 }
 
-/// Ends everything that carries a lab's mark, also what was just being started when the lab's maker died.
+/// Kills every process with the lab's marker, including those that have no pid file yet.
 pub fn end_marked(dir: &Path) -> Result<()> {
     let mark = format!("{MARK}={}", dir.display());
-    // A child may be born behind the back of one look, so two must find nothing.
+    // A process may fork during a scan, so two consecutive scans must find nothing.
     let mut empty_looks = 0;
-    wait_until(&format!("the processes of {} have ended", dir.display()), END_LIMIT, || {
+    wait_until(&format!("the processes of {} have exited", dir.display()), END_LIMIT, || {
         let found = marked(&mark);
         for pid in &found {
-            // It may have ended by itself.
+            // Ignore errors: the process may already have exited.
             sh_ok(&format!("kill -KILL {pid}"));
         }
         empty_looks = if found.is_empty() { empty_looks + 1 } else { 0 };
@@ -83,29 +88,32 @@ fn marked(mark: &str) -> Vec<u32> {
     pids.filter(has_mark).collect()
 }
 
-/// Waits for a level; the error says what was awaited.
+/// Polls until `condition` holds. After `timeout`, returns an error that includes `description`.
 pub fn wait_until(what: &str, limit: Duration, mut is_so: impl FnMut() -> bool) -> Result<()> {
     let deadline = Instant::now() + limit;
     while !is_so() {
-        ensure!(Instant::now() < deadline, "not so after {} s: {what}", limit.as_secs());
+        ensure!(Instant::now() < deadline, "timed out after {} s waiting until {what}", limit.as_secs());
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(())
 }
 
-/// dockerd and ip live where not every shell looks.
+/// Returns `PATH` plus the `sbin` directories, which contain `dockerd` and `ip`.
 pub fn search_path() -> String {
     format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default())
 }
 
+/// Runs a bash command and captures its output.
 pub fn shell(command: &str) -> std::io::Result<Output> {
     Command::new("bash").args(["-c", command]).env("PATH", search_path()).stdin(Stdio::null()).output()
 }
 
+/// Runs a bash command and returns true if it succeeded.
 pub fn sh_ok(command: &str) -> bool {
     shell(command).is_ok_and(|output| output.status.success())
 }
 
+/// Runs a bash command. A non-zero exit status is an error that includes stderr.
 pub fn sh(command: &str) -> Result<()> {
     let output = shell(command)?;
     ensure!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr).trim());

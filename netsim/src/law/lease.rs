@@ -1,76 +1,89 @@
-//! L1 never two holders at one true instant; L2 terms only rise; L3 a voter's grants to two candidates never overlap; L6
-//! electorates follow on each other so that no two can be acted under side by side.
+//! Invariants of the leader lease.
+//!
+//! - L1: two nodes never hold the lease at the same instant of true time.
+//! - L2: terms only increase, and each term has one leader.
+//! - L3: a voter promises no other candidate while its grant is valid, and its promises only
+//!   increase.
+//! - L6: voter sets are committed in order, and the majorities of consecutive sets intersect.
 
 use super::Breach;
 use peer_model::invariants::majorities_meet;
 use peer_model::lease::Electorate;
 use peer_model::record::Term;
 
+/// Tracks the most recent leader, to check L1 and L2.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Holders {
     last: Option<(Term, usize)>,
 }
 
 impl Holders {
-    /// Who held the lease last.
+    /// Returns the term and the node index of the most recent leader.
     pub fn last(&self) -> Option<(Term, usize)> {
         self.last
     }
 
-    /// `n` holds the lease under a term that it didn't have a moment ago; `others` are those that believe, at this
-    /// true instant, that they hold it.
+    /// Records that node `n` acquired the lease in `term`, and checks L1 and L2. `others` lists the
+    /// nodes whose own lease is still valid at this instant.
     pub fn begins(&mut self, n: usize, term: Term, others: impl IntoIterator<Item = (usize, Term)>) -> Option<Breach> {
         let other = others.into_iter().find(|(o, _)| *o != n);
         let before = self.last.replace((term, n));
         if let Some((other, theirs)) = other {
-            let text = format!("two holders: n{n} with term {} and n{other} with {}", term.round, theirs.round);
+            let text =
+                format!("two leaders at once: n{n} in term {} and n{other} in term {}", term.round, theirs.round);
             return Some(Breach::of("L1", text));
         }
         let (last, who) = before?;
-        (term < last || (term == last && who != n))
-            .then(|| Breach::of("L2", format!("n{n} holds term {} after n{who} held {}", term.round, last.round)))
+        (term < last || (term == last && who != n)).then(|| {
+            Breach::of("L2", format!("n{n} leads in term {} after n{who} led in term {}", term.round, last.round))
+        })
     }
 }
 
-/// The electorates that came into force.
+/// Tracks the most recently committed voter set, to check L6.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Electorates {
     last: Option<Electorate>,
 }
 
 impl Electorates {
-    /// A majority of `new` has accepted it. Across epochs an operator answers for what an old majority still does.
+    /// Records that a majority of `new` accepted it, and checks L6. Majorities need not intersect
+    /// across epochs: an operator forces a new epoch and is responsible for the old voters.
     pub fn comes_into_force(&mut self, new: &Electorate) -> Option<Breach> {
         let last = self.last.replace(new.clone())?;
         let (before, after) = (last.id, new.id);
         if after <= before {
-            return Some(Breach::of("L6", format!("an electorate comes into force late: {new:?} after {last:?}")));
+            return Some(Breach::of("L6", format!("voter set committed out of order: {new:?} after {last:?}")));
         }
         (after.epoch == before.epoch && !majorities_meet(&last.voters, &new.voters)).then(|| {
-            Breach::of("L6", format!("two electorates whose majorities need not meet: {last:?}, then {new:?}"))
+            Breach::of("L6", format!("consecutive voter sets have disjoint majorities: {last:?}, then {new:?}"))
         })
     }
 
-    /// The one in force, and whether it is another set of voters than `first`.
+    /// Returns whether the committed voter set has different members than `first`.
     pub fn differ_from(&self, first: &Electorate) -> bool {
         self.last.as_ref().is_some_and(|last| last.voters != first.voters)
     }
 }
 
-/// What one voter has granted and promised, over all its lives.
+/// The grants and promises of one voter across all its generations, to check L3.
 #[derive(Debug, Default)]
 pub struct Grants {
-    /// The ballot, until when in true time, and in which life of the voter.
+    /// The latest grant: its ballot, its expiry in true time, and the voter's generation when it
+    /// was given.
     given: Option<(Term, u64, u32)>,
     promised: Option<Term>,
-    /// The highest promise that left it.
+    /// The highest promise that the voter has sent.
     sent: Option<Term>,
 }
 
 impl Grants {
-    /// The voter's own word on its grant and its promise at this true instant. Within one life it may take a grant back
-    /// (it was released); a life that knows of none has forgotten it. A proposal is no promise: whoever proposes has shown
-    /// that a majority promised after all earlier leases were over.
+    /// Records the grant and the promise that the voter reports at `now`, and checks L3.
+    ///
+    /// If the generation that gave a grant stops reporting it, the grant was released. If a later
+    /// generation does not report it, the voter has forgotten it, and it still binds the voter.
+    /// Accepting a proposal does not count as a promise: the proposer has already shown that a
+    /// majority promised after all earlier leases expired.
     pub fn see(
         &mut self,
         voter: usize,
@@ -88,18 +101,22 @@ impl Grants {
             None => {}
         }
         let (granted, ..) = lives.filter(|_| before.is_some_and(|before| before < promised) && !proposed)?;
-        let text = format!("n{voter} promises {} while its grant to {} lives", promised.round, granted.round);
+        let text = format!(
+            "n{voter} promised round {} while its grant for round {} is still valid",
+            promised.round, granted.round
+        );
         Some(Breach::of("L3", text))
     }
 
-    /// A promise leaves.
+    /// Records that the voter sent a promise, and checks that it is not lower than an earlier one.
     pub fn sends(&mut self, voter: usize, ballot: Term) -> Option<Breach> {
         let before = self.sent.replace(self.sent.map_or(ballot, |sent| sent.max(ballot)))?;
-        let text = || format!("n{voter} promises {} after it promised {}", ballot.round, before.round);
+        let text = || format!("n{voter} promised round {} after it promised round {}", ballot.round, before.round);
         (before > ballot).then(|| Breach::of("L3", text()))
     }
 
-    /// Its disk was put back or lost: it can't know what it promised, and must vote on nothing until that is over.
+    /// Forgets the voter's promises because its disk was restored from a snapshot or lost. The
+    /// voter cannot remember them, and must not vote until it has recovered.
     pub fn disk_was_lost(&mut self) {
         self.promised = None;
         self.sent = None;
@@ -125,8 +142,8 @@ mod tests {
             let mut grants = Grants::default();
             assert_eq!(law(grants.see(0, 1, 10, Some((ballot(5, 1), 40)), ballot(5, 1))), None);
             assert_eq!(law(grants.see(0, life, 20, grant, ballot(5, 1))), None);
-            assert_eq!(law(grants.see(0, life, 30, grant, ballot(6, 2))), Some("L3"), "life {life}");
-            assert_eq!(law(grants.see(0, life, 50, None, ballot(7, 3))), None, "it is over");
+            assert_eq!(law(grants.see(0, life, 30, grant, ballot(6, 2))), Some("L3"), "generation {life}");
+            assert_eq!(law(grants.see(0, life, 50, None, ballot(7, 3))), None, "the grant has expired");
         }
     }
 
@@ -142,7 +159,7 @@ mod tests {
     fn promises_that_left_only_rise() {
         let mut grants = Grants::default();
         assert_eq!(law(grants.sends(0, ballot(5, 1))), None);
-        assert_eq!(law(grants.sends(0, ballot(5, 1))), None, "said again");
+        assert_eq!(law(grants.sends(0, ballot(5, 1))), None, "the same promise may be sent again");
         assert_eq!(law(grants.sends(0, ballot(4, 2))), Some("L3"));
     }
 }

@@ -1,5 +1,7 @@
-//! The laws on plain values, for both who judge by them: the simulator, which looks into running cores, and the lab's
-//! chaos, which replays what real agents wrote down. What is true and when something is to be excused is the caller's.
+//! Invariant checkers that work on plain values.
+//!
+//! The simulator feeds them the state of running cores. The lab feeds them the trace files of real
+//! agents. The caller supplies the ground truth and decides when a fault excuses a violation.
 
 pub mod lease;
 pub mod members;
@@ -9,14 +11,17 @@ pub mod rollout;
 pub mod seat;
 pub mod tasks;
 
-/// A law that was broken, and how.
+/// A violation of an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Breach {
+    /// Id of the invariant, such as `L1`.
     pub law: &'static str,
+    /// Human-readable description of what happened.
     pub text: String,
 }
 
 impl Breach {
+    /// Creates a violation of the invariant with the given id.
     pub fn of(law: &'static str, text: String) -> Self {
         Self { law, text }
     }

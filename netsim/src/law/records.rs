@@ -1,5 +1,10 @@
-//! S2 and S4: per key a node's version never goes back, and nothing that was removed returns by itself. P3: nor does what
-//! a node says of a task. S6: hybrid time is bounded. S3: what was acknowledged is there, or something later.
+//! Invariants of the replicated store.
+//!
+//! - S2: the version of a key on a node never decreases.
+//! - S3: an acknowledged write is present, or a later write has replaced it.
+//! - S4: a deleted record never reappears, and its tombstone is not collected early.
+//! - S6: hybrid logical clock (HLC) timestamps are bounded by the node's wall clock.
+//! - P3: a task's status only moves forward.
 
 use super::Breach;
 use foldhash::fast::FixedState;
@@ -9,26 +14,31 @@ use peer_model::record::{Hlc, Key, Stamp, Value};
 use peer_model::task::TaskStatus;
 use peer_model::time::Wall;
 
-/// As the store orders the versions of a key: a node's removal is final.
+/// A record's version in the store's order. The flag marks a node removal, which is final and so
+/// outranks every timestamp.
 pub type Version = (bool, Stamp);
 
+/// Returns the version of a record with this value and stamp.
 pub fn version(value: Option<&Value>, stamp: Stamp) -> Version {
     (matches!(value, Some(Value::NodePolicy(policy)) if policy.removed), stamp)
 }
 
-/// What one node was seen to have, within one life of its process or for as long as its disk keeps it.
+/// The latest version of each key seen on one node: either in memory during one generation, or on
+/// its disk.
 #[derive(Debug, Default)]
 pub struct Versions(IndexMap<Key, Seen, FixedState>);
 
 #[derive(Debug)]
 struct Seen {
     version: Version,
-    /// A tombstone; one that was collected may be gone, but what it buried must stay so.
+    /// Whether this version is a tombstone. It may be collected, but older versions must not
+    /// reappear.
     tombstone: bool,
     collected: bool,
 }
 
 impl Versions {
+    /// Records the node's current version of `key`, and checks that it has not decreased (S2, S4).
     pub fn see(&mut self, key: &Key, now: Version, tombstone: bool) -> Option<Breach> {
         let Some(seen) = self.0.get_mut(key) else {
             self.0.insert(key.clone(), Seen { version: now, tombstone, collected: false });
@@ -43,12 +53,17 @@ impl Versions {
         None
     }
 
-    /// This one isn't there any more; see [`Versions::lost`].
+    /// Checks that `key`, which the node no longer has, was allowed to disappear. See
+    /// [`VersionHistory::check_missing_keys`].
     pub fn is_gone(&mut self, key: &Key, removed: Option<Stamp>, may_go: impl Fn(Stamp) -> bool) -> Option<Breach> {
         self.0.get_mut(key).filter(|seen| !seen.collected)?.goes(key, removed, may_go)
     }
 
-    /// Something seen that isn't `there` any more. `removed` gives the last stamp under which a key was removed; `may_go` tells which tombstones have reached their age.
+    /// Checks that every key that the node no longer has was deleted (S2), and that its tombstone
+    /// was old enough to collect (S4).
+    ///
+    /// `last_deletion` returns the stamp of the latest deletion of a key on any node. `may_collect`
+    /// returns whether a tombstone has passed the retention period.
     pub fn lost(
         &mut self,
         there: impl Fn(&Key) -> bool,
@@ -64,16 +79,18 @@ impl Versions {
         None
     }
 
-    /// All that were seen and not collected.
+    /// Returns the number of keys that were seen and have not been collected.
     pub fn len(&self) -> usize {
         self.0.values().filter(|seen| !seen.collected).count()
     }
 
+    /// Returns whether every key that was seen has been collected.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The node's process ended: what it held in memory alone may be gone.
+    /// Forgets all versions. Call this when the process ends, because it may lose what was only in
+    /// memory.
     pub fn clear(&mut self) {
         self.0.clear();
     }
@@ -84,27 +101,32 @@ impl Seen {
         let Some(stamp) = removed.filter(|stamp| *stamp >= self.version.1) else {
             return Some(Breach::of(
                 "S2",
-                format!("{key:?} is gone, and was not removed: had {:?}, last removal {removed:?}", self.version),
+                format!(
+                    "{key:?} disappeared without a deletion: last version {:?}, last deletion {removed:?}",
+                    self.version
+                ),
             ));
         };
-        // What it was seen to have is what went, if that was a tombstone: a later one may not have got here yet.
+        // If the node had a tombstone, check the age of that one. A later tombstone may not have
+        // reached this node yet.
         let stamp = if self.tombstone { self.version.1 } else { stamp };
         if !may_go(stamp) {
-            return Some(Breach::of("S4", format!("the tombstone of {key:?} is gone before its time")));
+            return Some(Breach::of("S4", format!("the tombstone of {key:?} was collected too early")));
         }
         *self = Seen { version: self.version.max((false, stamp)), tombstone: true, collected: true };
         None
     }
 }
 
-/// S6: a node takes no hybrid time that is further ahead than its own clock ever allowed it to.
+/// Checks S6: a node accepts no timestamp later than `limit`, the most that its own clock ever
+/// allowed.
 pub fn runs_ahead(key: &Key, stamp: Stamp, furthest: Wall) -> Option<Breach> {
     let ahead = stamp.hlc.wall().since(furthest);
-    let text = || format!("{key:?} has a hybrid time {} s further ahead than any that it may take", ahead.as_secs());
+    let text = || format!("{key:?} has a timestamp {} s beyond the allowed clock drift", ahead.as_secs());
     (stamp.hlc.wall() > furthest).then(|| Breach::of("S6", text()))
 }
 
-/// P3, across two versions of one status as one node has them.
+/// Checks P3 for two consecutive versions of a task's status.
 pub fn goes_back(old: &TaskStatus, new: &TaskStatus) -> Option<Breach> {
     let text = || {
         let (before, after) = ((old.attempt, old.phase.as_str()), (new.attempt, new.phase.as_str()));
@@ -113,7 +135,7 @@ pub fn goes_back(old: &TaskStatus, new: &TaskStatus) -> Option<Breach> {
     (old.node == new.node && !status_moves_forward(old, new)).then(|| Breach::of("P3", text()))
 }
 
-/// What a node holds of a key is what was acknowledged as `index`, or later.
+/// Returns whether the `stored` version is the write acknowledged as `index`, or a later one.
 pub fn covers(held: Option<Version>, index: Hlc) -> bool {
     held.is_some_and(|(removed, stamp)| removed || stamp.hlc >= index)
 }
@@ -150,8 +172,8 @@ mod tests {
         assert_eq!(law(versions.lost(|_| false, removed, |_| false)), Some("S4"), "too early");
         assert_eq!(law(versions.lost(|_| false, removed, |_| true)), None);
         assert!(versions.is_empty());
-        assert_eq!(law(versions.see(&key, at(1), false)), Some("S4"), "risen from the dead");
-        assert_eq!(law(versions.see(&key, at(3), false)), None, "made anew");
+        assert_eq!(law(versions.see(&key, at(1), false)), Some("S4"), "the deleted version reappeared");
+        assert_eq!(law(versions.see(&key, at(3), false)), None, "created again");
     }
 
     #[test]
@@ -161,7 +183,10 @@ mod tests {
         let mut versions = Versions::default();
         assert!(versions.see(&key, at(1), true).is_none());
         assert!(versions.is_gone(&key, Some(at(3).1), is_old).is_none());
-        assert!(versions.see(&key, at(2), false).is_none(), "made anew in between, which it hears of only now");
+        assert!(
+            versions.see(&key, at(2), false).is_none(),
+            "the key was created again in between, and that write arrives late"
+        );
         assert!(versions.is_gone(&key, Some(at(3).1), is_old).is_some(), "too early for the later one");
     }
 }

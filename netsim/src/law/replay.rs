@@ -1,4 +1,5 @@
-//! What real agents wrote down, put in its true order and held against the laws.
+//! Trace checker for the lab. It merges the traces of real agents in time order and checks the
+//! invariants.
 
 use super::records::{Versions, covers, goes_back};
 use super::rollout::{Budgets, is_replaced};
@@ -13,16 +14,18 @@ use peer_model::task::{Slot, Task};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Breaches that are told; one bug often breaks a law many times.
+/// Maximum number of violations to report. One bug often causes many.
 const MAX_BREACHES: usize = 50;
 const FORGET_EVERY_US: u64 = 1_000_000;
 
+/// The result of replaying the traces of all nodes.
 #[derive(Debug, Default)]
 pub struct Replay {
-    /// Of the wall clock, in milliseconds: when nothing was broken nor in the wake of what was.
+    /// Wall-clock periods, in milliseconds, without a fault or the recovery from one.
     calm: Vec<Range<u64>>,
-    /// Nodes whose disks were put back to an earlier state: they can't know all that they promised.
+    /// Nodes whose disks were restored from a snapshot. They may have lost promises.
     put_back: BTreeSet<usize>,
+    /// The reconstructed state of each node.
     pub seats: Vec<Seat>,
     versions: Vec<Versions>,
     holders: Holders,
@@ -30,24 +33,28 @@ pub struct Replay {
     forgot_at: u64,
     known: BTreeSet<TaskId>,
     homes: BTreeMap<TaskId, NodeId>,
-    /// Told to stop for good: they serve no more, whatever their status says.
+    /// Tasks that are being stopped permanently. They no longer serve, even if their status is
+    /// still `running`.
     stopping: BTreeSet<TaskId>,
     written: BTreeMap<(NodeId, Hlc), BTreeSet<Key>>,
     acknowledged: BTreeSet<(NodeId, Hlc)>,
-    /// When each term began, by the wall clock, and on which node.
+    /// The start of each term: wall-clock milliseconds, the leader's node index, and the term.
     pub terms: Vec<(u64, usize, Term)>,
+    /// Number of running tasks that were stopped deliberately during fault-free periods.
     pub planned_stops: u64,
-    /// With the wall clock's milliseconds.
+    /// The violations found, each with its wall-clock time in milliseconds.
     pub breaches: Vec<(u64, Breach)>,
 }
 
 impl Replay {
-    /// Of all nodes' traces, each in its own order.
+    /// Replays one trace per node. `fault_free` lists the wall-clock periods without faults, in
+    /// milliseconds.
     pub fn of(traces: &[Vec<Look>], calm: Vec<Range<u64>>) -> Self {
         Self::of_put_back(traces, calm, BTreeSet::new())
     }
 
-    /// Likewise, where the disks of some nodes (from 0) were put back to an earlier state.
+    /// Like [`Replay::run`], but the nodes with the zero-based indexes in `restored` had their
+    /// disks restored from a snapshot.
     pub fn of_put_back(traces: &[Vec<Look>], calm: Vec<Range<u64>>, put_back: BTreeSet<usize>) -> Self {
         let mut replay = Self { calm, put_back, ..Self::default() };
         for _ in traces {
@@ -65,7 +72,7 @@ impl Replay {
         replay
     }
 
-    /// What was acknowledged, or taken as pending.
+    /// Returns the number of writes that were acknowledged or accepted as pending.
     pub fn acknowledged(&self) -> usize {
         self.acknowledged.len()
     }
@@ -104,16 +111,22 @@ impl Replay {
                     self.seats[n].promised.filter(|_| self.seats[n].id == Some(*node) && !self.put_back.contains(&n));
                 sent.filter(|sent| promised < sent).map(|sent| {
                     let (disk, sent) = (promised.round, sent.round);
-                    Breach::of("L4", format!("n{n} promised {sent}, and its disk says {disk} at its next start"))
+                    Breach::of(
+                        "L4",
+                        format!("n{n} promised round {sent}, but its disk has round {disk} after a restart"),
+                    )
                 })
             }
             Seen::Holds { term, .. } => self.judge_holder(n, look, *term),
             Seen::Record { key, stamp, tombstone, value } => {
                 self.judge_record(n, key, *stamp, *tombstone, value.as_deref())
             }
-            Seen::Gone { key } => Some(Breach::of("S2", format!("n{n}: {key:?} is gone, tombstone and all"))),
+            Seen::Gone { key } => {
+                Some(Breach::of("S2", format!("n{n}: {key:?} disappeared without leaving a tombstone")))
+            }
             Seen::Accepted { index, pending } => {
-                // What is pending is on its taker's disk, and so goes with that alone.
+                // A pending write is only on the disk of the node that accepted it, so a disk
+                // rollback may lose it.
                 if let Some(id) = self.seats[n].id.filter(|_| !pending || !self.put_back.contains(&n)) {
                     self.acknowledged.insert((id, *index));
                 }
@@ -125,7 +138,9 @@ impl Replay {
                 }
                 None
             }
-            Seen::Full => Some(Breach::of("trace", format!("the trace of n{n} is full: what follows isn't judged"))),
+            Seen::Full => {
+                Some(Breach::of("trace", format!("the trace of n{n} is full: later events were not checked")))
+            }
             Seen::Lost { .. } | Seen::Promised { .. } | Seen::Routed { .. } => None,
         };
         self.found(look, breach);
@@ -168,7 +183,7 @@ impl Replay {
         back.or(said).map(|Breach { law, text }| Breach::of(law, format!("n{n}: {text}"))).or(moved)
     }
 
-    /// The engine of `n` is told to stop a task's container.
+    /// Checks E1 and the disruption budget when node `n` stops a task's container.
     fn judge_stop(&mut self, n: usize, look: &Look, id: TaskId) -> Vec<Breach> {
         let seat = &self.seats[n];
         let Some(task) = seat.task(id).cloned() else { return Vec::new() };
@@ -204,7 +219,7 @@ impl Replay {
         breaches
     }
 
-    /// Some task of this slot serves, in the eyes of its own node.
+    /// Returns whether a task of this slot is running, according to the task's own node.
     fn is_served(&self, service: ServiceId, slot: Slot) -> bool {
         self.seats.iter().any(|seat| {
             seat.tasks().any(|t| {
@@ -218,6 +233,8 @@ impl Replay {
         })
     }
 
+    /// Returns whether a slot no longer counts against the disruption budget: it is served again,
+    /// is no longer desired, or its replacement has failed or has no node.
     fn is_over(&self, service: ServiceId, slot: Slot) -> bool {
         self.is_served(service, slot)
             || self.seats.iter().any(|seat| {
@@ -229,7 +246,7 @@ impl Replay {
             })
     }
 
-    /// What this very node has just decided, judged by what it knows itself.
+    /// Checks the tasks that node `n` has just created against that node's own state (U3).
     fn judge_decisions(&mut self, n: usize, look: &Look) {
         let seat = &self.seats[n];
         let mut new = Vec::new();
@@ -245,7 +262,7 @@ impl Replay {
             let (rollout, service) = (seat.rollout(task.service), seat.service(task.service));
             let spec = |revision| spec::parse(seat.spec_json(task.service, revision)?).ok();
             if spreads_a_paused_release(task, rollout, service.map(|s| s.current), spec) {
-                let text = format!("n{n} made {:?} of a release that is paused", task.id);
+                let text = format!("n{n} created {:?} from a revision whose rollout is paused", task.id);
                 breaches.push(Breach::of("U3", text));
             }
         }
@@ -255,7 +272,8 @@ impl Replay {
         }
     }
 
-    /// In the end: S1 every node has the same, S3 and that what was acknowledged is there.
+    /// Checks the final state: all nodes have the same records (S1), including every acknowledged
+    /// write (S3).
     pub fn at_the_end(&self) -> Vec<Breach> {
         let mut breaches = Vec::new();
         for (n, seat) in self.seats.iter().enumerate() {

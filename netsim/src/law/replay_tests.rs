@@ -1,4 +1,5 @@
-//! Each law is broken by a doctored trace, and found; the same story told rightly breaks none.
+//! Tests of the trace checker. A hand-written faulty trace must violate each invariant, and its
+//! correct variant must not.
 
 use super::*;
 use peer_model::node::{Availability, NodePolicy};
@@ -34,7 +35,7 @@ fn revision(hlc: u64) -> RevisionId {
     RevisionId { hlc: Hlc(hlc), author: node(0) }
 }
 
-/// Two nodes, whose traces grow by what a test tells.
+/// Builds the traces of two nodes.
 struct Story {
     at: u64,
     traces: Vec<Vec<Look>>,
@@ -64,7 +65,7 @@ impl Story {
         self.tell(n, vec![Seen::Holds { term: term(round, n), until }])
     }
 
-    /// Both nodes get it at once.
+    /// Adds the record to the traces of both nodes.
     fn everywhere(&mut self, key: Key, stamp: Stamp, value: Option<Value>) -> &mut Self {
         for n in 0..2 {
             self.tell(n, vec![record(key.clone(), stamp, value.clone())]);
@@ -76,13 +77,13 @@ impl Story {
         self.everywhere(Key::Task(task.id), stamp(hlc, 0), Some(Value::Task(task.clone())))
     }
 
-    /// In the words of its own node.
+    /// Adds a `running` status, written by the task's node.
     fn running(&mut self, task: &Task, hlc: u64) -> &mut Self {
         let status = TaskStatus { phase: TaskPhase::Running, ..TaskStatus::new(task.id, task.node.unwrap(), Wall(0)) };
         self.everywhere(Key::TaskStatus(task.id), stamp(hlc, 1), Some(Value::TaskStatus(status)))
     }
 
-    /// With an `order` of "" it has no policy at all.
+    /// Adds a service with two revisions. An empty `order` omits the update and rollback configs.
     fn service(&mut self, order: &str) -> &mut Self {
         let config = format!(r#"{{"Parallelism":1,"Order":"{order}"}}"#);
         let policy = match order {
@@ -111,7 +112,7 @@ impl Story {
         self.everywhere(Key::Service(service()), stamp(3, 0), Some(Value::Service(value)))
     }
 
-    /// The laws that were broken.
+    /// Returns the ids of the violated invariants.
     fn broken(&self) -> Vec<&'static str> {
         self.broken_when(vec![ALWAYS])
     }
@@ -129,7 +130,7 @@ fn record(key: Key, stamp: Stamp, value: Option<Value>) -> Seen {
     Seen::Record { key, stamp, tombstone: value.is_none(), value: value.map(Box::new) }
 }
 
-/// On the second node.
+/// Returns a task that is assigned to node 1.
 fn task(number: u128, slot: u32) -> Task {
     Task {
         id: id(number),
@@ -160,7 +161,7 @@ fn one_holder_at_a_time() {
     story.holds(0, 1, 500_000).tell(0, vec![Seen::Lost { term: term(1, 0) }]).holds(1, 2, 500_000);
     assert_eq!(story.broken(), [""; 0]);
     story.at += 600_000;
-    // Its lease ran out by itself: a paused node says nothing.
+    // The lease expired without a trace event, as happens on a paused node.
     assert_eq!(story.holds(0, 3, 500_000).broken(), [""; 0]);
     assert_eq!(story.holds(1, 4, 500_000).broken(), ["L1"]);
 }
@@ -185,8 +186,8 @@ fn what_a_voter_promised_is_on_its_disk() {
     let mut story = Story::new();
     story.tell(1, vec![promised.clone()]).boot(1, term(8, 1));
     let put_back = Replay::of_put_back(&story.traces, Vec::new(), [1].into());
-    assert_eq!(put_back.breaches, [], "a disk that was put back can't know it");
-    // The machine left, and joined as another node.
+    assert_eq!(put_back.breaches, [], "a restored disk may lack the promise");
+    // The machine left the cluster and joined again with a new node id.
     let mut story = Story::new();
     let boot = Seen::Boot { node: node(7), hostname: "node1".to_owned(), promised: Term::ZERO };
     assert_eq!(story.tell(1, vec![promised]).tell(1, vec![boot]).broken(), [""; 0]);
@@ -208,7 +209,7 @@ fn versions_go_forward_and_what_is_removed_stays_so() {
     let mut story = Story::new();
     story.everywhere(key.clone(), stamp(5, 0), None);
     story.everywhere(key.clone(), stamp(6, 0), policy(Availability::Active));
-    assert_eq!(story.broken(), [""; 0], "made anew");
+    assert_eq!(story.broken(), [""; 0], "created again");
     story.everywhere(key.clone(), stamp(7, 0), None);
     story.everywhere(key.clone(), stamp(6, 0), policy(Availability::Active));
     assert_eq!(story.broken(), ["S4"]);
@@ -237,11 +238,11 @@ fn what_was_acknowledged_is_there_in_the_end() {
     let lose = |pending| {
         let mut story = Story::new();
         story.tell(0, vec![record(key.clone(), stamp(5, 0), policy(Availability::Drain))]).tell(0, told(pending));
-        // Its node forgot it, and nobody else has it.
+        // The accepting node loses the write, and no other node has it.
         story.boot(0, Term::ZERO).everywhere(key.clone(), stamp(4, 0), policy(Availability::Active)).broken()
     };
     assert_eq!(lose(false), ["S3"]);
-    assert_eq!(lose(true), ["S3"], "pending is on its taker's disk");
+    assert_eq!(lose(true), ["S3"], "a pending write must survive on the accepting node's disk");
     let mut story = Story::new();
     story.everywhere(key.clone(), stamp(5, 0), policy(Availability::Drain)).tell(0, told(false));
     assert_eq!(story.everywhere(key, stamp(6, 1), None).broken(), [""; 0], "superseded");
@@ -263,7 +264,8 @@ fn a_task_stays_on_its_node() {
     assert_eq!(story.task(&Task { node: Some(node(0)), ..stopped(&task) }, 12).broken(), ["P2"]);
 }
 
-/// Two slots are served, one after the other gives its task up, and only then come the new ones.
+/// Builds a trace with two served slots. Each task in `old_tasks` is stopped before its replacement
+/// runs.
 fn replaced(order: &str, gone: &[Task]) -> Story {
     replaced_for("update", order, gone)
 }
@@ -284,7 +286,7 @@ fn replaced_for(why: &str, order: &str, gone: &[Task]) -> Story {
 fn an_update_stops_no_more_than_its_budget() {
     assert_eq!(replaced("stop-first", &[task(1, 1)]).broken(), [""; 0]);
     assert_eq!(replaced("stop-first", &[task(1, 1), task(2, 2)]).broken(), ["U1"]);
-    // What a fault took before isn't counted as planned.
+    // The budget is not checked outside fault-free periods.
     assert_eq!(replaced("stop-first", &[task(1, 1), task(2, 2)]).broken_when(Vec::new()), [""; 0]);
     // The first slot serves again before the second stops.
     let mut story = replaced("stop-first", &[task(1, 1)]);
@@ -299,7 +301,7 @@ fn an_update_stops_no_more_than_its_budget() {
 #[test]
 fn start_first_keeps_the_last_that_serves() {
     assert_eq!(replaced("start-first", &[task(1, 1)]).broken(), ["U2"]);
-    // So does a drain where nobody said anything, as long as several run at once.
+    // Without an update config, a drain also starts first if the service has several replicas.
     assert_eq!(replaced_for("node is drained", "", &[task(1, 1)]).broken(), ["U2"]);
     assert_eq!(replaced_for("node is drained", "stop-first", &[task(1, 1)]).broken(), [""; 0]);
     assert_eq!(replaced("", &[task(1, 1)]).broken(), [""; 0]);
@@ -311,7 +313,8 @@ fn start_first_keeps_the_last_that_serves() {
     assert_eq!(story.broken(), [""; 0]);
 }
 
-/// The old task still lets its connections end when the slot is given up: what was to take over is stopped first.
+/// The slot is scaled away while the old task is still draining connections, so its replacement is
+/// stopped first.
 #[test]
 fn a_slot_that_is_given_up_keeps_nobody() {
     let given_up = |message: &str| {

@@ -1,5 +1,10 @@
-//! U1 (D2 on a node that is drained): what is stopped on purpose never exceeds the service's budget, whoever leads. U2:
-//! with start-first, and in a drain of what bears one replica more, the last serving task of a slot is stopped only for one that serves. U3: a rollout's account is kept.
+//! Invariants of rolling updates and drains.
+//!
+//! - U1: planned stops never exceed the service's disruption budget, even across leader changes.
+//! - D2: the same as U1, when a node drain causes the stop.
+//! - U2: with start-first, the last serving task of a slot stops only after its replacement serves.
+//!   This also applies when draining a service that tolerates one extra replica.
+//! - U3: a rollout's state and failure count only move forward.
 
 use super::Breach;
 use peer_model::ids::{ServiceId, TaskId};
@@ -10,17 +15,21 @@ use peer_model::spec::{self, Order, UpdateConfig};
 use peer_model::task::{Slot, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The holder's words for stops that replace nothing within the budget.
+/// The leader's stop reasons that are not replacements, and so do not use the disruption budget.
 const NOT_REPLACED: &[&str] = &["its node is down", "scaled down", "service removed", "another task has its slot"];
 
-/// Those by which nobody wants the task's slot any more.
+/// The leader's stop reasons that mean that the slot itself is no longer desired.
 const LET_GO: &[&str] = &["scaled down", "service removed"];
 
-/// The holder's word for a stop because operators drain the node.
+/// The leader's stop reason for a task on a drained node.
 const DRAINED: &str = "node is drained";
 
-/// U3: a holder wrote `new` on top of the version that it had before (`from`), or of one that it heard of at the same
-/// moment; `known` are all that were ever written.
+/// Checks U3: the rollout `new`, written at `stamp`, must be a valid successor of an earlier
+/// version.
+///
+/// `from` is the version that the leader had before this event. The leader may have received a
+/// later version during the same event, so any version in `from..stamp` qualifies. `known` lists
+/// every version ever written.
 pub fn moves_forward_from_some(
     known: &[(Stamp, Rollout)],
     from: Option<Stamp>,
@@ -37,33 +46,38 @@ pub fn moves_forward_from_some(
     candidates.all(|(_, old)| !rollout_moves_forward(old, new)).then(|| Breach::of("U3", text()))
 }
 
-/// This task of a service that is still there stops so that another can take its replica's place.
+/// Returns whether this task of an existing replicated service is stopped in order to be replaced.
 pub fn is_replaced(task: &Task) -> bool {
     !NOT_REPLACED.contains(&task.message.as_str()) && !matches!(task.slot, Slot::Node(_))
 }
 
-/// What all revisions of a service have in common.
+/// The most permissive update policy among all revisions of a service.
 #[derive(Debug, Clone, Copy)]
 struct Policy {
-    /// The most that any of them allows.
+    /// The highest parallelism of any revision.
     parallelism: u64,
-    /// Each of them starts first, always or in a drain.
+    /// Whether every revision uses start-first for updates and rollbacks.
     start_first: bool,
+    /// Whether every revision uses start-first during a drain.
     drains_start_first: bool,
 }
 
+/// Tracks the disruption budget of each service, to check U1, U2 and D2.
 #[derive(Debug, Default)]
 pub struct Budgets {
     known: BTreeSet<RevisionId>,
     policies: BTreeMap<ServiceId, Policy>,
-    /// Slots whose serving task was stopped on purpose while nothing else served them, and when.
+    /// Slots left without a serving task by a planned stop, with the time of the stop.
     disrupted: BTreeMap<(ServiceId, Slot), u64>,
-    /// Tasks that were let go with their slot, and those that they replaced.
+    /// Tasks whose slot was removed, and the tasks that they were replacing.
     given_up: BTreeSet<TaskId>,
+    /// Replacements that the leader cancelled. See [`DisruptionBudgets::mark_cancelled`].
     called_off: BTreeSet<TaskId>,
 }
 
 impl Budgets {
+    /// Merges a revision's update policy into the policy of its service. Ignores a spec that does
+    /// not parse.
     pub fn learn(&mut self, service: ServiceId, revision: RevisionId, spec_json: &str) {
         if self.known.contains(&revision) {
             return;
@@ -80,13 +94,15 @@ impl Budgets {
         self.known.insert(revision);
     }
 
+    /// Returns whether `task` is being drained, and its service uses start-first for drains but not
+    /// for updates.
     pub fn starts_first_in_a_drain_alone(&self, task: &Task) -> bool {
         let policy = self.policies.get(&task.service);
         task.message == DRAINED && policy.is_some_and(|p| p.drains_start_first && !p.start_first)
     }
 
-    /// The last task that served its slot is stopped for another to take its place; `is_over` tells of which slots
-    /// no longer count.
+    /// Records that the last serving task of a slot is stopped for replacement, and checks U1, U2
+    /// and D2. `is_disruption_over` returns whether a slot no longer counts against the budget.
     pub fn stopped(&mut self, task: &Task, now: u64, is_over: impl FnMut(ServiceId, Slot) -> bool) -> Vec<Breach> {
         let Some(policy) = self.policies.get(&task.service).copied() else { return Vec::new() };
         let parallelism = policy.parallelism;
@@ -96,7 +112,10 @@ impl Budgets {
         }
         let mut found = Vec::new();
         if policy.start_first || policy.drains_start_first && task.message == DRAINED {
-            let text = format!("{:?} is stopped, the last that serves {:?}: {}", task.id, task.slot, task.message);
+            let text = format!(
+                "{:?} was stopped although it is the last serving task of {:?}: {}",
+                task.id, task.slot, task.message
+            );
             found.push(Breach::of("U2", text));
         }
         self.disrupted.insert((task.service, task.slot), now);
@@ -105,7 +124,7 @@ impl Budgets {
         let slots = of_service.len() as u64;
         if parallelism > 0 && slots > parallelism {
             let text = format!(
-                "{slots} slots of a service were stopped for replacements, the budget is {parallelism}: {}; {of_service:?}",
+                "{slots} slots of one service are stopped for replacement, but the budget is {parallelism}: {}; {of_service:?}",
                 task.message
             );
             found.push(Breach::of(if task.message == DRAINED { "D2" } else { "U1" }, text));
@@ -113,9 +132,12 @@ impl Budgets {
         found
     }
 
-    /// The slot is given up; should it be wanted again, that is another beginning. What this task replaced, and still
-    /// lets its connections end, has nobody to wait for either (seed 20278 of calm at 600 s), nor what was to replace it and is
-    /// told to stop before it says that it serves (201036).
+    /// Records that `task` stops without a replacement, which ends the disruption of its slot.
+    ///
+    /// If the slot itself was removed, two related tasks may also stop without waiting. One is the
+    /// task that `task` was replacing, which may still be draining connections (seed 20278, profile
+    /// calm, 600 s). The other is the replacement of `task`, which may be stopped before it reports
+    /// `running` (seed 201036).
     pub fn dropped(&mut self, task: &Task) {
         self.disrupted.remove(&(task.service, task.slot));
         if LET_GO.contains(&task.message.as_str()) {
@@ -123,13 +145,17 @@ impl Budgets {
         }
     }
 
-    /// A successor is told to stop by a holder who has heard neither of it nor of what it was to replace that it serves. It may
-    /// come up while the order travels; to rule that out, a mended release would have to wait until the bad one has timed out.
+    /// Exempts a replacement that the leader cancelled while neither it nor the old task was
+    /// reported as running.
+    ///
+    /// The replacement may start serving while the stop order is in transit. To prevent that, a
+    /// fixed revision would have to wait until the broken one times out.
     pub fn called_off(&mut self, successor: TaskId) {
         self.called_off.insert(successor);
     }
 
-    /// Slots that are served again, or whose replacement failed, or that are wanted no more, count no longer.
+    /// Removes the slots that no longer count against the budget: those that are served again, are
+    /// no longer desired, or whose replacement failed.
     pub fn forget(&mut self, mut is_over: impl FnMut(ServiceId, Slot) -> bool) {
         self.disrupted.retain(|(service, slot), _| !is_over(*service, *slot));
     }

@@ -1,5 +1,12 @@
-//! P5 one container a task; P8 one container a slot where a service may run at most once; P2 a task runs on one node; P4 and E2 what is given to a node fits there; U3 a paused update is
-//! not spread, and nothing goes back to an old release by itself.
+//! Invariants of tasks and their placement.
+//!
+//! - P2: a task runs on one node only.
+//! - P4: a task's node satisfies its constraints and has capacity for it.
+//! - P5: a task has at most one running container.
+//! - P8: a slot of an at-most-once service has at most one running container.
+//! - E2: two tasks on one node never bind the same host port.
+//! - U3: a paused update creates no new tasks, and only a rollback returns a slot to the old
+//!   revision.
 
 use super::Breach;
 use peer_model::ids::TaskId;
@@ -9,7 +16,8 @@ use peer_model::spec::{NodeAttribute, Protocol, ServiceSpec};
 use peer_model::task::Task;
 use std::collections::BTreeSet;
 
-/// `n` runs a container of the task; `places` are the nodes of all its running containers, this one too.
+/// Checks P2 and P5 for a task that runs on node `n`. `container_nodes` lists the node of each
+/// running container of the task, including this one.
 pub fn runs_alone(task: TaskId, n: usize, places: impl IntoIterator<Item = usize>) -> Option<Breach> {
     let (here, elsewhere): (Vec<usize>, Vec<usize>) = places.into_iter().partition(|place| *place == n);
     if here.len() > 1 {
@@ -19,17 +27,19 @@ pub fn runs_alone(task: TaskId, n: usize, places: impl IntoIterator<Item = usize
     Some(Breach::of("P2", format!("task {task:?} runs on n{n} and on n{other}")))
 }
 
-/// A container of `task` has started on `n`, whose slot may run at most once; `others` are the containers of other tasks that run
-/// in that slot, each with its node.
+/// Checks P8 after a container of `task` started on node `n` in an at-most-once slot. `others`
+/// lists the task and the node of each running container in that slot.
 pub fn has_its_slot_alone(task: TaskId, n: usize, others: impl IntoIterator<Item = (TaskId, usize)>) -> Option<Breach> {
     let (other, place) = others.into_iter().find(|(other, _)| *other != task)?;
-    let text =
-        format!("task {task:?} starts on n{n} while {other:?} runs on n{place}, and their slot may run at most once");
+    let text = format!("task {task:?} started on n{n} while {other:?} of the same at-most-once slot runs on n{place}");
     Some(Breach::of("P8", text))
 }
 
-/// `task` was made of the release whose rollout is paused, though there is an older one to go on with: `spec` gives that of
-/// a revision that is still there, `current` is what the operators want. Two revisions that ask the same of a container are one release.
+/// Returns whether `task` uses the revision of a paused rollout although the previous revision is
+/// available (U3).
+///
+/// `current` is the service's desired revision. `spec` returns the spec of a revision that still
+/// exists. Two revisions count as the same if switching between them would not replace containers.
 pub fn spreads_a_paused_release(
     task: &Task,
     rollout: Option<&Rollout>,
@@ -48,7 +58,8 @@ pub fn spreads_a_paused_release(
     })
 }
 
-/// `task` takes the slot of one that runs what the rollout goes to, with what ran before, though nobody rolls back.
+/// Returns whether `task` replaces a task of the rollout's target revision with the previous
+/// revision, although the rollout is neither paused nor rolling back (U3).
 pub fn goes_back_a_release(
     task: &Task,
     replaced: Option<&Task>,
@@ -64,14 +75,15 @@ pub fn goes_back_a_release(
         && rollout.from != Some(rollout.to)
 }
 
-/// A constraint on the node's name that the node doesn't meet; the simulator's services have no others.
+/// Returns the first hostname constraint that the node does not satisfy. Simulated services use no
+/// other constraints.
 pub fn unmet_constraint(spec: &ServiceSpec, hostname: &str) -> Option<String> {
     let of_name = spec.task.placement.constraints.iter().filter(|c| c.attribute == NodeAttribute::Hostname);
     let mut unmet = of_name.filter(|c| c.value.eq_ignore_ascii_case(hostname) != c.equal);
     unmet.next().map(|c| format!("node.hostname {} {}", if c.equal { "==" } else { "!=" }, c.value))
 }
 
-/// What the tasks of one node reserve.
+/// The resources and host ports that the tasks of one node reserve.
 #[derive(Debug, Default)]
 pub struct Taken {
     nano_cpus: u64,
@@ -81,6 +93,7 @@ pub struct Taken {
 }
 
 impl Taken {
+    /// Adds the reservations of one task.
     pub fn add(&mut self, spec: &ServiceSpec) {
         self.nano_cpus += spec.task.resources.reserve_nano_cpus;
         self.memory += spec.task.resources.reserve_memory;
@@ -91,13 +104,14 @@ impl Taken {
         }
     }
 
-    /// More than the node has; a capacity of 0 is unknown.
+    /// Returns the invariant id and a message if a port is bound twice (E2) or the reservations
+    /// exceed the capacity (P4). A capacity of 0 means unknown and is not checked.
     pub fn breach(&self, nano_cpus: u64, memory: u64) -> Option<(&'static str, String)> {
         if let Some(port) = self.twice {
-            return Some(("E2", format!("two tasks bind its port {port}")));
+            return Some(("E2", format!("two tasks bind host port {port}")));
         }
         let over = |what: &str, taken: u64, has: u64| {
-            (taken > has && has > 0).then(|| ("P4", format!("{taken} {what} are reserved of {has}")))
+            (taken > has && has > 0).then(|| ("P4", format!("{taken} {what} are reserved, but the capacity is {has}")))
         };
         over("nano CPUs", self.nano_cpus, nano_cpus).or_else(|| over("bytes", self.memory, memory))
     }

@@ -1,4 +1,7 @@
-//! From any moment: nothing fails any more, clocks run alike, messages arrive at once, nodes act in time. Is a holder found?
+//! Liveness check: a leader is elected once faults stop.
+//!
+//! The check continues from a given state with equal clock rates, instant message delivery and no
+//! missed deadlines.
 
 use super::state::{Letter, Peer, State, index, node_id};
 use super::{STEP, World};
@@ -7,10 +10,11 @@ use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Grants' lives that it may take: one that was given, one that is assumed after a restart or heard of with a later electorate,
-/// and what is lost to candidates that meet.
+/// The time limit, in grant durations. It covers an existing grant, the wait after a restart or
+/// after learning a newer voter set, and collisions between candidates.
 const LIVES: u32 = 5;
 
+/// Returns true if a fault-free run from the state `from` elects a leader within the time limit.
 pub fn finds_a_holder(world: &World, from: &State) -> bool {
     let mut nodes: Vec<Peer> = from.nodes.iter().map(|peer| Peer::clone(peer)).collect();
     let live: BTreeMap<NodeId, Liveness> = (0..nodes.len()).map(|n| (node_id(n), Liveness::Alive)).collect();

@@ -1,4 +1,4 @@
-//! `netsim model`.
+//! The `netsim model` command.
 
 use super::scenarios::{closed, of_rivals, open};
 use super::walk::walk;
@@ -6,43 +6,47 @@ use super::{Reach, Scenario, search};
 use anyhow::{Result, ensure};
 use std::time::Duration;
 
+/// Model-check the lease protocol
 #[derive(Debug, clap::Args)]
 pub struct Cli {
-    /// 3: what is searched to the end; 5: as far as time allows, and random walks with wider bounds
+    /// Scenario group: 3 runs exhaustive searches; 5 runs time-limited searches and random walks
+    /// with wider bounds
     #[arg(long, default_value_t = 3)]
     voters: usize,
-    /// One scenario alone
+    /// Run only this scenario
     #[arg(long)]
     scenario: Option<String>,
-    /// Go no deeper
+    /// Maximum search depth
     #[arg(long)]
     depth: Option<usize>,
-    /// Seconds a scenario, for searching and for walking each (with 5 voters: 60 if not given)
+    /// Time limit in seconds for each search and each set of walks (default with 5 voters: 60)
     #[arg(long)]
     secs: Option<u64>,
-    /// Random walks a scenario
+    /// Number of random walks per scenario
     #[arg(long)]
     walks: Option<u64>,
-    /// The first walk
+    /// Seed of the first random walk
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Number of search threads
     #[arg(long, default_value_t = 1)]
     jobs: usize,
-    /// A known bug to plant (needs the feature `plant`)
+    /// Known bug to inject (requires the Cargo feature for injected bugs)
     #[arg(long)]
     pub plant: Option<String>,
-    /// Other bounds than the scenario's: clocks that drift
+    /// Override whether clocks drift
     #[arg(long)]
     fast: Option<bool>,
-    /// Ballots stood for
+    /// Override the maximum number of campaigns
     #[arg(long)]
     elections: Option<u8>,
-    /// Nodes that stand
+    /// Override the number of nodes that may campaign
     #[arg(long)]
     candidates: Option<usize>,
-    /// Proposals a ballot
+    /// Override the maximum number of proposals per ballot
     #[arg(long)]
     proposals: Option<u64>,
+    /// Override the maximum number of restarts
     #[arg(long)]
     restarts: Option<u8>,
 }
@@ -59,9 +63,11 @@ impl Cli {
     }
 }
 
-/// True if no law was broken.
+/// Runs the selected scenarios and prints their reports. Returns true if no invariant was violated.
+///
+/// Fails if `--voters` is invalid or the scenario does not exist.
 pub fn run(cli: &Cli) -> Result<bool> {
-    ensure!(matches!(cli.voters, 3 | 5), "--voters is 3 or 5");
+    ensure!(matches!(cli.voters, 3 | 5), "--voters must be 3 or 5");
     let (scenarios, secs, walks) = match (&cli.scenario, cli.voters) {
         (Some(_), _) => (closed().into_iter().chain([of_rivals()]).chain(open()).collect(), cli.secs, cli.walks),
         (None, 3) => (closed(), cli.secs, cli.walks),

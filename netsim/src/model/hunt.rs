@@ -1,12 +1,13 @@
-//! A planted bug must break a law somewhere.
+//! Checks that the model checker detects each injected bug of the lease protocol.
 
 use super::scenarios::{brief, closed, of_rivals, open};
 use super::walk::walk;
 use super::{Reach, search};
 use peer_model::injected_bugs::Bug;
 
-/// Known bugs of the lease, and the scenario that finds each soon. The simulator finds the first four too, and is asked for all
-/// others.
+/// The known bugs of the lease protocol, each with a scenario that detects it quickly.
+///
+/// The simulator also detects the first four. Most bugs that are not listed here are left to it.
 pub const OF_THE_LEASE: &[(Bug, &str)] = &[
     (Bug::ForgottenPromise, "rivals"),
     (Bug::NoBootWait, "rivals"),
@@ -21,12 +22,15 @@ pub const OF_THE_LEASE: &[(Bug, &str)] = &[
     (Bug::WithoutTheOldMajority, "replacement"),
 ];
 
-/// The simulator is not asked for it: what it costs to leave this rule out takes a coincidence that only a model check arranges.
+/// Returns true if only the model checker is expected to detect `bug`. These bugs need an order of
+/// events that random simulation is unlikely to produce.
 pub fn is_the_model_checks(bug: Bug) -> bool {
     OF_THE_LEASE[4..].iter().any(|(other, _)| *other == bug)
 }
 
-/// The law that it breaks, and the steps of the story. Searched for briefly first, then as far as is searched, then at random.
+/// Looks for a violation in the named scenario. Returns the invariant and the length of the trace.
+///
+/// Tries the reduced bounds first, then the full bounds, then random walks.
 pub fn hunt(scenario: &str) -> Option<(&'static str, usize)> {
     let searched =
         brief().into_iter().chain(closed()).chain([of_rivals()]).filter(|s| s.name == scenario).find_map(|s| {

@@ -1,17 +1,19 @@
-//! The lease's own code under a model checker: every order of events that a bound allows, not the likely ones.
+//! Model checker for the lease protocol. It explores every order of events within given bounds.
 //!
-//! What runs is [`peer_lease::Lease`] itself, without its jitter. Round it stands the least world that keeps the driver's
-//! promise (a send leaves after the writes before it):
+//! It runs the production `Lease` state machine without jitter. The environment guarantees only
+//! that a send happens after all earlier writes are durable:
 //!
-//! - messages once sent may arrive at any time, in any order, any number of times, or never;
-//! - a node may restart at any moment, also between a write and its becoming durable; one that stays down is one that restarts
-//!   and then hears and does nothing;
-//! - each node has a clock of its own; a step of time moves each by one step of its own or by two, whichever is worse;
-//! - a node acts on a deadline at any time after it: what jitter, a stall or a slow disk would do.
+//! - A sent message may arrive at any time, in any order, any number of times, or never.
+//! - A node may restart at any moment, including before a write becomes durable. A node that stays
+//!   down is equivalent to one that restarts and is never scheduled again.
+//! - Each node has its own clock. A tick advances each clock by one or two steps, and all
+//!   combinations are explored.
+//! - A node may handle a deadline arbitrarily late. This covers jitter, stalls and slow disks.
 //!
-//! `state` is a moment of that world, `steps` what can happen in it, `properties` what must be true, `calm` whether a holder
-//! is found once nothing fails any more, `walk` random walks where no search ends, `scenarios` what is looked at.
-// How long a search takes is measured, and bounded, by the clock of whoever waits for it.
+//! `state` defines the global state, `transitions` the possible actions, `properties` the
+//! invariants, and `scenarios` the initial states and bounds. `liveness` checks that a leader is
+//! elected once faults stop. `random_walk` samples state spaces that are too large to search.
+// The duration of a search is measured and limited with the real clock.
 #![allow(clippy::disallowed_methods)]
 
 mod calm;
@@ -35,54 +37,66 @@ use std::time::{Duration, Instant};
 pub use state::State;
 pub use steps::Action;
 
-/// The step of every clock here. Only the lease's times in steps matter.
+/// The resolution of every clock in the model. Only the ratios of the lease's durations to it
+/// matter.
 pub const STEP: Duration = Duration::from_secs(1);
-/// Where clocks begin: far from zero, so that no subtraction ends there.
+/// The initial time of all clocks. It is far from zero so that no subtraction saturates.
 const DAWN: Mono = Mono(1_000_000_000_000);
 
-/// How much may happen.
+/// Limits that keep the state space finite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// While the slowest clock moves by one step others may move by two, now these, now those.
+    /// If true, any subset of the clocks may advance by two steps in a tick instead of one.
     pub fast: bool,
-    /// Ballots that are stood for, by all nodes together.
+    /// The maximum number of campaigns, summed over all nodes.
     pub elections: u8,
-    /// The first so many nodes stand for election.
+    /// Only nodes with an index below this value may campaign.
     pub candidates: usize,
-    /// Proposals under one ballot: the first, renewals, changes of the electorate.
+    /// The maximum number of proposals per ballot, including renewals and changes of the voter set.
     pub proposals: u64,
+    /// The maximum number of restarts, summed over all nodes.
     pub restarts: u8,
 }
 
-/// Where a check begins, and what can happen.
+/// The initial state and the allowed events of one model check.
 #[derive(Debug, Clone)]
 pub struct Scenario {
+    /// The name that selects the scenario on the command line.
     pub name: &'static str,
+    /// A one-line description for the report.
     pub about: &'static str,
+    /// The number of nodes, including non-voters.
     pub nodes: usize,
+    /// The voter set that all nodes start with.
     pub first: Electorate,
+    /// The lease durations.
     pub timing: Timing,
+    /// The timeouts for changing the voter set.
     pub upkeep: Upkeep,
-    /// Whether a holder may change the electorate.
+    /// If true, the leader may change the voter set.
     pub changes: bool,
-    /// How each node sees the others, right or wrong, all the time: row sees column.
+    /// `views[a][b]` is the liveness of node `b` as seen by node `a`. It is constant and may be
+    /// wrong.
     pub views: Vec<Vec<Liveness>>,
-    /// Refusals arrive at times; else all are lost.
+    /// If true, refusal messages may be delivered. Otherwise they are all lost.
     pub refusals: bool,
+    /// The limits of the state space.
     pub bounds: Bounds,
 }
 
-/// A scenario under exploration.
+/// The stateright model of one scenario.
 pub struct World {
+    /// The scenario that is being explored.
     pub scenario: Scenario,
     until: Option<Instant>,
-    /// Time was up before all was seen.
+    /// True if the time limit ended the search early.
     cut: AtomicBool,
-    /// Nothing is cut short any more: what was found is told.
+    /// True once the search has ended. Disables the time limit so that traces can be reconstructed.
     found: AtomicBool,
 }
 
 impl World {
+    /// Creates the model. Exploration stops after `time_limit`, if given.
     pub fn new(scenario: Scenario, time: Option<Duration>) -> Self {
         Self {
             scenario,
@@ -101,27 +115,35 @@ impl World {
     }
 }
 
-/// How far a search goes.
+/// The resource limits of a search.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Reach {
+    /// The maximum number of transitions from the initial state.
     pub depth: Option<usize>,
+    /// The maximum real time.
     pub time: Option<Duration>,
+    /// The number of worker threads. Zero means one.
     pub threads: usize,
 }
 
-/// What a search found.
+/// The result of a search.
 #[derive(Debug, Clone)]
 pub struct Report {
+    /// The name of the scenario.
     pub scenario: &'static str,
+    /// The number of distinct states visited.
     pub states: usize,
+    /// The number of states generated, including duplicates.
     pub steps: usize,
+    /// The greatest depth reached.
     pub depth: usize,
+    /// The real time that the search took.
     pub took: Duration,
-    /// Every state within the bounds was seen.
+    /// True if every state within the bounds was visited.
     pub exhaustive: bool,
-    /// The law that is broken, and the shortest story of it.
+    /// The violated invariant and the shortest trace that leads to the violation.
     pub violation: Option<(&'static str, Vec<String>)>,
-    /// What ought to be possible and was never seen.
+    /// The reachability properties that no visited state satisfied.
     pub never: Vec<&'static str>,
 }
 
@@ -144,7 +166,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Breadth first, so that the story of a violation is as short as can be.
+/// Searches the scenario breadth first, so that the trace of a violation is as short as possible.
 pub fn search(scenario: Scenario, reach: Reach) -> Report {
     let name = scenario.name;
     let began = Instant::now();

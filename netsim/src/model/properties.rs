@@ -1,4 +1,4 @@
-//! What must be true at every moment, and what must be possible.
+//! The properties to check: invariants, and states that must be reachable.
 
 use super::state::{State, node_id};
 use super::{Scenario, World, calm};
@@ -7,16 +7,23 @@ use peer_model::ids::NodeId;
 use stateright::Property;
 use std::hash::{Hash, Hasher};
 
-pub const TWO_HOLDERS: &str = "never two holders (L1)";
-pub const TERMS: &str = "terms only rise (L2)";
-pub const BINDING: &str = "what binds a voter only grows (L4)";
-pub const FOLLOWING: &str = "majorities of successive electorates meet (L6)";
-pub const COMMITTING: &str = "never two electorates that can come into force";
-pub const CALM: &str = "in a calm somebody holds (L5)";
+/// Property name: no two nodes hold the lease at the same time.
+pub const TWO_HOLDERS: &str = "at most one leader (L1)";
+/// Property name: each leader has a higher term than the previous one.
+pub const TERMS: &str = "terms only increase (L2)";
+/// Property name: the promise, voter set id and used round on a disk never decrease.
+pub const BINDING: &str = "a voter's durable state never regresses (L4)";
+/// Property name: the majorities of successive committed voter sets intersect.
+pub const FOLLOWING: &str = "majorities of successive voter sets intersect (L6)";
+/// Property name: at most one proposer can still get its voter set accepted.
+pub const COMMITTING: &str = "at most one voter set can be committed at a time";
+/// Property name: a leader is elected once faults stop.
+pub const CALM: &str = "a leader is elected once faults stop (L5)";
 
-/// One moment in so many is followed into a calm: each costs as much as hundreds of steps.
+/// Liveness is checked for one in this many states, because a check costs hundreds of transitions.
 const CALM_EVERY: u64 = 512;
 
+/// Returns the properties that apply to `scenario`.
 pub fn all(scenario: &Scenario) -> Vec<Property<World>> {
     let mut all = vec![
         Property::always(TWO_HOLDERS, |_, state| keeps(state, "L1")),
@@ -25,18 +32,18 @@ pub fn all(scenario: &Scenario) -> Vec<Property<World>> {
         Property::always(FOLLOWING, |_, state| keeps(state, "L6")),
         Property::always(COMMITTING, |_, state: &State| proposers_that_can_win(state) <= 1),
         Property::always(CALM, |world: &World, state| !is_chosen(state) || calm::finds_a_holder(world, state)),
-        Property::sometimes("somebody holds", |_, state: &State| state.holders.last().is_some()),
+        Property::sometimes("a leader is elected", |_, state: &State| state.holders.last().is_some()),
     ];
     if scenario.bounds.elections > 1 {
-        all.push(Property::sometimes("a second one holds", |_, state: &State| second(state)));
+        all.push(Property::sometimes("a second leader is elected", |_, state: &State| second(state)));
     }
     if scenario.bounds.elections > 1 && scenario.bounds.restarts > 0 {
-        all.push(Property::sometimes("a second one holds after a restart", |_, state: &State| {
+        all.push(Property::sometimes("a second leader is elected after a restart", |_, state: &State| {
             state.spent.held_before_a_restart && second(state)
         }));
     }
     if scenario.changes {
-        all.push(Property::sometimes("another electorate is in force", |world: &World, state: &State| {
+        all.push(Property::sometimes("a changed voter set is committed", |world: &World, state: &State| {
             state.electorates.differ_from(&world.scenario.first)
         }));
     }
@@ -51,8 +58,10 @@ fn second(state: &State) -> bool {
     state.spent.elections > 1 && state.nodes.iter().any(|peer| peer.held.is_some_and(|held| held.round > 1))
 }
 
-/// Proposers whose electorate a majority of itself could still accept, by what is on the voters' disks. A majority's promises
-/// to one take that from every other, whatever electorate it goes by.
+/// Counts the proposers that could still be accepted by a majority of their own voter set, based on
+/// the voters' disks.
+///
+/// A majority of promises to one proposer must rule out all others, whichever voter set they use.
 fn proposers_that_can_win(state: &State) -> usize {
     let can_win = |peer: &super::state::Peer| {
         let Some(ballot) = peer.lease.proposes() else { return false };

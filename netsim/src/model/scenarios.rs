@@ -1,4 +1,4 @@
-//! What the model check looks at.
+//! The scenarios for the model checker.
 
 use super::state::node_id;
 use super::{Bounds, STEP, Scenario};
@@ -8,13 +8,15 @@ use peer_model::node::Liveness::{self, Alive, Down};
 use peer_model::record::Term;
 use std::time::Duration;
 
-/// A lease that the slowest clock still sees alive after one step, when it can be renewed; and voters whose grants outlive that by
-/// the fastest clock, by nothing more.
+/// Returns the shortest durations that are safe in the model.
+///
+/// The lease survives one step on the slowest clock, so it can be renewed. A grant on the fastest
+/// clock outlasts the lease with no slack.
 fn tight() -> Timing {
     Timing { acceptor: STEP * 3, holder: STEP * 2, renew: STEP }
 }
 
-/// The holder takes what it sees for true at once.
+/// Returns timeouts with which the leader acts on its membership view immediately.
 fn hasty() -> Upkeep {
     Upkeep {
         replace_after: Duration::ZERO,
@@ -29,18 +31,19 @@ fn electorate(voters: impl IntoIterator<Item = usize>) -> Electorate {
     Electorate { id, voters: voters.into_iter().map(node_id).collect() }
 }
 
-/// Each takes all others for down, so that no candidate waits for another.
+/// Returns views in which each node sees all others as down, so that no candidate waits for
+/// another.
 fn alone(nodes: usize) -> Vec<Vec<Liveness>> {
     (0..nodes).map(|me| (0..nodes).map(|other| if other == me { Alive } else { Down }).collect()).collect()
 }
 
-/// Who is down in whose eyes.
+/// Returns views in which all nodes are alive, except for the given (observer, target) pairs.
 fn lies(nodes: usize, down: &[(usize, usize)]) -> Vec<Vec<Liveness>> {
     let see = |me: usize| (0..nodes).map(move |other| if down.contains(&(me, other)) { Down } else { Alive }).collect();
     (0..nodes).map(see).collect()
 }
 
-/// Nothing happens in it yet.
+/// The base bounds, which allow no elections, restarts or drift.
 const NOTHING: Bounds = Bounds { fast: false, elections: 0, candidates: 2, proposals: 1, restarts: 0 };
 
 fn fixed(name: &'static str, about: &'static str, voters: usize, bounds: Bounds) -> Scenario {
@@ -69,51 +72,51 @@ fn changing(
     Scenario { nodes, views, changes: true, ..fixed(name, about, voters, bounds) }
 }
 
-/// Searched to the end.
+/// Returns the scenarios that are small enough to search exhaustively.
 pub fn closed() -> Vec<Scenario> {
     vec![
         fixed(
             "elections",
-            "three voters, all of which stand for election",
+            "three voters, all of which campaign",
             3,
             Bounds { fast: true, elections: 3, candidates: 3, ..NOTHING },
         ),
         fixed(
             "renewals",
-            "three voters, two of which stand for election and renew",
+            "three voters, two of which campaign and renew",
             3,
             Bounds { fast: true, elections: 2, proposals: 2, ..NOTHING },
         ),
         fixed(
             "restarts",
-            "three voters, one of which stands for election, and any of them restarts",
+            "three voters, one of which campaigns; any of them may restart",
             3,
             Bounds { elections: 1, candidates: 1, restarts: 1, ..NOTHING },
         ),
         changing(
             "growth",
-            "one voter that two nodes join, one after the other",
+            "one voter; two more nodes are added one after the other",
             1,
             lies(3, &[]),
             Bounds { elections: 1, candidates: 1, proposals: 3, ..NOTHING },
         ),
         changing(
             "replacement",
-            "three voters and a spare; the holder takes another voter for dead and replaces it",
+            "three voters and a spare; the leader sees another voter as down and replaces it",
             3,
             lies(4, &[(0, 2), (1, 0), (2, 1), (3, 0)]),
             Bounds { elections: 1, candidates: 1, proposals: 2, ..NOTHING },
         ),
         changing(
             "shrinking",
-            "three voters and no spare; the holder takes another voter for dead and goes on alone",
+            "three voters and no spare; the leader sees another voter as down and shrinks the set to itself",
             3,
             lies(3, &[(0, 1), (1, 2), (2, 0)]),
             Bounds { elections: 1, candidates: 1, proposals: 3, ..NOTHING },
         ),
         changing(
             "left-behind",
-            "three voters and no spare; a voter that was taken for dead and dropped stands under the electorate that it knows",
+            "three voters and no spare; a voter that was removed as down campaigns with its outdated voter set",
             3,
             lies(3, &[(0, 1)]),
             Bounds { elections: 2, proposals: 2, ..NOTHING },
@@ -121,13 +124,16 @@ pub fn closed() -> Vec<Scenario> {
     ]
 }
 
-/// For bugs that take a rival. As the code is, a voter that restarts has so much to ask and to be told that no search of it ends.
+/// Returns a scenario with two candidates and a restart, for injected bugs that need both.
+///
+/// Without an injected bug, recovery messages make the state space too large to search
+/// exhaustively.
 pub fn of_rivals() -> Scenario {
     let bounds = Bounds { elections: 2, restarts: 1, ..NOTHING };
-    fixed("rivals", "three voters, two of which stand for election, and any of them restarts", 3, bounds)
+    fixed("rivals", "three voters, two of which campaign; any of them may restart", 3, bounds)
 }
 
-/// The same in less time: for each commit, in a build that isn't optimised.
+/// Returns the exhaustive scenarios with reduced bounds, which are fast enough for a debug build.
 pub fn brief() -> Vec<Scenario> {
     let shorter = |mut scenario: Scenario| {
         let bounds = &mut scenario.bounds;
@@ -142,7 +148,8 @@ pub fn brief() -> Vec<Scenario> {
     closed().into_iter().map(shorter).collect()
 }
 
-/// As far as time allows, and at random.
+/// Returns the scenarios that are too large to search exhaustively. They are used for time-limited
+/// searches and random walks.
 pub fn open() -> Vec<Scenario> {
     let wide = Bounds { fast: true, elections: 6, candidates: 5, proposals: 6, restarts: 3 };
     let refused = |scenario: Scenario| Scenario { refusals: true, ..scenario };
@@ -150,25 +157,25 @@ pub fn open() -> Vec<Scenario> {
         refused(fixed("five", "five voters", 5, wide)),
         refused(changing(
             "five-changing",
-            "five voters and a spare; each holder takes another voter for dead",
+            "five voters and a spare; each leader sees another voter as down",
             5,
             lies(6, &[(0, 2), (1, 0), (2, 1), (3, 0), (4, 3), (5, 1)]),
             wide,
         )),
         refused(changing(
             "three-changing",
-            "three voters and two spares; each holder takes another voter for dead",
+            "three voters and two spares; each leader sees another voter as down",
             3,
             lies(5, &[(0, 2), (1, 0), (2, 1), (3, 0), (4, 1)]),
             wide,
         )),
         refused(changing(
             "three-shrinking",
-            "three voters and no spare; each holder takes another voter for dead and goes on alone",
+            "three voters and no spare; each leader sees another voter as down and shrinks the set to itself",
             3,
             lies(3, &[(0, 2), (1, 0), (2, 1)]),
             wide,
         )),
-        refused(fixed("three", "three voters, wider bounds than a search gets to the end of", 3, wide)),
+        refused(fixed("three", "three voters, with bounds that are too wide for an exhaustive search", 3, wide)),
     ]
 }

@@ -1,6 +1,7 @@
-//! One moment of the world.
+//! The global state of the model.
 //!
-//! What makes it up is shared with the moments before it where it is the same, and hashed once: a search keeps millions.
+//! A search keeps millions of states. Unchanged parts are therefore shared between states through
+//! `Arc`, and their hashes are cached.
 
 use super::{DAWN, STEP, Scenario};
 use crate::law::Breach;
@@ -17,20 +18,27 @@ use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 
-/// A node that runs, by its own clock.
+/// A running node with its own clock.
 #[derive(Clone)]
 pub struct Peer {
+    /// The state machine under test.
     pub lease: Lease,
+    /// The time on this node's clock.
     pub now: Mono,
+    /// The state that is durable on disk.
     pub disk: Durable,
+    /// The term, if this node currently holds the lease.
     pub held: Option<Term>,
     hash: u64,
-    /// What the hash will be one and two steps later, if nothing happens.
+    /// The hash after one and after two clock steps without any event.
     older: [u64; 2],
 }
 
 impl Peer {
-    /// `life`: how many restarts there were, of anybody; what a life asks is told apart from what earlier ones asked.
+    /// Starts the node at index `node` from `disk`.
+    ///
+    /// `generation` is the number of restarts of all nodes so far. It seeds the recovery nonce, so
+    /// that each generation uses a different one.
     pub fn start(scenario: &Scenario, node: usize, disk: Durable, life: u8, now: Mono) -> Self {
         let id = node_id(node);
         let views = &scenario.views[node];
@@ -43,14 +51,14 @@ impl Peer {
             lease.forbid_changes();
         }
         lease.set_live(&live, now);
-        // Last, so that the first campaign is planned by what it sees.
+        // This call comes last, so that the first campaign is scheduled with the membership view.
         let lease = lease.impatient(now);
         let mut peer = Self { lease, now, disk, held: None, hash: 0, older: [0; 2] };
         peer.settle();
         peer
     }
 
-    /// To be called after all that touches it.
+    /// Recomputes the cached term and hashes. Must be called after every change to the node.
     pub fn settle(&mut self) {
         self.held = self.lease.held(self.now);
         self.hash = self.outline(self.now);
@@ -66,12 +74,13 @@ impl Peer {
         hasher.finish()
     }
 
-    /// It makes a difference whether its clock moves by one step or by two.
+    /// Returns true if advancing the clock by one step and by two steps gives different states.
     pub fn has_a_pace(&self) -> bool {
         self.older[0] != self.older[1]
     }
 
-    /// What it becomes when its clock moves on; `None` if nothing about it depends on that.
+    /// Returns the node after one clock step, or two if `fast`. Returns `None` if the resulting
+    /// state is equivalent.
     pub fn older(&self, fast: bool) -> Option<Self> {
         if self.older[usize::from(fast)] == self.hash {
             return None;
@@ -82,21 +91,26 @@ impl Peer {
         Some(older)
     }
 
+    /// Returns true if both nodes have the same fingerprint.
     pub fn is_like(&self, other: &Self) -> bool {
         self.hash == other.hash
     }
 }
 
-/// A message that was sent; it may arrive from now on.
+/// A sent message. It can be delivered at any later time, any number of times.
 #[derive(Debug)]
 pub struct Letter {
+    /// The sender's index.
     pub from: usize,
+    /// The receiver's index.
     pub to: usize,
+    /// The payload.
     pub message: LeaseMessage,
     hash: u64,
 }
 
 impl Letter {
+    /// Wraps a message and caches its hash.
     pub fn new(from: usize, to: usize, message: LeaseMessage) -> Self {
         let mut hasher = Digest::default();
         (from, to, &message).hash(&mut hasher);
@@ -121,7 +135,7 @@ impl fmt::Display for Told<'_> {
                 write!(f, "prepare {} under {}", term(*ballot), told(electorate))
             }
             LeaseMessage::Promise { ballot } => write!(f, "promise {}", term(*ballot)),
-            LeaseMessage::Newer { electorate } => write!(f, "there is {}", told(electorate)),
+            LeaseMessage::Newer { electorate } => write!(f, "refused: newer voter set {}", told(electorate)),
             LeaseMessage::Held { promised, holder, remaining_ms } => {
                 let holder = holder.map(|h| format!(", granted to n{} for {remaining_ms} ms", index(h)));
                 write!(f, "refused: promised {}{}", term(*promised), holder.unwrap_or_default())
@@ -133,17 +147,18 @@ impl fmt::Display for Told<'_> {
             LeaseMessage::Renew { round, seq, .. } => write!(f, "renew round {round} #{seq}"),
             LeaseMessage::Renewed { round, seq } => write!(f, "renewed round {round} #{seq}"),
             LeaseMessage::Release { ballot } => write!(f, "release {}", term(*ballot)),
-            LeaseMessage::Recall { .. } => write!(f, "what is promised?"),
+            LeaseMessage::Recall { .. } => write!(f, "recovery request"),
             LeaseMessage::Recalled { promised, electorate, sure, .. } => {
-                let doubts = if *sure { "" } else { ", itself in doubt" };
+                let doubts = if *sure { "" } else { ", still recovering" };
                 write!(f, "promised {} under {}{doubts}", term(*promised), told(electorate))
             }
         }
     }
 }
 
-pub fn term(term: Term) -> String {
-    if term == Term::ZERO { "0".to_owned() } else { format!("{}.n{}", term.round, index(term.node)) }
+/// Formats a term for a trace, as round and node index: `2.n1`.
+pub fn term(ballot: Term) -> String {
+    if ballot == Term::ZERO { "0".to_owned() } else { format!("{}.n{}", ballot.round, index(ballot.node)) }
 }
 
 fn told(electorate: &peer_model::lease::Electorate) -> String {
@@ -151,35 +166,46 @@ fn told(electorate: &peer_model::lease::Electorate) -> String {
     format!("({} v{}: {})", term(electorate.id.term), electorate.id.version, voters.join(" "))
 }
 
+/// Returns the id of the node at index `node`.
 pub fn node_id(node: usize) -> NodeId {
     NodeId::from_u128(node as u128 + 1)
 }
 
+/// Returns the index of the node with this id.
 pub fn index(id: NodeId) -> usize {
     usize::try_from(id.as_u128()).unwrap_or(0).saturating_sub(1)
 }
 
-/// What was used of the bounds, and what was seen on the way.
+/// How much of the bounds has been used on the path to a state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct Spent {
+    /// The number of campaigns started.
     pub elections: u8,
+    /// The number of restarts.
     pub restarts: u8,
-    /// Somebody held the lease before the first restart.
+    /// True if a node held the lease before a restart. Used by a reachability property.
     pub held_before_a_restart: bool,
 }
 
+/// The state of all nodes, the network and the invariant checkers.
 #[derive(Clone)]
 pub struct State {
+    /// The nodes, by index.
     pub nodes: Vec<Arc<Peer>>,
-    /// All that was ever sent, by hash.
+    /// All sent messages that can still have an effect, sorted by hash.
     pub letters: Vec<Arc<Letter>>,
+    /// How much of the bounds has been used.
     pub spent: Spent,
+    /// The checker for the sequence of leaders (L1, L2).
     pub holders: Holders,
+    /// The checker for the sequence of committed voter sets (L6).
     pub electorates: Arc<Electorates>,
+    /// The first invariant violation on the path to this state.
     pub breach: Option<Arc<Breach>>,
 }
 
 impl State {
+    /// Returns the initial state of `scenario`.
     pub fn first(scenario: &Scenario) -> Self {
         let disk = Durable::new(scenario.first.clone());
         let peers = (0..scenario.nodes).map(|n| Arc::new(Peer::start(scenario, n, disk.clone(), 0, DAWN)));
@@ -193,7 +219,7 @@ impl State {
         }
     }
 
-    /// True if it is the first of its kind.
+    /// Adds a message to the network. Returns false if an identical message is already there.
     pub fn post(&mut self, letter: Letter) -> bool {
         let place = self.letters.binary_search_by_key(&letter.hash, |l| l.hash);
         if let Err(place) = place {
@@ -202,13 +228,15 @@ impl State {
         place.is_err()
     }
 
-    /// Nothing that may still happen makes a difference to what this letter can do: nothing.
+    /// Returns true if delivering `envelope` can have no effect in this or any later state.
     ///
-    /// - No ballot is stood for twice once its round is on the disk: replies to one that was given up come too late, and promises
-    ///   to one that has its majority say nothing new.
-    /// - No promise and no electorate on a disk goes back (a law here): what lies below can only be refused, or be no news.
-    ///   Refusals are letters too: where they may arrive, what causes them may.
-    /// - Who is in doubt takes answers to its own question only, and no two lives ask the same one.
+    /// - A ballot is never reused once its round is on disk. Responses to an abandoned ballot are
+    ///   ignored, and so are promises for a ballot that already has a majority.
+    /// - The promise and the voter set on a disk never regress (a checked invariant). A lower
+    ///   ballot can only be refused, and an older voter set is ignored. If refusals are delivered,
+    ///   a message that causes one still has an effect.
+    /// - A recovering node uses only responses with its own nonce, and each generation has a
+    ///   different nonce.
     pub fn is_spent(&self, letter: &Letter, refusals: bool) -> bool {
         let peer = &self.nodes[letter.to];
         let (lease, disk) = (&peer.lease, &peer.disk);
@@ -224,12 +252,13 @@ impl State {
             LeaseMessage::Newer { electorate } => electorate.id <= lease.electorate().id.min(disk.electorate.id),
             LeaseMessage::Recall { nonce } => self.nodes[letter.from].lease.asks() != Some(*nonce),
             LeaseMessage::Recalled { nonce, .. } => lease.asks() != Some(*nonce),
-            // Not said here: they spare bytes and mean what `Propose` and `Accepted` mean.
+            // The model never sends these. They are compact forms of `Propose` and `Accepted`.
             LeaseMessage::Renew { .. } | LeaseMessage::Renewed { .. } => false,
             LeaseMessage::Held { .. } | LeaseMessage::Release { .. } => false,
         }
     }
 
+    /// Drops the obsolete messages to and from `node`, which reduces the state space.
     pub fn forget_spent(&mut self, node: usize, refusals: bool) {
         let mut letters = std::mem::take(&mut self.letters);
         letters.retain(|letter| (letter.to != node && letter.from != node) || !self.is_spent(letter, refusals));

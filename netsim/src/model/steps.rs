@@ -1,4 +1,4 @@
-//! What can happen next, and what comes of it.
+//! The model's actions and state transitions, and their formatting as a trace.
 
 use super::state::{Letter, Peer, State, index, node_id, term};
 use super::{World, properties};
@@ -10,22 +10,40 @@ use stateright::{Model, Property};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+/// One transition of the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
-    /// The letter at this place arrives. It stays: it may arrive again.
-    Arrive { letter: usize, dies: Dies },
-    /// A node acts on a deadline that has come.
-    Wake { node: usize, dies: Dies },
-    /// Time passes: every clock moves on by one step, or by two where the node's bit is set.
-    Tick { fast: u32 },
-    /// A node ends, and starts again from its disk.
-    Restart { node: usize },
+    /// Delivers a message. The message stays in the network and may be delivered again.
+    Arrive {
+        /// The message's position in `State::messages`.
+        letter: usize,
+        /// Where the receiver crashes while it handles the message.
+        dies: Dies,
+    },
+    /// Lets a node handle a deadline that has passed.
+    Wake {
+        /// The node's index.
+        node: usize,
+        /// Where the node crashes while it handles the deadline.
+        dies: Dies,
+    },
+    /// Advances every clock.
+    Tick {
+        /// A bit mask of the nodes whose clock advances by two steps instead of one.
+        fast: u32,
+    },
+    /// Crashes a node and starts it again from its disk.
+    Restart {
+        /// The node's index.
+        node: usize,
+    },
 }
 
-/// Before which of the writes that come of it, if any, the node dies: that one is lost, and what waited for it.
+/// The index of the write before which a node crashes while it handles an event, or `None` for no
+/// crash. That write is lost, together with all outputs that wait for it.
 pub type Dies = Option<u8>;
 
-/// More writes than this come of no event.
+/// The maximum number of writes that one event causes.
 const MOST_WRITES: u8 = 3;
 
 impl Model for World {
@@ -37,7 +55,7 @@ impl Model for World {
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
-        // What follows on a broken law proves nothing.
+        // States after a violation are not worth exploring.
         if state.breach.is_some() || self.is_over() {
             return;
         }
@@ -93,8 +111,10 @@ impl Model for World {
 }
 
 impl World {
-    /// Something happens to `node`, and all that comes of it at once: what it tells itself arrives when its writes are done.
-    /// `None` if that changes nothing or lies outside the bounds.
+    /// Delivers a message to `node`, or fires its deadline, and processes all outputs atomically.
+    ///
+    /// Messages that the node sends to itself are delivered after its writes. Returns `None` if the
+    /// state does not change or would exceed the bounds.
     fn happen(&self, last: &State, node: usize, dies: Dies, letter: Option<&Letter>) -> Option<State> {
         let mut peer = Peer::clone(&last.nodes[node]);
         match letter {
@@ -132,13 +152,14 @@ impl World {
             let Some(message) = to_itself.pop_front().filter(|_| !dead) else { break };
             peer.lease.handle(node_id(node), message, peer.now);
         }
-        // A death that no write was under way for is a restart after the event.
+        // The event had too few writes to reach the crash point. `Action::Restart` covers that
+        // case.
         if dies.is_some() != dead {
             return None;
         }
         peer.settle();
         let before = &last.nodes[node];
-        // Saying again what was said changes nothing, as no letter is ever lost for good.
+        // A retransmission changes nothing, because sent messages stay in the network.
         let goes_on = writes == 0 && peer.held == before.held && peer.lease.ballot() == before.lease.ballot();
         let same = peer.is_like(before) || (letter.is_none() && goes_on);
         let mut next = last.clone();
@@ -152,7 +173,7 @@ impl World {
         for electorate in in_force {
             let breach = Arc::make_mut(&mut next.electorates).comes_into_force(&electorate);
             note(&mut next, breach);
-            // The records carry it, to whom and whenever.
+            // The store may replicate the committed voter set to any node at any time.
             if self.scenario.changes {
                 for to in (0..self.scenario.nodes).filter(|to| *to != node) {
                     let message = LeaseMessage::Newer { electorate: electorate.clone() };
@@ -193,7 +214,7 @@ impl World {
         state.nodes[node] = Arc::new(started);
     }
 
-    /// One id names one set of voters, wherever it is written or on its way.
+    /// Checks that every copy of a voter set id, on disk or in a message, has the same voters.
     fn check_stored(&self, state: &mut State, peer: &Peer) {
         let stored = &peer.disk.electorate;
         let sent = state.letters.iter().filter_map(|letter| match &letter.message {
@@ -204,17 +225,18 @@ impl World {
         });
         let known = state.nodes.iter().map(|peer| &peer.disk.electorate).chain(sent);
         let mut others = known.filter(|other| other.id == stored.id && other.voters != stored.voters);
-        let breach =
-            others.next().map(|other| Breach::of("L6", format!("one id, two electorates: {stored:?} and {other:?}")));
+        let breach = others
+            .next()
+            .map(|other| Breach::of("L6", format!("two voter sets share one id: {stored:?} and {other:?}")));
         note(state, breach);
     }
 }
 
-/// What a voter's disk binds it to only grows.
+/// Returns a violation if the promise, the voter set id or the used round decreases on disk.
 fn goes_back(old: &Durable, new: &Durable) -> Option<Breach> {
     let grows =
         new.promised >= old.promised && new.electorate.id >= old.electorate.id && new.round_used >= old.round_used;
-    (!grows).then(|| Breach::of("L4", format!("what a disk binds its voter to goes back: {old:?}, then {new:?}")))
+    (!grows).then(|| Breach::of("L4", format!("a voter's durable state regressed: {old:?}, then {new:?}")))
 }
 
 fn begin_holding(next: &mut State, last: &State, node: usize) {
@@ -233,7 +255,7 @@ fn note(state: &mut State, breach: Option<Breach>) {
     }
 }
 
-/// A path for people.
+/// Formats a path as a human-readable trace, with one line per transition.
 pub fn story(path: Vec<(State, Option<Action>)>) -> Vec<String> {
     let mut lines: Vec<String> = path.windows(2).map(|pair| line(&pair[0].0, pair[0].1, &pair[1].0)).collect();
     lines.extend(path.last().and_then(|(state, _)| state.breach.as_ref()).map(|breach| breach.text.clone()));
@@ -241,7 +263,7 @@ pub fn story(path: Vec<(State, Option<Action>)>) -> Vec<String> {
 }
 
 fn line(before: &State, action: Option<Action>, after: &State) -> String {
-    let death = |dies: Dies| dies.map_or(String::new(), |n| format!(" and dies before write {n} is durable"));
+    let death = |dies: Dies| dies.map_or(String::new(), |n| format!(" and crashes before write {n} is durable"));
     let (node, text) = match action {
         None => return String::new(),
         Some(Action::Arrive { letter, dies }) => {
@@ -253,20 +275,20 @@ fn line(before: &State, action: Option<Action>, after: &State) -> String {
         Some(Action::Restart { node }) => (node, format!("n{node} restarts")),
     };
     match (before.nodes[node].held, after.nodes[node].held) {
-        (None, Some(held)) => format!("{text}: it holds the lease under {}", term(held)),
-        (Some(held), None) => format!("{text}: it holds {} no more", term(held)),
+        (None, Some(held)) => format!("{text}: acquires the lease in term {}", term(held)),
+        (Some(held), None) => format!("{text}: loses the lease of term {}", term(held)),
         _ => text,
     }
 }
 
 fn tick(before: &State, fast: u32, after: &State) -> String {
-    let mut text = "a step of time".to_owned();
+    let mut text = "clocks advance one step".to_owned();
     for (node, (old, new)) in before.nodes.iter().zip(&after.nodes).enumerate() {
         if fast >> node & 1 == 1 {
             text += &format!(", two for n{node}");
         }
         if let (Some(held), None) = (old.held, new.held) {
-            text += &format!(" (n{node} holds {} no more)", term(held));
+            text += &format!(" (n{node}'s lease of term {} expires)", term(held));
         }
     }
     text

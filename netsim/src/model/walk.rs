@@ -1,6 +1,8 @@
-//! Random walks, for what no search gets to the end of: deep stories, more voters, wider bounds.
+//! Random walks through state spaces that are too large to search: long traces, more voters and
+//! wider bounds.
 //!
-//! stateright has such walks too; in 0.31 they panic at a step that leads nowhere.
+//! stateright has its own random walks, but in version 0.31 they panic when an action has no next
+//! state.
 
 use super::steps::{Action, story};
 use super::{Scenario, World, calm};
@@ -10,20 +12,25 @@ use std::fmt;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// A walk ends after so many steps, or where nothing more can happen.
+/// The maximum number of transitions in a walk. A walk also ends when no action is possible.
 const LENGTH: usize = 200;
-/// Attempts to find a step that leads somewhere.
+/// How many random actions are tried in order to find one that changes the state.
 const PATIENCE: usize = 60;
 
+/// The result of a series of random walks.
 #[derive(Debug, Clone)]
 pub struct Walked {
+    /// The name of the scenario.
     pub scenario: &'static str,
+    /// The number of walks started.
     pub walks: u64,
+    /// The total number of transitions.
     pub steps: u64,
-    /// Reigns begun, restarts and changes of the electorate, so that one sees that something happened.
+    /// The total number of terms with a leader. It shows whether the walks exercised the protocol.
     pub reigns: u64,
+    /// The real time that the walks took.
     pub took: Duration,
-    /// The seed, the law that was broken, and how.
+    /// The seed, the violated invariant and the trace.
     pub violation: Option<(u64, &'static str, Vec<String>)>,
 }
 
@@ -31,7 +38,7 @@ impl fmt::Display for Walked {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { scenario, walks, steps, reigns, took, violation } = self;
         let secs = took.as_secs_f64();
-        write!(f, "{scenario}: {walks} random walks, {steps} steps, {reigns} reigns, {secs:.1} s")?;
+        write!(f, "{scenario}: {walks} random walks, {steps} steps, {reigns} terms, {secs:.1} s")?;
         if let Some((seed, law, story)) = violation {
             write!(f, "\n  VIOLATION of {law:?}, walk {seed}, {} steps:", story.len())?;
             for line in story {
@@ -42,7 +49,7 @@ impl fmt::Display for Walked {
     }
 }
 
-/// One walk a seed, until one breaks a law or time is up.
+/// Runs one walk per seed, until a walk violates an invariant or the time limit is reached.
 pub fn walk(scenario: Scenario, seeds: Range<u64>, time: Option<Duration>) -> Walked {
     let name = scenario.name;
     let world = World::new(scenario, None);
@@ -93,7 +100,8 @@ fn one(world: &World, seed: u64, walked: &mut Walked) -> Option<(&'static str, V
     Some((super::properties::CALM, story(path)))
 }
 
-/// Arrivals are by far the most; they shall not crowd out the rest.
+/// Picks the kind of action first and then an action of that kind. Otherwise deliveries, which are
+/// by far the most numerous, would dominate.
 fn pick(actions: &[Action], rng: &mut Rng) -> Option<Action> {
     let kind: fn(&Action) -> bool = match rng.below(40) {
         0..3 => |action| matches!(action, Action::Tick { .. }),

@@ -1,29 +1,34 @@
-//! What is yet to happen, in the order of true time; what is due at one instant in the order in which it was put.
+//! Event queue ordered by true time. Events with the same time keep their insertion order.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// Most of what happens was put on the agenda a moment before, and most of what stands on it (a plan's faults, timeouts) is far
-/// off: the former has a heap of its own, which stays small.
+/// Events due within this delay use a separate heap. Most processed events are short-term, while
+/// most queued events (planned faults, timeouts) are far in the future, so that heap stays small
+/// and fast.
 const SOON_US: u64 = 250_000;
 
-/// When and the how manieth in one number, and where the event lies.
+/// Min-heap of (sort key, index into `events`). The key has the time in its high 64 bits and the
+/// insertion number in its low 64 bits.
 type Heap = BinaryHeap<Reverse<(u128, usize)>>;
 
+/// A queue of future events. All times are in microseconds.
 pub struct Agenda<E> {
     soon: Heap,
     later: Heap,
-    /// Apart from the heaps, which move what they hold about.
+    /// Events are stored outside the heaps, so that reordering a heap does not move them.
     events: Vec<Option<E>>,
     vacant: Vec<usize>,
     count: u64,
 }
 
 impl<E> Agenda<E> {
+    /// Creates an empty queue.
     pub fn new() -> Self {
         Self { soon: Heap::new(), later: Heap::new(), events: Vec::new(), vacant: Vec::new(), count: 0 }
     }
 
+    /// Schedules `event` for the time `now + after`.
     #[inline]
     pub fn put(&mut self, now: u64, after: u64, event: E) {
         let place = self.reserve(now, after);
@@ -41,7 +46,7 @@ impl<E> Agenda<E> {
         place
     }
 
-    /// The next event and its time, unless that is after `end`.
+    /// Removes and returns the next event and its time, unless it is due after `end`.
     #[inline]
     pub fn take_next(&mut self, end: u64) -> Option<(u64, E)> {
         loop {
@@ -59,6 +64,7 @@ impl<E> Agenda<E> {
         }
     }
 
+    /// Cancels every queued event for which `should_cancel` returns true.
     pub fn cancel(&mut self, is_void: impl Fn(&E) -> bool) {
         for event in &mut self.events {
             event.take_if(|event| is_void(event));

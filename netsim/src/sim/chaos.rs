@@ -1,25 +1,32 @@
-//! Draws a plan from a seed: first what operators do all run long, then what breaks, by the profile.
+//! Plan generator. It derives the operator requests and the faults of a run from a seed and a
+//! profile.
+//!
+//! The strings passed to `Rng::for_purpose`, including the profile names, seed the random streams.
+//! Changing one changes the plan of every seed.
 
 use super::plan::*;
 use super::rng::Rng;
 
+/// Selects which kinds of faults a generated plan contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
-    /// Nothing breaks.
+    /// No faults.
     Calm,
-    /// One kind of fault, often.
+    /// One kind of fault, repeated.
     One,
-    /// Each kind on or off by a coin, each with its own rate.
+    /// A random subset of the fault kinds ("swarm testing", unrelated to Docker Swarm).
     Swarm,
-    /// Everything at once.
+    /// All fault kinds except disk rollback.
     Storm,
-    /// Disks that come back as they were a while before, among the rest.
+    /// Disks restored from old snapshots, plus a few other fault kinds.
     Rewind,
 }
 
 impl Profile {
+    /// Every profile.
     pub const ALL: [Profile; 5] = [Profile::Calm, Profile::One, Profile::Swarm, Profile::Storm, Profile::Rewind];
 
+    /// Returns the name used on the command line and in plan files.
     pub fn name(self) -> &'static str {
         match self {
             Profile::Calm => "calm",
@@ -30,15 +37,18 @@ impl Profile {
         }
     }
 
+    /// Returns the profile with this name.
     pub fn parse(text: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|p| p.name() == text)
     }
 }
 
-/// How big a run is to be.
+/// The size of a generated run.
 #[derive(Debug, Clone, Copy)]
 pub struct Size {
+    /// Number of nodes at the start.
     pub nodes: usize,
+    /// Length of the fault phase in simulated seconds.
     pub secs: u64,
 }
 
@@ -48,11 +58,12 @@ impl Default for Size {
     }
 }
 
-/// Kinds of faults that a profile turns on and off.
+/// Number of fault kinds that a profile can enable. See `random_fault`.
 const KINDS: usize = 27;
 const REWIND: usize = 14;
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
+/// Generates the plan for a seed. The same arguments always produce the same plan.
 pub fn draw(seed: u64, profile: Profile, size: Size) -> Plan {
     let mut rng = Rng::of(seed, "plan");
     let calm = profile == Profile::Calm;
@@ -67,7 +78,7 @@ pub fn draw(seed: u64, profile: Profile, size: Size) -> Plan {
         wall_off_ms: if calm { 50 } else { *rng.pick(&[50, 5_000, 600_000]).unwrap_or(&50) },
         client_every_ms: 100,
         leave_dead: rng.permille(500),
-        // A disk that is put back by more than the retention may bring back what was removed.
+        // A disk snapshot that is older than the retention period could bring deleted records back.
         retention_s: rng.pick(&[None, Some(15), Some(40)]).copied().flatten().filter(|_| profile != Profile::Rewind),
     };
     let mut plan = Plan {
@@ -113,11 +124,13 @@ pub fn draw(seed: u64, profile: Profile, size: Size) -> Plan {
     plan
 }
 
-/// What takes more luck than a fault at any time: each drawn from randomness of its own, on top, so that the rest of a seed
-/// stays what it was.
+/// A fault that the regular generator is unlikely to produce. Each one uses its own random stream,
+/// so adding one does not change the rest of a seed's plan.
 struct Rare {
+    /// Seeds the random stream. Do not change it.
     purpose: &'static str,
-    /// In how many seeds of one, swarm, storm and rewind, in permille.
+    /// Probability in permille that a plan contains the fault, for the profiles one, swarm, storm
+    /// and rewind.
     permille: [u32; 4],
     fault: fn(&Plan, &mut Rng) -> Option<PlannedFault>,
 }
@@ -145,12 +158,12 @@ impl Rare {
     }
 }
 
-/// Some time between the start and the end of the faults.
+/// Returns a random time within the fault phase, in milliseconds.
 fn some_time(plan: &Plan, rng: &mut Rng) -> u64 {
     rng.between(15_000, (plan.secs * 1_000).saturating_sub(5_000).max(15_000))
 }
 
-/// Far beyond `limits::MAX_CLOCK_DRIFT`, which is a day.
+/// Moves a wall clock by 2 to 30 days, well beyond `limits::MAX_CLOCK_DRIFT` (one day).
 fn wall_leap(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
     let at_ms = some_time(plan, rng);
     let by_ms = rng.between(2 * DAY_MS, 30 * DAY_MS) as i64;
@@ -160,21 +173,23 @@ fn wall_leap(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
     Some(PlannedFault { at_ms, fault })
 }
 
-/// Hardly enough for what nodes say to each other at rest.
+/// Limits the bandwidth to little more than an idle cluster needs.
 fn very_narrow(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
     let at_ms = some_time(plan, rng);
     let fault = Fault::Narrow { bytes_per_s: rng.between(1_000, 4_000), for_ms: rng.between(5_000, 30_000) };
     Some(PlannedFault { at_ms, fault })
 }
 
-/// The disk of the node that an operator asks is full just then, and has room again while he waits.
+/// Fills a node's disk just before it receives an operator request, and frees it while the request
+/// is waiting.
 fn full_at_work(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
     let op = rng.pick(&plan.ops).filter(|op| op.op != Op::Join)?;
     let fault = Fault::DiskFull { node: op.node, for_ms: rng.between(50, 800) };
     Some(PlannedFault { at_ms: op.at_ms.saturating_sub(20), fault })
 }
 
-/// The holder hears of a change to a service, and is cut off with what it makes of it: the next holder makes it again.
+/// Isolates the leader just after a service update, so that the next leader plans the same update
+/// again.
 fn cut_at_work(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
     let changes: Vec<&PlannedOp> = plan.ops.iter().filter(|op| matches!(op.op, Op::Update { .. })).collect();
     let at_ms = rng.pick(&changes)?.at_ms + rng.between(0, 20);
@@ -201,8 +216,8 @@ fn knobs(rng: &mut Rng, port: u16) -> SpecKnobs {
     }
 }
 
-/// Some of the services that stop first do so because nobody said anything: from randomness of its own, so that the rest of a
-/// seed stays what it was.
+/// Removes the update and rollback configs from about half of the stop-first services, to exercise
+/// the defaults. Uses its own random stream, so the rest of the plan does not change.
 fn without_a_policy(plan: &mut Plan) {
     let mut rng = Rng::of(plan.seed, &format!("without a policy of {}", plan.profile));
     for op in &mut plan.ops {
@@ -212,8 +227,8 @@ fn without_a_policy(plan: &mut Plan) {
     }
 }
 
-/// Now and then a service more, each slot of which may run at most once, with its own operators: on top of what the seed has,
-/// from randomness of its own.
+/// Adds an at-most-once service and its operations to a quarter of the plans. Uses its own random
+/// stream, so the rest of the plan does not change.
 fn at_most_once(plan: &mut Plan) {
     let mut rng = Rng::of(plan.seed, &format!("at most once of {}", plan.profile));
     if !rng.permille(250) {
@@ -290,7 +305,7 @@ fn operators(plan: &mut Plan, rng: &mut Rng) {
             83..=85 => Op::Availability { target, to: "pause".to_owned() },
             86..=94 => Op::Availability { target, to: "active".to_owned() },
             95..=97 => {
-                // Gone, and soon there again.
+                // Remove the service and create it again soon afterwards.
                 let remove = Op::RemoveService { service: service.clone() };
                 plan.ops.push(PlannedOp { at_ms, node, again_ms: None, op: remove });
                 at_ms += rng.between(10, 20_000);
@@ -300,7 +315,7 @@ fn operators(plan: &mut Plan, rng: &mut Rng) {
             _ if removed == 0 && nodes > 3 => {
                 removed += 1;
                 if rng.permille(500) {
-                    // `peer leave`: its tasks first, then the node, asked of itself.
+                    // Like `peer leave`: the node drains itself before it is removed.
                     let drain = Op::Availability { target, to: "drain".to_owned() };
                     plan.ops.push(PlannedOp { at_ms, node: target, again_ms: None, op: drain });
                     at_ms += rng.between(500, 25_000);
@@ -313,7 +328,7 @@ fn operators(plan: &mut Plan, rng: &mut Rng) {
             }
             _ => Op::Update { service, change: Change::Force },
         };
-        // Sometimes two operators want the same at once, on different nodes.
+        // Sometimes a second operator updates the same service concurrently, through a random node.
         if rng.permille(150)
             && let Op::Update { service, .. } = &op
         {
@@ -325,7 +340,7 @@ fn operators(plan: &mut Plan, rng: &mut Rng) {
         plan.ops.push(PlannedOp { at_ms, node, again_ms, op });
         at_ms += rng.between(every_ms / 5, every_ms * 2);
     }
-    // At the end everything may run somewhere.
+    // Reactivate most nodes at the end, so that tasks can be scheduled.
     for target in 0..nodes {
         if rng.permille(700) {
             let op = Op::Availability { target, to: "active".to_owned() };
@@ -354,7 +369,7 @@ fn fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
         10 => Fault::Slow { node, cost_us: rng.between(100, 20_000), for_ms: any },
         11 => Fault::WallJump { node, by_ms: rng.between(0, 7_200_000) as i64 - 3_600_000 },
         12 => Fault::DiskSlow { node, extra_ms: rng.between(5, 2_000), for_ms: any },
-        // Some so short that an operator still gets his answer.
+        // Half of these are short enough that a waiting request still succeeds.
         13 => Fault::DiskFull { node, for_ms: if rng.permille(500) { rng.between(200, 1_500) } else { any } },
         REWIND => Fault::Rewind { node, back_ms: rng.between(5_000, 60_000), down_ms: rng.between(500, 10_000) },
         15 => Fault::EngineDown { node, for_ms: any },
@@ -390,7 +405,9 @@ fn shuffled(nodes: usize, rng: &mut Rng) -> Vec<usize> {
     order
 }
 
-/// A random half, clogged at staggered times and let go in another order (FoundationDB's best finder of bugs).
+/// Stalls the network of a random half of the nodes at staggered times, and releases them in a
+/// different order. FoundationDB calls this "swizzle-clogging" and found it especially good at
+/// exposing bugs.
 fn swizzle(nodes: usize, rng: &mut Rng) -> Fault {
     let half = shuffled(nodes, rng).into_iter().take(nodes.div_ceil(2));
     let clogs = half.map(|node| {
@@ -400,14 +417,15 @@ fn swizzle(nodes: usize, rng: &mut Rng) -> Fault {
     Fault::Swizzle { clogs: clogs.collect() }
 }
 
-/// Halves, one alone, a bridge, two from each other, any of them one way too.
+/// Returns a one-way or two-way partition: two halves, one isolated node, two groups with a bridge
+/// node, or a single pair.
 fn cut(nodes: usize, for_ms: u64, rng: &mut Rng) -> Fault {
     let order = shuffled(nodes, rng);
     let half = (nodes / 2).max(1);
     let (from, to) = match rng.below(4) {
         0 => (order[..half].to_vec(), order[half..].to_vec()),
         1 => (order[..1].to_vec(), order[1..].to_vec()),
-        // The last of the middle is the bridge.
+        // The node at index `half` is in neither group, so it reaches both.
         2 => (order[..half].to_vec(), order[(half + 1).min(nodes)..].to_vec()),
         _ => (vec![order[0]], vec![order[nodes - 1]]),
     };

@@ -1,57 +1,66 @@
-//! A node's clocks: both run off by a fixed rate, the wall clock is wrong from the start and may jump, the monotonic
-//! one starts again with the machine.
+//! Simulated clocks of one node.
+//!
+//! Both clocks drift at a fixed rate. The wall clock also has an offset and can jump. The monotonic
+//! clock restarts when the machine reboots.
 
 use peer_model::injected_bugs::{Bug, is_planted};
 use peer_model::time::{Mono, Now, Wall};
 
-/// 2026-01-01: where true wall time begins.
+/// The true wall time at the start of a run: 2026-01-01.
 const EPOCH_MS: u64 = 1_767_225_600_000;
 
+/// Converts between true time (microseconds since the start of the run) and one node's clocks.
 #[derive(Debug, Clone)]
 pub struct Clock {
     ppm: i64,
-    /// True time at which the machine started.
+    /// True time at which the machine booted.
     booted: u64,
     wall_off_ms: i64,
-    /// The furthest ahead that the wall clock ever was.
+    /// The largest offset that the wall clock has ever had.
     ahead_ms: i64,
-    /// Since when it stands still, which CLOCK_BOOTTIME never does and Rust's `Instant` would, in suspend.
+    /// True time at which the monotonic clock stopped. Only an injected bug sets this: `Instant`
+    /// stops during suspend, but `CLOCK_BOOTTIME` does not.
     stands_since: Option<u64>,
 }
 
 impl Clock {
+    /// Creates a clock with a drift in parts per million and a wall-clock offset.
     pub fn new(ppm: i64, wall_off_ms: i64) -> Self {
         Self { ppm, booted: 0, wall_off_ms, ahead_ms: wall_off_ms, stands_since: None }
     }
 
+    /// Restarts the monotonic clock from zero.
     pub fn reboot(&mut self, now: u64) {
         self.booted = now;
         self.stands_since = None;
     }
 
-    /// The machine sleeps.
+    /// Starts a machine suspend. The clocks keep running unless the matching bug is injected.
     pub fn suspend(&mut self, now: u64) {
         if is_planted(Bug::ClockStopsInSuspend) {
             self.stands_since.get_or_insert(now);
         }
     }
 
+    /// Ends a machine suspend.
     pub fn resume(&mut self, now: u64) {
         if let Some(since) = self.stands_since.take() {
             self.booted += now.saturating_sub(since);
         }
     }
 
+    /// Moves the wall clock forward or backward.
     pub fn jump(&mut self, ms: i64) {
         self.wall_off_ms = self.wall_off_ms.saturating_add(ms);
         self.ahead_ms = self.ahead_ms.max(self.wall_off_ms);
     }
 
-    /// That of the machine in its place, which never showed what this one did.
+    /// Forgets past forward jumps, because a new machine has replaced this one.
     pub fn is_anothers(&mut self) {
         self.ahead_ms = self.wall_off_ms;
     }
 
+    /// Returns what the node's clocks show at the given true time.
     pub fn now(&self, true_us: u64) -> Now {
         let until = self.stands_since.map_or(true_us, |since| since.min(true_us));
         let since = until.saturating_sub(self.booted);
@@ -61,8 +70,8 @@ impl Clock {
         Now { mono: Mono(mono), wall: Wall(wall) }
     }
 
-    /// How much further than it should this clock went in so many microseconds. (Asked several times an event: 128-bit
-    /// division showed in profiles of whole sweeps, so what fits 64 bits is done in them.)
+    /// Returns the drift accumulated over `us` microseconds. Uses 64-bit arithmetic when possible,
+    /// because this runs several times per event and 128-bit division is slow.
     fn drift(&self, us: u64) -> i64 {
         match (us as i64).checked_mul(self.ppm) {
             Some(millionths) if us <= i64::MAX as u64 => millionths / 1_000_000,
@@ -70,13 +79,13 @@ impl Clock {
         }
     }
 
-    /// No wall time later than this was ever shown.
+    /// Returns an upper bound on every wall time that this clock has shown.
     pub fn latest_wall(&self, true_us: u64) -> Wall {
         let now = self.now(true_us).wall.0;
         Wall(now.saturating_add(self.ahead_ms.saturating_sub(self.wall_off_ms).unsigned_abs()))
     }
 
-    /// The first true instant at which the monotonic clock shows `at` or more.
+    /// Returns the first true time at which the monotonic clock shows at least `at`.
     pub fn when(&self, at: Mono) -> u64 {
         let rate = 1_000_000u64.saturating_add_signed(self.ppm).max(1);
         let since = match at.0.checked_mul(1_000_000) {

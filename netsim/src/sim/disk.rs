@@ -1,5 +1,7 @@
-//! A disk that keeps what it acknowledged. Writes are groups, all or none and in order, like the agent's transactions:
-//! a crash loses the groups that were not acknowledged, but for some that had already arrived.
+//! Simulated disk.
+//!
+//! Write batches are atomic and ordered, like the agent's transactions. A crash keeps every
+//! acknowledged batch and a random prefix of the others.
 
 use super::rng::Rng;
 use foldhash::fast::FixedState;
@@ -11,32 +13,36 @@ use peer_model::record::Record;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-/// What is written once is shared by all that remember it: the disk, its earlier images, and the check of both.
+/// A key or a value. The disk, its snapshots and the checker share one copy.
 pub type Blob = Rc<[u8]>;
+/// An atomic batch of writes. A value of `None` deletes the key.
 pub type Writes = Rc<[(Blob, Option<Blob>)]>;
 
-/// Images kept for a rewind, one every so often.
+/// Minimum time between two snapshots kept for disk rollback faults.
 const IMAGE_EVERY_US: u64 = 10_000_000;
 const IMAGES: usize = 12;
 
-/// All that a disk holds at one moment.
+/// The contents of a disk at one moment.
 #[derive(Debug, Default, Clone, PartialEq)]
 pub struct Image(IndexMap<Blob, Blob, FixedState>);
 
 impl Image {
+    /// Returns whether the disk has no keys.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
+    /// Returns the store records on the disk.
     pub fn records(&self) -> impl Iterator<Item = Record> {
         self.0.keys().filter_map(|entry| self.record(&Core::key_on_disk(entry)?))
     }
 
-    /// As a life begins from it.
+    /// Returns the contents in the form that a core boots from.
     pub fn to_map(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         self.0.iter().map(|(key, value)| (key.to_vec(), value.to_vec())).collect()
     }
 
+    /// Applies a batch of writes.
     pub fn apply(&mut self, writes: &Writes) {
         for (key, value) in writes.iter() {
             match value {
@@ -53,42 +59,51 @@ impl OnDisk for Image {
     }
 }
 
+/// One node's disk. All times are true time in microseconds.
 #[derive(Debug, Default)]
 pub struct Disk {
     image: Image,
     pending: VecDeque<(PersistId, Writes)>,
-    /// What was written since somebody last asked; all of it may have changed if nobody has, or since it was put back.
+    /// Keys written since the last call to `take_touched_keys`. `None` before the first call and
+    /// after a rollback, when any key may have changed.
     touched: Option<IndexSet<Blob, FixedState>>,
     old: VecDeque<(u64, Image)>,
     keeps_images: bool,
+    /// Writes fail until this time.
     pub full_until: u64,
-    /// The last write failed, or will.
+    /// Whether the latest write has failed or will fail. Later writes also fail until the core
+    /// retries it.
     pub has_gap: bool,
+    /// Writes are slow until this time.
     pub slow_until: u64,
+    /// Mean extra latency of a slow write.
     pub slow_us: u64,
-    /// When the last write that was issued will be done: writes end in order.
+    /// Completion time of the latest write. Writes complete in order.
     pub busy_until: u64,
 }
 
 impl Disk {
+    /// Creates an empty disk. [`Disk::restore_snapshot`] requires `keeps_snapshots`.
     pub fn new(keeps_images: bool) -> Self {
         Self { keeps_images, ..Self::default() }
     }
 
+    /// Returns the durable contents.
     pub fn image(&self) -> &Image {
         &self.image
     }
 
-    /// The keys that were written since the last call, or none if everything may be another than it was.
+    /// Returns the keys written since the previous call, or `None` if any key may have changed.
     pub fn touched(&mut self) -> Option<IndexSet<Blob, FixedState>> {
         self.touched.replace(IndexSet::default())
     }
 
+    /// Queues a batch. It is not durable until it completes.
     pub fn issue(&mut self, id: PersistId, writes: Writes) {
         self.pending.push_back((id, writes));
     }
 
-    /// The write is durable now, and with it all before it.
+    /// Makes this batch and all earlier batches durable.
     pub fn complete(&mut self, id: PersistId, now: u64) {
         if self.keeps_images && self.old.back().is_none_or(|(at, _)| now - at >= IMAGE_EVERY_US) {
             self.old.push_back((now, self.image.clone()));
@@ -108,12 +123,12 @@ impl Disk {
         }
     }
 
-    /// Nothing of it reached the disk.
+    /// Discards a batch that failed.
     pub fn refuse(&mut self, id: PersistId) {
         self.pending.retain(|(other, _)| *other != id);
     }
 
-    /// The process is gone: some of what was under way had arrived.
+    /// Simulates a crash: applies a random prefix of the queued batches and discards the rest.
     pub fn crash(&mut self, rng: &mut Rng) {
         let arrived = rng.index(self.pending.len() + 1);
         for (_, writes) in self.pending.drain(..).take(arrived).collect::<Vec<_>>() {
@@ -123,12 +138,13 @@ impl Disk {
         self.has_gap = false;
     }
 
-    /// Another disk, with nothing on it.
+    /// Replaces the disk with an empty one.
     pub fn wipe(&mut self) {
         *self = Self::new(self.keeps_images);
     }
 
-    /// The disk as it was about `back` ago; false if it was not there yet.
+    /// Restores the newest non-empty snapshot that is at least `min_age` microseconds old. Returns
+    /// false if there is none.
     pub fn rewind(&mut self, now: u64, back: u64) -> bool {
         self.touched = None;
         let Some((_, image)) = self.old.iter().rev().find(|(at, image)| at + back <= now && !image.is_empty()) else {
@@ -171,6 +187,6 @@ mod tests {
         }
         assert!(disk.rewind(5 * IMAGE_EVERY_US, 2 * IMAGE_EVERY_US));
         assert_eq!(disk.image().to_map().len(), 2);
-        assert!(!disk.rewind(5 * IMAGE_EVERY_US, 0), "it was all forgotten");
+        assert!(!disk.rewind(5 * IMAGE_EVERY_US, 0), "a restore discards all snapshots");
     }
 }

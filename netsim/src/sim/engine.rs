@@ -1,7 +1,16 @@
-//! A Docker Engine of one node, with the driver in front of it: operations take their time, may fail, and may succeed
-//! with their answer lost; containers die, outlive the agent, and are listed when something hints at a change.
-//! It keeps the driver's promises: an observation that follows an answer shows what came of it, `Reachable` is followed
-//! by an observation, and an operation is always answered while the agent that asked lives.
+//! Simulated Docker Engine and its driver.
+//!
+//! Operations take time, can fail, and can succeed while their response is lost. Containers can
+//! exit and can outlive the agent. The driver lists the containers periodically and after each
+//! change.
+//!
+//! It gives the same guarantees as the real driver:
+//!
+//! - A container list that follows a response includes the effect of that operation.
+//! - A container list follows every `Reachable` event.
+//! - Every operation gets a response while the agent that submitted it is running.
+//!
+//! Error texts end up in task statuses, so changing one changes the run hash.
 
 use super::rng::Rng;
 use super::trace::Mark;
@@ -15,28 +24,30 @@ use std::time::Duration;
 
 const LIST_EVERY_US: u64 = 10 * SECOND;
 const HINT_US: u64 = 25 * MS;
-/// A hung engine is declared unreachable after this.
+/// The driver reports a hung engine as unreachable after this time.
 const HANG_SEEN_US: u64 = 8 * SECOND;
-/// No image listens there.
+/// A port on which no simulated image listens.
 const CLOSED_PORT: u16 = 1;
 
-/// How an image behaves, by its name: `app:3-sick`.
+/// The behaviour of a simulated image. The suffix of the image name selects it, as in `app:3-sick`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
+    /// Starts quickly and serves requests. Any other suffix selects this.
     Good,
-    /// Exits soon after its start.
+    /// `-bad`: exits soon after it starts.
     Bad,
-    /// Runs, but never gets healthy or accepts.
+    /// `-sick`: runs, but never becomes healthy or accepts connections.
     Sick,
-    /// Takes seconds to accept.
+    /// `-slow`: takes seconds to accept connections.
     Slow,
-    /// Ignores SIGTERM.
+    /// `-stubborn`: ignores SIGTERM.
     Stubborn,
-    /// No registry has it.
+    /// `-missing`: cannot be pulled.
     Missing,
 }
 
 impl Kind {
+    /// Returns the behaviour that an image name selects.
     pub fn of(image: &str) -> Self {
         match image.rsplit_once('-').map(|(_, kind)| kind) {
             Some("bad") => Kind::Bad,
@@ -49,32 +60,39 @@ impl Kind {
     }
 }
 
+/// A simulated container.
 #[derive(Debug, Clone)]
 pub struct Container {
     id: String,
+    /// The configuration from which the container was created.
     pub plan: ContainerPlan,
+    /// The behaviour of its image.
     pub kind: Kind,
+    /// The state that the engine reports.
     pub state: ContainerState,
-    /// From when it accepts connections.
+    /// True time from which it accepts connections, or `u64::MAX` for never.
     pub accepts_at: u64,
-    /// It was told to stop.
+    /// Whether it has received a stop signal.
     pub stopping: bool,
-    /// It was ended by a fault, not by an order.
+    /// Whether a fault ended it, as opposed to a stop operation or its own exit.
     pub killed: bool,
-    /// Which start this is: what was planned for an earlier one is void.
+    /// Number of times it was started. Events scheduled for an earlier start are ignored.
     pub run: u32,
+    /// Number of client requests in progress.
     pub requests: u32,
-    /// It has a port that must accept before anybody takes it for serving.
+    /// Whether its service publishes a port, which must accept connections before the task is
+    /// ready.
     pub published: bool,
     address: Option<IpAddr>,
 }
 
 impl Container {
+    /// Returns whether the container is running.
     pub fn is_running(&self) -> bool {
         matches!(self.state, ContainerState::Running { .. })
     }
 
-    /// A request that comes now would be answered.
+    /// Returns whether the container would serve a request at `now`.
     pub fn serves(&self, now: u64) -> bool {
         self.is_running()
             && !self.stopping
@@ -87,53 +105,80 @@ struct Asked {
     op: OpId,
     what: EngineOp,
     since: u64,
-    /// The life of the agent that asked.
+    /// The generation of the agent that submitted the operation. 0 if it already got an error
+    /// response.
     life: u32,
 }
 
+/// One node's engine and driver. All times are true time in microseconds.
 pub struct Engine {
+    /// Whether the engine is running.
     pub up: bool,
+    /// The engine processes no operations until this time.
     pub hung_until: u64,
+    /// The containers by name.
     pub containers: BTreeMap<String, Container>,
     asked: BTreeMap<u64, Asked>,
-    /// What is asked of one container is done in its order, whoever asked.
+    /// Completion time of the last operation on each container. Operations on one container run in
+    /// order, even across agent restarts.
     busy: BTreeMap<String, u64>,
     next: u64,
-    /// What the driver last told its agent.
+    /// Whether the driver last reported the engine as reachable.
     told_up: bool,
     hint_at: Option<u64>,
     images: BTreeSet<String>,
     addresses: u16,
+    /// Random stream for this engine's latencies and failures.
     pub rng: Rng,
+    /// Pulls of new images fail until this time.
     pub pulls_fail_until: u64,
+    /// Most container starts fail until this time.
     pub starts_fail_until: u64,
+    /// Half of the responses are lost until this time.
     pub replies_lost_until: u64,
+    /// Change events are lost until this time, so only the periodic list shows changes.
     pub hints_lost_until: u64,
+    /// Number of operations submitted, excluding lists.
     pub operations: u64,
 }
 
+/// A scheduled event of the simulated engine.
 #[derive(Debug)]
 pub enum EngineEv {
+    /// Processes the pending operation with this number.
     Act(u64),
-    /// What the driver says to its agent.
+    /// Delivers a driver event to the agent, if it is still in this generation.
     Tell(u32, Box<EngineEvent>),
+    /// Delivers the container list to the agent, if it is still in this generation.
     Look(u32),
+    /// Triggers the periodic container list for this generation of the agent.
     List(u32),
+    /// A container exits.
     Exits {
+        /// The container's name.
         name: String,
+        /// The container's start count when the event was scheduled.
         run: u32,
+        /// The exit code.
         code: i64,
     },
+    /// A container's health check produces a result.
     Health {
+        /// The container's name.
         name: String,
+        /// The container's start count when the event was scheduled.
         run: u32,
+        /// Whether the check passed.
         healthy: bool,
     },
+    /// The driver tries to connect to the engine.
     Up,
+    /// The driver's timeout for a hung engine expires.
     HangSeen,
 }
 
 impl Engine {
+    /// Creates a running engine without images or containers.
     pub fn new(seed: u64, node: usize) -> Self {
         Self {
             up: true,
@@ -155,7 +200,7 @@ impl Engine {
         }
     }
 
-    /// Another machine's: nothing is there.
+    /// Removes all containers, images and pending operations, as on a new machine.
     pub fn wipe(&mut self) {
         self.containers.clear();
         self.images.clear();
@@ -177,6 +222,7 @@ impl Engine {
         EngineEvent::Observed(self.containers.iter().map(observed).collect())
     }
 
+    /// Returns the running containers of a task.
     pub fn running(&self, task: TaskId) -> impl Iterator<Item = &Container> {
         self.containers.values().filter(move |c| c.plan.task == task && c.is_running())
     }
@@ -203,7 +249,7 @@ impl World {
         self.engine_push(node, 0, EngineEv::Tell(life, Box::new(event)));
     }
 
-    /// A new life of the agent: its driver looks for the engine.
+    /// Starts the driver for a new generation of the agent.
     pub(super) fn engine_attach(&mut self, node: usize) {
         let life = self.nodes[node].life;
         let engine = &mut self.nodes[node].engine;
@@ -285,7 +331,8 @@ impl World {
         }
     }
 
-    /// Something may have changed: it is looked at soon.
+    /// Schedules a container list because something may have changed. If `force` is false, a fault
+    /// can suppress it.
     fn engine_hint(&mut self, node: usize, surely: bool) {
         let now = self.now;
         let life = self.nodes[node].life;
@@ -308,18 +355,19 @@ impl World {
         let outlived = life > 1 && engine.containers.values().any(Container::is_running);
         let seen = engine.snapshot();
         if outlived {
-            self.probes.hit("containers outlived their agent, or their engine's absence");
+            self.probes.hit("containers outlived an agent restart or an engine outage");
         }
         self.engine_tell(node, EngineEvent::Reachable(info()));
         self.engine_tell(node, seen);
     }
 
-    /// The driver has lost it: what was under way has been done, or not, or will be.
+    /// Disconnects the driver and fails all pending operations. If `abort_pending` is true, each
+    /// one takes effect now or never. Otherwise they take effect later.
     fn engine_lost(&mut self, node: usize, why: &str, settle: bool) {
         let asked = if settle { std::mem::take(&mut self.nodes[node].engine.asked) } else { BTreeMap::new() };
         for (_, asked) in asked {
             if self.nodes[node].engine.rng.permille(500) {
-                // Its answer has nowhere to go.
+                // The driver never receives the real result.
                 let _ = self.engine_do(node, &asked.what);
             }
             self.engine_answer(node, &asked, Err(OpError::Unreachable(why.to_owned())));
@@ -330,7 +378,8 @@ impl World {
                 self.engine_tell(node, EngineEvent::Done { op, result: Err(OpError::Unreachable(why.to_owned())) });
             }
         }
-        // Done later in the engine, answered now.
+        // These operations already got their error response. Suppress the response when they run
+        // later.
         self.nodes[node].engine.asked.values_mut().for_each(|a| a.life = 0);
         if std::mem::take(&mut self.nodes[node].engine.told_up) {
             self.engine_tell(node, EngineEvent::Unreachable(why.to_owned()));
@@ -356,7 +405,7 @@ impl World {
         self.push_in(for_us, Ev::EngineBack { node });
     }
 
-    /// The power is gone: what was asked is never done, and no container runs on.
+    /// Simulates a power loss: drops the pending operations and kills all containers.
     pub(super) fn engine_power_cut(&mut self, node: usize) {
         self.nodes[node].engine.asked.clear();
         self.nodes[node].engine.busy.clear();
@@ -399,7 +448,7 @@ impl World {
         }
         let Some(asked) = engine.asked.remove(&number) else { return };
         if let Some(wait) = self.engine_waits(node, &asked) {
-            // A stop or a probe that is not over yet.
+            // The stop or the probe has not finished yet.
             self.nodes[node].engine.asked.insert(number, asked);
             self.engine_push(node, wait, EngineEv::Act(number));
             return;
@@ -407,14 +456,15 @@ impl World {
         let result = self.engine_do(node, &asked.what);
         let lost = self.nodes[node].engine.replies_lost_until > now && !matches!(asked.what, EngineOp::List);
         if lost && self.nodes[node].engine.rng.permille(500) {
-            self.probes.hit("engine reply lost");
+            self.probes.hit("an engine response was lost");
             self.engine_answer(node, &asked, Err(OpError::Unreachable("broken pipe".to_owned())));
             return;
         }
         self.engine_answer(node, &asked, result);
     }
 
-    /// How long to look again at an operation that waits for something, having begun it.
+    /// Starts or continues a stop or a probe. Returns the time until it should be polled again, or
+    /// `None` if the operation can complete now.
     fn engine_waits(&mut self, node: usize, asked: &Asked) -> Option<u64> {
         let now = self.now;
         match &asked.what {
@@ -453,7 +503,8 @@ impl World {
         }
     }
 
-    /// Does it, whoever hears of it.
+    /// Applies an operation to the engine. The caller decides whether the agent receives the
+    /// result.
     fn engine_do(&mut self, node: usize, what: &EngineOp) -> Result<(), OpError> {
         let refused = |text: String| Err(OpError::Refused(text));
         let now = self.now;
@@ -563,7 +614,7 @@ impl World {
         let health = if checked.is_some() { Health::Starting } else { Health::None };
         c.state = ContainerState::Running { health };
         c.accepts_at = match c.kind {
-            // Nobody looks whether it accepts.
+            // Without a port or a health check, nothing tests readiness.
             _ if !published && checked.is_none() => now,
             Kind::Bad | Kind::Sick => u64::MAX,
             Kind::Slow => now + slow,
@@ -600,7 +651,8 @@ impl World {
         self.end_probes(node, name);
     }
 
-    /// Whoever waits for this container to accept is told at once that it won't.
+    /// Wakes the pending readiness probes of a container that has exited or was removed, so that
+    /// they fail immediately.
     fn end_probes(&mut self, node: usize, name: &str) {
         let waits = |a: &Asked| matches!(&a.what, EngineOp::Probe { name: probed, .. } if probed == name);
         let asked = self.nodes[node].engine.asked.iter();

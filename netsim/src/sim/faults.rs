@@ -1,4 +1,5 @@
-//! Breaking things, as the plan says, and putting them back.
+//! Starts and ends the faults of a plan. Also simulates the repairs that operators are expected to
+//! make.
 
 use super::plan::{Clogging, Fault};
 use super::trace::Mark;
@@ -10,10 +11,10 @@ use peer_model::ids::NodeId;
 use peer_model::lease::Electorate;
 use peer_model::record::{Key, Value};
 
-/// How long after a disturbance things may still be in its wake.
+/// Time after a fault during which the cluster does not yet count as fault-free.
 const WAKE_US: u64 = 45 * SECOND;
 
-/// After nodes could not hear each other, how long they may hold each other for down.
+/// Time after a communication fault during which nodes may still consider each other down.
 const DEAF_US: u64 = 15 * SECOND;
 
 impl World {
@@ -21,7 +22,8 @@ impl World {
         self.disturbed_until = self.disturbed_until.max(self.now + for_us + WAKE_US);
     }
 
-    /// Nothing is broken, and nothing was lately.
+    /// Returns whether no fault is active or has ended recently, and the cluster has finished
+    /// starting.
     pub fn is_calm(&self) -> bool {
         self.now >= self.disturbed_until && self.now > 10 * SECOND
     }
@@ -148,7 +150,7 @@ impl World {
             }
             Fault::Ring { order, .. } => {
                 let ring: Vec<usize> = order.iter().map(|n| n % count).collect();
-                // So many on each side make a majority with the node itself.
+                // Each node reaches this many neighbours on each side, which gives it a majority.
                 let hears = (ring.len() / 2).div_ceil(2);
                 let apart = |a: usize, b: usize| a.abs_diff(b).min(ring.len() - a.abs_diff(b)) > hears;
                 let all = (0..ring.len()).flat_map(|a| (0..a).map(move |b| (a, b)));
@@ -200,12 +202,15 @@ impl World {
         }
     }
 
-    /// Never for less than it stands still already: what waits for its end keeps its order.
+    /// Pauses a node. Never shortens an existing pause, so that the deferred events keep their
+    /// order.
     fn pause(&mut self, node: usize, until: u64) {
         self.nodes[node].paused_until = self.nodes[node].paused_until.max(until);
     }
 
-    /// One at a time, and one ahead only where the others can do without it: what it writes is lost with it.
+    /// Moves a node's wall clock by days, and returns whether it did. Only one node is affected at
+    /// a time. A forward jump also requires that a quorum survives without the node, because the
+    /// node will be replaced.
     fn leap(&mut self, n: usize, by_ms: i64) -> bool {
         let is_ahead = by_ms > 0;
         let another = self.nodes.iter().any(|node| node.leapt_ms != 0 || node.is_refused);
@@ -219,7 +224,8 @@ impl World {
         true
     }
 
-    /// Its clock is set; and later, as soon as the others can do without it, its machine is given up if it was ahead.
+    /// Corrects the clock on the first call. After a forward jump, later calls replace the machine
+    /// as soon as a quorum survives without it.
     fn end_leap(&mut self, number: usize, n: usize, kept_ms: u64) {
         if self.nodes[n].leapt_ms != 0 {
             self.set_clock(n);
@@ -232,7 +238,8 @@ impl World {
         } else if self.nodes[n].is_refused {
             self.wipe(n, SECOND);
             if self.nodes[n].is_refused {
-                // While it leads no voter is added that could take its place (docs/operations.md).
+                // While this node leads, no voter can be added to replace it. An operator would
+                // restart its agent.
                 if self.healed && self.holder() == Some(n) {
                     self.restart(n, SECOND);
                 }
@@ -247,8 +254,8 @@ impl World {
         self.nodes[n].clock.jump(-off);
     }
 
-    /// The machine is lost, and one in its place joins as anybody would: the agent draws its id at its first start. With
-    /// the id and without the records it refuses to start.
+    /// Replaces a machine with an empty one, which joins under a new node id. Also checks that an
+    /// agent refuses to start with the old id and an empty disk.
     fn wipe(&mut self, n: usize, us: u64) {
         if self.nodes[n].gone || self.nodes[n].life == 0 || !self.can_do_without(n, &[]) {
             return;
@@ -257,7 +264,7 @@ impl World {
         let now = self.now;
         let boot = self.boot(n, Default::default(), None);
         if Core::boot(boot, self.nodes[n].clock.now(now)).is_ok() {
-            return self.violate("boot", || format!("n{n} starts without what it promised"));
+            return self.violate("boot", || format!("n{n} started with its old id and an empty disk"));
         }
         let id = NodeId::from_u128(self.rng.draw_u128());
         let old = std::mem::replace(&mut self.nodes[n].id, id);
@@ -274,7 +281,7 @@ impl World {
         self.check.disks[n].put_back(self.nodes[n].disk.image());
         self.nodes[n].engine.wipe();
         self.check.is_another(n);
-        self.probes.hit("a node was replaced by one with an empty disk");
+        self.probes.hit("a machine was replaced by one with an empty disk");
         self.push_in(us, Ev::Start { node: n });
     }
 
@@ -290,7 +297,7 @@ impl World {
         if self.nodes[node].core.is_none() || self.nodes[node].back_at.is_some() {
             return;
         }
-        // The goodbye takes a moment; whoever hangs in it is killed.
+        // Allow at least one second for the graceful shutdown.
         let back = self.now + us.max(SECOND);
         self.nodes[node].back_at = Some(back);
         self.next_request += 1;
@@ -319,7 +326,8 @@ impl World {
         }
     }
 
-    /// The faults are over: what is healed is healed, what is dead stays dead if the rest can do without it.
+    /// Ends the fault phase. Repairs all faults and restarts the stopped nodes. If the plan allows
+    /// it, nodes that the quorum does not need stay down.
     pub(super) fn heal(&mut self) {
         self.healed = true;
         self.disturb(0);
@@ -335,7 +343,7 @@ impl World {
         for n in 0..self.nodes.len() {
             self.nodes[n].clock.resume(now);
             self.set_clock(n);
-            // Who is paused is so to the end of it: what waits for that keeps its order.
+            // Let pauses run to their end, so that the deferred events keep their order.
             let node = &mut self.nodes[n];
             node.slow_until = 0;
             node.disk.full_until = 0;
@@ -362,12 +370,15 @@ impl World {
                 self.push_in(MS, Ev::Start { node });
             }
         }
-        self.trace.say(now, None, || format!("HEALED; left dead: {dead:?}"));
+        self.trace.say(now, None, || format!("FAULTS ENDED; nodes that stay down: {dead:?}"));
         self.remove_replaced();
     }
 
-    /// A voter whose disk was put back may have to wait for everybody's word. So where that happened operators do as they are
-    /// told, and remove the machines that don't come back; again while that is refused since others are still on their way back.
+    /// Removes the ids of replaced machines from the cluster if any disk was rolled back.
+    ///
+    /// A voter with a restored disk may need a response from every member, so operators are
+    /// expected to remove machines that will not return. The cluster may reject the removal while
+    /// other nodes are still restarting, so this runs every second.
     pub(super) fn remove_replaced(&mut self) {
         if self.replaced.is_empty() || !self.nodes.iter().any(|node| node.lost_disk) {
             return;
@@ -386,8 +397,11 @@ impl World {
         }
     }
 
-    /// Who is removed hears of it by being turned away. One whose disk was put back to before any of the present members joined has
-    /// nobody to call, and nobody calls it any more: its operator switches it off.
+    /// Powers off a removed node that cannot discover its removal, as its operator would.
+    ///
+    /// A removed node normally finds out when a member rejects its connection. If its disk was
+    /// restored to a time before any current member joined, it has no member to contact, and no
+    /// member contacts it.
     pub(super) fn switch_off_stranded(&mut self) {
         let is_stranded = |(n, core): &(usize, &Core)| {
             let node = &self.nodes[*n];
@@ -397,25 +411,33 @@ impl World {
                 && others.all(|other| other.banned.contains(&node.id) && core.life(other.id).is_none())
         };
         let Some((n, _)) = self.live().find(is_stranded) else { return };
-        self.trace.say(self.now, Some(n), || "was removed, knows nobody, and is switched off".to_owned());
+        self.trace.say(self.now, Some(n), || "powered off: it was removed and has no member to contact".to_owned());
         self.nodes[n].gone = true;
         self.end(n, false, true);
     }
 
-    /// What it forgets takes all others to tell, or enough of those that are certain; some of all are lost for good without an
-    /// operator's word, and enough would not be left (seed 32494 of rewind at 600 s).
+    /// Returns whether `node` could not recover its promises after a disk rollback.
+    ///
+    /// Recovery needs a response from all other voters, or from enough voters that are not
+    /// recovering themselves. Neither is possible if a voter is permanently lost and too few others
+    /// remain (seed 32494, profile rewind, 600 s).
     fn nobody_could_tell(&self, node: usize) -> bool {
         let lost = |voter: &NodeId| self.index_of(*voter).is_none_or(|n| self.nodes[n].gone);
         self.voters.iter().any(lost) && !self.can_do_without(node, &[])
     }
 
-    /// Who puts a disk back does so where the others can be reached. One who knows what it forgot may else be cut off, the holder itself
-    /// whose electorate has changed since, while the rest make a majority of the one that the disk knows (seed 82088 of rewind at 600 s).
+    /// Returns whether a partition separates `node` from any running node.
+    ///
+    /// Operators must start a restored node only when it can reach the others. Otherwise the
+    /// partition may hide the only node with the forgotten state, such as a leader that has changed
+    /// the voter set since. The remaining nodes could then form a majority of the old voter set
+    /// (seed 82088, profile rewind, 600 s).
     pub(super) fn is_cut_from_anyone(&self, node: usize) -> bool {
         self.live().any(|(other, _)| other != node && self.net.is_cut_any(node, other))
     }
 
-    /// The same where the holder is down for a while, and neither this disk nor that of any node that runs knows of its term.
+    /// Returns whether the last leader is temporarily down and its term is on neither the disk of
+    /// `node` nor that of a running node. A restored node must not start in that situation either.
     pub(super) fn last_term_is_down_with_its_holder(&self, node: usize) -> bool {
         let Some((term, holder)) = self.check.holders.last() else { return false };
         let holder = &self.nodes[holder];
@@ -424,8 +446,11 @@ impl World {
         comes_back && !knows(node) && !self.live().any(|(other, _)| knows(other))
     }
 
-    /// A majority of every electorate that anyone may go by is left without these; of the one in force, too, which its holder goes
-    /// back to if it doesn't hear in time that the next was accepted (seed 30368 of rewind at 600 s).
+    /// Returns whether every relevant voter set keeps a majority without `node` and the nodes in
+    /// `dead`, and at least two nodes remain.
+    ///
+    /// This includes the committed voter set, because the leader reverts to it if a change is not
+    /// confirmed in time (seed 30368, profile rewind, 600 s).
     fn can_do_without(&self, node: usize, dead: &[usize]) -> bool {
         let on_disk = |n: &super::world::Node| n.disk.image().lease().map(|d| d.electorate);
         let in_use = |n: &super::world::Node| n.core.as_ref().map(|c| c.electorate().clone());
@@ -434,9 +459,10 @@ impl World {
         let all_of = |e: &&Electorate| Some(e.id) == latest || e.voters.contains(&self.nodes[node].id);
         let left: Vec<_> = (0..self.nodes.len())
             .filter(|n| *n != node && !dead.contains(n) && !self.nodes[*n].gone)
-            // Whose disk was put back has no vote until enough others have told it what is promised.
+            // A node with a restored disk cannot vote until it has recovered its promises.
             .filter(|n| !self.nodes[*n].put_back && self.nodes[*n].core.as_ref().is_none_or(|c| !c.is_in_doubt()))
-            // Who is refused has to go, too; who was removed has gone for the others already (seed 234 of one).
+            // A node whose writes are rejected will be replaced. A removed node is already banned
+            // by others (seed 234, profile one).
             .filter(|n| !self.nodes[*n].is_refused)
             .filter(|n| !self.nodes.iter().any(|other| other.banned.contains(&self.nodes[*n].id)))
             .map(|n| self.nodes[n].id)

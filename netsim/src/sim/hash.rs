@@ -1,5 +1,6 @@
-//! One running hash over all that happened: two runs of a plan that end with the same one went the same way.
+//! Running hash of a simulation. Two runs of a plan with the same final hash behaved identically.
 
+/// A fast, non-cryptographic 64-bit hash state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hash(pub u64);
 
@@ -10,11 +11,13 @@ impl Default for Hash {
 }
 
 impl Hash {
+    /// Mixes a 64-bit value into the hash.
     pub fn word(&mut self, word: u64) {
         let mixed = u128::from(self.0 ^ word) * 0x9e37_79b9_7f4a_7c15_u128;
         self.0 = (mixed as u64) ^ ((mixed >> 64) as u64).rotate_left(23) ^ 0x2545_f491_4f6c_dd1d;
     }
 
+    /// Mixes a byte string and its length into the hash.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.word(bytes.len() as u64);
         let (words, rest) = bytes.as_chunks();
@@ -25,7 +28,7 @@ impl Hash {
     }
 }
 
-/// For what can hash itself.
+/// Allows hashing any type that implements `std::hash::Hash`.
 impl std::hash::Hasher for Hash {
     fn finish(&self) -> u64 {
         self.0

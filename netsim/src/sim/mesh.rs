@@ -1,5 +1,8 @@
-//! The data plane of a node and its users: tables come into force after a moment, connections are counted, requests are
-//! spread over the replicas of a table, tried elsewhere when one refuses, and wait a little at a port without any.
+//! Simulated routing mesh and its clients.
+//!
+//! A route table takes effect after a short delay. Requests go round-robin to the backends of a
+//! port, retry another backend after a refusal, and wait briefly if the port has no backends. Open
+//! connections are tracked for draining.
 
 use super::world::{Ev, MS, SECOND, World};
 use peer_core::face::{Event, MeshEvent};
@@ -9,34 +12,40 @@ use peer_routing::RouteTable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// As the agent's data plane has them.
+// These limits match those of the agent's real data plane.
 const MAX_TRIES: usize = 4;
 const EMPTY_WAIT_US: u64 = 5 * SECOND;
 const QUIET_US: u64 = 3 * SECOND;
 const PICKING_US: u64 = 2 * SECOND;
 const CONNECT_US: u64 = SECOND;
 
+/// One node's data plane.
 #[derive(Debug, Default)]
 pub struct Mesh {
-    /// In force.
+    /// The active route table.
     pub table: Arc<RouteTable>,
     turn: usize,
-    /// Clients that wait for a replica behind their port.
+    /// Ids of the requests that are waiting for their port to get a backend.
     waiting: Vec<u64>,
-    /// Open connections to replicas here, and when each last carried something.
+    /// Open connections to local tasks, by request id, with the time of their last activity.
     open: BTreeMap<TaskId, BTreeMap<u64, u64>>,
     applies_at: u64,
-    /// Until then picks by the table in force may still be on their way.
+    /// Until this time, requests routed with the active table may still be in transit.
     picked_until: u64,
 }
 
+/// A scheduled event of the simulated data plane.
 #[derive(Debug)]
 pub enum MeshEv {
+    /// Activates the route table with this version.
     Apply(u64, Arc<RouteTable>),
+    /// Reports to the core that no request uses a table older than this version.
     Applied(u64),
+    /// Checks whether a task's connections have drained. Includes the time at which the wait began.
     LookDrained(TaskId, u64),
 }
 
+/// A client request in progress.
 #[derive(Debug)]
 pub struct Request {
     port: u16,
@@ -44,17 +53,21 @@ pub struct Request {
     life: u32,
     tried: BTreeSet<TaskId>,
     came: u64,
-    /// Why the tries so far failed.
+    /// The errors of the attempts so far.
     trouble: Vec<String>,
-    /// With whom it is, and which run of its container.
+    /// The backend that is serving the request: node index, container name and start count.
     at: Option<(usize, String, u32)>,
 }
 
+/// The simulated clients of the published ports.
 #[derive(Debug, Default)]
 pub struct Clients {
+    /// Requests in progress, by id.
     pub open: BTreeMap<u64, Request>,
     next: u64,
+    /// Number of requests that were served.
     pub answered: u64,
+    /// Number of requests that failed.
     pub failed: u64,
 }
 
@@ -67,7 +80,7 @@ impl World {
     pub(super) fn mesh_publish(&mut self, node: usize, version: u64, table: Arc<RouteTable>) {
         let takes = 200 + self.rng.around(2 * MS);
         let mesh = &mut self.nodes[node].mesh;
-        // One after the other.
+        // Tables are applied in order.
         mesh.applies_at = (self.now + takes).max(mesh.applies_at);
         let after = mesh.applies_at - self.now;
         self.mesh_push(node, after, MeshEv::Apply(version, table));
@@ -102,7 +115,7 @@ impl World {
         }
     }
 
-    // ---- users
+    // Simulated clients.
 
     pub(super) fn client_comes(&mut self) {
         let every = self.plan.weather.client_every_ms * MS;
@@ -133,7 +146,7 @@ impl World {
         self.client_try(id);
     }
 
-    /// Those that wait at an empty port of this node: the table is another one, or they may have waited long enough.
+    /// Retries or times out the requests that are waiting for a backend on this node.
     pub(super) fn clients_look(&mut self, node: usize) {
         for id in std::mem::take(&mut self.nodes[node].mesh.waiting) {
             let lives = |request: &Request| self.nodes[node].core.is_some() && self.nodes[node].life == request.life;
@@ -146,13 +159,14 @@ impl World {
         }
     }
 
-    /// Picks a replica, or waits for one, or gives up.
+    /// Sends the request to the next backend. If there is none, the request waits or times out.
     pub(super) fn client_try(&mut self, id: u64) {
         let now = self.now;
         let Some(request) = self.clients.open.get_mut(&id) else { return };
         let node = request.node;
         if self.nodes[node].core.is_none() || self.nodes[node].life != request.life {
-            // Its own node died: nobody promised anything.
+            // The entry node has stopped. No guarantee covers this, so it does not count as a
+            // failure.
             self.clients.open.remove(&id);
             return;
         }
@@ -196,14 +210,14 @@ impl World {
         let Some(target) = self.index_of(at) else { return };
         let reachable = from == target || (!self.net.is_cut_any(from, target) && self.nodes[target].core.is_some());
         if !reachable || self.nodes[target].paused_until > now {
-            self.client_refused(id, CONNECT_US, format!("n{target} does not answer"));
+            self.client_refused(id, CONNECT_US, format!("n{target} is unreachable"));
             return;
         }
         let node = &mut self.nodes[target];
         let admitted = from == target || node.mesh.table.local.contains_key(&(task, (Protocol::Tcp, port)));
         let serving = node.engine.containers.iter_mut().find(|(_, c)| c.plan.task == task && c.is_running());
         let Some((name, container)) = serving.filter(|(_, c)| admitted && c.accepts_at <= now && !c.stopping) else {
-            let why = if admitted { "refuses" } else { "is not admitted" };
+            let why = if admitted { "refused the connection" } else { "is not in its node's route table" };
             self.client_refused(id, MS, format!("task {task} on n{target} {why}"));
             return;
         };
@@ -247,7 +261,7 @@ impl World {
         } else if killed {
             self.clients.open.remove(&id);
         } else {
-            self.client_failed(id, "its replica ended under it");
+            self.client_failed(id, "the container exited during the request");
         }
     }
 

@@ -1,4 +1,11 @@
-//! Whole clusters in one process on virtual time: real cores, everything around them simulated, all from one plan.
+//! Deterministic cluster simulator.
+//!
+//! It runs one real core per node in a single process, on virtual time. The network, disks, clocks,
+//! Docker Engines and clients are simulated. A [`plan::Plan`] fully determines a run.
+//!
+//! A run has two phases. In the fault phase, the plan's operations and faults occur. In the
+//! convergence phase, the faults have ended and the cluster must reach its desired state. "True
+//! time" is the simulator's own clock, in microseconds; each node sees a skewed version of it.
 
 mod agenda;
 pub mod chaos;

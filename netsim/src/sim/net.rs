@@ -1,6 +1,9 @@
-//! The network between agents, as QUIC looks from above. A link is one node's view of its connection to another: it is
-//! dialed when first needed, takes a round trip, carries datagrams that may be lost and messages that are repeated until
-//! they arrive, dies after a silence, and may be half open after the other side has died.
+//! Simulated network between agents, with the behaviour of QUIC.
+//!
+//! A link is one node's side of its connection to another node. It is dialed on first use, which
+//! takes a handshake. It carries unreliable datagrams, and reliable messages that are retransmitted
+//! until they arrive. It closes after an idle timeout, so it can be half-open for a while after the
+//! peer has stopped.
 
 use super::rng::Rng;
 use super::scale::gauge::{self, Traffic};
@@ -11,16 +14,16 @@ use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, Message};
 
-/// The agent's transport: silence that ends a connection, and how long a handshake may take.
+/// Idle timeout of a connection. This and the handshake timeout match the agent's transport.
 const IDLE_US: u64 = 15 * SECOND;
 const HANDSHAKE_US: u64 = 3 * SECOND;
-/// A lost packet of a message is sent again after about this.
+/// Initial retransmission delay for a lost packet of a reliable message.
 const RESEND_US: u64 = 60 * MS;
-/// A datagram that would wait longer than this on a narrow link is lost.
+/// A datagram is dropped if it would wait longer than this on a bandwidth-limited link.
 const QUEUE_US: u64 = 200 * MS;
-/// What comes again comes within this.
+/// Maximum delay of a redelivered message.
 const AGAIN_US: u64 = 8 * SECOND;
-/// Waiting for a connection; beyond it the oldest go.
+/// Maximum number of messages queued during a handshake. The oldest are dropped first.
 const MAX_QUEUED: usize = 1_024;
 
 #[derive(Debug, Default)]
@@ -29,7 +32,7 @@ enum State {
     Idle,
     Dialing(Vec<(bool, Vec<u8>)>),
     Up {
-        /// Which life of the other side it was made with.
+        /// The generation of the peer when the connection was established.
         life: u32,
     },
 }
@@ -38,34 +41,43 @@ enum State {
 struct Link {
     state: State,
     epoch: u32,
-    /// Sent while the way was cut, to be repeated when it is not.
+    /// Reliable messages sent during a partition. They are delivered when it ends.
     stalled: Vec<Vec<u8>>,
-    /// When the silence ends it, if nothing is heard before.
+    /// When the idle timeout closes the link, unless connectivity returns first.
     dies_at: Option<u64>,
-    /// How many cuts are on this way.
+    /// Number of active partitions that block this direction.
     cuts: u16,
-    /// When all that was put on it has left.
+    /// When the link will have sent everything queued under a bandwidth limit.
     free_at: u64,
 }
 
+/// The links between all nodes, and the active network faults.
 pub struct Net {
     nodes: usize,
-    /// Of thousands of nodes each talks with some.
+    /// Indexed by `from * nodes + to`. Allocated on first use, because a node in a large cluster
+    /// contacts few others.
     links: Vec<Option<Box<Link>>>,
     rng: Rng,
+    /// Current packet loss rate in permille.
     pub loss_permille: u32,
+    /// Extra one-way latency from a fault.
     pub extra_us: u64,
-    /// Bytes that each link carries in a second; 0 for as many as come.
+    /// Bandwidth limit of each link, or 0 for no limit.
     pub bytes_per_s: u64,
+    /// Probability in permille that a message is delivered again later.
     pub redeliver_permille: u32,
-    /// Nodes that hear and say nothing, each from then to then.
+    /// Network stalls: the node index, and the start and end of the period in which its traffic is
+    /// delayed.
     pub clogs: Vec<(usize, u64, u64)>,
+    /// Total number of messages sent.
     pub sent: u64,
+    /// Total number of bytes sent.
     pub bytes: u64,
     pub(super) traffic: Traffic,
 }
 
 impl Net {
+    /// Creates a network without connections or faults.
     pub fn new(nodes: usize, seed: u64, loss_permille: u32) -> Self {
         let links = (0..nodes * nodes).map(|_| None).collect();
         Self {
@@ -87,11 +99,12 @@ impl Net {
         self.links[from * self.nodes + to].get_or_insert_default()
     }
 
+    /// Returns whether a partition blocks traffic from `from` to `to`.
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
         self.links[from * self.nodes + to].as_ref().is_some_and(|link| link.cuts > 0)
     }
 
-    /// Until when nothing gets from here to there.
+    /// Returns the end of the longest active stall that affects either node.
     fn clogged_until(&self, from: usize, to: usize, now: u64) -> Option<u64> {
         let on = self
             .clogs
@@ -100,7 +113,8 @@ impl Net {
         on.map(|(_, _, until)| *until).max()
     }
 
-    /// How long this waits for those before it on a narrow link; `None` if the queue is too long for what may be lost.
+    /// Returns the delay that the bandwidth limit adds to a message, or `None` if a datagram is
+    /// dropped because the queue is too long.
     fn queue(&mut self, from: usize, to: usize, datagram: bool, bytes: usize, now: u64) -> Option<u64> {
         if self.bytes_per_s == 0 {
             return Some(0);
@@ -115,25 +129,27 @@ impl Net {
         Some(waits + takes)
     }
 
+    /// Returns whether a partition blocks either direction between two nodes.
     pub fn is_cut_any(&self, a: usize, b: usize) -> bool {
         self.is_cut(a, b) || self.is_cut(b, a)
     }
 }
 
-/// What happens seldom and tells most: elections and goodbyes.
+/// Returns a label for the messages that the timeline shows: election and leave messages.
 fn worth_drawing(bytes: &[u8]) -> Option<&'static str> {
     match codec::decode(bytes, MAX_MESSAGE_BYTES).ok()? {
         Message::Lease(LeaseMessage::Prepare { .. }) => Some("prepare"),
         Message::Lease(LeaseMessage::Promise { .. }) => Some("promise"),
-        Message::Lease(LeaseMessage::Held { .. }) => Some("refused: held"),
-        Message::Lease(LeaseMessage::Newer { .. }) => Some("refused: newer electorate"),
+        Message::Lease(LeaseMessage::Held { .. }) => Some("rejected: lease is held"),
+        Message::Lease(LeaseMessage::Newer { .. }) => Some("rejected: newer voter set"),
         Message::Lease(LeaseMessage::Release { .. }) => Some("release"),
-        Message::Leaving { .. } => Some("goodbye"),
+        Message::Leaving { .. } => Some("leaving"),
         _ => None,
     }
 }
 
 impl World {
+    /// Returns a random one-way latency in microseconds.
     pub fn latency(&mut self) -> u64 {
         let weather = &self.plan.weather;
         weather.floor_us + self.net.rng.around(weather.jitter_us) + self.net.extra_us
@@ -144,6 +160,7 @@ impl World {
         self.net.rng.permille(chance)
     }
 
+    /// Sends a datagram or a reliable message, and dials the link first if necessary.
     pub fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {
         self.net.sent += 1;
         self.net.bytes += bytes.len() as u64;
@@ -187,7 +204,7 @@ impl World {
         if !there || refused {
             let until = began + HANDSHAKE_US;
             if !refused && until > self.now {
-                // The handshake's packets are repeated until it is given up.
+                // Retry the handshake with backoff until it times out.
                 let again = (self.now - began).max(50 * MS);
                 self.push_in(again.min(until - self.now), Ev::Dialed { from, to, epoch, began });
                 return;
@@ -205,7 +222,8 @@ impl World {
             _ => Vec::new(),
         };
         link.dies_at = None;
-        // The other side has it too, in place of any with an earlier life of ours.
+        // The peer uses the same connection. It replaces any connection to an earlier generation of
+        // this node.
         let back = self.net.link(to, from);
         if !matches!(back.state, State::Dialing(_)) {
             if !matches!(back.state, State::Up { life } if life == our_life) {
@@ -222,7 +240,7 @@ impl World {
 
     fn transmit(&mut self, from: usize, to: usize, life: u32, datagram: bool, bytes: Vec<u8>) {
         if self.nodes[to].life != life || self.nodes[to].core.is_none() {
-            self.probes.hit("a link was half open");
+            self.probes.hit("a link was half-open");
             self.doom(from, to, IDLE_US);
             return;
         }
@@ -235,7 +253,7 @@ impl World {
         }
         let mut takes = self.latency();
         let Some(queued) = self.net.queue(from, to, datagram, bytes.len(), self.now) else {
-            self.probes.hit("a narrow link lost a datagram");
+            self.probes.hit("a bandwidth limit dropped a datagram");
             return;
         };
         takes += queued;
@@ -247,7 +265,7 @@ impl World {
         let again = self.net.redeliver_permille;
         if self.net.rng.permille(again) {
             let later = takes + self.net.rng.below(AGAIN_US);
-            self.probes.hit("a message came again later");
+            self.probes.hit("a message was redelivered later");
             self.push_in(later, Ev::Deliver { from, to, life, bytes: bytes.clone() });
         }
         if datagram {
@@ -260,7 +278,7 @@ impl World {
                 self.push_in(later, Ev::Deliver { from, to, life, bytes: bytes.clone() });
             }
         } else {
-            // Each packet of it may be lost, and is repeated with growing patience.
+            // Each packet may be lost, and is retransmitted with exponential backoff.
             let packets = 1 + bytes.len() / 1_200;
             let mut wait = RESEND_US;
             for _ in 0..packets.min(8) {
@@ -269,7 +287,7 @@ impl World {
                     wait *= 2;
                 }
             }
-            // Big ones take their time: about 100 MB a second.
+            // Add the transfer time at about 100 MB/s.
             takes += bytes.len() as u64 / 100;
         }
         if self.trace.on
@@ -332,8 +350,9 @@ impl World {
         }
     }
 
-    /// The process at `node` is gone. Its neighbours learn of it at once when it said goodbye, soon when its machine
-    /// still answers for the closed port, or by silence.
+    /// Closes the links of a node whose process has ended. Its peers detect that immediately after
+    /// a graceful shutdown. After a crash they may detect it quickly, if the machine reports the
+    /// closed port. Otherwise they wait for the idle timeout.
     pub(super) fn links_of_the_dead(&mut self, node: usize, goodbye: bool, power: bool) {
         for other in (0..self.nodes.len()).filter(|o| *o != node) {
             let own = self.net.link(node, other);
@@ -352,7 +371,7 @@ impl World {
         }
     }
 
-    /// Closes what a ban forbids.
+    /// Closes the links from `node` to the nodes that it has banned.
     pub(super) fn close_banned(&mut self, node: usize) {
         for other in 0..self.nodes.len() {
             if !self.nodes[node].banned.contains(&self.nodes[other].id) {

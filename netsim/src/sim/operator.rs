@@ -1,5 +1,5 @@
-//! Operators at work: each request goes to one node, as a command line client would send it, and what was promised in
-//! the answer is written down for the checks.
+//! Simulated operators. Each sends a planned request to one node, as the CLI would. Accepted writes
+//! are recorded so that the checks can verify their durability.
 
 use super::plan::Op;
 use super::spec;
@@ -9,12 +9,16 @@ use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::{Availability, Liveness};
 use peer_model::record::Key;
 
+/// An operator request that has no reply yet.
 #[derive(Debug, Clone)]
 pub struct Asked {
+    /// Index of the node that received the request.
     pub node: usize,
+    /// Index of the operation in the plan.
     pub op: usize,
+    /// True time at which the request was sent.
     pub at: u64,
-    /// What an acceptance is about.
+    /// The key that the request writes.
     pub key: Key,
 }
 
@@ -34,10 +38,12 @@ impl World {
         };
         if matches!(planned.op, Op::RemoveNode { .. }) {
             if self.may_not_know_of_a_lost_voter(node) {
-                self.trace.say(self.now, Some(node), || format!("operator: waits with {:?}", planned.op));
+                self.trace.say(self.now, Some(node), || {
+                    format!("operator: skips {:?}, because it could lose the quorum", planned.op)
+                });
                 return;
             }
-            // Its replicas are lost, as with any node that vanishes.
+            // Removing a node loses its replicas, so it counts as a fault.
             self.disturb(0);
         }
         if let Some(after) = planned.again_ms {
@@ -48,7 +54,7 @@ impl World {
         self.ask(node, number, request, key);
     }
 
-    /// The client sends it once more, to another node if there is one.
+    /// Sends the same request again, to another node if possible.
     pub(super) fn operate_again(&mut self, number: usize) {
         let Some((request, key)) = self.repeats.remove(&number).filter(|_| !self.healed) else { return };
         let Some(node) = self.answering(self.plan.ops[number].node + 1) else { return };
@@ -58,17 +64,24 @@ impl World {
             }
             self.disturb(0);
         }
-        self.probes.hit("an operator asked the same again");
-        self.trace.say(self.now, Some(node), || format!("operator: op {number} again"));
+        self.probes.hit("an operator retried a request");
+        self.trace.say(self.now, Some(node), || format!("operator: retries op {number}"));
         self.ask(node, number, request, key);
     }
 
-    /// A machine that voted was lost with its disk a moment ago, and this node can't have noticed. It refuses to remove a voter
-    /// that the majority hangs on, but goes by what it sees; two voters lost for good within the time that it takes to see the
-    /// first are a majority lost at once (seed 20180 of swarm at 600 s: of four voters), which only `recover` mends. So is one
-    /// that is removed by way of a node that hasn't heard yet of fewer voters (seed 31185 of storm at 600 s: of two, half
-    /// a second before, while the holder stood still). Whoever is removed is shut out at once, so that it can't vote till then.
-    /// One whose writes are refused, since its clock was days ahead, is about to be lost as well.
+    /// Returns whether a node removal through `node` could lose the quorum without `node` detecting
+    /// that.
+    ///
+    /// A node refuses to remove a voter that the majority needs, but it can only use its own view.
+    /// That view is unreliable in three cases:
+    ///
+    /// - A voter's machine was just lost and still appears to be up. Losing a second voter before
+    ///   the first loss is detected is the same as losing both at once, and only `recover` can fix
+    ///   that (seed 20180, profile swarm, 600 s, four voters).
+    /// - The voter set has changed and `node` has not received the change. A removed node is banned
+    ///   immediately, so it can no longer vote (seed 31185, profile storm, 600 s, two voters).
+    /// - A node's writes are rejected because its clock was days ahead, so that node is about to be
+    ///   lost too.
     fn may_not_know_of_a_lost_voter(&self, node: usize) -> bool {
         let Some(core) = self.nodes[node].core.as_ref() else { return false };
         let seems_there = |id: &NodeId| core.life(*id).is_some_and(|(_, liveness)| liveness <= Liveness::Suspect);
@@ -86,7 +99,8 @@ impl World {
         self.feed(node, Event::Request { id, request });
     }
 
-    /// The first from this one on that answers a client.
+    /// Returns the first node that can respond to a client, starting at index `from` and wrapping
+    /// around.
     pub(super) fn answering(&self, from: usize) -> Option<usize> {
         let count = self.nodes.len();
         let reachable = |n: &usize| {
@@ -96,7 +110,7 @@ impl World {
         (0..count).map(|n| (from + n) % count).find(reachable)
     }
 
-    /// The next of those that were not there from the beginning.
+    /// Starts the next node that was not part of the initial cluster.
     fn join(&mut self, number: usize) {
         let earlier = self
             .plan
@@ -106,12 +120,13 @@ impl World {
             .filter(|(n, o)| o.op == Op::Join && (o.at_ms, *n) < (self.plan.ops[number].at_ms, number));
         let node = self.plan.nodes + earlier.count();
         self.trace.say(self.now, Some(node), || "joins".to_owned());
-        self.probes.hit("a node joined a cluster at work");
+        self.probes.hit("a node joined a running cluster");
         self.nodes[node].gone = false;
         self.start_soon(node);
     }
 
-    /// What the client sends after it has read what it needs to; `None` if it sees nothing to do.
+    /// Builds the request for an operation from the node's current state, and returns it with the
+    /// key that it writes. Returns `None` if the operation does not apply.
     fn request(&self, node: usize, op: &Op) -> Option<(Request, Key)> {
         let core = self.nodes[node].core.as_ref()?;
         let id = |name: &str| ServiceId::of_name(self.cluster, name);
@@ -156,22 +171,23 @@ impl World {
         match reply {
             Ok(accepted) => {
                 let pending = accepted.warnings.iter().any(|w| w.starts_with("pending"));
-                self.trace
-                    .say(self.now, Some(node), || format!("answers op {}: accepted {:?}", asked.op, accepted.warnings));
+                self.trace.say(self.now, Some(node), || {
+                    format!("op {} accepted, warnings: {:?}", asked.op, accepted.warnings)
+                });
                 if pending {
-                    self.probes.hit("a write was acknowledged with a warning");
+                    self.probes.hit("a write was accepted as pending");
                     self.kept(node, asked.key, accepted.index);
                 } else {
                     if self.nodes[node].refused_at > asked.at {
-                        self.probes.hit("a write that a full disk refused was acknowledged later");
+                        self.probes.hit("a write was acknowledged after a full disk had failed it");
                     }
                     self.promised(node, asked.key, accepted.index);
                 }
             }
             Err(refused) => {
-                self.probes.hit("a write was refused");
+                self.probes.hit("a write was rejected");
                 let text = refused.to_string();
-                self.trace.say(self.now, Some(node), || format!("answers op {}: refused: {text}", asked.op));
+                self.trace.say(self.now, Some(node), || format!("op {} rejected: {text}", asked.op));
             }
         }
     }

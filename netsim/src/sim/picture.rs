@@ -1,7 +1,8 @@
-//! A run as one picture: time runs down, a column is a node. Its line is drawn while its agent lives; beside it the lease
-//! (a bar in the term's colour) and its containers (a bar each, in the colour of their image); behind it the faults that
-//! name it. Dots are what it said; lines between columns are elections and goodbyes. Everything tells more when it is
-//! pointed at. One file, which needs nothing else.
+//! Renders a run as a timeline in a self-contained HTML file.
+//!
+//! Time runs downwards, and each node has a column. A column shows when the agent was running, its
+//! leases (coloured by term), its containers (coloured by image), its faults and its log lines.
+//! Lines between columns are election and leave messages. Every element has a tooltip.
 
 use super::trace::{Mark, Trace};
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use std::fmt::{self, Write as _};
 const LEFT: f64 = 70.0;
 const TOP: f64 = 46.0;
 const COLUMN: f64 = 190.0;
-/// Pixels for a second; the first and the last run into minutes.
+/// Vertical scale of the timeline.
 const SECOND: f64 = 9.0;
 const CONTAINER: f64 = 7.0;
 
@@ -33,7 +34,7 @@ fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// The same word always in the same colour, its neighbours in others.
+/// Returns a stable colour for a label. Similar labels get clearly different hues.
 fn colour(of: &str, light: u32) -> String {
     let hash = of.bytes().fold(7u32, |h, b| h.wrapping_mul(131).wrapping_add(u32::from(b)));
     format!("hsl({} 62% {light}%)", hash.wrapping_mul(137) % 360)
@@ -48,10 +49,10 @@ struct Bar<'a> {
     tip: &'a str,
 }
 
-/// The page for one run: `verdict` stands in its head.
+/// Returns the HTML page for a run. `summary` appears below the title, in red if `failed` is true.
 pub fn draw(trace: &Trace, title: &str, verdict: &str, broken: bool) -> String {
     let mut page = String::new();
-    // Writing into a String can't fail.
+    // Writing to a `String` cannot fail.
     let _ = page_of(&mut page, trace, title, verdict, broken);
     page
 }
@@ -67,9 +68,9 @@ fn page_of(out: &mut String, trace: &Trace, title: &str, verdict: &str, broken: 
     write!(out, "<p{}>{}</p>", if broken { " class=\"bad\"" } else { "" }, escaped(verdict))?;
     write!(
         out,
-        "<p>Time runs down, in seconds. Black: the agent lives; dashed: it doesn't. Left of it the lease, by term; right of it \
-         containers, by image. Yellow: a fault of this node; mauve: of all. Dots: what it said (orange: a warning). Blue: \
-         elections and goodbyes. Point at anything.</p>"
+        "<p>Time runs downwards, in seconds. Solid line: the agent is running; dashed: it is stopped. Left of the line: \
+         the lease, coloured by term. Right of it: containers, coloured by image. Yellow: a fault on this node; purple: \
+         a fault on all nodes. Dots: log lines (orange: warnings). Blue: election and leave messages. Hover for details.</p>"
     )?;
     write!(out, "<svg class=\"head\" width=\"{width}\" height=\"24\">")?;
     for node in 0..nodes {
@@ -130,7 +131,7 @@ fn faults(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
     Ok(())
 }
 
-/// Lives, leases and containers, each from its beginning to its end.
+/// Draws the periods in which agents ran, leases were held and containers ran.
 fn bars(out: &mut String, trace: &Trace, nodes: usize, end: u64) -> fmt::Result {
     let mut lives: BTreeMap<usize, (u64, bool)> = (0..nodes).map(|n| (n, (0, false))).collect();
     let mut leases: BTreeMap<usize, (u64, u64)> = BTreeMap::new();
@@ -198,14 +199,14 @@ fn said(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
         let (at, secs, text) = (y(line.at), line.at as f64 / 1e6, escaped(&line.text));
         match line.node {
             Some(node) => {
-                let class = if line.text.starts_with("warns") { "dot warn" } else { "dot" };
+                let class = if line.text.starts_with("warning") { "dot warn" } else { "dot" };
                 write!(
                     out,
                     "<circle class=\"{class}\" cx=\"{}\" cy=\"{at}\" r=\"2.6\"><title>{secs:.3} s n{node}: {text}</title></circle>",
                     x(node)
                 )?;
             }
-            None if line.text.starts_with("VIOLATION") || line.text.starts_with("HEALED") => {
+            None if line.text.starts_with("VIOLATION") || line.text.starts_with("FAULTS ENDED") => {
                 let class = if line.text.starts_with("VIOLATION") { "here" } else { "off" };
                 let short: String = line.text.chars().take(110).collect();
                 write!(

@@ -1,136 +1,182 @@
-//! A run as data: how big the cluster is, what the weather is like, what operators do and what breaks, each with its
-//! time. It is drawn from the seed before the run (see [`super::chaos`]) or read from a file, and nothing else decides
-//! what a run is: so a run can be told again, cut down and kept.
+//! The plan of a run: cluster size, baseline conditions, operator requests and faults.
+//!
+//! A plan is generated from a seed (see [`super::generate`]) or read from a TOML file. It fully
+//! determines the run, so a run can be replayed, shrunk and kept as a regression test.
 
 use serde::{Deserialize, Serialize};
 
-/// How long a run's faults may go on: a day.
+/// Maximum length of the fault phase: one day.
 pub const MAX_SECS: u64 = 86_400;
+/// Maximum number of initial nodes.
 pub const MAX_NODES: usize = 5_000;
 
-/// A node's number past the last one counts on from the first, and what is planned after the end never happens: so a plan that is cut
-/// down needs no repair.
+/// The complete input of a run.
+///
+/// Node indexes wrap around, and events planned after the fault phase are skipped. A plan therefore
+/// stays valid when it is shrunk.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// For what is drawn on the way: latencies, losses, which writes a crash tears.
+    /// Seeds the random choices during the run, such as latencies, packet loss and which writes
+    /// survive a crash.
     pub seed: u64,
+    /// Name of the profile that generated the plan. It does not affect the run.
     pub profile: String,
-    /// What happened when this was found, for a file that is kept.
+    /// For a regression plan, the bug that it reproduces.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub story: String,
-    /// The law that it guards: the id of the check that failed.
+    /// For a regression plan, the id of the invariant that the bug violated.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub guards: String,
+    /// Number of nodes at the start, from 1 to [`MAX_NODES`].
     pub nodes: usize,
-    /// Faults end here; then the cluster must settle.
+    /// Length of the fault phase in seconds, from 1 to [`MAX_SECS`]. The cluster must converge
+    /// afterwards.
     pub secs: u64,
+    /// Conditions that apply during the whole run.
     pub weather: Weather,
+    /// The operator requests.
     #[serde(default)]
     pub ops: Vec<PlannedOp>,
+    /// The faults.
     #[serde(default)]
     pub faults: Vec<PlannedFault>,
 }
 
+/// Baseline behaviour of the network, disks, engines, clocks and clients.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Weather {
-    /// One way, at least.
+    /// Minimum one-way network latency.
     pub floor_us: u64,
-    /// Mean of what comes on top.
+    /// Mean of the random latency added to the minimum.
     pub jitter_us: u64,
+    /// Packet loss rate in permille.
     pub loss_permille: u32,
+    /// Probability in permille that a datagram is delivered twice.
     pub double_permille: u32,
+    /// Mean latency of a disk write.
     pub disk_us: u64,
+    /// Mean latency of a simple engine operation. Starts and pulls take a multiple of it.
     pub engine_us: u64,
-    /// How far each node's clock may run off, either way.
+    /// Maximum clock drift of a node in either direction, in parts per million.
     pub drift_ppm: u32,
-    /// Each node's wall clock is wrong by up to this.
+    /// Maximum initial offset of a node's wall clock in either direction.
     pub wall_off_ms: u64,
-    /// Mean time between two requests of the cluster's users; 0 for none.
+    /// Mean time between client requests to published ports, or 0 for no clients.
     pub client_every_ms: u64,
-    /// Nodes that are down when the faults end may stay down, as long as a majority of the voters is left.
+    /// Whether nodes that are down when the faults end stay down, as long as a majority of the
+    /// voters remains.
     pub leave_dead: bool,
-    /// How long tombstones are kept; Swarm's users would wait a day.
+    /// How long tombstones are kept. `None` uses the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_s: Option<u64>,
 }
 
+/// An operator request and its timing.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PlannedOp {
+    /// Time since the start of the run.
     pub at_ms: u64,
-    /// Whom the operator asks; the next living node if that one is down.
+    /// The node that receives the request. If it is unresponsive, the next responsive node is used.
     pub node: usize,
-    /// The client, none the wiser, sends the very same request again after this, to another node.
+    /// If set, the client sends the same request to another node after this delay, even if the
+    /// first one succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub again_ms: Option<u64>,
+    /// The request.
     #[serde(flatten)]
     pub op: Op,
 }
 
+/// An operator request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "kebab-case")]
 pub enum Op {
+    /// Creates a service.
     Create {
+        /// The service's name.
         service: String,
+        /// The service's settings.
         spec: SpecKnobs,
     },
-    /// Reads the spec from its node, changes what is named, and writes it back.
+    /// Reads the service's spec from the node, applies a change, and writes it back.
     Update {
+        /// The service's name.
         service: String,
+        /// The change to apply.
         change: Change,
     },
+    /// Rolls a service back to its previous revision.
     Rollback {
+        /// The service's name.
         service: String,
     },
+    /// Removes a service.
     RemoveService {
+        /// The service's name.
         service: String,
     },
+    /// Sets a node's availability.
     Availability {
+        /// Index of the node to change.
         target: usize,
+        /// `active`, `pause` or `drain`.
         to: String,
     },
-    /// Of a node that is down for good in the plan, or forced.
+    /// Forcibly removes a node from the cluster.
     RemoveNode {
+        /// Index of the node to remove.
         target: usize,
     },
-    /// A machine that was not there before. They come after the first `nodes`, in the order of their times.
+    /// Adds a new machine. New machines get the indexes after the initial nodes, in the order in
+    /// which they join.
     Join,
 }
 
+/// The settings from which the simulator builds a service spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SpecKnobs {
+    /// The image name. A suffix such as `-bad` selects a faulty behaviour.
     pub image: String,
-    /// None: one on every node.
+    /// Number of replicas, or `None` for a global service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u64>,
-    /// 0 for no published port.
+    /// Port published on the routing mesh, or 0 for none.
     pub port: u16,
+    /// Whether the container has a health check.
     pub health: bool,
+    /// Whether updates and rollbacks use start-first instead of stop-first.
     pub start_first: bool,
+    /// Number of tasks updated at once, or 0 for all.
     pub parallelism: u64,
+    /// The update's failure action: `pause`, `continue` or `rollback`.
     pub on_failure: String,
+    /// How long an updated task is monitored for failure.
     pub monitor_ms: u64,
+    /// Delay before a failed task restarts.
     pub restart_ms: u64,
-    /// Reserved by each task; a simulated machine has four CPUs.
+    /// CPU reservation of each task. A simulated machine has four CPUs.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub reserve_milli_cpus: u64,
-    /// Bound on the machine itself; 0 for none.
+    /// Port published in host mode, or 0 for none.
     #[serde(default, skip_serializing_if = "is_no_port")]
     pub host_port: u16,
-    /// Not on the node of this name.
+    /// Hostname of a node that a placement constraint excludes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub not_on: Option<String>,
-    /// Each slot runs at most once: its task stops itself after so long without contact to the holder. 0: it doesn't.
+    /// If not 0, the service is at-most-once: a task stops after this long without contact with the
+    /// leader.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub stop_after_s: u64,
-    /// It says nothing of updates and rollbacks, whatever stands above.
+    /// Omits `UpdateConfig` and `RollbackConfig` from the spec, so that the defaults replace the
+    /// update settings above.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_policy: bool,
 }
 
 impl SpecKnobs {
-    /// A service that asks for nothing special.
+    /// Returns the settings of a replicated service without special requirements.
     pub fn plain(replicas: u64, port: u16) -> Self {
         Self {
             image: "app:1".to_owned(),
@@ -159,183 +205,282 @@ fn is_no_port(n: &u16) -> bool {
     *n == 0
 }
 
+/// A change to a service's spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Change {
+    /// Sets the image.
     Image(String),
+    /// Sets the number of replicas. Does not apply to a global service.
     Replicas(u64),
+    /// Replaces all tasks, like `docker service update --force`.
     Force,
 }
 
+/// A fault and its start time.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct PlannedFault {
+    /// Time since the start of the run.
     pub at_ms: u64,
+    /// The fault.
     #[serde(flatten)]
     pub fault: Fault,
 }
 
-/// Each with its end, so that neither half can be lost when a plan is cut down.
+/// A fault. Each one includes its duration, so shrinking a plan cannot separate a fault from its
+/// repair.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "fault", rename_all = "kebab-case")]
 pub enum Fault {
-    /// The agent's process dies and is started again; with `power` the machine does.
+    /// Kills the agent's process and starts it again later.
     Bounce {
+        /// Index of the affected node.
         node: usize,
+        /// Downtime before the next start.
         down_ms: u64,
+        /// Whether the whole machine loses power, which also kills its containers.
         power: bool,
     },
+    /// Kills the current leader's process and starts it again later.
     BounceHolder {
+        /// Downtime before the next start.
         down_ms: u64,
     },
-    /// SIGTERM, and started again.
+    /// Stops the agent gracefully, as SIGTERM does, and starts it again later.
     Restart {
+        /// Index of the affected node.
         node: usize,
+        /// Downtime before the next start.
         down_ms: u64,
     },
-    /// Nothing gets from these to those; with `both`, nor back.
+    /// Blocks traffic from one group of nodes to another.
     Cut {
+        /// Indexes of the sending nodes.
         from: Vec<usize>,
+        /// Indexes of the receiving nodes.
         to: Vec<usize>,
+        /// Whether the opposite direction is blocked too.
         both: bool,
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// The holder is cut off, and all others are restarted meanwhile.
+    /// Isolates the leader, and meanwhile crashes and restarts all other agents.
     CutHolderBounceRest {
+        /// How long the fault lasts.
         for_ms: u64,
+        /// Downtime before the next start.
         down_ms: u64,
     },
+    /// Blocks traffic from the current leader to all other nodes.
     CutHolder {
+        /// How long the fault lasts.
         for_ms: u64,
+        /// Whether traffic to the leader is blocked too.
         both: bool,
     },
+    /// Sets the packet loss rate of all links.
     Loss {
+        /// Loss rate in permille.
         permille: u32,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Adds latency to all links.
     Latency {
+        /// Extra one-way latency.
         extra_ms: u64,
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// Everything waits: a stopped process, a suspended machine.
+    /// Freezes the agent's process, as SIGSTOP does.
     Pause {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Freezes the current leader's process.
     PauseHolder {
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// Each event costs this much.
+    /// Slows the agent's process down.
     Slow {
+        /// Index of the affected node.
         node: usize,
+        /// Processing time of each event.
         cost_us: u64,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Moves a wall clock permanently.
     WallJump {
+        /// Index of the affected node.
         node: usize,
+        /// Size of the jump. Negative values move the clock back.
         by_ms: i64,
     },
-    /// The wall clock is off by days for a while. Who was ahead has written stamps that others refuse for as many days, also
-    /// when its clock is right again: so `kept_ms` after that its machine is given up, and another takes its place.
+    /// Moves a wall clock by days, and corrects it later.
+    ///
+    /// After a forward jump, other nodes keep rejecting the node's timestamps for days, even once
+    /// its clock is correct. The machine is therefore replaced.
     WallLeap {
+        /// Index of the affected node.
         node: usize,
+        /// Size of the jump. Negative values move the clock back.
         by_ms: i64,
+        /// How long the fault lasts.
         for_ms: u64,
+        /// Time from the correction until the machine is replaced, after a forward jump.
         kept_ms: u64,
     },
+    /// Slows down a node's disk writes.
     DiskSlow {
+        /// Index of the affected node.
         node: usize,
+        /// Mean extra latency of a write.
         extra_ms: u64,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Fails a node's disk writes.
     DiskFull {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// The machine dies and comes back with its disk as it was a while before.
+    /// Powers a machine off, restores its disk from an older snapshot, and starts it again.
     Rewind {
+        /// Index of the affected node.
         node: usize,
+        /// Minimum age of the snapshot.
         back_ms: u64,
+        /// Downtime before the next start.
         down_ms: u64,
     },
+    /// Makes the Docker Engine unreachable. Its containers keep running.
     EngineDown {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// The engine ends, its containers with it.
+    /// Restarts the Docker Engine, which kills its containers.
     EngineRestart {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Makes the Docker Engine stop responding.
     EngineHang {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Fails pulls of images that the node does not have yet.
     PullsFail {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Fails most container starts.
     StartsFail {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Loses half of the engine's responses. The operations still take effect.
     RepliesLost {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Loses the engine's change events, so that only the periodic container list shows changes.
     HintsLost {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
+    /// Kills one running container.
     KillContainer {
+        /// Index of the affected node.
         node: usize,
+        /// Index among the node's running containers. Wraps around.
         nth: usize,
     },
-    /// Nothing gets out of or into this node until the end, and then all of it does.
+    /// Delays all traffic to and from a node until the fault ends.
     Clog {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// Several nodes are clogged, one after the other, and let go in another order.
+    /// Stalls the network of several nodes, each with its own start and end.
     Swizzle {
+        /// The individual stalls.
         clogs: Vec<Clogging>,
     },
-    /// Every link carries so many bytes a second; what finds a long queue is lost, or waits if it must arrive.
+    /// Limits the bandwidth of all links. A long queue drops datagrams and delays reliable
+    /// messages.
     Narrow {
+        /// Bandwidth of each link. Values below 1000 are raised to 1000.
         bytes_per_s: u64,
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// Each node hears its neighbours in this ring, a majority with itself, and no two hear the same.
+    /// Arranges the nodes in a ring in which each reaches only its nearest neighbours. Every node
+    /// sees a majority, but a different one.
     Ring {
+        /// Node indexes in ring order.
         order: Vec<usize>,
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// What was delivered comes again, up to some seconds later.
+    /// Delivers some messages a second time, up to several seconds later.
     Redeliver {
+        /// Probability in permille that a message is redelivered.
         permille: u32,
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// The whole machine stands still, its containers too; its clock runs on (CLOCK_BOOTTIME).
+    /// Suspends the whole machine, including its engine. Its clock keeps running, as
+    /// `CLOCK_BOOTTIME` does.
     Suspend {
+        /// Index of the affected node.
         node: usize,
+        /// How long the fault lasts.
         for_ms: u64,
     },
-    /// The machine is lost with its disk; another one in its place joins under an id of its own.
+    /// Destroys a machine and its disk. A new machine joins in its place under a new node id.
     Wipe {
+        /// Index of the affected node.
         node: usize,
+        /// Downtime before the next start.
         down_ms: u64,
     },
 }
 
+/// One stall of a [`Fault::StaggeredStalls`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Clogging {
+    /// Index of the stalled node.
     pub node: usize,
-    /// Both after the fault's beginning.
+    /// Start of the stall, relative to the start of the fault.
     pub from_ms: u64,
+    /// End of the stall, relative to the start of the fault.
     pub until_ms: u64,
 }
 
 impl Fault {
-    /// Keeps nodes from hearing each other, or from answering in time: who can't write a new life down, can't speak either.
+    /// Returns whether the fault can keep nodes from communicating in time. Disk faults count,
+    /// because an agent must persist a new generation before it sends messages.
     pub fn is_deafening(&self) -> bool {
         use Fault::*;
         matches!(
@@ -358,7 +503,8 @@ impl Fault {
         )
     }
 
-    /// The nodes that it names; none for what concerns all, or whoever holds the lease.
+    /// Returns the indexes of the nodes that the fault names. Empty if it affects all nodes or the
+    /// current leader.
     pub fn nodes(&self) -> Vec<usize> {
         use Fault::*;
         match self {
@@ -375,6 +521,7 @@ impl Fault {
         }
     }
 
+    /// Returns the duration of the fault, or 0 if it is instantaneous.
     pub fn lasts_ms(&self) -> u64 {
         use Fault::*;
         match self {
@@ -400,24 +547,31 @@ impl Fault {
     }
 }
 
+/// An error from reading or writing a plan.
 #[derive(Debug, thiserror::Error)]
 pub enum PlanError {
-    #[error("not a plan")]
+    /// The text is not valid TOML or does not have the fields of a plan.
+    #[error("invalid plan file")]
     Read(#[from] toml::de::Error),
-    #[error("can't write the plan: {0}")]
+    /// The plan cannot be serialized as TOML.
+    #[error("cannot serialize the plan: {0}")]
     Write(#[from] toml::ser::Error),
-    #[error("a plan has 1 to {MAX_NODES} nodes, not {0}")]
+    /// The number of nodes is out of range.
+    #[error("`nodes` must be between 1 and {MAX_NODES}, but is {0}")]
     Nodes(usize),
-    #[error("a plan's faults end after 1 to {MAX_SECS} seconds, not {0}")]
+    /// The length of the fault phase is out of range.
+    #[error("`secs` must be between 1 and {MAX_SECS}, but is {0}")]
     Secs(u64),
 }
 
 impl Plan {
-    /// All that ever take part.
+    /// Returns the number of nodes, including those that join later.
     pub fn all_nodes(&self) -> usize {
         self.nodes + self.ops.iter().filter(|o| o.op == Op::Join).count()
     }
 
+    /// Parses a plan from TOML. Fails if the text is malformed or `nodes` or `secs` is out of
+    /// range.
     pub fn parse(text: &str) -> Result<Self, PlanError> {
         let plan: Self = toml::from_str(text)?;
         if !(1..=MAX_NODES).contains(&plan.nodes) {
@@ -429,6 +583,7 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Serializes the plan as TOML.
     pub fn to_toml(&self) -> Result<String, PlanError> {
         Ok(toml::to_string(self)?)
     }

@@ -1,65 +1,70 @@
-//! What a sweep has been through: rare paths are named where they are taken, and a sweep tells which it never saw.
+//! Coverage probes. A probe is a named counter on a rare code path. A sweep reports the probes that
+//! no run reached.
 
 use std::collections::BTreeMap;
 
-/// Every probe that there is, so that one never hit can be told.
+/// The names of all probes. Each must match the string passed to [`Coverage::hit`] exactly.
 pub const ALL: &[&str] = &[
-    "a drain started first what an update stops first",
-    "a drain was interrupted by the loss of the lease",
-    "a duplicate was trimmed",
+    "a drain used start-first for a service that updates stop-first",
+    "the leader lost its lease during a drain",
+    "a duplicate task in a slot was stopped",
     "a false suspicion was refuted",
-    "a holder lost its lease",
-    "a later term overruled an earlier one's later word",
-    "a link was half open",
+    "a leader lost its lease",
+    "a write from a later term overrode a newer write from an earlier term",
+    "a link was half-open",
     "a machine was suspended",
-    "a message came again later",
-    "a narrow link lost a datagram",
-    "a node came to hold the lease",
-    "a node joined a cluster at work",
-    "a node was replaced by one with an empty disk",
-    "a node was seen down",
-    "a removed node heard of it by a refused connection",
-    "a replacement started first",
+    "a message was redelivered later",
+    "a bandwidth limit dropped a datagram",
+    "a node acquired the lease",
+    "a node joined a running cluster",
+    "a machine was replaced by one with an empty disk",
+    "a node was marked down",
+    "a removed node had its connection rejected",
+    "a replacement used start-first",
     REWOUND,
-    "a rollback began by itself",
+    "a rollback started automatically",
     "a rollback completed",
-    "a rollout was continued by another holder",
-    "a task had no node for a while",
+    "another leader continued a rollout",
+    "a task was waiting for a node",
     "a tombstone was collected",
-    "a voter was dropped",
+    "a voter was removed from the voter set",
     "a wall clock was days ahead",
     "a wall clock was days behind",
-    "a write that a full disk refused was acknowledged later",
-    "a write was acknowledged with a warning",
-    "a write was refused",
-    "an operator asked the same again",
+    "a write was acknowledged after a full disk had failed it",
+    "a write was accepted as pending",
+    "a write was rejected",
+    "an operator retried a request",
     "an operator rolled back",
     "an update completed",
     "an update paused",
-    "containers outlived their agent, or their engine's absence",
-    "disk full",
-    "engine reply lost",
-    "the electorate changed",
+    "containers outlived an agent restart or an engine outage",
+    "a disk was full",
+    "an engine response was lost",
+    "the voter set changed",
 ];
 
-/// Seen where disks are put back, which not every profile does.
-pub const REWOUND: &str = "a rewound disk was noticed";
+/// The probe for a detected disk rollback. Only the `rewind` profile can reach it.
+pub const REWOUND: &str = "a disk rollback was detected";
 
+/// Hit counts by probe name.
 #[derive(Debug, Clone, Default)]
 pub struct Probes(pub BTreeMap<&'static str, u64>);
 
 impl Probes {
+    /// Increments the count of a probe.
     pub fn hit(&mut self, name: &'static str) {
         *self.0.entry(name).or_default() += 1;
     }
 
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         for (name, count) in &other.0 {
             *self.0.entry(name).or_default() += count;
         }
     }
 
-    /// Those that should have been hit and weren't; `rewinds` tells whether disks were put back.
+    /// Returns the probes that were not hit. Includes [`DISK_ROLLBACK_DETECTED`] only if
+    /// `restores_disks` is true.
     pub fn never(&self, rewinds: bool) -> Vec<&'static str> {
         let due = ALL.iter().copied().filter(|name| rewinds || *name != REWOUND);
         due.filter(|name| !self.0.contains_key(name)).collect()

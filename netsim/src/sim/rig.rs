@@ -1,5 +1,7 @@
-//! The simulated drivers without the cores: what a driver would tell a core is handed to whoever holds the rig. For the
-//! suites that the real drivers pass too (`tests/conformance`), so that the fakes can't drift from them.
+//! Test harness that exposes the simulated drivers without the cores.
+//!
+//! The test receives the events that a core would receive. The suites in `tests/conformance` run
+//! against both the simulated and the real drivers, so that the two cannot diverge.
 
 use super::plan::{Plan, Weather};
 use super::world::{SECOND, World};
@@ -8,17 +10,21 @@ use peer_model::container::{EngineOp, OpId};
 use peer_model::ids::NodeId;
 use std::collections::{BTreeMap, VecDeque};
 
+/// An atomic batch of disk writes. A value of `None` deletes the key.
 pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
-/// What is awaited must come within this much virtual time.
+/// Maximum virtual time to wait for an event.
 const PATIENCE_US: u64 = 300 * SECOND;
 
+/// A simulated cluster in which the test takes the place of the cores. Nodes are addressed by
+/// index.
 pub struct Rig {
     world: World,
     heard: Vec<VecDeque<Event>>,
 }
 
 impl Rig {
+    /// Creates `nodes` nodes and runs until all have started.
     pub fn new(seed: u64, nodes: usize) -> Self {
         let weather = Weather {
             floor_us: 200,
@@ -39,7 +45,7 @@ impl Rig {
             story: String::new(),
             guards: String::new(),
             nodes,
-            // It is never over.
+            // The fault phase never ends.
             secs: u64::MAX / (2 * SECOND),
             weather,
             ops: Vec::new(),
@@ -48,12 +54,12 @@ impl Rig {
         let mut world = World::new(plan);
         world.tap = Some(Vec::new());
         let mut rig = Self { world, heard: (0..nodes).map(|_| VecDeque::new()).collect() };
-        // The cores start, and from then on hear nothing.
+        // The cores boot, but receive no events afterwards.
         rig.advance_until(|rig| rig.world.live().count() == nodes);
         rig
     }
 
-    /// False if nothing came of it within the patience.
+    /// Runs until `done` returns true. Returns false on timeout.
     fn advance_until(&mut self, done: impl Fn(&Self) -> bool) -> bool {
         let end = self.world.now + PATIENCE_US;
         while !done(self) {
@@ -67,25 +73,29 @@ impl Rig {
         true
     }
 
-    /// The next event for this node's core. `None` if none comes in five minutes of virtual time.
+    /// Returns the next event for this node's core, or `None` if none arrives within five minutes
+    /// of virtual time.
     pub fn next(&mut self, node: usize) -> Option<Event> {
         self.advance_until(|rig| !rig.heard[node].is_empty());
         self.heard[node].pop_front()
     }
 
+    /// Returns the id of a node.
     pub fn id(&self, node: usize) -> NodeId {
         self.world.nodes[node].id
     }
 
+    /// Returns the index of the node with this id.
     pub fn index_of(&self, node: NodeId) -> Option<usize> {
         self.world.index_of(node)
     }
 
+    /// Submits an operation to a node's engine.
     pub fn engine(&mut self, node: usize, op: OpId, what: EngineOp) {
         self.world.engine_ask(node, op, what);
     }
 
-    /// The engine goes, its containers live on; or it comes back.
+    /// Makes a node's engine unreachable, or reachable again. Its containers keep running.
     pub fn engine_outage(&mut self, node: usize, down: bool) {
         if down {
             self.world.engine_down(node, PATIENCE_US, false);
@@ -95,33 +105,38 @@ impl Rig {
         }
     }
 
+    /// Issues a batch of disk writes. `is_retry` marks the retry after a failed write.
     pub fn persist(&mut self, node: usize, id: PersistId, writes: Writes, again: bool) {
         self.world.persist(node, id, writes, again);
     }
 
+    /// Makes a node's disk full, or frees it.
     pub fn disk_full(&mut self, node: usize, full: bool) {
         self.world.nodes[node].disk.full_until = if full { u64::MAX } else { 0 };
     }
 
-    /// What the next life starts from.
+    /// Returns the disk contents from which the node's agent would restart.
     pub fn disk(&self, node: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
         self.world.nodes[node].disk.image().to_map()
     }
 
+    /// Sends a datagram or a reliable message.
     pub fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {
         self.world.send(from, to, datagram, bytes);
     }
 
-    /// The process ends: with a goodbye, or killed on a machine that lives on.
+    /// Ends a node's process, either gracefully or by a crash. The machine keeps running.
     pub fn end(&mut self, node: usize, goodbye: bool) {
         self.world.end(node, goodbye, false);
         self.heard[node].clear();
     }
 
+    /// Starts a node's agent again.
     pub fn start(&mut self, node: usize) {
         self.world.start(node);
     }
 
+    /// Makes node `by` reject all connections with `node`.
     pub fn ban(&mut self, by: usize, node: usize) {
         let banned = self.world.nodes[node].id;
         self.world.nodes[by].banned.insert(banned);

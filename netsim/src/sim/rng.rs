@@ -1,5 +1,9 @@
-//! Randomness: xoshiro256** per purpose, all from one seed, so that a draw more in one place moves none elsewhere.
+//! Deterministic random number generator (xoshiro256**).
+//!
+//! Each purpose has its own stream, derived from the run's seed. Using one more number in one
+//! stream does not affect the others.
 
+/// One stream of pseudo-random numbers. Not suitable for cryptography.
 #[derive(Debug, Clone)]
 pub struct Rng([u64; 4]);
 
@@ -12,6 +16,8 @@ fn split_mix(state: &mut u64) -> u64 {
 }
 
 impl Rng {
+    /// Creates the stream for a seed and a purpose. Changing the `purpose` string changes the
+    /// stream.
     pub fn of(seed: u64, purpose: &str) -> Self {
         let name = purpose
             .bytes()
@@ -20,6 +26,7 @@ impl Rng {
         Self(std::array::from_fn(|_| split_mix(&mut state)))
     }
 
+    /// Returns a uniformly distributed `u64`.
     pub fn draw(&mut self) -> u64 {
         let s = &mut self.0;
         let result = s[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -33,34 +40,38 @@ impl Rng {
         result
     }
 
+    /// Returns a uniformly distributed `u128`.
     pub fn draw_u128(&mut self) -> u128 {
         u128::from(self.draw()) << 64 | u128::from(self.draw())
     }
 
-    /// From 0 up to but not including `n`; 0 for 0.
+    /// Returns a number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         ((u128::from(self.draw()) * u128::from(n)) >> 64) as u64
     }
 
+    /// Returns an index in `0..n`, or 0 if `n` is 0.
     pub fn index(&mut self, n: usize) -> usize {
         self.below(n as u64) as usize
     }
 
-    /// From `low` up to and including `high`.
+    /// Returns a number in `low..=high`.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
+    /// Returns true with a probability of `chance` in 1000.
     pub fn permille(&mut self, chance: u32) -> bool {
         chance > 0 && self.below(1_000) < u64::from(chance)
     }
 
-    /// Exponentially distributed with this mean, cut at twenty times of it.
+    /// Returns an exponentially distributed number with this mean, capped at 20 times the mean.
     pub fn around(&mut self, mean: u64) -> u64 {
         let uniform = ((self.draw() >> 11) as f64 + 1.0) / (1u64 << 53) as f64;
         (-(uniform.ln()) * mean as f64).min(mean as f64 * 20.0) as u64
     }
 
+    /// Returns a random item, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
         if of.is_empty() { None } else { of.get(self.index(of.len())) }
     }

@@ -1,4 +1,4 @@
-//! One run of a plan, and what came of it.
+//! Runs a plan and collects the result.
 
 use super::plan::Plan;
 use super::probes::Probes;
@@ -6,44 +6,62 @@ use super::trace::Trace;
 use super::world::World;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+/// The result and the statistics of one run.
 #[derive(Debug, Clone)]
 pub struct Outcome {
+    /// The violation that ended the run. `None` if the run passed.
     pub violation: Option<Broken>,
-    /// Of all that happened.
+    /// Hash of the run's event times, messages and disk writes. Equal plans must produce equal
+    /// hashes.
     pub hash: u64,
+    /// Number of simulator events processed.
     pub events: u64,
-    /// Nodes times simulated seconds.
+    /// Number of nodes multiplied by the simulated seconds.
     pub node_secs: u64,
-    /// From the end of the faults to the last thing out of order.
+    /// Seconds from the end of the faults until the cluster converged.
     pub settle_secs: u64,
-    /// How many seconds after the faults each law was last seen unmet.
+    /// For each invariant, the last time it did not hold yet, in seconds after the faults ended.
     pub pending: std::collections::BTreeMap<&'static str, u64>,
+    /// Number of client requests that were served.
     pub requests: u64,
+    /// Number of client requests that failed. A failure during a fault is not a violation.
     pub failed_requests: u64,
+    /// Number of messages sent between nodes.
     pub messages: u64,
+    /// Number of bytes sent between nodes.
     pub bytes: u64,
+    /// The coverage probes that the run reached.
     pub probes: Probes,
-    /// Rendered, if it was asked for.
+    /// The event log as text. Empty with [`TraceLevel::Off`].
     pub trace: String,
-    /// As it was written, likewise: what a picture is drawn of.
+    /// The structured event log, from which the timeline is drawn. Empty with [`TraceLevel::Off`].
     pub story: Trace,
 }
 
+/// The violation that ended a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Broken {
+    /// Id of the violated invariant, or `panic`.
     pub law: String,
+    /// True time of the violation.
     pub at_us: u64,
+    /// Human-readable description of what happened.
     pub text: String,
 }
 
+/// How much of a run is recorded in its event log. This does not affect the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tell {
+    /// Records nothing.
     Nothing,
+    /// Records faults, operator requests and the notices of the cores.
     Story,
+    /// Also records each record write and each failed client request.
     Everything,
 }
 
-/// A panic anywhere in a core is a violation like any other.
+/// Runs a plan until the cluster converges or an invariant is violated. A panic counts as a
+/// violation.
 pub fn run(plan: &Plan, tell: Tell) -> Outcome {
     let mut world = World::new(plan.clone());
     world.trace.on = tell != Tell::Nothing;

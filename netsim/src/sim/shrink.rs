@@ -1,10 +1,14 @@
-//! Makes a failing plan small: fewer faults, fewer operations, calmer weather, a shorter run, as long as the same law
-//! is broken. What a plan holds is independent of each other, so leaving things out needs no repair.
+//! Minimizer for failing plans.
+//!
+//! It removes faults and operations, simplifies the conditions and shortens the run, as long as the
+//! same invariant is violated. The entries of a plan are independent, so any of them can be
+//! removed.
 
 use super::plan::Plan;
 use super::run::{Tell, run};
 
-/// The smallest plan found, and how many runs it took. `tell` hears of every step.
+/// Returns the smallest plan found that violates `invariant`, and the number of runs used. Uses at
+/// most `budget` runs, and calls `on_progress` with each smaller plan.
 pub fn shrink(plan: &Plan, law: &str, mut budget: usize, tell: &mut dyn FnMut(&Plan)) -> (Plan, usize) {
     let mut best = plan.clone();
     let mut runs = 0;
@@ -75,7 +79,7 @@ impl Part {
     }
 }
 
-/// Each change is tried on what the ones before it have left.
+/// Applies each simplification in turn, and keeps those with which the plan still fails.
 fn simplify(best: &mut Plan, mut still_fails: impl FnMut(&Plan) -> bool) {
     for change in SIMPLER {
         let mut candidate = best.clone();
@@ -101,7 +105,7 @@ const SIMPLER: [fn(&mut Plan); 12] = [
     |p| p.weather.engine_us = 10_000,
 ];
 
-/// Soon after the last thing that happens.
+/// Returns a time five seconds after the last planned operation or fault has ended.
 fn last_secs(plan: &Plan) -> u64 {
     let faults = plan.faults.iter().map(|f| f.at_ms + f.fault.lasts_ms());
     faults.chain(plan.ops.iter().map(|o| o.at_ms)).max().unwrap_or(0) / 1_000 + 5
@@ -111,10 +115,11 @@ fn last_secs(plan: &Plan) -> u64 {
 mod tests {
     use super::*;
 
-    /// Regression: each simpler plan was made of the first one, and so took back the one before it.
+    /// Regression test: each simplification used to start from the original plan, which undid the
+    /// previous one.
     #[test]
     fn what_was_made_simpler_stays_so() {
-        let text = include_str!("../../seeds/removed-while-it-was-down.toml");
+        let text = include_str!("../../seeds/unresponsive-voter-removal-loses-quorum.toml");
         let mut plan = Plan::parse(text).unwrap();
         simplify(&mut plan, |_| true);
         assert!(plan.secs < 300 && plan.nodes == 4 && plan.weather.loss_permille == 0 && !plan.weather.leave_dead);

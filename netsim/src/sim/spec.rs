@@ -1,4 +1,4 @@
-//! What operators write: Docker's ServiceSpec as JSON, from a few knobs, and changes to one that was read.
+//! Builds and edits Docker `ServiceSpec` JSON for the simulated operators.
 
 use super::plan::{Change, SpecKnobs};
 use peer_model::spec::STOP_AFTER_DISCONNECT;
@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 const MS_NS: u64 = 1_000_000;
 
+/// Returns the JSON spec of a service with these settings.
 pub fn spec_json(name: &str, knobs: &SpecKnobs) -> String {
     let order = if knobs.start_first { "start-first" } else { "stop-first" };
     let update = json!({
@@ -56,7 +57,8 @@ pub fn spec_json(name: &str, knobs: &SpecKnobs) -> String {
     spec.to_string()
 }
 
-/// `None` if what was read isn't JSON, which would be a fault of ours.
+/// Returns the spec with `change` applied. Returns `None` if the spec is not valid JSON, or if the
+/// change scales a global service.
 pub fn changed(spec_json: &str, change: &Change) -> Option<String> {
     let mut spec: Value = serde_json::from_str(spec_json).ok()?;
     match change {

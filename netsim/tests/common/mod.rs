@@ -1,4 +1,5 @@
-//! What the stories on the lab share: a cluster that runs greeters, and how it is looked at.
+//! Shared helpers for the lab tests: a cluster that runs the greeter image, and queries of its
+//! state.
 #![allow(dead_code, clippy::disallowed_methods, clippy::disallowed_types)]
 
 use netsim::lab::{Lab, LabConfig, address, image, wait_until};
@@ -9,7 +10,8 @@ use std::time::Duration;
 
 pub const PATIENCE: Duration = Duration::from_secs(90);
 
-/// The one named by `PEER_BIN`, or the one of this build: cargo puts it two levels above the test's own.
+/// Returns `PEER_BIN`, or the `peer` binary of this build, which is two levels above the test
+/// binary.
 pub fn peer_binary() -> PathBuf {
     if let Some(named) = std::env::var_os("PEER_BIN") {
         return named.into();
@@ -23,7 +25,7 @@ pub struct Cluster {
     before: String,
 }
 
-/// One task of a service as `service ps` shows it.
+/// One task, as shown by `service ps`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Row {
     pub name: String,
@@ -36,13 +38,13 @@ pub struct Row {
 }
 
 impl Cluster {
-    /// `None`, loudly, where there can be no lab.
+    /// Starts a cluster. If this machine cannot run a lab, prints `SKIPPED` and returns `None`.
     pub fn up(nodes: usize) -> Option<Self> {
         Self::bring_up(nodes, Lab::up)
     }
 
-    /// With agents whose mesh this carries.
-    pub fn up_on(nodes: usize, mesh: &str) -> Option<Self> {
+    /// Like `up`, with the given data plane for the mesh.
+    pub fn up_with_mesh(nodes: usize, mesh: &str) -> Option<Self> {
         Self::bring_up(nodes, |config| Lab::up_on(config, mesh))
     }
 
@@ -54,9 +56,9 @@ impl Cluster {
             return None;
         }
         let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
-        let before = before();
+        let before = clean_host_resources();
         let cluster = Self { before, lab: up(LabConfig { nodes, dir, peer: Some(peer) }).unwrap() };
-        cluster.until_ready(1, nodes);
+        cluster.wait_ready(1, nodes);
         Some(cluster)
     }
 
@@ -74,7 +76,7 @@ impl Cluster {
         self.peer(node, &[&create[..], &["--restart-delay", "500ms"], more, &[&image("1")]].concat())
     }
 
-    /// All tasks of a service that `node` knows, past ones too.
+    /// Returns all tasks of a service as seen by `node`, including finished ones.
     pub fn tasks(&self, node: usize, service: &str) -> Vec<Row> {
         let format = "{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}";
         let Ok(table) = self.lab.peer_ok(node, &["service", "ps", "--no-trunc", "--format", format, service]) else {
@@ -91,15 +93,15 @@ impl Cluster {
         table.lines().map(row).collect()
     }
 
-    /// Those that are wanted and run.
+    /// Returns the tasks whose desired and actual states are both running.
     pub fn running(&self, node: usize, service: &str) -> Vec<Row> {
         let mut rows = self.tasks(node, service);
         rows.retain(|row| row.wanted == "Running" && row.state == "Running");
         rows
     }
 
-    /// Waits for a level that `node` can tell; the tables go with the failure.
-    pub fn until(&self, node: usize, what: &str, is_so: impl FnMut() -> bool) {
+    /// Waits until `condition` holds. On timeout, panics with the cluster state as seen by `node`.
+    pub fn wait_until(&self, node: usize, what: &str, is_so: impl FnMut() -> bool) {
         if let Err(error) = wait_until(what, PATIENCE, is_so) {
             let tables =
                 [["node", "ls"].as_slice(), &["service", "ls"], &["status"]].map(|args| self.try_peer(node, args));
@@ -115,31 +117,32 @@ impl Cluster {
         }
     }
 
-    pub fn until_ready(&self, node: usize, count: usize) {
+    pub fn wait_ready(&self, node: usize, count: usize) {
         let ready =
             || self.lab.peer_ok(node, &["node", "ls"]).is_ok_and(|table| table.matches(" Ready ").count() == count);
-        self.until(node, &format!("{count} nodes are ready"), ready);
+        self.wait_until(node, &format!("{count} nodes are ready"), ready);
     }
 
-    /// A new node votes only after a while; until then the electorate is smaller than the cluster.
-    pub fn until_voters(&self, node: usize, count: usize) {
+    /// Waits until `node` reports `count` voters. A new node becomes a voter only after a delay.
+    pub fn wait_voters(&self, node: usize, count: usize) {
         let voters = || {
             let status = self.lab.peer_ok(node, &["status", "--format", "json"]).ok()?;
             Some(serde_json::from_str::<serde_json::Value>(&status).ok()?["Voters"].as_array()?.len())
         };
-        self.until(node, &format!("{count} nodes vote"), || voters() == Some(count));
+        self.wait_until(node, &format!("{count} nodes vote"), || voters() == Some(count));
     }
 
-    /// Exactly `replicas` run, all of this image, and nothing else of the service is wanted.
-    pub fn until_running(&self, node: usize, service: &str, tag: &str, replicas: usize) {
-        self.until(node, &format!("{replicas} replicas of {service} run greeter:{tag}"), || {
+    /// Waits until exactly `replicas` tasks run, all with this image tag, and no other task is
+    /// desired.
+    pub fn wait_running(&self, node: usize, service: &str, tag: &str, replicas: usize) {
+        self.wait_until(node, &format!("{replicas} replicas of {service} run greeter:{tag}"), || {
             let rows = self.running(node, service);
             let wanted = self.tasks(node, service).iter().filter(|r| r.wanted == "Running").count();
             rows.len() == replicas && wanted == replicas && rows.iter().all(|row| row.tag == tag)
         });
     }
 
-    /// The node that holds the lease in `node`'s eyes, by number.
+    /// Returns the number of the leader, as seen by `node`.
     pub fn leader(&self, node: usize) -> Option<usize> {
         let format = "{{.Hostname}} {{.ManagerStatus}}";
         let table = self.lab.peer_ok(node, &["node", "ls", "--format", format]).ok()?;
@@ -147,10 +150,11 @@ impl Cluster {
         line.split(' ').next()?.strip_prefix("node")?.parse().ok()
     }
 
-    /// From outside; the node is waited for, since the word of a new service may still be on its way to it.
-    pub fn until_answers(&self, node: usize, port: u16) -> String {
+    /// Requests the port from outside the cluster and returns the body. Retries, because a new
+    /// service may not have reached the node yet.
+    pub fn wait_response(&self, node: usize, port: u16) -> String {
         let mut answer = String::new();
-        self.until(node, &format!("node {node} answers on port {port}"), || {
+        self.wait_until(node, &format!("node {node} responds on port {port}"), || {
             let url = format!("http://{}:{port}/", address(node));
             let output = Command::new("curl").args(["-s", "-S", "-m", "5", &url]).output().unwrap();
             answer = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -159,7 +163,7 @@ impl Cluster {
         answer
     }
 
-    /// The ids of this node's containers of a service.
+    /// Returns the ids of a service's running containers on `node`.
     pub fn containers(&self, node: usize, service: &str) -> BTreeSet<String> {
         let filter = format!("label=com.docker.swarm.service.name={service}");
         let command = ["docker", "ps", "-q", "--no-trunc", "--filter", "label=peer.node", "--filter", &filter];
@@ -175,25 +179,27 @@ impl Cluster {
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
-    /// Ends the lab, and checks that nothing of it is left.
-    pub fn end(mut self) {
+    /// Tears down the lab and checks that it left nothing behind.
+    pub fn tear_down(mut self) {
         self.lab.down().unwrap();
-        assert_eq!(everything(), self.before, "left behind");
+        assert_eq!(host_resources(), self.before, "the lab left resources behind");
     }
 }
 
-/// [`everything`] once the lab of a test that the runner ended is gone, too: its guard takes a moment.
-pub fn before() -> String {
+/// Waits until no lab exists, then returns [`host_resources`]. If the runner killed an earlier
+/// test, its watchdog may still be tearing down that lab.
+pub fn clean_host_resources() -> String {
     wait_until("no other lab is up", PATIENCE, || {
         Lab::bury_the_dead().unwrap();
-        !everything().contains("peerlab")
+        !host_resources().contains("peerlab")
     })
     .unwrap();
-    everything()
+    host_resources()
 }
 
-/// All that a lab is made of, of any lab: processes, mounts, namespaces, links, cgroups, firewall rules and directories.
-pub fn everything() -> String {
+/// Lists the host resources that any lab could create: processes, mounts, namespaces, links,
+/// cgroups, firewall rules and directories.
+pub fn host_resources() -> String {
     let looks = [
         "pgrep -a 'tini|dockerd|containerd|docker-regist' | cut -d' ' -f2- | grep -v defunct | sort",
         "grep -E 'peerlab|/tmp/(pl|li)[0-9]' /proc/self/mounts",
@@ -208,17 +214,17 @@ pub fn everything() -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// An endless loop of requests from outside, one line of output each.
+/// A background loop of requests from outside the cluster. Prints one line per request.
 pub struct Load(Child);
 
-pub fn load(node: usize, port: u16) -> Load {
+pub fn start_load(node: usize, port: u16) -> Load {
     let script = format!("while :; do curl -s -S -m 5 http://{}:{port}/ 2>&1 || echo FAILED; done", address(node));
     Load(Command::new("bash").args(["-c", &script]).stdout(Stdio::piped()).spawn().unwrap())
 }
 
 impl Load {
-    /// The tags that answered; it is a failure if any request failed.
-    pub fn end(mut self) -> BTreeSet<String> {
+    /// Stops the load and returns the image tags that responded. Panics if any request failed.
+    pub fn stop(mut self) -> BTreeSet<String> {
         self.0.kill().unwrap();
         let output = self.0.wait_with_output().unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();

@@ -1,12 +1,13 @@
-//! The identity an agent starts with: the one in its data directory, or at the very first start a new cluster's or
-//! the one that a join gives. What the first life must know is written down before the identity is, so that a
-//! crash in between is followed by the same first start and not by half of one; it goes when the state is durable, so
-//! that a state which is missing later is never taken for one that was not begun.
+//! Node bootstrap: loads the identity, or obtains one by creating or joining a cluster.
+//!
+//! At the first start, the bootstrap file is written before the identity. After a crash, the next
+//! start can therefore repeat the first start in full. The file is removed once the state is
+//! durable, so a state file that goes missing later is never mistaken for a first start.
 
 use super::{AgentConfig, Join, StartError};
 use anyhow::{Context, bail};
 use peer_core::face::FirstBoot;
-use peer_identity::data_dir::{ADDR as ADDR_FILE, FIRST as FIRST_FILE};
+use peer_identity::data_dir::{ADDR as ADDR_FILE, FIRST as BOOTSTRAP_FILE};
 use peer_identity::{DataDir, Identity, Token, random};
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::node::{Availability, NodePolicy};
@@ -19,25 +20,34 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
+/// The identity and address that an agent starts with.
 pub(super) struct Start {
+    /// The loaded or newly created identity.
     pub identity: Identity,
+    /// The address advertised to other nodes.
     pub addr: SocketAddr,
+    /// The core's initial data, if the identity is new.
     pub first: Option<FirstBoot>,
+    /// Whether the identity was created by this start.
     pub first_start: bool,
 }
 
+/// Contents of the bootstrap file.
 #[derive(Serialize, Deserialize)]
 struct First {
     members: Option<Vec<MemberEntry>>,
     join_secret: String,
 }
 
+/// Loads the identity from `dir`. If there is none, joins or creates a cluster and saves the new
+/// identity.
 pub(super) async fn identity(dir: &DataDir, config: &AgentConfig, now: Wall) -> anyhow::Result<Start> {
     if let Some(identity) = dir.load()? {
         check_cluster(dir, &identity, config)?;
-        // One that hasn't begun is left to the running agent: at a boot it may be this clock that is wrong.
+        // Leave a not-yet-valid certificate to the running agent: right after a boot, the local
+        // clock may be wrong.
         let renewed = renew(dir, &identity, now, false).unwrap_or_else(|error| {
-            tracing::warn!("this node's certificate can't be renewed yet: {error:#}");
+            tracing::warn!("cannot renew this node's certificate yet: {error:#}");
             None
         });
         let identity = renewed.unwrap_or(identity);
@@ -49,24 +59,25 @@ pub(super) async fn identity(dir: &DataDir, config: &AgentConfig, now: Wall) -> 
         None => (Identity::found(now)?, First { members: None, join_secret: random::secret()? }, None),
     };
     let addr = address(dir, config, seen).await?;
-    dir.write_private(FIRST_FILE, &codec::encode(&first))?;
+    dir.write_private(BOOTSTRAP_FILE, &codec::encode(&first))?;
     dir.save(&identity)?;
     Ok(Start { identity, addr, first: Some(boot(first, config)), first_start: true })
 }
 
-/// A unit file says `--join` at every start, so for the cluster that this node is in it means nothing any more. For another
-/// one, which the CA in the token tells, it must not be passed over.
+/// Fails if `--join` names a different cluster, as identified by the token's CA digest.
+///
+/// `--join` for the node's own cluster is ignored, because a systemd unit passes it at every start.
 fn check_cluster(dir: &DataDir, identity: &Identity, config: &AgentConfig) -> Result<(), StartError> {
     let token = config.join.as_ref().and_then(|join| Token::parse(&join.token).ok());
     match (&config.join, token) {
         (Some(join), Some(token)) if *token.ca() != identity.ca_digest() => Err(StartError {
             why: format!(
-                "--join {}: {} holds a node of another cluster ({})",
+                "--join {}: {} belongs to a node of another cluster ({})",
                 join.host,
                 dir.path().display(),
                 identity.cluster()
             ),
-            hint: "to give that one up: peer leave; to keep it, join with another --data-dir (and --socket)",
+            hint: "run `peer leave` to leave that cluster, or use a different --data-dir and --socket to keep both",
         }),
         _ => Ok(()),
     }
@@ -81,17 +92,19 @@ fn boot(first: First, config: &AgentConfig) -> FirstBoot {
     }
 }
 
-/// What the first life was to start with, for a node that died before anything of it was durable: nothing was said
-/// to anybody yet, so this is still the first life.
+/// Reloads the bootstrap file after a crash that happened before any state was durable. The node
+/// had not sent any message yet, so it is safe to repeat the first start.
 pub(super) fn again(dir: &DataDir, config: &AgentConfig) -> anyhow::Result<Option<FirstBoot>> {
-    let Some(bytes) = dir.read_private(FIRST_FILE)? else { return Ok(None) };
-    let first: First =
-        codec::decode(&bytes, MAX_MESSAGE_BYTES).with_context(|| dir.path().join(FIRST_FILE).display().to_string())?;
+    let Some(bytes) = dir.read_private(BOOTSTRAP_FILE)? else { return Ok(None) };
+    let first: First = codec::decode(&bytes, MAX_MESSAGE_BYTES)
+        .with_context(|| dir.path().join(BOOTSTRAP_FILE).display().to_string())?;
     Ok(Some(boot(first, config)))
 }
 
-/// What was said of the node itself holds at its first start only, since then it may have been changed from any node: what
-/// of it differs now, in words, or nothing.
+/// Returns a warning if `--label` or `--availability` differ from the node's spec.
+///
+/// These flags apply only at the first start, because an operator may have updated the node since
+/// then.
 pub(super) fn unheeded(config: &AgentConfig, policy: &NodePolicy) -> Option<String> {
     let mut flags = Vec::new();
     let mut update = Vec::new();
@@ -105,36 +118,39 @@ pub(super) fn unheeded(config: &AgentConfig, policy: &NodePolicy) -> Option<Stri
     }
     let (flags, update, name) = (flags.join(" "), update.join(" "), &config.hostname);
     (!flags.is_empty()).then(|| {
-        format!("{flags} counts only at a node's first start, and is passed over; to change it: peer node update {update} {name}")
+        format!("{flags} applies only at a node's first start and is ignored; to apply it, run: peer node update {update} {name}")
     })
 }
 
-/// The first life's state is durable: from now on it must be there.
+/// Removes the bootstrap file once the state is durable. From then on, a missing state file is an
+/// error.
 pub(super) fn is_over(dir: &DataDir) -> anyhow::Result<()> {
-    Ok(dir.remove_private(FIRST_FILE)?)
+    Ok(dir.remove_private(BOOTSTRAP_FILE)?)
 }
 
-/// A node without its state would forget what it promised and what the cluster was told to run.
+/// Fails if the state file is missing after the first start. Without it, the node would lose its
+/// lease promises and the cluster's desired state.
 pub(super) fn check_state(dir: &DataDir) -> anyhow::Result<()> {
-    if dir.state_path().exists() || dir.read_private(FIRST_FILE)?.is_some() {
+    if dir.state_path().exists() || dir.read_private(BOOTSTRAP_FILE)?.is_some() {
         return Ok(());
     }
     Err(StartError {
-        why: format!("{} is missing, though a node has lived in this directory", dir.state_path().display()),
-        hint: "restore it; or give the node up: peer node rm on another node, then start here with an empty directory",
+        why: format!("{} is missing, but this data directory belongs to an existing node", dir.state_path().display()),
+        hint: "restore the file, or run `peer node rm` on another node and start here with an empty directory",
     }
     .into())
 }
 
-/// Takes back a first start that failed before anybody heard of the node.
+/// Removes the identity and state of a first start that failed before the node announced itself.
 pub(super) fn undo(path: &Path) {
     let undo = || -> anyhow::Result<()> { Ok(DataDir::open(path)?.forget()?) };
     if let Err(error) = undo() {
-        tracing::warn!("can't clear up after a first start that failed: {error:#}");
+        tracing::warn!("cannot clean up after the failed first start: {error:#}");
     }
 }
 
-/// With a fresh certificate, if that is due; `unbegun`: also if its time hasn't begun.
+/// Renews and saves the certificate if it is due, and returns the new identity. See
+/// [`Identity::renewed`].
 pub(super) fn renew(dir: &DataDir, identity: &Identity, now: Wall, unbegun: bool) -> anyhow::Result<Option<Identity>> {
     let renewed = identity.renewed(now, unbegun)?;
     renewed.iter().try_for_each(|renewed| dir.save(renewed))?;
@@ -173,19 +189,26 @@ async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
     }
 }
 
-/// Behind an address in its file: the machine had it itself.
+/// Marker in the address file: the address was assigned to a local interface.
 const OWN: &str = "own";
-/// At a boot an interface may get its address only after the agent has started.
+/// How long to wait for a saved local address. After a boot, an interface may get its address later
+/// than the agent starts.
 const OWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What others dial: what was said, the one address that is listened on, what it was last time (unless it was this machine's and isn't
-/// any more), how the node that we joined at saw us, the address that leads to the rest of the world, or any.
+/// Chooses the address to advertise. The first available one wins:
+///
+/// 1. `--advertise-addr`.
+/// 2. The listen address, unless it is a wildcard.
+/// 3. The saved address, unless it was a local address and no longer is.
+/// 4. The source address that the peer observed during the join.
+/// 5. The source address of the default route.
+/// 6. The address of any external interface.
 async fn address(dir: &DataDir, config: &AgentConfig, seen: Option<IpAddr>) -> anyhow::Result<SocketAddr> {
     let port = config.listen.port();
     let said = Some(config.listen.ip()).filter(|ip| !ip.is_unspecified()).map(|ip| SocketAddr::new(ip, port));
     if let Some(addr) = config.advertise.or(said) {
         if addr.ip().is_unspecified() {
-            bail!("--advertise-addr {addr}: other nodes can't dial that address");
+            bail!("--advertise-addr {addr}: other nodes cannot connect to a wildcard address");
         }
         keep(dir, addr);
         return Ok(addr);
@@ -196,16 +219,16 @@ async fn address(dir: &DataDir, config: &AgentConfig, seen: Option<IpAddr>) -> a
         if words.next() != Some(OWN) || comes_up(last.ip()).await {
             return Ok(SocketAddr::new(last.ip(), port));
         }
-        // Not written down: it may only be late.
+        // Do not save the fallback: the interface may only be slow to come up.
         let ip = outgoing_ip().or_else(some_ip).unwrap_or(last.ip());
         tracing::warn!(
-            "this machine no longer has {}: other nodes are told {ip} (to settle it: peer start --advertise-addr ADDR)",
+            "this machine no longer has the address {}; advertising {ip} instead (to choose one: peer start --advertise-addr ADDR)",
             last.ip()
         );
         return Ok(SocketAddr::new(ip, port));
     }
     let Some(ip) = seen.filter(|ip| !ip.is_unspecified()).or_else(outgoing_ip).or_else(some_ip) else {
-        // A machine without a network may have one at the next start.
+        // Do not save the loopback address: the machine may have a network at the next start.
         return Ok(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port));
     };
     let addr = SocketAddr::new(ip, port);
@@ -216,7 +239,7 @@ async fn address(dir: &DataDir, config: &AgentConfig, seen: Option<IpAddr>) -> a
 fn keep(dir: &DataDir, addr: SocketAddr) {
     let text = if is_here(addr.ip()) { format!("{addr} {OWN}") } else { addr.to_string() };
     if let Err(error) = dir.write_private(ADDR_FILE, text.as_bytes()) {
-        tracing::warn!("can't write down this node's address: {error}");
+        tracing::warn!("cannot save this node's address: {error}");
     }
 }
 
@@ -231,12 +254,13 @@ async fn comes_up(ip: IpAddr) -> bool {
     true
 }
 
-/// Whether this machine has the address itself.
+/// Returns whether `ip` is assigned to a local interface.
 pub(super) fn is_here(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// Of an interface that leads to others, though none leads out. Containers' bridges lead to nobody.
+/// Returns the address of an external interface, preferably IPv4. Skips loopback, link-local
+/// addresses and container bridges.
 fn some_ip() -> Option<IpAddr> {
     let all = if_addrs::get_if_addrs().ok()?;
     let bridges = ["docker", "br-", "veth", "virbr", "cni"];
@@ -248,10 +272,10 @@ fn some_ip() -> Option<IpAddr> {
     Some(std::iter::once(first).chain(ips).find(IpAddr::is_ipv4).unwrap_or(first))
 }
 
-/// The source address for packets to the outside; asking the routing table sends none.
+/// Returns the source address of the default route. Connecting a UDP socket sends no packet.
 fn outgoing_ip() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    // A documentation address (RFC 5737): nobody is there.
+    // An unused address that RFC 5737 reserves for documentation.
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     socket.local_addr().ok().map(|a| a.ip()).filter(|ip| !ip.is_unspecified())
 }

@@ -1,5 +1,6 @@
-//! A directory's first start, as far as it can fail: it is tried on an engine that answers, and what fails leaves nothing,
-//! so that the next try is a first start again and finds no settings that nobody meant.
+//! Engine check before a first start, and cleanup after a failed one.
+//!
+//! A failed first start leaves no files behind, so the next attempt does not inherit its settings.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::options::SETTINGS_FILE;
@@ -9,18 +10,19 @@ use peer_identity::DataDir;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// For a socket to say that an engine is behind it. One that is only slow is found slow again by every call after that.
+/// How long to wait for the engine's ping response.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
-/// How the data directory was before a start touched it.
+/// The state of the data directory before a start modified it.
 pub struct Before {
     data_dir: PathBuf,
-    /// The directories that weren't there, the innermost first.
+    /// The directories that did not exist, innermost first.
     missing: Vec<PathBuf>,
     settled: bool,
 }
 
 impl Before {
+    /// Records the current state of `data_dir`.
     pub fn of(data_dir: &Path) -> Self {
         let missing = data_dir.ancestors().take_while(|dir| std::fs::symlink_metadata(dir).is_err());
         Self {
@@ -30,8 +32,11 @@ impl Before {
         }
     }
 
-    /// An agent that was up here before comes back while its engine is away, as a member or on standby. One that has
-    /// yet to find its place would found a cluster, or take part in one, on a machine that can run nothing.
+    /// Checks that the Docker Engine responds, if this start requires it.
+    ///
+    /// An existing member, or a node that was on standby before, may start while its engine is
+    /// down. A new node may not: it would create or join a cluster from a machine that cannot run
+    /// containers.
     pub async fn check_engine(&self, config: &AgentConfig) -> anyhow::Result<()> {
         let waits_again = self.settled && config.standby && config.join.is_none();
         match &config.engine {
@@ -42,7 +47,8 @@ impl Before {
         }
     }
 
-    /// The start failed: whatever it made goes, unless a node lives there after all, or another agent.
+    /// Removes what a failed start created. Does nothing if the directory belongs to a node or
+    /// another agent has locked it.
     pub fn undo(&self) {
         if !self.data_dir.exists() {
             return;
@@ -60,24 +66,24 @@ impl Before {
             anyhow::Ok(())
         })();
         if let Err(error) = undone {
-            tracing::warn!("can't clear up after a first start that failed: {error:#}");
+            tracing::warn!("cannot clean up after the failed first start: {error:#}");
         }
-        // What isn't empty has something of somebody else's in it.
+        // `remove_dir` fails on a directory that contains other files, which keeps them safe.
         let _ = self.missing.iter().try_for_each(std::fs::remove_dir);
     }
 }
 
-/// Whether a Docker Engine is behind this socket; an error names the flag.
+/// Checks that a Docker Engine responds on `socket`. The error names the `--engine` flag.
 pub async fn answers(socket: &Path) -> Result<(), StartError> {
     let why = match tokio::time::timeout(ANSWER_LIMIT, DockerEngine::new(socket).ping()).await {
         Ok(Ok(())) => return Ok(()),
         _ if std::fs::symlink_metadata(socket).is_err() => "there is no such socket".to_owned(),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("it doesn't answer within {} s", ANSWER_LIMIT.as_secs()),
+        Err(_) => format!("no response within {} s", ANSWER_LIMIT.as_secs()),
     };
     Err(StartError {
         why: format!("--engine unix://{}: no Docker Engine answers there: {why}", socket.display()),
-        hint: "start it, or say where it is: --engine unix:///PATH; without Docker: --engine demo, which plays the containers",
+        hint: "start Docker, set its socket with --engine unix:///PATH, or use --engine demo to simulate containers",
     })
 }
 
@@ -89,7 +95,7 @@ mod tests {
     use peer_identity::Identity;
     use peer_runtime::clock::wall;
 
-    /// A node must come back while its engine restarts.
+    /// An existing node must be able to start while its engine is restarting.
     #[tokio::test]
     async fn only_a_first_start_needs_its_engine() {
         let root = tempfile::tempdir().unwrap();
@@ -102,10 +108,10 @@ mod tests {
         };
         let error = start("standby", true).await.unwrap_err().to_string();
         assert!(error.starts_with("--engine unix:///") && error.contains("there is no such socket"), "{error}");
-        start("standby", true).await.expect("it was on standby here before");
-        start("standby", false).await.expect_err("now it is to found a cluster");
+        start("standby", true).await.expect("a node that was on standby before needs no engine");
+        start("standby", false).await.expect_err("creating a cluster needs an engine");
         DataDir::open(root.path().join("standby")).unwrap().save(&Identity::found(wall()).unwrap()).unwrap();
-        start("standby", false).await.expect("a member");
+        start("standby", false).await.expect("an existing member needs no engine");
     }
 
     #[test]
@@ -117,7 +123,7 @@ mod tests {
         before.undo();
         assert!(root.path().exists() && !root.path().join("deep").exists());
 
-        // One that was there stays, with what it held.
+        // An existing directory and its files are kept.
         std::fs::create_dir_all(&path).unwrap();
         std::fs::write(path.join("theirs"), b"x").unwrap();
         let before = Before::of(&path);
@@ -126,7 +132,7 @@ mod tests {
         let left: Vec<_> = std::fs::read_dir(&path).unwrap().map(|file| file.unwrap().file_name()).collect();
         assert_eq!(left, ["theirs"]);
 
-        // So does the directory of an agent that runs.
+        // The directory of a running agent is not touched.
         let running = DataDir::open(&path).unwrap();
         running.write_private(SETTINGS_FILE, b"{}").unwrap();
         before.undo();

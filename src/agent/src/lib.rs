@@ -1,5 +1,7 @@
-//! One agent: the core in its loop, and the drivers around it. The loop owns the core; everything else talks to it
-//! through channels, so there is no lock and no await inside a decision.
+//! The agent: an event loop around the sans-IO core, and the I/O drivers that it controls.
+//!
+//! The loop owns the core, and all other tasks reach it through channels. The core therefore needs
+//! no lock and never awaits while it handles an event.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod first;
@@ -49,61 +51,69 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Engine and mesh events that wait for the loop; beyond it their drivers wait.
+/// Capacity of the engine and mesh event queues. A driver waits when its queue is full.
 const MAX_EVENTS: usize = 1_024;
 const MAX_COMMANDS: usize = 256;
-/// A connection to a node that is gone drains for three times the time in which an answer was expected: three seconds at first, more
-/// where the machine was busy.
+/// How long to retry binding the QUIC port. A connection to an unreachable node holds the port
+/// while it drains, for three probe timeouts. That is 3 s initially, and longer on a busy machine.
 const PORT_WAIT: Duration = Duration::from_secs(8);
 const PORT_AGAIN: Duration = Duration::from_millis(50);
-/// How often a node that has joined looks whether the others know it.
+/// How often a newly joined node checks whether the other nodes have registered it.
 const KNOWN_LOOK: Duration = Duration::from_millis(20);
-/// How often it is asked whether the certificate is due to be renewed.
+/// How often the agent checks whether its certificate needs renewal.
 const RENEWAL_LOOK: Duration = Duration::from_secs(60);
 
-/// An agent that runs in this process.
+/// An agent running in this process.
 pub struct Agent {
+    /// Sends requests and queries to the agent's event loop.
     pub handle: AgentHandle,
+    /// This node's id.
     pub node: NodeId,
+    /// This node's identity at startup. Later certificate renewals do not update it.
     pub identity: Arc<Identity>,
-    /// Where other nodes reach it.
+    /// The address advertised to other nodes.
     pub addr: SocketAddr,
-    /// This was the node's very first start.
+    /// Whether this is the node's first start.
     pub first_start: bool,
-    /// With this start it founded its cluster.
+    /// Whether this start created a new cluster.
     pub founded: bool,
-    /// What a person opens to see the cluster.
+    /// The dashboard's URL, or `None` if the dashboard is disabled.
     pub page: Option<String>,
     net: Net,
     stop: CancellationToken,
     task: JoinHandle<Ended>,
 }
 
-/// Why it doesn't start, where something else than another try helps.
+/// A startup failure that a retry will not fix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct StartError {
+    /// What failed, and why.
     pub why: String,
+    /// What the operator can do about it.
     pub hint: &'static str,
 }
 
-/// Why an agent came to its end.
+/// The reason an agent exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
+    /// The agent was stopped. The node is still a cluster member.
     Stopped,
-    /// The node was removed from the cluster.
+    /// The node was removed from the cluster through another node.
     Removed,
-    /// It was removed because somebody asked it to leave.
+    /// The node left the cluster: it received the request to remove itself.
     Left,
 }
 
 impl Agent {
-    /// Starts an agent. It is up when this returns: its socket answers, its neighbours hear of it.
+    /// Starts an agent. On return, its API socket accepts requests and it is announcing itself to
+    /// its peers.
     pub async fn start(config: AgentConfig, engine: AnyEngine) -> anyhow::Result<Self> {
         Self::start_behind(config, engine, None).await
     }
 
-    /// Likewise, on a socket that is bound already and goes on when this agent ends.
+    /// Like [`Self::start`], but serves the API on an already bound socket, if one is given. That
+    /// socket outlives the agent.
     pub async fn start_behind(
         config: AgentConfig,
         engine: AnyEngine,
@@ -115,7 +125,8 @@ impl Agent {
         let (first_start, path) = (start.first_start, dir.path().to_owned());
         let started = Self::start_in(dir, start, clock, config, engine, front).await;
         if started.is_err() && first_start {
-            // Nobody knows of this node yet: what was to be its first start can still be another.
+            // The node has not announced itself yet, so the next attempt can be a clean first
+            // start.
             first::undo(&path);
         }
         started
@@ -159,7 +170,7 @@ impl Agent {
             keep: Arc::new,
         };
         let mut core = Core::boot(boot, clock.now())
-            .with_context(|| format!("{} is left as it was", dir.state_path().display()))?;
+            .with_context(|| format!("cannot load {}; it was not modified", dir.state_path().display()))?;
         core.keep_chronicle(clock.now());
         if !first_start
             && let Some(unheeded) = core.node(identity.node()).and_then(|me| first::unheeded(&config, &me.policy))
@@ -256,22 +267,23 @@ impl Agent {
         };
         let started: anyhow::Result<Self> = rest.await;
         if started.is_err() {
-            // Who tries again in this process, on standby, must find its port free.
+            // Free the port: in standby mode, this process may try to start again.
             given_up.cancel();
             listens.close().await;
         }
         started
     }
 
-    /// Graceful: hands the lease over, says goodbye, leaves the containers running.
+    /// Stops gracefully: hands over the lease, notifies the peers and leaves the containers
+    /// running.
     pub async fn stop(self) -> Ended {
-        // If the agent has ended already there is nothing to ask for.
+        // The request fails only if the agent has already exited.
         let _ = self.handle.request(Request::Stop).await;
         self.wait().await
     }
 
-    /// Ends at once, without a goodbye and without handing anything over. (Unlike a real crash it closes its
-    /// connections, so the others notice a little sooner.)
+    /// Stops immediately, without notifying peers or handing over the lease. Unlike a real crash,
+    /// this closes the connections, so peers detect it slightly sooner.
     pub async fn kill(self) {
         self.task.abort();
         let _ = self.task.await;
@@ -279,28 +291,30 @@ impl Agent {
         self.net.close().await;
     }
 
-    /// Until the agent ends by itself.
+    /// Waits until the agent exits.
     pub async fn wait(self) -> Ended {
         self.task.await.unwrap_or(Ended::Stopped)
     }
 
+    /// Waits until the agent exits, without consuming it. Cancel-safe. Must not be called again
+    /// after it has returned.
     pub async fn ended(&mut self) -> Ended {
         (&mut self.task).await.unwrap_or(Ended::Stopped)
     }
 
-    /// Returns once the others know of this node, or after `patience`.
+    /// Waits until the other nodes have registered this node, for at most `max_wait`.
     pub async fn await_known(&self, patience: Duration) {
         let known = async {
-            // Each look takes its turn among all that the agent does.
+            // Each query is queued with the agent's other work.
             while matches!(self.handle.query(|core| core.is_known()).await, Ok(false)) {
                 tokio::time::sleep(KNOWN_LOOK).await;
             }
         };
-        // Too late is told to nobody: it has joined all the same.
+        // A timeout is not an error: the node has joined anyway.
         let _ = tokio::time::timeout(patience, known).await;
     }
 
-    /// The join token as it is now.
+    /// Returns the current join token.
     pub async fn token(&self) -> anyhow::Result<String> {
         let secret = self.handle.query(|core| core.cluster().join_secret).await?;
         Ok(self.identity.token(&secret)?.to_string())
@@ -311,13 +325,14 @@ async fn serve_api(config: &AgentConfig, api: Arc<Api>) -> anyhow::Result<()> {
     let api = peer_api::bind(&config.api_config(), api).await?;
     tokio::spawn(async move {
         if let Err(error) = api.await {
-            tracing::error!(%error, "the API has ended");
+            tracing::error!(%error, "the API server failed");
         }
     });
     Ok(())
 }
 
-/// An agent that has only just ended in this process may hold the port on while its connections drain.
+/// Starts the QUIC transport. Retries while the port is in use, because an agent that just exited
+/// in this process holds it until its connections have drained.
 async fn start_net(
     config: &AgentConfig,
     identity: &Arc<Identity>,
@@ -369,8 +384,11 @@ const PAGE_TOKEN_FILE: &str = "dashboard-token";
 
 const PAGE_ADDR_FILE: &str = "dashboard-addr";
 
-/// Where it is served, if nobody says so, is kept, so that a page that is open stays so when its agent restarts. The token is a new one each
-/// time: while no agent has the port anybody on this machine may take it, and hear what an open page says.
+/// Starts the dashboard server, unless it is disabled.
+///
+/// If no address is configured, the chosen one is saved, so that open browser tabs find the agent
+/// after a restart. The token is new at every start: while the agent is down, any local process can
+/// bind the port and capture the token from an open tab.
 async fn serve_page(
     where_to: Dashboard,
     dir: &DataDir,
@@ -383,7 +401,7 @@ async fn serve_page(
         Dashboard::On(addr) => addr,
     };
     let token = random::secret()?;
-    // Of an earlier version.
+    // Earlier versions stored the token on disk.
     dir.remove_private(PAGE_TOKEN_FILE)?;
     let serve = |addr| peer_dashboard::serve(addr, token.clone(), sources.clone(), stop.clone());
     if where_to != Dashboard::Default {
@@ -400,12 +418,13 @@ async fn serve_page(
     if let Ok(page) = &served
         && let Err(error) = dir.write_private(PAGE_ADDR_FILE, page.addr.to_string().as_bytes())
     {
-        tracing::warn!("the page may be elsewhere after the next start: {error}");
+        tracing::warn!("cannot save the dashboard address, so it may change at the next start: {error}");
     }
     served.map(Some)
 }
 
-/// Who may join: whoever knows the cluster's secret, under a node id that nobody has.
+/// Returns the join handler. It admits a node that presents the cluster's join secret and an unused
+/// node id.
 fn join_service(agent: AgentHandle) -> JoinService {
     Arc::new(move |ask: JoinAsk| {
         let agent = agent.clone();
@@ -417,7 +436,7 @@ fn join_service(agent: AgentHandle) -> JoinService {
                 .map_err(stopping)?;
             if cluster.join_secret.is_empty() {
                 return Err(JoinRefusal::Other(
-                    "this node has only just joined itself: try again in a moment".to_owned(),
+                    "this node has only just joined the cluster: try again in a moment".to_owned(),
                 ));
             }
             if !same_secret(&ask.secret, &cluster.join_secret) {
@@ -426,7 +445,7 @@ fn join_service(agent: AgentHandle) -> JoinService {
             if taken {
                 return Err(JoinRefusal::Other(format!("node id {} is in use", ask.node)));
             }
-            tracing::info!(node = %ask.node, hostname = ask.hostname, addr = %ask.addr, "a node joins");
+            tracing::info!(node = %ask.node, hostname = ask.hostname, addr = %ask.addr, "node is joining");
             Ok(members)
         })
     })
@@ -441,7 +460,7 @@ impl Tunnels for NetTunnels {
     }
 }
 
-/// The loop and what it drives.
+/// The event loop's state: the core and its I/O drivers.
 struct Driver {
     node: NodeId,
     identity: Arc<Identity>,
@@ -453,14 +472,14 @@ struct Driver {
     mesh: Arc<dyn DataPlane>,
     logs: Logs,
     vitals: Vitals,
-    /// Who waits for an answer, and the span that it is logged in.
+    /// The reply channel and tracing span of each request in progress.
     replies: BTreeMap<RequestId, (oneshot::Sender<Reply>, tracing::Span)>,
     next_request: u64,
     ended: Option<Ended>,
     removed: bool,
-    /// It was asked here to remove itself.
+    /// Whether this agent received a request to remove its own node.
     leaves: bool,
-    /// Nothing of this node is durable yet.
+    /// True during the first start, until the first write is durable.
     first_life: bool,
     counters: Arc<Counters>,
     measured: Arc<Measured>,
@@ -473,7 +492,7 @@ struct Driver {
     vault: Arc<Vault>,
     stop: CancellationToken,
     trace: Option<Trace>,
-    /// Held for its lock on the data directory.
+    /// Keeps the data directory locked.
     dir: DataDir,
 }
 
@@ -484,7 +503,8 @@ impl Driver {
         renewal.reset();
         while self.ended.is_none() {
             let wait = self.core.deadline().map_or(Duration::from_secs(3600), |at| at.since(self.clock.now().mono));
-            // Timers come first: a late one makes this node look ill to itself and to others.
+            // Timers have priority: a late timer makes this node look unhealthy to itself and its
+            // peers.
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => break,
@@ -506,7 +526,8 @@ impl Driver {
             loop {
                 tokio::select! {
                     () = &mut closed => break,
-                    // Dropped: who asks for one of our replicas by now tries another one, or us again when we are back.
+                    // Drop new tunnels. The peer then tries another replica, or retries after this
+                    // agent restarts.
                     Some(event) = self.net_events.recv() => drop(event),
                 }
             }
@@ -532,7 +553,8 @@ impl Driver {
         self.drain();
     }
 
-    /// Who runs for a year without a restart would be refused by all from then on.
+    /// Renews the certificate if it is due. Otherwise peers would reject an agent that runs for a
+    /// year without a restart.
     fn renew_certificate(&mut self) {
         let renewed = first::renew(&self.dir, &self.identity, self.clock.now().wall, true).and_then(|renewed| {
             let Some(renewed) = renewed.map(Arc::new) else { return Ok(()) };
@@ -542,7 +564,7 @@ impl Driver {
             Ok(())
         });
         if let Err(error) = renewed {
-            tracing::warn!("this node's certificate can't be renewed: {error:#}");
+            tracing::warn!("cannot renew this node's certificate: {error:#}");
         }
     }
 
@@ -550,7 +572,7 @@ impl Driver {
         if self.first_life && matches!(event, DiskEvent::Done(_)) {
             self.first_life = false;
             if let Err(error) = first::is_over(&self.dir) {
-                tracing::warn!(%error, "can't clear up after the first start");
+                tracing::warn!(%error, "cannot remove the bootstrap file after the first start");
             }
         }
         self.feed(match event {
@@ -570,16 +592,16 @@ impl Driver {
             NetEvent::Unattended { node } => self.feed(Event::Unattended { node }),
             NetEvent::Tunnel { from, send, recv } => self.take_stream(from, send, recv),
             NetEvent::Refused { by, removed: true, why } => {
-                tracing::warn!(%by, "a node turns us away: {why}");
+                tracing::warn!(%by, "a peer rejected this node as removed from the cluster: {why}");
                 self.feed(Event::TurnedAway { by });
             }
             NetEvent::Refused { by, removed: false, why } => {
-                tracing::warn!(%by, why, "a node does not take our connection")
+                tracing::warn!(%by, why, "a peer rejected the connection")
             }
         }
     }
 
-    /// Its first byte says whose it is.
+    /// Passes an incoming stream to the handler that its first byte selects.
     fn take_stream(&self, from: NodeId, send: quinn::SendStream, mut recv: quinn::RecvStream) {
         let (mesh, logs, vitals) = (self.mesh.clone(), self.logs.clone(), self.vitals.clone());
         tokio::spawn(async move {
@@ -588,9 +610,9 @@ impl Driver {
                 Ok(Ok(node_stats::KIND)) => vitals.serve(send, recv).await,
                 Ok(Ok(byte)) => match peer_mesh::TunnelKind::of(byte) {
                     Some(kind) => mesh.accept(kind, from, send, recv),
-                    None => tracing::debug!(%from, byte, "a stream of a kind that this build doesn't know"),
+                    None => tracing::debug!(%from, byte, "ignoring a stream of an unknown kind"),
                 },
-                // Gone before it said anything.
+                // The stream was closed or timed out before its first byte.
                 Ok(Err(_)) | Err(_) => {}
             }
         });
@@ -610,11 +632,11 @@ impl Driver {
         }
     }
 
-    /// Carries out what the core asks for, in its order.
+    /// Executes the core's pending effects in order.
     fn drain(&mut self) {
         while let Some(effect) = self.core.poll_effect() {
             if let Some(trace) = &mut self.trace {
-                trace.effect(&effect, self.clock.now());
+                trace.record_effect(&effect, self.clock.now());
             }
             match effect {
                 Effect::Send { to, addr, datagram, bytes } => {
@@ -634,7 +656,7 @@ impl Driver {
                     self.measured.answers(id, &reply);
                     if let Some((waiting, span)) = self.replies.remove(&id) {
                         self.tell_accepted(&reply, &span);
-                        // Whoever asked may have hung up.
+                        // The client may have disconnected.
                         let _ = waiting.send(reply);
                     }
                 }
@@ -655,7 +677,8 @@ impl Driver {
         self.net.ban(nodes);
     }
 
-    /// In which the operation logs: whose task it is for, and which change of the service made that.
+    /// Returns the tracing span for an engine operation. It names the task and the service change
+    /// that created the task.
     fn span_of(&self, op: OpId) -> tracing::Span {
         match self.core.task_of(op) {
             Some(task) => {
@@ -666,7 +689,8 @@ impl Driver {
         }
     }
 
-    /// The word of a change that its name is followed from, in the span of the request that made it.
+    /// Logs an accepted service change in the request's span. The change id links this line to the
+    /// later rollout and task lines.
     fn tell_accepted(&self, reply: &Reply, asked: &tracing::Span) {
         let Ok(accepted) = reply else { return };
         let service = accepted.id.parse().ok().and_then(|id| self.core.change_of_service(id));
@@ -674,7 +698,7 @@ impl Driver {
         let held = held.map_or("acknowledged", String::as_str);
         if let Some((service, change)) = service {
             asked.record("change", &change);
-            asked.in_scope(|| tracing::info!(service, change, held, "change accepted"));
+            asked.in_scope(|| tracing::info!(service, change, status = held, "change accepted"));
         }
     }
 
@@ -685,7 +709,7 @@ impl Driver {
             Notice::NodeDown(node) => tracing::warn!(%node, "node is down"),
             Notice::LeaseAcquired { term } => tracing::info!(term, "this node holds the lease"),
             Notice::LeaseLost { term } => tracing::info!(term, "this node no longer holds the lease"),
-            Notice::ElectorateChanged { voters } => tracing::info!(?voters, "the electorate is"),
+            Notice::ElectorateChanged { voters } => tracing::info!(?voters, "voter set changed"),
             Notice::TaskStatus { task, phase, error } => {
                 let change = self.core.change_of_task(task).unwrap_or_default();
                 if error.is_empty() {
@@ -695,13 +719,13 @@ impl Driver {
             }
             Notice::RolloutState { service, state, message } => {
                 let change = self.core.change_of_service(service).map(|(_, change)| change).unwrap_or_default();
-                // A line has one `message`, its own.
+                // The field name `message` is taken by the log line's own text.
                 tracing::info!(%service, change, state, detail = message, "rollout");
             }
             Notice::Removed => {
                 self.removed = true;
                 if self.leaves {
-                    return tracing::info!("this node leaves the cluster: its containers are stopped");
+                    return tracing::info!("this node is leaving the cluster: its containers are stopped");
                 }
                 tracing::error!(
                     "this node was removed from the cluster: its containers are stopped; to join again it needs a fresh data directory"

@@ -1,5 +1,7 @@
-//! What an agent is started with. What was said at the first start holds until it is said otherwise, so that a later
-//! start needs nothing but the data directory.
+//! Agent startup options and their persistence.
+//!
+//! Options are saved in the data directory and apply until they are overridden, so a restart needs
+//! only the data directory.
 
 use anyhow::Context;
 use peer_api::ApiConfig;
@@ -16,34 +18,43 @@ pub(super) const SETTINGS_FILE: &str = "settings.json";
 const SETTINGS_VERSION: u32 = 1;
 const EVERYWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-/// Everything settled.
+/// The fully resolved configuration of an agent.
 #[derive(Debug, Clone)]
 pub struct AgentConfig {
+    /// The directory that holds the node's identity, state and settings.
     pub data_dir: PathBuf,
-    /// UDP, for everything between nodes.
+    /// The UDP address for node-to-node traffic.
     pub listen: SocketAddr,
-    /// What others dial; guessed from the routing table when it isn't given.
+    /// The address that other nodes connect to. Detected automatically if `None`.
     pub advertise: Option<SocketAddr>,
+    /// The cluster to join, if this node is not a member yet.
     pub join: Option<Join>,
-    /// Without a cluster it waits to be told, by `docker swarm init` or `join`, instead of founding one.
+    /// Whether a node without a cluster waits for `docker swarm init` or `join` instead of creating
+    /// one.
     pub standby: bool,
+    /// The container engine.
     pub engine: EngineChoice,
-    /// The API's unix socket.
+    /// The path of the API's Unix socket.
     pub socket: PathBuf,
+    /// The node's name in the cluster.
     pub hostname: String,
-    /// Only used at a node's first start.
+    /// Initial node labels. Used only at the first start.
     pub labels: BTreeMap<String, String>,
-    /// Likewise.
+    /// Initial availability. Used only at the first start.
     pub availability: Option<Availability>,
-    /// Published ports are opened on this address.
+    /// The address on which published ports listen.
     pub publish_on: IpAddr,
+    /// The data plane of the routing mesh.
     pub mesh: MeshChoice,
+    /// How mesh traffic travels between nodes.
     pub mesh_transport: MeshTransport,
+    /// Where to serve the dashboard.
     pub dashboard: Dashboard,
-    /// The API over TCP, for clients with a certificate.
+    /// The TCP address of the API, if enabled. Clients need a certificate.
     pub api: Option<SocketAddr>,
+    /// The core's protocol timeouts and intervals.
     pub timing: Timing,
-    /// See [`crate::trace`].
+    /// The file to write the trace to, if any. See [`crate::trace`].
     pub trace_file: Option<PathBuf>,
 }
 
@@ -57,106 +68,126 @@ impl AgentConfig {
     }
 }
 
-/// What carries the connections to published ports.
+/// The data plane that forwards connections to published ports (`--mesh`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum MeshChoice {
-    /// The kernel where it can, this process where it can't.
+    /// Use the kernel if possible, otherwise the userspace proxy.
     #[default]
     Auto,
+    /// Use nftables, and fail to start if that is not possible.
     Kernel,
+    /// Use the agent's userspace proxy.
     Userspace,
 }
 
-/// How they get to other nodes.
+/// The transport for mesh traffic between nodes (`--mesh-transport`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum MeshTransport {
-    /// Plainly where the kernels of both nodes carry them, else in tunnels.
+    /// Unencrypted if both nodes use the kernel data plane, otherwise QUIC tunnels.
     #[default]
     Auto,
-    /// In tunnels only.
+    /// Always use QUIC tunnels.
     Quic,
-    /// Plainly between all nodes that say so: over TCP where an agent carries them.
+    /// Unencrypted between all nodes that select this. The userspace proxy then uses plain TCP.
     Tcp,
 }
 
-/// Where the cluster page is served.
+/// Where the dashboard is served (`--dashboard`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Dashboard {
+    /// The dashboard is disabled.
     None,
-    /// On [`peer_dashboard::DEFAULT_ADDR`], or another port of loopback where that is taken.
+    /// On the default address, or on another loopback port if that one is in use.
     Default,
-    /// Here and nowhere else.
+    /// On exactly this address.
     On(SocketAddr),
 }
 
+/// The node and token used to join a cluster.
 #[derive(Debug, Clone)]
 pub struct Join {
-    /// HOST or HOST:PORT.
+    /// An existing member, as `HOST` or `HOST:PORT`.
     pub host: String,
+    /// The join token.
     pub token: String,
 }
 
+/// The container engine to use (`--engine`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineChoice {
-    /// Docker's unix socket.
+    /// The Docker Engine at this Unix socket.
     Docker(PathBuf),
-    /// The engine built into the binary.
+    /// The built-in engine, which simulates containers.
     Demo,
 }
 
-/// What somebody said on the command line; the rest comes from the last start or is the default.
+/// Options from the command line. A field that is `None` falls back to the saved setting, then to
+/// the default. `join`, `labels` and `availability` are never saved.
 #[derive(Debug, Clone)]
 pub struct StartOptions {
+    /// The directory that holds the node's identity, state and settings.
     pub data_dir: PathBuf,
+    /// The UDP address for node-to-node traffic.
     pub listen: Option<SocketAddr>,
-    /// Without a port: that of `listen`.
+    /// The address that other nodes connect to. The port defaults to the listen port.
     pub advertise: Option<(IpAddr, Option<u16>)>,
+    /// The cluster to join.
     pub join: Option<Join>,
+    /// Whether a node without a cluster waits for `docker swarm init` or `join`.
     pub standby: Option<bool>,
+    /// The container engine.
     pub engine: Option<EngineChoice>,
+    /// The path of the API's Unix socket.
     pub socket: Option<PathBuf>,
+    /// The socket path to use if none is given or saved.
     pub default_socket: PathBuf,
+    /// The node's name. Defaults to the machine's hostname.
     pub hostname: Option<String>,
+    /// Initial node labels.
     pub labels: BTreeMap<String, String>,
+    /// Initial availability.
     pub availability: Option<Availability>,
+    /// Where to serve the dashboard.
     pub dashboard: Option<Dashboard>,
+    /// The address on which published ports listen.
     pub publish_on: Option<IpAddr>,
+    /// The data plane of the routing mesh.
     pub mesh: Option<MeshChoice>,
+    /// How mesh traffic travels between nodes.
     pub mesh_transport: Option<MeshTransport>,
-    /// Nothing was said, or none, or where.
+    /// The TCP address of the API. `Some(None)` disables it.
     pub api: Option<Option<SocketAddr>>,
 }
 
-/// Kept in the data directory.
+/// Contents of `settings.json` in the data directory.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Settings {
     version: u32,
     listen: SocketAddr,
     advertise: Option<SocketAddr>,
-    /// Docker's socket, or none for the demo engine.
+    /// Docker's socket, or `None` for the demo engine.
     engine: Option<PathBuf>,
     socket: PathBuf,
     hostname: String,
-    // These came later than version 1's other fields.
+    // The fields below were added later, so a version 1 file may lack them.
     dashboard: Option<Dashboard>,
-    /// Likewise.
     #[serde(default)]
     standby: bool,
     mesh: Option<MeshChoice>,
     mesh_transport: Option<MeshTransport>,
     publish_on: Option<IpAddr>,
-    /// Likewise.
     #[serde(default)]
     api: Option<SocketAddr>,
 }
 
 impl StartOptions {
-    /// Fills in what the last start in this data directory used, and keeps it all for the next.
+    /// Fills unset options from the saved settings or the defaults, and saves the result for the
+    /// next start.
     pub fn settle(self) -> anyhow::Result<AgentConfig> {
         let dir = DataDir::take_over(&self.data_dir)?;
         let last = match dir.read_private(SETTINGS_FILE)? {
             Some(bytes) => Some(read(&bytes).with_context(|| {
-                format!("{} can't be used; it was left as it is", dir.path().join(SETTINGS_FILE).display())
+                format!("cannot use {}; it was not modified", dir.path().join(SETTINGS_FILE).display())
             })?),
             None => None,
         };
@@ -216,18 +247,21 @@ fn read(bytes: &[u8]) -> anyhow::Result<Settings> {
         settings.version
     );
     if let Some(engine) = settings.engine.as_ref().filter(|path| !path.is_absolute()) {
-        anyhow::bail!("engine {engine:?}: want the path of a Docker Engine's socket, or null for the demo engine");
+        anyhow::bail!(
+            "invalid engine {engine:?}: expected the absolute path of a Docker Engine socket, or null for the demo engine"
+        );
     }
     Ok(settings)
 }
 
-/// What listens on an address of one kind is not reached at one of the other, save the IPv6 address that stands for all.
+/// Fails if the advertised and listen addresses are of different IP families. The IPv6 wildcard
+/// address accepts both.
 pub(super) fn check_family(config: &AgentConfig) -> anyhow::Result<()> {
     let listen = config.listen.ip();
     let takes_both = listen.is_ipv6() && listen.is_unspecified();
     match config.advertise {
         Some(addr) if addr.is_ipv4() != listen.is_ipv4() && !takes_both => anyhow::bail!(
-            "--advertise-addr {addr}: nothing of this node is there, it listens on {} (--listen-addr)",
+            "--advertise-addr {addr}: its IP version differs from that of --listen-addr {}",
             config.listen
         ),
         _ => Ok(()),
@@ -242,6 +276,7 @@ fn machine_name() -> String {
 pub(super) mod tests {
     use super::*;
 
+    /// Returns default options for the demo engine in `dir`.
     pub fn options(dir: &std::path::Path) -> StartOptions {
         StartOptions {
             data_dir: dir.to_owned(),
@@ -275,11 +310,11 @@ pub(super) mod tests {
             assert!(error.starts_with("--advertise-addr") && error.contains(listen), "{error}");
         }
         assert!(!dir.path().join(SETTINGS_FILE).exists());
-        settle("[::]:7373", "127.0.0.1").expect("it listens on both");
+        settle("[::]:7373", "127.0.0.1").expect("the IPv6 wildcard accepts both families");
         settle("[::1]:7373", "::1").unwrap();
     }
 
-    /// A restart must not open on all addresses what was to be on one.
+    /// A restart must not expose on all addresses a port that was restricted to one.
     #[test]
     fn where_ports_are_published_is_remembered_until_it_is_said_otherwise() {
         let dir = tempfile::tempdir().unwrap();
@@ -306,7 +341,7 @@ pub(super) mod tests {
         for bad in ["".to_owned(), "]".to_owned(), with("engine", "podman".into()), with("version", 2.into())] {
             std::fs::write(&path, &bad).unwrap();
             let error = format!("{:#}", options(dir.path()).settle().unwrap_err());
-            assert!(error.contains(&path.display().to_string()) && error.contains("left as it is"), "{error}");
+            assert!(error.contains(&path.display().to_string()) && error.contains("was not modified"), "{error}");
             assert_eq!(std::fs::read_to_string(&path).unwrap(), bad);
         }
     }

@@ -1,4 +1,4 @@
-//! `--api`: what this node shows to clients over TCP, and whom it lets in.
+//! TLS setup for the TCP API (`--api`): the server certificate and client authentication.
 
 use super::AgentConfig;
 use anyhow::Context;
@@ -12,6 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
+/// Starts the TCP API if it is configured.
 pub(super) async fn open(
     config: &AgentConfig,
     addr: SocketAddr,
@@ -24,14 +25,14 @@ pub(super) async fn open(
     let listener = remote::bind(on).await?;
     let (names, identity) = (names(config, addr, on), identity.clone());
     let make = move || tls(&identity, names.clone(), &clock);
-    // What can't be made is told now and not to the first client.
+    // Report a configuration error at startup, not when the first client connects.
     make().context("--api")?;
-    tracing::info!(api = %on, "the API is open over TCP to clients with a certificate (peer cert issue)");
+    tracing::info!(api = %on, "the API is listening on TCP; clients need a certificate (peer cert issue)");
     tokio::spawn(remote::serve(api, listener, Box::new(make), stop));
     Ok(())
 }
 
-/// Under which clients may know this node.
+/// Returns the names and addresses for the server certificate.
 fn names(config: &AgentConfig, addr: SocketAddr, on: SocketAddr) -> Vec<String> {
     let addrs = [addr.ip(), on.ip(), config.listen.ip()].into_iter().filter(|ip| !ip.is_unspecified());
     let mut names: BTreeSet<String> = addrs.map(|ip| ip.to_string()).collect();
@@ -40,7 +41,8 @@ fn names(config: &AgentConfig, addr: SocketAddr, on: SocketAddr) -> Vec<String> 
     names.into_iter().collect()
 }
 
-/// As between nodes: no resumption, which would let in a client again without a look at its certificate.
+/// Builds the TLS configuration. As between nodes, session resumption is disabled because it would
+/// skip the client certificate check.
 fn tls(identity: &Identity, names: Vec<String>, clock: &Clock) -> anyhow::Result<Arc<rustls::ServerConfig>> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();

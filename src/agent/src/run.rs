@@ -1,7 +1,8 @@
-//! An agent's process, from start to end: a member all along, or, with `--standby`, a member and on standby by turns.
+//! Lifecycle of the agent process. With `--standby`, it alternates between standby and membership.
 //!
-//! Whether the node is in a cluster is told by its identity's file alone, which is written last when it begins and
-//! removed first when it ends. So a crash in the middle of an init, a join or a leave leaves standby or membership.
+//! The identity file alone determines whether the node is a member. It is written last on init or
+//! join, and removed first on leave. After a crash during any of these, the node is either on
+//! standby or a full member.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::options::check_family;
@@ -24,14 +25,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// `docker swarm join` waits so long for the others to know the node.
+/// How long `docker swarm join` waits for the other nodes to register this node.
 const KNOWN_WITHIN: Duration = Duration::from_secs(3);
 
-/// Ends when the process is to end.
+/// A future that completes when the process should shut down.
 type Told<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 
-/// Runs an agent until SIGTERM, Ctrl-C or `told`, which stop it gracefully, or until it was removed from the cluster;
-/// with `--standby` it then waits for the next one.
+/// Runs an agent until it is stopped or its node is removed from the cluster.
+///
+/// SIGTERM, Ctrl-C and `shutdown` stop it gracefully. With `--standby`, a removed node returns to
+/// standby.
 pub async fn run(config: AgentConfig, told: impl Future<Output = ()> + Send) -> anyhow::Result<Ended> {
     raise_descriptor_limit();
     keep_memory_private();
@@ -69,12 +72,12 @@ async fn member(
         _ => error,
     })?;
     tracing::info!(node = %agent.node, addr = %agent.addr, socket = %socket.display(), "this node is up");
-    // An agent lives on where nobody reads what it says.
+    // A closed stdout must not stop the agent.
     let _ = std::io::stdout().write_all(greeting(&agent).await?.as_bytes());
     Ok(live(agent, told).await)
 }
 
-/// What to do next, after a node's first start.
+/// Returns the next steps to print after a first start, or an empty string.
 async fn greeting(agent: &Agent) -> anyhow::Result<String> {
     if !agent.founded {
         let joined = "This node has joined the cluster. See its nodes with: peer node ls\n";
@@ -82,9 +85,9 @@ async fn greeting(agent: &Agent) -> anyhow::Result<String> {
     }
     let addr = agent.addr;
     if !std::io::stdout().is_terminal() {
-        // What is written down is read by others, too.
+        // Redirected output may end up in a log, so it must not contain the token.
         return Ok(format!(
-            "A new cluster of one node, {addr}, is up.\nTo add a node, see on this one: peer token\nTo see the cluster: peer dashboard\n"
+            "A new cluster of one node, {addr}, is up.\nTo add a node, get the join command with: peer token\nTo see the cluster: peer dashboard\n"
         ));
     }
     let token = agent.token().await?;
@@ -95,24 +98,26 @@ async fn greeting(agent: &Agent) -> anyhow::Result<String> {
     ))
 }
 
-/// Each connection through the mesh takes two; what a shell gives is a thousand.
+/// Raises the open file limit to its maximum. Each proxied connection uses two descriptors, and the
+/// usual default is 1,024.
 fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        tracing::debug!(%error, "the limit of open files stays");
+        tracing::debug!(%error, "cannot raise the open file limit");
     }
 }
 
-/// It holds the cluster's key, and secrets in the clear: no core dump is written of it, and only root may look into it.
+/// Disables core dumps and non-root access to this process's memory, which holds the CA key and
+/// plaintext secrets.
 fn keep_memory_private() {
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable) {
-        tracing::warn!(%error, "this process can't be kept from dumping core");
+        tracing::warn!(%error, "cannot disable core dumps");
     }
     use rustix::process::{Resource, Rlimit, setrlimit};
     if let Err(error) = setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) }) {
-        tracing::warn!(%error, "this process can't be kept from dumping core");
+        tracing::warn!(%error, "cannot disable core dumps");
     }
 }
 
@@ -123,7 +128,8 @@ async fn live(mut agent: Agent, told: Told<'_>) -> Ended {
     }
 }
 
-/// The life of a node with `--standby`: the socket stays, memberships come and go. Public to be tested without a process.
+/// Runs a node with `--standby`. The API socket stays bound while the node joins and leaves
+/// clusters. Public so that tests can run it in-process.
 pub async fn standby(config: AgentConfig, engine: AnyEngine, mut told: Told<'_>) -> anyhow::Result<Ended> {
     let stop = CancellationToken::new();
     let (front, mut asks, serving) = Front::bind(config.api_config(), config.hostname.clone(), stop.clone()).await?;
@@ -136,7 +142,7 @@ pub async fn standby(config: AgentConfig, engine: AnyEngine, mut told: Told<'_>)
                 drop(dir);
                 member(as_member(&config)?, engine.clone(), Some(front.clone()), told.as_mut()).await?
             } else {
-                tracing::info!(socket = %config.socket.display(), "on standby: docker swarm init or join makes it a member");
+                tracing::info!(socket = %config.socket.display(), "on standby: waiting for docker swarm init or join");
                 match next(dir, &config, &engine, &front, &mut asks, told.as_mut()).await? {
                     Some(agent) => live(agent, told.as_mut()).await,
                     None => Ended::Stopped,
@@ -147,7 +153,7 @@ pub async fn standby(config: AgentConfig, engine: AnyEngine, mut told: Told<'_>)
             }
             DataDir::open(&config.data_dir)?.forget()?;
             if config.join.is_some() {
-                // It said which cluster this node is for; without one it has nothing to wait for.
+                // `--join` ties this node to one cluster, so it does not return to standby.
                 return Ok(ended);
             }
             front.standby();
@@ -155,12 +161,12 @@ pub async fn standby(config: AgentConfig, engine: AnyEngine, mut told: Told<'_>)
     };
     let ended = lives.await;
     stop.cancel();
-    // Its socket's file goes with it.
+    // Wait for the server to remove its socket file.
     serving.await??;
     ended
 }
 
-/// Until one of the wishes made this node a member, or it is told to end.
+/// Handles standby requests until an init or join succeeds. Returns `None` on shutdown.
 async fn next(
     dir: DataDir,
     config: &AgentConfig,
@@ -177,12 +183,12 @@ async fn next(
         };
         let Some(Ask { what, reply }) = ask else { return Ok(None) };
         let What::Begin(begin) = what else {
-            // Whoever asked may have hung up; so below.
+            // Here and below, the reply fails only if the client has disconnected.
             let _ = reply.send(Ok(NodeId::from_u128(0)));
             return Ok(None);
         };
         let joins = begin.join.is_some();
-        // The agent takes the directory's lock itself.
+        // Release the directory lock, because the agent acquires it itself.
         drop(dir.take());
         let began = tokio::select! {
             began = become_member(begin, config, engine, front) => began,
@@ -191,11 +197,11 @@ async fn next(
         match began {
             Ok(agent) => {
                 if joins {
-                    // A script's next command may name this node on another one.
+                    // A script's next command may refer to this node through another node.
                     agent.await_known(KNOWN_WITHIN).await;
                 }
                 let _ = reply.send(Ok(agent.node));
-                // Those who asked meanwhile came too late, and are told so.
+                // Drop requests that arrived in the meantime. Their clients receive an error.
                 while asks.try_recv().is_ok() {}
                 return Ok(Some(agent));
             }
@@ -233,8 +239,8 @@ async fn become_member(
     Err(last.unwrap_or_else(|| JoinError::NoAddress.into()))
 }
 
-/// What an init or a join said beside what the agent was started with. It lies in the data directory before the identity
-/// does and means something only beside it.
+/// Settings from `docker swarm init` or `join` that override the agent's options. They are saved
+/// before the identity, and are ignored without it.
 #[derive(Debug, Serialize, Deserialize)]
 struct Member {
     version: u32,
@@ -270,7 +276,7 @@ impl Member {
     }
 }
 
-/// With what the init or join of this member said.
+/// Returns `config` with the saved init or join overrides applied.
 fn as_member(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
     let dir = DataDir::open(&config.data_dir)?;
     if !dir.is_member() {
@@ -278,7 +284,7 @@ fn as_member(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
         return Ok(config.clone());
     }
     let Some(bytes) = dir.read_private(MEMBER)? else { return Ok(config.clone()) };
-    let at = || format!("{} can't be used; it was left as it is", dir.path().join(MEMBER).display());
+    let at = || format!("cannot use {}; it was not modified", dir.path().join(MEMBER).display());
     let member: Member = serde_json::from_slice(&bytes).with_context(at)?;
     if member.version != MEMBER_VERSION {
         return Err(anyhow::anyhow!("its version {} is newer than this build reads", member.version).context(at()));

@@ -1,4 +1,4 @@
-//! Starts that must not be what they were: on directories that are another cluster's, half made, or not whole.
+//! Tests of agent startup with data directories that are incomplete or belong to another cluster.
 
 use super::*;
 use peer_engine::DemoEngine;
@@ -36,10 +36,10 @@ async fn start(config: &AgentConfig) -> anyhow::Result<Agent> {
 }
 
 async fn fails(config: &AgentConfig) -> anyhow::Error {
-    start(config).await.err().expect("it must not start")
+    start(config).await.err().expect("the agent must fail to start")
 }
 
-/// Everything in the directory but its lock.
+/// Returns all files in the directory except the lock file.
 fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
     let named = files.map(|file| (file.file_name().into_string().unwrap(), std::fs::read(file.path()).unwrap()));
@@ -60,12 +60,13 @@ async fn a_member_is_not_made_to_join_another_cluster_and_may_be_told_to_join_it
     assert!(error.to_string().contains(&mine.data_dir.display().to_string()), "{error}");
     assert!(error.downcast_ref::<StartError>().unwrap().hint.contains("peer leave"));
     assert_eq!(contents(&mine.data_dir), before);
-    // As a unit file does at every start.
+    // A systemd unit passes `--join` at every start.
     start(&AgentConfig { join: Some(own), ..mine }).await.unwrap().stop().await;
     elsewhere.stop().await;
 }
 
-/// It had founded a cluster all the same, and the next start never said how to join it.
+/// Regression test: a failed start still created a cluster, and the next start did not print the
+/// join command.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_start_that_fails_leaves_nothing() {
     let dir = tempfile::tempdir().unwrap();
@@ -75,10 +76,10 @@ async fn a_first_start_that_fails_leaves_nothing() {
     let left: Vec<String> = contents(&config.data_dir).into_keys().filter(|name| name != "addr").collect();
     assert_eq!(left, [""; 0]);
     drop(taken);
-    std::fs::write(&config.socket, "somebody's").unwrap();
+    std::fs::write(&config.socket, "not a socket").unwrap();
     fails(&config).await;
     std::fs::remove_file(&config.socket).unwrap();
-    // In this process the one that failed may not have let go of the port yet.
+    // The failed agent may not have released the port yet.
     let config = AgentConfig { listen: self::config(dir.path()).listen, ..config };
     let agent = start(&config).await.unwrap();
     assert!(agent.first_start && agent.founded);
@@ -88,7 +89,7 @@ async fn a_first_start_that_fails_leaves_nothing() {
     again.stop().await;
 }
 
-/// It once started as an empty cluster: services gone, promises forgotten.
+/// Regression test: the node started as an empty cluster, without its services and lease promises.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_state_is_missing_does_not_start_as_a_new_one() {
     let dir = tempfile::tempdir().unwrap();
@@ -99,12 +100,12 @@ async fn a_node_whose_state_is_missing_does_not_start_as_a_new_one() {
     std::fs::remove_file(&state).unwrap();
     let error = fails(&config).await;
     assert!(error.to_string().contains("state.redb is missing"), "{error}");
-    assert!(!state.exists(), "nor is a new one made");
+    assert!(!state.exists(), "no new state file may be created");
     std::fs::write(&state, kept).unwrap();
     start(&config).await.unwrap().stop().await;
 }
 
-/// A crash between the two writes of a first start: nothing was said to anybody, so it is still the first.
+/// Simulates a crash after the identity is saved but before the state is written.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_first_start_cut_short_before_its_state_was_written_is_done_again() {
     let dir = tempfile::tempdir().unwrap();
@@ -118,16 +119,16 @@ async fn a_first_start_cut_short_before_its_state_was_written_is_done_again() {
     agent.stop().await;
 }
 
-/// It was an error in the log, and "removed", for who had asked for just that.
+/// Regression test: a requested leave was logged as an error and reported as a removal.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_is_asked_to_leave_ends_without_complaint() {
     let dir = tempfile::tempdir().unwrap();
     let mut agent = start(&config(dir.path())).await.unwrap();
     let request = Request::RemoveNode { id: agent.node, force: true };
-    // It may end before it has answered.
+    // The agent may exit before it replies.
     let _ = agent.handle.request(request).await;
     let ended = tokio::time::timeout(Duration::from_secs(40), agent.ended()).await;
-    assert_eq!(ended.expect("nothing is left to stop"), Ended::Left);
+    assert_eq!(ended.expect("the agent must exit"), Ended::Left);
 }
 
 #[test]
@@ -140,9 +141,9 @@ fn flags_of_the_first_start_that_come_too_late_are_told() {
     let mut policy = NodePolicy::new(NodeId::from_u128(1));
     policy.labels.insert("ssd".into(), String::new());
     let told = first::unheeded(&said, &policy).unwrap();
-    assert!(told.starts_with("--label zone=east --availability drain counts only at a node's first start"), "{told}");
+    assert!(told.starts_with("--label zone=east --availability drain applies only at a node's first start"), "{told}");
     assert!(told.ends_with("peer node update --label-add zone=east --availability drain one"), "{told}");
-    // A unit file may say what is so.
+    // Flags that match the node's spec cause no warning.
     policy.labels.insert("zone".into(), "east".into());
     policy.availability = Availability::Drain;
     assert_eq!(first::unheeded(&said, &policy), None);

@@ -1,6 +1,8 @@
-//! A record of what this agent believed, promised and did, for whoever judges a cluster afterwards (`netsim lab chaos`):
-//! a file of JSON lines, each a [`Look`](peer_core::witness::Look). Off unless asked for; bounded; a file that can't be
-//! written stops nothing.
+//! Trace file of an agent's observations, promises and actions.
+//!
+//! `netsim lab chaos` checks the invariants against these files after a run. Each line is one JSON
+//! trace entry. Tracing is off by default, the file size is bounded, and a write error does not
+//! stop the agent.
 
 use anyhow::Context;
 use peer_core::Core;
@@ -13,21 +15,22 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// One file, over all lives that write to it.
+/// Maximum file size, across all restarts of the agent.
 const MAX_BYTES: u64 = 256 * 1024 * 1024;
 
+/// Appends trace entries to a file.
 pub struct Trace {
     witness: Witness,
-    /// `None` once it is full or has failed.
+    /// `None` after the size limit was reached or a write failed.
     file: Option<File>,
     left: u64,
 }
 
 impl Trace {
-    /// Goes on behind what an earlier life wrote.
+    /// Opens the file for appending, and creates it if needed.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let open = || {
-            // Service specs are in it: nobody else's business.
+            // The file is private because it contains service specs.
             let file = File::options().create(true).append(true).mode(0o600).open(path)?;
             let written = file.metadata()?.len();
             Ok::<_, std::io::Error>((file, written))
@@ -36,19 +39,21 @@ impl Trace {
         Ok(Self { witness: Witness::default(), file: Some(file), left: MAX_BYTES.saturating_sub(written) })
     }
 
+    /// Records the core's state at startup. `promised` is the lease promise loaded from disk.
     pub fn boot(&mut self, core: &Core, promised: Term, now: Now) {
         let look = self.witness.boot(core, promised, now);
         self.write(look);
     }
 
-    /// After an event, before its effects.
+    /// Records changes to the core's state. Call it after each event, before executing the effects.
     pub fn look(&mut self, core: &Core, now: Now) {
         if let Some(look) = self.witness.look(core, now) {
             self.write(look);
         }
     }
 
-    pub fn effect(&mut self, effect: &Effect, now: Now) {
+    /// Records an effect, if it is relevant to the invariants.
+    pub fn record_effect(&mut self, effect: &Effect, now: Now) {
         if let Some(look) = self.witness.effect(effect, now) {
             self.write(look);
         }
@@ -70,7 +75,7 @@ impl Trace {
             Ok(true) => {}
             Ok(false) => self.file = None,
             Err(error) => {
-                tracing::warn!(%error, "the trace file can't be written: the trace ends here");
+                tracing::warn!(%error, "cannot write the trace file; tracing is disabled");
                 self.file = None;
             }
         }
@@ -98,7 +103,7 @@ mod tests {
         assert!(read.len() > 1 && text.len() < 300, "{text}");
         assert_eq!(read[0], look());
         assert_eq!(read.last().unwrap().seen, [Seen::Full]);
-        // A later life goes on in the same file.
+        // A restarted agent appends to the same file.
         Trace::open(&path).unwrap().write(look());
         assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), read.len() + 1);
     }

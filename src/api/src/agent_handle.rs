@@ -1,43 +1,48 @@
-//! How the rest of the shell talks to the agent's loop: requests that change the cluster, and questions about it.
+//! Channel handle to the agent loop, for write requests and read-only queries.
 
 use peer_core::Core;
 use peer_core::face::{Refused, Reply, Request};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Span;
 
-/// Answers a question with the core in hand; must be quick, it runs inside the loop.
+/// A read-only function of the core. It runs inside the agent loop, so it must be fast.
 pub type Question = Box<dyn FnOnce(&Core) + Send>;
 
+/// A message to the agent loop.
 pub enum Command {
-    /// The span is that of whoever asks: what comes of the request is logged in it.
+    /// A write request, the caller's tracing span for logging its outcome, and the reply channel.
     Request(Request, Span, oneshot::Sender<Reply>),
+    /// A read-only query.
     Question(Question),
 }
 
-/// Cheap to clone; every call fails once the agent has stopped.
+/// Sends commands to the agent loop. Cheap to clone. Every call fails once the agent has stopped.
 #[derive(Clone)]
 pub struct AgentHandle {
     commands: mpsc::Sender<Command>,
 }
 
 impl AgentHandle {
+    /// Wraps the sending end of the agent's command channel.
     pub fn new(commands: mpsc::Sender<Command>) -> Self {
         Self { commands }
     }
 
+    /// Submits a write request and waits for the result.
     pub async fn request(&self, request: Request) -> Reply {
         let (reply, answer) = oneshot::channel();
         self.send(Command::Request(request, Span::current(), reply)).await?;
         answer.await.map_err(|_| stopped())?
     }
 
+    /// Runs `query` inside the agent loop and returns its result. `query` must be fast.
     pub async fn query<T: Send + 'static>(
         &self,
         question: impl FnOnce(&Core) -> T + Send + 'static,
     ) -> Result<T, Refused> {
         let (reply, answer) = oneshot::channel();
         let question: Question = Box::new(move |core| {
-            // The asker may have gone away; that is its affair.
+            // The caller may have stopped waiting.
             let _ = reply.send(question(core));
         });
         self.send(Command::Question(question)).await?;

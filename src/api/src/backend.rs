@@ -1,5 +1,7 @@
-//! What the handlers know of the cluster: a snapshot, taken in one question to the agent, and requests to change it.
-//! The agent is behind a small trait so that the tests can answer with hand-made snapshots.
+//! The handlers' interface to the agent: cluster snapshots and write requests.
+//!
+//! A snapshot is taken in a single query, so it is consistent. [`Backend`] is a trait so that tests
+//! can use a fake agent.
 
 use crate::agent_handle::AgentHandle;
 use futures_util::future::BoxFuture;
@@ -9,33 +11,47 @@ use peer_core::view::{ClusterView, NodeView, ObjectView, RevisionView, ServiceVi
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::object::ObjectKind;
 
-/// Which lists a handler needs; the others stay empty, so that a poll for one doesn't copy them all.
+/// Selects the lists to include in a [`Snapshot`]. The other lists stay empty, which keeps polling
+/// cheap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Want {
+    /// Include services and pending changes.
     pub services: bool,
+    /// Include tasks.
     pub tasks: bool,
+    /// Include nodes.
     pub nodes: bool,
 }
 
 impl Want {
+    /// Only the cluster summary.
     pub const CLUSTER: Self = Self { services: false, tasks: false, nodes: false };
+    /// The cluster summary and the services.
     pub const SERVICES: Self = Self { services: true, ..Self::CLUSTER };
+    /// The cluster summary and the nodes.
     pub const NODES: Self = Self { nodes: true, ..Self::CLUSTER };
+    /// Everything.
     pub const ALL: Self = Self { services: true, tasks: true, nodes: true };
 }
 
-/// The cluster at one instant, as this node sees it.
+/// This node's view of the cluster at one instant.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
+    /// All services. Empty unless requested.
     pub services: Vec<ServiceView>,
-    /// [`Core::pending_changes`], with the services.
+    /// The result of [`Core::pending_changes`], as (change, reason) pairs. Empty unless services
+    /// were requested.
     pub pending: Vec<(String, String)>,
+    /// All tasks. Empty unless requested.
     pub tasks: Vec<TaskView>,
+    /// All nodes that have not been removed. Empty unless requested.
     pub nodes: Vec<NodeView>,
+    /// The cluster summary.
     pub cluster: ClusterView,
 }
 
 impl Snapshot {
+    /// Copies the lists selected by `scope` from the core.
     pub fn of(core: &Core, want: Want) -> Self {
         let mut snapshot = Self {
             services: if want.services { core.services() } else { Vec::new() },
@@ -48,21 +64,26 @@ impl Snapshot {
         snapshot
     }
 
+    /// Returns the node with this id.
     pub fn node(&self, id: NodeId) -> Option<&NodeView> {
         self.nodes.iter().find(|node| node.id == id)
     }
 
+    /// Returns the local node, if nodes were requested.
     pub fn this_node(&self) -> Option<&NodeView> {
         self.node(self.cluster.node)
     }
 }
 
+/// The agent operations that the handlers use. Every method fails once the agent has stopped.
 pub trait Backend: Send + Sync + 'static {
+    /// Returns a snapshot with the lists selected by `scope`.
     fn snapshot(&self, want: Want) -> BoxFuture<'_, Result<Snapshot, Refused>>;
-    /// Oldest first.
+    /// Returns the retained revisions of a service, oldest first.
     fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, Refused>>;
-    /// All secrets, configs or networks, by id.
+    /// Returns all objects of one kind, ordered by id.
     fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, Refused>>;
+    /// Submits a write request and waits for the result.
     fn request(&self, request: Request) -> BoxFuture<'_, Reply>;
 }
 

@@ -1,4 +1,4 @@
-//! Which request goes where: the whole surface on one page.
+//! Route table of the API.
 
 use super::handle::{cert, events, logs, network, node, object, peer, service, swarm, system, task};
 use super::incoming::{self, Call};
@@ -12,10 +12,11 @@ use peer_model::object::ObjectKind;
 use std::sync::Arc;
 use tracing::Instrument;
 
-/// The first segments of the paths that we answer ourselves; what stands below them is in [`route`].
+/// First path segments that the agent handles itself. [`route`] lists the full paths.
 pub(super) const OURS: &[&str] =
     &["_ping", "configs", "info", "nodes", "peer", "secrets", "services", "swarm", "tasks", "version"];
 
+/// Handles one request inside a tracing span and adds the request id to the response.
 pub async fn entry(State(api): State<Arc<Api>>, request: Request) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let id = request_id::of(request.headers());
@@ -35,7 +36,7 @@ async fn respond(api: Arc<Api>, method: Method, request: Request) -> Response {
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
     let ours = segments.first().is_some_and(|first| OURS.contains(first));
     match &api.engine {
-        // Some networks are the cluster's, the others the engine's.
+        // A network belongs either to the cluster or to the engine, so the handler decides.
         _ if segments.first() == Some(&"networks") => {
             let mut response = network::route(&api, &segments, request).await.unwrap_or_else(Failure::into_response);
             stamp(api.api_version(), &api.agent_version, response.headers_mut());
@@ -71,13 +72,15 @@ async fn respond(api: Arc<Api>, method: Method, request: Request) -> Response {
 
 async fn answer(api: &Api, segments: &[&str], request: Request) -> Answer {
     let method = request.method().clone();
-    // All of it, also where it says nothing to us: answering before the client has sent it breaks its connection.
+    // Read the whole body even if it is unused. Responding while the client is still sending breaks
+    // its connection.
     let call = Call::read(request).await?;
     check_version(&call)?;
     route(api, method.as_str(), segments, &call).await
 }
 
-/// Docker's own words; what isn't ours the engine checks itself.
+/// Rejects unsupported API versions with Docker's error texts. The engine checks passthrough
+/// requests itself.
 pub(super) fn check_version(call: &Call) -> Result<(), Failure> {
     match call.version {
         Some(version) if version > API_VERSION => Err(Failure::invalid(format!(
@@ -143,14 +146,14 @@ async fn route(api: &Api, method: &str, segments: &[&str], call: &Call) -> Answe
     }
 }
 
-/// What a node without a Docker Engine says to what would be the engine's.
+/// Returns the error for a passthrough request on a node that has no Docker Engine.
 pub(super) fn without_engine(method: &Method, segments: &[&str]) -> Answer {
     match segments {
-        // The docker CLI warns that it can't pin the image's digest, and goes on.
+        // On a 404 the docker CLI warns that it cannot pin the image digest, and continues.
         ["distribution", ..] => {
-            Err(Failure::not_found("this node has no Docker Engine that could ask the registry for the image's digest"))
+            Err(Failure::not_found("cannot look up the image digest in the registry: this node has no Docker Engine"))
         }
-        // By "not supported" `docker inspect` knows to look among services and tasks next.
+        // `docker inspect` matches on "not supported" and then tries services and tasks.
         _ => Err(Failure::unsupported(format!(
             "{method} /{} is not supported here: it needs a Docker Engine, and this node runs none; nodes, services and tasks work",
             segments.join("/")
@@ -158,7 +161,7 @@ pub(super) fn without_engine(method: &Method, segments: &[&str]) -> Answer {
     }
 }
 
-/// The headers by which clients find out whom they talk to, as Docker sends them with everything.
+/// Adds the server identification headers that Docker sends with every response.
 pub(super) fn stamp(version: ApiVersion, agent_version: &str, headers: &mut HeaderMap) {
     let mut put = |name: &'static str, value: String| {
         if let Ok(value) = HeaderValue::try_from(value) {

@@ -1,5 +1,7 @@
-//! The node's own Docker Engine, for everything that isn't ours: requests and answers pass untouched, as streams both
-//! ways, upgraded connections (attach, exec, build) included. One connection a request, as Docker's own CLI does it.
+//! Reverse proxy to the local Docker Engine.
+//!
+//! Requests and responses are streamed unmodified, including upgraded connections (attach, exec,
+//! build). Each request uses a new connection, as the docker CLI does.
 
 use super::ApiVersion;
 use super::reply::{Answer, Failure};
@@ -17,71 +19,76 @@ use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// What a connection's requests are upgraded to: ended when it is `cut`, and known to be over when nobody holds one of
-/// these any more.
+/// Tracks the upgraded streams of one client connection. Each stream holds a clone until it ends.
 #[derive(Clone)]
 pub struct Upgrades {
+    /// Closes all of the streams when cancelled.
     pub cut: CancellationToken,
     _open: mpsc::Sender<()>,
 }
 
 impl Upgrades {
-    /// And what ends when all are over.
+    /// Returns a tracker and a receiver that closes when the last clone of the tracker is dropped.
     pub fn new() -> (Self, mpsc::Receiver<()>) {
         let (open, all_over) = mpsc::channel(1);
         (Self { cut: CancellationToken::new(), _open: open }, all_over)
     }
 }
 
-/// What we ask the engine for ourselves must come within this; a hung engine must not hang `docker node ls`.
+/// Timeout for the agent's own requests to the engine. A hung engine must not block `docker node
+/// ls`.
 const ASK_TIMEOUT: Duration = Duration::from_millis(1_500);
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Client and reverse proxy for the local Docker Engine.
 pub struct Engine {
     socket: PathBuf,
     stop: CancellationToken,
-    /// Its newest API, from the last answer seen.
+    /// The engine's highest API version, taken from its latest response.
     api: Mutex<Option<ApiVersion>>,
 }
 
 impl Engine {
+    /// Creates a proxy for the engine at `socket`. Open streams end when `stop` is cancelled.
     pub fn new(socket: PathBuf, stop: CancellationToken) -> Self {
         Self { socket, stop, api: Mutex::new(None) }
     }
 
-    /// `None` until it has answered once.
+    /// Returns the engine's highest API version, or `None` before its first response.
     pub fn api_version(&self) -> Option<ApiVersion> {
         *self.api.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The headers of its answer to a ping.
+    /// Pings the engine and returns the response headers, or `None` on an error or a timeout.
     pub async fn ping(&self) -> Option<HeaderMap> {
         let asking = self.send(plain(Method::HEAD, "/_ping"));
         let response = tokio::time::timeout(PING_TIMEOUT, asking).await.ok()?.ok()?;
         Some(response.headers().clone())
     }
 
-    /// Its answer to `GET path`, parsed; an error says why there is none.
+    /// Sends `GET path` and parses the JSON response. The error describes the failure.
     pub async fn json<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, String> {
         let bytes = self.whole(plain(Method::GET, path), ASK_TIMEOUT).await?;
         serde_json::from_slice(&bytes).map_err(|error| error.to_string())
     }
 
-    /// All of its answer, if that comes to an end within `limit`; an error says why there is none.
+    /// Sends a request and returns the whole body. Fails unless the status is 200 and the body ends
+    /// within `limit`.
     pub async fn whole(&self, request: Request, limit: Duration) -> Result<Bytes, String> {
         let asking = async {
             let response = self.send(request).await.map_err(|failure| failure.message)?;
             if response.status() != StatusCode::OK {
-                return Err(format!("it answered {}", response.status()));
+                return Err(format!("the engine returned {}", response.status()));
             }
             let body = Body::new(response.into_body());
             axum::body::to_bytes(body, MAX_API_BODY_BYTES).await.map_err(|error| error.to_string())
         };
-        let late = |_| Err(format!("it didn't answer within {} ms", limit.as_millis()));
+        let late = |_| Err(format!("the engine did not respond within {} ms", limit.as_millis()));
         tokio::time::timeout(limit, asking).await.unwrap_or_else(late)
     }
 
-    /// Hands the request over and streams the answer back; if both sides agree to an upgrade, joins the two connections.
+    /// Forwards a request and streams the response back. After a protocol upgrade, relays data in
+    /// both directions.
     pub async fn pass(&self, mut request: Request) -> Answer {
         let client = request.extensions_mut().remove::<OnUpgrade>();
         let upgrades = request.extensions_mut().remove::<Upgrades>();
@@ -94,8 +101,9 @@ impl Engine {
             }
             return Ok(response.map(|_| Body::empty()));
         }
-        // Logs and events go on for ever: they must not keep the agent from stopping. And what it cuts off must not look whole.
-        let cut = self.stop.clone().cancelled_owned().map(|()| Err(axum::Error::new("the agent stops")));
+        // Log and event streams are endless and must not block shutdown. End them with an error, so
+        // that the client does not mistake a truncated body for a complete one.
+        let cut = self.stop.clone().cancelled_owned().map(|()| Err(axum::Error::new("the agent is stopping")));
         Ok(response.map(|body| {
             let told = Body::new(body).into_data_stream().map(Some).chain(stream::once(async { None }));
             let ended = stream::select(told, cut.into_stream().map(Some));
@@ -106,7 +114,7 @@ impl Engine {
     async fn send(&self, request: Request) -> Result<hyper::Response<hyper::body::Incoming>, Failure> {
         let trouble = |error: &dyn std::fmt::Display| {
             Failure::unavailable(format!(
-                "the Docker Engine of this node ({}) doesn't answer: {error}",
+                "the Docker Engine of this node ({}) is not responding: {error}",
                 self.socket.display()
             ))
         };
@@ -139,13 +147,14 @@ fn plain(method: Method, path: &str) -> Request {
     request
 }
 
-/// Path and query alone, as a server expects them.
+/// Returns only the path and query of `uri`, which is the form that a server expects.
 fn origin_form(uri: &Uri) -> Uri {
     uri.path_and_query().and_then(|path| path.as_str().parse().ok()).unwrap_or(Uri::from_static("/"))
 }
 
-/// Copies between two upgraded connections until both have ended, each half by itself (a client that has sent all its
-/// input still reads the output), or until its client may no longer be here.
+/// Copies data between two upgraded connections until both directions have ended, the agent stops
+/// or the client's certificate is revoked. The directions end independently: a client that has
+/// closed its input can still read the output.
 async fn join(client: OnUpgrade, engine: OnUpgrade, stop: CancellationToken, upgrades: Option<Upgrades>) {
     let cut = upgrades.as_ref().map(|upgrades| upgrades.cut.clone()).unwrap_or_default();
     let joined = async {

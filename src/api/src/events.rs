@@ -1,7 +1,10 @@
-//! The cluster's last events as this node saw them, for whoever listens: `/events`, the page, and through them `peer events`
-//! and `peer top`. They come from one place, [`peer_core::chronicle`].
+//! In-memory log of the recent cluster events that this node observed.
 //!
-//! The law: what is kept is bounded, nobody who listens slows the agent down, and who is too slow is told how many went by.
+//! The core's `EventRecorder` produces the events. `/events` and the dashboard read them, and `peer
+//! events` and `peer top` use `/events`.
+//!
+//! Invariants: the log is bounded, a listener never slows down the agent, and a slow listener
+//! receives the number of events that it missed.
 
 use peer_core::chronicle::Happening;
 use serde_json::{Value, json};
@@ -9,20 +12,23 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
 
-/// What a listener can look back on. Some 400 bytes each.
+/// Number of events retained. Each takes about 400 bytes.
 pub const MAX_KEPT: usize = 2_048;
-/// Taken at one go.
+/// Maximum number of events in one batch.
 const MAX_BATCH: usize = 256;
 
+/// A cluster event with a unique timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterEvent {
-    /// Rises with every event of this node, and so tells them apart.
+    /// Nanoseconds since the Unix epoch. Strictly increasing on this node, so it identifies the
+    /// event.
     pub time_nano: u64,
+    /// The event as the core reported it.
     pub happening: Happening,
 }
 
 impl ClusterEvent {
-    /// Docker's Message.
+    /// Returns the event as Docker's `Message`.
     pub fn json(&self) -> Value {
         let Happening { kind, action, id, attributes, .. } = &self.happening;
         message(kind.as_str(), action, id, &json!(attributes), self.time_nano)
@@ -40,42 +46,44 @@ fn message(kind: &str, action: &str, id: &str, attributes: &Value, time_nano: u6
     })
 }
 
-/// Cheap to clone; all clones are one.
+/// Handle to the event log. Clones are cheap and share the same log.
 #[derive(Clone, Default)]
 pub struct Events(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
     kept: Mutex<Kept>,
-    /// How many there have been.
+    /// Publishes the total number of events, which wakes the listeners.
     count: watch::Sender<u64>,
 }
 
 #[derive(Default)]
 struct Kept {
     events: VecDeque<Arc<ClusterEvent>>,
-    /// How many there have been.
+    /// The total number of events ever added.
     count: u64,
     last_nano: u64,
 }
 
 impl Kept {
-    /// The number of the oldest that is kept.
+    /// Returns the sequence number of the oldest retained event.
     fn first(&self) -> u64 {
         self.count - self.events.len() as u64
     }
 }
 
-/// What a listener has not had yet.
+/// The next events for one listener.
 #[derive(Debug, Default)]
 pub struct Batch {
-    /// That many before these are no longer kept.
+    /// The number of earlier events that were evicted before the listener read them.
     pub lost: u64,
+    /// The events, oldest first.
     pub events: Vec<Arc<ClusterEvent>>,
 }
 
 impl Batch {
-    /// As Docker's messages; of what was lost there is one, too.
+    /// Returns the events that pass `filter` as Docker messages. If events were lost, a `lost`
+    /// message comes first.
     pub fn messages(&self, takes: impl Fn(&ClusterEvent) -> bool) -> Vec<Value> {
         let at = self.events.first().map_or(0, |event| event.time_nano.saturating_sub(1));
         let lost =
@@ -86,11 +94,12 @@ impl Batch {
 }
 
 impl Events {
+    /// Appends events and wakes the listeners. Evicts the oldest events when the log is full.
     pub fn add(&self, happened: impl IntoIterator<Item = Happening>) {
         let mut kept = self.0.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let before = kept.count;
         for happening in happened {
-            // A wall clock counts milliseconds here, and may go back.
+            // The wall clock has millisecond resolution and can go backwards.
             let time_nano = happening.at.0.saturating_mul(1_000_000).max(kept.last_nano + 1);
             kept.last_nano = time_nano;
             kept.count += 1;
@@ -104,13 +113,13 @@ impl Events {
         }
     }
 
-    /// Hears what happens from now on.
+    /// Returns a listener for future events.
     pub fn listen(&self) -> Listener {
         let next = self.0.kept.lock().unwrap_or_else(PoisonError::into_inner).count;
         Listener { events: self.clone(), next, count: self.0.count.subscribe() }
     }
 
-    /// Hears what is kept from `nano` on, too.
+    /// Returns a listener that starts with the retained events at or after `nano`.
     pub fn listen_since(&self, nano: u64) -> Listener {
         let kept = self.0.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let earlier = kept.events.partition_point(|event| event.time_nano < nano);
@@ -118,7 +127,7 @@ impl Events {
         Listener { events: self.clone(), next, count: self.0.count.subscribe() }
     }
 
-    /// Hears the last `count` of what is kept, too.
+    /// Returns a listener that starts with the last `count` retained events.
     pub fn listen_after(&self, count: u64) -> Listener {
         let kept = self.0.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let next = kept.count.saturating_sub(count).max(kept.first());
@@ -126,15 +135,16 @@ impl Events {
     }
 }
 
+/// A read position in an [`EventLog`].
 pub struct Listener {
     events: Events,
-    /// The number of the next one.
+    /// The sequence number of the next event to read.
     next: u64,
     count: watch::Receiver<u64>,
 }
 
 impl Listener {
-    /// What there is; maybe nothing.
+    /// Returns the next batch without waiting. It may be empty.
     pub fn take(&mut self) -> Batch {
         let kept = self.events.0.kept.lock().unwrap_or_else(PoisonError::into_inner);
         let lost = kept.first().saturating_sub(self.next);
@@ -144,7 +154,7 @@ impl Listener {
         Batch { lost, events }
     }
 
-    /// Waits for something.
+    /// Waits for at least one event and returns the next batch.
     pub async fn next(&mut self) -> Batch {
         loop {
             self.count.borrow_and_update();
@@ -152,7 +162,7 @@ impl Listener {
             if !batch.events.is_empty() {
                 return batch;
             }
-            // The sender lives in `events`: this can't fail.
+            // This cannot fail, because `self.events` owns the sender.
             if self.count.changed().await.is_err() {
                 return batch;
             }

@@ -1,11 +1,15 @@
-//! Docker's `filters` parameter: `{"name":{"web":true}}` from its CLI or `{"name":["web"]}` from others. Values of one
-//! key are alternatives, keys must all match, labels too.
+//! Docker's `filters` query parameter.
+//!
+//! The docker CLI sends `{"name":{"web":true}}`; other clients send `{"name":["web"]}`. Every key
+//! must match. A key matches if any of its values does, except for labels, where all values must
+//! match.
 
 use super::incoming::Query;
 use super::reply::Failure;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Parsed filters: the set of values for each key. A key without values matches everything.
 #[derive(Debug, Default)]
 pub struct Filters(BTreeMap<String, BTreeSet<String>>);
 
@@ -17,6 +21,7 @@ enum Values {
 }
 
 impl Filters {
+    /// Parses the `filters` parameter. Fails on invalid JSON or on a key that is not in `accepted`.
     pub fn of(query: &Query, accepted: &[&str]) -> Result<Self, Failure> {
         query.text("filters").map_or_else(|| Ok(Self::default()), |text| Self::parse(text, accepted))
     }
@@ -25,7 +30,7 @@ impl Filters {
         let keys: BTreeMap<String, Values> =
             serde_json::from_str(text).map_err(|error| Failure::invalid(format!("invalid filters: {error}")))?;
         if let Some(unknown) = keys.keys().find(|key| !accepted.contains(&key.as_str())) {
-            // Those are between docker's CLI and its engine.
+            // Keys that start with `_` are internal to Docker, so the error does not list them.
             let known: Vec<&str> = accepted.iter().copied().filter(|key| !key.starts_with('_')).collect();
             return Err(Failure::invalid(format!("invalid filter '{unknown}' (known here: {})", known.join(", "))));
         }
@@ -36,7 +41,7 @@ impl Filters {
         Ok(Self(keys.into_iter().map(|(key, raw)| (key, values(raw))).collect()))
     }
 
-    /// The values asked for; `None` if this key asks for nothing.
+    /// Returns the values of `key`, or `None` if it has none.
     pub fn values(&self, key: &str) -> Option<&BTreeSet<String>> {
         self.0.get(key).filter(|values| !values.is_empty())
     }
@@ -45,11 +50,13 @@ impl Filters {
         self.values(key).is_none_or(|values| values.iter().any(|value| matches(value)))
     }
 
+    /// Returns whether `text` equals a value of `key`, ignoring ASCII case.
     pub fn equals(&self, key: &str, text: &str) -> bool {
         self.any(key, |value| value.eq_ignore_ascii_case(text))
     }
 
-    /// By any part of it; of a regular expression, which Docker takes here, the anchors are understood.
+    /// Returns whether `text` contains a value of `key`. Docker accepts a regular expression here;
+    /// only `^` and `$` are supported.
     pub fn contains(&self, key: &str, text: &str) -> bool {
         self.any(key, |value| {
             let from_start = value.strip_prefix('^');
@@ -65,11 +72,13 @@ impl Filters {
         })
     }
 
+    /// Returns whether `text` starts with a value of `key`.
     pub fn begins(&self, key: &str, text: &str) -> bool {
         self.any(key, |value| text.starts_with(value))
     }
 
-    /// `key` for any value, `key=value` for this one.
+    /// Returns whether `labels` satisfies all values of `key`. A value is either `name` or
+    /// `name=value`.
     pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         let matches = |wanted: &String| match wanted.split_once('=') {
             Some((name, value)) if !value.is_empty() => labels.get(name).is_some_and(|found| found == value),
@@ -79,13 +88,13 @@ impl Filters {
         self.values(key).is_none_or(|values| values.iter().all(matches))
     }
 
-    /// Every value of `key` must be one of these.
+    /// Fails if a value of `key` is not in `known`, ignoring ASCII case.
     pub fn check(&self, key: &str, known: &[&str]) -> Result<(), Failure> {
         let unknown = self
             .values(key)
             .and_then(|values| values.iter().find(|v| !known.iter().any(|k| v.eq_ignore_ascii_case(k))));
         unknown.map_or(Ok(()), |value| {
-            Err(Failure::invalid(format!("invalid {key} filter: '{value}' (want {})", known.join(", "))))
+            Err(Failure::invalid(format!("invalid {key} filter: '{value}' (expected one of: {})", known.join(", "))))
         })
     }
 }
@@ -101,7 +110,7 @@ mod tests {
             assert!(filters.begins("name", "web-1"), "{text}");
             assert!(filters.equals("name", "db"));
             assert!(!filters.begins("name", "api"));
-            assert!(filters.begins("id", "anything"), "a key that asks for nothing lets all through");
+            assert!(filters.begins("id", "anything"), "an absent key matches everything");
         }
     }
 

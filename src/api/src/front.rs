@@ -1,6 +1,8 @@
-//! The socket of an agent that may be in a cluster or not (`peer start --standby`). It is bound once and outlives
-//! memberships: each request, also the next one on the same connection, goes to whoever stands behind it at that
-//! moment, the member's whole API or the few answers of a node on standby ([`super::standby`]).
+//! API socket that switches between standby and member mode (`peer start --standby`).
+//!
+//! The socket is bound once and stays open while the node joins and leaves clusters. The mode is
+//! checked for each request, even on an open connection. A member serves the full API; a node on
+//! standby serves only [`super::standby`].
 
 use super::engine::Engine;
 use super::standby::{self, Ask};
@@ -12,14 +14,15 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Inits and joins that wait for the one before; more are told to wait themselves.
+/// Maximum number of queued init, join and stop requests. Further requests get a "try again" error.
 const MAX_ASKS: usize = 4;
-/// `docker swarm leave` answers when the node is on standby again: after its containers have stopped, which the agent
-/// bounds by half a minute.
+/// How long `docker swarm leave` waits for the node to return to standby. The node first stops its
+/// containers, which the agent limits to 30 s.
 const LEAVE_LIMIT: Duration = Duration::from_secs(45);
 
+/// Routes each request to the member API or to the standby handlers.
 pub struct Front {
-    /// Without one the node is on standby.
+    /// The member API, or `None` while the node is on standby.
     member: watch::Sender<Option<Arc<Api>>>,
     pub(super) engine: Option<Engine>,
     pub(super) hostname: String,
@@ -29,7 +32,8 @@ pub struct Front {
 }
 
 impl Front {
-    /// Binds the socket. What it returns beside itself are the wishes of those who ask, and what answers until `stop`.
+    /// Binds the socket. Returns the switch, a receiver of standby requests, and a future that
+    /// serves until `stop` is cancelled.
     pub async fn bind(
         config: ApiConfig,
         hostname: String,
@@ -50,12 +54,12 @@ impl Front {
         Ok((front, asked, serve_on(socket, router, stop)))
     }
 
-    /// From now on this agent answers.
+    /// Switches to member mode: `api` handles all later requests.
     pub fn member(&self, api: Arc<Api>) {
         self.member.send_replace(Some(api));
     }
 
-    /// There is no membership any more.
+    /// Switches to standby mode.
     pub fn standby(&self) {
         self.member.send_replace(None);
     }
@@ -68,7 +72,8 @@ async fn entry(State(front): State<Arc<Front>>, request: Request) -> Response {
     let response = dispatch::entry(State(member), request).await;
     if leaves && response.status().is_success() {
         let mut member = front.member.subscribe();
-        // Whoever leaves asks for something else next (`docker swarm join`); the front itself never goes.
+        // Wait for standby, because the client may run `docker swarm join` next. The sender is
+        // still alive here, so only the timeout can fail.
         let _ = tokio::time::timeout(LEAVE_LIMIT, member.wait_for(Option::is_none)).await;
     }
     response

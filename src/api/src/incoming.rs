@@ -1,4 +1,4 @@
-//! What a request says: its path without the API version, its query and its body, within bounds.
+//! Request parsing: the path, the query and a body of limited size.
 
 use super::ApiVersion;
 use super::reply::Failure;
@@ -11,21 +11,26 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A body must have arrived within this.
+/// Timeout for receiving the whole request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
-/// X-Registry-Auth is a base64 JSON of a user name and a token; the longest tokens seen have a few thousand bytes.
+/// `X-Registry-Auth` is base64-encoded JSON with a user name and a token. Real tokens have up to a
+/// few kilobytes.
 const MAX_REGISTRY_AUTH_BYTES: usize = 64 * 1024;
 
-/// One request to us, read to its end.
+/// A request whose body has been read completely.
 pub struct Call {
+    /// The query parameters.
     pub query: Query,
+    /// The body, at most [`MAX_API_BODY_BYTES`] long.
     pub body: String,
-    /// The version in the path.
+    /// The API version prefix of the path, if it has one.
     pub version: Option<ApiVersion>,
     headers: HeaderMap,
 }
 
 impl Call {
+    /// Reads a request. Fails if the query is invalid, or the body is too large, too slow or not
+    /// UTF-8.
     pub async fn read(request: Request) -> Result<Self, Failure> {
         let (parts, body) = request.into_parts();
         let body = text(body).await?;
@@ -33,13 +38,14 @@ impl Call {
         Ok(Self { query: Query::of(&parts.uri)?, body, version, headers: parts.headers })
     }
 
-    /// The body's text, once it is known to be a JSON object.
+    /// Returns the body after checking that it is a JSON object.
     pub fn json_object(&self) -> Result<String, Failure> {
         json::<BTreeMap<String, IgnoredAny>>(&self.body)?;
         Ok(self.body.clone())
     }
 
-    /// Credentials for pulls as the client sent them. Not to be logged.
+    /// Returns the `X-Registry-Auth` header unmodified. It contains credentials and must not be
+    /// logged.
     pub fn registry_auth(&self) -> Result<Option<String>, Failure> {
         let Some(value) = self.headers.get("x-registry-auth").filter(|value| !value.is_empty()) else {
             return Ok(None);
@@ -54,7 +60,7 @@ impl Call {
     }
 }
 
-/// The path's decoded segments without a leading `v1.47`.
+/// Returns the percent-decoded path segments, without a version prefix such as `v1.47`.
 pub fn segments(uri: &Uri) -> Vec<String> {
     let mut segments = uri.path().split('/').filter(|segment| !segment.is_empty()).peekable();
     segments.next_if(|first| version(first).is_some());
@@ -91,51 +97,59 @@ fn hex(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
-/// The query's parameters; of one that comes twice, the last.
+/// Query parameters. If a key is repeated, the last value wins.
 #[derive(Debug, Default)]
 pub struct Query(BTreeMap<String, String>);
 
 impl Query {
+    /// Parses the query of `uri`.
     pub fn of(uri: &Uri) -> Result<Self, Failure> {
         axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri)
             .map(|pairs| Self(pairs.0.into_iter().collect()))
             .map_err(|error| Failure::invalid(format!("invalid query: {error}")))
     }
 
+    /// Returns the value of `key`, or `None` if it is absent or empty.
     pub fn text(&self, key: &str) -> Option<&str> {
         self.0.get(key).map(String::as_str).filter(|value| !value.is_empty())
     }
 
-    /// Docker's idea of true: anything but nothing, 0, no, false and none.
+    /// Parses a boolean as Docker does. Every value is true except "", "0", "no", "false" and
+    /// "none".
     pub fn flag(&self, key: &str) -> bool {
         let value = self.0.get(key).map(|value| value.trim().to_ascii_lowercase()).unwrap_or_default();
         !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
     }
 
-    /// The `version` that a client must say it has read; `current` is what it should be.
+    /// Parses the required `version` parameter: the version of the object that the client last
+    /// read. `current` is the object's actual version, and `kind` names the object type in errors.
     pub fn version(&self, what: &str, current: Hlc) -> Result<Hlc, Failure> {
         let text = self.0.get("version").map_or("", String::as_str);
         let version = text
             .parse()
-            .map_err(|_| Failure::invalid(format!("invalid {what} version '{text}': want its Version.Index")))?;
+            .map_err(|_| Failure::invalid(format!("invalid {what} version '{text}': expected its Version.Index")))?;
         Ok(if rounded_by_javascript(text, version, current.0) { current } else { Hlc(version) })
     }
 
-    /// As [`Self::version`], for our own paths, where none means "whatever it is now".
+    /// Like [`Self::version`], but returns `None` if the parameter is absent. The write is then
+    /// unconditional.
     pub fn optional_version(&self, what: &str, current: Hlc) -> Result<Option<Hlc>, Failure> {
         self.text("version").map(|_| self.version(what, current)).transpose()
     }
 }
 
-/// An index is a hybrid time of 57 bits, and a browser's numbers keep 53: a web client sends back the nearest double.
-/// It is taken for the current index if the text is how JavaScript would write that double, and the same one. All
-/// that this lets through is such a client's write over another one of the very same millisecond.
+/// Returns whether `version` is `current` after rounding by a JavaScript client.
+///
+/// A version is a 57-bit hybrid logical clock value, but JavaScript numbers have 53 bits of
+/// precision, so a browser sends back the nearest double. It is accepted if it rounds to the same
+/// double as `current` and `text` is how JavaScript prints that double. At worst, such a client
+/// overwrites another write from the same millisecond.
 fn rounded_by_javascript(text: &str, version: u64, current: u64) -> bool {
     let (sent, real) = (version as f64, current as f64);
     version != current && sent.to_bits() == real.to_bits() && format!("{sent}") == text
 }
 
-/// The whole body, within [`MAX_API_BODY_BYTES`].
+/// Reads the whole body, up to [`MAX_API_BODY_BYTES`].
 async fn text(body: Body) -> Result<String, Failure> {
     let reading = axum::body::to_bytes(body, MAX_API_BODY_BYTES);
     let bytes = tokio::time::timeout(BODY_TIMEOUT, reading)
@@ -152,7 +166,7 @@ async fn text(body: Body) -> Result<String, Failure> {
         .map_err(|error| Failure::invalid(format!("the request's body isn't UTF-8: {error}")))
 }
 
-/// Parses JSON; the error names line and column.
+/// Parses JSON. The error includes the line and column.
 pub fn json<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     if text.trim().is_empty() {
         return Err(Failure::invalid("invalid JSON: the request has no body"));
@@ -160,9 +174,9 @@ pub fn json<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
     serde_json::from_str(text).map_err(|error| Failure::invalid(format!("invalid JSON: {error}")))
 }
 
-/// Reads a body that nobody wants, as far as bounds allow, so that the client gets to see the answer.
+/// Reads and discards a body, within the usual limits, so that the client can receive the response.
 pub async fn discard(body: Body) {
-    // Whatever is wrong with it, the answer is the same.
+    // A read error does not change the response.
     let _ = text(body).await;
 }
 
@@ -193,7 +207,7 @@ mod tests {
         let rounded = format!("{}", current.0 as f64);
         assert_ne!(rounded, current.0.to_string());
         assert_eq!(version(&rounded).unwrap(), current);
-        // A client with whole numbers is held to the exact one.
+        // A client with 64-bit integers must send the exact version.
         assert_eq!(version(&(current.0 - 1).to_string()).unwrap(), Hlc(current.0 - 1));
         assert_eq!(version(&current.0.to_string()).unwrap(), current);
         assert!(version("").unwrap_err().message.contains("invalid service version"));

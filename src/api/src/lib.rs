@@ -1,8 +1,9 @@
-//! Docker's Engine API for nodes, services and tasks on a unix socket, and a few paths of our own under `/peer`.
+//! The Docker Engine API for nodes, services and tasks, plus extensions under `/peer`.
 //!
-//! Handlers are thin: parse, ask the agent, render. What they ask is one [`backend::Snapshot`] taken in the agent's
-//! loop, or one [`peer_core::face::Request`]; nothing here decides anything about the cluster. Whatever is not
-//! ours goes to the node's own Docker Engine untouched (see [`engine`]), so the socket is a superset of Docker's.
+//! Handlers make no decisions about the cluster. They parse the request, read a
+//! [`backend::Snapshot`] or submit a request to the core, and render the result. All other requests
+//! are forwarded unmodified to the local Docker Engine (see [`passthrough`]), so this API is a
+//! superset of Docker's.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -44,51 +45,58 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The newest Docker API that we speak, and the oldest.
+/// The newest supported Docker API version.
 pub(crate) const API_VERSION: ApiVersion = ApiVersion { major: 1, minor: 50 };
+/// The oldest supported Docker API version.
 pub(crate) const MIN_API_VERSION: ApiVersion = ApiVersion { major: 1, minor: 24 };
-/// Answers that are under way when the agent stops get this long to end.
+/// How long in-flight responses may continue after the agent starts to shut down.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
+/// Configuration of the API server.
 pub struct ApiConfig {
-    /// Where to listen.
+    /// Path of the unix socket to listen on.
     pub socket: PathBuf,
-    /// The node's own Docker socket, to which everything that isn't ours is passed on. `None`: there is no Docker here.
+    /// Path of the local Docker socket for passthrough requests, or `None` if the node has no
+    /// Docker Engine.
     pub engine: Option<PathBuf>,
+    /// The version that the agent reports to clients.
     pub agent_version: String,
 }
 
-/// Makes a certificate and its key, or says why not.
+/// Issues a certificate for a client name and generation. Returns the certificate and its key as
+/// PEM, or an error message.
 pub type ClientCert = Arc<dyn Fn(&str, u64) -> Result<(String, String), String> + Send + Sync>;
 
-/// What the API needs of the node and can't learn from the core.
+/// The parts of the agent, other than the core, that the handlers use.
 #[derive(Clone)]
 pub struct Extra {
-    /// The join token's text, from the cluster's join secret.
+    /// Builds the join token from the cluster's join secret.
     pub token: Arc<dyn Fn(&str) -> String + Send + Sync>,
-    /// Draws a new join secret.
+    /// Generates a random join secret.
     pub new_secret: Arc<dyn Fn() -> String + Send + Sync>,
     /// The cluster's CA certificate, in PEM.
     pub ca: Arc<str>,
-    /// Seals secrets before they become records.
+    /// Encrypts secrets before they are stored.
     pub vault: Arc<Vault>,
-    /// What tasks say, on whatever node.
+    /// Reads task logs from any node.
     pub logs: Arc<dyn LogSource>,
-    /// What happens in the cluster.
+    /// Recent cluster events.
     pub events: Events,
-    /// A certificate and its key for a client of this name and generation, as PEM.
+    /// Issues client certificates.
     pub client_cert: ClientCert,
-    /// The cluster page's link, with its token.
+    /// The dashboard link, including its token. `None` if the dashboard is not served.
     pub page: Option<String>,
-    /// What carries published ports here.
+    /// The data plane that serves published ports on this node.
     pub mesh: Arc<dyn DataPlane>,
-    /// The same in words.
+    /// A human-readable description of the data plane.
     pub carried_by: String,
-    /// The cluster's networks here, for containers made by hand; none where there is no Docker Engine.
+    /// Creates local bridges for standalone containers on cluster networks. `None` without a Docker
+    /// Engine.
     pub bridges: Option<Bridges>,
 }
 
-/// Binds the socket; what it returns answers on it until `stop`, then lets what is under way end.
+/// Binds the socket and returns a future that serves the API. After the stop token is cancelled,
+/// in-flight responses get a short grace period.
 pub async fn bind(
     config: &ApiConfig,
     api: Arc<Api>,
@@ -113,7 +121,7 @@ async fn serve_on(socket: socket::Socket, router: axum::Router, stop: Cancellati
     Ok(result?)
 }
 
-/// What every handler has at hand.
+/// State shared by all handlers.
 pub struct Api {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) engine: Option<Engine>,
@@ -123,6 +131,7 @@ pub struct Api {
 }
 
 impl Api {
+    /// Creates the API state for a running agent.
     pub fn of_agent(config: &ApiConfig, agent: AgentHandle, extra: Extra, stop: CancellationToken) -> Arc<Self> {
         Arc::new(Self::new(config, Arc::new(agent), extra, stop))
     }
@@ -137,19 +146,24 @@ impl Api {
         }
     }
 
-    /// What we tell clients to speak: no more than the engine understands, because the rest of what they say goes there.
+    /// Returns the API version to advertise. It never exceeds the engine's version, because
+    /// passthrough requests use it too.
     pub(crate) fn api_version(&self) -> ApiVersion {
         self.engine.as_ref().and_then(Engine::api_version).map_or(API_VERSION, |engine| engine.min(API_VERSION))
     }
 }
 
+/// A Docker API version, such as 1.47.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ApiVersion {
+    /// The number before the dot.
     pub major: u32,
+    /// The number after the dot.
     pub minor: u32,
 }
 
 impl ApiVersion {
+    /// Parses `MAJOR.MINOR`.
     pub fn parse(text: &str) -> Option<Self> {
         let (major, minor) = text.split_once('.')?;
         Some(Self { major: major.parse().ok()?, minor: minor.parse().ok()? })

@@ -1,13 +1,14 @@
-//! What a client means by a reference: the full id, the full name, or the beginning of one id; in this order.
+//! Resolution of object references. The order is: full id, full name, unique id prefix.
 
 use super::backend::Snapshot;
 use super::reply::Failure;
 use peer_core::view::{NodeView, ServiceView};
 
-/// An ambiguous reference's error has so many ids.
+/// Maximum number of ids listed in the error for an ambiguous reference.
 const NAMED: usize = 5;
 
-/// `what` is the kind of thing, as the error says it.
+/// Resolves `reference` among `items`. Returns 404 if nothing matches and 400 if several items do.
+/// `kind` names the object type in errors.
 pub fn find<'a, T>(
     items: &'a [T],
     what: &str,
@@ -36,11 +37,12 @@ pub fn find<'a, T>(
     }
 }
 
+/// Resolves a service reference.
 pub fn service<'a>(snapshot: &'a Snapshot, text: &str) -> Result<&'a ServiceView, Failure> {
     find(&snapshot.services, "service", text, |s| s.service.id.to_string(), |s| s.service.name == text)
 }
 
-/// A node's name is its host name; `self` is the one that answers.
+/// Resolves a node reference. A node's name is its host name, and `self` is the local node.
 pub fn node<'a>(snapshot: &'a Snapshot, text: &str) -> Result<&'a NodeView, Failure> {
     if text == "self"
         && let Some(node) = snapshot.this_node()
@@ -58,7 +60,8 @@ mod tests {
 
     #[test]
     fn an_id_then_a_name_then_the_beginning_of_one_id() {
-        // The second is named like the first's id, the third like the beginning of both ids.
+        // The second item's name equals the first item's id. The third item's name is a prefix of
+        // two ids.
         let items = [("abc1", "web"), ("abc2", "abc1"), ("xyz3", "abc")];
         let found = |text: &str| {
             find(&items, "service", text, |i| i.0.to_owned(), |i| i.1 == text)

@@ -1,7 +1,9 @@
-//! The API over TCP, for those who hold a client's certificate of this cluster, and for nobody else: both sides are proven
-//! before a byte of a request is read. Behind that it is the same API within the same bounds as on the unix socket.
-//! Whether the certificate was revoked is asked for each request, and every few seconds while a long answer runs or a
-//! connection that was handed to the engine (`exec -it`) is open.
+//! The API over TCP with mutual TLS.
+//!
+//! Only clients with a client certificate of this cluster can connect, and both sides authenticate
+//! before any request is read. The routes and limits are the same as on the unix socket. Revocation
+//! is checked for each request, and every few seconds while a connection is open, including
+//! upgraded connections (`exec -it`).
 
 use super::engine::Upgrades;
 use super::handle::cert;
@@ -30,27 +32,30 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-/// Of clients that have proven themselves; one more is turned away.
+/// Maximum number of authenticated connections. Further connections are rejected.
 const MAX_CONNECTIONS: usize = 256;
-/// Of those that have not.
+/// Maximum number of concurrent TLS handshakes.
 const MAX_HANDSHAKES: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// For a request's head; its body has a bound of its own.
+/// Timeout for the request headers. The body has its own timeout.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const LOOK_FOR_REVOCATION: Duration = Duration::from_secs(5);
-/// Long before the certificate that is shown ends, another is made.
+/// Age at which the server certificate is renewed. This is well before it expires.
 const RENEW: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// Makes the configuration anew, with a fresh certificate.
+/// Builds a TLS configuration with a new server certificate.
 pub type MakeTls = Box<dyn Fn() -> anyhow::Result<Arc<ServerConfig>> + Send>;
 
+/// Binds the TCP listener.
 pub async fn bind(addr: SocketAddr) -> anyhow::Result<TcpListener> {
     let listener = TcpListener::bind(addr).await.with_context(|| format!("--api tcp://{addr}: can't listen there"))?;
-    // Its connections take over that they are kept alive: a client that has gone without a word gives its place back.
+    // Accepted connections inherit TCP keepalive, so a client that disappears frees its connection
+    // slot.
     peer_mesh::tune(&listener);
     Ok(listener)
 }
 
+/// Accepts and serves connections until `stop` is cancelled.
 pub async fn serve(api: Arc<Api>, listener: TcpListener, make_tls: MakeTls, stop: CancellationToken) {
     let callers = Arc::new(Callers {
         unproven: Places::new(MAX_HANDSHAKES),
@@ -60,13 +65,13 @@ pub async fn serve(api: Arc<Api>, listener: TcpListener, make_tls: MakeTls, stop
     let mut made: Option<(Instant, TlsAcceptor)> = None;
     while let Some((stream, from)) = accept_loop::next(&listener, "the API over TCP", &stop).await {
         let Some(place) = callers.unproven.take(from.ip()) else {
-            callers.complain(Some(from), "too many others are proving themselves");
+            callers.complain(Some(from), "too many handshakes in progress");
             continue;
         };
         if made.as_ref().is_none_or(|(at, _)| at.elapsed() > RENEW) {
             match make_tls() {
                 Ok(tls) => made = Some((Instant::now(), TlsAcceptor::from(tls))),
-                Err(error) => tracing::error!("the API over TCP has no certificate to show: {error:#}"),
+                Err(error) => tracing::error!("cannot create a server certificate for the TCP API: {error:#}"),
             }
         }
         let Some((_, acceptor)) = made.clone() else { continue };
@@ -89,7 +94,7 @@ struct Callers {
 impl Callers {
     fn complain(&self, from: Option<SocketAddr>, why: &str) {
         if self.complaints.lock().unwrap_or_else(PoisonError::into_inner).may_complain(Instant::now()) {
-            tracing::info!(?from, "turned away from the API: {why}");
+            tracing::info!(?from, "rejected an API connection: {why}");
         }
     }
 }
@@ -97,28 +102,30 @@ impl Callers {
 async fn connection(api: Arc<Api>, stream: TcpStream, acceptor: TlsAcceptor, place: Place, callers: &Callers) {
     let peer = stream.peer_addr().ok();
     let shaken = tokio::select! {
-        () = place.lost() => return callers.complain(peer, "slower to prove itself than others that came"),
+        () = place.lost() => return callers.complain(peer, "handshake evicted by newer connections"),
         shaken = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)) => shaken,
     };
     let tls = match shaken {
         Ok(Ok(tls)) => tls,
         Ok(Err(error)) => return callers.complain(peer, &error.to_string()),
-        Err(_) => return callers.complain(peer, "too slow to prove itself"),
+        Err(_) => return callers.complain(peer, "handshake timed out"),
     };
-    // A member's certificate is signed by the same CA, but it is no client's.
+    // The same CA signs node certificates, but they do not grant API access.
     let chain = tls.get_ref().1.peer_certificates();
     let Some(client) = chain.and_then(|chain| ClientName::of(chain.first()?).ok()) else {
-        return callers.complain(peer, "a certificate that is no client's");
+        return callers.complain(peer, "not a client certificate");
     };
     drop(place);
     let Ok(_one_of_them) = callers.proven.try_acquire() else {
-        return callers.complain(peer, &format!("{MAX_CONNECTIONS} connections of clients are open (MAX_CONNECTIONS)"));
+        return callers
+            .complain(peer, &format!("{MAX_CONNECTIONS} client connections are already open (MAX_CONNECTIONS)"));
     };
-    tracing::debug!(?peer, client = client.name, "a client of the API connects");
+    tracing::debug!(?peer, client = client.name, "API client connected");
     serve_client(api, tls, client, LOOK_FOR_REVOCATION).await;
 }
 
-/// To the end of the connection and of all that it was upgraded to, or until the client's certificate is revoked.
+/// Serves one client until the connection and its upgraded streams have ended, or its certificate
+/// is revoked.
 pub(super) async fn serve_client<S>(api: Arc<Api>, stream: S, client: ClientName, look_every: Duration)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -142,16 +149,16 @@ where
     builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
     let serving = async {
         if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await {
-            tracing::debug!(client = client.name, %error, "a connection to the API broke");
+            tracing::debug!(client = client.name, %error, "API connection failed");
         }
-        // What was upgraded goes on by itself, and holds an end of this until it is over.
+        // Upgraded streams run in their own tasks. Each holds a clone of the tracker until it ends.
         all_over.recv().await;
     };
     tokio::select! {
         () = serving => {}
         () = revoked(&api, &client, look_every) => {
             cut.cancel();
-            tracing::warn!(client = client.name, "its certificate was revoked: cut off");
+            tracing::warn!(client = client.name, "closed an API connection: the client certificate was revoked");
         }
     }
 }

@@ -1,30 +1,34 @@
-//! Each request's name in the logs: its own, if the client gave it one that can stand in a log, or a fresh one. The span has
-//! it from the first line on, and the name of the change that the request comes to as soon as there is one: under that the
-//! other nodes' logs and events speak of it. The answer's header says it too.
+//! Request ids for correlating logs.
+//!
+//! A request keeps the client's id if it is safe to log, and gets a random id otherwise. The id
+//! appears in the tracing span and in a response header. For a write, the span also records the
+//! change id, which other nodes use in their logs and events.
 
 use axum::http::{HeaderMap, HeaderValue, Method};
 use peer_identity::random;
 use tracing::Span;
 
+/// The request and response header that carries the id.
 pub const HEADER: &str = "x-request-id";
 const MAX_CHARS: usize = 64;
 
-/// Of the request that came with these headers.
+/// Returns the client's request id if it is valid, or a random id.
 pub fn of(headers: &HeaderMap) -> String {
     let given = headers.get(HEADER).and_then(|value| value.to_str().ok());
     let fits = |id: &&str| {
         !id.is_empty() && id.len() <= MAX_CHARS && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b))
     };
-    // Without randomness they are all the same; the log goes on.
+    // If the random source fails, all ids are the same, but the request still succeeds.
     let fresh = || format!("{:016x}", random::number().unwrap_or_default());
     given.filter(fits).map_or_else(fresh, str::to_owned)
 }
 
-/// Whatever is logged of the request on this node, from its first line to its last, stands in it.
+/// Creates the span that covers all of this node's log lines for a request.
 pub fn span(id: &str, method: &Method, path: &str) -> Span {
     tracing::info_span!("api", request = id, %method, path, change = tracing::field::Empty)
 }
 
+/// Adds the request id to the response headers.
 pub fn tell(id: &str, headers: &mut HeaderMap) {
     if let Ok(id) = HeaderValue::from_str(id) {
         headers.insert(HEADER, id);
@@ -44,7 +48,7 @@ mod tests {
         for bad in ["", "two words", "x\"y", &"long".repeat(20)] {
             let fresh = of(bad);
             assert!(fresh.len() == 16 && fresh.bytes().all(|b| b.is_ascii_hexdigit()), "{bad}: {fresh}");
-            assert_ne!(fresh, of(bad), "another one each time");
+            assert_ne!(fresh, of(bad), "each generated id is different");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The unix socket: only root and the group `peer` may speak to it, because whoever does owns the cluster.
+//! The API's unix socket. Only root and the group `peer` can connect, because API access gives full
+//! control of the cluster.
 
 use anyhow::{Context, bail};
 use std::fs::{DirBuilder, Metadata, Permissions};
@@ -10,19 +11,23 @@ use tokio::net::{UnixListener, UnixStream};
 const MODE: u32 = 0o660;
 const GROUP: &str = "peer";
 
+/// A bound unix socket.
 pub struct Socket {
+    /// Accepts connections.
     pub listener: UnixListener,
+    /// The socket file, which should be removed on shutdown.
     pub file: SocketFile,
 }
 
-/// The file that the listener is bound to, known by its inode and when that last changed (inodes are used again).
+/// The socket file, identified by device, inode and ctime. The ctime is needed because inode
+/// numbers are reused.
 pub struct SocketFile {
     path: PathBuf,
     identity: Option<[u64; 4]>,
 }
 
 impl SocketFile {
-    /// Takes it away, unless another agent has put its own there by now.
+    /// Removes the file, unless another agent has replaced it.
     pub fn remove(self) {
         if self.identity.is_some() && identity(&self.path) == self.identity {
             let _ = std::fs::remove_file(&self.path);
@@ -35,6 +40,8 @@ fn identity(path: &Path) -> Option<[u64; 4]> {
     Some([meta.dev(), meta.ino(), meta.ctime().cast_unsigned(), meta.ctime_nsec().cast_unsigned()])
 }
 
+/// Creates the socket and its directory. Fails if another agent listens on `path`, or `path` is not
+/// a socket.
 pub async fn bind(path: &Path) -> anyhow::Result<Socket> {
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         DirBuilder::new()
@@ -45,7 +52,7 @@ pub async fn bind(path: &Path) -> anyhow::Result<Socket> {
     }
     clear_stale(path).await?;
     let listener = UnixListener::bind(path).with_context(|| format!("listening on {}", path.display()))?;
-    // The group first: until the mode allows it, nobody but us gets in.
+    // Set the group before the mode, so that the wrong group never gets access.
     give_to_group(path);
     std::fs::set_permissions(path, Permissions::from_mode(MODE))
         .with_context(|| format!("setting the mode of {}", path.display()))?;
@@ -53,25 +60,22 @@ pub async fn bind(path: &Path) -> anyhow::Result<Socket> {
     Ok(Socket { listener, file })
 }
 
-/// Removes the socket of an agent that was killed; refuses to touch anything else.
+/// Removes a socket left behind by a killed agent. Fails if anything else exists at `path`.
 async fn clear_stale(path: &Path) -> anyhow::Result<()> {
     let meta: Metadata = match std::fs::symlink_metadata(path) {
         Ok(meta) => meta,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(error).with_context(|| format!("looking at {}", path.display())),
+        Err(error) => return Err(error).with_context(|| format!("reading the metadata of {}", path.display())),
     };
     if !meta.file_type().is_socket() {
-        bail!(
-            "{} exists and is not a socket: move it away or choose another place for the API's socket",
-            path.display()
-        );
+        bail!("{} exists and is not a socket: move it or choose another path for the API socket", path.display());
     }
     match UnixStream::connect(path).await {
-        Ok(_) => bail!("--socket {}: another agent answers there: choose another place for this one", path.display()),
+        Ok(_) => bail!("--socket {}: another agent is listening there: choose another path", path.display()),
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
             std::fs::remove_file(path).with_context(|| format!("removing the stale socket {}", path.display()))
         }
-        Err(error) => Err(error).with_context(|| format!("asking who listens on {}", path.display())),
+        Err(error) => Err(error).with_context(|| format!("checking whether {} is in use", path.display())),
     }
 }
 
@@ -80,11 +84,11 @@ fn give_to_group(path: &Path) {
         return;
     };
     if let Err(error) = std::os::unix::fs::chown(path, None, Some(gid)) {
-        tracing::warn!(socket = %path.display(), %error, "can't give the API's socket to the group {GROUP}");
+        tracing::warn!(socket = %path.display(), %error, "cannot set the group of the API socket to {GROUP}");
     }
 }
 
-/// From the text of group(5).
+/// Looks up a group id in the contents of group(5).
 fn group_id(text: &str, name: &str) -> Option<u32> {
     text.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -112,7 +116,7 @@ mod tests {
         let path = dir.path().join("run/peer.sock");
         let first = bind(&path).await.unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, MODE);
-        assert!(bind(&path).await.err().unwrap().to_string().contains("another agent answers"));
+        assert!(bind(&path).await.err().unwrap().to_string().contains("another agent is listening"));
         drop(first.listener);
         let second = bind(&path).await.unwrap();
         first.file.remove();

@@ -1,5 +1,7 @@
-//! What a node on standby answers: as a Docker Engine that isn't part of a swarm. `swarm init` and `swarm join` are
-//! handed to the agent's life ([`Ask`]), everything that isn't a swarm's goes to the node's own engine.
+//! The API of a node on standby, which behaves like a Docker Engine outside a swarm.
+//!
+//! `swarm init` and `swarm join` are sent to the agent as a [`StandbyRequest`]. Requests that are
+//! unrelated to swarms are forwarded to the local engine.
 
 use super::front::Front;
 use super::handle::system;
@@ -20,36 +22,43 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
-/// Docker's words: scripts look for them.
+/// Docker's exact text. Scripts match on it.
 const NO_SWARM: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect \
                         this node to swarm and try again.";
 const NOT_PART: &str = "This node is not part of a swarm";
 const SWARM_PORT: u16 = 2377;
 const MAX_REMOTES: usize = 16;
 
-/// A wish that changes what this node is.
+/// A request from the standby API to the agent.
 pub struct Ask {
+    /// The operation to perform.
     pub what: What,
-    /// Why not, in words for the client.
+    /// Receives the node id on success, or an error message for the client.
     pub reply: oneshot::Sender<Result<NodeId, String>>,
 }
 
+/// An operation that a node on standby accepts.
 pub enum What {
+    /// Create or join a cluster.
     Begin(Begin),
-    /// The agent is to end.
+    /// Stop the agent.
     Stop,
 }
 
-/// What an init or a join says; what it leaves out is as the agent was started.
+/// Parameters of `swarm init` or `swarm join`. Unset fields default to the agent's startup options.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Begin {
-    /// Of a join: the addresses to try, and the token.
+    /// The addresses to try and the join token. `None` creates a new cluster.
     pub join: Option<(Vec<String>, String)>,
+    /// The address to listen on for other nodes.
     pub listen: Option<SocketAddr>,
+    /// The address, and optionally the port, at which other nodes reach this node.
     pub advertise: Option<(IpAddr, Option<u16>)>,
+    /// The node's initial availability.
     pub availability: Option<Availability>,
 }
 
+/// Handles one request on a node on standby.
 pub async fn entry(front: &Front, request: Request) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let segments = incoming::segments(request.uri());
@@ -63,7 +72,7 @@ pub async fn entry(front: &Front, request: Request) -> Response {
             } else {
                 incoming::discard(request.into_body()).await;
                 match &segments[..] {
-                    // Of a cluster there is nothing to tell, and there is no engine that could.
+                    // There is no cluster and no engine, so there are no events.
                     ["events"] => Ok(silent_stream(front.stop.clone())),
                     _ => dispatch::without_engine(&method, &segments),
                 }
@@ -77,7 +86,7 @@ pub async fn entry(front: &Front, request: Request) -> Response {
     answer
 }
 
-/// An answer without end and without content.
+/// Returns a response that stays open and empty until `stop` is cancelled.
 fn silent_stream(stop: CancellationToken) -> Response {
     let silence = futures_util::stream::pending::<Result<axum::body::Bytes, std::convert::Infallible>>();
     Response::new(Body::from_stream(silence.take_until(stop.cancelled_owned())))
@@ -111,8 +120,8 @@ async fn answer(front: &Front, segments: &[&str], request: Request) -> Answer {
             reply::ok(&json!({}))
         }
         (_, ["peer", ..]) => Err(Failure::unavailable(format!(
-            "{ON_STANDBY}: it is in no cluster; make one with `docker swarm init`, or join one with `docker swarm join \
-             --token TOKEN HOST` (the token: `peer token` on one of its nodes)"
+            "{ON_STANDBY}: it is in no cluster; create one with `docker swarm init`, or join one with `docker swarm \
+                 join --token TOKEN HOST` (run `peer token` on a member to get the token)"
         ))),
         _ => Err(Failure::unavailable(NO_SWARM)),
     }
@@ -147,7 +156,7 @@ async fn ask(front: &Front, what: What) -> Result<Result<NodeId, String>, Failur
     if front.asks.try_send(Ask { what, reply }).is_err() {
         return Err(Failure::unavailable("this node is about to become part of a swarm: try again in a moment"));
     }
-    // Dropped unanswered: somebody else's init or join was first, or the agent ends.
+    // The sender is dropped if another init or join succeeded first, or the agent is stopping.
     answer.await.map_err(|_| {
         Failure::unavailable(
             "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.",
@@ -177,8 +186,7 @@ fn init(call: &Call) -> Result<Begin, Failure> {
     if said.force_new_cluster {
         return refuse(
             "ForceNewCluster",
-            "there is nothing to force on a node without a cluster; a member that lost the majority of its voters for \
-             good recovers with `peer cluster recover`",
+            "this node is not in a cluster; if a cluster has permanently lost a majority of its voters, run `peer cluster recover` on one of its members",
         );
     }
     if said.auto_lock_managers
@@ -186,21 +194,21 @@ fn init(call: &Call) -> Result<Begin, Failure> {
     {
         return refuse("AutoLockManagers", "a peer cluster has no lock");
     }
-    // 24 is what the docker CLI sends when nothing was said.
+    // The docker CLI sends 24 by default.
     if said.default_addr_pool.is_some_and(|pool| !pool.is_empty()) || ![0, 24].contains(&said.subnet_size) {
         return refuse("DefaultAddrPool", "networks get their addresses from each node's own engine");
     }
     check_data_path(said.data_path_addr.as_deref(), said.data_path_port)?;
     if said.spec.as_ref().and_then(|spec| spec.pointer(TASK_HISTORY)).is_some_and(|limit| !limit.is_null()) {
-        return refuse("--task-history-limit", "set it once the swarm is there, with `docker swarm update`");
+        return refuse("--task-history-limit", "set it with `docker swarm update` after the cluster is created");
     }
     if let Some(named) = said.spec.as_ref().and_then(setting) {
-        return refuse(named, "no counterpart in a peer cluster; certificates renew by themselves");
+        return refuse(named, "not supported in a peer cluster; certificates renew automatically");
     }
     begun(said.listen_addr.as_deref(), said.advertise_addr.as_deref(), said.availability.as_deref())
 }
 
-/// Where Docker's SwarmSpec has what these flags set, which have no counterpart here.
+/// Unsupported `SwarmSpec` settings, as pairs of JSON pointer and docker CLI flag.
 pub(super) const SETTINGS: [(&str, &str); 5] = [
     ("/Raft/SnapshotInterval", "--snapshot-interval"),
     ("/Raft/KeepOldSnapshots", "--max-snapshots"),
@@ -210,7 +218,7 @@ pub(super) const SETTINGS: [(&str, &str); 5] = [
 ];
 pub(super) const TASK_HISTORY: &str = "/Orchestration/TaskHistoryRetentionLimit";
 
-/// The first of them that says something.
+/// Returns the flag of the first unsupported setting that has a value in `spec`.
 fn setting(spec: &Value) -> Option<&'static str> {
     let says = |pointer: &str| match spec.pointer(pointer) {
         None | Some(Value::Null) => false,
@@ -239,16 +247,16 @@ fn join(call: &Call) -> Result<Begin, Failure> {
     let remotes = said.remote_addrs.unwrap_or_default();
     let token = said.join_token.unwrap_or_default();
     if remotes.is_empty() || remotes.iter().any(|addr| addr.trim().is_empty()) {
-        return Err(Failure::invalid("RemoteAddrs: want the address of a node of the cluster, as HOST or HOST:PORT"));
+        return Err(Failure::invalid("RemoteAddrs: expected the address of a cluster node, as HOST or HOST:PORT"));
     }
     if remotes.len() > MAX_REMOTES {
         return Err(Failure::invalid(format!("RemoteAddrs: {} addresses, at most {MAX_REMOTES}", remotes.len())));
     }
-    // The token itself stays out of answers and logs.
+    // Never include the token in responses or logs.
     if token.starts_with("SWMTKN-") {
         return Err(Failure::invalid(
-            "invalid join token: this is a token of Docker Swarm; a peer cluster's is shown by `docker swarm join-token \
-             worker` or `peer token` on one of its nodes",
+            "invalid join token: this is a token of Docker Swarm; run `docker swarm join-token worker` or `peer token` \
+                 on a node of the peer cluster to get its token",
         ));
     }
     if token.trim().is_empty() {
@@ -264,12 +272,12 @@ fn check_data_path(addr: Option<&str>, port: u32) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::unsupported(
-        "DataPathAddr: there is no data path of its own: what goes between nodes goes to their --advertise-addr",
+        "DataPathAddr: a separate data path is not supported: all traffic between nodes uses --advertise-addr",
     ))
 }
 
 fn begun(listen: Option<&str>, advertise: Option<&str>, availability: Option<&str>) -> Result<Begin, Failure> {
-    // The docker CLI sends Swarm's own default always, said or not.
+    // The docker CLI always sends Swarm's default address, so treat that value as unset.
     let swarms = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), SWARM_PORT);
     let mut listen = match listen.filter(|text| !text.is_empty()) {
         Some(text) => Some(listen_addr(text)?).filter(|addr| *addr != swarms),
@@ -277,7 +285,7 @@ fn begun(listen: Option<&str>, advertise: Option<&str>, availability: Option<&st
     };
     let advertise = advertise.filter(|text| !text.is_empty()).map(advertise_addr).transpose()?;
     if let (None, Some((_, Some(port)))) = (listen, advertise) {
-        // As with Swarm the advertised port is the one to listen on, unless both are said.
+        // As in Swarm, listen on the advertised port unless a listen address is given.
         listen = Some(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port));
     }
     let availability = match availability.filter(|text| !text.is_empty()) {
@@ -327,7 +335,7 @@ mod tests {
         assert_eq!((begin.listen, begin.advertise), (None, Some(("10.0.0.5".parse().unwrap(), None))));
         assert_eq!(begin.availability, Some(Availability::Drain));
         let begin = begun(Some("0.0.0.0:2377"), Some("10.0.0.5:2377"), None).unwrap();
-        assert_eq!(begin.listen, Some("0.0.0.0:2377".parse().unwrap()), "who joins is sent to that port");
+        assert_eq!(begin.listen, Some("0.0.0.0:2377".parse().unwrap()), "joining nodes connect to the advertised port");
         assert_eq!(begun(Some("10.0.0.5"), None, None).unwrap().listen, Some("10.0.0.5:2377".parse().unwrap()));
         assert_eq!(begun(Some(":7400"), None, None).unwrap().listen, Some("0.0.0.0:7400".parse().unwrap()));
     }

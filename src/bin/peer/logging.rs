@@ -1,4 +1,4 @@
-//! What the agent says on stderr: how much of it, by module, and in which form.
+//! Logging setup of the agent: level filters and output format.
 
 use clap::{Args, ValueEnum};
 use peer_cli::wants_colours;
@@ -7,29 +7,34 @@ use tracing_subscriber::EnvFilter;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
+/// Output format of the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people
+    /// Human-readable text
     #[default]
     Text,
-    /// One JSON object a line
+    /// One JSON object per line
     Json,
 }
 
+/// Logging flags.
 #[derive(Debug, Default, Args)]
 pub struct LogArgs {
-    /// How the log is written
+    /// Log format
     #[arg(long, value_name = "text|json", value_enum, default_value_t = LogFormat::Text, hide_possible_values = true)]
     log_format: LogFormat,
-    /// How much of it, by module: info,peer_core=debug [default: info; env: PEER_LOG]
+    /// Log level, optionally per module, such as info,peer_core=debug [default: info; env:
+    /// PEER_LOG]
     #[arg(long, value_name = "LEVEL", value_parser = filter)]
     log_level: Option<String>,
 }
 
-/// A level, or a list of MODULE=LEVEL with a level for the rest. (A bare module would mean all of it and nothing else:
-/// most likely a misspelt level.)
+/// Validates a comma-separated list of `LEVEL` and `MODULE=LEVEL` directives.
+///
+/// A module name without a level is rejected. `EnvFilter` would log only that module, but it is
+/// more likely a misspelled level.
 fn filter(text: &str) -> Result<String, String> {
-    let want = "want off, error, warn, info, debug or trace, or MODULE=LEVEL for a module, with commas between";
+    let want = "expected off, error, warn, info, debug or trace, or a comma-separated list of MODULE=LEVEL";
     for directive in text.split(',') {
         let level = directive.rsplit_once('=').map_or(directive, |(_, level)| level);
         if !LEVELS.contains(&level.trim().to_ascii_lowercase().as_str()) {
@@ -39,14 +44,17 @@ fn filter(text: &str) -> Result<String, String> {
     EnvFilter::try_new(text).map(|_| text.to_owned()).map_err(|error| format!("{error}: {want}"))
 }
 
-/// PEER_LOG says how much where the flag doesn't, in the syntax of RUST_LOG. Under systemd the journal has the time already.
+/// Installs the global logger, which writes to stderr.
+///
+/// The filter is the first of `--log-level`, `PEER_LOG`, `RUST_LOG` and `default` that is set. Text
+/// logs omit timestamps under systemd, because the journal adds its own.
 pub fn log_to_stderr(args: &LogArgs, default: &str) {
     let said = args.log_level.clone();
     let said = said.or_else(|| std::env::var("PEER_LOG").or_else(|_| std::env::var("RUST_LOG")).ok());
     let filter = EnvFilter::try_new(said.as_deref().unwrap_or(default)).unwrap_or_else(|_| EnvFilter::new(default));
-    // What can't be written goes unsaid: complaining of it, on stderr too, would end the agent.
+    // Ignore write errors. Reporting them on the same broken stderr would crash the agent.
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
-    // A second subscriber is refused: the first one then has the log.
+    // This fails only if a subscriber is already installed, which then stays in use.
     let _ = match args.log_format {
         LogFormat::Json => log.json().flatten_event(true).with_current_span(false).with_span_list(true).try_init(),
         LogFormat::Text => {
@@ -67,7 +75,7 @@ mod tests {
             assert_eq!(filter(text).as_deref(), Ok(text));
         }
         for text in ["verbose", "info,peer_core", "peer=loud", ""] {
-            assert!(filter(text).unwrap_err().contains("want off, error"), "{text}");
+            assert!(filter(text).unwrap_err().contains("expected off, error"), "{text}");
         }
     }
 }

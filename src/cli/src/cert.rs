@@ -1,4 +1,4 @@
-//! `peer cert`: who may use the API from another machine, over TCP.
+//! `peer cert`: client certificates for remote access to the API over TCP.
 
 use super::client::{ApiError, Client, escaped, with_query};
 use super::console::Console;
@@ -13,52 +13,57 @@ use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Manage who may use the API over TCP (peer start --api)
+/// Manage client certificates for the TCP API (peer start --api)
 #[derive(Debug, Subcommand)]
 pub enum CertCommand {
-    /// Write the certificate and key of a client: ca.pem, cert.pem and key.pem, as docker --tlsverify wants them
+    /// Issue a client certificate (ca.pem, cert.pem and key.pem, as used by docker --tlsverify)
     ///
-    /// Whoever has them owns the cluster. They hold for a year, or until they are revoked.
+    /// The files give full control of the cluster. The certificate is valid for one year, or until
+    /// it is revoked.
     #[command(
         after_help = "Examples:\n  peer cert issue --client ann --out ann-certs\n  docker --tlsverify --tlscacert ann-certs/ca.pem --tlscert ann-certs/cert.pem --tlskey ann-certs/key.pem -H tcp://10.0.0.1:2376 node ls\n  docker context create shop --docker host=tcp://10.0.0.1:2376,ca=ann-certs/ca.pem,cert=ann-certs/cert.pem,key=ann-certs/key.pem"
     )]
     Issue(Issue),
-    /// List the clients that certificates were issued to
+    /// List clients that have been issued a certificate
     #[command(
         visible_alias = "list",
         after_help = "Examples:\n  peer cert ls\n  peer cert ls --format '{{.Name}} {{.Status}}'"
     )]
     Ls(Ls),
-    /// End all certificates that a client has now, on all nodes
+    /// Revoke all current certificates of a client on all nodes
     #[command(after_help = "Examples:\n  peer cert revoke ann\n  peer cert revoke ann && peer cert issue --client ann")]
     Revoke(Revoke),
 }
 
+/// Arguments of `peer cert issue`.
 #[derive(Debug, Args)]
 pub struct Issue {
-    /// The client's name, by which it is revoked
+    /// Client name, also used to revoke the certificate
     #[arg(long, value_name = "NAME")]
     client: String,
-    /// Where to write the three files (default: here)
+    /// Output directory (default: the current directory)
     #[arg(long, value_name = "DIR", default_value = ".", hide_default_value = true)]
     out: PathBuf,
 }
 
+/// Arguments of `peer cert revoke`.
 #[derive(Debug, Args)]
 pub struct Revoke {
     #[arg(value_name = "NAME")]
     name: String,
-    /// Also if no certificate is known to have been issued to it (by an agent of before `peer cert ls`, for example)
+    /// Revoke even if the cluster has no record of a certificate for this client
     #[arg(short, long)]
     force: bool,
 }
 
+/// Arguments of `peer cert ls`.
 #[derive(Debug, Args)]
 pub struct Ls {
     #[command(flatten)]
     list: ListArgs,
 }
 
+/// Runs a `peer cert` subcommand.
 pub async fn run(command: &CertCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         CertCommand::Issue(args) => issue(args, client, console).await,
@@ -69,7 +74,7 @@ pub async fn run(command: &CertCommand, client: &Client, console: &mut Console) 
             let answer = client.post(&path, None).await.map_err(|error| match error {
                 error if error.is_not_found() => {
                     CliError::new(format!("no such client: {}: no certificate was issued to it", args.name))
-                        .hint("see who has one with: peer cert ls; one that isn't known there is revoked with --force")
+                        .hint("list clients with: peer cert ls; to revoke a client that is not listed, add --force")
                 }
                 error => by_name("NAME", error),
             })?;
@@ -93,7 +98,7 @@ async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(
     list::show(args, &["NAME", "STATUS", "CREATED", "CHANGED"], rows, console)
 }
 
-/// The agent speaks of a field of the request.
+/// Converts an API error, replacing the request field `Name` with the flag that set it.
 fn by_name(flag: &str, error: ApiError) -> CliError {
     match &error {
         ApiError::Refused { status: 400, message } => match message.strip_prefix("Name: ") {
@@ -110,7 +115,7 @@ async fn issue(args: &Issue, client: &Client, console: &mut Console) -> Result<(
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| failed(dir, error))?;
     let files = [("ca.pem", "/CA"), ("cert.pem", "/Cert"), ("key.pem", "/Key")];
     if let Some((name, _)) = files.iter().find(|(name, _)| dir.join(name).exists()) {
-        return Err(CliError::new(format!("{} is there already", dir.join(name).display()))
+        return Err(CliError::new(format!("{} already exists", dir.join(name).display()))
             .hint("choose another directory: --out DIR"));
     }
     let answer = client.post("/peer/certs", Some(&json!({ "Name": args.client }))).await;

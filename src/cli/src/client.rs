@@ -1,5 +1,7 @@
-//! Asks the agent over its unix socket, or from afar ([`super::remote`]): one connection a request, JSON both ways, everything within bounds of size
-//! and time. Knows HTTP and the agent's way of saying no; what is asked is the commands' affair.
+//! HTTP client for the agent's API, over a unix socket or over TLS ([`super::remote`]).
+//!
+//! Each request uses a new connection and exchanges JSON. Responses have a size limit and a
+//! timeout, except for the body of a streaming response.
 
 use super::error::CliError;
 use super::remote::{Remote, TlsFiles};
@@ -18,16 +20,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 
-/// Ten thousand tasks with a large spec each stay below it.
+/// Maximum size of a response body. Large enough for 10,000 tasks with a large spec each.
 const MAX_ANSWER_BYTES: usize = 256 * 1024 * 1024;
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Where the agent of the system listens.
+/// Socket of the agent when it runs as root.
 pub const SYSTEM_SOCKET: &str = "/run/peer/peer.sock";
 
+/// Client for the API of one agent.
 #[derive(Debug, Clone)]
 pub struct Client {
     way: Way,
-    /// Who named the socket, if it isn't the usual one.
+    /// The flag or environment variable that selected the agent. `None` for the default socket.
     named_by: Option<&'static str>,
 }
 
@@ -37,46 +40,55 @@ enum Way {
     Remote(Remote),
 }
 
-/// Whichever way it goes.
+/// A connection over either transport.
 trait Pipe: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Pipe for T {}
 
-/// The agent that was asked for.
+/// The agent address that the user specified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Said {
+    /// A socket path, `unix:///PATH` or `tcp://HOST[:PORT]`.
     pub host: String,
-    /// The flag or variable.
+    /// The flag or environment variable that supplied `host`, for error messages.
     pub by: &'static str,
+    /// TLS files. Valid only with a `tcp://` host.
     pub tls: TlsFiles,
 }
 
+/// A failed API request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ApiError {
-    /// The agent answered no, and why.
+    /// The agent responded with an error status.
     Refused {
+        /// HTTP status code.
         status: u16,
+        /// Error message from the response body.
         message: String,
     },
-    /// Nobody answered. `sent`: the request may have been taken all the same.
+    /// No response was received.
     Unreachable {
+        /// The error to show to the user.
         error: CliError,
+        /// True if the request may have reached the agent and taken effect.
         sent: bool,
     },
+    /// The response could not be read or parsed, or the request could not be built.
     Garbled(String),
 }
 
 impl ApiError {
+    /// Returns true for HTTP 404.
     pub fn is_not_found(&self) -> bool {
         matches!(self, ApiError::Refused { status: 404, .. })
     }
 
-    /// Somebody else wrote between our read and our write.
+    /// Returns true if another client changed the object between this client's read and write.
     pub fn is_out_of_sequence(&self) -> bool {
         matches!(self, ApiError::Refused { message, .. } if message.contains("out of sequence"))
     }
 }
 
-/// What people are to read of a refusal: docker's clients get Swarm's wrapping, in which the reason stands last.
+/// Removes the Swarm-style prefixes that the agent adds to error messages for Docker clients.
 fn plain(message: &str) -> &str {
     let wrapped = message.strip_prefix("rpc error: code = ").and_then(|rest| rest.split_once(" desc = "));
     let told = wrapped.map_or(message, |(_, told)| told);
@@ -87,8 +99,8 @@ impl From<ApiError> for CliError {
     fn from(error: ApiError) -> Self {
         match error {
             ApiError::Refused { message, .. } if message.contains("out of sequence") => {
-                CliError::new("somebody else changed it at the same moment")
-                    .hint("look at what is there now, and try again")
+                CliError::new("update conflict: another client changed the object at the same time")
+                    .hint("check its current state and try again")
             }
             ApiError::Refused { status: 404, message } => match missing(&message) {
                 Some((noun, name)) => no_such(noun, name),
@@ -102,13 +114,13 @@ impl From<ApiError> for CliError {
             }
             ApiError::Refused { message, .. } => CliError::new(plain(&message)),
             ApiError::Unreachable { error, .. } => error,
-            ApiError::Garbled(why) => CliError::new(format!("the agent's answer makes no sense: {why}"))
-                .hint("are the agent and this command of the same version?"),
+            ApiError::Garbled(why) => CliError::new(format!("invalid response from the agent: {why}"))
+                .hint("check that the agent and this command have the same version"),
         }
     }
 }
 
-/// Of "secret token already exists".
+/// Returns the hint for a message such as "secret token already exists".
 fn change_it(message: &str) -> String {
     let mut words = message.split(' ');
     match (words.next(), words.next()) {
@@ -116,47 +128,51 @@ fn change_it(message: &str) -> String {
             format!("change it with: peer service update {name}, or choose another --name")
         }
         (Some(noun @ ("secret" | "config")), Some(name)) => {
-            format!("to give it new content: peer {noun} update {name} FILE")
+            format!("to change its content: peer {noun} update {name} FILE")
         }
         _ => "choose another name".to_owned(),
     }
 }
 
-/// The one wording for a name that nothing has; docker's clients are told another one.
+/// Returns the CLI's standard not-found error. The API uses Swarm's wording instead.
 pub fn no_such(noun: &str, name: &str) -> CliError {
     let error = CliError::new(format!("no such {noun}: {name}"));
     match noun {
-        "service" | "node" | "secret" | "config" | "stack" => {
-            error.hint(format!("see what there is with: peer {noun} ls"))
-        }
-        "network" => error.hint("see what there is with: docker network ls"),
+        "service" | "node" | "secret" | "config" | "stack" => error.hint(format!("list them with: peer {noun} ls")),
+        "network" => error.hint("list them with: docker network ls"),
         _ => error,
     }
 }
 
-/// What was looked for, of the agent's "service web not found".
+/// Extracts the object type and name from a message such as "service web not found".
 fn missing(message: &str) -> Option<(&str, &str)> {
     let (noun, name) = message.strip_suffix(" not found")?.split_once(' ')?;
     let known = ["service", "node", "task", "secret", "config", "network"].contains(&noun);
     (known && !name.contains(' ')).then_some((noun, name))
 }
 
+/// Result of an API request.
 pub type Answer<T = Value> = Result<T, ApiError>;
 
 impl Client {
+    /// Creates a client for the agent on the given unix socket.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self { way: Way::Socket(socket.into()), named_by: None }
     }
 
-    /// From `--host` or PEER_HOST, or where the agent of this user, or of the system, listens.
+    /// Creates a client for the host given by `--host` or `PEER_HOST`, or for the default socket.
+    ///
+    /// Fails if the host is malformed or the TLS files are missing or invalid.
     pub fn of_host(said: Option<&Said>) -> Result<Self, CliError> {
         match said {
             Some(Said { host, by, tls }) => {
                 let way = match host.strip_prefix("tcp://") {
                     Some(address) => Way::Remote(Remote::new(by, address, tls)?),
                     None if *tls != TlsFiles::default() => {
-                        return Err(CliError::misuse(format!("{by} {host}: a socket takes no certificate"))
-                            .hint("--tlscacert, --tlscert and --tlskey go with -H tcp://HOST:PORT"));
+                        return Err(CliError::misuse(format!(
+                            "{by} {host}: TLS options cannot be used with a unix socket"
+                        ))
+                        .hint("--tlscacert, --tlscert and --tlskey require -H tcp://HOST:PORT"));
                     }
                     None => Way::Socket(socket_of(by, host)?),
                 };
@@ -166,28 +182,32 @@ impl Client {
         }
     }
 
+    /// Sends a GET request and parses the response as JSON.
     pub async fn get(&self, path: &str) -> Answer {
         parsed(&self.get_text(path).await?)
     }
 
+    /// Sends a GET request and returns the response body unparsed.
     pub async fn get_text(&self, path: &str) -> Answer<String> {
         self.send(Method::GET, path, None, None, TIMEOUT).await
     }
 
-    /// For what may be slow and is not needed: nothing if it takes longer.
+    /// Like [`Self::get`], with a custom timeout and an optional `X-Registry-Auth` header.
     pub async fn get_within(&self, path: &str, auth: Option<&str>, limit: Duration) -> Answer {
         parsed(&self.send(Method::GET, path, None, auth, limit).await?)
     }
 
+    /// Sends a POST request and parses the response as JSON.
     pub async fn post(&self, path: &str, body: Option<&Value>) -> Answer {
         self.post_with(path, body, None).await
     }
 
-    /// `auth` is what X-Registry-Auth says.
+    /// Like [`Self::post`], with `auth` as the `X-Registry-Auth` header.
     pub async fn post_with(&self, path: &str, body: Option<&Value>, auth: Option<&str>) -> Answer {
         parsed(&self.send(Method::POST, path, body, auth, TIMEOUT).await?)
     }
 
+    /// Sends a DELETE request and parses the response as JSON.
     pub async fn delete(&self, path: &str) -> Answer {
         parsed(&self.send(Method::DELETE, path, None, None, TIMEOUT).await?)
     }
@@ -204,7 +224,8 @@ impl Client {
         tokio::time::timeout(limit, exchange).await.unwrap_or_else(|_| Err(too_slow(limit)))
     }
 
-    /// An answer that comes bit by bit, and may never end.
+    /// Sends a GET request and returns the body as a stream. Only the response headers have a
+    /// timeout.
     pub async fn stream(&self, path: &str) -> Answer<Stream> {
         let opening = self.open(Method::GET, path, None, None);
         let opened = tokio::time::timeout(TIMEOUT, opening).await.unwrap_or_else(|_| Err(too_slow(TIMEOUT)));
@@ -238,22 +259,23 @@ impl Client {
         };
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| broken(&error))?;
-        // Ends with the exchange; its error reaches us through the sender.
+        // This task ends with the request. Its errors are reported through `sender`.
         let connection = tokio::spawn(connection);
         let response = sender.send_request(request(method, path, body, auth)?).await.map_err(|error| broken(&error))?;
         Ok((response, connection))
     }
 
-    /// Nobody answers at all: with which flag or variable another agent is named, and which one named this.
+    /// Describes a connection failure, including how the socket was selected and how to select
+    /// another.
     fn no_agent(&self, socket: &Path, error: &std::io::Error) -> CliError {
         let error = no_agent(socket, error);
         let message = match self.named_by {
             Some(by) => format!("{by} unix://{}: {}", socket.display(), error.message()),
             None => error.message().to_owned(),
         };
-        let hint = error.hint_text().unwrap_or("want the agent's socket");
+        let hint = error.hint_text().unwrap_or("check the path of the agent's socket");
         CliError::new(message)
-            .hint(format!("{hint}; another agent's socket is named with --host (-H) or PEER_HOST, as unix:///PATH"))
+            .hint(format!("{hint}; to use another agent, set --host (-H) or PEER_HOST to unix:///PATH"))
     }
 
     async fn exchange(&self, method: Method, path: &str, body: Option<&Value>, auth: Option<&str>) -> Answer<String> {
@@ -267,7 +289,7 @@ impl Client {
     }
 }
 
-/// The body of an answer as it comes.
+/// A streaming response body. Dropping it closes the connection.
 pub struct Stream {
     body: Incoming,
     framed: bool,
@@ -275,11 +297,13 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// In docker's frames, which tell stdout and stderr apart.
+    /// Returns true if the body uses Docker's multiplexed format, which separates stdout from
+    /// stderr.
     pub fn is_framed(&self) -> bool {
         self.framed
     }
 
+    /// Returns the next chunk, or `None` at the end of the body.
     pub async fn next(&mut self) -> Answer<Option<Bytes>> {
         loop {
             match self.body.frame().await.transpose().map_err(|error| broken(&error))? {
@@ -303,13 +327,14 @@ impl Drop for Stream {
 fn refusal(status: StatusCode, text: &str) -> ApiError {
     let said = serde_json::from_str::<Value>(text).ok();
     let message = said.as_ref().and_then(|said| said.get("message")).and_then(Value::as_str);
-    let message = message.map_or_else(|| format!("the agent answered {status}"), str::to_owned);
+    let message = message.map_or_else(|| format!("the agent responded with status {status}"), str::to_owned);
     ApiError::Refused { status: status.as_u16(), message }
 }
 
 fn request(method: Method, path: &str, body: Option<&Value>, auth: Option<&str>) -> Answer<Request<Full<Bytes>>> {
     let bytes = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-    let unsendable = |error: &dyn std::fmt::Display| ApiError::Garbled(format!("can't ask for {path}: {error}"));
+    let unsendable =
+        |error: &dyn std::fmt::Display| ApiError::Garbled(format!("cannot build a request for {path}: {error}"));
     let mut request = Request::new(Full::new(bytes));
     *request.method_mut() = method;
     *request.uri_mut() = path.parse().map_err(|error: hyper::http::uri::InvalidUri| unsendable(&error))?;
@@ -332,30 +357,33 @@ fn parsed(text: &str) -> Answer {
 }
 
 fn too_slow(limit: Duration) -> ApiError {
-    let error = CliError::new(format!("the agent didn't answer within {} s", limit.as_secs()))
-        .hint("look at its log: journalctl -u peer");
+    let error = CliError::new(format!("the agent did not respond within {} s", limit.as_secs()))
+        .hint("check its log: journalctl -u peer");
     ApiError::Unreachable { error, sent: true }
 }
 
 fn broken(error: &hyper::Error) -> ApiError {
-    let error = CliError::new(format!("the agent broke off: {error}")).hint("look at its log: journalctl -u peer");
+    let error =
+        CliError::new(format!("lost the connection to the agent: {error}")).hint("check its log: journalctl -u peer");
     ApiError::Unreachable { error, sent: true }
 }
 
 fn no_agent(socket: &Path, error: &std::io::Error) -> CliError {
     let at = socket.display();
     match error.kind() {
-        ErrorKind::NotFound => CliError::new(format!("no agent here: {at} does not exist"))
+        ErrorKind::NotFound => CliError::new(format!("no agent found: {at} does not exist"))
             .hint("is the agent running? start it with: peer start"),
-        // The system says the same of it as of a socket on which nobody listens, or which one may not use.
+        // Connecting to a file that is not a socket fails with the same error codes as below, so
+        // check this first.
         _ if is_something_else(socket) => CliError::new(format!("{at} is not a socket"))
-            .hint("want the socket of a running agent, as unix:///run/peer/peer.sock"),
-        ErrorKind::ConnectionRefused => {
-            CliError::new(format!("no agent answers on {at}")).hint("is the agent running? start it with: peer start")
+            .hint("specify the socket of a running agent, such as unix:///run/peer/peer.sock"),
+        ErrorKind::ConnectionRefused => CliError::new(format!("no agent is listening on {at}"))
+            .hint("is the agent running? start it with: peer start"),
+        ErrorKind::PermissionDenied => {
+            CliError::new(format!("permission denied while connecting to the agent on {at}"))
+                .hint("use sudo or join the group peer: sudo usermod -aG peer \"$USER\"")
         }
-        ErrorKind::PermissionDenied => CliError::new(format!("not allowed to speak to the agent on {at}"))
-            .hint("use sudo or join the group peer: sudo usermod -aG peer \"$USER\""),
-        _ => CliError::new(format!("can't speak to the agent on {at}: {error}")),
+        _ => CliError::new(format!("cannot connect to the agent on {at}: {error}")),
     }
 }
 
@@ -363,25 +391,25 @@ fn is_something_else(path: &Path) -> bool {
     std::fs::metadata(path).is_ok_and(|found| !found.file_type().is_socket())
 }
 
-/// `unix:///path` or a path.
+/// Parses `unix:///PATH` or an absolute path. `source` names the flag or variable in errors.
 pub fn socket_of(by: &str, host: &str) -> Result<PathBuf, CliError> {
     let path = match host.split_once("://") {
         Some(("unix", path)) => path,
         None => host,
         Some((scheme, _)) => {
             return Err(CliError::misuse(format!("{by} {host}: {scheme}:// is not supported")).hint(
-                "want the agent's socket, as unix:///run/peer/peer.sock, or tcp://HOST:PORT with a certificate",
+                "specify a socket such as unix:///run/peer/peer.sock, or tcp://HOST:PORT with a client certificate",
             ));
         }
     };
     if path.starts_with('/') {
         return Ok(PathBuf::from(path));
     }
-    Err(CliError::misuse(format!("{by} {host}: not the absolute path of a socket"))
-        .hint("want the agent's socket, as unix:///run/peer/peer.sock"))
+    Err(CliError::misuse(format!("{by} {host}: the socket path must be absolute"))
+        .hint("specify a socket such as unix:///run/peer/peer.sock"))
 }
 
-/// The socket that `peer start` of this user makes.
+/// Returns the socket that `peer start` creates by default for the current user.
 pub fn own_socket(data_dir: &Path) -> PathBuf {
     if is_root() {
         return PathBuf::from(SYSTEM_SOCKET);
@@ -392,13 +420,14 @@ pub fn own_socket(data_dir: &Path) -> PathBuf {
     }
 }
 
-/// A user's own agent if one was started, else the system's.
+/// Returns the current user's socket if it exists, otherwise the system socket if that exists. If
+/// neither exists, returns the user's socket.
 fn default_socket() -> PathBuf {
     let own = own_socket(&own_data_dir());
     if own.exists() || !Path::new(SYSTEM_SOCKET).exists() && !is_root() { own } else { PathBuf::from(SYSTEM_SOCKET) }
 }
 
-/// Where `peer start` of this user keeps its state.
+/// Returns the data directory that `peer start` uses by default for the current user.
 pub fn own_data_dir() -> PathBuf {
     if is_root() {
         return PathBuf::from("/var/lib/peer");
@@ -411,7 +440,7 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// A path with parameters: `with_query("/services", &[("status", "true")])`.
+/// Appends URL-encoded query parameters: `with_query("/services", &[("status", "true")])`.
 pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     let mut out = path.to_owned();
     for (n, (key, value)) in parameters.iter().enumerate() {
@@ -452,17 +481,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("none.sock");
         let error = CliError::from(Client::new(&socket).get("/nodes").await.unwrap_err());
-        assert!(error.message().starts_with("no agent here"), "{error}");
+        assert!(error.message().starts_with("no agent found"), "{error}");
         let hint = error.hint_text().unwrap();
         assert!(hint.contains("peer start") && hint.contains("--host (-H) or PEER_HOST"), "{hint}");
         let said = Said { host: socket.display().to_string(), by: "PEER_HOST", tls: TlsFiles::default() };
         let error = CliError::from(Client::of_host(Some(&said)).unwrap().get("/nodes").await.unwrap_err());
         assert!(error.message().starts_with("PEER_HOST unix:///"), "{error}");
-        // A socket that nobody listens on any more.
+        // A stale socket without a listener.
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
         let error = CliError::from(Client::new(&socket).get("/nodes").await.unwrap_err());
-        assert!(error.message().starts_with("no agent answers on"), "{error}");
-        // And what never was one.
+        assert!(error.message().starts_with("no agent is listening on"), "{error}");
+        // Paths that are not sockets.
         for path in [dir.path().to_owned(), dir.path().join("file")] {
             if path != dir.path() {
                 std::fs::write(&path, "").unwrap();
@@ -481,7 +510,7 @@ mod tests {
             (
                 "rpc error: code = AlreadyExists desc = secret token already exists",
                 "secret token already exists",
-                "to give it new content: peer secret update token FILE",
+                "to change its content: peer secret update token FILE",
             ),
             (
                 "name conflicts with an existing object: service web already exists",
@@ -508,7 +537,7 @@ mod tests {
         assert!(error.is_not_found());
         let error = CliError::from(error);
         assert_eq!(error.message(), "no such service: web");
-        assert_eq!(error.hint_text(), Some("see what there is with: peer service ls"));
+        assert_eq!(error.hint_text(), Some("list them with: peer service ls"));
         let answer = client.post("/x?a=1", Some(&json!({ "k": "v" }))).await.unwrap();
         assert_eq!(answer, json!({ "path": "/x?a=1", "body": { "k": "v" } }));
     }

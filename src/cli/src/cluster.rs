@@ -1,4 +1,4 @@
-//! The cluster as a whole: how it stands, its join token, and its recovery when a majority of voters is lost.
+//! Cluster-wide commands: `peer status`, `peer token`, `peer dashboard` and `peer cluster recover`.
 
 use super::client::Client;
 use super::console::Console;
@@ -12,18 +12,18 @@ use serde_json::Value;
 
 const TOKEN_EXAMPLES: &str = "\
 Examples:
-  peer token                              the command that adds a node
-  TOKEN=$(sudo peer token -q)             the token alone
-  peer token --rotate                     a new one; the old one dies";
+  peer token                              print the command that adds a node
+  TOKEN=$(sudo peer token -q)             print only the token
+  peer token --rotate                     replace the token with a new one";
 
-/// Show the token that lets nodes join
+/// Show or rotate the join token
 #[derive(Debug, Args)]
 #[command(after_help = TOKEN_EXAMPLES)]
 pub struct TokenArgs {
-    /// Print the token alone
+    /// Only display the token
     #[arg(short, long)]
     quiet: bool,
-    /// Draw a new one; nodes that are in stay in
+    /// Rotate the token; nodes that have already joined are not affected
     #[arg(long)]
     rotate: bool,
 }
@@ -34,61 +34,67 @@ Examples:
   peer status --format json
   peer status --format '{{.Quorum}}'";
 
-/// Show how the cluster stands, as this node sees it
+/// Show the cluster status as seen by this node
 #[derive(Debug, Args)]
 #[command(after_help = STATUS_EXAMPLES)]
 pub struct StatusArgs {
-    /// json, or a template as '{{.Quorum}}'
+    /// Format the output: json, or a Go template such as '{{.Quorum}}'
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
 }
 
 const DASHBOARD_EXAMPLES: &str = "\
 Examples:
-  peer dashboard                          the link to open in a browser on this machine
-  ssh -L 7373:127.0.0.1:7373 NODE         brings the page of NODE to this machine";
+  peer dashboard                          print the URL for a browser on this machine
+  ssh -L 7373:127.0.0.1:7373 NODE         forward the dashboard of NODE to this machine";
 
-/// Print the link of this node's cluster page
+/// Print the URL of this node's dashboard
 ///
-/// The link carries the token that the page's actions need; whoever has it can change the cluster.
+/// The URL contains the token that authorizes dashboard actions. Keep it secret: it allows changes
+/// to the cluster.
 #[derive(Debug, Args)]
 #[command(after_help = DASHBOARD_EXAMPLES)]
 pub struct DashboardArgs {}
 
-/// Act on the cluster as a whole
+/// Manage the cluster
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
+    /// Form a new voter set from the live nodes after a permanent loss of quorum
+    ///
+    /// Without a quorum, containers keep running and crashed containers are restarted, but no new
+    /// tasks are scheduled. The cluster recovers automatically when a majority of the voters
+    /// returns. Use this command, on one of the remaining nodes, only if they will never return.
     Recover(RecoverArgs),
 }
 
 const RECOVER_EXAMPLES: &str = "\
 Examples:
-  peer cluster recover                    shows what it is about to do, and asks
+  peer cluster recover                    show the plan and prompt for confirmation
   peer cluster recover --yes";
 
-/// Form a new electorate from the nodes that live, when a majority of the old one is lost for good
-///
-/// While a majority of the voters is away, containers keep running and crashed ones are restarted, but nothing is placed
-/// anew. That ends by itself when they return. Only if they never will, recover on one of the nodes that are left.
+/// Arguments of `peer cluster recover`.
 #[derive(Debug, Args)]
 #[command(after_help = RECOVER_EXAMPLES)]
 pub struct RecoverArgs {
-    /// Don't ask
+    /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
 
+/// Runs a `peer cluster` subcommand.
 pub async fn run(command: &ClusterCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         ClusterCommand::Recover(args) => recover(args, client, console).await,
     }
 }
 
+/// Runs `peer dashboard`.
 pub async fn dashboard(client: &Client, console: &mut Console) -> Result<(), CliError> {
     let answer = client.get("/peer/dashboard").await?;
     console.line(text(&answer, "/Link"))
 }
 
+/// Runs `peer token`.
 pub async fn token(args: &TokenArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let answer =
         if args.rotate { client.post("/peer/token/rotate", None).await? } else { client.get("/peer/token").await? };
@@ -103,18 +109,19 @@ pub async fn token(args: &TokenArgs, client: &Client, console: &mut Console) -> 
         addr => addr,
     };
     if args.rotate {
-        console.line("The token was rotated; the old one lets nobody in any more.\n")?;
+        console.line("The join token was rotated. The old token is no longer valid.\n")?;
     }
     console
-        .line(&format!("To add a node to this cluster, run there:\n\n    peer start --join {addr} --token {token}\n"))
+        .line(&format!("To add a node to this cluster, run the following command on it:\n\n    peer start --join {addr} --token {token}\n"))
 }
 
+/// Runs `peer status`.
 pub async fn status(args: &StatusArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match args.format.as_deref() {
         None | Some("") => {
             let status = client.get("/peer/status").await?;
             console.print(&page(&status, console.now()))?;
-            for trouble in texts(&status, "/Troubles") {
+            for trouble in texts(&status, "/Warnings") {
                 console.warn(trouble);
             }
             Ok(())
@@ -133,8 +140,8 @@ fn page(status: &Value, now: jiff::Timestamp) -> String {
         format!("{} ({})", text(status, &format!("{pointer}/Hostname")), text(status, &format!("{pointer}/ID")))
     };
     let voters: Vec<String> = list(status, "/Voters").iter().map(voter).collect();
-    let leader = match is_there(status, "/Holder") {
-        true => format!("{}, term {}", text(status, "/Holder/Hostname"), count("/Holder/Term")),
+    let leader = match is_there(status, "/Leader") {
+        true => format!("{}, term {}", text(status, "/Leader/Hostname"), count("/Leader/Term")),
         false => "none".to_owned(),
     };
     let mut lines = vec![
@@ -160,10 +167,10 @@ fn page(status: &Value, now: jiff::Timestamp) -> String {
         lines.insert(3, ("Mesh", text(status, "/Mesh").to_owned()));
     }
     if count("/RefusedRecords") > 0 {
-        lines.push(("Refused", format!("{} records (clocks that are far apart?)", count("/RefusedRecords"))));
+        lines.push(("Rejected", format!("{} records (check for clock skew between nodes)", count("/RefusedRecords"))));
     }
     for pending in list(status, "/Pending") {
-        let why = text(pending, "/Why");
+        let why = text(pending, "/Reason");
         let why = why.strip_prefix("pending: ").unwrap_or(why);
         let what = if is_there(pending, "/Service") { "/Service" } else { "/Change" };
         lines.push(("Pending", format!("{}: {why}", text(pending, what))));
@@ -171,22 +178,30 @@ fn page(status: &Value, now: jiff::Timestamp) -> String {
     lines.iter().map(|(label, value)| format!("{:<12}{value}\n", format!("{label}:"))).collect()
 }
 
-/// What the voters' majority says now: those that are suspect may be dead already.
+/// Describes the quorum. Suspect voters do not count as reachable, because they may already be
+/// down.
 fn quorum(status: &Value) -> String {
     let voters = list(status, "/Voters");
     let alive = voters.iter().filter(|voter| text(voter, "/Liveness") == "alive").count();
     let is_majority = |count: usize| count * 2 > voters.len();
     match flag(status, "/Quorum") {
-        false => format!("NO: only {alive} of {} voters answer{}", voters.len(), if alive == 1 { "s" } else { "" }),
-        // With two nodes left a second voter would only be one more whose loss counts.
+        false => format!("NO: only {alive} of {} voters reachable", voters.len()),
+        // A two-node cluster has one voter. With two voters, losing either node would lose the
+        // quorum.
         true if voters.len() == 1 && number(status, "/Nodes/Total") > 1 => {
-            format!("yes, by {} alone: while it is away, changes wait", voters.iter().map(voter).collect::<String>())
+            format!(
+                "yes, but {} is the only voter: while it is down, changes stay pending",
+                voters.iter().map(voter).collect::<String>()
+            )
         }
         true if is_majority(alive.saturating_sub(1)) || alive == voters.len() => "yes".to_owned(),
         true if is_majority(alive) => {
-            format!("yes, but only {alive} of {} voters answer: one more lost, and changes wait", voters.len())
+            format!(
+                "yes, but only {alive} of {} voters reachable: if one more fails, changes stay pending",
+                voters.len()
+            )
         }
-        true => format!("in doubt: only {alive} of {} voters answers", voters.len()),
+        true => format!("uncertain: only {alive} of {} voters reachable", voters.len()),
     }
 }
 
@@ -196,18 +211,19 @@ fn nodes(status: &Value) -> String {
     let mut parts = vec![format!("{ready} ready")];
     parts.extend((away > 0).then(|| format!("{away} stopped")));
     parts.push(format!("{down} down"));
-    // Alive, but their engine can't be reached.
+    // The remaining nodes are alive, but their Docker Engine is unreachable.
     let rest = total.saturating_sub(ready + away + down);
-    parts.extend((rest > 0).then(|| format!("{rest} without an engine that answers")));
+    parts.extend((rest > 0).then(|| format!("{rest} with an unreachable engine")));
     format!("{total} ({})", parts.join(", "))
 }
 
-/// What has ended is kept for a while, for `service ps`, and is no load: it is counted apart.
+/// Summarizes the task counts. Finished tasks are only kept for `service ps`, so they are counted
+/// separately.
 fn tasks(status: &Value) -> String {
     let count = |key: &str| number(status, key);
     let (running, ended, lost) = (count("/TasksRunning"), count("/TasksEnded"), count("/TasksOnDownNodes"));
     let others = count("/Tasks").saturating_sub(running + ended + lost);
-    let mut told = format!("{running} running ({} here)", count("/TasksRunningHere"));
+    let mut told = format!("{running} running ({} on this node)", count("/TasksRunningHere"));
     if others > 0 {
         told.push_str(&format!(", {others} not running yet"));
     }
@@ -215,12 +231,12 @@ fn tasks(status: &Value) -> String {
         told.push_str(&format!(", {lost} on nodes that are down"));
     }
     if ended > 0 {
-        told.push_str(&format!(", {ended} ended and kept for service ps"));
+        told.push_str(&format!(", {ended} finished (kept as history)"));
     }
     told
 }
 
-/// A live voter needs no remark.
+/// Returns the voter's name, followed by its liveness unless it is alive.
 fn voter(voter: &Value) -> String {
     let name = match text(voter, "/Hostname") {
         "" => text(voter, "/ID"),
@@ -241,18 +257,18 @@ async fn recover(args: &RecoverArgs, client: &Client, console: &mut Console) -> 
     let gone = number(&status, "/Nodes/Down") + number(&status, "/Nodes/Away");
     let live = number(&status, "/Nodes/Total").saturating_sub(gone);
     console.note(&format!(
-        "The voters of cluster {} are: {}\nA new electorate will be formed from the {live} of {} nodes that this node ({}) sees alive now.\n\
-         The old voters' votes count no more; when they return they join as followers, and writes that only they had may be lost.",
+        "The voters of cluster {} are: {}\nA new voter set will be formed from the {live} of {} nodes that this node ({}) currently sees as alive.\n\
+         The old voters lose their vote and rejoin as followers if they return. Writes that only they stored may be lost.",
         text(&status, "/ClusterID"),
         voters.join(", "),
         number(&status, "/Nodes/Total"),
         text(&status, "/Node/Hostname"),
     ));
-    if !args.yes && !console.confirm("Form the new electorate?")? {
-        return Err(CliError::new("nothing was changed"));
+    if !args.yes && !console.confirm("Form the new voter set?")? {
+        return Err(CliError::new("recovery cancelled: nothing was changed"));
     }
     tell_warnings(&client.post("/peer/recover", None).await?, console);
-    console.line("The new electorate is being formed; watch it with: peer status")
+    console.line("Recovery started. Follow its progress with: peer status")
 }
 
 #[cfg(test)]
@@ -263,11 +279,11 @@ mod tests {
 
     fn shown() -> Value {
         json!({
-            "ClusterID": "c1", "CreatedAt": "2026-11-22T20:26:09Z", "AgentVersion": "0.1.0", "Quorum": false, "Holder": null,
-            "ElectorateEpoch": 1, "Node": { "ID": "n1", "Hostname": "node1", "Addr": "10.0.0.1:7373", "State": "ready", "Liveness": "alive" },
+            "ClusterID": "c1", "CreatedAt": "2026-11-22T20:26:09Z", "AgentVersion": "0.1.0", "Quorum": false, "Leader": null,
+            "VoterSetEpoch": 1, "Node": { "ID": "n1", "Hostname": "node1", "Addr": "10.0.0.1:7373", "State": "ready", "Liveness": "alive" },
             "Voters": [{ "ID": "n1", "Hostname": "node1", "Liveness": "alive" }, { "ID": "n2", "Hostname": "node2", "Liveness": "down" }],
             "Nodes": { "Total": 5, "Ready": 2, "Down": 3 }, "Services": 4, "Tasks": 22, "TasksHere": 4, "TasksRunning": 12, "TasksOnDownNodes": 2, "TasksRunningHere": 3, "TasksEnded": 7, "Records": 120, "RefusedRecords": 0,
-            "Pending": [{ "Service": "web", "Why": "held by 1 of 5 nodes" }, { "Change": "node four", "Why": "held by 1 of 5 nodes" }], "Troubles": ["no majority of the voters is alive"],
+            "Pending": [{ "Service": "web", "Reason": "held by 1 of 5 nodes" }, { "Change": "node four", "Reason": "held by 1 of 5 nodes" }], "Warnings": ["no majority of the voters is alive"],
         })
     }
 
@@ -279,8 +295,8 @@ mod tests {
         status(&StatusArgs { format: None }, &agent.client(), &mut console).await.unwrap();
         assert_eq!(
             out.text(),
-            "Cluster:    c1, created 2 hours ago\nThis node:  node1 (n1) at 10.0.0.1:7373, ready\nAgent:      0.1.0\nQuorum:     NO: only 1 of 2 voters answers\n\
-             Leader:     none\nVoters:     node1, node2 (down)\nNodes:      5 (2 ready, 3 down)\nServices:   4\nTasks:      12 running (3 here), 1 not running yet, 2 on nodes that are down, 7 ended and kept for service ps\n\
+            "Cluster:    c1, created 2 hours ago\nThis node:  node1 (n1) at 10.0.0.1:7373, ready\nAgent:      0.1.0\nQuorum:     NO: only 1 of 2 voters reachable\n\
+             Leader:     none\nVoters:     node1, node2 (down)\nNodes:      5 (2 ready, 3 down)\nServices:   4\nTasks:      12 running (3 on this node), 1 not running yet, 2 on nodes that are down, 7 finished (kept as history)\n\
              Records:    120\nPending:    web: held by 1 of 5 nodes\n\
              Pending:    node four: held by 1 of 5 nodes\n"
         );
@@ -294,10 +310,10 @@ mod tests {
             quorum(&json!({ "Quorum": true, "Voters": (0..all).map(voter).collect::<Vec<_>>() }))
         };
         assert_eq!([of(1, 1), of(3, 3), of(4, 5)], ["yes"; 3]);
-        assert_eq!(of(2, 3), "yes, but only 2 of 3 voters answer: one more lost, and changes wait");
-        assert!(of(1, 3).starts_with("in doubt"));
+        assert_eq!(of(2, 3), "yes, but only 2 of 3 voters reachable: if one more fails, changes stay pending");
+        assert!(of(1, 3).starts_with("uncertain"));
         let alone = json!({ "Quorum": true, "Voters": [{ "Hostname": "node1", "Liveness": "alive" }], "Nodes": { "Total": 3 } });
-        assert_eq!(quorum(&alone), "yes, by node1 alone: while it is away, changes wait");
+        assert_eq!(quorum(&alone), "yes, but node1 is the only voter: while it is down, changes stay pending");
     }
 
     #[tokio::test]

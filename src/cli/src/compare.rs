@@ -1,21 +1,26 @@
-//! Two specs of one service, value by value. Both are laid bare first: what Docker takes for the same is the same.
+//! Field-by-field diff of two service specs. Both specs are normalized first, so values that Docker
+//! treats as equivalent do not differ.
 
 use super::json::Object;
 use super::stack::STAMP;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A value that one of them has, or both have otherwise.
+/// A field that is set in only one spec, or that has different values in the two specs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Difference {
-    /// As `TaskTemplate.ContainerSpec.Env`.
+    /// The field's path, for example `TaskTemplate.ContainerSpec.Env`.
     pub path: String,
-    /// JSON.
+    /// The old value as JSON text, or `None` if the field was not set.
     pub old: Option<String>,
+    /// The new value as JSON text, or `None` if the field is not set.
     pub new: Option<String>,
 }
 
-/// By path. `networks`: names by id, where one side may name what the other has the id of.
+/// Returns the differences between two specs, sorted by path.
+///
+/// `networks` maps network ids to names, because one spec may refer to a network by id and the
+/// other by name.
 pub fn differences(old: &Value, new: &Value, networks: &BTreeMap<String, String>) -> Vec<Difference> {
     let (mut before, mut after) = (BTreeMap::new(), BTreeMap::new());
     flatten(&bare(old.clone(), networks), String::new(), &mut before);
@@ -31,7 +36,8 @@ pub fn differences(old: &Value, new: &Value, networks: &BTreeMap<String, String>
     found.map(difference).collect()
 }
 
-/// Without what says nothing: marks of our own, empty things, and what is the default.
+/// Removes the fields that must not affect the comparison: our stamp label, the image's platforms,
+/// empty values and defaults.
 fn bare(mut spec: Value, networks: &BTreeMap<String, String>) -> Value {
     if let Some(Value::Object(labels)) = spec.get_mut("Labels") {
         labels.remove(STAMP);
@@ -57,14 +63,15 @@ fn bare(mut spec: Value, networks: &BTreeMap<String, String>) -> Value {
     }
     let mode = spec.get("Mode").cloned();
     spec = emptied(spec);
-    // `Global: {}` and `Replicas: 0` say something.
+    // Restore the mode: `Global: {}` and `Replicas: 0` look empty but are significant.
     if let (Some(mode), Value::Object(spec)) = (mode, &mut spec) {
         spec.insert("Mode".to_owned(), mode);
     }
     spec
 }
 
-/// Where nothing isn't what is taken for it by default: a delay of none is not one of five seconds.
+/// Fields for which zero or false differs from unset. For example, an unset restart delay means
+/// five seconds.
 const NOTHING_COUNTS: [&str; 5] = ["Delay", "StopGracePeriod", "Monitor", "Parallelism", "Init"];
 
 fn emptied(value: Value) -> Value {
@@ -79,7 +86,7 @@ fn emptied(value: Value) -> Value {
     match value {
         Value::Object(map) => {
             let emptied = |(key, value): (String, Value)| match key.as_str() {
-                // Names of the user's own: one without a value is there all the same.
+                // Label keys are chosen by the user, so a label with an empty value is significant.
                 "Labels" => (key, value),
                 _ => (key, emptied(value)),
             };

@@ -1,6 +1,7 @@
-//! What a shell offers while a command is typed: commands and flags as they are, and the names that the agent knows.
+//! Dynamic shell completion of commands, flags and the names of cluster objects.
 //!
-//! The script that `peer completions` prints runs `peer` again at each Tab, with the words so far and [`VARIABLE`] set.
+//! The script printed by `peer completions` runs `peer` on every Tab press. It passes the words
+//! typed so far and sets [`COMPLETE_ENV`].
 
 use super::Said;
 use super::client::Client;
@@ -15,17 +16,17 @@ use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
 const VARIABLE: &str = "PEER_COMPLETE";
-/// Who types doesn't wait longer for names.
+/// Timeout for fetching object names. It is short because the user is waiting at the prompt.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Whether the shell has asked, and was answered.
+/// Prints completions if the shell requested them. Returns false for a normal invocation.
 pub fn answered(args: &[OsString], command: impl Fn() -> clap::Command) -> Result<bool, clap::Error> {
     let typed = args.iter().skip_while(|arg| *arg != "--").skip(1).map(|arg| arg.to_string_lossy().into_owned());
     let typed: Vec<String> = typed.collect();
     let (host, is_flag) = (host(&typed), typed.last().is_some_and(|word| word.starts_with('-')));
     let command = || {
         let mut command = command();
-        // Its help flags are there from now on.
+        // Building the command adds the help flags, so that they are handled below too.
         command.build();
         with_names(if is_flag { command } else { without_flags(command) }, "", host.as_deref())
     };
@@ -33,7 +34,7 @@ pub fn answered(args: &[OsString], command: impl Fn() -> clap::Command) -> Resul
     clap_complete::CompleteEnv::with_factory(command).var(VARIABLE).try_complete(args, here.as_deref())
 }
 
-/// What tells the shell (its name) to ask.
+/// Returns the script that registers `peer`'s completion with the named shell.
 pub fn script(shell: &str) -> Result<String, CliError> {
     let mut script = Vec::new();
     let known = Shells::builtins()
@@ -43,7 +44,8 @@ pub fn script(shell: &str) -> Result<String, CliError> {
         Some(Ok(())) => {
             let mut script = String::from_utf8_lossy(&script).into_owned();
             if shell == "zsh" {
-                // From a file in its path zsh reads this at the first completion, and waits for one.
+                // When zsh autoloads this file from `fpath`, the first completion is already in
+                // progress. Run the completer for it.
                 script.push_str("if [[ ${funcstack[1]} = _peer ]]; then _clap_dynamic_completer_peer \"$@\"; fi\n");
             }
             Ok(script)
@@ -53,7 +55,7 @@ pub fn script(shell: &str) -> Result<String, CliError> {
     }
 }
 
-/// The agent that the words so far name.
+/// Returns the last `-H` or `--host` value on the command line, falling back to `PEER_HOST`.
 fn host(typed: &[String]) -> Option<String> {
     let named = typed.iter().zip(typed.iter().skip(1)).rev();
     let named = named.filter(|(flag, _)| *flag == "-H" || *flag == "--host").map(|(_, host)| host.clone()).next();
@@ -64,7 +66,7 @@ fn host(typed: &[String]) -> Option<String> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Noun {
     Service,
-    /// To be followed by a number.
+    /// A service name followed by `=`, as in `peer service scale web=3`.
     Scaled,
     Node,
     Secret,
@@ -73,7 +75,7 @@ enum Noun {
 }
 
 impl Noun {
-    /// By what the help calls it, in the command `below` another.
+    /// Infers the object type from the argument's value name and the name of the parent command.
     fn of(arg: &Arg, below: &str) -> Option<Self> {
         let called = arg.get_value_names()?.first()?.as_str();
         match (called, below) {
@@ -89,7 +91,7 @@ impl Noun {
         }
     }
 
-    /// Where the agent lists them, and where in each its name is.
+    /// Returns the API path that lists these objects and the JSON pointer to an object's name.
     fn listed(self) -> (&'static str, &'static str) {
         match self {
             Self::Service | Self::Scaled => ("/services", "/Spec/Name"),
@@ -100,7 +102,8 @@ impl Noun {
         }
     }
 
-    /// None where nobody answers: a shell has no place for errors.
+    /// Fetches the object names. Returns `None` on any failure, because completion cannot show
+    /// errors.
     fn names(self, host: Option<&str>) -> Option<BTreeSet<String>> {
         let said = host.map(|host| Said { host: host.to_owned(), by: "--host", tls: TlsFiles::default() });
         let client = Client::of_host(said.as_ref()).ok()?;
@@ -111,13 +114,14 @@ impl Noun {
     }
 }
 
-/// They are offered where there is nothing else to offer.
+/// Hides all flags. They are only suggested after the user has typed a hyphen.
 fn without_flags(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| if arg.is_positional() { arg } else { arg.hide(true) });
     command.mut_subcommands(without_flags)
 }
 
-/// `below`: the command that this one belongs to.
+/// Adds value completers to a command and its subcommands. `parent` is the name of the parent
+/// command.
 fn with_names(command: clap::Command, below: &str, host: Option<&str>) -> clap::Command {
     let (name, creates) = (command.get_name().to_owned(), command.get_name() == "create");
     let command = command.mut_args(|arg| {
@@ -143,7 +147,7 @@ fn with_names(command: clap::Command, below: &str, host: Option<&str>) -> clap::
     command.mut_subcommands(|inner| with_names(inner, &name, host))
 }
 
-/// Of what the help calls a value: a word to be typed as it stands, and not what stands for one.
+/// Returns true if part of a value name is a literal (`auto`) rather than a placeholder (`PATH`).
 fn is_literal(word: &str) -> bool {
     !word.is_empty() && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
 }

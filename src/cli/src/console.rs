@@ -1,22 +1,26 @@
-//! Where a command prints: results to `out`, everything else to `err`. Tests hand in buffers.
+//! Output of CLI commands.
+//!
+//! Results go to stdout and everything else goes to stderr. Tests replace both with buffers.
 
 use super::error::{CliError, wants_colours};
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, Write};
 
+/// The output streams of a command.
 pub struct Console {
     out: Box<dyn Write + Send>,
     err: Box<dyn Write + Send>,
-    /// Whether `out` can be drawn over.
+    /// True if stdout is a terminal that supports redrawing.
     pub terminal: bool,
     colours: bool,
-    /// What [`Console::warn_once`] and [`Console::note_once`] have said.
+    /// Messages already printed by [`Console::warn_once`] or [`Console::note_once`].
     warned: BTreeSet<String>,
     #[cfg(test)]
     now: Option<jiff::Timestamp>,
 }
 
 impl Console {
+    /// Creates a console for the stdout and stderr of this process.
     pub fn of_process() -> Self {
         let (out, err) = (std::io::stdout(), std::io::stderr());
         let terminal = out.is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
@@ -32,17 +36,19 @@ impl Console {
         }
     }
 
+    /// Creates a console that writes to the given buffers.
     #[cfg(test)]
     pub fn of_buffers(out: impl Write + Send + 'static, err: impl Write + Send + 'static, terminal: bool) -> Self {
         Self { out: Box::new(out), err: Box::new(err), terminal, colours: false, warned: BTreeSet::new(), now: None }
     }
 
+    /// Fixes the time returned by [`Console::now`] to an RFC 3339 timestamp.
     #[cfg(test)]
     pub fn set_now(&mut self, now: &str) {
         self.now = now.parse().ok();
     }
 
-    /// What ages are counted from.
+    /// Returns the current time, used to compute ages.
     pub fn now(&self) -> jiff::Timestamp {
         #[cfg(test)]
         if let Some(now) = self.now {
@@ -51,52 +57,55 @@ impl Console {
         jiff::Timestamp::now()
     }
 
-    /// Text as it is. Fails without words if nobody reads any more (`peer service ls | head -1`).
+    /// Writes text to stdout. A closed pipe (`peer service ls | head -1`) returns an error without
+    /// a message.
     pub fn print(&mut self, text: &str) -> Result<(), CliError> {
         self.out.write_all(text.as_bytes()).and_then(|()| self.out.flush()).map_err(|error| match error.kind() {
             std::io::ErrorKind::BrokenPipe => CliError::silent(),
-            _ => CliError::new(format!("can't write the result: {error}")),
+            _ => CliError::new(format!("cannot write to standard output: {error}")),
         })
     }
 
+    /// Like [`Console::print`], with a trailing newline.
     pub fn line(&mut self, text: &str) -> Result<(), CliError> {
         self.print(&format!("{text}\n"))
     }
 
-    /// Something the user must know but that isn't the result.
+    /// Writes an informational line to stderr.
     pub fn note(&mut self, text: &str) {
         let _ = writeln!(self.err, "{text}");
     }
 
-    /// What somebody else said on their stderr.
+    /// Writes text to stderr unchanged, for example the stderr output of a container.
     pub fn print_to_err(&mut self, text: &str) {
         let _ = self.err.write_all(text.as_bytes());
     }
 
+    /// Writes a line with the prefix `warning:` to stderr.
     pub fn warn(&mut self, text: &str) {
         let label = if self.colours { "\x1b[1;33mwarning:\x1b[0m" } else { "warning:" };
         let _ = writeln!(self.err, "{label} {text}");
     }
 
-    /// What several parts of one command would say in the same words.
+    /// Like [`Console::warn`], but skips a message that was already printed once.
     pub fn warn_once(&mut self, text: &str) {
         if self.warned.insert(text.to_owned()) {
             self.warn(text);
         }
     }
 
-    /// Likewise, of what is no warning.
+    /// Like [`Console::note`], but skips a message that was already printed once.
     pub fn note_once(&mut self, text: &str) {
         if self.warned.insert(text.to_owned()) {
             self.note(text);
         }
     }
 
-    /// Asks on stderr; only a "y" or "yes" from a person on a terminal is a yes.
+    /// Prompts on stderr and returns true for "y" or "yes". Fails if stdin is not a terminal.
     pub fn confirm(&mut self, question: &str) -> Result<bool, CliError> {
         if !std::io::stdin().is_terminal() {
-            return Err(CliError::new("this must be confirmed, and there is no terminal to ask on")
-                .hint("if you are sure, add --yes"));
+            return Err(CliError::new("confirmation is required, but standard input is not a terminal")
+                .hint("add --yes to skip the confirmation"));
         }
         let _ = write!(self.err, "{question} [y/N] ");
         let _ = self.err.flush();

@@ -1,7 +1,8 @@
-//! What a command says when it fails: the error, and where there is one the next command as a hint.
+//! The CLI's error type and exit codes.
 
 use std::io::{IsTerminal, Write};
 
+/// A command failure: a message, an optional hint on what to do next, and an exit code.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CliError {
     message: String,
@@ -11,74 +12,86 @@ pub struct CliError {
 
 const FAILED: u8 = 1;
 const MISUSED: u8 = 2;
-/// The agent's node is no member any more.
+/// The agent's node is no longer a member of the cluster.
 const REMOVED: u8 = 3;
-/// Taken, and not carried out before a majority of the voters returns.
+/// The change was accepted, but is not applied until a majority of the voters is available.
 const PENDING: u8 = 4;
-/// 128 + SIGINT, as shells have it.
+/// 128 + SIGINT, following the shell convention.
 const INTERRUPTED: u8 = 130;
 
 impl CliError {
+    /// Creates a general failure (exit code 1).
     pub fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), hint: None, code: FAILED }
     }
 
-    /// What was asked for makes no sense, whatever the cluster's state.
+    /// Creates a usage error (exit code 2): the arguments are invalid regardless of the cluster
+    /// state.
     pub fn misuse(message: impl Into<String>) -> Self {
         Self { code: MISUSED, ..Self::new(message) }
     }
 
-    /// The agent ended because its node was taken out of the cluster: starting it again is of no use.
+    /// Creates the error for an agent whose node was removed (exit code 3). Restarting the agent
+    /// does not help.
     pub fn removed(message: impl Into<String>) -> Self {
         Self { code: REMOVED, ..Self::new(message) }
     }
 
-    /// No majority of the voters has the change, and nobody should wait for one here.
+    /// Creates the error for a change that is pending without a quorum (exit code 4). The command
+    /// does not wait for the quorum.
     pub fn pending(service: &str) -> Self {
-        let message = format!("{service}: taken, but carried out only when a majority of the voters is back");
-        Self { code: PENDING, ..Self::new(message) }.hint("it needn't be asked for again; who is missing: peer status")
+        let message =
+            format!("{service}: change accepted, but not applied until a majority of the voters is available");
+        Self { code: PENDING, ..Self::new(message) }
+            .hint("there is no need to repeat the command; see which voters are down with: peer status")
     }
 
-    /// The user pressed Ctrl-C, and has been told what that means.
+    /// Creates the error for Ctrl-C (exit code 130). It has no message; the caller prints any
+    /// explanation.
     pub fn interrupted() -> Self {
         Self { code: INTERRUPTED, ..Self::new("") }
     }
 
-    /// All has been said already.
+    /// Creates a failure without a message (exit code 1), for when there is nothing more to print.
     pub fn silent() -> Self {
         Self::new("")
     }
 
+    /// Sets the hint that is printed below the message.
     pub fn hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
     }
 
+    /// Returns the message, which is empty for a silent error.
     pub fn message(&self) -> &str {
         &self.message
     }
 
+    /// Returns the hint, if any.
     pub fn hint_text(&self) -> Option<&str> {
         self.hint.as_deref()
     }
 
-    /// With the other's exit code, where all failed alike.
+    /// Copies the exit code of `other`. Used when several errors with the same code are combined.
     pub fn coded_as(self, other: &Self) -> Self {
         Self { code: other.code, ..self }
     }
 
+    /// Returns true if the command was interrupted by Ctrl-C.
     pub fn is_interrupt(&self) -> bool {
         self.code == INTERRUPTED
     }
 
+    /// Returns the process exit code.
     pub fn code(&self) -> u8 {
         self.code
     }
 
-    /// To stderr, in colour on a terminal.
+    /// Prints the message and the hint to stderr, in colour on a terminal.
     pub fn print(&self) {
         let mut stderr = std::io::stderr().lock();
         let colours = stderr.is_terminal() && wants_colours();
-        // Nobody is left to tell if stderr is closed.
+        // If stderr is closed, the failure cannot be reported anywhere.
         let _ = stderr.write_all(self.text(colours).as_bytes());
     }
 
@@ -96,7 +109,7 @@ impl CliError {
     }
 }
 
-/// <https://no-color.org>: set to anything but nothing.
+/// Returns false if `NO_COLOR` is set to a non-empty value. See <https://no-color.org>.
 pub fn wants_colours() -> bool {
     std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
@@ -115,9 +128,9 @@ mod tests {
 
     #[test]
     fn an_error_names_the_next_command() {
-        let error = CliError::new("nobody answers").hint("start the agent with: peer start");
-        assert_eq!(error.text(false), "error: nobody answers\nhint: start the agent with: peer start\n");
-        assert!(error.text(true).starts_with("\x1b[1;31merror:\x1b[0m nobody"));
+        let error = CliError::new("no response").hint("start the agent with: peer start");
+        assert_eq!(error.text(false), "error: no response\nhint: start the agent with: peer start\n");
+        assert!(error.text(true).starts_with("\x1b[1;31merror:\x1b[0m no response"));
         assert_eq!(CliError::interrupted().text(false), "");
         assert_eq!((error.code(), CliError::misuse("x").code()), (1, 2));
     }

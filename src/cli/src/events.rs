@@ -1,4 +1,4 @@
-//! `peer events`: what happens in the cluster and in this node's engine, as docker prints it.
+//! `peer events`: streams events from the cluster and the local Docker Engine in Docker's format.
 
 use super::client::{Client, with_query};
 use super::console::Console;
@@ -12,35 +12,37 @@ use serde_json::{Value, json};
 
 const EXAMPLES: &str = "\
 Examples:
-  peer events                                  the cluster's, and those of this node's engine
-  peer events --filter scope=swarm             the cluster's alone
+  peer events                                  cluster events and local engine events
+  peer events --filter scope=swarm             cluster events only
   peer events --filter type=rollout --filter service=web
-  peer events --since 10m --until 0s           the last ten minutes, as far as they are kept
+  peer events --since 10m --until 0s           stored events of the last ten minutes
   peer events --format '{{.Type}} {{.Action}} {{.Actor.Attributes.name}}'";
 
-/// One event; an engine's with all its labels.
+/// Maximum size of one event. Engine events can be large because they include all labels.
 const MAX_LINE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Show what happens, as it happens
+/// Stream real-time events
 ///
-/// A node keeps the last 2,048 events that it saw since its agent started; --since looks back on those.
+/// Each node keeps the last 2,048 events since its agent started. Use --since to show them.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct EventsArgs {
-    /// Show only what matches: type=node|service|task|rollout|lease|..., event=, service=, node=, scope=swarm|local
+    /// Filter events: type=node|service|task|rollout|lease|..., event=, service=, node=,
+    /// scope=swarm|local
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = key_value)]
     filter: Vec<(String, String)>,
-    /// Begin with what is younger: 10m, or a time as 2026-11-22T20:26:09Z, or seconds since 1970
+    /// Show events since a duration ago (10m), a timestamp (2026-11-22T20:26:09Z) or a Unix time
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<Since>,
-    /// End there
+    /// Stream events until this time
     #[arg(long, value_name = "TIME", value_parser = since)]
     until: Option<Since>,
-    /// json, or a template as '{{.Type}} {{.Action}}'
+    /// Format the output: json, or a Go template such as '{{.Type}} {{.Action}}'
     #[arg(long, value_name = "FORMAT")]
     format: Option<String>,
 }
 
+/// Runs `peer events`.
 pub async fn events(args: &EventsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = filters(&args.filter).unwrap_or_default();
     let seconds = |time: Option<Since>| time.map(|time| time.seconds(console.now())).unwrap_or_default();
@@ -59,27 +61,31 @@ pub async fn events(args: &EventsArgs, client: &Client, console: &mut Console) -
     Ok(())
 }
 
-/// A stream of JSON values, one a line.
+/// A stream of newline-delimited JSON values.
 pub struct Lines {
     stream: super::client::Stream,
     begun: Vec<u8>,
 }
 
 impl Lines {
+    /// Starts a streaming GET request for `path`.
     pub async fn open(client: &Client, path: &str) -> Result<Self, CliError> {
         Ok(Self { stream: client.stream(path).await?, begun: Vec::new() })
     }
 
-    /// Nothing at the end.
+    /// Returns the next value, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<Value>, CliError> {
         loop {
             if let Some(end) = self.begun.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.begun.drain(..=end).collect();
-                let garbled = |error: serde_json::Error| CliError::new(format!("an event makes no sense: {error}"));
+                let garbled =
+                    |error: serde_json::Error| CliError::new(format!("invalid event from the agent: {error}"));
                 return serde_json::from_slice(&line).map(Some).map_err(garbled);
             }
             if self.begun.len() > MAX_LINE_BYTES {
-                return Err(CliError::new(format!("an event has more than {MAX_LINE_BYTES} bytes (MAX_LINE_BYTES)")));
+                return Err(CliError::new(format!(
+                    "an event exceeds the limit of {MAX_LINE_BYTES} bytes (MAX_LINE_BYTES)"
+                )));
             }
             match self.stream.next().await? {
                 Some(bytes) => self.begun.extend_from_slice(&bytes),
@@ -89,12 +95,13 @@ impl Lines {
     }
 }
 
-/// "2026-11-22T20:37:27.953532810Z service update 5x2yxqyuz0ip (name=web, replicas.new=3)".
+/// Formats an event like `docker events`: `2026-11-22T20:37:27.953532810Z service update
+/// 5x2yxqyuz0ip (name=web, replicas.new=3)`.
 fn plain(event: &Value) -> String {
     let at = jiff::Timestamp::from_nanosecond(i128::from(number(event, "/timeNano"))).unwrap_or_default();
     let mut line = format!("{at:.9} {} {} {}", text(event, "/Type"), text(event, "/Action"), text(event, "/Actor/ID"));
     let attributes = event.pointer("/Actor/Attributes").and_then(Value::as_object);
-    // A map of JSON is ordered by name here.
+    // `serde_json` maps iterate in key order, so the attributes are sorted by name.
     let pairs =
         attributes.into_iter().flatten().map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or("")));
     let pairs: Vec<String> = pairs.collect();
@@ -104,7 +111,7 @@ fn plain(event: &Value) -> String {
     line
 }
 
-/// Under the names of Go's fields, which templates use.
+/// Returns the event with the Go field names that `--format` templates use.
 fn fields(event: &Value) -> Value {
     let of = |name: &str| event.get(name).cloned().unwrap_or(Value::Null);
     json!({

@@ -1,4 +1,5 @@
-//! Recorded conversations of the docker CLI with a real swarm: what it was told, what it printed, what it sent.
+//! Test fixtures recorded from the docker CLI and a real swarm: API responses, CLI output and
+//! request bodies.
 
 use serde_json::Value;
 
@@ -27,6 +28,7 @@ recorded! {
     update_after = "update_after.json";
 }
 
+// Text that the docker CLI printed for the responses above.
 pub const NODE_LS: &str = include_str!("fixtures/node_ls.txt");
 pub const NODE_PS: &str = include_str!("fixtures/node_ps.txt");
 pub const NODE_PRETTY: &str = include_str!("fixtures/node_pretty.txt");

@@ -1,20 +1,23 @@
-//! How Go's programs, and so docker's users, write durations, sizes and times: read here, and printed here.
+//! Parsing and formatting of durations, sizes and times, in the Go syntax that the docker CLI uses.
 
 use jiff::Timestamp;
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A duration of a flag: nanoseconds, as Docker's JSON has them.
+/// A duration flag value in nanoseconds, the unit of Docker's API. At most `i64::MAX`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Nanos(pub u64);
 
 impl FromStr for Nanos {
     type Err = String;
 
-    /// Go's syntax: "1m30s", "500ms", "1.5h", "0".
+    /// Parses Go's duration syntax, for example "1m30s", "500ms", "1.5h" or "0".
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad =
-            || format!("{text:?} is no duration: want a number and a unit (ns, us, ms, s, m, h), as 500ms or 1m30s");
+        let bad = || {
+            format!(
+                "{text:?} is not a duration: expected a number and a unit (ns, us, ms, s, m, h), for example 500ms or 1m30s"
+            )
+        };
         if text.starts_with('-') {
             return Err("a duration can't be negative".to_owned());
         }
@@ -35,10 +38,10 @@ impl FromStr for Nanos {
             total = total.saturating_add(scaled(number, scale).ok_or_else(bad)?);
             rest = tail;
         }
-        // Docker's durations are signed.
+        // Docker stores durations as signed 64-bit integers.
         i64::try_from(total)
             .map(|nanos| Self(nanos.unsigned_abs()))
-            .map_err(|_| format!("{text:?} is too long a duration"))
+            .map_err(|_| format!("duration {text:?} is too long"))
     }
 }
 
@@ -54,7 +57,8 @@ fn unit_nanos(unit: &str) -> Option<u64> {
     })
 }
 
-/// A decimal number times `scale`, exactly; what is left below one is cut off.
+/// Parses a decimal number and multiplies it by `scale` in integer arithmetic, rounding down.
+/// Returns `None` if the number is malformed or too long.
 fn scaled(number: &str, scale: u64) -> Option<u128> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if whole.is_empty() && fraction.is_empty() || fraction.contains('.') || whole.len() > 18 {
@@ -66,7 +70,7 @@ fn scaled(number: &str, scale: u64) -> Option<u128> {
     Some(digits(whole)? * u128::from(scale) + digits(fraction)? * u128::from(scale) / power)
 }
 
-/// Bytes of a flag, in powers of 1024: "64m", "1.5g", "512KiB", "1024".
+/// A size flag value in bytes. Suffixes are powers of 1024: "64m", "1.5g", "512KiB", "1024".
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bytes(pub u64);
 
@@ -74,7 +78,11 @@ impl FromStr for Bytes {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("{text:?} is no size: want a number with b, k, m, g, t or nothing behind it, as 64m");
+        let bad = || {
+            format!(
+                "{text:?} is not a size: expected a number with an optional suffix b, k, m, g or t, for example 64m"
+            )
+        };
         let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let (number, unit) = text.split_at_checked(end).ok_or_else(bad)?;
         let power = match unit.trim_start().to_ascii_lowercase().as_str() {
@@ -87,22 +95,22 @@ impl FromStr for Bytes {
             _ => return Err(bad()),
         };
         let bytes = scaled(number, 1 << (10 * power)).ok_or_else(bad)?;
-        i64::try_from(bytes)
-            .map(|bytes| Self(bytes.unsigned_abs()))
-            .map_err(|_| format!("{text:?} is too large a size"))
+        i64::try_from(bytes).map(|bytes| Self(bytes.unsigned_abs())).map_err(|_| format!("size {text:?} is too large"))
     }
 }
 
-/// A moment of a flag: so long ago, or then.
+/// The value of a `--since` flag: a relative or an absolute time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Since {
+    /// This many nanoseconds before now.
     Ago(u64),
+    /// An absolute time.
     At(Timestamp),
 }
 
-/// "10m", "2026-11-22T20:26:09Z", or seconds since 1970.
+/// Parses a duration ("10m"), an RFC 3339 time ("2026-11-22T20:26:09Z") or a Unix timestamp.
 pub fn since(text: &str) -> Result<Since, String> {
-    // As docker has it: "0" is 1970, "0s" is now.
+    // As in the docker CLI, "0" is the Unix epoch and "0s" is now.
     if let Ok(Nanos(nanos)) = text.parse()
         && text != "0"
     {
@@ -113,11 +121,13 @@ pub fn since(text: &str) -> Result<Since, String> {
         Some(seconds) => Timestamp::from_duration(jiff::SignedDuration::from_secs_f64(seconds)).ok(),
         None => text.parse().ok(),
     };
-    at.map(Since::At).ok_or_else(|| "want 10m, a time as 2026-11-22T20:26:09Z, or seconds since 1970".to_owned())
+    at.map(Since::At)
+        .ok_or_else(|| "expected a duration (10m), a time (2026-11-22T20:26:09Z) or a Unix timestamp".to_owned())
 }
 
 impl Since {
-    /// Seconds since 1970 with nine digits behind the point, as Docker's parameters have them.
+    /// Returns the time as Unix seconds with nine decimal places, the format of Docker's query
+    /// parameters.
     pub fn seconds(self, now: Timestamp) -> String {
         let nanos = match self {
             Since::Ago(nanos) => now.as_nanosecond() - i128::from(nanos),
@@ -128,7 +138,7 @@ impl Since {
     }
 }
 
-/// CPUs of a flag, in billionths: "0.5", "2".
+/// A CPU flag value such as "0.5" or "2", in billionths of a CPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NanoCpus(pub u64);
 
@@ -136,25 +146,25 @@ impl FromStr for NanoCpus {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("{text:?} is no number of CPUs: want one as 2 or 0.5");
+        let bad = || format!("{text:?} is not a number of CPUs: expected a decimal number, for example 2 or 0.5");
         if text.split_once('.').is_some_and(|(_, fraction)| fraction.trim_end_matches('0').len() > 9) {
-            return Err(format!("{text:?} is too precise: a CPU has a billion parts"));
+            return Err(format!("{text:?} is too precise: use at most nine decimal places"));
         }
         let cpus = scaled(text, 1_000_000_000).ok_or_else(bad)?;
         i64::try_from(cpus).map(|cpus| Self(cpus.unsigned_abs())).map_err(|_| bad())
     }
 }
 
-/// Go's ParseBool, for `--detach=false`.
+/// Parses a boolean like Go's `strconv.ParseBool`, for flags such as `--detach=false`.
 pub fn parse_bool(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err("want true or false".to_owned()),
+        _ => Err("expected true or false".to_owned()),
     }
 }
 
-/// As Go prints a duration: "1m30s", "500ms", "0s".
+/// Formats a duration like Go: "1m30s", "500ms", "0s".
 pub fn duration(nanos: u64) -> String {
     const SECOND: u64 = 1_000_000_000;
     match nanos {
@@ -180,7 +190,7 @@ fn fraction(value: u64, unit: u64) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
-/// Four significant digits in powers of 1024: "23.54GiB".
+/// Formats a size with four significant digits and a binary unit: "23.54GiB".
 pub fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     #[allow(clippy::cast_precision_loss)]
@@ -201,7 +211,7 @@ pub fn size(bytes: u64) -> String {
     format!("{text}{}", UNITS.get(unit).unwrap_or(&"B"))
 }
 
-/// "About a minute", "3 weeks": as docker rounds ages.
+/// Formats an age with the docker CLI's rounding: "About a minute", "3 weeks".
 pub fn human(age: Duration) -> String {
     let (seconds, minutes) = (age.as_secs(), age.as_secs() / 60);
     let hours = (age.as_secs() + 1_800) / 3_600;
@@ -220,17 +230,20 @@ pub fn human(age: Duration) -> String {
     }
 }
 
-/// How long before `now` the RFC 3339 text was; nothing if it can't be read, zero if it is to come.
+/// Returns the time from the RFC 3339 timestamp `text` until `now`. Returns zero for a future
+/// timestamp and `None` for an invalid one.
 pub fn age(text: &str, now: Timestamp) -> Option<Duration> {
     let at: Timestamp = text.parse().ok()?;
     Some(Duration::try_from(now.duration_since(at)).unwrap_or_default())
 }
 
+/// Formats an RFC 3339 timestamp relative to `now`: "5 seconds ago".
 pub fn ago(text: &str, now: Timestamp) -> String {
     age(text, now).map_or_else(|| "at an unknown time".to_owned(), |age| format!("{} ago", human(age)))
 }
 
-/// Go's default layout of a time in UTC, in docker's lower case: "2026-11-22 20:26:09.341145961 +0000 utc".
+/// Formats an RFC 3339 timestamp in Go's default layout, in lower case like the docker CLI:
+/// "2026-11-22 20:26:09.341145961 +0000 utc". Invalid input is returned unchanged.
 pub fn long_time(text: &str) -> String {
     match text.parse::<Timestamp>() {
         Ok(at) => format!("{} +0000 utc", at.strftime("%Y-%m-%d %H:%M:%S%.f")),
@@ -238,7 +251,8 @@ pub fn long_time(text: &str) -> String {
     }
 }
 
-/// First letter large, the rest small: docker's way with states.
+/// Converts the first letter to upper case and the rest to lower case, as the docker CLI does for
+/// states.
 pub fn capital(text: &str) -> String {
     let mut chars = text.chars();
     let first = chars.next().map(|c| c.to_uppercase().collect::<String>()).unwrap_or_default();
@@ -308,6 +322,6 @@ mod tests {
         assert_eq!(long_time("2026-11-22T20:26:09Z"), "2026-11-22 20:26:09 +0000 utc");
         let now: Timestamp = "2026-11-22T20:26:14.5Z".parse().unwrap();
         assert_eq!(ago("2026-11-22T20:26:09.341145961Z", now), "5 seconds ago");
-        assert_eq!(ago("2027-11-22T20:26:09Z", now), "Less than a second ago", "clocks differ");
+        assert_eq!(ago("2027-11-22T20:26:09Z", now), "Less than a second ago", "a future timestamp is treated as now");
     }
 }

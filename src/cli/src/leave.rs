@@ -1,4 +1,6 @@
-//! `peer leave`: this node gives up its tasks, then its membership; its agent then ends by itself.
+//! `peer leave`: drains the local node and removes it from the cluster.
+//!
+//! The agent then exits or returns to standby.
 
 use super::client::{Answer, ApiError, Client, with_query};
 use super::console::Console;
@@ -14,37 +16,39 @@ use std::time::{Duration, Instant};
 
 const EXAMPLES: &str = "\
 Examples:
-  peer leave                              move the tasks away, then leave
-  peer leave --timeout 2m                 give up after that; the node stays drained
-  peer leave --force                      leave at once, even as the last node";
+  peer leave                              drain the node, then leave
+  peer leave --timeout 2m                 fail after 2 minutes; the node stays drained
+  peer leave --force                      leave immediately, even as the last node";
 
-/// Take this node out of the cluster
+/// Remove this node from the cluster
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct LeaveArgs {
-    /// Don't wait until the tasks have moved, and leave even as the last node
+    /// Leave without draining, even if this is the last node
     #[arg(short, long)]
     force: bool,
-    /// Wait at most this long for the tasks to move (default: as long as it takes)
+    /// Maximum time to wait for the tasks to move (default: no limit)
     #[arg(long, value_name = "DURATION")]
     timeout: Option<Nanos>,
 }
 
-/// The agent ends when the containers that are left here have been stopped, and after half a minute in any case.
+/// How long to wait for the agent to exit. It exits once its containers have stopped, or after 30 s
+/// at the latest.
 const END_TIMEOUT: Duration = Duration::from_secs(40);
-/// When no task has moved for so long, what the others wait for is told.
+/// If no task has moved for this long, the command prints why the replacements are pending.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
-/// A node that has just joined hears of the others within a moment.
+/// How long to wait for a node that has just joined to discover the other nodes.
 const HEARS_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Runs `peer leave`.
 pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let status = status(client).await?;
     let (id, name) = (text(&status, "/Node/ID"), text(&status, "/Node/Hostname"));
     if number(&status, "/Nodes/Total") <= 1 && !args.force {
         return Err(CliError::new(format!(
-            "{name} is the last node: if it leaves, the cluster and its services are gone"
+            "{name} is the last node: leaving deletes the cluster and all its services"
         ))
-        .hint("if that is what you want: peer leave --force"));
+        .hint("to leave anyway: peer leave --force"));
     }
     if !args.force {
         drain(id, name, args, client, console).await?;
@@ -55,7 +59,7 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
             service::tell_warnings(&answer, console);
             None
         }
-        // It may have been quicker to end than to answer.
+        // The agent may have exited before it could respond.
         Err(error @ (ApiError::Unreachable { sent: true, .. } | ApiError::Refused { status: 503, .. })) => Some(error),
         Err(error) => return Err(error.into()),
     };
@@ -64,21 +68,25 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
         (Now::Ended | Now::OnStandby, _) => {}
         (Now::Answers, Some(error)) => return Err(error.into()),
         (Now::Answers, None) => {
-            console.warn("the node has left, but its agent still answers; if it doesn't end soon: systemctl stop peer");
+            console.warn(
+                "the node has left, but its agent is still running; if it does not exit soon: systemctl stop peer",
+            );
         }
     }
     console.line(&format!("Node {name} left the cluster."))?;
     let last = number(&status, "/Nodes/Total") <= 1;
     console.note(match (now, last) {
-        (Now::OnStandby, _) => "Its agent waits on standby: docker swarm join, or docker swarm init, makes it a member of a cluster again.",
-        (_, true) => "To use this machine again: peer start --data-dir DIR, with a fresh DIR, makes a new cluster.",
-        (_, false) => "To use this machine again: peer start --join HOST --token TOKEN --data-dir DIR, with a fresh DIR (`peer token` on\nanother node shows HOST and TOKEN); the old one holds a node which was\nremoved: it can be deleted.",
+        (Now::OnStandby, _) => "The agent is now on standby. Use docker swarm join or docker swarm init to make it a cluster member again.",
+        (_, true) => "To create a new cluster on this machine: peer start --data-dir DIR, with an empty DIR.",
+        (_, false) => "To rejoin: peer start --join HOST --token TOKEN --data-dir DIR, with an empty DIR.\nRun `peer token` on another node to get HOST and TOKEN.\nThe old data directory belongs to the removed node and can be deleted.",
     });
     Ok(())
 }
 
-/// Once the agent knows its cluster. Till then a node that has just joined lists itself alone, and no voter; the last node
-/// of a cluster is its voter.
+/// Returns the agent's status once it has discovered its cluster, or after [`DISCOVERY_TIMEOUT`].
+///
+/// A node that has just joined lists only itself and no voters. The real last node of a cluster
+/// also lists only itself, but is a voter.
 async fn status(client: &Client) -> Answer<Value> {
     let began = Instant::now();
     loop {
@@ -92,11 +100,11 @@ async fn status(client: &Client) -> Answer<Value> {
     }
 }
 
-/// What has become of the agent.
+/// The state of the agent after its node was removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Now {
     Ended,
-    /// It waits for its next cluster.
+    /// The agent is waiting to create or join another cluster.
     OnStandby,
     Answers,
 }
@@ -112,7 +120,7 @@ async fn drain(id: &str, name: &str, args: &LeaveArgs, client: &Client, console:
         console,
     )
     .await?;
-    let stays = format!("the node stays drained; take it back with: peer node update --availability active {name}");
+    let stays = format!("the node stays drained; reactivate it with: peer node update --availability active {name}");
     let moved = tokio::select! {
         moved = empty(id, args.timeout, client, console) => moved?,
         _ = tokio::signal::ctrl_c() => {
@@ -123,10 +131,10 @@ async fn drain(id: &str, name: &str, args: &LeaveArgs, client: &Client, console:
     if moved {
         return Ok(());
     }
-    Err(CliError::new(format!("tasks still run on {name}: not left")).hint(stays))
+    Err(CliError::new(format!("timed out: {name} still runs tasks and has not left the cluster")).hint(stays))
 }
 
-/// Waits until no task runs on the node; false if that took too long.
+/// Waits until no task runs on the node. Returns false on timeout.
 async fn empty(id: &str, timeout: Option<Nanos>, client: &Client, console: &mut Console) -> Result<bool, CliError> {
     let began = Instant::now();
     let (mut said, mut since, mut told) = (None, began, false);
@@ -134,7 +142,7 @@ async fn empty(id: &str, timeout: Option<Nanos>, client: &Client, console: &mut 
         let left = running(id, client).await?;
         if said != Some(left) {
             let tasks = if left == 1 { "1 task".to_owned() } else { format!("{left} tasks") };
-            console.line(&format!("draining: {tasks} left here"))?;
+            console.line(&format!("draining: {tasks} remaining"))?;
             (said, since) = (Some(left), Instant::now());
         }
         if left == 0 {
@@ -146,7 +154,7 @@ async fn empty(id: &str, timeout: Option<Nanos>, client: &Client, console: &mut 
             waiting.iter().for_each(|why| console.note(why));
             if !waiting.is_empty() {
                 console.note(
-                    "what has no place elsewhere stays until it has one; to leave without waiting: peer leave --force",
+                    "these tasks stay on this node until another node can run them; to leave without waiting: peer leave --force",
                 );
             }
         }
@@ -164,7 +172,7 @@ async fn running(id: &str, client: &Client) -> Answer<usize> {
     Ok(items(&tasks).iter().filter(|task| !ENDED.contains(&text(task, "/Status/State"))).count())
 }
 
-/// What the tasks wait for that are to take over and have no node.
+/// Returns the reasons why tasks have not been assigned to a node.
 async fn waiting(client: &Client) -> Answer<BTreeSet<String>> {
     let filters = json!({ "desired-state": { "running": true, "ready": true } }).to_string();
     let tasks = client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
@@ -206,11 +214,11 @@ mod tests {
         });
         let (mut console, _, _) = console(false);
         let error = leave(&args(false), &agent.client(), &mut console).await.unwrap_err();
-        assert_eq!(error.hint_text(), Some("if that is what you want: peer leave --force"));
+        assert_eq!(error.hint_text(), Some("to leave anyway: peer leave --force"));
         assert_eq!(agent.asked(), ["GET /peer/status"]);
     }
 
-    /// `lab faults joins`: it was refused as the last node of its cluster.
+    /// Regression test for a failure in `lab faults joins`.
     #[tokio::test]
     async fn a_node_that_has_just_joined_is_not_taken_for_the_last_one() {
         let mut asked = 0;
@@ -219,12 +227,12 @@ mod tests {
             let known = if asked < 3 { 1 } else { 4 };
             match request.path.as_str() {
                 "/peer/status" => (200, json!({ "Node": { "ID": "n1" }, "Nodes": { "Total": known }, "Voters": [] })),
-                _ => (500, json!({ "message": "far enough" })),
+                _ => (500, json!({ "message": "end of test" })),
             }
         });
         let (mut console, _, _) = console(false);
         let error = leave(&args(false), &agent.client(), &mut console).await.unwrap_err();
-        assert!(error.to_string().contains("far enough"), "{error}");
+        assert!(error.to_string().contains("end of test"), "{error}");
         assert_eq!(agent.asked(), ["GET /peer/status", "GET /peer/status", "GET /peer/status", "GET /nodes/n1"]);
     }
 
@@ -251,14 +259,14 @@ mod tests {
             }
             ("DELETE", "/nodes/n1?force=1") => {
                 gone = true;
-                // Sometimes the agent ends before it has answered.
+                // The agent sometimes stops before it can confirm the removal.
                 (503, json!({ "message": "the agent is stopping" }))
             }
             other => panic!("{other:?}"),
         });
         let (mut console, out, err) = console(false);
         let (client, args) = (agent.client(), args(false));
-        // The agent ends once it has been removed.
+        // Simulate the agent exiting after the removal.
         let ends = async {
             while !agent.asked().iter().any(|asked| asked.starts_with("DELETE")) {
                 tokio::task::yield_now().await;
@@ -270,7 +278,7 @@ mod tests {
         assert!(err.text().contains("peer start --join HOST --token TOKEN --data-dir DIR"), "{}", err.text());
         assert_eq!(
             out.text(),
-            "draining: 1 task left here\ndraining: 0 tasks left here\nNode node1 left the cluster.\n"
+            "draining: 1 task remaining\ndraining: 0 tasks remaining\nNode node1 left the cluster.\n"
         );
     }
 }

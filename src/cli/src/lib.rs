@@ -1,11 +1,16 @@
-//! The command line: a client of the agent's HTTP API, but for `peer start`, which is the agent,
-//! and `peer demo`, which starts several.
+//! The `peer` command line.
 //!
-//! It takes the docker CLI's flags and prints its tables, so that fingers and scripts need not learn anew. It knows
-//! Docker's JSON and nothing of the core: what it shows, it was told. Flags become JSON in pure functions
-//! ([`service::create`], [`service::edit`]); what waits and prints goes through a [`console::Console`].
+//! Most commands are clients of the agent's HTTP API. The exceptions are `peer start`, which runs
+//! the agent, `peer demo`, which starts several agents, and the commands that generate completions
+//! and man pages.
 //!
-//! Exit codes: 0 done, 1 failed, 2 misused, 3 an agent whose node was removed, 130 interrupted. Errors and warnings go to stderr, results to stdout.
+//! Flags and tables match the docker CLI, so that existing scripts keep working. Client commands
+//! use only the API's JSON and do not depend on the core. Pure functions convert flags to JSON
+//! ([`service::create`], [`service::update`]). All output goes through a [`console::Console`]:
+//! results to stdout, errors and warnings to stderr.
+//!
+//! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change is
+//! pending without a quorum, 130 interrupted.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod cert;
@@ -54,12 +59,12 @@ use std::path::PathBuf;
 
 const EXAMPLES: &str = "\
 Examples:
-  peer start                                      the first node of a cluster
-  peer start --join 10.0.0.1 --token \"$TOKEN\"     every further node
+  peer start                                      create a cluster
+  peer start --join 10.0.0.1 --token \"$TOKEN\"     join a cluster
   peer service create --name web --replicas 3 -p 80:8080 nginx
   peer service update --image nginx:1.29 web
   peer service ls
-  peer -H unix:///tmp/peer.sock node ls           another agent on this machine";
+  peer -H unix:///tmp/peer.sock node ls           use another agent on this machine";
 
 #[derive(Debug, Parser)]
 #[command(name = "peer", bin_name = "peer", version, about = "Docker Swarm without managers", after_help = EXAMPLES)]
@@ -105,7 +110,10 @@ enum Command {
     Man(shell::ManArgs),
 }
 
-/// Does what the arguments (the program's name first) ask for. Help, and what clap finds wrong, end the process.
+/// Runs the command in `args`, whose first item is the program name.
+///
+/// `L` lists the commands that the program adds to the client commands; `run_local` runs them.
+/// Exits the process directly after printing help or an argument parsing error.
 pub fn run<L: Subcommand>(
     args: impl IntoIterator<Item = OsString>,
     run_local: impl FnOnce(L) -> Result<(), CliError>,
@@ -130,7 +138,7 @@ pub fn run<L: Subcommand>(
         command => {
             let client = Client::of_host(host.as_ref())?;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|error| CliError::new(format!("can't start: {error}")))?;
+            let runtime = runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
             runtime.block_on(ask(command, &client, &mut console))
         }
     }
@@ -138,7 +146,7 @@ pub fn run<L: Subcommand>(
 
 async fn ask(command: Command, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
-        // Not clients; `run` has done them.
+        // These commands do not use the API. `run` handles them.
         Command::Completions(_) | Command::Man(_) => Ok(()),
         Command::Service(command) => service::run(command, client, console).await,
         Command::Node(command) => node::run(command, client, console).await,
@@ -183,7 +191,10 @@ fn parse<L: Subcommand>(args: impl IntoIterator<Item = OsString>) -> Result<Pars
     Ok((cli, said))
 }
 
-/// Where only a socket is named, be it by PEER_HOST, clap lists the commands, hidden ones too: the help says it better.
+/// Replaces clap's "missing subcommand" error with the help text.
+///
+/// clap reports that error when only a host is given, even through `PEER_HOST`, and the error lists
+/// hidden commands.
 fn or_help(error: clap::Error, command: &clap::Command) -> clap::Error {
     let Some(ContextValue::String(named)) = error.get(ContextKind::InvalidSubcommand) else { return error };
     if error.kind() != ErrorKind::MissingSubcommand {
@@ -196,30 +207,32 @@ fn or_help(error: clap::Error, command: &clap::Command) -> clap::Error {
 
 const HOST: &str = "daemon-host";
 
-/// `-H/--host` on every command, but for the long form where the docker CLI gives `--host` another meaning
-/// (`service create`); clap's global arguments can't be refused by one command.
+/// Adds `-H/--host` and the TLS flags to a command and all its subcommands.
+///
+/// Commands where the docker CLI uses `--host` for something else (`service create`) get only `-H`.
+/// A global clap argument cannot make that exception.
 fn with_host(command: clap::Command) -> clap::Command {
     let taken = command.get_arguments().any(|arg| arg.get_long() == Some("host"));
     let arg = Arg::new(HOST)
         .short('H')
         .value_name("SOCKET")
         .value_parser(ValueParser::string())
-        .help("The agent's socket, as unix:///run/peer/peer.sock, or tcp://HOST:PORT [env: PEER_HOST]")
+        .help("Agent to connect to, such as unix:///run/peer/peer.sock or tcp://HOST:PORT [env: PEER_HOST]")
         .help_heading("Global options")
         .display_order(1_000);
     let arg = if taken { arg } else { arg.long("host") };
     let is_root = command.get_name() == "peer";
     let command = command.arg(if is_root { arg.env("PEER_HOST").hide_env(true) } else { arg });
     let tls = |id: &'static str, help: &'static str| {
-        // Said once, by the root's help.
+        // Only the top-level help shows the TLS flags.
         Arg::new(id).long(id).help(help).help_heading("Global options").display_order(1_001).hide(!is_root)
     };
     let file = |arg: Arg| arg.value_name("FILE").value_parser(ValueParser::path_buf());
     let command = command
-        .arg(file(tls(CA, "With -H tcp://HOST:PORT: the cluster's CA certificate [env: PEER_CERT_PATH]")))
-        .arg(file(tls(CERT, "With -H tcp://HOST:PORT: this client's certificate, of peer cert issue")))
-        .arg(file(tls(KEY, "With -H tcp://HOST:PORT: its key")))
-        .arg(tls("tlsverify", "Taken for docker's sake: both sides are always verified").action(ArgAction::SetTrue));
+        .arg(file(tls(CA, "CA certificate of the cluster, for -H tcp://HOST:PORT [env: PEER_CERT_PATH]")))
+        .arg(file(tls(CERT, "Client certificate from peer cert issue, for -H tcp://HOST:PORT")))
+        .arg(file(tls(KEY, "Client key, for -H tcp://HOST:PORT")))
+        .arg(tls("tlsverify", "Accepted for docker compatibility; TLS is always verified").action(ArgAction::SetTrue));
     command.mut_subcommands(with_host)
 }
 
@@ -227,7 +240,7 @@ const CA: &str = "tlscacert";
 const CERT: &str = "tlscert";
 const KEY: &str = "tlskey";
 
-/// Wherever they were given.
+/// Collects the TLS flags from all command levels. The innermost value wins.
 fn tls_files(matches: &ArgMatches) -> TlsFiles {
     fn given(matches: &ArgMatches, id: &str) -> Option<PathBuf> {
         let inner = matches.subcommand().and_then(|(_, inner)| given(inner, id));
@@ -236,13 +249,14 @@ fn tls_files(matches: &ArgMatches) -> TlsFiles {
     TlsFiles { ca: given(matches, CA), cert: given(matches, CERT), key: given(matches, KEY) }
 }
 
-/// Of a flag that takes one value and is given twice the last one counts, as with the docker CLI: scripts put their own
-/// behind a default. Flags that gather values gather on.
+/// Makes the last value win if a single-value flag is repeated, as in the docker CLI. Scripts rely
+/// on this to override defaults. List flags still accumulate.
 fn with_last_word(command: clap::Command) -> clap::Command {
     command.args_override_self(true).mut_subcommands(with_last_word)
 }
 
-/// Lets values begin with a hyphen, as the docker CLI does: `--args "-v"`, `--env-add -X=1`.
+/// Allows flag values that start with a hyphen, as in the docker CLI: `--args "-v"`, `--env-add
+/// -X=1`.
 fn with_any_values(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| {
         let takes_one = arg.get_action().takes_values() && !arg.is_positional() && !arg.is_require_equals_set();
@@ -250,14 +264,14 @@ fn with_any_values(command: clap::Command) -> clap::Command {
     })
 }
 
-/// The innermost command that was given one says it.
+/// Returns the host from the innermost command that specifies one.
 fn host(matches: &ArgMatches) -> Option<Said> {
     let inner = matches.subcommand().and_then(|(_, inner)| host(inner));
     inner.or_else(|| {
         let host = matches.try_get_one::<String>(HOST).ok().flatten()?.clone();
         let of_environment = matches.value_source(HOST) == Some(ValueSource::EnvVariable);
         let by = if of_environment { "PEER_HOST" } else { "--host" };
-        // A variable that is empty is one that isn't set.
+        // An empty variable counts as unset.
         (!of_environment || !host.is_empty()).then_some(Said { host, by, tls: TlsFiles::default() })
     })
 }
@@ -315,7 +329,7 @@ mod tests {
             "peer service rollback --to abc web",
         ] {
             let error = parsed(line).unwrap_err().to_string();
-            assert!(error.contains("want a whole number, 0 or more"), "{line}: {error}");
+            assert!(error.contains("expected a whole number, 0 or more"), "{line}: {error}");
         }
     }
 
@@ -331,7 +345,7 @@ mod tests {
         walk(&command::<NoLocalCommands>());
     }
 
-    /// A newcomer who had set PEER_HOST saw a list with commands that no help shows.
+    /// Regression test: with `PEER_HOST` set, the output listed hidden commands.
     #[test]
     fn without_a_command_there_is_the_help() {
         for (line, command) in [

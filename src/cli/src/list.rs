@@ -1,4 +1,4 @@
-//! What the `ls` and `ps` commands share: filters, and the same rows as a table, as ids, as JSON or by a template.
+//! Filters and output formats shared by the `ls` and `ps` commands: table, ids, JSON or template.
 
 use super::console::Console;
 use super::error::CliError;
@@ -9,29 +9,33 @@ use clap::Args;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Options of all commands that print a list.
 #[derive(Debug, Args)]
 pub struct ListArgs {
-    /// Show only what matches, as name=web or label=tier=front
+    /// Filter output based on conditions (e.g. name=web or label=tier=front)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = key_value)]
     pub filter: Vec<(String, String)>,
-    /// table, json, a template as '{{.ID}}', or a table of one: 'table {{.ID}}\t{{.Name}}'
+    /// Output format: table, json, a Go template (e.g. '{{.ID}}') or a table template (e.g. 'table
+    /// {{.ID}}\t{{.Name}}')
     #[arg(long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
     pub format: String,
-    /// Print ids only
+    /// Only display IDs
     #[arg(short, long)]
     pub quiet: bool,
-    /// Don't shorten anything
+    /// Do not truncate output
     #[arg(long)]
     pub no_trunc: bool,
 }
 
+/// Parses a `KEY=VALUE` filter. The key is converted to lower case.
 pub fn key_value(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("want KEY=VALUE")?;
+    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.trim().to_ascii_lowercase(), value.trim().to_owned()))
 }
 
 impl ListArgs {
-    /// For what has nothing to be filtered by: a filter that is passed over would let `-q` name too much.
+    /// Fails if a filter was given. Commands that cannot filter call this, because ignoring a
+    /// filter would make `-q` print too many ids.
     pub fn refuse_filters(&self, what: &str) -> Result<(), CliError> {
         match self.filter.first() {
             Some((key, _)) => Err(CliError::misuse(format!("--filter {key}: {what} can't be filtered"))),
@@ -40,7 +44,7 @@ impl ListArgs {
     }
 }
 
-/// Docker's `filters` parameter, as its CLI writes it.
+/// Encodes filters as Docker's `filters` query parameter. Returns `None` if there are none.
 pub fn filters(pairs: &[(String, String)]) -> Option<String> {
     if pairs.is_empty() {
         return None;
@@ -52,21 +56,25 @@ pub fn filters(pairs: &[(String, String)]) -> Option<String> {
     Some(json!(map).to_string())
 }
 
-/// One row: its cells for the table, its fields for everything else.
+/// One row of a list, in the form that each output format needs.
 pub struct Row {
+    /// The id that `--quiet` prints.
     pub id: String,
+    /// The cells for the default table, in column order.
     pub cells: Vec<String>,
+    /// The fields for JSON and template output.
     pub fields: Object,
 }
 
 impl Row {
-    /// `names` are those of the JSON fields, in the order of the cells.
+    /// Creates a row. `names` contains the field name for each cell.
     pub fn new(id: String, names: &[&str], cells: Vec<String>) -> Self {
         let fields = names.iter().zip(&cells).map(|(name, cell)| ((*name).to_owned(), json!(cell))).collect();
         Self { id, cells, fields }
     }
 }
 
+/// Prints `rows` in the format that `args` selects.
 pub fn show(args: &ListArgs, header: &[&str], rows: Vec<Row>, console: &mut Console) -> Result<(), CliError> {
     let mut text = String::new();
     match args.format.as_str() {
@@ -84,7 +92,7 @@ pub fn show(args: &ListArgs, header: &[&str], rows: Vec<Row>, console: &mut Cons
 fn by_template(format: &str, rows: Vec<Row>) -> Result<String, CliError> {
     let own_table = format.strip_prefix("table ");
     let template = Format::parse(own_table.unwrap_or(format).trim_matches(' '))?;
-    // Some fields only some rows have; in the others they are empty.
+    // Not every row has every field. Missing fields are rendered as empty strings.
     let names: BTreeSet<String> = rows.iter().flat_map(|row| row.fields.keys().cloned()).collect();
     let render = |mut row: Row| {
         for name in &names {
@@ -101,7 +109,7 @@ fn by_template(format: &str, rows: Vec<Row>) -> Result<String, CliError> {
     Ok(table::table(&titles.split('\t').collect::<Vec<_>>(), &cells))
 }
 
-/// Docker shows the first twelve characters of an id.
+/// Truncates an id to twelve characters like the docker CLI, unless `no_trunc` is set.
 pub fn short(id: &str, no_trunc: bool) -> String {
     if no_trunc { id.to_owned() } else { id.chars().take(12).collect() }
 }

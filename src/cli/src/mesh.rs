@@ -1,4 +1,4 @@
-//! `peer mesh`: published ports on this node, as its data plane really has them.
+//! `peer mesh`: shows the published ports that are active in this node's data plane.
 
 use super::client::Client;
 use super::console::Console;
@@ -9,27 +9,28 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// See how published ports reach their replicas
+/// Inspect the routing mesh
 #[derive(Debug, Subcommand)]
 pub enum MeshCommand {
+    /// List this node's published ports and their replicas
+    ///
+    /// HTTP ports count requests and other ports count connections, since the port was opened on
+    /// this node. Ports in the kernel data plane report only their open connections.
     Ls(Ls),
 }
 
 const EXAMPLES: &str = "\
 Examples:
-  peer mesh ls                            every port of this node, replica by replica
+  peer mesh ls                            one row per port and replica
   peer mesh ls --filter service=web
   peer mesh ls --format '{{.Port}} {{.Replica}} {{.State}} {{.Open}}'
   peer -H unix:///run/other.sock mesh ls  another node's view";
 
-/// List this node's ports and the replicas behind them
-///
-/// On an HTTP-aware port requests are counted, elsewhere connections; both since the port is open here. Of what the kernel
-/// carries only what is open is known.
+/// Arguments of `peer mesh ls`.
 #[derive(Debug, Args)]
 #[command(visible_alias = "list", after_help = EXAMPLES)]
-#[command(mut_arg("filter", |arg| arg.help("Show only what matches: port=9000, service=web, node=one or state=draining")))]
-#[command(mut_arg("format", |arg| arg.help("table, json, a template as '{{.Port}}', or a table of one: 'table {{.Port}}\\t{{.Replica}}'")))]
+#[command(mut_arg("filter", |arg| arg.help("Filter the output: port=9000, service=web, node=one or state=draining")))]
+#[command(mut_arg("format", |arg| arg.help("Format the output: table, json, a Go template such as '{{.Port}}', or 'table {{.Port}}\\t{{.Replica}}'")))]
 pub struct Ls {
     #[command(flatten)]
     list: ListArgs,
@@ -40,6 +41,7 @@ const HEADER: [&str; 10] =
 const FIELDS: [&str; 10] =
     ["Port", "Options", "Path", "Service", "Replica", "Node", "State", "Open", "Total", "Failed"];
 
+/// Runs a `peer mesh` subcommand.
 pub async fn run(command: MeshCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         MeshCommand::Ls(args) => ls(&args, client, console).await,
@@ -54,7 +56,7 @@ async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), Cli
             "service" => "Service",
             "node" => "Node",
             "state" => "State",
-            _ => return Err(CliError::misuse(format!("--filter {key}: want port, service, node or state"))),
+            _ => return Err(CliError::misuse(format!("--filter {key}: expected port, service, node or state"))),
         };
         wanted.entry(field).or_default().push(value);
     }
@@ -77,9 +79,9 @@ async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), Cli
     Ok(())
 }
 
-/// One for each replica; a port that has none is there with its own figures.
+/// Returns one row per replica. A port without replicas gets one row with the port's own counters.
 fn rows(port: &Value, no_trunc: bool) -> Vec<Row> {
-    // Of what the kernel carries nobody counts how much it was.
+    // The kernel data plane does not count total connections.
     let is_counted = |at: &str| text(port, "/Path") != "kernel" || !["/Connections", "/Total"].contains(&at);
     let figure = |value: &Value, at: &str| if is_counted(at) { number(value, at).to_string() } else { "-".to_owned() };
     let shown = format!("{}/{}", number(port, "/Port"), text(port, "/Protocol"));
@@ -136,7 +138,7 @@ mod tests {
             json!({ "TaskID": format!("id-{name}"), "Name": name, "NodeID": "n", "Hostname": host, "Local": false,
                     "TargetPort": 8080, "State": state, "Open": open, "Total": 10, "Failures": 1 })
         };
-        json!({ "Plane": "userspace", "Ports": [
+        json!({ "DataPlane": "userspace", "Ports": [
             { "Port": 80, "Protocol": "tcp", "Options": "protocol=http", "Path": "userspace", "Service": "web", "Blocked": "", "Replicas":
                 [replica("web.1", "node1", "routable", 3), replica("web.2", "node2", "draining", 1)] },
             { "Port": 90, "Protocol": "tcp", "Options": "", "Path": "kernel", "Service": "db", "Blocked": "address in use",
@@ -180,6 +182,6 @@ mod tests {
         assert_eq!(out, "web.2 1\n");
         let (_, out, _) = printed(&["--filter", "service=db", "--format", "json"]).await;
         assert_eq!(serde_json::from_str::<Value>(&out).unwrap()["Blocked"], "address in use");
-        assert!(printed(&["--filter", "colour=red"]).await.0.unwrap_err().message().contains("want port, service"));
+        assert!(printed(&["--filter", "colour=red"]).await.0.unwrap_err().message().contains("expected port, service"));
     }
 }

@@ -1,5 +1,7 @@
-//! `peer secret` and `peer config`: docker's commands with docker's flags and tables, and `update`, which docker hasn't:
-//! new content, to which the services that use it are rolled by their update policy.
+//! `peer secret` and `peer config`.
+//!
+//! The subcommands match the docker CLI. The additional `update` subcommand stores new content and
+//! rolls it out to each service according to that service's update policy.
 
 use super::client::{Client, escaped, no_such, with_query};
 use super::console::Console;
@@ -18,9 +20,12 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::Read;
 
+/// The type of object that a command operates on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
+    /// A secret. The API never returns its content.
     Secret,
+    /// A config.
     Config,
 }
 
@@ -37,7 +42,7 @@ impl Kind {
     }
 }
 
-/// A megabyte is the most that the agent takes; what is read beyond is only to be refused.
+/// The largest content that the agent accepts. One more byte is read to detect larger input.
 const MAX_CONTENT_BYTES: u64 = 1024 * 1024;
 
 /// Manage secrets
@@ -54,16 +59,17 @@ pub enum SecretCommand {
         after_help = "Examples:\n  peer secret ls\n  peer secret ls --filter label=tier=front -q"
     )]
     Ls(Ls),
-    /// Show everything about secrets but their content
+    /// Display detailed information on one or more secrets, without their content
     #[command(after_help = "Examples:\n  peer secret inspect token\n  peer secret inspect --pretty token")]
     Inspect(Inspect),
-    /// Give a secret new content, and roll the services that use it
+    /// Update the content of a secret and roll it out to the services that use it
     ///
-    /// The content becomes a version of its own (token.v2), to which all services that use any version are moved in one
-    /// write: all or none. The older versions stay for those who roll back, and go with `peer secret rm`.
+    /// The content is stored as a new version (token.v2). All services that use any version are
+    /// switched to it in one atomic write. Older versions are kept for rollbacks; remove them with
+    /// `peer secret rm`.
     #[command(after_help = "Examples:\n  peer secret update token ./token\n  peer secret update -d token -")]
     Update(Update),
-    /// Remove secrets that no service uses
+    /// Remove one or more unused secrets
     #[command(
         visible_alias = "remove",
         after_help = "Examples:\n  peer secret rm token\n  peer secret rm token token.v2"
@@ -85,77 +91,84 @@ pub enum ConfigCommand {
         after_help = "Examples:\n  peer config ls\n  peer config ls --filter label=tier=front -q"
     )]
     Ls(Ls),
-    /// Show everything about configs
+    /// Display detailed information on one or more configs
     #[command(after_help = "Examples:\n  peer config inspect motd\n  peer config inspect --pretty motd")]
     Inspect(Inspect),
-    /// Give a config new content, and roll the services that use it
+    /// Update the content of a config and roll it out to the services that use it
     ///
-    /// The content becomes a version of its own (motd.v2), to which all services that use any version are moved in one
-    /// write: all or none. The older versions stay for those who roll back, and go with `peer config rm`.
+    /// The content is stored as a new version (motd.v2). All services that use any version are
+    /// switched to it in one atomic write. Older versions are kept for rollbacks; remove them with
+    /// `peer config rm`.
     #[command(after_help = "Examples:\n  peer config update motd ./motd\n  peer config update -d motd -")]
     Update(Update),
-    /// Remove configs that no service uses
+    /// Remove one or more unused configs
     #[command(visible_alias = "remove", after_help = "Examples:\n  peer config rm motd\n  peer config rm motd motd.v2")]
     Rm(Rm),
 }
 
+/// Arguments of `create`.
 #[derive(Debug, Args)]
 pub struct Create {
     #[arg(value_name = "NAME")]
     name: String,
-    /// Where the content is, or - for standard input
+    /// File to read the content from, or - for standard input
     #[arg(value_name = "FILE|-", default_value = "-", hide_default_value = true)]
     file: String,
-    /// Give it a label; may be said more than once
+    /// Add a label (repeatable)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
     label: Vec<(String, String)>,
-    /// The content is a template, filled in for each task: golang
+    /// Template driver that expands the content for each task
     #[arg(long, value_name = "DRIVER", value_parser = ["golang"])]
     template_driver: Option<String>,
 }
 
+/// Arguments of `ls`.
 #[derive(Debug, Args)]
 pub struct Ls {
     #[command(flatten)]
     list: ListArgs,
 }
 
+/// Arguments of `inspect`.
 #[derive(Debug, Args)]
 pub struct Inspect {
     #[arg(value_name = "NAME", required = true)]
     names: Vec<String>,
-    /// For people, not for programs
+    /// Print the information in a human-friendly format
     #[arg(long, conflicts_with = "format")]
     pretty: bool,
-    /// json, or a template as '{{.Spec.Name}}'
+    /// Format the output: json, or a Go template such as '{{.Spec.Name}}'
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
 }
 
+/// Arguments of `update`.
 #[derive(Debug, Args)]
 pub struct Update {
     #[arg(value_name = "NAME")]
     name: String,
-    /// Where the content is, or - for standard input
+    /// File to read the content from, or - for standard input
     #[arg(value_name = "FILE|-", default_value = "-", hide_default_value = true)]
     file: String,
-    /// The new version's labels, instead of those of the one before
+    /// Labels of the new version (default: the labels of the previous version)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = pair)]
     label: Vec<(String, String)>,
-    /// Don't wait until the services have converged
+    /// Exit immediately instead of waiting for the services to converge
     #[arg(short, long)]
     detach: bool,
-    /// Wait, but don't show it
+    /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
 }
 
+/// Arguments of `rm`.
 #[derive(Debug, Args)]
 pub struct Rm {
     #[arg(value_name = "NAME", required = true)]
     names: Vec<String>,
 }
 
+/// Runs a `peer secret` subcommand.
 pub async fn secret(command: &SecretCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         SecretCommand::Create(args) => create(Kind::Secret, args, client, console).await,
@@ -166,6 +179,7 @@ pub async fn secret(command: &SecretCommand, client: &Client, console: &mut Cons
     }
 }
 
+/// Runs a `peer config` subcommand.
 pub async fn config(command: &ConfigCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         ConfigCommand::Create(args) => create(Kind::Config, args, client, console).await,
@@ -176,7 +190,7 @@ pub async fn config(command: &ConfigCommand, client: &Client, console: &mut Cons
     }
 }
 
-/// The content in base64, as the API wants it.
+/// Reads a file, or stdin for `-`, and returns its content in base64 as the API requires.
 fn content(file: &str) -> Result<String, CliError> {
     let mut bytes = Vec::new();
     let read = match file {
@@ -186,10 +200,10 @@ fn content(file: &str) -> Result<String, CliError> {
     let name = if file == "-" { "standard input" } else { file };
     read.map_err(|error| {
         CliError::new(format!("can't read {name}: {error}"))
-            .hint("want the file that the content is in, or - for standard input")
+            .hint("specify the file that contains the content, or - for standard input")
     })?;
     if bytes.len() as u64 > MAX_CONTENT_BYTES {
-        return Err(CliError::new(format!("{name} has more than the {MAX_CONTENT_BYTES} bytes that fit")));
+        return Err(CliError::new(format!("{name} exceeds the size limit of {MAX_CONTENT_BYTES} bytes")));
     }
     Ok(STANDARD.encode(bytes))
 }
@@ -304,13 +318,13 @@ async fn update(kind: Kind, args: &Update, client: &Client, console: &mut Consol
     let held = tell_warnings(&answer, console);
     console.line(text(&answer, "/Name"))?;
     if flag(&answer, "/Unchanged") {
-        console.note("it has this content already: nothing was changed");
+        console.note("the content is identical: nothing was changed");
     }
     let mut failed = Vec::new();
     for moved in answer.get("Services").map(items).unwrap_or_default() {
         let (id, name) = (text(moved, "/ID"), text(moved, "/Name"));
         if args.detach {
-            console.note(&format!("service {name} is rolled to it"));
+            console.note(&format!("updating service {name} to the new version"));
             continue;
         }
         if held {

@@ -1,7 +1,9 @@
-//! Why a task failed, on one line of a table or of the progress: the engine's words without what stands around them, since
-//! what is cut off is their end, and that is where the reason stands.
+//! Shortens a task's error so that it fits in a table cell or a progress line.
+//!
+//! Engine errors end with the root cause, so plain truncation would remove the useful part. The
+//! generic prefixes are removed first.
 
-/// What engines put before the reason.
+/// Generic prefixes that the engine puts before the root cause.
 const AROUND: [&str; 8] = [
     "Error response from daemon: ",
     "starting container failed: ",
@@ -13,7 +15,8 @@ const AROUND: [&str; 8] = [
     "container init: ",
 ];
 
-/// The first `chars` characters that say most; all of it where it fits.
+/// Returns `error` as one line of at most `max_chars` characters. A longer error is reduced to its
+/// root cause, and then truncated if necessary.
 pub fn short(error: &str, chars: usize) -> String {
     let line = error.replace('\n', " ");
     if line.chars().count() <= chars {
@@ -28,13 +31,14 @@ pub fn short(error: &str, chars: usize) -> String {
     }
 }
 
-/// The image's name stands in the column beside it, and may fill this one.
+/// Extracts the root cause from an engine error. Image names are removed, because they can be long
+/// and the table has an image column.
 fn gist(error: &str) -> String {
     let mut told = error;
     while let Some(rest) = AROUND.iter().find_map(|around| told.strip_prefix(around)) {
         told = rest;
     }
-    // On which endpoint, by two names of it: the reason comes after.
+    // Skip the endpoint's name and id. The cause follows them.
     let told = match told.split_once("programming external connectivity on endpoint ") {
         Some((_, rest)) => rest.split_once("): ").map_or(told, |(_, reason)| reason),
         None => told,
@@ -43,7 +47,7 @@ fn gist(error: &str) -> String {
     let told = told.strip_suffix(": unknown").unwrap_or(told);
     let is_manifest = told.contains("manifest unknown") || told.contains("manifest for ");
     match () {
-        () if told.contains("pull access denied for ") => "image not found, or no access to it".to_owned(),
+        () if told.contains("pull access denied for ") => "image not found or access denied".to_owned(),
         () if is_manifest && told.contains(" not found") => "image not found: no such tag or digest".to_owned(),
         () if told.starts_with("No such image: ") => "image not found".to_owned(),
         () => told.to_owned(),
@@ -60,7 +64,7 @@ mod tests {
         for (error, want) in [
             (
                 "pull access denied for registry.example.com/shop/web, repository does not exist or may require 'docker login'",
-                "image not found, or no access to it",
+                "image not found or access denied",
             ),
             (
                 "manifest for registry.example.com/shop/web:9 not found: manifest unknown: manifest unknown",

@@ -1,6 +1,8 @@
-//! Flags of docker's that `peer` knows and refuses by name, with the reason and what to do instead. clap would guess at another
-//! flag that looks like them. `docs/compat.md` says the same of the docker CLI, and a test holds this table against it.
-//! (`--isolation` stands with the flags that are taken, since `default` is one of its values.)
+//! Docker flags and commands that `peer` does not support, each with a reason and an alternative.
+//!
+//! Without these tables, clap would suggest an unrelated flag with a similar name. A test checks
+//! that every flag that the Docker compatibility documentation lists as refused is rejected by
+//! name. `--isolation` is a regular flag instead, because its value `default` is accepted.
 
 use super::error::CliError;
 use clap::Command;
@@ -8,7 +10,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use std::ffi::OsString;
 
 struct Refused {
-    /// The commands that docker has them on, or that people would look for them on.
+    /// The commands on which users are likely to try these flags.
     commands: &'static [&'static str],
     flags: &'static [&'static str],
     why: &'static str,
@@ -17,7 +19,7 @@ struct Refused {
 
 const BOTH: &[&str] = &["service create", "service update"];
 
-/// What `service create` sets in one flag and `service update` edits by two.
+/// Flags of `service create` that `service update` replaces with an `-add` and an `-rm` flag.
 const EDITED: &[&str] = &[
     "--env",
     "-e",
@@ -45,88 +47,89 @@ const REFUSED: &[Refused] = &[
     Refused {
         commands: &["node update"],
         flags: &["--role"],
-        why: "there are no roles: every node takes every command, and can lead",
-        instead: "which one schedules now is in MANAGER STATUS of: peer node ls",
+        why: "there are no roles: every node accepts all commands and can become the leader",
+        instead: "to find the current leader, see the MANAGER STATUS column of: peer node ls",
     },
     Refused {
         commands: BOTH,
         flags: &["--credential-spec"],
-        why: "this is for containers of Windows",
-        instead: "leave it out",
+        why: "this flag only applies to Windows containers",
+        instead: "remove the flag",
     },
     Refused {
         commands: &["secret create"],
         flags: &["--driver", "-d"],
-        why: "drivers of secrets are not supported",
-        instead: "give the content itself: peer secret create NAME FILE (- for standard input)",
+        why: "secret drivers are not supported",
+        instead: "provide the secret's content directly: peer secret create NAME FILE (- for standard input)",
     },
-    // From here on flags of `docker run`, which Swarm's services haven't either.
+    // The remaining flags are not available on these commands in Swarm either. Most of them belong
+    // to `docker run`.
     Refused {
         commands: &["service update"],
         flags: &["--device"],
-        why: "an update edits the list of devices",
+        why: "service update changes the device list one entry at a time",
         instead: "use --device-add and --device-rm",
     },
     Refused {
         commands: &["service update"],
         flags: EDITED,
-        why: "an update edits this list",
-        instead: "use FLAG-add to add to it, and FLAG-rm to take from it",
+        why: "service update changes this list one entry at a time",
+        instead: "use FLAG-add to add an entry and FLAG-rm to remove one",
     },
     Refused {
         commands: BOTH,
         flags: &["--device-cgroup-rule"],
-        why: "a service has no rules for devices that it isn't given",
-        instead: "give it the device: --device /dev/ttyUSB0 (--device-add in an update)",
+        why: "services do not support device cgroup rules",
+        instead: "add the device instead: --device /dev/ttyUSB0 (--device-add in an update)",
     },
     Refused {
         commands: BOTH,
         flags: &["--ipc", "--pid", "--userns", "--uts", "--cgroupns", "--cgroup-parent"],
         why: "a service can't share the node's namespaces or cgroups",
-        instead: "run what needs them outside of the cluster, with docker run on each node",
+        instead: "run the container outside the cluster, with docker run on each node",
     },
     Refused {
         commands: BOTH,
         flags: &["--security-opt"],
-        why: "a service has the engine's own security profile",
-        instead: "set it in the engine's daemon.json on the nodes, and choose them with --constraint",
+        why: "services always use the engine's default security profile",
+        instead: "set the profile in daemon.json on the nodes, and select those nodes with --constraint",
     },
     Refused {
         commands: BOTH,
         flags: &["--volume", "-v", "--tmpfs"],
-        why: "this is a flag of docker run",
+        why: "this flag only applies to docker run",
         instead: "use --mount type=volume,source=data,target=/data, or type=bind, or type=tmpfs (--mount-add in an update)",
     },
     Refused {
         commands: BOTH,
         flags: &["--restart"],
-        why: "this is a flag of docker run",
-        instead: "use --restart-condition none, on-failure or any, which is the default",
+        why: "this flag only applies to docker run",
+        instead: "use --restart-condition with none, on-failure or any (default)",
     },
     Refused {
         commands: BOTH,
         flags: &["--memory", "-m", "--cpus"],
-        why: "this is a flag of docker run",
+        why: "this flag only applies to docker run",
         instead: "use --limit-memory, --limit-cpu, --reserve-memory or --reserve-cpu",
     },
     Refused {
         commands: BOTH,
         flags: &["--link", "--ip", "--mac-address", "--network-alias"],
-        why: "this is a flag of docker run",
-        instead: "use --network, or --network name=NETWORK,alias=NAME for another name on it (--network-add in an update)",
+        why: "this flag only applies to docker run",
+        instead: "use --network, or --network name=NETWORK,alias=NAME to add an alias (--network-add in an update)",
     },
 ];
 
-/// Commands of docker's that are called otherwise here, and what people type for them.
+/// Commands that Docker users are likely to type, and their equivalents in `peer`.
 const ELSEWHERE: &[(&str, &str)] = &[
     (
         "swarm",
-        "peer start (with --join to join), peer token, peer leave; docker's own swarm commands work, too: docker -H unix:///SOCKET swarm ...",
+        "peer start (with --join to join a cluster), peer token or peer leave; Docker's swarm commands also work: docker -H unix:///SOCKET swarm ...",
     ),
     ("join", "peer start --join HOST --token TOKEN"),
     ("init", "peer start"),
     ("info", "peer status"),
-    ("ps", "peer service ps NAME, or peer node ps for what runs on this node"),
+    ("ps", "peer service ps NAME, or peer node ps for the tasks on this node"),
     ("services", "peer service ls"),
     ("nodes", "peer node ls"),
     ("delete", "rm"),
@@ -135,10 +138,11 @@ const ELSEWHERE: &[(&str, &str)] = &[
 fn elsewhere(error: &clap::Error) -> Option<CliError> {
     let Some(ContextValue::String(typed)) = error.get(ContextKind::InvalidSubcommand) else { return None };
     let (_, meant) = ELSEWHERE.iter().find(|(name, _)| name == typed)?;
-    Some(CliError::misuse(format!("there is no command {typed:?}")).hint(format!("use: {meant}")))
+    Some(CliError::misuse(format!("unknown command {typed:?}")).hint(format!("use: {meant}")))
 }
 
-/// What is to be said instead of clap's guess, if the flag or command is a known one of docker's.
+/// Returns an error to print instead of clap's, if the unknown flag or command is in one of the
+/// tables.
 pub fn by_name(error: &clap::Error, root: &Command, args: &[OsString]) -> Option<CliError> {
     if error.kind() == ErrorKind::InvalidSubcommand {
         return elsewhere(error);
@@ -153,10 +157,11 @@ pub fn by_name(error: &clap::Error, root: &Command, args: &[OsString]) -> Option
     Some(CliError::misuse(format!("{typed}: {}", refused.why)).hint(refused.instead.replace("FLAG", typed)))
 }
 
-/// The names of the commands as they stand in the arguments, as "service create".
+/// Returns the subcommand path in `args`, for example "service create".
 fn command_of(root: &Command, args: &[OsString]) -> String {
     let (mut command, mut names) = (root, Vec::new());
-    // Values of flags before the command may be called as a command is; only of these flags there are any.
+    // Skip flag values, because a value can equal a command name. Only these flags can precede the
+    // command and take a value.
     const TAKE_VALUES: [&str; 5] = ["-H", "--host", "--tlscacert", "--tlscert", "--tlskey"];
     let mut is_value = false;
     for word in args.iter().skip(1).filter_map(|arg| arg.to_str()) {
@@ -183,7 +188,7 @@ mod tests {
             })
     }
 
-    /// A line that the command would take, but for the flag.
+    /// Returns a command line that is valid except for `flag`.
     fn line(command: &str, flag: &str) -> String {
         let rest = if command.ends_with("create") { "name image" } else { "name" };
         format!("peer -H unix:///s {command} {flag} x {rest}")
@@ -201,7 +206,8 @@ mod tests {
                 }
             }
         }
-        // Behind the image stands the container's command, and what isn't known of docker is clap's affair.
+        // Arguments after the image belong to the container. Flags that are not in the table are
+        // reported by clap.
         assert!(said("peer service create x --link").is_ok());
         let unknown = crate::parsed_or_refused::<crate::testing::NoLocalCommands>(
             ["peer", "service", "ls", "--link"].map(OsString::from),
@@ -214,12 +220,12 @@ mod tests {
         for (typed, meant) in ELSEWHERE {
             let above = if *meant == "rm" { "service " } else { "" };
             let error = said(&format!("peer {above}{typed}")).unwrap_err();
-            assert_eq!(error.message(), format!("there is no command {typed:?}"));
+            assert_eq!(error.message(), format!("unknown command {typed:?}"));
             assert_eq!(error.hint_text(), Some(format!("use: {meant}").as_str()));
         }
     }
 
-    /// The sections of docs/compat.md, but for docker swarm: those are no commands of peer's.
+    /// Skips the `docker swarm` sections, because `peer` has no such commands.
     #[test]
     fn what_compat_md_says_is_refused_is_refused_by_name_here_too() {
         let page = include_str!("../../../docs/compat.md");
@@ -238,7 +244,7 @@ mod tests {
                         typed.split_whitespace().map(OsString::from),
                     );
                     let told = match parsed {
-                        Ok(_) => panic!("{typed}: is taken"),
+                        Ok(_) => panic!("{typed}: was accepted"),
                         Err(Ok(refused)) => refused.message().to_owned(),
                         Err(Err(clap)) => clap.to_string(),
                     };
@@ -247,6 +253,6 @@ mod tests {
                 }
             }
         }
-        assert!(seen >= 6, "the page was understood: {seen} flags");
+        assert!(seen >= 6, "found only {seen} flags in the document");
     }
 }

@@ -1,5 +1,7 @@
-//! `-H tcp://HOST[:PORT]`: an agent's API from afar, as `peer start --api` opens it. Both sides prove themselves: the agent
-//! by the cluster's CA, this command by a certificate of `peer cert issue`. There is no other way in.
+//! TLS connection to a remote agent (`-H tcp://HOST[:PORT]`) that was started with `--api`.
+//!
+//! Mutual TLS is required. The client verifies the agent against the cluster CA, and authenticates
+//! with a certificate from `peer cert issue`.
 
 use super::error::CliError;
 use rustls::{ClientConfig, RootCertStore};
@@ -11,19 +13,23 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-/// Docker's port for TLS.
+/// Docker's default TLS port.
 const PORT: u16 = 2376;
-/// The directory that `peer cert issue --out` wrote.
+/// Environment variable that names a directory written by `peer cert issue --out`.
 const CERT_PATH: &str = "PEER_CERT_PATH";
 
-/// What was given by flags; what wasn't is looked for under [`CERT_PATH`].
+/// TLS files given by flags. The others are looked up in the directory named by [`CERT_PATH_ENV`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TlsFiles {
+    /// CA certificate of the cluster (`--tlscacert`).
     pub ca: Option<PathBuf>,
+    /// Client certificate (`--tlscert`).
     pub cert: Option<PathBuf>,
+    /// Client private key (`--tlskey`).
     pub key: Option<PathBuf>,
 }
 
+/// Address and TLS configuration of a remote agent.
 #[derive(Clone)]
 pub struct Remote {
     host: String,
@@ -39,23 +45,25 @@ impl std::fmt::Debug for Remote {
 }
 
 impl Remote {
-    /// `address`: what follows `tcp://`.
+    /// Parses `address`, the part after `tcp://`, and loads the TLS files. `source` names the flag
+    /// or variable in errors.
     pub fn new(by: &str, address: &str, files: &TlsFiles) -> Result<Self, CliError> {
         let (host, port) = host_and_port(address).ok_or_else(|| {
-            CliError::misuse(format!("{by} tcp://{address}: no address of an agent"))
-                .hint("want HOST or HOST:PORT, as tcp://10.0.0.1:2376")
+            CliError::misuse(format!("{by} tcp://{address}: invalid address"))
+                .hint("expected HOST or HOST:PORT, such as tcp://10.0.0.1:2376")
         })?;
-        let name = ServerName::try_from(host.clone())
-            .map_err(|_| CliError::misuse(format!("{by} tcp://{address}: {host:?} is no host's name or address")))?;
+        let name = ServerName::try_from(host.clone()).map_err(|_| {
+            CliError::misuse(format!("{by} tcp://{address}: {host:?} is not a valid hostname or IP address"))
+        })?;
         let beside = std::env::var_os(CERT_PATH).filter(|dir| !dir.is_empty()).map(PathBuf::from);
         let path = |given: &Option<PathBuf>, flag: &str, file: &str| {
             given.clone().or_else(|| beside.as_ref().map(|dir| dir.join(file))).ok_or_else(|| {
                 CliError::misuse(format!(
-                    "{by} tcp://{address}: {flag} is missing: the API is open to clients with a certificate"
+                    "{by} tcp://{address}: {flag} is missing: the TCP API requires a client certificate"
                 ))
                 .hint(format!(
-                    "on a member: peer cert issue --client NAME --out DIR; then here --tlscacert DIR/ca.pem --tlscert \
-                         DIR/cert.pem --tlskey DIR/key.pem, or {CERT_PATH}=DIR"
+                    "on a cluster node, run: peer cert issue --client NAME --out DIR; then pass --tlscacert DIR/ca.pem --tlscert \
+                         DIR/cert.pem --tlskey DIR/key.pem, or set {CERT_PATH}=DIR"
                 ))
             })
         };
@@ -65,26 +73,27 @@ impl Remote {
         Ok(Self { host, port, name, tls: Arc::new(config(&ca, &cert, &key)?) })
     }
 
+    /// Connects to the agent and completes the TLS handshake.
     pub async fn connect(&self) -> Result<TlsStream<TcpStream>, CliError> {
         let stream = TcpStream::connect((self.host.as_str(), self.port)).await.map_err(|error| {
-            CliError::new(format!("no agent answers on {self:?}: {error}"))
-                .hint("is the agent running, and was it started with --api?")
+            CliError::new(format!("cannot connect to the agent on {self:?}: {error}"))
+                .hint("check that the agent is running and was started with --api")
         })?;
         TlsConnector::from(self.tls.clone()).connect(self.name.clone(), stream).await.map_err(|error| {
-            CliError::new(format!("{self:?} can't prove that it is an agent of this cluster: {error}"))
-                .hint("are the address and --tlscacert right?")
+            CliError::new(format!("cannot verify that {self:?} is an agent of this cluster: {error}"))
+                .hint("check the address and --tlscacert")
         })
     }
 }
 
 fn config(ca: &Path, cert: &Path, key: &Path) -> Result<ClientConfig, CliError> {
     let unreadable = |flag: &str, path: &Path, why: &dyn std::fmt::Display| {
-        CliError::new(format!("{flag} {}: {why}", path.display())).hint("want a file that peer cert issue wrote")
+        CliError::new(format!("{flag} {}: {why}", path.display())).hint("use the files written by peer cert issue")
     };
     let certs = |flag: &str, path: &Path| {
         let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         match read {
-            Ok(certs) if certs.is_empty() => Err(unreadable(flag, path, &"there is no certificate in it")),
+            Ok(certs) if certs.is_empty() => Err(unreadable(flag, path, &"the file contains no certificate")),
             read => read.map_err(|error| unreadable(flag, path, &error)),
         }
     };
@@ -104,7 +113,7 @@ fn config(ca: &Path, cert: &Path, key: &Path) -> Result<ClientConfig, CliError> 
     Ok(tls)
 }
 
-/// `HOST`, `HOST:PORT`, `[V6]` or `[V6]:PORT`.
+/// Parses `HOST`, `HOST:PORT`, `[V6]` or `[V6]:PORT`.
 fn host_and_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = match address.strip_prefix('[') {
         Some(rest) => {

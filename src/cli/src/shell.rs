@@ -1,4 +1,5 @@
-//! `peer completions` and `peer man`: what shells and man(1) are told, made from the commands themselves.
+//! `peer completions` and `peer man`: shell completion scripts and man pages, generated from the
+//! command definitions.
 
 use super::complete;
 use super::console::Console;
@@ -6,7 +7,7 @@ use super::error::CliError;
 use clap::{Args, ValueEnum};
 use std::path::PathBuf;
 
-/// Print the completions of a shell
+/// Print a shell completion script
 #[derive(Debug, Args)]
 #[command(
     after_help = "Examples:\n  source <(peer completions bash)\n  peer completions zsh > ~/.zfunc/_peer\n  peer completions fish > ~/.config/fish/completions/peer.fish"
@@ -23,15 +24,16 @@ enum Shell {
     Fish,
 }
 
-/// Write the man pages, one a command
+/// Generate a man page for each command
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  peer man /usr/local/share/man/man1\n  peer man . && man ./peer-service-create.1")]
 pub struct ManArgs {
-    /// Where to; it is made if need be
+    /// Output directory, created if it does not exist
     #[arg(value_name = "DIR")]
     dir: PathBuf,
 }
 
+/// Runs `peer completions`.
 pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<(), CliError> {
     let shell = match args.shell {
         Shell::Bash => "bash",
@@ -41,17 +43,18 @@ pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<(), 
     console.print(&complete::script(shell)?)
 }
 
+/// Runs `peer man` for `command` and its subcommands.
 pub fn man(args: &ManArgs, command: clap::Command, console: &mut Console) -> Result<(), CliError> {
     let failed = |error: std::io::Error| CliError::new(format!("{}: {error}", args.dir.display()));
     let is_new = !args.dir.exists();
     std::fs::create_dir_all(&args.dir).map_err(failed)?;
     let pages = pages(&command);
     clap_mangen::generate_to(command, &args.dir).map_err(failed)?;
-    let made = if is_new { ", which wasn't there" } else { "" };
+    let made = if is_new { " (directory created)" } else { "" };
     console.line(&format!("{pages} man pages written to {}{made}", args.dir.display()))
 }
 
-/// As many as there are commands that aren't hidden, the ones that only have others below them too.
+/// Counts `command` and all its visible subcommands, recursively. Each gets one man page.
 fn pages(command: &clap::Command) -> usize {
     1 + command.get_subcommands().filter(|inner| !inner.is_hide_set()).map(pages).sum::<usize>()
 }
@@ -69,7 +72,7 @@ mod tests {
     fn every_command_has_a_page() {
         let dir = tempfile::tempdir().unwrap();
         let args = ManArgs { dir: dir.path().join("man") };
-        for made in [", which wasn't there", ""] {
+        for made in [" (directory created)", ""] {
             let (mut console, out, _) = console(false);
             man(&args, command(), &mut console).unwrap();
             let count = std::fs::read_dir(&args.dir).unwrap().count();

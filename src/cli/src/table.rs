@@ -1,11 +1,12 @@
-//! Tables as docker prints them: columns at least ten wide, three spaces between, the last one not filled up.
+//! Table layout of the docker CLI. Columns are at least ten characters wide and three spaces apart.
+//! The last column is not padded.
 
 use std::cmp::Ordering;
 
 const GAP: usize = 3;
 const MIN_WIDTH: usize = 10;
 
-/// Every row has as many cells as the header.
+/// Formats a table. Every row must have as many cells as the header.
 pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
@@ -28,7 +29,7 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
     out
 }
 
-/// Numbers inside names count as numbers: web.2 before web.10.
+/// Compares strings in natural order: digits are compared as numbers, so web.2 sorts before web.10.
 pub fn natural(a: &str, b: &str) -> Ordering {
     let (mut a, mut b) = (a, b);
     loop {
@@ -36,7 +37,7 @@ pub fn natural(a: &str, b: &str) -> Ordering {
         if !head_a.is_empty() && !head_b.is_empty() {
             let (trimmed_a, trimmed_b) = (head_a.trim_start_matches('0'), head_b.trim_start_matches('0'));
             let order = trimmed_a.len().cmp(&trimmed_b.len()).then_with(|| trimmed_a.cmp(trimmed_b));
-            // Fewer zeros in front go first among equals.
+            // Of two equal numbers, the one with fewer leading zeros sorts first.
             let order = order.then_with(|| head_a.len().cmp(&head_b.len()));
             if order.is_ne() {
                 return order;

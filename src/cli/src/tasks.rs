@@ -1,4 +1,5 @@
-//! The table of tasks that `service ps` and `node ps` print: slots in order, past tasks drawn below the present one.
+//! Task table of `service ps` and `node ps`. Tasks are sorted by slot, and a slot's old tasks are
+//! indented below its current task.
 
 use super::client::{Client, with_query};
 use super::console::Console;
@@ -14,21 +15,22 @@ use jiff::Timestamp;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
+/// Options of the commands that list tasks.
 #[derive(Debug, Args)]
 pub struct TaskArgs {
     #[command(flatten)]
     list: ListArgs,
-    /// Show ids instead of names
+    /// Do not map IDs to names
     #[arg(long)]
     no_resolve: bool,
 }
 
 const HEADER: [&str; 8] = ["ID", "NAME", "IMAGE", "NODE", "DESIRED STATE", "CURRENT STATE", "ERROR", "PORTS"];
 const FIELDS: [&str; 8] = ["ID", "Name", "Image", "Node", "DesiredState", "CurrentState", "Error", "Ports"];
-/// Docker's 30 end before most reasons do.
+/// Width of the error column. Docker's limit of 30 cuts off most errors before the cause.
 const MAX_ERROR_CHARS: usize = 50;
 
-/// The tasks of these services, or on these nodes: `key` says which.
+/// Prints the tasks of the services or nodes in `ids`. `filter_key` is "service" or "node".
 pub async fn show(
     args: &TaskArgs,
     key: &str,
@@ -68,7 +70,8 @@ fn rows(tasks: &[Value], services: &Names, nodes: &Names, no_trunc: bool, now: T
     };
     let created = |task: &Value| text(task, "/CreatedAt").parse::<Timestamp>().unwrap_or_default();
     let mut named: Vec<(String, &Value)> = tasks.iter().map(|task| (name(task), task)).collect();
-    // What is to run first, whatever the clocks of those who planned it said; then the newest.
+    // Within a slot, the task that should be running sorts first, then the newest. Creation time
+    // alone is not reliable, because different leaders may have had different clocks.
     let rests = |task: &Value| !matches!(text(task, "/DesiredState"), "running" | "ready");
     named.sort_by(|(a, x), (b, y)| {
         natural(a, b).then_with(|| rests(x).cmp(&rests(y))).then_with(|| created(y).cmp(&created(x)))
@@ -96,7 +99,7 @@ fn row(task: &Value, name: String, node: String, no_trunc: bool, now: Timestamp)
     );
     let cells =
         vec![id, name, image, node, capital(text(task, "/DesiredState")), state, error(task, no_trunc), ports(task)];
-    // Docker's `ps -q` shortens nothing, unlike its `ls -q`.
+    // Docker's `ps -q` prints full ids, unlike its `ls -q`.
     Row::new(text(task, "/ID").to_owned(), &FIELDS, cells)
 }
 
@@ -148,7 +151,7 @@ mod tests {
         assert_eq!(error(&task(""), false), "");
         assert_eq!(error(&task("no suitable node"), false), "\"no suitable node\"");
         let long = "pull access denied for shop/web, repository does not exist or may require 'docker login'";
-        assert_eq!(error(&task(long), false), "\"image not found, or no access to it\"");
+        assert_eq!(error(&task(long), false), "\"image not found or access denied\"");
         assert_eq!(error(&task(long), true), format!("\"{long}\""));
     }
 }

@@ -1,39 +1,46 @@
-//! `--format` with one of Go's templates, as scripts have them: `{{.Name}}`, `{{json .Spec}}`, `{{range .Ports}}...{{end}}`,
-//! with `\t` and `\n`. What is beyond [`go_template`] is refused by name; `--format json` and a JSON tool do
-//! the rest.
+//! Go templates for `--format`, such as `{{.Name}}`, `{{json .Spec}}` or `{{range
+//! .Ports}}...{{end}}`.
+//!
+//! The escapes `\t` and `\n` are expanded. A feature that the `go-template` crate does not support
+//! causes an error that names it. Users can then use `--format json` with a JSON tool.
 
 use super::error::CliError;
 use go_template::{Data, Template};
 use serde_json::Value;
 
+/// A parsed `--format` template.
 pub struct Format {
     typed: String,
     template: Template,
 }
 
 impl Format {
+    /// Parses a template. Invalid syntax is a usage error.
     pub fn parse(typed: &str) -> Result<Self, CliError> {
         let text = typed.replace("\\t", "\t").replace("\\n", "\n");
         let template = Template::parse(&text, &[]).map_err(|why| refused(typed, &why))?;
         Ok(Self { typed: typed.to_owned(), template })
     }
 
+    /// Renders the template for `value`. An unknown top-level field is a usage error.
     pub fn render(&self, value: &Value) -> Result<String, CliError> {
         let data = Data { top: value, nothing: "<no value>", strict: true, call: &|_, _| None };
         self.template.render(&data).map_err(|why| refused(&self.typed, &why))
     }
 
-    /// The head of a table whose rows it makes.
+    /// Returns the header line for a table whose rows use this template.
     pub fn titles(&self) -> String {
         self.template.titles(title)
     }
 }
 
+/// Parses `template` and renders it for `value`.
 pub fn render(template: &str, value: &Value) -> Result<String, CliError> {
     Format::parse(template)?.render(value)
 }
 
-/// As docker heads the column of a field: DesiredState is DESIRED STATE, and CreatedAt is CREATED.
+/// Returns Docker's column title for a field: `DesiredState` becomes DESIRED STATE, and `CreatedAt`
+/// becomes CREATED.
 fn title(field: &str) -> String {
     let field = field.strip_suffix("At").unwrap_or(field);
     let mut out = String::new();
@@ -54,7 +61,7 @@ fn title(field: &str) -> String {
 }
 
 fn refused(template: &str, why: &str) -> CliError {
-    CliError::misuse(format!("--format {template:?}: {why}")).hint("--format json prints every field")
+    CliError::misuse(format!("--format {template:?}: {why}")).hint("use --format json to see all fields")
 }
 
 #[cfg(test)]

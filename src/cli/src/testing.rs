@@ -1,4 +1,4 @@
-//! For tests: an agent that answers what the test says, and a console that remembers.
+//! Test helpers: a fake agent with scripted responses, and a console that captures its output.
 
 use super::client::Client;
 use super::console::Console;
@@ -12,14 +12,16 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use tokio::net::UnixListener;
 
+/// An HTTP request that the fake agent received.
 pub struct Asked {
     pub method: String,
-    /// With the query, decoded as far as the tests need it.
+    /// The path and query. Only the percent escapes that tests need are decoded.
     pub path: String,
     pub auth: Option<String>,
     pub body: Value,
 }
 
+/// An HTTP server on a temporary Unix socket that responds using a closure.
 pub struct FakeAgent {
     dir: tempfile::TempDir,
     serving: tokio::task::JoinHandle<()>,
@@ -27,7 +29,7 @@ pub struct FakeAgent {
 }
 
 impl FakeAgent {
-    /// Answers on a socket of its own until it is dropped.
+    /// Starts the server. It runs until the `FakeAgent` is dropped.
     pub fn start(answer: impl FnMut(Asked) -> (u16, Value) + Send + 'static) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("peer.sock")).unwrap();
@@ -56,7 +58,7 @@ impl FakeAgent {
         Client::new(self.socket())
     }
 
-    /// "GET /services" and so on, in the order asked.
+    /// Returns the requests received so far, in order, for example "GET /services".
     pub fn asked(&self) -> Vec<String> {
         self.log.lock().unwrap().clone()
     }
@@ -101,14 +103,14 @@ async fn respond<F: FnMut(Asked) -> (u16, Value)>(
 
 const FRAMES: &str = "frames of docker's multiplexed stream";
 
-/// An answer that is these bytes and no JSON.
+/// Returns a marker value that makes the fake agent respond with `bytes` as a multiplexed stream.
 pub fn frames(bytes: &[u8]) -> Value {
     serde_json::json!({ FRAMES: bytes })
 }
 
 const LINES: &str = "lines of JSON";
 
-/// An answer of one value a line.
+/// Returns a marker value that makes the fake agent respond with one JSON value per line.
 pub fn lines(values: &[Value]) -> Value {
     serde_json::json!({ LINES: values })
 }
@@ -138,7 +140,7 @@ impl Buffer {
     }
 }
 
-/// A console, and what was printed to its out and err.
+/// Returns a console and the buffers that capture its stdout and stderr.
 pub fn console(terminal: bool) -> (Console, Buffer, Buffer) {
     let (out, err) = (Buffer::default(), Buffer::default());
     (Console::of_buffers(out.clone(), err.clone(), terminal), out, err)

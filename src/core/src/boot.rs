@@ -1,4 +1,4 @@
-//! The start of a life: from what the disk holds, or from nothing.
+//! Startup of the core, either from persisted state or as a new node.
 
 use super::face::{Boot, Effect};
 use super::*;
@@ -7,21 +7,34 @@ use peer_model::record::ClusterSettings;
 use peer_model::wire::message::MemberEntry;
 use rand::SeedableRng;
 
+/// The reason why the core could not start from the persisted state.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
-    #[error("the stored records can't be read: {0}")]
+    /// The store's records could not be loaded.
+    #[error("cannot read the stored records: {0}")]
     Store(#[from] peer_store::LoadError),
-    #[error("the stored {what} can't be read: {why}")]
-    Value { what: &'static str, why: codec::CodecError },
-    #[error("the data directory holds no lease state, though it is not new: it is not whole")]
+    #[error("cannot read the stored {what}: {why}")]
+    /// A persisted value outside the store could not be decoded.
+    Value {
+        /// The name of the value, such as "member table".
+        what: &'static str,
+        /// The decoding error.
+        why: codec::CodecError,
+    },
+    /// The node has started before, but its lease state is missing.
+    #[error("the data directory is incomplete: it has been used before but contains no lease state")]
     NotWhole,
 }
 
 impl Core {
-    /// The first effects are waiting when this returns.
+    /// Starts a new generation of this node. The caller must then drain [`Core::poll_effect`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the persisted state is incomplete or cannot be decoded.
     pub fn boot(boot: Boot, now: Now) -> Result<Self, BootError> {
         let me = boot.node;
-        let bump = read::<u64>(&boot, DISK_BUMP, "incarnation")?.unwrap_or(0) + 1;
+        let bump = read::<u64>(&boot, DISK_BUMP, "generation number")?.unwrap_or(0) + 1;
         let members = read::<Vec<MemberEntry>>(&boot, DISK_MEMBERS, "member table")?.unwrap_or_default();
         let durable = match (read::<peer_lease::Durable>(&boot, DISK_LEASE, "lease state")?, &boot.first) {
             (Some(durable), _) => durable,
@@ -38,7 +51,7 @@ impl Core {
         let (floor, put_back) = doubt.unwrap_or((Term::ZERO, false));
         let durable = peer_lease::Durable { floor, put_back, ..durable };
         let store = Store::load(me, boot.boot, boot.keep, &boot.durable)?;
-        let permits = read::<BTreeMap<TaskId, u64>>(&boot, DISK_PERMITS, "leave to run")?.unwrap_or_default();
+        let permits = read::<BTreeMap<TaskId, u64>>(&boot, DISK_PERMITS, "run permits")?.unwrap_or_default();
         let seed = boot.boot;
         let timing = boot.timing;
         let membership_config = peer_membership::Config {
@@ -117,7 +130,7 @@ impl Core {
             told_of_all: None,
             last_now: now,
         };
-        // Allowed once a term has read what the voters hold.
+        // The voter set may change only after a leader has caught up with a majority of the voters.
         core.lease.forbid_changes();
         core.start(bump, durable, members, boot.first, permits, now);
         Ok(core)
@@ -149,7 +162,8 @@ impl Core {
                 NodePolicy { availability: first.availability, labels: first.labels, ..NodePolicy::new(self.me) };
             self.store.write(vec![(Key::NodePolicy(self.me), Some(Value::NodePolicy(policy)))], Term::ZERO, now);
         }
-        // All that a first life begins with is there, or nothing: it alone knows the secret that lets others join.
+        // The initial state is written atomically. A partial write could lose the join secret,
+        // which no other node has yet.
         let mut said = Vec::new();
         while let Some(output) = self.store.poll_output() {
             match output {
@@ -163,12 +177,12 @@ impl Core {
         self.remember_leave(permits, now);
         self.membership.restore(seeds, now.mono);
         self.write_fact(now);
-        // The data plane starts empty and says when it follows the first table.
+        // The data plane starts with an empty route table and reports when it has applied it.
         self.outbox.push_now(Effect::Publish { version: 0, table: Arc::default() });
         self.settle(now);
     }
 
-    /// What the records of the last life mean for the parts.
+    /// Initializes the subsystems from the records that earlier generations persisted.
     fn adopt_records(&mut self, now: Now) {
         let removed: Vec<NodeId> = self.store.nodes().into_iter().filter(|n| self.policy(*n).removed).collect();
         for node in removed {
@@ -197,7 +211,7 @@ impl Core {
         for task in mine {
             self.assign(task, now);
         }
-        // What was removed while this node was away may still have a container here.
+        // A task that was removed while the agent was stopped may still have a container here.
         let buried: Vec<TaskId> = self.store.buried_tasks().collect();
         for task in buried {
             self.worker.forget(task, now);
@@ -205,7 +219,8 @@ impl Core {
     }
 }
 
-/// The founder votes alone at first; who joins knows no electorate until the records tell.
+/// Returns the initial voter set. The founder is the only voter at first. A joining node starts
+/// with an empty set and learns the real one from replicated records.
 fn first_electorate(me: NodeId, founds: bool) -> Electorate {
     let mut electorate = Electorate::first(me);
     if !founds {

@@ -1,9 +1,12 @@
-//! What happens in the cluster, for people: the one place where changes of records, of membership and of the lease become
-//! events. Off unless [`Core::keep_chronicle`] was called, so that a simulator pays nothing for it.
+//! Event recorder: turns changes of records, membership and the lease into cluster events for
+//! operators.
 //!
-//! The law: an event says how something differs from what the last event of it said. What was written before this node's
-//! life began is remembered in silence: a node that joins or returns tells what happens, not what has happened. (Only who
-//! holds the lease is told at the start, once: nobody knows since when.)
+//! Each event describes how an object differs from its state in the previous event. Records written
+//! before this generation started update that state but produce no event, so a node that joins or
+//! restarts does not replay history.
+//!
+//! Recording is off until [`Core::enable_event_recording`] is called, so it costs the simulator
+//! nothing.
 
 use super::view::Since;
 use super::*;
@@ -17,37 +20,50 @@ use peer_model::task::{Desired, Slot, TaskPhase};
 use peer_model::time::Wall;
 use std::collections::VecDeque;
 
-/// Events that nobody has taken yet; beyond it the oldest go.
+/// Maximum number of queued events. When the queue is full, the oldest event is dropped.
 const MAX_WAITING: usize = 4_096;
 
-/// One event.
+/// A change in the cluster, as reported by `docker events` and the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Happening {
-    /// When this node saw it, by its wall clock.
+    /// When this node observed the change, by its own wall clock.
     pub at: Wall,
+    /// The type of the object that changed.
     pub kind: Kind,
+    /// The kind of change, such as `create`, `update` or `remove`.
     pub action: &'static str,
-    /// Of what it happened to. A rollout has its service's id, the lease its holder's.
+    /// The id of the object. A rollout uses its service's id. A lease event uses the leader's id,
+    /// or the cluster's id if the voter set changed.
     pub id: String,
-    /// Under Docker's names where it has some.
+    /// Details of the change. The keys are Docker's wherever Docker has an equivalent.
     pub attributes: BTreeMap<&'static str, String>,
 }
 
+/// The type of object that a [`ClusterEvent`] is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
+    /// A cluster member.
     Node,
+    /// A service.
     Service,
+    /// A task of a service.
     Task,
+    /// An update or rollback of a service.
     Rollout,
+    /// The leader's lease or the voter set.
     Lease,
+    /// A secret.
     Secret,
+    /// A config.
     Config,
+    /// A network.
     Network,
-    /// Of the API from afar.
+    /// A client of the remote API.
     Client,
 }
 
 impl Kind {
+    /// Returns the name used in the event's `Type` field.
     pub fn as_str(self) -> &'static str {
         match self {
             Kind::Node => "node",
@@ -74,24 +90,26 @@ impl From<ObjectKind> for Kind {
     }
 }
 
-/// What was last told, or was there at the start.
+/// The last reported state of each object, and the changes that are not yet reported.
 pub(super) struct Chronicle {
-    /// What is stamped no later was there before this life.
+    /// When this generation started. Records stamped at or before this time produce no event.
     began: Hlc,
+    /// Keys of the records that changed since events were last taken.
     touched: BTreeSet<Key>,
-    /// Nodes that came, went or fell silent.
+    /// Nodes whose liveness changed since events were last taken.
     stirred: BTreeSet<NodeId>,
     nodes: BTreeMap<NodeId, Node>,
     services: BTreeMap<ServiceId, Service>,
     rollouts: BTreeMap<ServiceId, Rollout>,
     tasks: BTreeMap<TaskId, Task>,
     objects: BTreeMap<(ObjectKind, ObjectId), (String, Hlc)>,
-    /// The lease's term by what the last life has left behind.
+    /// The term of the voter set record that the previous generation persisted.
     last_term: Term,
-    /// The cluster has said who holds it: what comes after that is news.
+    /// True once another node has reported a leader in a term other than `boot_term`. Every later
+    /// change of leader produces an event.
     lease_known: bool,
     holder: Option<(NodeId, Term)>,
-    /// Of `holder`.
+    /// Since when `leader` has held the lease.
     holder_since: Since,
     voters: BTreeSet<NodeId>,
     out: VecDeque<Happening>,
@@ -101,7 +119,7 @@ pub(super) struct Chronicle {
 struct Node {
     name: String,
     availability: Availability,
-    /// `None` until it was seen in this life.
+    /// `None` until this generation has seen the node up.
     state: Option<&'static str>,
     labels: BTreeMap<String, String>,
 }
@@ -146,7 +164,7 @@ impl Chronicle {
     }
 }
 
-/// What happened, without when: filled in field by field.
+/// Builder for a [`ClusterEvent`] that has no timestamp yet.
 struct Said {
     kind: Kind,
     action: &'static str,
@@ -167,7 +185,7 @@ impl Said {
         self
     }
 
-    /// Both, if they differ, and the old one only where there was one.
+    /// Adds the old and the new value as attributes if they differ. Omits a value that is `None`.
     fn changed<T: ToString + PartialEq>(self, names: [&'static str; 2], old: Option<T>, new: Option<T>) -> Self {
         let [old_name, new_name] = names;
         match (old, new) {
@@ -188,7 +206,7 @@ const UPDATE: [&str; 2] = ["updatestate.old", "updatestate.new"];
 const DESIRED: [&str; 2] = ["desiredstate.old", "desiredstate.new"];
 
 impl Core {
-    /// From now on what happens is kept for [`Core::take_happenings`]. To be called right after the boot.
+    /// Starts recording events for [`Core::take_events`]. Call this directly after [`Core::boot`].
     pub fn keep_chronicle(&mut self, now: Now) {
         let began = self.store.record(&Key::NodeFact(self.me)).map_or(Hlc(u64::MAX), |record| record.stamp.hlc);
         self.chronicle = Some(Chronicle {
@@ -207,15 +225,16 @@ impl Core {
             voters: self.lease.electorate().voters.clone(),
             out: VecDeque::new(),
         });
-        // What is here already is remembered, not told.
+        // Record the existing state as the baseline and discard the resulting events.
         drop(self.take_happenings(now));
     }
 
-    /// What has happened since the last call.
+    /// Returns the events since the last call, oldest first. Returns nothing if recording is off.
     pub fn take_happenings(&mut self, now: Now) -> Vec<Happening> {
         let Some(mut chronicle) = self.chronicle.take() else { return Vec::new() };
-        // In the order of the keys: nodes before services before tasks, so that what is named is known. A rollout goes on,
-        // pauses or ends because of its tasks: after them.
+        // Key order puts nodes before services and services before tasks, so an event refers only
+        // to objects that were already reported. A rollout advances, pauses or ends because of its
+        // tasks, so those events come last.
         let begins = |key: &Key| match key {
             Key::Rollout(id) => self
                 .store
@@ -257,7 +276,7 @@ impl Core {
         }
     }
 
-    /// Docker's word for it, as its API says it.
+    /// Returns the node's state as Docker's API names it.
     fn node_state(&self, fact: &NodeFact) -> &'static str {
         let liveness = if fact.id == self.me {
             Some(Liveness::Alive)
@@ -293,9 +312,10 @@ impl Core {
             state,
             labels: policy.labels.clone(),
         };
-        // That those who were there come up in this node's eyes after its start is no news.
+        // After this agent starts, existing nodes first appear as down or unknown. Their first
+        // change to a known state is not an event.
         let unseen = |state: Option<&'static str>| state.filter(|state| !matches!(*state, "down" | "unknown"));
-        // Nor that an agent which has just started again hasn't asked its engine yet.
+        // It is also not an event that a restarted agent has not yet queried its engine.
         let asks = fact.engine == EngineState::Unknown;
         let state = match chronicle.nodes.get(&id).and_then(|was| was.state) {
             Some(before) if asks && state == Some("unknown") => Some(before),
@@ -325,7 +345,7 @@ impl Core {
             chronicle.rollouts.remove(&id);
             return gone.map(|was| Said::new(Kind::Service, "remove", id).with("name", was.name)).into_iter().collect();
         };
-        // Its revision is still on its way: that record brings us here again.
+        // If the revision has not arrived yet, this function runs again when it does.
         let Some(spec) = self.specs.get(&service.current) else { return Vec::new() };
         let replicas = match spec.mode {
             Mode::Replicated(count) => Some(count),
@@ -347,7 +367,7 @@ impl Core {
         vec![said.changed(REPLICAS, was.replicas, is.replicas).changed(IMAGE, Some(was.image), Some(is.image))]
     }
 
-    /// Docker's update of the service, and the rollout's own.
+    /// Returns Docker's service `update` event and the more detailed `rollout` events.
     fn rollout_said(&self, chronicle: &mut Chronicle, id: ServiceId) -> Vec<Said> {
         let Some(rollout) = self.store.rollout(id) else {
             chronicle.rollouts.remove(&id);
@@ -355,7 +375,7 @@ impl Core {
         };
         let was = chronicle.rollouts.insert(id, rollout.clone());
         let name = self.store.service(id).map(|service| service.name.clone()).unwrap_or_default();
-        // Of one that is over.
+        // Only a finished rollout has a duration.
         let took = rollout.completed.map(|end| end.since(rollout.started).as_secs_f64());
         let own = |action| {
             Said::new(Kind::Rollout, action, id)
@@ -366,7 +386,8 @@ impl Core {
                 .with("total", rollout.total)
                 .with("failed", rollout.failed.len())
         };
-        // The failure that turns an update round is the last of the old account, and in none of the new one.
+        // The failure that triggers a rollback is not in the rollback's own failure set, so the
+        // change of state must count as a failure.
         let more = was.as_ref().filter(|was| was.to == rollout.to).map_or(!rollout.failed.is_empty(), |was| {
             let turned = rollout.state.is_rollback() && !was.state.is_rollback();
             turned || was.failed.len() < rollout.failed.len()
@@ -460,7 +481,7 @@ impl Core {
             let names: Vec<String> = electorate.voters.iter().map(|voter| self.host_name(*voter)).collect();
             chronicle.voters.clone_from(&electorate.voters);
             said.push(
-                Said::new(Kind::Lease, "electorate", self.cluster)
+                Said::new(Kind::Lease, "reconfigure", self.cluster)
                     .with("voters", names.join(" "))
                     .with("epoch", electorate.id.epoch),
             );
@@ -471,7 +492,8 @@ impl Core {
         }
         let mut is_news = true;
         if let Some((_, term)) = holder.filter(|(node, _)| !chronicle.lease_known && *node != self.me) {
-            // Its record says whether it was got in this life; until that is here nothing is told.
+            // The voter set record shows whether the lease was acquired after this generation
+            // started. Report nothing until that record arrives.
             let Some(record) = self.store.record(&Key::Electorate).filter(|record| record.stamp.term == term) else {
                 return said;
             };
@@ -491,8 +513,9 @@ impl Core {
         said
     }
 
-    /// When the lease was got under `term`: its holder begins by writing the electorate as it was. One that has changed it since
-    /// has written over that.
+    /// Returns when the lease was acquired in `term`. A new leader first rewrites the unchanged
+    /// voter set, so that record's timestamp gives the time. Returns `None` if a later change of
+    /// the voter set has overwritten the record.
     pub(super) fn acquired(&self, term: Term) -> Option<Wall> {
         let record = self.store.record(&Key::Electorate).filter(|record| record.stamp.term == term)?;
         let is_first = matches!(&record.value, Some(Value::Electorate(electorate)) if electorate.id.version == 0);
@@ -500,8 +523,8 @@ impl Core {
     }
 }
 
-/// The name under which a change of a service can be followed, from the command to the containers of all nodes: when
-/// it was accepted (hybrid time), and by which node.
+/// Returns the id that traces a change of a service from the command to the containers on all
+/// nodes. It consists of the hybrid time of the change and the node that accepted it.
 pub fn change_id(revision: RevisionId) -> String {
     format!("{:x}-{}", revision.hlc.0, revision.author)
 }

@@ -1,33 +1,41 @@
-//! The ports of this node at which the kernels of other nodes reach its replicas: one for each published target of each
-//! task, so that whoever withdraws a backend withdraws exactly one replica.
+//! Allocator of node ports, through which the kernels of other nodes reach this node's tasks.
 //!
-//! The law: a port is given to one target at a time; a task keeps its ports as long as it runs, over restarts of the
-//! agent too; what becomes free is given again as late as can be, since somebody may still have the old word.
+//! Each published target port of each task has its own node port, so deregistering a backend
+//! affects exactly one replica.
+//!
+//! Invariants:
+//!
+//! - A node port belongs to one target at a time.
+//! - A task keeps its ports while it runs, even across agent restarts.
+//! - A freed port is reused as late as possible, because another node may still have a stale route
+//!   to it.
 
 use super::*;
 use peer_model::limits::DELIVERY_PORTS;
 use peer_model::spec::Protocol;
 use peer_model::task::{Delivery, Standing};
 
-/// A port's protocol and number in the container.
+/// The protocol and number of a port inside a container.
 pub(super) type Target = (Protocol, u16);
 
+/// The node ports allocated on this node.
 #[derive(Default)]
 pub(super) struct Deliveries {
-    /// This node's data plane has them.
+    /// True if this node's data plane supports node ports.
     on: bool,
     given: BTreeMap<(TaskId, Target), u16>,
     used: BTreeSet<u16>,
-    /// How many were given so far.
+    /// The offset in the port range at which the next search starts.
     turn: usize,
 }
 
 impl Deliveries {
+    /// Creates an empty allocator. `seed` selects the first port to allocate.
     pub fn new(on: bool, seed: u64) -> Self {
         Self { on, turn: seed as usize % DELIVERY_PORTS.len(), ..Self::default() }
     }
 
-    /// What an earlier life gave.
+    /// Restores the ports that an earlier generation recorded in a task's status.
     pub fn remember(&mut self, status: &TaskStatus) {
         for delivery in status.deliveries().iter().filter(|_| self.on) {
             let fits = DELIVERY_PORTS.contains(&delivery.port) && self.used.insert(delivery.port);
@@ -37,7 +45,7 @@ impl Deliveries {
         }
     }
 
-    /// Makes sure that the task's target has a port, while there are any.
+    /// Allocates a port for the task's target, unless it already has one or none is free.
     pub fn give(&mut self, task: TaskId, target: Target) {
         if !self.on || self.given.contains_key(&(task, target)) {
             return;
@@ -51,6 +59,7 @@ impl Deliveries {
         }
     }
 
+    /// Frees all ports of a task.
     pub fn forget(&mut self, task: TaskId) {
         let used = &mut self.used;
         self.given.retain(|(of, _), port| {
@@ -62,13 +71,14 @@ impl Deliveries {
         });
     }
 
+    /// Returns the ports allocated to the given targets of a task.
     pub fn of(&self, task: TaskId, targets: &[Target]) -> Vec<Delivery> {
         let port = |target: &Target| self.given.get(&(task, *target)).copied();
         let delivery = |target: &Target| Some(Delivery { protocol: target.0, target: target.1, port: port(target)? });
         targets.iter().filter_map(delivery).collect()
     }
 
-    /// Of a task that runs.
+    /// Returns the node port information for the status of a running task.
     fn standing(&self, task: TaskId, targets: &[Target]) -> Standing {
         let deliveries = self.of(task, targets);
         if deliveries.is_empty() { Standing::Plain } else { Standing::Delivers(deliveries) }
@@ -76,14 +86,14 @@ impl Deliveries {
 }
 
 impl Core {
-    /// What the mesh carries of a service to each of its tasks.
+    /// Returns the container ports to which the routing mesh forwards a service's traffic.
     pub(super) fn targets(&self, service: peer_model::ids::ServiceId) -> Vec<Target> {
         let ports = self.store.service(service).map(|s| s.ports.as_slice()).unwrap_or_default();
         let routed = ports.iter().filter(|p| peer_routing::is_routed(p)).map(|p| (p.protocol, p.target));
         routed.collect::<BTreeSet<Target>>().into_iter().collect()
     }
 
-    /// The worker's word on a task, with what it doesn't know: where the task is delivered to.
+    /// Adds the node ports to a status from the worker, and frees them if the task has ended.
     pub(super) fn with_deliveries(&mut self, mut status: TaskStatus) -> TaskStatus {
         if status.phase == TaskPhase::Running {
             let targets = self.routes.service_of(status.task).map(|service| self.targets(service)).unwrap_or_default();
@@ -97,8 +107,8 @@ impl Core {
         status
     }
 
-    /// A running task of this node whose recorded deliveries are not what they should be is to be told of again.
-    /// True if there is one. `targets`: those of its service.
+    /// Queues a running local task's status again if its recorded node ports are out of date.
+    /// Returns true if it did. `targets` are the target ports of the task's service.
     pub(super) fn retell(&mut self, task: TaskId, targets: &[Target]) -> bool {
         let Some(said) = self.worker.status(task).filter(|s| s.phase == TaskPhase::Running) else { return false };
         let told = self.store.status(task).filter(|s| (s.phase, s.attempt) == (said.phase, said.attempt));

@@ -1,5 +1,7 @@
-//! The lease holder's turn: read a majority of the electorate first, then plan and write decisions under the term,
-//! for as long as the lease is held and not a moment longer (DESIGN 5, rule R5 of the protocol).
+//! The leader's work: catching up, planning and writing decisions.
+//!
+//! A new leader first reads all records from a majority of the voters. It then plans and writes
+//! decisions under its term, and only while it holds the lease (R5).
 
 use super::*;
 use peer_model::ids::ServiceId;
@@ -15,31 +17,35 @@ use rand::{RngExt, SeedableRng};
 use std::cell::LazyCell;
 use std::collections::btree_map::Entry;
 
-/// A voter that hasn't answered the first question is asked again after this.
+/// How long a new leader waits before it repeats its catch-up request to a voter.
 const ASK_AGAIN: Duration = Duration::from_millis(400);
-/// Changes that come close together are planned for together.
+/// The minimum delay before a plan that runs on a timer, so that close deadlines share one plan.
 const PLAN_DEBOUNCE: Duration = Duration::from_millis(5);
-/// The revisions of a removed service are kept for so long: a change made elsewhere meanwhile may win over the removal,
-/// and refers to one of them.
+/// How long the revisions of a removed service are kept. A concurrent update on another node may
+/// override the removal and refer to one of them.
 const REVISIONS_OUTLIVE: Duration = Duration::from_secs(60 * 60);
-/// Planning looks at every task: after a plan the holder does other things for so long per task.
+/// The pause after a plan, per task. Planning visits every task, so the pause leaves time for other
+/// work.
 const REST_PER_TASK: Duration = Duration::from_micros(4);
 
+/// State that exists only while this node is the leader.
 pub(super) struct Leading {
     term: Term,
-    /// Distinguishes answers to this term's question from older ones still on their way.
+    /// Distinguishes responses to this term's catch-up request from delayed older responses.
     nonce: u64,
     caught_up_with: BTreeSet<NodeId>,
+    /// When to send the next catch-up request. `None` once the leader has caught up.
     ask_at: Option<Mono>,
     plan_at: Option<Mono>,
-    /// No plan before then.
+    /// The earliest time at which a change may trigger another plan.
     rest_until: Mono,
-    /// What a majority of the voters must hold before the electorate may change again: else what an earlier majority
-    /// acknowledged could be left with a minority of the later one.
+    /// The version vector that a majority of the voters must reach before the voter set may change
+    /// again. Otherwise a write acknowledged by the old majority could end up on only a minority of
+    /// the new voters.
     baseline: Option<Digest>,
     pub(super) memory: Memory,
     pub(super) desk: permits::Desk,
-    /// All nodes as planning sees them, until something about one of them changes.
+    /// Cached scheduling information about all nodes. Cleared when any node changes.
     nodes: Option<BTreeMap<NodeId, NodeInfo>>,
 }
 
@@ -49,7 +55,7 @@ impl Leading {
     }
 
     pub(super) fn deadline(&self) -> Option<Mono> {
-        // Until it has caught up it plans nothing.
+        // The leader does not plan until it has caught up.
         sooner(self.ask_at.or(self.plan_at), self.desk.at)
     }
 
@@ -57,7 +63,8 @@ impl Leading {
         self.term
     }
 
-    /// What another plan at this instant would change, if this holder has planned and nothing has come in since.
+    /// Returns the changes that another plan would make now. Returns nothing if the leader is still
+    /// catching up or a plan is already due.
     pub(super) fn would_change(&self, core: &Core, now: Now) -> Vec<String> {
         if self.ask_at.is_some() || self.plan_at.is_some_and(|at| at <= now.mono.max(self.rest_until)) {
             return Vec::new();
@@ -106,7 +113,7 @@ impl Core {
         self.lease.forbid_changes();
     }
 
-    /// Something that the planning of these services rests on has changed.
+    /// Schedules a plan because an input of these services has changed.
     pub(super) fn plan_soon(&mut self, services: impl IntoIterator<Item = ServiceId>) {
         if let Some(leading) = &mut self.leading {
             services.into_iter().for_each(|service| leading.memory.stir(service));
@@ -115,7 +122,7 @@ impl Core {
         }
     }
 
-    /// Something that all planning rests on has changed.
+    /// Schedules a plan because an input shared by all services has changed.
     pub(super) fn plan_all_soon(&mut self) {
         if let Some(leading) = &mut self.leading {
             leading.memory.stir_all();
@@ -124,14 +131,15 @@ impl Core {
         self.plan_soon([]);
     }
 
-    /// A voter's answer to this term's question has been merged whole.
+    /// Records that a voter's complete response to this term's catch-up request has been merged.
     pub(super) fn note_answer(&mut self, from: NodeId, nonce: u64) {
         if let Some(leading) = self.leading.as_mut().filter(|l| l.nonce == nonce) {
             leading.caught_up_with.insert(from);
         }
     }
 
-    /// The electorate has just changed, or this node has just come to lead it.
+    /// Blocks further changes of the voter set until a majority has all current records. Called
+    /// when the voter set changes or this node starts to lead it.
     pub(super) fn settle_electorate(&mut self) {
         let digest = self.store.digest().clone();
         if let Some(leading) = &mut self.leading {
@@ -140,24 +148,27 @@ impl Core {
         }
     }
 
-    /// The electorate's next step waits for their word: it isn't left to the next regular exchange.
+    /// Starts anti-entropy with lagging voters immediately, because the next change of the voter
+    /// set waits for them.
     pub(super) fn ask_voters_behind(&mut self) {
         for voter in self.voters_behind() {
             self.store.compare(voter);
         }
     }
 
-    /// Voters whose word on the baseline is still missing.
+    /// Returns the voters that have not yet confirmed the baseline.
     pub(super) fn voters_behind(&self) -> Vec<NodeId> {
         let Some(baseline) = self.leading.as_ref().and_then(|l| l.baseline.as_ref()) else { return Vec::new() };
         let behind = |v: &NodeId| baseline.iter().any(|(log, number)| !self.store.peer_has(*v, *log, *number));
         self.lease.electorate().voters.iter().copied().filter(|v| *v != self.me && behind(v)).collect()
     }
 
-    /// True if the electorate's next change had waited for it.
+    /// Allows changes of the voter set once a majority has reached the baseline. Returns true if a
+    /// change was waiting for this.
     fn check_baseline(&mut self, leading: &mut Leading, now: Now) -> bool {
         let Some(baseline) = &mut leading.baseline else { return false };
-        // What was superseded meanwhile is held by no digest: what superseded it must be.
+        // A log whose records have all been superseded disappears from every version vector.
+        // Require the current vector instead, which covers the newer records.
         let held = self.store.digest();
         if baseline.keys().any(|log| !held.contains_key(log)) {
             baseline.clone_from(held);
@@ -171,11 +182,12 @@ impl Core {
         self.lease.allow_changes(now.mono)
     }
 
-    /// One step as the holder; true if anything came of it.
+    /// Runs one step of the leader's work. Returns true if it produced any output.
     pub(super) fn lead(&mut self, now: Now) -> bool {
         let Some(mut leading) = self.leading.take() else { return false };
         if self.lease.held(now.mono) != Some(leading.term) {
-            // Not ours at this moment: decide nothing. The lease itself says when it is lost.
+            // The lease is not valid at this instant, so make no decisions. The lease module
+            // reports when it is lost.
             self.leading = Some(leading);
             return false;
         }
@@ -188,7 +200,7 @@ impl Core {
         wrote || changes || answered
     }
 
-    /// True once a majority of the electorate has given all it holds.
+    /// Requests all records from the voters. Returns true once a majority has responded in full.
     fn catch_up(&mut self, leading: &mut Leading, now: Now) -> bool {
         let Some(ask_at) = leading.ask_at else { return true };
         let electorate = self.lease.electorate();
@@ -204,7 +216,7 @@ impl Core {
                 .iter()
                 .copied()
                 .filter(|v| *v != self.me && !leading.caught_up_with.contains(v))
-                // Its first page once more would begin the reading anew.
+                // Repeating the request would restart a paged transfer from its first page.
                 .filter(|v| !self.store.is_reading_from(*v, now.mono))
                 .collect();
             for voter in silent {
@@ -236,7 +248,7 @@ impl Core {
                 Change::PutTask(task) => {
                     debug_assert!(
                         self.store.task(task.id).is_none_or(|old| invariants::task_moves_forward(old, &task)),
-                        "a task went back: {:?} to {task:?}",
+                        "task state regressed from {:?} to {task:?}",
                         self.store.task(task.id)
                     );
                     changes.push((Key::Task(task.id), Some(Value::Task(task))));
@@ -250,7 +262,7 @@ impl Core {
                         self.store
                             .rollout(rollout.service)
                             .is_none_or(|old| invariants::rollout_moves_forward(old, &rollout)),
-                        "a rollout went back: {:?} to {rollout:?}",
+                        "rollout state regressed from {:?} to {rollout:?}",
                         self.store.rollout(rollout.service)
                     );
                     self.tell_rollout(&rollout);
@@ -273,8 +285,8 @@ impl Core {
         }
     }
 
-    /// What nothing refers to any more: rollouts and revisions of services that are gone, revisions beyond the
-    /// history's length, statuses whose task is gone.
+    /// Deletes unreferenced records: rollouts and revisions of removed services, revisions beyond
+    /// the history limit, and statuses of removed tasks.
     fn sweep(&self, decisions: &mut Vec<(Key, Option<Value>)>, facts: &mut Vec<(Key, Option<Value>)>, now: Now) {
         let stale = |r: &&Rollout| self.store.service(r.service).is_none();
         decisions.extend(self.store.rollouts().filter(stale).map(|r| (Key::Rollout(r.service), None)));

@@ -1,10 +1,12 @@
-//! The only composer of the pure parts. An event goes in with the time, effects come out in order; nothing
-//! here blocks, fails, reads a clock, a file or a random device. *Persist before send* is decided here
-//! ([`outbox`]).
+//! The sans-IO core of an agent. It combines membership, the store, the lease, the orchestrator and
+//! the worker.
 //!
-//! [`Core::handle`] gives the event to the part it concerns and then lets the parts' outputs flow into each
-//! other until all are at rest: membership tells the lease who lives, the store tells everybody what changed,
-//! the worker's statuses become records, the lease holder plans.
+//! An event and the current time go in, and effects come out in order. The core never blocks, and
+//! it reads no clock, file or random device. The `outbox` module enforces *persist before send*.
+//!
+//! [`Core::handle`] passes an event to the responsible subsystem. It then forwards outputs between
+//! the subsystems until none remain: liveness changes go to the lease, record changes go to their
+//! consumers, the worker's statuses become records, and the leader plans.
 
 mod boot;
 pub mod chronicle;
@@ -53,23 +55,25 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Keys on disk beside the store's: one value each.
+/// Disk keys of the values that are persisted outside the store.
 const DISK_BUMP: &[u8] = b"bump";
 const DISK_LEASE: &[u8] = b"lease";
 const DISK_VOWS: &[u8] = b"vows";
 const DISK_MEMBERS: &[u8] = b"members";
 const DISK_PERMITS: &[u8] = b"permits";
 
-/// So long a wall clock must have gone on undisturbed before tombstones are collected by it: a disk that is put back may still hold
-/// what they bury.
+/// How long the wall clock must run without a jump before it is used to collect tombstones.
+/// Collecting one too early is unsafe, because a disk restored from a snapshot may still contain
+/// the deleted record.
 const STEADY_FOR: Duration = Duration::from_secs(600);
-/// After the start of a node many others may start, too.
+/// The period after startup during which many other nodes may be starting too.
 const YOUTH: Duration = Duration::from_secs(10);
-/// Housekeeping: persisting the member table, collecting tombstones.
+/// The interval of housekeeping, such as persisting the member table and collecting tombstones.
 const TIDY_EVERY: Duration = Duration::from_secs(5);
-/// A node that was removed has this long to stop its containers.
+/// How long a removed node may take to stop its containers before the agent exits.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(30);
 
+/// The state machine of one node. A driver feeds it [`Event`]s and carries out its [`Effect`]s.
 pub struct Core {
     cluster: ClusterId,
     me: NodeId,
@@ -77,14 +81,17 @@ pub struct Core {
     outbox: Outbox,
     rng: ChaCha8Rng,
     membership: Membership,
-    /// Until this is durable our identity must not be seen: gossip waits for it.
+    /// The write of the generation number. Gossip is held back until it is durable, so that other
+    /// nodes never see a number that a crash could reuse.
     bump_persist: PersistId,
     store: Store,
     lease: Lease,
     worker: Worker,
     fact: NodeFact,
     leading: Option<Box<leader::Leading>>,
+    /// Cache of parsed service specs.
     specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
+    /// Statuses of local tasks that are not yet written to the store.
     statuses: Vec<TaskStatus>,
     deliveries: deliveries::Deliveries,
     pending: Vec<requests::PendingWrite>,
@@ -93,7 +100,7 @@ pub struct Core {
     questions: permits::Questions,
     routes: routing::Routes,
     removed: BTreeSet<NodeId>,
-    /// Members that say that this node was removed: they hold the record that says so.
+    /// Members that rejected this node as removed. Each of them has stored the removal record.
     turned_away_by: BTreeSet<NodeId>,
     ban_due: bool,
     tombstone_retention: Duration,
@@ -101,32 +108,35 @@ pub struct Core {
     strays: strays::Strays,
     members_persisted: Vec<u8>,
     passing: replication::Passing,
-    /// How many nodes that had come up were compared with within the second that began then.
+    /// The start of the current one-second window, and the number of newly live nodes selected for
+    /// anti-entropy in it.
     greeted: (Mono, usize),
     next_exchange: Mono,
     young_until: Mono,
     started: Wall,
     next_tidy: Mono,
+    /// When the agent must exit at the latest, if it is shutting down.
     stopping: Option<Mono>,
     liveness_dirty: bool,
-    /// Whose liveness has changed since the lease was told.
+    /// Nodes whose liveness changed since the lease was last updated.
     liveness_news: BTreeSet<NodeId>,
-    /// [`Membership::taken_out`] when the lease was told of all.
+    /// The value of [`Membership::removal_count`] when the lease last received the full member
+    /// list.
     told_of_all: Option<u64>,
-    /// For whoever counts: how often others were suspected, and how often for nothing.
+    /// How often this node has suspected another member. Used for metrics, as is `refuted`.
     suspicions: u64,
     refuted: u64,
-    /// Only where somebody wants to know what happens.
+    /// `None` unless event recording is enabled.
     chronicle: Option<chronicle::Chronicle>,
-    /// Raised by whatever shows in a view.
+    /// See [`Core::change_count`].
     changes: u64,
     stir: rest::Stir,
-    /// When the last event came: what questions about holding a lease, and about when others were heard, are answered with.
+    /// The time of the latest event. Queries use it as the current time.
     last_now: Now,
 }
 
 impl Core {
-    /// The next instant at which [`Event::Wake`] is due.
+    /// Returns when the driver must next send [`Event::Wake`].
     pub fn deadline(&self) -> Option<Mono> {
         let mut next = Some(self.next_exchange.min(self.next_tidy));
         next = sooner(next, self.membership.deadline());
@@ -142,23 +152,26 @@ impl Core {
         sooner(next, self.pending.iter().map(|p| p.next_look(disk_in_trouble)).min())
     }
 
-    /// Rises whenever a record, a node's liveness or the lease has changed. Two things that the views show come without
-    /// it: another node's grants, and how many nodes hold a write.
+    /// Returns a counter that increases whenever a record, a node's liveness or the lease changes.
+    /// Two things in the views can change without it: lease grants to another node, and the number
+    /// of nodes that have stored a write.
     pub fn changes(&self) -> u64 {
         self.changes
     }
 
-    /// To be drained after every call of [`Core::handle`], and after the boot.
+    /// Returns the next effect. The driver must drain all effects after [`Core::boot`] and after
+    /// each [`Core::handle`].
     pub fn poll_effect(&mut self) -> Option<Effect> {
         loop {
             match self.outbox.poll()? {
-                // A disk in trouble has held it back for so long that the worker has given it up.
+                // A failing disk delayed this operation until the worker abandoned it.
                 Effect::Engine { op, .. } if !self.worker.awaits(op) => {}
                 effect => return Some(effect),
             }
         }
     }
 
+    /// Processes one event and all timers that are due at `now`.
     pub fn handle(&mut self, event: Event, now: Now) {
         self.last_now = now;
         match event {
@@ -215,7 +228,8 @@ impl Core {
         }
         self.pass_on_what_came(now);
         self.resend_withdrawals(now);
-        // If it was asked itself to remove itself, that has to get out before it ends: nobody else has the word.
+        // A node that accepted its own removal must replicate that write before it exits, because
+        // no other node has it.
         let cleared = self.removed.contains(&self.me) && self.worker.is_idle() && self.pending.is_empty();
         if self
             .stopping
@@ -226,7 +240,7 @@ impl Core {
         }
     }
 
-    /// Lets outputs flow between the parts until none has any more.
+    /// Forwards outputs between the subsystems until none remain.
     fn settle(&mut self, now: Now) {
         let mut is_new = true;
         loop {
@@ -255,7 +269,8 @@ impl Core {
                 is_new = true;
             }
             if !is_new {
-                // Nothing has come since the questions that follow were last asked, and none of them had done anything.
+                // The steps below made no progress last time, and their inputs have not changed
+                // since.
                 break;
             }
             is_new = self.ask_for_leave(now);
@@ -267,7 +282,8 @@ impl Core {
             is_new |= self.time_a_word(now);
         }
         if std::mem::take(&mut self.ban_due) {
-            // Behind the write of the removal: whoever is turned away takes it for word that this node holds that durably.
+            // The ban waits for the removal record to be durable, because the rejected node treats
+            // a rejection as an acknowledgement of that record.
             self.outbox.push(Effect::Ban(self.removed.clone()));
         }
     }
@@ -307,7 +323,8 @@ impl Core {
         match to {
             Liveness::Alive if !was_up => {
                 self.notice(Notice::NodeUp(node));
-                // Maybe in a new life, on an older disk: what it said before counts no more.
+                // The node may have restarted from an older disk, so its earlier acknowledgements
+                // are no longer valid.
                 self.store.forget_peer(node);
                 if self.greets(now) {
                     self.store.compare(node);
@@ -324,10 +341,11 @@ impl Core {
         }
     }
 
-    /// All of them, or those whose liveness has changed if nobody has come or gone: in a big cluster that may happen to all,
-    /// one after the other.
+    /// Passes liveness changes to the lease. Sends the full member list only at first and after a
+    /// member was removed, because in a large cluster every member may change in quick succession.
     fn tell_lease_who_lives(&mut self, now: Now) {
-        // In a join of thousands there is a newcomer every moment: to tell of all each time is what would take longest.
+        // New members are also passed incrementally. When thousands of nodes join, sending the full
+        // list for each would dominate the run time.
         let mut news = std::mem::take(&mut self.liveness_news);
         news.append(&mut self.membership.take_added());
         let taken_out = Some(self.membership.taken_out());
@@ -340,7 +358,7 @@ impl Core {
         self.lease.saw(&changed, now.mono);
     }
 
-    /// Every member that has not been removed, this node included.
+    /// Returns the liveness of every member that has not been removed, including this node.
     fn liveness(&self) -> BTreeMap<NodeId, Liveness> {
         let others = self.membership.members().map(|m| (m.node, m.liveness));
         let mut all: BTreeMap<NodeId, Liveness> = others.filter(|(node, _)| !self.removed.contains(node)).collect();
@@ -372,7 +390,8 @@ impl Core {
                 self.settle_electorate();
                 if let Some(term) = self.lease.held(now.mono) {
                     self.store.write(vec![(Key::Electorate, Some(Value::Electorate(electorate)))], term, now);
-                    // Behind the write: what is compared changes with it.
+                    // This must follow the write, which changes the version vector that is
+                    // compared.
                     self.ask_voters_behind();
                 }
             }
@@ -394,7 +413,7 @@ impl Core {
     fn on_engine_state(&mut self, state: EngineState, info: Option<EngineInfo>, now: Now) {
         match (&self.fact.engine, &state) {
             (EngineState::Unreachable(_), EngineState::Ready) => {
-                self.notice(Notice::Warning("the engine answers again".to_owned()));
+                self.notice(Notice::Warning("the engine is reachable again".to_owned()));
             }
             (old, EngineState::Unreachable(why)) if *old != state => self.notice(Notice::Warning(format!(
                 "the engine is unreachable: {why}; its containers are left as they are"
@@ -413,7 +432,7 @@ impl Core {
         self.write_fact(now);
     }
 
-    /// Writes this node's fact if it says something new.
+    /// Writes this node's description to the store if it has changed.
     fn write_fact(&mut self, now: Now) {
         let key = Key::NodeFact(self.me);
         let value = Value::NodeFact(self.fact.clone());
@@ -426,7 +445,8 @@ impl Core {
         if self.statuses.is_empty() {
             return;
         }
-        // The last word on each task is enough: what came between never left this node.
+        // Only the latest status of each task is needed. No other node has seen the intermediate
+        // ones.
         let latest: BTreeMap<TaskId, TaskStatus> =
             self.statuses.drain(..).map(|status| (status.task, status)).collect();
         let latest: Vec<TaskStatus> = latest.into_values().map(|status| self.with_deliveries(status)).collect();
@@ -438,7 +458,8 @@ impl Core {
         for (_, value) in &changes {
             if let Some(Value::TaskStatus(status)) = value {
                 let before = self.store.status(status.task);
-                // What else changes (where it answers, when it ended) is no news of the task.
+                // Changes of other fields, such as node ports and timestamps, are not worth
+                // logging.
                 if before
                     .is_some_and(|b| (b.attempt, b.phase, &b.error) == (status.attempt, status.phase, &status.error))
                 {
@@ -461,13 +482,13 @@ impl Core {
             peer_store::Output::Changed(key) => self.on_changed(key, now),
             peer_store::Output::Rewound { had, peers_have } => {
                 let text = format!(
-                    "this node's disk was put back: it had {had} of the {peers_have} writes of an earlier life; it votes on nothing until the others have told it what is promised"
+                    "this node's disk was restored to an earlier state: it has {had} of the {peers_have} writes of an earlier run; the node will not vote until it has recovered its promises from the other voters"
                 );
                 self.notice(Notice::Warning(text));
                 self.lease.disk_was_put_back(now.mono);
             }
             peer_store::Output::Refused { author, why } => {
-                self.notice(Notice::Warning(format!("refused a record by node {author}: {why}")));
+                self.notice(Notice::Warning(format!("rejected a record written by node {author}: {why}")));
             }
         }
     }
@@ -508,7 +529,7 @@ impl Core {
             Key::Revision(service, revision) => {
                 self.plan_soon([service]);
                 self.spec(service, revision);
-                // What it asks for its ports.
+                // The revision contains the options for the service's ports.
                 self.routes.service_changed(service);
                 let waiting: Vec<TaskId> = self
                     .store
@@ -522,7 +543,8 @@ impl Core {
             }
             Key::NodeFact(node) => {
                 if node == self.me {
-                    // The last word on a node is its own, whatever came back or was made up in its name.
+                    // A node is the only writer of its description. Overwrite any stale or forged
+                    // version.
                     self.write_fact(now);
                 }
                 self.plan_all_soon();
@@ -542,8 +564,9 @@ impl Core {
         }
     }
 
-    /// A holder that knew of a status but not yet of its task has cleared it away, or another node has spoken for a task that
-    /// isn't its own: the node says it again.
+    /// Writes a local task's status again if it was deleted or overwritten. A leader deletes a
+    /// status that it receives before the task's record. Another node may also have written a
+    /// status for a task that is not its own.
     fn insist(&mut self, id: TaskId) {
         if !is_planted(Bug::NoInsisting)
             && self.store.status(id).is_none_or(|status| status.node != self.me)
@@ -554,14 +577,15 @@ impl Core {
         }
     }
 
-    /// Hands a task to the worker, if it is this node's.
+    /// Passes a task to the worker if it is assigned to this node. Otherwise removes it from the
+    /// worker.
     fn assign(&mut self, id: TaskId, now: Now) {
         let Some(task) = self.store.task(id) else {
             self.worker.forget(id, now);
             return;
         };
         if task.node != Some(self.me) {
-            // A later holder, who didn't know that it was given to this node, has overruled it.
+            // A later leader that had not seen the assignment to this node has overridden it.
             if self.worker.status(id).is_some() {
                 self.worker.forget(id, now);
             }
@@ -579,17 +603,18 @@ impl Core {
         let published = self.store.service(task.service).map(|s| s.ports.as_slice()).unwrap_or_default();
         let ingress = published.iter().any(|p| p.mode == PublishMode::Ingress);
         let recorded = self.store.status(id).filter(|s| s.node == self.me).cloned();
-        // What stops needs no files any more.
+        // A stopping task no longer needs its secrets, configs and networks.
         let wanted = spec.as_ref().filter(|_| task.desired.is_live());
         let referred = wanted.map(|spec| self.referred(spec, &service_name));
-        // While some record is still on its way the task waits for it as for its spec.
+        // Withhold the spec until all referenced records have arrived, so that the task waits.
         let spec = spec.filter(|_| referred != Some(None));
         let (files, networks) = referred.flatten().unwrap_or_default();
         self.worker.assign(Assignment { task, service_name, spec, auth, ingress, files, networks, recorded }, now);
     }
 
-    /// The checked form of a revision, if its record is here. What a record holds was checked before it was written,
-    /// so one that doesn't parse is from a newer version or a liar: its service stays as it is.
+    /// Returns the parsed spec of a revision, or `None` if its record is missing or invalid. Specs
+    /// are validated before they are written, so an invalid one comes from a newer version or a
+    /// malicious node. Its service is left unchanged.
     fn spec(&mut self, service: peer_model::ids::ServiceId, id: RevisionId) -> Option<Arc<ServiceSpec>> {
         if let Some(spec) = self.specs.get(&id) {
             return Some(spec.clone());
@@ -602,7 +627,7 @@ impl Core {
                 Some(spec)
             }
             Err(error) => {
-                self.notice(Notice::Warning(format!("can't read a revision of service {service}: {error}")));
+                self.notice(Notice::Warning(format!("cannot parse a revision of service {service}: {error}")));
                 None
             }
         }
@@ -615,7 +640,8 @@ impl Core {
         }
     }
 
-    /// A node that an operator removed is no member any more, here and at once.
+    /// Removes a node from all subsystems immediately if an operator has removed it from the
+    /// cluster.
     fn check_removal(&mut self, node: NodeId, now: Now) {
         if !self.policy(node).removed {
             return;
@@ -636,8 +662,9 @@ impl Core {
         self.inherit_electorate(now);
     }
 
-    /// A removed node is shut out at once, so it mostly hears of its removal like this and not by the record. (One member
-    /// that lies could as well write that record.)
+    /// Handles a member's report that this node was removed. Members ban a removed node
+    /// immediately, so this report usually arrives instead of the removal record. Trusting one
+    /// member is no extra risk, because any member could write that record.
     fn handle_turned_away(&mut self, by: NodeId, now: Now) {
         if self.removed.contains(&by) {
             return;
@@ -646,8 +673,8 @@ impl Core {
         self.end_membership(now);
     }
 
-    /// This node was removed. Nobody will route to its containers or look after them any more: they end with its
-    /// membership, and then the agent does.
+    /// Stops all local containers and then the agent, after this node was removed. The cluster no
+    /// longer routes to or manages these containers.
     fn end_membership(&mut self, now: Now) {
         if !self.removed.insert(self.me) {
             return;
@@ -662,8 +689,9 @@ impl Core {
         self.stopping.get_or_insert(now.mono + REMOVAL_LIMIT);
     }
 
-    /// When every voter was removed for good (a two-node cluster whose sole voter left), nobody is left who could
-    /// hand the vote over, and nobody either who could still hold the lease: one survivor takes it.
+    /// Makes one surviving node the voter if all voters were removed, for example when the only
+    /// voter of a two-node cluster leaves. No voter remains to hand over its vote, and no node can
+    /// still hold the lease.
     fn inherit_electorate(&mut self, now: Now) {
         let voters = &self.lease.electorate().voters;
         if voters.is_empty() || !voters.iter().all(|v| self.removed.contains(v)) {
@@ -672,7 +700,7 @@ impl Core {
         let live = self.liveness();
         let first = live.iter().find(|(_, l)| **l <= Liveness::Suspect).map(|(node, _)| *node);
         if first == Some(self.me) {
-            self.notice(Notice::Warning("every voter was removed: this node forms a new electorate".to_owned()));
+            self.notice(Notice::Warning("all voters were removed: this node forms a new voter set".to_owned()));
             self.lease.inherit(now.mono);
         }
     }
@@ -698,7 +726,7 @@ impl Core {
         let old = &self.fact.blocked_ports;
         let blocked = ports.iter().filter(|(port, why)| old.get(*port) != Some(*why));
         let blocked = blocked.map(|(port, why)| format!("{} can't be opened here: {why}", named(*port)));
-        // What nobody publishes any more isn't open either.
+        // A port that is no longer published was not opened, so it is not reported.
         let open = old.keys().filter(|port| !ports.contains_key(*port)).filter_map(|port| publisher(*port));
         let open = open.map(|port| format!("{port} is open now"));
         for text in blocked.chain(open).collect::<Vec<_>>() {
@@ -722,10 +750,11 @@ impl Core {
             self.store.collect_tombstones(&members, self.tombstone_retention, now);
         }
         self.stop_strays(now);
-        // Of services that are gone, too: their tasks hold their places until they have stopped.
+        // Keep the specs of removed services too. Their tasks reserve resources until they have
+        // stopped.
         let known: BTreeSet<RevisionId> = self.store.all_revisions().map(|(_, revision)| revision).collect();
         self.specs.retain(|id, _| known.contains(id));
-        // A task that has gone on to its next attempt has another container, or none yet, without a word of the engine.
+        // When a task moves to its next attempt, its address changes without an engine event.
         self.note_addresses();
         self.routes.look_at_members();
     }
@@ -740,4 +769,4 @@ impl Core {
     }
 }
 
-const _: () = assert!(limits::PUSH_TO_ALL_NODES >= 5, "every voter gets every push");
+const _: () = assert!(limits::PUSH_TO_ALL_NODES >= 5, "every voter must receive every push");

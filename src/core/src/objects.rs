@@ -1,5 +1,7 @@
-//! Secrets, configs and networks: made, changed and removed by operators, and handed to the tasks that refer to them.
-//! One that a service uses can't be removed; one that isn't there can't be used.
+//! Secrets, configs and networks: operator requests, and resolving a task's references to them.
+//!
+//! An object cannot be removed while a service uses it. A service cannot refer to an object that
+//! does not exist.
 
 use super::face::Refused;
 use super::requests::Decision;
@@ -9,10 +11,10 @@ use peer_model::ids::ObjectId;
 use peer_model::object::{Content, FileRef, NetworkRef, Object, ObjectKind, PlannedFile, PlannedNetwork, heading};
 use peer_model::record::Hlc;
 
-/// A sealed secret is a little longer than what it holds.
+/// The extra bytes allowed for the encryption overhead of a secret.
 const SEAL_ALLOWANCE: usize = 64;
 
-/// In Docker's words.
+/// Returns Docker's error for a duplicate name.
 pub(super) fn object_exists(kind: ObjectKind, name: &str) -> Refused {
     Refused::Conflict(match kind {
         ObjectKind::Network => format!("network with name {name} already exists"),
@@ -21,6 +23,7 @@ pub(super) fn object_exists(kind: ObjectKind, name: &str) -> Refused {
 }
 
 impl Core {
+    /// Returns all objects of one kind.
     pub fn objects(&self, kind: ObjectKind) -> Vec<ObjectView> {
         self.store.objects(kind).map(|object| self.object_view(object)).collect()
     }
@@ -40,7 +43,7 @@ impl Core {
         Ok(put(self.new_object(kind, spec_json, data, now)?))
     }
 
-    /// See [`Request::RenewObject`](super::face::Request::RenewObject).
+    /// See [`Request::RotateObject`](super::io::Request::RotateObject).
     pub(super) fn renew_object(
         &mut self,
         kind: ObjectKind,
@@ -113,7 +116,7 @@ impl Core {
         found.ok_or_else(|| Refused::NotFound(format!("{} {id} not found", kind.as_str())))
     }
 
-    /// The services that need it now, or whose tasks may still have to be started anew.
+    /// Returns the names of the services that use the object or may need it to restart a task.
     fn users(&mut self, object: &Object) -> Vec<String> {
         let mut users = Vec::new();
         let services: Vec<_> = self.store.services().cloned().collect();
@@ -121,7 +124,7 @@ impl Core {
             let of_tasks = self.store.tasks().filter(|t| t.service == service.id && t.desired.is_live());
             let mut revisions: BTreeSet<RevisionId> = of_tasks.map(|t| t.revision).collect();
             revisions.extend([service.current, self.effective_revision(&service)]);
-            // What a release that fails goes back to.
+            // A failing rollout would return to this revision.
             let rollout = self.store.rollout(service.id).filter(|r| r.to == service.current);
             revisions.extend(rollout.filter(|r| r.state.is_active() || r.state.is_paused()).and_then(|r| r.from));
             let specs: Vec<_> = revisions.into_iter().filter_map(|id| self.spec(service.id, id)).collect();
@@ -132,7 +135,8 @@ impl Core {
         users
     }
 
-    /// Everything that a spec refers to must be there, or be `made` with it.
+    /// Checks that every object in the spec exists. `created` is an object that is part of the same
+    /// write.
     pub(super) fn check_references(&self, spec: &ServiceSpec, made: Option<ObjectId>) -> Result<(), Refused> {
         for file in &spec.task.container.files {
             if made != Some(file.object) && self.store.object(file.kind, file.object).is_none() {
@@ -154,7 +158,7 @@ impl Core {
         Ok(())
     }
 
-    /// By id or by name.
+    /// Finds a network by id or name.
     fn network(&self, wanted: &NetworkRef) -> Option<&Object> {
         self.store.object(ObjectKind::Network, self.network_id(wanted))
     }
@@ -167,7 +171,8 @@ impl Core {
         }
     }
 
-    /// A task's files and networks; `None` while some record of them has not arrived.
+    /// Resolves a task's files and networks. Returns `None` while any of their records has not
+    /// arrived.
     pub(super) fn referred(
         &self,
         spec: &ServiceSpec,
@@ -202,7 +207,7 @@ impl Core {
             Some(Value::Object(object)) => Some(object),
             _ => None,
         };
-        // Swarm's names: the service's own, and one that means its tasks.
+        // As in Swarm, the aliases are the service's name and `tasks.<service>`.
         let mut aliases = vec![service.to_owned(), format!("tasks.{service}")];
         aliases.extend(wanted.aliases.iter().filter(|alias| *alias != service).cloned());
         Some(PlannedNetwork {
@@ -213,7 +218,7 @@ impl Core {
         })
     }
 
-    /// A record came, changed or went: tasks of this node that refer to it look again.
+    /// Updates the local tasks that refer to an object after it was created, changed or removed.
     pub(super) fn on_object(&mut self, kind: ObjectKind, id: ObjectId, now: Now) {
         let mine: Vec<_> =
             self.store.tasks().filter(|t| t.node == Some(self.me) && t.desired.is_live()).cloned().collect();
@@ -240,7 +245,7 @@ fn check_size(kind: ObjectKind, spec_json: &str, data: &[u8]) -> Result<(), Refu
     }
     let room = limits::MAX_CONFIG_BYTES - data.len().min(limits::MAX_CONFIG_BYTES) + 32 * 1024;
     if spec_json.len() > room {
-        return Err(Refused::Invalid(format!("the {what}'s labels take {} bytes, more than fit", spec_json.len())));
+        return Err(Refused::Invalid(format!("the {what}'s labels are too large ({} bytes)", spec_json.len())));
     }
     Ok(())
 }

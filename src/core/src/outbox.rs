@@ -1,9 +1,11 @@
-//! The one queue in which effects leave, and the gate in it: what is pushed while a write is under way is held
-//! back until that write is durable. So a promise, an acknowledgement or a digest never tells others what a
-//! power cut could still take back, and no part of the core has to think of it (DESIGN rules 4 and 7).
+//! Effect queue that enforces *persist before send*.
 //!
-//! A write that fails is tried again, together with all that were issued after it, until it succeeds: until then
-//! the gate stays shut and this node promises nothing.
+//! An effect pushed while a disk write is in progress is held back until that write is durable. A
+//! promise, acknowledgement or version vector therefore never reports state that a power failure
+//! could undo, and the rest of the core need not track this.
+//!
+//! A failed write is merged with all later writes and retried until it succeeds. Until then,
+//! effects stay held back and this node promises nothing.
 
 use super::face::{Effect, PersistId};
 use peer_model::container::EngineOp;
@@ -16,39 +18,49 @@ use std::time::Duration;
 
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// Disk keys to set (`Some`) or delete (`None`).
 pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
+/// The queue through which all effects leave the core.
 #[derive(Default)]
 pub struct Outbox {
     ready: VecDeque<Effect>,
+    /// Outputs that are held back, each with the write that it waits for.
     gated: VecDeque<(PersistId, Held)>,
-    /// Issued and not yet known to be durable, each with what it writes; an entry stays until all before it are done.
+    /// Writes that are not yet known to be durable. An entry stays until all earlier entries are
+    /// done too.
     outstanding: BTreeMap<PersistId, Outstanding>,
     last: u64,
+    /// The time and id of the scheduled retry.
     retry: Option<(Mono, PersistId)>,
-    /// Why a write failed, and the one that carries it now.
+    /// The id of the retry that replaces a failed write, and the error message.
     trouble: Option<(PersistId, String)>,
 }
 
 struct Outstanding {
-    /// The first write that it carries: its own id, or that of a failed one it took over.
+    /// The earliest write that this entry contains: its own id, or that of a failed write merged
+    /// into it.
     from: PersistId,
     writes: Writes,
     done: bool,
 }
 
+/// An output that waits for a disk write.
 pub enum Held {
+    /// An effect for the driver.
     Effect(Effect),
-    /// A lease message to ourselves: a voter's own promise counts only once it is durable.
+    /// A lease message from this node to itself. A voter's own promise counts only once it is
+    /// durable.
     Loopback(LeaseMessage),
 }
 
 impl Outbox {
-    /// Issues a write; everything pushed from now on waits for it.
+    /// Issues a disk write. All effects pushed afterwards wait for it.
     pub fn persist(&mut self, writes: Writes) -> PersistId {
         self.last += 1;
         let id = PersistId(self.last);
-        // While a failed write waits to be tried again, later ones join it, so that none overtakes it.
+        // While a retry is scheduled, later writes are merged into it so that none is applied
+        // before it.
         if let Some((at, held)) = self.retry {
             let (from, mut all) = self.outstanding.remove(&held).map_or((id, Writes::new()), |o| (o.from, o.writes));
             all.extend(writes);
@@ -63,22 +75,24 @@ impl Outbox {
         id
     }
 
-    /// Queues an effect behind every write issued so far.
+    /// Queues an effect that waits for all writes issued so far.
     pub fn push(&mut self, effect: Effect) {
         self.hold(Held::Effect(effect));
     }
 
+    /// Queues a lease message to this node that waits for all writes issued so far.
     pub fn loop_back(&mut self, message: LeaseMessage) {
         self.hold(Held::Loopback(message));
     }
 
-    /// Queues an effect that promises nothing.
+    /// Queues an effect without waiting. The effect must not imply that anything is durable.
     pub fn push_now(&mut self, effect: Effect) {
         self.ready.push_back(effect);
     }
 
-    /// What a disk in trouble must not hold up: containers are restarted and stopped, and the agent itself ends. Only what isn't begun
-    /// yet waits for the record that it is begun by.
+    /// Returns true if the effect may proceed while the disk is failing. Containers must still
+    /// restart and stop, and the agent must be able to exit. Only image pulls and a task's first
+    /// container wait for the record that caused them.
     fn goes_on(effect: &Effect) -> bool {
         match effect {
             Effect::Engine { what: EngineOp::Create(plan), .. } => plan.attempt > 0,
@@ -105,24 +119,27 @@ impl Outbox {
         }
     }
 
-    /// A write that failed is durable when the one that took it over is.
+    /// Returns true if the write is durable. A failed write becomes durable when its retry does.
     pub fn is_durable(&self, id: PersistId) -> bool {
         self.outstanding.first_key_value().is_none_or(|(_, lowest)| lowest.from > id)
     }
 
+    /// Returns the id of the most recent write.
     pub fn last_persist(&self) -> PersistId {
         PersistId(self.last)
     }
 
-    /// Held back for a write.
+    /// Returns the number of outputs that are held back.
     pub fn gated(&self) -> usize {
         self.gated.len()
     }
 
+    /// Returns the error message while the disk is failing.
     pub fn trouble(&self) -> Option<&str> {
         self.trouble.as_ref().map(|(_, why)| why.as_str())
     }
 
+    /// Records that a write is durable.
     pub fn persisted(&mut self, id: PersistId) {
         if let Some(entry) = self.outstanding.get_mut(&id) {
             entry.done = true;
@@ -130,14 +147,15 @@ impl Outbox {
         while self.outstanding.first_key_value().is_some_and(|(_, entry)| entry.done) {
             self.outstanding.pop_first();
         }
-        // There may always be a newer one under way.
+        // Clear the error as soon as the retry succeeds. On a busy node, a newer write may always
+        // be in progress.
         self.trouble.take_if(|(again, _)| id >= *again);
     }
 
-    /// Gathers what failed and all that came after it into one write, to be tried again in a while.
+    /// Merges a failed write with all later writes and schedules a retry.
     pub fn persist_failed(&mut self, id: PersistId, why: String, now: Mono) {
         if !self.outstanding.contains_key(&id) {
-            return; // Part of an earlier failure, gathered already.
+            return; // Already merged after an earlier failure.
         }
         let entries = self.outstanding.split_off(&id);
         let from = entries.values().next().map_or(id, |o| o.from);
@@ -159,6 +177,7 @@ impl Outbox {
         }));
     }
 
+    /// Makes the outputs that wait for the scheduled retry wait for the write `to` instead.
     fn retie(&mut self, to: PersistId) {
         if let Some((_, from)) = self.retry {
             for (tie, _) in self.gated.iter_mut().filter(|(tie, _)| *tie >= from) {
@@ -167,10 +186,12 @@ impl Outbox {
         }
     }
 
+    /// Returns the time of the scheduled retry.
     pub fn deadline(&self) -> Option<Mono> {
         self.retry.map(|(at, _)| at)
     }
 
+    /// Issues the retry if it is due.
     pub fn handle_deadline(&mut self, now: Mono) {
         if let Some((_, id)) = self.retry.take_if(|(at, _)| *at <= now)
             && let Some(entry) = self.outstanding.get(&id)
@@ -179,7 +200,7 @@ impl Outbox {
         }
     }
 
-    /// Opens the gate as far as it may; returns what was addressed to ourselves.
+    /// Releases the outputs whose writes are durable. Returns those that are messages to this node.
     pub fn release(&mut self) -> Vec<LeaseMessage> {
         let mut to_self = Vec::new();
         let lowest = self.outstanding.first_key_value().map(|(id, _)| *id);
@@ -192,6 +213,7 @@ impl Outbox {
         to_self
     }
 
+    /// Returns the next effect that is ready.
     pub fn poll(&mut self) -> Option<Effect> {
         limits::give_back(&mut self.ready);
         limits::give_back(&mut self.gated);
@@ -199,7 +221,8 @@ impl Outbox {
     }
 }
 
-/// The last one of each key: a disk may be full for long, and what waits for it must not grow with the time.
+/// Keeps only the last write of each key, so that a retry does not keep growing while the disk is
+/// full.
 fn latest(writes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>) -> Writes {
     writes.into_iter().collect::<BTreeMap<_, _>>().into_iter().collect()
 }
@@ -248,7 +271,7 @@ mod tests {
         assert_eq!(drain(&mut outbox), ["4"]);
     }
 
-    /// On a full disk containers stayed down, and the agent didn't end.
+    /// Regression: on a full disk, containers were not restarted and the agent did not exit.
     #[test]
     fn what_keeps_the_node_going_waits_for_no_disk_in_trouble() {
         let start = || Effect::Engine { op: OpId(1), what: EngineOp::Start { name: "web.1".into() } };
@@ -257,7 +280,7 @@ mod tests {
         let first = outbox.persist(write());
         outbox.push(start());
         outbox.push(effect(1));
-        assert_eq!(drain(&mut outbox), ["persist 1 (1)"], "while all is well it waits like everything else");
+        assert_eq!(drain(&mut outbox), ["persist 1 (1)"], "with a healthy disk, the start waits for the write");
         outbox.persist_failed(first, "disk full".into(), Mono(0));
         assert!(outbox.poll().is_some_and(|effect| is_start(&effect)));
         outbox.push(start());
@@ -291,10 +314,10 @@ mod tests {
         outbox.persist(write());
         outbox.push(effect(3));
         assert_eq!(outbox.trouble(), Some("disk full"));
-        assert!(!outbox.is_durable(first) && !outbox.is_durable(second), "another write carries them now");
+        assert!(!outbox.is_durable(first) && !outbox.is_durable(second), "both are merged into the retry");
         assert_eq!(drain(&mut outbox), Vec::<String>::new());
         outbox.handle_deadline(Mono(2_000_000));
-        assert_eq!(drain(&mut outbox), ["persist 4 (2) again"], "the last of each key");
+        assert_eq!(drain(&mut outbox), ["persist 4 (2) again"], "only the last write of each key is retried");
         outbox.persisted(PersistId(4));
         assert_eq!(drain(&mut outbox), ["1", "2", "3"]);
         assert!(outbox.is_durable(second));

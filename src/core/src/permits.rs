@@ -1,5 +1,8 @@
-//! Leave to run for tasks that may run at most once: this node asks the lease holder for its own, and gives it to others while it holds
-//! the lease itself. What the answers mean is decided in `worker::permit` and `service::permits`.
+//! Exchange of run permits, which fence at-most-once tasks.
+//!
+//! Every node requests permits for its own tasks from the leader. The leader grants a permit only
+//! when no other task of the slot can still be running. The `fencing` modules of `peer-worker` and
+//! `peer-orchestrator` keep the state of each side.
 
 use super::leader::Leading;
 use super::*;
@@ -7,29 +10,34 @@ use peer_model::task::{Desired, Task};
 use peer_model::wire::message::Wish;
 use std::collections::VecDeque;
 
-/// A question without an answer, or with less than was asked for, is repeated after this. (Each says what is held *now*, and so voids
-/// answers to earlier ones: it must be longer than an answer takes.)
+/// How long a node waits before it repeats a request that was not fully granted. Must exceed the
+/// response time, because each request reports the permits held *now* and so invalidates responses
+/// to earlier requests.
 const ASK_AGAIN: Duration = Duration::from_millis(2_500);
-/// Within the time that the most impatient task goes on without an answer.
+/// The number of requests sent within the shortest `stop-after-disconnect` time of the local tasks.
 const QUESTIONS: u32 = 4;
-/// Answers to older questions are too late anyway.
+/// The number of recent requests that are tracked. A response to an older one would be too late
+/// anyway.
 const REMEMBERED: usize = 32;
-/// A task's record must reach a majority of the voters first, which takes about this long.
+/// The expected time for a task's record to reach a majority of the voters, which must happen
+/// before a permit is granted.
 const RECORDED_SOON: Duration = Duration::from_millis(10);
 
-/// This node's questions.
+/// The state of this node's permit requests.
 #[derive(Debug, Default)]
 pub(super) struct Questions {
-    /// Of the last one; rises over this node's lives, too.
+    /// The number of the latest request. It increases across restarts too.
     number: u64,
-    /// Who was asked.
+    /// The leader that receives the requests.
     holder: Option<(NodeId, Term)>,
-    /// What that one calls its time; 0 before it has said so.
+    /// That leader's leadership id, or 0 until the leader has reported it.
     office: u64,
+    /// The contents of the latest request.
     told: Vec<Wish>,
-    /// When the latest were asked.
+    /// The numbers and send times of recent requests.
     asked: VecDeque<(u64, Mono)>,
-    /// The last question in which a task was not held: answers to earlier ones give it no leave.
+    /// For each task, the latest request that reported no permit for it. A response to an earlier
+    /// request grants the task nothing.
     floors: BTreeMap<TaskId, u64>,
     answered: bool,
     next: Option<Mono>,
@@ -41,13 +49,15 @@ impl Questions {
     }
 }
 
-/// The holder's side of it.
+/// The leader's state for responding to permit requests.
 #[derive(Debug)]
 pub(super) struct Desk {
-    /// Names this node's time as the holder. Only who has heard it can have asked within it.
+    /// A random id for this period of leadership. A request that carries it cannot have been sent
+    /// before the period began.
     pub(super) office: u64,
-    /// Something that an answer rests on may have changed.
+    /// True if the open requests must be evaluated again because an input may have changed.
     pub(super) due: bool,
+    /// When to evaluate deferred requests again.
     pub(super) at: Option<Mono>,
 }
 
@@ -57,15 +67,17 @@ impl Desk {
     }
 }
 
-/// Whether a task may run, and if not, when to look again.
+/// The leader's decision on a permit request for one task.
 enum Verdict {
     Yes,
+    /// Not yet. Evaluate again at the given time, or at the next change if there is none.
     Later(Option<Mono>),
     No,
 }
 
 impl Core {
-    /// True if the holder was asked.
+    /// Sends a permit request to the leader if one is due or its contents have changed. Returns
+    /// true if it sent one.
     pub(super) fn ask_for_leave(&mut self, now: Now) -> bool {
         let Some(disconnect) = self.worker.disconnect() else {
             self.questions.next = None;
@@ -120,12 +132,15 @@ impl Core {
         let questions = &mut self.questions;
         let is_holder = questions.holder.is_some_and(|(holder, _)| holder == from);
         if is_holder && questions.office != office {
-            // Now that its time has a name it can be asked within it.
+            // The leader has reported its leadership id. Repeat the request with that id.
             questions.office = office;
             questions.next = Some(now.mono);
             return;
         }
-        let Some(asked) = questions.asked.iter().find(|(asked, _)| *asked == number).map(|(_, at)| *at) else { return };
+        let Some(asked) = questions.asked.iter().find(|(sent_number, _)| *sent_number == number).map(|(_, at)| *at)
+        else {
+            return;
+        };
         let given: Vec<TaskId> =
             tasks.iter().copied().filter(|t| questions.floors.get(t).is_some_and(|floor| number >= *floor)).collect();
         for task in &given {
@@ -135,7 +150,8 @@ impl Core {
         if number == questions.number && !questions.answered {
             questions.answered = true;
             let all = questions.told.iter().all(|wish| wish.holds || given.contains(&wish.task));
-            // Who has nothing to ask for has said so, and is silent until that changes or somebody else holds the lease.
+            // A node that has reported an empty list sends nothing more until the list or the
+            // leader changes.
             questions.next = match self.worker.disconnect() {
                 Some(disconnect) if all && !questions.told.is_empty() => Some(asked + disconnect / QUESTIONS),
                 Some(_) if !all => questions.next,
@@ -150,7 +166,7 @@ impl Core {
 
     pub(super) fn handle_permit_ask(&mut self, from: NodeId, number: u64, office: u64, wishes: Vec<Wish>, now: Now) {
         let held = self.lease.held(now.mono);
-        // Heard also while it still reads what the voters hold; answered after that.
+        // Requests are recorded while the leader is still catching up, and answered afterwards.
         let Some(leading) = self.leading.as_mut().filter(|l| held == Some(l.term())) else { return };
         if office != leading.desk.office {
             let office = leading.desk.office;
@@ -172,7 +188,8 @@ impl Core {
         }
     }
 
-    /// As the holder: answers who has asked, and again when there is more to give. True if anybody got an answer.
+    /// Responds to new permit requests, and to open ones that can now be granted. Returns true if
+    /// any response was sent.
     pub(super) fn answer_questions(&mut self, leading: &mut Leading, now: Now) -> bool {
         if !leading.desk.due && leading.desk.at.is_none_or(|at| at > now.mono) {
             return false;
@@ -204,7 +221,7 @@ impl Core {
         let Some(task) = self.store.task(wish.task).filter(|t| t.node == Some(node)) else { return Verdict::No };
         match task.desired {
             Desired::Running => {}
-            // It may be told to run any moment.
+            // Its desired state may change to running at any moment.
             Desired::Ready => return Verdict::Later(None),
             Desired::Shutdown | Desired::Remove => return Verdict::No,
         }
@@ -218,11 +235,12 @@ impl Core {
             .tasks()
             .filter(|t| t.service == task.service && t.slot == task.slot && t.id != task.id)
             .collect();
-        // What another one ran may no longer be known; it is taken for the same.
+        // If another task's spec is no longer available, assume that it equals this task's spec.
         let spec = |other: &Task| self.specs.get(&other.revision).unwrap_or(own).clone();
         let runs: Vec<(TaskId, Mono)> =
             others.iter().filter_map(|t| Some((t.id, permits.may_run(t, &spec(t), now.mono)?))).collect();
-        // That its leave is still good is proof that nobody else was given any, unless that happened in this holder's time.
+        // An unexpired permit proves that no other task of the slot has received one, unless this
+        // leader granted it.
         let proven = wish.valid && !runs.iter().any(|(other, _)| permits.is_given(*other));
         if !proven {
             if let Some(until) = runs.iter().map(|(_, until)| *until).max() {
@@ -239,7 +257,9 @@ impl Core {
         Verdict::Yes
     }
 
-    /// Made before the service asked for more: it can be seen to end, but not be trusted to.
+    /// Returns true if the task may be running without a permit, because it was created before the
+    /// service required one. No timeout stops such a task, so the leader waits until it has ended
+    /// or its node is down.
     fn runs_as_often_as_it_likes(&self, task: &Task, spec: &ServiceSpec) -> bool {
         let down = |node: NodeId| {
             let member = self.membership.member(node);
@@ -251,7 +271,8 @@ impl Core {
             && !self.store.status_of(task).is_some_and(|s| s.is_over())
     }
 
-    /// Any later holder will know of it.
+    /// Returns true if a majority of the voters has stored the task's record, so every later leader
+    /// will see it.
     fn is_recorded(&self, task: TaskId) -> bool {
         let Some(record) = self.store.record(&Key::Task(task)) else { return false };
         let electorate = self.lease.electorate();
@@ -259,7 +280,7 @@ impl Core {
         electorate.is_majority(electorate.voters.iter().filter(holds))
     }
 
-    /// What an earlier life was given.
+    /// Restores the permits that an earlier generation persisted.
     pub(super) fn remember_leave(&mut self, permits: BTreeMap<TaskId, u64>, now: Now) {
         for (task, until) in permits {
             self.worker.remember_permit(task, Mono(until), now);

@@ -1,5 +1,8 @@
-//! Messages between members, and who is told what: pushes to all in small clusters, to a random few in big ones;
-//! a random node asked every second, or more rarely at rest; acknowledgements counted for the writes that operators wait for.
+//! Message dispatch and record replication between members.
+//!
+//! New records are pushed to all nodes in a small cluster. In a large cluster they go to the voters
+//! and a few random nodes, which relay them. Periodic anti-entropy with a random node repairs any
+//! gaps.
 
 use super::*;
 use peer_membership::MembersPart;
@@ -9,10 +12,12 @@ use peer_store::Delta;
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
-/// New records of others are passed on so soon after they came.
+/// How long records from other nodes are batched before they are relayed.
 const PASS_ON_AFTER: Duration = Duration::from_millis(5);
-/// So many nodes of a big cluster compare with one that has come up, about, and one node with so many.
+/// The approximate number of nodes in a large cluster that start anti-entropy with a node that has
+/// just come up.
 const GREETERS: usize = 4;
+/// The maximum number of such rounds that one node starts per second.
 const GREETINGS_PER_SECOND: usize = 4;
 
 impl Core {
@@ -70,8 +75,9 @@ impl Core {
         }
     }
 
-    /// Only this process writes to the log of this life, so what it holds nothing of is made up. (Of an earlier life it may be
-    /// that our disk was put back.)
+    /// Drops forged records and version claims in this generation's log. Only this process writes
+    /// to that log, so an entry beyond its last write must be forged. The logs of earlier
+    /// generations cannot be checked, because the disk may have been restored from a snapshot.
     fn refuse_in_our_name(&mut self, from: NodeId, records: &mut Vec<Record>, upto: Option<&mut Digest>) {
         if is_planted(Bug::OneLogForAllLives) {
             return;
@@ -82,14 +88,17 @@ impl Core {
         let claimed = upto.filter(|upto| upto.get(&log).is_some_and(|number| *number > last));
         let is_claimed = claimed.is_some_and(|upto| upto.remove(&log).is_some());
         if records.len() < count || is_claimed {
-            let text = format!("refused: node {from} tells of writes in this node's name that it never made");
+            let text = format!(
+                "rejected data from node {from}: it contains writes in this node's name that this node never made"
+            );
             self.notice(Notice::Warning(text));
         }
     }
 
-    /// To a member, behind every write issued so far; nothing if its address isn't known.
+    /// Sends a message to a member once all earlier writes are durable. Drops it if the member's
+    /// address is unknown.
     pub(super) fn send(&mut self, to: NodeId, message: &Message) {
-        // What is said every second anyway may get lost.
+        // These messages are repeated periodically, so losing one is harmless.
         let datagram = matches!(
             message,
             Message::Compare { .. }
@@ -115,10 +124,10 @@ impl Core {
         live.map(|m| m.node).filter(|n| *n != self.me && !self.removed.contains(n))
     }
 
-    /// Finds out what we and one live node lack of each other: a voter whose word something waits for, else any,
-    /// unless a long answer is being read just now.
+    /// Starts anti-entropy with one live node. Prefers a voter whose acknowledgement is awaited.
+    /// Otherwise selects a random node, unless a paged transfer is in progress.
     pub(super) fn exchange_with_someone(&mut self, now: Now) {
-        // In the order of their ids.
+        // Sorted by id, as the binary search requires.
         let live: Vec<NodeId> = self.reachable().collect();
         let lives = |n: &NodeId| live.binary_search(n).is_ok();
         let owing: Vec<NodeId> = self.voters_owing().chain(self.voters_behind()).filter(lives).collect();
@@ -134,7 +143,8 @@ impl Core {
         }
     }
 
-    /// New records of ours: at once to all, or in a big cluster to the voters and a random few who pass them on.
+    /// Pushes new local records to all nodes. In a large cluster, pushes them to the voters and a
+    /// few random nodes, which relay them.
     pub(super) fn push_records(&mut self, records: Vec<Record>) {
         let live: Vec<NodeId> = self.reachable().collect();
         let mut targets: BTreeSet<NodeId> = if live.len() <= limits::PUSH_TO_ALL_NODES {
@@ -147,7 +157,8 @@ impl Core {
         self.push_to(&targets, records);
     }
 
-    /// In a big cluster what is new here is passed on, once, together with what comes in the same moment.
+    /// Queues newly received records to be relayed once, in a batch. Does nothing in a small
+    /// cluster.
     fn pass_on(&mut self, records: Vec<Arc<Record>>, now: Now) {
         if records.is_empty() || self.membership.live_count() <= limits::PUSH_TO_ALL_NODES {
             return;
@@ -167,7 +178,8 @@ impl Core {
         self.push_to(&targets, records);
     }
 
-    /// A node has come up: whether to compare with it at once. In a big cluster a few do, and nobody with all of many.
+    /// Returns true if this node should start anti-entropy with a node that has just come up. In a
+    /// large cluster only a few random nodes do so, and each is rate limited.
     pub(super) fn greets(&mut self, now: Now) -> bool {
         let live = self.membership.live_count();
         let chosen = live <= limits::PUSH_TO_ALL_NODES || self.rng.random_range(0..live) < GREETERS;
@@ -193,14 +205,16 @@ impl Core {
     }
 }
 
-/// What is passed on by a node of a big cluster, and when.
+/// Records that a node of a large cluster will relay.
 #[derive(Default)]
 pub(super) struct Passing {
+    /// When the batch is sent.
     pub at: Option<Mono>,
     records: Vec<Record>,
 }
 
-/// ln n: with each passing on at first sight, all but about one of n nodes hear of it; the rest pull.
+/// Returns ln(n), rounded up. If each node relays a new record to that many others, all but about
+/// one node receive it. Anti-entropy covers the rest.
 fn fan_out(nodes: usize) -> usize {
     (nodes.max(2) as f64).ln().ceil() as usize
 }

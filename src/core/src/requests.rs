@@ -1,5 +1,8 @@
-//! What operators ask for: checked whole before anything is written, written all or none, answered when a majority
-//! of the electorate holds it durably, or with a warning when that can't be had soon (DESIGN rule 4).
+//! Handling of operator requests.
+//!
+//! A request is fully validated before anything is written, and its records are written atomically.
+//! The reply is sent once a majority of the voters has the write on disk. If that does not happen
+//! soon, the reply carries a "pending" warning.
 
 use super::face::{Accepted, Refused, Reply, Request, RequestId};
 use super::objects::object_exists;
@@ -14,34 +17,37 @@ use peer_model::service::{Revision, Service};
 use peer_model::spec::{self, PublishedPort};
 use peer_model::time::Wall;
 
-/// Where "any port" is chosen from; Swarm's range.
+/// The range from which published ports are assigned automatically. It is the same as Swarm's.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
-/// A command doesn't wait for voters that are known to be gone, only this long for those that may still answer.
+/// How long a write waits for the voters when a majority of them is known to be down.
 const NO_QUORUM_WAIT: Duration = Duration::from_millis(60);
-/// A look at them that comes later than this says more of our own machine than of theirs.
+/// If a ping timeout is handled later than this, the local machine was probably stalled, so the
+/// voters get more time.
 const LATE: Duration = Duration::from_millis(25);
-/// From the goodbye to the end, so that both still get out.
+/// The delay before the agent exits, so that the lease release and the leave message are still
+/// sent.
 const STOP_LINGER: Duration = Duration::from_millis(200);
 
-/// Written and durable-or-soon here; the operator waits to hear that it is safe.
+/// A write that is applied locally and whose client is still waiting for the reply.
 pub(super) struct PendingWrite {
     request: RequestId,
     accepted: Accepted,
-    /// What it is about; `accepted.index` is the version that this write gave it.
+    /// The key of the affected object. `receipt.index` is the version that this write gave it.
     key: Key,
-    /// What it does to that, if anything.
+    /// How the write affects that key, if at all.
     does: Option<Does>,
-    /// Of a service: what it is to run from then on.
+    /// The new current revision, if the write changes a service.
     revision: Option<RevisionId>,
-    /// The last of our writes that it consists of.
+    /// The sequence number of the write's last record.
     seq: u64,
     persist: PersistId,
     began: Mono,
-    /// Until then a majority of the voters must have said a word, or there is none to wait for; `None`: it has.
+    /// When a majority of the voters must have responded to the ping. `None` if no ping is
+    /// outstanding.
     silent_until: Option<Mono>,
-    /// Since when our own disk holds it. The voters hear of it only then.
+    /// When the write became durable on this node. It is sent to the voters only after that.
     kept: Option<Mono>,
-    /// How long the voters are waited for from then on.
+    /// How long to wait for the voters after `durable_at`.
     patience: Duration,
 }
 
@@ -53,7 +59,8 @@ enum Does {
 }
 
 impl PendingWrite {
-    /// Until when it may wait, for the voters or for our own disk, which is given up sooner if it says that it is in trouble.
+    /// Returns when to stop waiting for the voters or the local disk. The timeout is shorter for a
+    /// disk that has reported an error.
     fn deadline(&self, disk_in_trouble: bool) -> Mono {
         match self.kept {
             Some(kept) => kept + self.patience,
@@ -62,7 +69,7 @@ impl PendingWrite {
         }
     }
 
-    /// Before that it is looked at whenever anything happens.
+    /// Returns the latest time of the next check. The write is also checked after every event.
     pub(super) fn next_look(&self, disk_in_trouble: bool) -> Mono {
         let next = self.deadline(disk_in_trouble);
         self.silent_until.map_or(next, |until| until.min(next))
@@ -71,18 +78,18 @@ impl PendingWrite {
 
 pub(super) type Changes = Vec<(Key, Option<Value>)>;
 
-/// What an accepted request comes to.
+/// The result of validating a request: the records to write and the contents of the reply.
 pub(super) struct Decision {
-    /// The id of what it is about.
+    /// The id of the affected object.
     object: String,
-    /// Whose version the client is told.
+    /// The key whose version is returned to the client.
     key: Key,
     changes: Changes,
     warnings: Vec<String>,
 }
 
 impl Decision {
-    /// Written together with `changes`, which it tells of.
+    /// Adds further changes to the same write, and their warnings.
     pub(super) fn with(mut self, changes: Changes, warnings: Vec<String>) -> Self {
         self.changes.extend(changes);
         self.warnings.extend(warnings);
@@ -101,9 +108,10 @@ impl Core {
             self.reply(id, Err(Refused::Unavailable(gone.to_owned())));
             return;
         }
-        // What can't be kept isn't begun: it would be carried out whenever the disk is mended, though the client was refused.
+        // Reject the request before writing. Otherwise it would take effect when the disk recovers,
+        // although the client received an error.
         if let Some(why) = self.outbox.trouble().filter(|_| !matches!(request, Request::Recover | Request::Stop)) {
-            let refused = format!("this node can't write its disk ({why}): mend that, or use another node");
+            let refused = format!("this node cannot write to its disk ({why}): fix the disk or use another node");
             self.reply(id, Err(Refused::Unavailable(refused)));
             return;
         }
@@ -141,7 +149,7 @@ impl Core {
         if let Some(bytes) = sizes.max().filter(|bytes| *bytes > limits::MAX_RECORD_BYTES) {
             let most = limits::MAX_RECORD_BYTES;
             let refused =
-                format!("it takes {bytes} bytes, labels and all, more than the {most} that every node can keep");
+                format!("the object is too large: it takes {bytes} bytes including labels, and the limit is {most}");
             return self.reply(request, Err(Refused::Invalid(refused)));
         }
         let does = changes.iter().find(|(changed, _)| *changed == key).map(|(_, value)| match value {
@@ -154,7 +162,8 @@ impl Core {
             _ => None,
         });
         self.store.write(changes, Term::ZERO, now);
-        // The store's outputs hold the write itself; only behind it does the gate know about it.
+        // The disk write is among the store's outputs. Process them now, so that `last_persist`
+        // below includes it.
         while let Some(output) = self.store.poll_output() {
             self.on_store(output, now);
         }
@@ -181,7 +190,7 @@ impl Core {
         self.outbox.push_now(Effect::Reply { id, reply });
     }
 
-    /// Doesn't let a write wait any longer for voters of which a majority is silent.
+    /// Ends a write's wait early if a majority of the voters does not respond to the ping.
     fn listen_for_a_word(&mut self, at: usize, now: Now) {
         let asked = |write: &PendingWrite| Some((write.began, write.silent_until?));
         let Some((began, until)) = self.pending.get(at).and_then(asked) else { return };
@@ -197,7 +206,7 @@ impl Core {
         }
     }
 
-    /// Answers the writes that are safe by now, or have waited long enough.
+    /// Replies to the writes that a majority has stored or that have timed out.
     pub(super) fn check_pending(&mut self, now: Now) {
         let mut at = 0;
         while at < self.pending.len() {
@@ -218,9 +227,9 @@ impl Core {
             }
             let mut write = self.pending.swap_remove(at);
             let reply = if !safe && !durable {
-                let why = self.outbox.trouble().unwrap_or("it takes too long");
+                let why = self.outbox.trouble().unwrap_or("timed out");
                 Err(Refused::Unavailable(format!(
-                    "this node has taken the change, but can't write its disk ({why}): it is carried out once that is mended"
+                    "change accepted but not saved: disk write failed ({why}); it will be applied when the disk is writable"
                 )))
             } else if let Some(refused) = self.overtaken(&write) {
                 Err(refused)
@@ -235,8 +244,9 @@ impl Core {
         }
     }
 
-    /// Of two changes that were taken on different nodes at the same time the later is in force, whole: who made the other
-    /// one is refused, as if that had come first, if it is here before the answer.
+    /// Returns an error if a concurrent write from another node has replaced this one before the
+    /// reply. The later write wins completely. The losing client gets the error that it would have
+    /// received if the other write had come first.
     fn overtaken(&self, write: &PendingWrite) -> Option<Refused> {
         let does = write.does?;
         let now = self.store.record(&write.key)?;
@@ -245,7 +255,7 @@ impl Core {
         }
         match &now.value {
             None if does == Does::Remove => None,
-            // It was made by somebody who knew of ours.
+            // The other write was based on this one, so there is no conflict.
             Some(Value::Service(service)) if service.previous.is_some() && service.previous == write.revision => None,
             Some(Value::Service(service)) if does == Does::Make => Some(service_exists(&service.name)),
             Some(Value::Object(object)) if does == Does::Make => Some(object_exists(object.kind, &object.name)),
@@ -253,7 +263,9 @@ impl Core {
         }
     }
 
-    /// Who turns this node away holds what removed it. If that was the node's own write it holds this, for it was the last.
+    /// Returns true if `node` has stored this node's writes up to `seq`. A member that rejects this
+    /// node as removed has stored the removal record. If this node wrote that record, it was its
+    /// last write, so the rejection acts as an acknowledgement.
     pub(super) fn is_held_by(&self, node: NodeId, seq: u64) -> bool {
         let removal = || self.store.record(&Key::NodePolicy(self.me)).filter(|_| self.policy(self.me).removed);
         let is_in_it = |removal: &Record| removal.stamp.author == self.me && removal.seq <= seq;
@@ -261,7 +273,8 @@ impl Core {
         heard_of_it || self.store.peer_holds(node, self.me, seq)
     }
 
-    /// The voters, and this node, that hold our writes up to `seq`.
+    /// Returns the voters that have stored this node's writes up to `seq`, plus this node if the
+    /// writes are durable here.
     fn holders(&self, seq: u64, durable_here: bool) -> BTreeSet<NodeId> {
         let voters = self.lease.electorate().voters.iter().copied();
         let mut holders: BTreeSet<NodeId> = voters.filter(|v| *v != self.me && self.is_held_by(*v, seq)).collect();
@@ -277,14 +290,14 @@ impl Core {
         format!("pending: held by {} of {nodes} nodes; spreads when they return", others + 1)
     }
 
-    /// Voters that have not yet acknowledged what an operator waits for.
+    /// Returns the voters that have not yet acknowledged all pending writes.
     pub(super) fn voters_owing(&self) -> impl Iterator<Item = NodeId> {
         let seq = self.pending.iter().map(|p| p.seq).max();
         let voters = self.lease.electorate().voters.iter().copied();
         voters.filter(move |v| *v != self.me && seq.is_some_and(|seq| !self.store.peer_holds(*v, self.me, seq)))
     }
 
-    /// A node came back: what it missed goes to it at once if somebody waits for it.
+    /// Starts anti-entropy with a node that is alive again, if a pending write waits for it.
     pub(super) fn resend_unacknowledged(&mut self, node: NodeId, _now: Now) {
         if self.voters_owing().any(|v| v == node) {
             self.store.compare(node);
@@ -300,7 +313,7 @@ impl Core {
         electorate.is_majority(electorate.voters.iter().filter(|voter| is_up(voter)))
     }
 
-    // ---- services
+    // Services.
 
     fn create_service(&mut self, spec_json: String, auth: Option<String>, now: Now) -> Result<Decision, Refused> {
         let (spec, warnings) = parse(&spec_json)?;
@@ -310,7 +323,9 @@ impl Core {
         }
         self.check_references(&spec, None)?;
         let ports = self.assign_ports(id, &spec.ports, &[])?;
-        // One of this name that was removed has the same id. Its revisions, which its last tasks may need, are told by their time.
+        // A removed service of the same name had the same id, and its last tasks may still need its
+        // revisions. Those are recognized by their timestamps, so the new service must be newer
+        // than all of them.
         let last = self.store.revisions(id).map(|r| r.id.hlc.wall()).max();
         let created = last.map_or(now.wall, |last| now.wall.max(Wall(last.0 + 1)));
         let revision = self.new_revision(id, Now { wall: created, ..now });
@@ -339,7 +354,7 @@ impl Core {
         self.change_service(id, version, spec_json, auth, None, now)
     }
 
-    /// `made`: an object that is written together with this.
+    /// Validates a service update. `created` is an object that is part of the same write.
     fn change_service(
         &mut self,
         id: ServiceId,
@@ -367,21 +382,22 @@ impl Core {
         service.ports = self.assign_ports(id, &spec.ports, &service.ports)?;
         service.updated = now.wall;
         let old = self.store.revision(id, effective);
-        // What is as it was has been told when it was written.
+        // Do not repeat warnings that were already reported for the previous spec.
         let told = old.and_then(|r| spec::parse_with_warnings(&r.spec_json).ok()).map(|(_, warnings)| warnings);
-        warnings.retain(|warning| !told.iter().flatten().any(|told| told == warning));
+        warnings.retain(|warning| !told.iter().flatten().any(|old_warning| old_warning == warning));
         let auth = auth.or_else(|| old.and_then(|r| r.registry_auth.clone()));
         let rollout = self.store.rollout(id).filter(|r| r.to == service.current);
         let paused = rollout.is_some_and(|r| r.state.is_paused() || r.state.is_rollback());
-        // What has paused is nothing to go back to: it never got through.
+        // A paused update never completed, so the rollback target is the revision that ran before
+        // it.
         let served = rollout.filter(|r| r.state == RolloutState::Paused).and_then(|r| r.from);
         let served = served.filter(|from| self.store.revision(id, *from).is_some());
-        // Unlike Swarm's, a write that changes nothing leaves the rollback target alone.
+        // Unlike in Swarm, an update that changes nothing keeps the rollback target.
         if !paused && old.is_some_and(|r| r.spec_json == spec_json && r.registry_auth == auth) {
             return Ok(Decision { warnings, ..Decision::new(id, Key::Service(id), self.kept_revision(service)) });
         }
-        // Credentials alone make no revision: what is to run is the same, only later pulls differ. (The docker CLI sends the
-        // spec as it reads it, so what is compared is its meaning.)
+        // New credentials alone create no revision, because they affect only future pulls. Compare
+        // parsed specs, because the docker CLI re-encodes the JSON that it read.
         let old = old.cloned();
         if let Some(old) = old.filter(|old| !paused && effective == service.current && old.registry_auth != auth)
             && self.spec(id, effective).as_deref() == Some(&spec)
@@ -392,7 +408,8 @@ impl Core {
                 ..Decision::new(id, Key::Service(id), revision_and_service(record, service))
             });
         }
-        // Another try of what has paused is no change, either: the way back leads past both.
+        // Retrying a paused update with the same spec also keeps the rollback target, so a rollback
+        // skips both attempts.
         let again = self.spec(id, effective).as_deref() == Some(&spec);
         let revision = self.new_revision(id, now);
         service.previous = served.or(service.previous.filter(|_| again)).or(Some(effective));
@@ -402,7 +419,8 @@ impl Core {
         Ok(Decision { warnings, ..Decision::new(id, Key::Service(id), revision_and_service(record, service)) })
     }
 
-    /// Moves every service from the objects `old` to `object`, which is not there before.
+    /// Updates every service that uses one of the `old` objects to use `object`, which is created
+    /// in the same write.
     pub(super) fn move_services(
         &mut self,
         old: &BTreeSet<ObjectId>,
@@ -419,9 +437,9 @@ impl Core {
                 continue;
             }
             if spec.mode.is_job() {
-                // Each revision of it is another run.
+                // A new revision would run the job again.
                 let (job, name) = (&service.name, &object.name);
-                warnings.push(format!("job {job} keeps what it has: to run it again with {name}, update it"));
+                warnings.push(format!("job {job} was not changed: update it to run it again with {name}"));
                 continue;
             }
             let spec_json = spec::with_files_of(&revision.spec_json, object.kind, old, (object.id, &object.name));
@@ -447,7 +465,7 @@ impl Core {
             Some(to) => to,
             None => service.previous.filter(|p| *p != effective).ok_or_else(|| no_previous(&service.name))?,
         };
-        // What was read before may be known here still, though its record has gone.
+        // The spec may still be cached although its record was deleted.
         let kept = self.store.revision(id, target).is_some() && !service.is_of_earlier(target);
         let Some(spec) = self.spec(id, target).filter(|_| kept) else { return Err(no_previous(&service.name)) };
         self.check_references(&spec, None)?;
@@ -455,8 +473,9 @@ impl Core {
         service.previous = Some(effective);
         service.rolled_back = true;
         service.updated = now.wall;
-        // Of a job each revision is a run: what it goes back to is run again. And a release that was rolled back by itself is still the
-        // service's current one: only as another is it a rollout of its own, which may fail like the first.
+        // Two cases need a new revision. For a job, each revision is one run. And after an
+        // automatic rollback the failed revision is still `current`, so returning to it starts a
+        // rollout, with its own failure count, only under a new id.
         let is_anew = spec.mode.is_job() || target == service.current && target != effective;
         if let Some(old) = self.store.revision(id, target).filter(|_| is_anew).cloned() {
             let revision = Revision { id: self.new_revision(id, now), created: now.wall, ..old };
@@ -467,8 +486,8 @@ impl Core {
         Ok(Decision::new(id, Key::Service(id), self.kept_revision(service)))
     }
 
-    /// The service with a revision that is there already, written again: where this write wins over a removal of the
-    /// service, what it refers to must win, too.
+    /// Returns a write of the service together with its existing revision. If this write overrides
+    /// a concurrent removal of the service, the revision must survive too.
     fn kept_revision(&self, service: Service) -> Changes {
         match self.store.revision(service.id, service.current).cloned() {
             Some(record) => revision_and_service(record, service),
@@ -489,16 +508,18 @@ impl Core {
         Ok(service.clone())
     }
 
-    /// What the service's slots are to run: what an automatic rollback went back to, or the operators' choice.
+    /// Returns the revision that the service should run: the target of an automatic rollback, or
+    /// else the operator's choice.
     pub(super) fn effective_revision(&self, service: &Service) -> RevisionId {
         let rollout = self.store.rollout(service.id).filter(|r| r.to == service.current);
         let target = rollout.map(|r| r.target(service.rolled_back));
-        // What a rollback goes back to may have been cleared away elsewhere: see `ServicePlan::cant_go_back`.
+        // Another node may have deleted the rollback target. See
+        // `ServicePlan::pause_if_rollback_target_missing`.
         target.filter(|target| self.store.revision(service.id, *target).is_some()).unwrap_or(service.current)
     }
 
     fn new_revision(&mut self, service: ServiceId, now: Now) -> RevisionId {
-        // A new one doesn't go on counting where one of its name that was removed has ended.
+        // A new service does not continue the numbering of a removed service of the same name.
         let own = |r: &&Revision| self.store.service(service).is_some_and(|s| !s.is_of_earlier(r.id));
         let kept: Vec<u16> = self.store.revisions(service).filter(own).map(|r| r.id.number()).collect();
         let mut number = kept.last().copied().unwrap_or_default().wrapping_add(1);
@@ -508,7 +529,8 @@ impl Core {
         RevisionId { hlc: self.store.tick_to(number, now), author: self.me }
     }
 
-    /// Gives every ingress port of 0 a number, the one it had if it had one, and refuses what another service has.
+    /// Assigns a number to each ingress port published as 0, reusing its previous number if
+    /// possible. Rejects ports that another service uses.
     fn assign_ports(
         &self,
         id: ServiceId,
@@ -523,17 +545,19 @@ impl Core {
         };
         if let Some(port) = ports.iter().find(agents) {
             return Err(Refused::Invalid(format!(
-                "EndpointSpec.Ports: port {}/udp can't be published: the agents talk to each other there",
+                "EndpointSpec.Ports: port {}/udp can't be published: the agents use it for cluster traffic",
                 port.published
             )));
         }
-        // Whose port another node gave away at the same time must still be able to change, also to another port.
+        // Skip ports that the service already has. If another node assigned the same port
+        // concurrently, the service must remain updatable.
         let kept = |port: &&PublishedPort| {
             had.iter().any(|had| (had.protocol, had.published, had.mode) == (port.protocol, port.published, port.mode))
         };
         for port in ports.iter().filter(|p| p.published != 0 && !kept(p)) {
             let same = |p: &&PublishedPort| (p.protocol, p.published) == (port.protocol, port.published);
-            // On one node two services may each have it in host mode: that is the placement's to see to.
+            // Two services may both use a port in host mode. The scheduler keeps them on different
+            // nodes.
             let meets = |p: &&PublishedPort| p.mode == PublishMode::Ingress || port.mode == PublishMode::Ingress;
             let of = |s: &Service| s.ports.iter().filter(same).find(meets).map(|p| p.mode);
             if let Some((other, mode)) = others().find_map(|s| Some((s, of(s)?))) {
@@ -563,7 +587,7 @@ impl Core {
         Ok(ports)
     }
 
-    // ---- nodes and the cluster
+    // Nodes and the cluster.
 
     fn update_node(
         &mut self,
@@ -592,7 +616,7 @@ impl Core {
         if !down && !force {
             let name = self.hostname(id);
             return Err(Refused::Invalid(format!(
-                "node {name} is not down and can't be removed: let it leave (peer leave, on it), stop its agent first, or use --force"
+                "node {name} is not down and can't be removed: run `peer leave` on it, stop its agent first, or use --force"
             )));
         }
         self.may_spare_voter(id)?;
@@ -601,7 +625,7 @@ impl Core {
         Ok(Decision::new(id, key.clone(), vec![(key, Some(Value::NodePolicy(policy)))]))
     }
 
-    /// A node's hostname, or its id where that isn't known.
+    /// Returns a node's hostname, or its id if the hostname is unknown.
     pub(super) fn hostname(&self, id: NodeId) -> String {
         match self.store.get(&Key::NodeFact(id)) {
             Some(Value::NodeFact(fact)) if !fact.hostname.is_empty() => fact.hostname.clone(),
@@ -609,10 +633,15 @@ impl Core {
         }
     }
 
-    /// Who is removed votes no more. While so many voters are down that those left would be no majority, removing another
-    /// takes the lease from the cluster for good, also one that is down: it may be the one that comes back. Forcing it doesn't
-    /// help that. Of two voters neither is spared: the holder is about to let one go, and may stand still just then. The last
-    /// one's vote is inherited.
+    /// Checks that a live majority of the voters remains if the node is removed. `--force` does not
+    /// skip this check.
+    ///
+    /// A removed node never votes again, so removing a voter without such a majority could leave
+    /// the cluster permanently without a leader. This also applies to a voter that is down, because
+    /// it may be the one that returns.
+    ///
+    /// With two voters, neither can be removed: the leader is about to drop one of them and could
+    /// stall at that moment. A sole voter can be removed, because another node inherits its vote.
     pub(super) fn may_spare_voter(&self, id: NodeId) -> Result<(), Refused> {
         let electorate = self.lease.electorate();
         let voters = electorate.voters.len();
@@ -625,8 +654,7 @@ impl Core {
             return Ok(());
         }
         Err(Refused::Unavailable(format!(
-            "without it only {} of {voters} voters would be left, which is no majority: bring back those that are down, \
-             or wait until the cluster has replaced them; if they are lost for good `peer cluster recover` comes first",
+            "removing this node would leave only {} of {voters} voters alive, which is not a majority: restart the voters that are down, or wait until the cluster has replaced them; if they are permanently lost, run `peer cluster recover` first",
             left.len()
         )))
     }
@@ -649,9 +677,9 @@ impl Core {
     fn keep_history(&self, tasks: usize) -> Result<Decision, Refused> {
         let kept = u32::try_from(tasks).ok().filter(|_| tasks <= limits::MAX_TASK_HISTORY);
         let Some(kept) = kept else {
-            // Docker counts the task that runs in.
+            // Docker's limit includes the running task.
             let most = limits::MAX_TASK_HISTORY + 1;
-            return Err(Refused::Invalid(format!("the task history can't be longer than {most} tasks a replica")));
+            return Err(Refused::Invalid(format!("the task history limit cannot exceed {most} tasks per replica")));
         };
         Ok(Decision::new(self.cluster, Key::History, vec![(Key::History, Some(Value::History(kept)))]))
     }
@@ -663,7 +691,7 @@ impl Core {
         }
         let live: Vec<NodeId> =
             self.liveness().into_iter().filter(|(_, l)| *l <= Liveness::Suspect).map(|(node, _)| node).collect();
-        // This node first, then as many others as make a full electorate of odd size.
+        // Use this node and enough other live nodes for a voter set of odd size.
         let size = match live.len() {
             0..=2 => 1,
             3 | 4 => 3,
@@ -690,7 +718,8 @@ fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<String>), Refused> {
     Ok((spec, warnings))
 }
 
-/// No engine can pull it, and each says so only when a task is there.
+/// Rejects an image whose repository name contains uppercase letters. No engine can pull it, and
+/// the error would otherwise appear only when a task starts.
 pub(super) fn check_image(image: &str) -> Result<(), Refused> {
     let name = image.split('@').next().unwrap_or_default();
     let is_host = |host: &str| host == "localhost" || host.contains(['.', ':']);
@@ -704,12 +733,13 @@ pub(super) fn check_image(image: &str) -> Result<(), Refused> {
     Ok(())
 }
 
-/// What has no data plane is refused here and not in the spec's own check: records of such services must still load.
+/// Rejects ports that the data plane cannot serve. The spec parser does not check this, because
+/// existing records with such ports must still load.
 fn check_ports(spec: &ServiceSpec) -> Result<(), Refused> {
     let (first, last) = (limits::DELIVERY_PORTS.start(), limits::DELIVERY_PORTS.end());
     if let Some(port) = spec.ports.iter().find(|p| limits::DELIVERY_PORTS.contains(&p.published)) {
         return Err(Refused::Invalid(format!(
-            "EndpointSpec.Ports: port {} can't be published: {first}-{last} is for traffic between nodes",
+            "EndpointSpec.Ports: port {} can't be published: {first}-{last} is reserved for traffic between nodes",
             port.published
         )));
     }

@@ -1,20 +1,21 @@
-//! What a cluster does less often while nothing happens in it, so that it costs next to nothing: nodes compare what they hold,
-//! and ask each other whether they live.
+//! Idle backoff: slows anti-entropy and failure detection while nothing changes, so that an idle
+//! cluster sends very little traffic.
 
 use super::*;
 use peer_membership::Regulars;
 
-/// One random live node is asked for what we lack this often.
+/// The normal interval between anti-entropy rounds, each with one random live node.
 pub(super) const EXCHANGE_EVERY: Duration = Duration::from_millis(1_000);
-/// And this often where nothing has changed for a while: whoever has something new isn't at rest, and asks. Each node has compared
-/// ten times by then since it heard of the last change.
+/// The interval on an idle node. It is safe to be slow: a node with new records is not idle and
+/// starts rounds itself, and each node runs about ten rounds after the last change before it
+/// becomes idle.
 const EXCHANGE_EVERY_AT_REST: Duration = Duration::from_secs(30);
 const AT_REST_AFTER: Duration = Duration::from_secs(10);
-/// In a big cluster, for a while after the start: when many start at once nobody is there yet to be pushed to, and all that
-/// all hold spreads by comparing.
+/// The interval in a large cluster shortly after startup. When many nodes start at once, they have
+/// no peers to push to yet, so their records spread only by anti-entropy.
 const EXCHANGE_EVERY_YOUNG: Duration = Duration::from_millis(300);
 
-/// When something last happened.
+/// The time of the last change to a record, a node's liveness or the lease.
 #[derive(Debug)]
 pub(super) struct Stir {
     changes: u64,
@@ -22,6 +23,7 @@ pub(super) struct Stir {
 }
 
 impl Stir {
+    /// Treats `now` as the time of the last change.
     pub fn new(now: Mono) -> Self {
         Self { changes: 0, at: now }
     }
@@ -37,6 +39,8 @@ impl Core {
         self.listen_to_the_lease(now);
     }
 
+    /// Updates the set of members whose lease messages serve as heartbeats, so that they need not
+    /// be probed.
     pub(super) fn listen_to_the_lease(&mut self, now: Now) {
         let regulars = self.regulars();
         self.membership.listen_to(regulars, now.mono);
@@ -44,7 +48,7 @@ impl Core {
 
     pub(super) fn exchange_every(&self, now: Now) -> Duration {
         if self.membership.live_count() > limits::PUSH_TO_ALL_NODES {
-            // What was pushed to a few has to reach everybody.
+            // Pushes reach only some nodes, so anti-entropy must cover the rest.
             return if now.mono < self.young_until { EXCHANGE_EVERY_YOUNG } else { EXCHANGE_EVERY };
         }
         let is_waited_for = !self.pending.is_empty() || !self.voters_behind().is_empty();
@@ -52,7 +56,8 @@ impl Core {
         if rests { EXCHANGE_EVERY_AT_REST } else { EXCHANGE_EVERY }
     }
 
-    /// The holder of the lease hears each voter whenever it renews, and they hear it.
+    /// Returns the members that this node exchanges lease renewals with: all other voters if it is
+    /// the leader, or the leader if it is a voter.
     fn regulars(&self) -> Regulars {
         let voters = &self.lease.electorate().voters;
         let Some((holder, _)) = self.holder() else { return Regulars::default() };

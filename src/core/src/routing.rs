@@ -1,4 +1,5 @@
-//! The table that the data plane follows, kept up as records and members change: only what has changed is looked at again.
+//! Incremental maintenance of the route table. Only services whose inputs have changed are
+//! recomputed.
 
 use super::deliveries::Target;
 use super::*;
@@ -7,27 +8,31 @@ use peer_model::spec::{PortOptions, PublishedPort};
 use peer_routing::{Contested, Endpoint, Published, Router};
 use std::net::IpAddr;
 
-/// The table that the data plane was last given, and how far it has come.
+/// The current route table, its inputs, and the data plane's progress in applying it.
 pub(super) struct Routes {
+    /// The version of the latest published table.
     pub version: u64,
+    /// The latest version that the data plane has applied.
     pub applied: u64,
     me: NodeId,
     router: Router,
-    /// Those that a table may lead to: this node's, and of the others what is wanted and runs. News of any other changes no table.
+    /// The tasks that can appear in the table: all local tasks, and remote tasks that are routable.
+    /// Changes to other tasks do not affect it.
     tasks: BTreeSet<(ServiceId, TaskId)>,
     service_of: BTreeMap<TaskId, ServiceId>,
     dirty: BTreeSet<ServiceId>,
-    /// Who the members are, or which of them are down, has changed.
+    /// True if the set of members or their liveness may have changed.
     members_dirty: bool,
-    /// This node's containers, as they were last observed.
+    /// The last observed addresses of the local containers.
     addresses: BTreeMap<TaskId, IpAddr>,
-    /// One of them has gone, come or moved since the table was made.
+    /// True if `addresses` has changed since the table was computed.
     ended: bool,
-    /// What operators were last told of.
+    /// The port conflicts that have already been logged.
     contested: Contested,
 }
 
 impl Routes {
+    /// Creates an empty table for the given local node.
     pub fn new(me: NodeId) -> Self {
         Self {
             version: 0,
@@ -44,7 +49,7 @@ impl Routes {
         }
     }
 
-    /// Its record or its status is another, or is no more.
+    /// Records that a task's record or status was changed or deleted.
     pub fn task_changed(&mut self, id: TaskId, store: &Store) {
         let task = store.task(id);
         let was = match task {
@@ -64,35 +69,40 @@ impl Routes {
         self.tasks.range(all).map(|(_, task)| *task).collect()
     }
 
+    /// Marks a service's routes for recomputation.
     pub fn service_changed(&mut self, service: ServiceId) {
         self.dirty.insert(service);
     }
 
+    /// Returns the current table.
     #[cfg(test)]
     pub fn router_table(&self) -> &Arc<peer_routing::RouteTable> {
         self.router.table()
     }
 
+    /// Returns the service of a known task.
     pub fn service_of(&self, task: TaskId) -> Option<ServiceId> {
         self.service_of.get(&task).copied()
     }
 
-    /// Something that the services with a task on this node rest on.
+    /// Marks the member list, and all services with a task on the node, for recomputation.
     pub fn node_changed(&mut self, node: NodeId, store: &Store) {
         self.members_dirty = true;
         self.dirty.extend(store.tasks().filter(|t| t.node == Some(node)).map(|t| t.service));
     }
 
-    /// Who becomes known as one that is down is no event of membership.
+    /// Marks the member list for recomputation. Needed periodically, because membership reports no
+    /// change when it learns of a member that is already down.
     pub fn look_at_members(&mut self) {
         self.members_dirty = true;
     }
 }
 
 impl Core {
-    /// Recomputes the table after what it rests on has changed. True if it is another.
+    /// Recomputes the outdated routes and publishes the table if it changed. Returns true if it
+    /// published a table or queued a task status.
     pub(super) fn publish_routes(&mut self) -> bool {
-        // Without a port nobody asks who the members are.
+        // The data plane needs the member list only if a port is published.
         let asks_for_members = |routes: &Routes| routes.members_dirty && !routes.router.table().ports.is_empty();
         if self.routes.dirty.is_empty() && !asks_for_members(&self.routes) && !self.routes.ended {
             return false;
@@ -133,7 +143,8 @@ impl Core {
         changed || retold
     }
 
-    /// Two services were given one port on two nodes at the same time: whoever waits for the later one's answers must know.
+    /// Logs new port conflicts. They occur when two nodes concurrently assign one port to different
+    /// services, and make the later service unreachable there.
     fn tell_contested(&mut self) {
         let contested = self.routes.router.contested();
         if self.routes.contested == *contested {
@@ -146,7 +157,7 @@ impl Core {
         }
     }
 
-    /// The service's ports that lead to another one, and what to say of each.
+    /// Returns the service's ports that route to another service, each with a warning.
     pub(super) fn contests_of(&self, service: ServiceId) -> BTreeMap<peer_routing::Port, String> {
         let contested = self.routes.router.contested().iter().filter(|((_, later), _)| *later == service);
         contested.map(|(key, first)| (key.0, self.contest(*key, *first))).collect()
@@ -156,12 +167,11 @@ impl Core {
         let name = |id: ServiceId| self.store.service(id).map_or_else(|| id.to_string(), |s| s.name.clone());
         let (protocol, later, first) = (protocol.as_str(), name(later), name(first));
         format!(
-            "port {port}/{protocol} leads to service {first}, which published it on another node at the same time: \
-             {later} can't be reached there; give it another port, or remove {first}"
+            "port {port}/{protocol} routes to service {first}, which published it concurrently on another node: {later} is unreachable on that port; give it another port, or remove {first}"
         )
     }
 
-    /// What the service's operators ask for its ports.
+    /// Returns the port options from the service's current spec.
     fn port_options(&mut self, service: ServiceId) -> BTreeMap<peer_routing::Port, PortOptions> {
         let Some((current, ports)) = self.store.service(service).map(|s| (s.current, s.ports.clone())) else {
             return BTreeMap::new();
@@ -170,8 +180,8 @@ impl Core {
         ports.iter().map(|port| ((port.protocol, port.published), spec.options(port))).collect()
     }
 
-    /// The engine was looked at: a container whose address is another one is reached there from now on, and one that has
-    /// just got one is made ready to be delivered to before others hear that it runs.
+    /// Updates the addresses of the local containers and marks the affected services. A container
+    /// with a new address thus gets its node ports before other nodes learn that it is running.
     pub(super) fn note_addresses(&mut self) {
         let mine = self.worker.addresses();
         if mine == self.routes.addresses {
@@ -186,7 +196,8 @@ impl Core {
         }
     }
 
-    /// Every other member that was not removed, and whether it is thought to be up.
+    /// Returns the address of every other member that has not been removed, and whether it is
+    /// considered up.
     fn members_by_address(&self) -> BTreeMap<IpAddr, bool> {
         let mut members = BTreeMap::new();
         for member in self.membership.members().filter(|m| m.node != self.me && !self.removed.contains(&m.node)) {
@@ -215,7 +226,8 @@ impl Core {
         })
     }
 
-    /// A port of this withdrawn task has no replica now: its clients wait for the next.
+    /// Returns true if a port of this deregistered task has no backend left, so that clients must
+    /// wait for the replacement.
     pub(super) fn is_last(&self, task: TaskId) -> bool {
         let service = self.routes.service_of(task).and_then(|service| self.store.service(service));
         let table = self.routes.router.table();
@@ -223,7 +235,8 @@ impl Core {
         service.is_some_and(|service| service.ports.iter().any(is_empty))
     }
 
-    /// As [`Core::liveness`] has it. One that others reach and this node doesn't is as good as suspect here: connections to it fail.
+    /// Returns a node's liveness for routing. Unlike [`Core::liveness`], it treats a member as
+    /// suspect if only other nodes can reach it, because connections from this node would fail.
     fn liveness_of(&self, node: NodeId) -> Liveness {
         if node == self.me {
             return Liveness::Alive;

@@ -1,12 +1,16 @@
-//! Whether this machine's wall clock may say how old something is: not just after it was set. A clock that is days ahead for
-//! a minute would take every tombstone for old, and collect it while messages that bring back what it buried are under way.
+//! Detector of wall-clock jumps.
+//!
+//! Tombstones are collected by age. A clock that is briefly days ahead would make them all look
+//! old. They would be collected while messages that can resurrect the deleted records are still in
+//! flight.
 
 use peer_model::time::{Mono, Now};
 use std::time::Duration;
 
-/// Less is what clocks are corrected by while they run.
+/// The largest step that counts as a normal clock correction instead of a jump.
 const MAX_STEP_MS: u64 = 5_000;
 
+/// Compares the wall clock with the monotonic clock.
 #[derive(Debug)]
 pub(super) struct Steady {
     last: Now,
@@ -14,11 +18,13 @@ pub(super) struct Steady {
 }
 
 impl Steady {
+    /// Starts measuring at `now`.
     pub fn new(now: Now) -> Self {
         Self { last: now, since: now.mono }
     }
 
-    /// For how long the wall clock has gone on as the monotonic one has, forward and back: since it was last set, or since this life began.
+    /// Returns how long the wall clock has run without a jump in either direction, at most since
+    /// this generation started.
     pub fn look(&mut self, now: Now) -> Duration {
         if now.wall_at(self.last.mono).0.abs_diff(self.last.wall.0) > MAX_STEP_MS {
             self.since = now.mono;
@@ -37,11 +43,11 @@ mod tests {
     fn a_clock_that_is_set_is_not_steady_for_a_while() {
         let at = |secs: u64, ahead_ms: u64| Now { mono: Mono(secs * 1_000_000), wall: Wall(secs * 1_000 + ahead_ms) };
         let mut steady = Steady::new(at(0, 0));
-        assert_eq!(steady.look(at(10, 400)), Duration::from_secs(10), "it is a little fast");
+        assert_eq!(steady.look(at(10, 400)), Duration::from_secs(10), "a small drift is not a jump");
         let day = 86_400_000;
         assert_eq!(steady.look(at(20, day)), Duration::ZERO);
         assert_eq!(steady.look(at(30, day + 9)), Duration::from_secs(10));
-        assert_eq!(steady.look(at(40, 0)), Duration::ZERO, "it is set right");
+        assert_eq!(steady.look(at(40, 0)), Duration::ZERO, "a jump back to the correct time also counts");
         assert_eq!(steady.look(at(900, 0)), Duration::from_secs(860));
     }
 }

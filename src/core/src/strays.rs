@@ -1,16 +1,21 @@
-//! Containers of tasks that no record tells of any more: the disks that held it were put back. Nobody wants them, and nobody else
-//! can stop them, so this node does once it is sure that no record of them is on its way: a good while after it first saw
-//! them somebody holds just what it holds itself, and a majority is there.
+//! Cleanup of orphaned containers, which have no task record.
+//!
+//! A record can be lost when all disks that stored it are restored from snapshots. Only this node
+//! can stop such a container, and it must first be sure that the record is not merely late. It
+//! therefore waits for [`GRACE_PERIOD`], and then until it is in sync with another node while the
+//! cluster has a leader, or is itself a leader that has caught up.
 
 use super::*;
 
-/// After so long without a record, every other member has been asked for what is missing here several times.
+/// How long a container may lack a record. It is long enough for anti-entropy to have fetched a
+/// record that exists.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// The local containers that have no task record.
 #[derive(Debug, Default)]
 pub(super) struct Strays {
     seen: BTreeMap<TaskId, Mono>,
-    /// When this node last held the same as another.
+    /// When this node was last known to be in sync while the cluster had a leader.
     agreed: Mono,
 }
 
@@ -32,7 +37,7 @@ impl Core {
                 self.strays.seen.insert(task, since);
                 continue;
             }
-            self.notice(Notice::Warning(format!("stops what runs here of task {task}: no record tells of it")));
+            self.notice(Notice::Warning(format!("stopping the containers of task {task}: it has no task record")));
             self.worker.forget(task, now);
         }
     }

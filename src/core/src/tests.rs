@@ -1,4 +1,4 @@
-//! The composer by itself: one node alone, its disk in the test's hands. Whole clusters are the simulator's subject.
+//! Tests of a single core with a disk that the test controls. The simulator tests whole clusters.
 
 use super::witness::OnDisk;
 use super::*;
@@ -15,12 +15,13 @@ use std::collections::BTreeMap;
 const ME: NodeId = NodeId::from_u128(1);
 const SPEC: &str = r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}}"#;
 
+/// A core without peers, and the effects that it has produced.
 struct Alone {
     core: Core,
     mono: Mono,
-    /// Writes are durable as soon as they are asked for.
+    /// If true, every write becomes durable immediately.
     disk: bool,
-    /// Asked for and not answered yet.
+    /// The ids and keys of the writes that are not yet completed.
     writes: Vec<(PersistId, Vec<Vec<u8>>)>,
     replies: Vec<(RequestId, Reply)>,
     warnings: Vec<String>,
@@ -30,7 +31,7 @@ struct Alone {
 }
 
 impl Alone {
-    /// A cluster of one that holds its lease.
+    /// Creates a one-node cluster and waits until the node is the leader.
     fn founded() -> Self {
         let (core, mono) = Self::founding();
         let (writes, replies, warnings) = (Vec::new(), Vec::new(), Vec::new());
@@ -43,10 +44,10 @@ impl Alone {
             }
             alone.wait(Duration::from_millis(100));
         }
-        panic!("a node alone holds the lease soon");
+        panic!("a single node did not become the leader");
     }
 
-    /// Its very first start, of which nothing has got out yet.
+    /// Boots a new cluster's first node without draining its effects.
     fn founding() -> (Core, Mono) {
         let boot = Boot {
             cluster: ClusterId::from_u128(7),
@@ -96,7 +97,7 @@ impl Alone {
         }
     }
 
-    /// Of a task that no record tells of.
+    /// Reports a running container that has no task record.
     fn finds_a_container(&mut self) {
         let container = ObservedContainer {
             name: "web.1.x".into(),
@@ -124,11 +125,11 @@ impl Alone {
 
     fn ask(&mut self, request: Request) -> Reply {
         self.feed(Event::Request { id: RequestId(99), request });
-        let at = self.replies.iter().position(|(id, _)| *id == RequestId(99)).expect("it is answered at once");
+        let at = self.replies.iter().position(|(id, _)| *id == RequestId(99)).expect("the reply should be immediate");
         self.replies.remove(at).1
     }
 
-    /// What the lease's holder, this node, makes of an update from one revision to another.
+    /// Writes a rollout record as the leader would.
     fn decide(&mut self, service: ServiceId, from: RevisionId, to: RevisionId, state: RolloutState) {
         let (started, total, failed) = (self.now().wall, 1, BTreeSet::new());
         let (completed, message) = ((!state.is_paused()).then_some(started), String::new());
@@ -138,7 +139,7 @@ impl Alone {
         self.wait(Duration::from_millis(1));
     }
 
-    /// A service that publishes one port, as `number/protocol/mode`.
+    /// Creates a service that publishes one port, given as `number/protocol/mode`.
     fn publish(&mut self, name: &str, port: &str) -> Reply {
         let [published, protocol, mode] = port.split('/').collect::<Vec<_>>()[..] else { panic!("{port}") };
         let port = format!(
@@ -161,12 +162,12 @@ fn a_write_is_answered_when_it_is_on_the_disk_and_not_before() {
     let mut alone = Alone::founded();
     alone.disk = false;
     alone.create(1);
-    assert_eq!(alone.core.services().len(), 1, "it is seen here at once");
-    assert!(!alone.writes.is_empty() && alone.replies.is_empty(), "nobody is told of it");
+    assert_eq!(alone.core.services().len(), 1, "the service is visible locally at once");
+    assert!(!alone.writes.is_empty() && alone.replies.is_empty(), "no reply is sent before the write is durable");
     alone.persisted();
     let [(RequestId(1), Ok(accepted))] = &alone.replies[..] else { panic!("{:?}", alone.replies) };
     assert_eq!(accepted.warnings, Vec::<String>::new());
-    // What the answer names is what there is.
+    // The reply contains the id of the created service.
     assert_eq!(accepted.id, alone.core.services()[0].service.id.to_string());
 }
 
@@ -186,7 +187,7 @@ fn a_busy_disk_is_waited_for_but_not_for_ever() {
     let Some((RequestId(2), Err(Refused::Unavailable(why)))) = alone.replies.last() else {
         panic!("{:?}", alone.replies)
     };
-    assert!(why.contains("it takes too long"), "{why}");
+    assert!(why.contains("timed out"), "{why}");
 }
 
 #[test]
@@ -204,7 +205,7 @@ fn a_disk_that_refuses_is_asked_again_and_nothing_is_promised_meanwhile() {
     alone.wait(Duration::from_millis(1_100));
     let again: Vec<&Vec<u8>> = alone.writes.iter().flat_map(|(_, keys)| keys).collect();
     for key in refused.iter().flat_map(|(_, keys)| keys) {
-        assert!(again.contains(&key), "what was refused is written again");
+        assert!(again.contains(&key), "every failed key is written again");
     }
     alone.persisted();
     assert!(matches!(&alone.replies[..], [(RequestId(1), Ok(_))]), "{:?}", alone.replies);
@@ -224,7 +225,7 @@ fn who_is_overtaken_by_another_node_s_change_hears_of_it() {
         auth: None,
     };
     alone.feed(Event::Request { id: RequestId(2), request: update("ours") });
-    // Taken by another node which had not heard of ours, a moment later by the cluster's clock.
+    // A concurrent write from another node, with a slightly later hybrid time.
     let other = NodeId::from_u128(2);
     let key = Key::Service(service.id);
     let hlc = alone.core.store.tick(alone.now());
@@ -232,11 +233,11 @@ fn who_is_overtaken_by_another_node_s_change_hears_of_it() {
     let seq = peer_model::record::Log { author: other, life: 1 }.seq(1);
     let now = alone.now();
     let theirs = peer_model::record::Record { key, value: Some(Value::Service(service.clone())), stamp, seq };
-    assert_eq!(alone.core.store.handle_push(other, vec![theirs], now).len(), 1, "it is taken");
+    assert_eq!(alone.core.store.handle_push(other, vec![theirs], now).len(), 1, "the record is accepted");
     alone.persisted();
     assert!(matches!(alone.replies.last(), Some((RequestId(2), Err(Refused::OutOfSequence)))), "{:?}", alone.replies);
 
-    // A later change of one's own overtakes nothing that anybody needs to hear of.
+    // A later write from the same node is not a conflict.
     alone.feed(Event::Request { id: RequestId(3), request: update("first") });
     alone.feed(Event::Request { id: RequestId(4), request: update("second") });
     alone.persisted();
@@ -277,18 +278,18 @@ fn a_refused_request_changes_nothing() {
     assert_eq!(alone.core.changes(), changes);
 }
 
-/// The others shut a removed node out at once, so the record of its removal rarely gets here: the refusal must do. Its
-/// containers once ran on without an owner.
+/// Members ban a removed node immediately, so it rarely receives the removal record and must act on
+/// the rejection. Regression: its containers kept running unmanaged.
 #[test]
 fn a_node_that_is_turned_away_as_removed_stops_its_containers_and_then_ends() {
     let mut alone = Alone::founded();
     alone.finds_a_container();
-    assert_eq!(alone.ops, [], "what it knows nothing of is left alone");
+    assert_eq!(alone.ops, [], "an unknown container is left running");
     alone.feed(Event::TurnedAway { by: NodeId::from_u128(2) });
     alone.create(1);
     assert!(matches!(&alone.replies[..], [(_, Err(face::Refused::Unavailable(_)))]), "{:?}", alone.replies);
     let mut asked = Vec::new();
-    // Its connections have the grace to end.
+    // Allow for the grace period in which connections drain.
     for _ in 0..20 {
         assert!(!alone.stopped);
         alone.wait(Duration::from_secs(1));
@@ -311,7 +312,8 @@ fn a_node_that_is_turned_away_as_removed_stops_its_containers_and_then_ends() {
     assert!(alone.stopped, "{:?}", alone.ops);
 }
 
-/// Its record went with the disks that were put back (`rewind`, seed 215 at 100 s): it ran on for ever.
+/// Regression (`rewind`, seed 215 at 100 s): the record was lost in a disk rollback, and the
+/// container ran forever.
 #[test]
 fn a_container_of_which_no_record_comes_is_stopped() {
     let mut alone = Alone::founded();
@@ -320,7 +322,7 @@ fn a_container_of_which_no_record_comes_is_stopped() {
         for _ in 0..secs {
             alone.wait(Duration::from_secs(1));
         }
-        alone.warnings.iter().any(|warning| warning.contains("no record tells of it"))
+        alone.warnings.iter().any(|warning| warning.contains("has no task record"))
     };
     assert!(!is_let_go(&mut alone, 55), "{:?}", alone.warnings);
     assert!(is_let_go(&mut alone, 15));
@@ -338,7 +340,8 @@ fn an_engine_that_never_answers_does_not_keep_a_removed_node_for_ever() {
     assert!(alone.stopped);
 }
 
-/// Whoever hears of the port must find it open: it is in this node's own table before the task is said to run.
+/// A node port must be in the local route table before the task is reported as running, so that
+/// other nodes never find it closed.
 #[test]
 fn a_running_task_tells_its_delivery_port_which_is_open_by_then() {
     let mut alone = Alone::founded();
@@ -375,7 +378,7 @@ fn a_running_task_tells_its_delivery_port_which_is_open_by_then() {
         }
         alone.wait(Duration::from_millis(100));
     }
-    let status = alone.core.store.statuses().next().expect("it was assigned").clone();
+    let status = alone.core.store.statuses().next().expect("the task should have a status").clone();
     let [delivery] = status.deliveries() else { panic!("{status:?}") };
     let table = alone.core.routes.router_table();
     let to = table.deliveries.get(&(peer_model::spec::Protocol::Tcp, delivery.port));
@@ -383,9 +386,10 @@ fn a_running_task_tells_its_delivery_port_which_is_open_by_then() {
     assert!(peer_model::limits::DELIVERY_PORTS.contains(&delivery.port));
 }
 
-/// A holder that has a status and not yet its task clears it away (`netsim/seeds/a-status-before-its-task.toml`). Since what a
-/// life writes is taken without gaps that needs a task and its status by two authors, of whom the first is lost within
-/// the second in which they compare: no seed meets it.
+/// A leader deletes a status that it receives before the task
+/// (`netsim/seeds/a-status-before-its-task.toml`). Each log is replicated without gaps, so this
+/// needs a task and a status from different authors, and the task's author must fail before the
+/// next anti-entropy round. No simulator seed reaches this case.
 #[test]
 fn a_node_says_again_of_its_task_what_was_cleared_away() {
     let is_said_again = || {
@@ -393,7 +397,7 @@ fn a_node_says_again_of_its_task_what_was_cleared_away() {
         alone.feed(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
         alone.create(1);
         alone.wait(Duration::from_secs(1));
-        let status = alone.core.store.statuses().next().expect("it was assigned").clone();
+        let status = alone.core.store.statuses().next().expect("the task should have a status").clone();
         let other = NodeId::from_u128(2);
         let hlc = alone.core.store.tick(alone.now());
         let stamp = peer_model::record::Stamp { term: Term::ZERO, hlc, author: other };
@@ -401,7 +405,7 @@ fn a_node_says_again_of_its_task_what_was_cleared_away() {
         let key = Key::TaskStatus(status.task);
         let cleared = peer_model::record::Record { key, value: None, stamp, seq };
         let now = alone.now();
-        assert_eq!(alone.core.store.handle_push(other, vec![cleared], now).len(), 1, "it is taken");
+        assert_eq!(alone.core.store.handle_push(other, vec![cleared], now).len(), 1, "the record is accepted");
         assert_eq!(alone.core.store.status(status.task), None);
         alone.wait(Duration::ZERO);
         alone.core.store.status(status.task) == Some(&status)
@@ -412,7 +416,7 @@ fn a_node_says_again_of_its_task_what_was_cleared_away() {
     peer_model::injected_bugs::inject_in_thread(None);
 }
 
-/// Such a port was once accepted and never answered.
+/// Regression: such a port was accepted but never served.
 #[test]
 fn what_the_mesh_does_not_carry_is_refused_by_name_but_still_loads() {
     let mut alone = Alone::founded();
@@ -428,10 +432,10 @@ fn what_the_mesh_does_not_carry_is_refused_by_name_but_still_loads() {
         assert!(refused.contains(&format!("port {port}")) && refused.contains("61000-64999"), "{refused}");
     }
     let stored = SPEC.replacen('{', r#"{"EndpointSpec": {"Ports": [{"Protocol": "sctp", "TargetPort": 53}]}, "#, 1);
-    assert!(spec::parse(&stored).is_ok(), "one that was taken by an earlier version");
+    assert!(spec::parse(&stored).is_ok(), "a spec stored by an earlier version still parses");
 }
 
-/// The two would take it from each other on every node that runs a task.
+/// Both services would compete for the port on every node that runs a task.
 #[test]
 fn a_port_in_host_mode_and_one_in_ingress_mode_do_not_meet() {
     let mut alone = Alone::founded();
@@ -439,20 +443,20 @@ fn a_port_in_host_mode_and_one_in_ingress_mode_do_not_meet() {
     let refused = alone.publish("b", "9901/tcp/ingress").unwrap_err();
     let says = format!("port '9901' is already in use by service 'a' ({first}) as a host-published port");
     assert!(matches!(&refused, face::Refused::Invalid(why) if why.contains(&says)), "{refused}");
-    alone.publish("c", "9901/tcp/host").expect("where it goes on one node is for the placement");
+    alone.publish("c", "9901/tcp/host").expect("the scheduler resolves conflicts between host ports");
     alone.publish("d", "9902/tcp/ingress").unwrap();
     for mode in ["host", "ingress"] {
         let refused = alone.publish("e", &format!("9902/tcp/{mode}")).unwrap_err().to_string();
         assert!(refused.contains("in use by service 'd'") && refused.contains("as an ingress port"), "{refused}");
     }
-    // Nor is a number chosen that another has in host mode.
+    // Automatic assignment also skips ports that are used in host mode.
     alone.publish("f", "30000/tcp/host").unwrap();
     alone.publish("g", "0/tcp/ingress").unwrap();
     let chosen = alone.core.services().into_iter().find(|s| s.service.name == "g").unwrap().service.ports[0].published;
     assert_eq!(chosen, 30_001);
 }
 
-/// Each was refused neither: the other's record was still on its way.
+/// Both writes were accepted because neither node had received the other's record.
 #[test]
 fn of_two_services_with_one_port_the_later_one_is_told_and_can_still_be_changed() {
     let mut alone = Alone::founded();
@@ -464,8 +468,7 @@ fn of_two_services_with_one_port_the_later_one_is_told_and_can_still_be_changed(
     let now = alone.now();
     alone.core.store.write(vec![(Key::Service(later), Some(Value::Service(elsewhere)))], Term::ZERO, now);
     alone.wait(Duration::ZERO);
-    let told = "port 9901/tcp leads to service a, which published it on another node at the same time: \
-                b can't be reached there; give it another port, or remove a";
+    let told = "port 9901/tcp routes to service a, which published it concurrently on another node: b is unreachable on that port; give it another port, or remove a";
     assert_eq!(alone.warnings, [told]);
     let seen = |name: &str| alone.core.services().into_iter().find(|s| s.service.name == name).unwrap().contested;
     assert_eq!(seen("b").into_iter().collect::<Vec<_>>(), [((spec::Protocol::Tcp, 9901), told.to_owned())]);
@@ -481,7 +484,8 @@ fn of_two_services_with_one_port_the_later_one_is_told_and_can_still_be_changed(
     assert!(alone.core.routes.router_table().ports.contains_key(&(spec::Protocol::Tcp, 9903)));
 }
 
-/// `service rm`, then `create` of the same name: the removed one's revisions showed, and could be rolled back to.
+/// Regression: after `service rm` and `service create` with the same name, the old revisions were
+/// listed and were valid rollback targets.
 #[test]
 fn a_service_made_anew_under_an_old_name_has_no_history() {
     let mut alone = Alone::founded();
@@ -490,7 +494,10 @@ fn a_service_made_anew_under_an_old_name_has_no_history() {
     let before = alone.core.revisions(service)[0].revision.id;
     alone.ask(Request::RemoveService { id: service }).unwrap();
     assert_eq!(alone.publish("web", "9902/tcp/host").unwrap().id, first);
-    assert!(alone.core.store.revision(service, before).is_some(), "its last tasks may need it until they have stopped");
+    assert!(
+        alone.core.store.revision(service, before).is_some(),
+        "the old revision is kept for tasks that are still stopping"
+    );
     let revisions = alone.core.revisions(service);
     assert_eq!(revisions.len(), 1, "{revisions:?}");
     assert!(revisions[0].current && revisions[0].revision.spec_json.contains("9902"));
@@ -500,7 +507,7 @@ fn a_service_made_anew_under_an_old_name_has_no_history() {
     assert_eq!(alone.core.revisions(service).len(), 1);
 }
 
-/// After two that couldn't run the way back led to the first of them.
+/// Regression: after two failed updates, a rollback returned to the first failed one.
 #[test]
 fn the_way_back_leads_past_what_has_paused() {
     let mut alone = Alone::founded();
@@ -515,7 +522,7 @@ fn the_way_back_leads_past_what_has_paused() {
     }
 }
 
-/// `service history` had said 2, and by the time of `rollback --to 2` that was another.
+/// Regression: revision numbers changed between `service history` and `rollback --to`.
 #[test]
 fn a_revision_keeps_its_number_when_earlier_ones_are_swept_away() {
     let mut alone = Alone::founded();
@@ -527,14 +534,15 @@ fn a_revision_keeps_its_number_when_earlier_ones_are_swept_away() {
     alone.wait(Duration::from_secs(120));
     let revisions = alone.core.revisions(service);
     assert!(revisions.len() <= limits::MAX_REVISIONS + 1, "{}", revisions.len());
-    // The first is what its tasks run.
+    // The first revision is kept because the tasks still run it.
     let swept = revisions.windows(2).find(|two| two[1].revision.id.number() != two[0].revision.id.number() + 1);
     assert!(swept.is_some_and(|two| two[0].revision.id.number() == 1), "{revisions:?}");
     let is_its = |r: &view::RevisionView| r.revision.spec_json.contains(&format!("nginx:{}\"", r.revision.id.number()));
     assert!(revisions.iter().skip(1).all(is_its), "{revisions:?}");
 }
 
-/// Of the writes of a first start the disk had taken one as the power failed: the cluster's secret was in the other.
+/// Regression: the first start used two writes, and a power failure lost the one with the join
+/// secret.
 #[test]
 fn a_first_start_is_one_write() {
     let (mut core, _) = Alone::founding();
@@ -547,7 +555,8 @@ fn a_first_start_is_one_write() {
     assert!(disk.record(&Key::Cluster).is_some() && disk.record(&Key::NodePolicy(ME)).is_some());
 }
 
-/// It is still the service's current revision: the way back to it was no rollout, and whatever failed was passed over.
+/// Regression: the failed revision is still `current`, so returning to it started no rollout and
+/// its failures were ignored.
 #[test]
 fn a_release_that_was_rolled_back_by_itself_is_rolled_out_anew() {
     let mut alone = Alone::founded();
@@ -581,10 +590,10 @@ fn an_engine_that_goes_and_comes_back_is_told_once_each() {
         alone.feed(event);
     }
     let gone = "the engine is unreachable: connection refused; its containers are left as they are";
-    assert_eq!(alone.warnings, [gone, "the engine answers again", gone]);
+    assert_eq!(alone.warnings, [gone, "the engine is reachable again", gone]);
 }
 
-/// It showed in `node inspect` alone.
+/// Regression: the error appeared only in `node inspect`.
 #[test]
 fn a_published_port_that_can_not_be_opened_is_told_with_its_service() {
     let mut alone = Alone::founded();
@@ -606,8 +615,8 @@ fn a_published_port_that_can_not_be_opened_is_told_with_its_service() {
     );
 }
 
-/// A crash in the middle must not leave one service with the new secret and another with the old one, nor a new secret
-/// that nobody uses: it is one write.
+/// A crash must not leave some services with the new object and others with the old one, or leave
+/// the new object unused.
 #[test]
 fn a_renewed_object_and_all_that_moves_to_it_are_one_write() {
     let mut alone = Alone::founded();
@@ -626,7 +635,7 @@ fn a_renewed_object_and_all_that_moves_to_it_are_one_write() {
     }
     alone.ask(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap();
 
-    // Refused whole where any part can't be.
+    // The whole request fails if any part is invalid.
     let renew = |name: &str, ids: &[ObjectId]| Request::RenewObject {
         kind: ObjectKind::Config,
         old: ids.iter().copied().collect(),
@@ -662,7 +671,7 @@ fn refreshed_credentials_are_no_new_revision() {
     let create = Request::CreateService { spec_json: spec.clone(), auth: Some("old".into()) };
     let id: ServiceId = alone.ask(create).unwrap().id.parse().unwrap();
     let before = alone.core.revisions(id);
-    // As the docker CLI sends it: what it read, written anew.
+    // The docker CLI sends the same spec with a different JSON encoding.
     let written_anew = spec.replace(r#"{"Name": "private","#, r#"{"Labels": null, "Name":"private","#);
     assert_ne!(written_anew, spec);
     let refresh = |auth: &str| Request::UpdateService {
@@ -674,9 +683,9 @@ fn refreshed_credentials_are_no_new_revision() {
     alone.ask(refresh("new")).unwrap();
     let after = alone.core.revisions(id);
     assert_eq!(after.len(), 1);
-    assert_eq!(after[0].revision.id, before[0].revision.id, "nothing is rolled");
+    assert_eq!(after[0].revision.id, before[0].revision.id, "the revision is unchanged");
     assert_eq!(after[0].revision.registry_auth.as_deref(), Some("new"));
-    // With anything else it is one.
+    // Together with any other change, new credentials do create a revision.
     let image = Request::UpdateService {
         id,
         version: None,
@@ -700,12 +709,13 @@ fn of_two_voters_none_is_removed_and_the_last_one_may_be() {
     let other = NodeId::from_u128(2);
     voters_are(&mut alone, &[ME, other], 0);
     let refused = alone.core.may_spare_voter(other).unwrap_err().to_string();
-    assert!(refused.contains("only 1 of 2 voters would be left"), "{refused}");
+    assert!(refused.contains("would leave only 1 of 2 voters alive"), "{refused}");
     voters_are(&mut alone, &[other], 1);
     assert!(alone.core.may_spare_voter(other).is_ok());
 }
 
-/// Regression (swarm, seed 893897484359, S3): being shut out for another's removal of it counted as word that they have its write.
+/// Regression (swarm, seed 893897484359, S3): another node removed this one, and the resulting
+/// rejections were counted as acknowledgements of its write.
 #[test]
 fn who_is_turned_away_has_not_been_acknowledged() {
     let mut alone = Alone::founded();
@@ -725,7 +735,8 @@ fn who_is_turned_away_has_not_been_acknowledged() {
     assert!(accepted.warnings.iter().any(|w| w.starts_with("pending: held by 1 of ")), "{:?}", accepted.warnings);
 }
 
-/// Regression (rewind, seed 31052 at 600 s, L5): it ended before anybody had heard, and was waited for as a voter that is lost.
+/// Regression (rewind, seed 31052 at 600 s, L5): the node exited before its removal was replicated,
+/// so the cluster waited for it as a failed voter.
 #[test]
 fn who_removes_itself_ends_when_the_voters_have_heard_or_time_is_up() {
     let mut alone = Alone::founded();
@@ -748,7 +759,8 @@ fn who_removes_itself_ends_when_the_voters_have_heard_or_time_is_up() {
     assert!(alone.stopped && matches!(&alone.replies[..], [(RequestId(7), Ok(_))]), "{:?}", alone.replies);
 }
 
-/// A node's first write waited a fifth of a second for two voters without power, all later ones a tenth.
+/// Regression: with two voters powered off, a node's first write waited 200 ms while later writes
+/// waited 100 ms.
 #[test]
 fn the_first_write_knows_how_quickly_the_voters_answer() {
     let mut alone = Alone::founded();
@@ -766,7 +778,7 @@ fn the_first_write_knows_how_quickly_the_voters_answer() {
     alone.wait(Duration::ZERO);
     alone.wait(Duration::from_millis(1));
     alone.core.membership.heard_from(others[0], alone.mono);
-    // From here on both are silent.
+    // From here on, neither voter responds.
     alone.wait(Duration::from_millis(1));
     alone.create(7);
     alone.wait(Duration::from_millis(80));

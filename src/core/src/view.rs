@@ -1,4 +1,5 @@
-//! What the API shows, as owned values: the core answers questions about itself here and nowhere else.
+//! Result types of the core's queries. They own their data, so the API can use them outside the
+//! core.
 
 use peer_model::ids::{ClusterId, NodeId, TaskId};
 use peer_model::node::{Liveness, NodeFact, NodePolicy};
@@ -13,36 +14,42 @@ use peer_routing::Port;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// A service with its spec and task counts.
 #[derive(Debug, Clone)]
 pub struct ServiceView {
+    /// The service's record.
     pub service: Service,
-    /// `Version.Index`: moved by operators' writes only.
+    /// Docker's `Version.Index`. Only operator writes change it.
     pub index: Hlc,
-    /// The revision that its slots are to run: `service.current`, or what an automatic rollback went back to.
+    /// The revision that the service should run: `service.current`, or the target of an automatic
+    /// rollback.
     pub effective: RevisionId,
-    /// Docker's ServiceSpec of the effective revision, to the letter.
+    /// Docker's `ServiceSpec` of the effective revision, exactly as submitted.
     pub spec_json: String,
+    /// The parsed form of `spec_json`.
     pub spec: Arc<ServiceSpec>,
-    /// Docker's PreviousSpec.
+    /// Docker's `PreviousSpec`.
     pub previous_json: Option<String>,
-    /// The rollout of `service.current`, if it needed one.
+    /// The rollout of `service.current`, if there was one.
     pub rollout: Option<Rollout>,
-    /// A manual or automatic rollback; the rollout is shown as one.
+    /// The number of running tasks, excluding those being stopped and those on nodes that are down.
     pub running: u32,
-    /// How many are to run; of a job, what may run at a time.
+    /// The desired number of tasks. For a job, the number that may run concurrently.
     pub desired: u32,
-    /// Of a job: slots, or nodes, of this run that have ended with success.
+    /// For a job, the number of slots or nodes that have completed the current run successfully.
     pub completed: u32,
-    /// Set while no majority of the electorate is known to hold the last write: "held by 1 of 5 nodes".
+    /// A note such as "pending: held by 1 of 5 nodes", while a majority of the voters is not known
+    /// to have the last write.
     pub pending: Option<String>,
-    /// And no majority of the voters is alive to carry it out.
+    /// True if the last write is pending and there is no quorum to apply it.
     pub awaits_majority: bool,
-    /// Its ports that lead to another service, and what to say of each.
+    /// The service's ports that route to another service, each with a warning.
     pub contested: BTreeMap<Port, String>,
 }
 
 impl ServiceView {
-    /// How many should run at this moment: of a job no more than are left to do.
+    /// Returns how many tasks should run now. For a replicated job, this is at most the remaining
+    /// completions.
     pub fn to_run(&self) -> u32 {
         match self.spec.mode {
             Mode::ReplicatedJob { concurrent, total } => concurrent.min(total.saturating_sub(self.completed)),
@@ -51,104 +58,143 @@ impl ServiceView {
     }
 }
 
+/// One entry in a service's history.
 #[derive(Debug, Clone)]
 pub struct RevisionView {
+    /// The revision's record.
     pub revision: Revision,
+    /// True if this is the service's effective revision.
     pub current: bool,
-    /// The last rollback led away from it. (Of those before that one nothing is kept.)
+    /// True if the latest rollback moved away from this revision. Earlier rollbacks are not
+    /// recorded.
     pub rolled_back_from: bool,
-    /// What the rollout under way, or paused, came upon, while tasks of it serve: known to run, and so a way back.
+    /// True if an active or paused rollout started from this revision and its tasks still run. It
+    /// is therefore a safe rollback target.
     pub fallback: bool,
-    /// What the current one was made of: after a rollback that isn't the one before it. (Of earlier ones nothing is kept.)
+    /// True if the current revision directly replaced this one. After a rollback, that need not be
+    /// the preceding entry. Earlier replacements are not recorded.
     pub replaced: bool,
 }
 
+/// A task with its status and spec.
 #[derive(Debug, Clone)]
 pub struct TaskView {
+    /// The task's record, written by the leader.
     pub task: Task,
+    /// Docker's `Version.Index`.
     pub index: Hlc,
+    /// The latest status from the task's node, if any.
     pub status: Option<TaskStatus>,
+    /// The name of the task's service, or an empty string if it is unknown.
     pub service_name: String,
+    /// Docker's `ServiceSpec` of the task's revision, if its record is available.
     pub spec_json: Option<String>,
+    /// The parsed form of `spec_json`.
     pub spec: Option<Arc<ServiceSpec>>,
-    /// Runs what the service's effective revision asks for (Docker's `_up-to-date` filter).
+    /// True if the task matches the service's effective revision (Docker's `_up-to-date` filter).
     pub up_to_date: bool,
-    /// Why nobody can tell whether it still is what its node said last: "node web3 is down".
+    /// The reason why `status` may be stale, such as "node web3 is down".
     pub out_of_sight: Option<String>,
 }
 
 impl TaskView {
-    /// As a service's own count has it: what a dead node said last counts no more.
+    /// Returns true if the task is running and its node is not down.
     pub fn runs(&self) -> bool {
         self.out_of_sight.is_none() && self.status.as_ref().is_some_and(|status| status.phase == TaskPhase::Running)
     }
 }
 
+/// A cluster member as this node sees it.
 #[derive(Debug, Clone)]
 pub struct NodeView {
+    /// The node's id.
     pub id: NodeId,
-    /// `None` until the node's own record has arrived.
+    /// The node's own description. `None` until that record has arrived.
     pub fact: Option<NodeFact>,
+    /// The settings made by operators.
     pub policy: NodePolicy,
-    /// `Version.Index`: that of the policy.
+    /// Docker's `Version.Index`, which is the version of the node's spec.
     pub index: Hlc,
+    /// The node's state according to the local failure detector.
     pub liveness: Liveness,
-    /// When it last spoke to this node itself, by this node's wall clock; `None` if it hasn't in this life.
+    /// When the last direct message from the node arrived, by the local wall clock. `None` if this
+    /// generation has received none.
     pub heard: Option<Wall>,
+    /// True for the local node.
     pub is_self: bool,
+    /// True if the node is the leader.
     pub is_holder: bool,
+    /// True if the node is in the voter set.
     pub is_voter: bool,
 }
 
+/// A secret, config, network or API client with its version.
 #[derive(Debug, Clone)]
 pub struct ObjectView {
+    /// The object's record.
     pub object: Object,
+    /// Docker's `Version.Index`.
     pub index: Hlc,
 }
 
-/// How well this node keeps up with others, and they with it.
+/// Statistics on this node's failure detection and replication.
 #[derive(Debug, Clone)]
 pub struct HealthView {
-    /// Times that this node came to suspect another one, and that such a one turned out to live.
+    /// How often this node has suspected another member.
     pub suspicions: u64,
+    /// How often a suspected member turned out to be alive.
     pub refuted: u64,
-    /// How many times as slowly as usual this node probes, because it doubts itself.
+    /// The factor by which this node slows its probes because its own health is poor (Lifeguard's
+    /// local health multiplier).
     pub patience: u32,
-    /// How many of this life's writes each other node that is not down is not known to hold.
+    /// For each other node that is not down, the number of this generation's writes that it has not
+    /// acknowledged.
     pub lags: Vec<(NodeId, u32)>,
 }
 
-/// Another node as this one's membership has it.
+/// The local failure detector's view of another member.
 pub use peer_membership::Sighting;
 
-/// Since when something is as it is.
+/// The time at which a state began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Since {
+    /// The time, by the wall clock.
     pub at: Wall,
-    /// If not, it may have been so before.
+    /// If false, the state may have begun earlier.
     pub is_exact: bool,
 }
 
+/// Cluster-wide settings and state, as this node sees them.
 #[derive(Debug, Clone)]
 pub struct ClusterView {
+    /// The cluster's id.
     pub id: ClusterId,
+    /// The local node's id.
     pub node: NodeId,
+    /// When the cluster was created. Zero until the cluster's settings have arrived.
     pub created: Wall,
+    /// The secret in the join token. Empty until the cluster's settings have arrived.
     pub join_secret: String,
+    /// Docker's `Version.Index` of the cluster's settings.
     pub index: Hlc,
+    /// The current voters.
     pub voters: Vec<NodeId>,
+    /// The epoch of the voter set. Only `peer cluster recover` increases it.
     pub electorate_epoch: u32,
-    /// Who holds the lease, as far as this node knows, and under which term.
+    /// The leader and its term, if this node knows of one.
     pub holder: Option<(NodeId, Term)>,
-    /// Since when it does, as far as this node can know.
+    /// Since when that node has been the leader.
     pub holder_since: Option<Since>,
-    /// A majority of the electorate is alive in this node's eyes.
+    /// True if this node considers a majority of the voters alive.
     pub has_quorum: bool,
-    /// How many ended tasks a slot keeps.
+    /// How many finished tasks each slot keeps.
     pub task_history: usize,
+    /// The number of records in the local store.
     pub records: usize,
-    /// Set while the disk refuses writes.
+    /// The error message while disk writes are failing.
     pub disk_trouble: Option<String>,
+    /// The number of received records that the store has rejected.
     pub refused_records: u64,
+    /// The tasks assigned to the local node.
     pub tasks_here: Vec<TaskId>,
 }

@@ -1,4 +1,4 @@
-//! Answers to the API's questions.
+//! Read-only queries that the API uses. Their result types are in [`super::view`].
 
 use super::view::*;
 use super::*;
@@ -10,15 +10,15 @@ use peer_model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::Wall;
 use peer_model::wire::message::MemberEntry;
 
-/// A service's tasks, as its view tells them.
+/// Task counts of one service.
 #[derive(Default)]
 struct Count {
     running: u32,
     wanted: u32,
-    /// Of those that are wanted: not ended for good.
+    /// The number of desired tasks that have not ended permanently.
     to_end: u32,
     completed: BTreeSet<(RevisionId, Slot)>,
-    /// Why one of them has no node yet.
+    /// The reason why a task is still unscheduled, or an empty string.
     waits: String,
 }
 
@@ -30,6 +30,7 @@ impl Count {
 }
 
 impl Core {
+    /// Returns all services whose effective revision has arrived.
     pub fn services(&self) -> Vec<ServiceView> {
         let mut counts: BTreeMap<ServiceId, Count> = BTreeMap::new();
         for task in self.store.tasks() {
@@ -39,6 +40,7 @@ impl Core {
         self.store.services().filter_map(view).collect()
     }
 
+    /// Returns a service, or `None` if it does not exist or its effective revision has not arrived.
     pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
         let mut count = Count::default();
         for task in self.store.tasks().filter(|t| t.service == id) {
@@ -47,39 +49,42 @@ impl Core {
         self.service_view(self.store.service(id)?, &count)
     }
 
-    fn count(&self, count: &mut Count, task: &Task) {
+    fn count(&self, counts: &mut Count, task: &Task) {
         let status = self.store.status_of(task);
         let live = task.desired.is_live();
-        count.running += u32::from(live && self.runs(task));
-        count.wanted += u32::from(live);
-        if live && task.node.is_none() && count.waits.is_empty() {
-            count.waits.clone_from(&task.message);
+        counts.running += u32::from(live && self.runs(task));
+        counts.wanted += u32::from(live);
+        if live && task.node.is_none() && counts.waits.is_empty() {
+            counts.waits.clone_from(&task.message);
         }
-        count.to_end += u32::from(live && !status.is_some_and(|s| s.is_over() && s.is_given_up()));
+        counts.to_end += u32::from(live && !status.is_some_and(|s| s.is_over() && s.is_given_up()));
         if task.desired < Desired::Remove && status.is_some_and(|s| s.phase == TaskPhase::Complete) {
-            count.completed.insert((task.revision, task.slot));
+            counts.completed.insert((task.revision, task.slot));
         }
     }
 
-    /// Running, and on a node that is there: unlike Swarm's, our count leaves out the dead.
+    /// Returns true if the task is running on a node that is not down. Swarm also counts tasks on
+    /// nodes that are down.
     fn runs(&self, task: &Task) -> bool {
         task.node.is_some_and(|node| self.is_there(node))
             && self.store.status_of(task).is_some_and(|s| s.phase == TaskPhase::Running)
     }
 
-    /// A node whose agent was stopped is: its containers run on.
+    /// Returns true unless the node is down. A node whose agent was stopped gracefully counts,
+    /// because its containers keep running.
     fn is_there(&self, node: NodeId) -> bool {
         node == self.me || self.membership.member(node).is_some_and(|m| m.liveness != Liveness::Down)
     }
 
-    /// What has ended can't become anything else.
+    /// Returns why a task's status may be stale. The status of a finished task is final, so it is
+    /// never stale.
     fn out_of_sight(&self, task: &Task) -> Option<String> {
         let node = task.node.filter(|node| !self.is_there(*node))?;
         let over = self.store.status_of(task).is_some_and(TaskStatus::is_over);
         (!over).then(|| format!("node {} is down", self.hostname(node)))
     }
 
-    /// `None` until the revision's record has arrived too.
+    /// Builds a service's view. Returns `None` until the revision's record has arrived.
     fn service_view(&self, service: &Service, count: &Count) -> Option<ServiceView> {
         let effective = self.effective_revision(service);
         let revision = self.store.revision(service.id, effective)?;
@@ -116,8 +121,9 @@ impl Core {
         })
     }
 
-    /// What to tell of a write that no majority of the electorate is known to hold. Who held what was written before this
-    /// agent started isn't known, and nothing is said of it.
+    /// Returns the "pending" note for a write that a majority of the voters is not known to have.
+    /// Returns `None` for writes from before this agent started, because their acknowledgements are
+    /// unknown.
     fn pending_note(&self, record: &Record) -> Option<String> {
         let (author, seq) = (record.stamp.author, record.seq);
         if record.stamp.hlc.wall() < self.started {
@@ -126,7 +132,8 @@ impl Core {
         let holds = |node: &NodeId| *node == author || self.store.peer_holds(*node, author, seq);
         let electorate = self.lease.electorate();
         let holders: Vec<NodeId> = electorate.voters.iter().copied().filter(holds).collect();
-        // Of others' writes the news that voters hold them may be under way; without a quorum it is no news at all.
+        // Acknowledgements of another node's write may simply not have arrived here yet. Report
+        // such a write only if there is no quorum.
         let doubtful = author == self.me || !self.has_quorum();
         if electorate.is_majority(&holders) || !doubtful {
             return None;
@@ -136,8 +143,9 @@ impl Core {
         Some(format!("pending: held by {held} of {} nodes", all.len()))
     }
 
-    /// What operators have changed beside services (`ServiceView` has those) that no majority is known to hold, while none
-    /// is there, and how many nodes hold it: "secret key", "pending: held by 1 of 3 nodes".
+    /// Returns the pending operator changes while there is no quorum, for example `("secret key",
+    /// "pending: held by 1 of 3 nodes")`. Pending changes to existing services are in
+    /// [`ServiceView`] instead.
     pub fn pending_changes(&self) -> Vec<(String, String)> {
         if self.has_quorum() {
             return Vec::new();
@@ -147,7 +155,7 @@ impl Core {
             (Key::History, _) => Some("the length of the task history".to_owned()),
             (Key::NodePolicy(node), _) => Some(format!("availability and labels of {}", self.hostname(*node))),
             (Key::Service(id), None) => {
-                // Its revisions outlive it.
+                // Take the name from a revision, because revisions are kept after the removal.
                 let last = self.store.revisions(*id).last().and_then(|r| self.specs.get(&r.id));
                 Some(format!("removal of service {}", last.map_or_else(|| id.to_string(), |spec| spec.name.clone())))
             }
@@ -159,6 +167,7 @@ impl Core {
         self.store.records().filter_map(pending).collect()
     }
 
+    /// Returns a service's history, oldest first. Empty if the service does not exist.
     pub fn revisions(&self, id: ServiceId) -> Vec<RevisionView> {
         let Some(service) = self.store.service(id) else { return Vec::new() };
         let effective = self.effective_revision(service);
@@ -174,7 +183,8 @@ impl Core {
         self.store.revisions(id).filter(|r| !service.is_of_earlier(r.id)).map(view).collect()
     }
 
-    /// By an operator, or by itself, for as long as nothing is written on top.
+    /// Returns the revision that a manual or automatic rollback moved away from, until the next
+    /// update.
     fn rolled_back_from(&self, service: &Service) -> Option<RevisionId> {
         if service.rolled_back {
             return service.previous;
@@ -183,7 +193,8 @@ impl Core {
         rollout.filter(|r| r.state.is_rollback()).map(|r| r.to)
     }
 
-    /// The revision before may be one that never ran, too: what the rollout's record has as `from` is what ran last.
+    /// Returns the revision that an unfinished rollout started from, if its tasks still run. Uses
+    /// the rollout's `from`, because the preceding revision may never have run.
     fn fallback(&self, service: &Service) -> Option<RevisionId> {
         let rollout = self.store.rollout(service.id).filter(|r| r.to == service.current)?;
         let from = rollout.from.filter(|_| rollout.state.is_active() || rollout.state.is_paused())?;
@@ -196,6 +207,7 @@ impl Core {
         of_it.any(|task| self.runs(task) && same(task)).then_some(from)
     }
 
+    /// Returns all tasks in the cluster, including finished ones.
     pub fn tasks(&self) -> Vec<TaskView> {
         let effective: BTreeMap<ServiceId, RevisionId> =
             self.store.services().map(|s| (s.id, self.effective_revision(s))).collect();
@@ -205,8 +217,9 @@ impl Core {
     fn task_view(&self, task: &Task, effective: Option<RevisionId>) -> TaskView {
         let spec = self.specs.get(&task.revision).cloned();
         let wanted = effective.and_then(|id| self.specs.get(&id));
-        // An earlier run of a job was of the same spec, and yet another run. Where it may run is judged by the holder, whose
-        // rollout is over once it is so.
+        // A job's task from an earlier run is outdated even if the spec is equal. Only the leader
+        // evaluates placement, so a task with different placement rules counts as outdated until
+        // the rollout ends.
         let moves = self.store.rollout(task.service).is_some_and(|r| r.state.is_active());
         let is_same = |wanted: &ServiceSpec, spec: &ServiceSpec| {
             let stays = !moves || wanted.task.placement == spec.task.placement;
@@ -227,6 +240,7 @@ impl Core {
         }
     }
 
+    /// Returns all nodes that have not been removed.
     pub fn nodes(&self) -> Vec<NodeView> {
         let live = self.liveness();
         let holder = self.holder().map(|(node, _)| node);
@@ -252,21 +266,22 @@ impl Core {
         self.store.nodes().into_iter().filter(|n| !self.removed.contains(n)).map(view).collect()
     }
 
-    /// A service's name, and the change of it that is wanted now.
+    /// Returns a service's name and the change id of its current revision.
     pub fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
         self.store.service(id).map(|service| (service.name.clone(), chronicle::change_id(service.current)))
     }
 
-    /// The change that made this task.
+    /// Returns the id of the change that created a task.
     pub fn change_of_task(&self, id: TaskId) -> Option<String> {
         self.store.task(id).map(|task| chronicle::change_id(task.revision))
     }
 
-    /// The task that an engine operation is for.
+    /// Returns the task that an engine operation belongs to.
     pub fn task_of(&self, op: peer_model::container::OpId) -> Option<TaskId> {
         self.worker.task_of(op)
     }
 
+    /// Returns statistics on failure detection and replication.
     pub fn health(&self) -> HealthView {
         let there = self.membership.members().filter(|m| m.liveness != Liveness::Down);
         let there = there.filter(|m| !self.removed.contains(&m.node));
@@ -278,7 +293,7 @@ impl Core {
         }
     }
 
-    /// All others, as this node sees them at this moment.
+    /// Returns the failure detector's view of all other members that have not been removed.
     pub fn neighbours(&self) -> Vec<Sighting> {
         self.membership.sightings().filter(|seen| !self.removed.contains(&seen.node)).collect()
     }
@@ -294,11 +309,13 @@ impl Core {
         }
     }
 
+    /// Returns a node, or `None` if it is unknown or removed.
     pub fn node(&self, id: NodeId) -> Option<NodeView> {
         self.nodes().into_iter().find(|n| n.id == id)
     }
 
-    /// Who holds the lease, as far as this node knows: by its own grants, else by who wrote the electorate last.
+    /// Returns the leader as far as this node knows. Uses its own lease grant, or else the term of
+    /// the voter set record.
     pub(super) fn holder(&self) -> Option<(NodeId, Term)> {
         let now = self.last_now.mono;
         let recorded = || match self.store.record(&Key::Electorate) {
@@ -309,29 +326,32 @@ impl Core {
         if holder.0 == self.me {
             return self.lease.held(now).map(|term| (self.me, term));
         }
-        // A holder that is down holds nothing any more, nor one that no majority can renew it for.
+        // A leader cannot keep its lease if it is down or there is no quorum to renew it.
         let live = self.membership.member(holder.0).is_some_and(|m| m.liveness <= Liveness::Suspect);
         (live && self.has_quorum()).then_some(holder)
     }
 
-    /// Since when: by the electorate that the holder wrote as it began, or else since this node has known of it.
+    /// Returns when `term` began, according to the leader's first voter set record. Falls back to
+    /// when this node first saw the leader.
     fn holder_since(&self, term: Term) -> Option<Since> {
         let seen = || self.chronicle.as_ref().and_then(|chronicle| chronicle.holder_since(term));
         self.acquired(term).map(|at| Since { at, is_exact: true }).or_else(seen)
     }
 
-    /// What a node that joins is told: where we and the others are.
+    /// Returns the member table that is sent to a joining node.
     pub fn member_table(&self) -> Vec<MemberEntry> {
         self.membership.table()
     }
 
-    /// Every member that lives holds what this node last said of itself, so that each can be asked about it.
+    /// Returns true if there are other live members and all of them have stored this node's latest
+    /// description.
     pub fn is_known(&self) -> bool {
         let Some(fact) = self.store.record(&Key::NodeFact(self.me)) else { return false };
         let mut live = self.membership.members().filter(|m| m.liveness <= Liveness::Suspect).peekable();
         live.peek().is_some() && live.all(|m| self.is_held_by(m.node, fact.seq))
     }
 
+    /// Returns the cluster-wide settings and state.
     pub fn cluster(&self) -> ClusterView {
         let (created, join_secret) = match self.store.get(&Key::Cluster) {
             Some(Value::Cluster(settings)) => (settings.created, settings.join_secret.clone()),

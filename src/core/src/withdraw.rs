@@ -1,21 +1,26 @@
-//! Stop only what nobody routes to (DESIGN rule 6). Before a task's container gets its SIGTERM, every live node
-//! is asked to say that it holds the record which withdrew the task and that its data plane follows it.
+//! Deregistration of a task from all route tables before it is stopped.
+//!
+//! Before a container receives SIGTERM, every live node must confirm that it has the record that
+//! stops the task and that its data plane has applied the resulting routes.
 
 use super::*;
 use peer_membership::Member;
 use peer_model::record::Log;
 
 const RESEND_AFTER: Duration = Duration::from_millis(250);
-/// A node whose agent restarts leads connections by its kernel's rules as before, and may well be back to follow the change before
-/// the worker gives up waiting. One that said goodbye longer ago than this is not counted on.
+/// How long to wait for a node whose agent stopped gracefully. Its kernel keeps routing with the
+/// old rules, and a restarting agent may return in time to apply the change.
 const RESTARTS_WITHIN: Duration = Duration::from_secs(10);
-/// Questions from others kept waiting for our own records or data plane; they are asked again anyway.
+/// The maximum number of unanswered confirmation requests from other nodes. Dropping one is safe,
+/// because the sender repeats it.
 pub(super) const MAX_WAITING_QUESTIONS: usize = 10_000;
 
+/// Deregistrations of local tasks, and confirmation requests from other nodes.
 #[derive(Default)]
 pub(super) struct Withdrawals {
     ours: BTreeMap<TaskId, Withdrawal>,
-    /// Asked by others: answered once we hold the record and the routes made from it are in force.
+    /// Each request is confirmed once this node has the record and has applied the resulting
+    /// routes.
     asked: Vec<Asked>,
 }
 
@@ -23,7 +28,7 @@ struct Withdrawal {
     author: NodeId,
     seq: u64,
     waiting_for: BTreeSet<NodeId>,
-    /// Our own data plane must follow at least this table.
+    /// The route table version that the local data plane must reach.
     routes: u64,
     resend_at: Mono,
 }
@@ -32,7 +37,7 @@ struct Asked {
     by: NodeId,
     author: NodeId,
     seq: u64,
-    /// Set once the record is here.
+    /// The route table version to wait for. Set once the record has arrived.
     routes: Option<u64>,
 }
 
@@ -45,7 +50,7 @@ impl Withdrawals {
         self.asked.len()
     }
 
-    /// A node that is down is not waited for.
+    /// Stops waiting for a node that is down or removed, and drops its requests.
     pub(super) fn node_gone(&mut self, node: NodeId) {
         for withdrawal in self.ours.values_mut() {
             withdrawal.waiting_for.remove(&node);
@@ -55,9 +60,10 @@ impl Withdrawals {
 }
 
 impl Core {
-    /// The worker wants to stop a task that may be getting traffic.
+    /// Starts deregistering a task that the worker is about to stop.
     pub(super) fn withdraw(&mut self, task: TaskId, now: Now) {
-        // The record that withdrew it, or if it is gone altogether whatever we hold last of the author.
+        // Other nodes must confirm the task's current record. Without a record there is nothing to
+        // confirm, so draining starts immediately.
         let Some((author, seq)) = self.store.record(&Key::Task(task)).map(|r| (r.stamp.author, r.seq)) else {
             self.worker.handle_withdrawn(task, limits::DRAIN_GRACE, now);
             return;
@@ -69,10 +75,11 @@ impl Core {
         };
         let asked = self.membership.members().filter(|m| leads(m) && !self.removed.contains(&m.node));
         let waiting_for = asked.map(|m| m.node).collect();
-        // The table without the task is published in this very turn, if it isn't yet.
+        // Publish the table without the task now, so that `routes.version` covers the change.
         self.publish_routes();
         let withdrawal = Withdrawal { author, seq, waiting_for, routes: self.routes.version, resend_at: now.mono };
-        // Asked for in the next turn, with all others that are told to stop at once.
+        // The request is sent with the next event, batched with other tasks that stop at the same
+        // time.
         self.withdrawals.ours.insert(task, withdrawal);
     }
 
@@ -80,11 +87,13 @@ impl Core {
         if self.withdrawals.ours.is_empty() {
             return;
         }
-        // One question a node and log: who holds a later record of it, and follows it, does so for all before.
+        // Send one request per node and log. Confirming a later record of a log also confirms all
+        // earlier ones.
         let mut questions: BTreeMap<(NodeId, Log), u32> = BTreeMap::new();
         for (task, withdrawal) in self.withdrawals.ours.iter_mut().filter(|(_, w)| w.resend_at <= now.mono) {
             withdrawal.resend_at = now.mono + RESEND_AFTER;
-            // Who holds a later version may no longer know of the log that held this one.
+            // Use the record's latest version. A node that has it may have dropped the log of the
+            // older version.
             if let Some(record) = self.store.record(&Key::Task(*task)) {
                 (withdrawal.author, withdrawal.seq) = (record.stamp.author, record.seq);
             }
@@ -98,7 +107,8 @@ impl Core {
             self.send(node, &Message::SeenAsk { author: log.author, seq: log.seq(number) });
         }
         let worker = &self.worker;
-        // The worker doesn't wait for ever: what has ended by now needs no more asking.
+        // The worker stops a task after a timeout. A task that has ended needs no more
+        // confirmations.
         self.withdrawals.ours.retain(|task, _| worker.status(*task).is_some_and(|s| !s.is_over()));
     }
 
@@ -112,7 +122,8 @@ impl Core {
         }
     }
 
-    /// Tells the worker of the tasks that nobody routes to any more. True if there were any.
+    /// Notifies the worker of tasks that no node routes to any more. Returns true if there were
+    /// any.
     pub(super) fn check_withdrawals(&mut self, now: Now) -> bool {
         if self.withdrawals.ours.is_empty() {
             return false;
@@ -138,14 +149,16 @@ impl Core {
         let known = self.withdrawals.asked.iter().any(|a| a.by == by && a.author == author && a.seq == seq);
         if !known && self.withdrawals.asked.len() < MAX_WAITING_QUESTIONS {
             self.withdrawals.asked.push(Asked { by, author, seq, routes: None });
-            // Where records aren't pushed to all, a few get one by a chance exchange alone. Who asks has it.
+            // In a large cluster, pushes can miss some nodes. Fetch the record from the requester
+            // instead of waiting for random anti-entropy.
             if !self.store.holds(author, seq) && self.membership.live_count() > limits::PUSH_TO_ALL_NODES {
                 self.store.compare(by);
             }
         }
     }
 
-    /// Answers the questions whose time has come. True if any was.
+    /// Confirms the requests whose routes the data plane has applied. Returns true if it confirmed
+    /// any.
     pub(super) fn answer_seen(&mut self) -> bool {
         let mut answers = Vec::new();
         let (store, routes) = (&self.store, &self.routes);

@@ -1,5 +1,7 @@
-//! What a checker may look at: the parts as they are, read only. The simulator compares what a core believes with what is
-//! true at every instant; a real agent that is asked to has a [`Witness`] write down what there is to judge later.
+//! Read-only access to the core for invariant checkers, and the trace recorder.
+//!
+//! The simulator uses the accessors to check each core after every step. A real agent can use a
+//! [`TraceRecorder`] to write a trace that is checked later.
 
 use super::*;
 use peer_membership::Member;
@@ -13,82 +15,90 @@ use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
 
 impl Core {
+    /// Returns the local record store.
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// The term under which this node would decide at this instant of its own clock.
+    /// Returns the term in which this node holds the lease at `now`, by its own clock.
     pub fn held(&self, now: Mono) -> Option<Term> {
         self.lease.held(now)
     }
 
-    /// Likewise, and the instant from which it no longer will unless the lease is renewed.
+    /// Returns the term in which this node holds the lease, and when the lease expires unless it is
+    /// renewed.
     pub fn held_until(&self, now: Mono) -> Option<(Term, Mono)> {
         self.lease.held_until(now)
     }
 
-    /// It votes on nothing yet.
+    /// Returns true if this node is still recovering its promises and does not vote yet.
     pub fn is_in_doubt(&self) -> bool {
         self.lease.is_in_doubt()
     }
 
-    /// It holds the lease at this instant and has read what a majority of the voters holds: what it plans is in force.
+    /// Returns true if this node holds the lease and has caught up with a majority of the voters,
+    /// so that it makes decisions.
     pub fn decides(&self, now: Mono) -> bool {
         self.lease.held(now).is_some() && self.leading.as_ref().is_some_and(|l| l.is_ready())
     }
 
+    /// Returns this node's current voter set.
     pub fn electorate(&self) -> &Electorate {
         self.lease.electorate()
     }
 
+    /// Returns the other members in the membership table.
     pub fn members(&self) -> impl Iterator<Item = Member> {
         self.membership.members()
     }
 
-    /// Which life of this one it is, as membership numbers them.
+    /// Returns this node's generation number.
     pub fn bump(&self) -> u64 {
         self.membership.bump()
     }
 
-    /// The latest life of a member that this node has heard of, and how it lives.
+    /// Returns a member's latest known generation number and its liveness.
     pub fn life(&self, node: NodeId) -> Option<(u64, Liveness)> {
         self.membership.life(node)
     }
 
-    /// Others that are alive or suspect.
+    /// Returns the number of other members that are alive or suspect.
     pub fn live_others(&self) -> usize {
         self.membership.live_count()
     }
 
-    /// When those who are not seen alive are announced to next.
+    /// Returns when this node next announces itself to members that it does not see as alive.
     pub fn announces_at(&self) -> Mono {
         self.membership.announces_at()
     }
 
+    /// Returns the nodes that are known to be removed from the cluster.
     pub fn removed(&self) -> &BTreeSet<NodeId> {
         &self.removed
     }
 
+    /// Returns true if the node is known to be removed from the cluster.
     pub fn is_removed(&self, node: NodeId) -> bool {
         self.removed.contains(&node)
     }
 
-    /// The highest ballot that this voter promised, maybe a moment before its disk has it.
+    /// Returns the highest ballot that this voter has promised. It may not be durable yet.
     pub fn promised(&self) -> Term {
         self.lease.promised()
     }
 
-    /// To whom this voter's grant goes, and until when.
+    /// Returns the term to which this voter has granted the lease, and when the grant expires.
     pub fn granted(&self, now: Mono) -> Option<(Term, Mono)> {
         self.lease.granted(now)
     }
 
-    /// A revision's checked form, if its record is here.
+    /// Returns the parsed spec of a revision, if its record has arrived.
     pub fn parsed(&self, revision: RevisionId) -> Option<&Arc<ServiceSpec>> {
         self.specs.get(&revision)
     }
 
-    /// What the holder would decide if it planned once more at this instant: nothing, right after it has.
+    /// Returns the changes that the leader would make if it planned again now. Must be empty
+    /// directly after a plan.
     pub fn second_thoughts(&self, now: Now) -> Vec<String> {
         let Some(leading) = self.leading.as_ref().filter(|l| self.lease.held(now.mono) == Some(l.term())) else {
             return Vec::new();
@@ -96,22 +106,23 @@ impl Core {
         leading.would_change(self, now)
     }
 
-    /// What is bounded: its name, how much there is, and how much there may be.
+    /// Returns the name, current size and limit of each bounded collection.
     pub fn sizes(&self) -> [(&'static str, usize, usize); 4] {
         [
-            ("effects held back for the disk", self.outbox.gated(), limits::MAX_GATED_EFFECTS),
-            ("questions of others about routes", self.withdrawals.questions(), withdraw::MAX_WAITING_QUESTIONS),
+            ("effects waiting for a disk write", self.outbox.gated(), limits::MAX_GATED_EFFECTS),
+            ("pending route confirmations", self.withdrawals.questions(), withdraw::MAX_WAITING_QUESTIONS),
             ("members", self.membership.members().count(), limits::MAX_MEMBERS),
             ("voters", self.lease.electorate().voters.len(), peer_lease::MAX_VOTERS),
         ]
     }
 
-    /// Of which record an entry of a disk is, if it is a record's.
+    /// Returns the record key that a disk key stands for, or `None` if it is not a record's.
     pub fn key_on_disk(entry: &[u8]) -> Option<Key> {
         peer_store::key_on_disk(entry)
     }
 
-    /// What a message that leaves a node says to be held durably, if it acknowledges writes.
+    /// Returns the version vector that an outgoing message reports as durable, if the message
+    /// acknowledges a push.
     pub fn acknowledged_in(bytes: &[u8]) -> Option<Digest> {
         static TAG: OnceLock<u8> = OnceLock::new();
         if bytes.get(2) != Some(TAG.get_or_init(|| tag_of(&Message::PushAck { held: Digest::new() }))) {
@@ -123,7 +134,8 @@ impl Core {
         }
     }
 
-    /// What a message that leaves a node promises to `to` as a voter, if it does.
+    /// Returns the ballot that an outgoing message promises to `to`, if it is a voter's promise,
+    /// acceptance or renewal.
     pub fn promise_in(to: NodeId, bytes: &[u8]) -> Option<Term> {
         if bytes.get(2) != Some(&lease_tag()) {
             return None;
@@ -138,20 +150,23 @@ impl Core {
     }
 }
 
-/// What a disk holds, read as the next life would read it. What can't be read counts as absent.
+/// Decodes a disk's contents as the next generation would. A value that cannot be decoded counts as
+/// absent.
 pub trait OnDisk {
+    /// Returns the raw value of a disk key.
     fn bytes_of(&self, entry: &[u8]) -> Option<&[u8]>;
 
+    /// Returns the persisted record for a key.
     fn record(&self, key: &Key) -> Option<Record> {
         codec::decode(self.bytes_of(&peer_store::disk_record_key(key))?, limits::MAX_MESSAGE_BYTES).ok()
     }
 
-    /// How far it holds a log.
+    /// Returns the number of the last persisted write of a log.
     fn log(&self, log: Log) -> Option<u32> {
         codec::decode(self.bytes_of(&peer_store::disk_log_key(log))?, limits::MAX_MESSAGE_BYTES).ok()
     }
 
-    /// What its node has promised.
+    /// Returns the persisted lease state, including the node's promises.
     fn lease(&self) -> Option<peer_lease::Durable> {
         codec::decode(self.bytes_of(DISK_LEASE)?, limits::MAX_MESSAGE_BYTES).ok()
     }
@@ -163,12 +178,12 @@ impl OnDisk for BTreeMap<Vec<u8>, Vec<u8>> {
     }
 }
 
-/// The byte behind the format and the version.
+/// Returns a message's variant tag, which follows the format and version bytes.
 fn tag_of(message: &Message) -> u8 {
     codec::encode(message).get(2).copied().unwrap_or_default()
 }
 
-/// The tag that says "a lease message".
+/// Returns the tag of [`Message::Lease`].
 fn lease_tag() -> u8 {
     static TAG: OnceLock<u8> = OnceLock::new();
     *TAG.get_or_init(|| {
@@ -177,57 +192,102 @@ fn lease_tag() -> u8 {
     })
 }
 
-/// All that one event brought about, in its order.
+/// One line of a trace: the changes caused by one input event or effect.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Look {
-    /// Microseconds on CLOCK_BOOTTIME: one clock for all agents of one machine, and it never jumps.
+    /// Microseconds on `CLOCK_BOOTTIME`, which never jumps and is shared by all agents on one
+    /// machine.
     pub at: u64,
-    /// For people.
+    /// The wall-clock time, for human readers only.
     pub wall: Wall,
+    /// The changes, in order.
     pub seen: Vec<Seen>,
 }
 
-/// One thing that laws are about. (A secret's or config's content, join secrets and registry logins are left out.)
+/// A change that invariant checkers need. Secret and config contents, join secrets and registry
+/// credentials are omitted.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Seen {
-    /// A life begins, with what the disk says was promised.
-    Boot { node: NodeId, hostname: String, promised: Term },
-    /// It decides under this term, until then if nothing more is heard.
-    Holds { term: Term, until: u64 },
-    /// It no longer does, from now on.
-    Lost { term: Term },
-    /// A promise or an acceptance leaves for another voter.
-    Promised { ballot: Term },
-    /// A key has this version; `tombstone` also tells a removal from a value that is not shown.
-    Record { key: Key, stamp: Stamp, tombstone: bool, value: Option<Box<Value>> },
-    /// A key has no version any more, not even a tombstone.
-    Gone { key: Key },
-    /// An operator was told that the write of this node with this hybrid time was accepted; `pending`: with the warning
-    /// that no majority has it.
-    Accepted { index: Hlc, pending: bool },
-    /// The engine is told to stop the task's container, or to remove it.
-    Stops { task: TaskId },
-    /// The data plane has come to lead to these tasks and to no others.
-    Routed { tasks: BTreeSet<TaskId> },
-    /// The file has reached its bound: what follows is not in it.
+    /// A generation started.
+    Boot {
+        /// The node's id.
+        node: NodeId,
+        /// The node's hostname.
+        hostname: String,
+        /// The highest promised ballot on disk.
+        promised: Term,
+    },
+    /// The node acquired or renewed the lease.
+    Holds {
+        /// The lease's term.
+        term: Term,
+        /// When the lease expires unless renewed, on the clock of [`TraceEntry::at`].
+        until: u64,
+    },
+    /// The node no longer holds the lease.
+    Lost {
+        /// The term that ended.
+        term: Term,
+    },
+    /// The node sent a promise or an acceptance to another node.
+    Promised {
+        /// The promised ballot.
+        ballot: Term,
+    },
+    /// A record has a new version.
+    Record {
+        /// The record's key.
+        key: Key,
+        /// The new version.
+        stamp: Stamp,
+        /// True for a deletion. Distinguishes it from an omitted value.
+        tombstone: bool,
+        /// The value, or `None` if it is deleted or confidential.
+        value: Option<Box<Value>>,
+    },
+    /// A record was dropped from the store without leaving a tombstone.
+    Gone {
+        /// The record's key.
+        key: Key,
+    },
+    /// The node reported to a client that it accepted a write.
+    Accepted {
+        /// The hybrid time of the write.
+        index: Hlc,
+        /// True if the reply warned that a majority has not stored the write.
+        pending: bool,
+    },
+    /// The node instructed the engine to stop or remove a container.
+    Stops {
+        /// The container's task.
+        task: TaskId,
+    },
+    /// The data plane applied a route table with a different set of backends.
+    Routed {
+        /// All tasks that it now routes to.
+        tasks: BTreeSet<TaskId>,
+    },
+    /// The trace file reached its size limit. Later events are missing.
     Full,
 }
 
-/// Turns a running core into [`Look`]s. To be asked after every event, before its effects are carried out, and for each
+/// Produces [`TraceEntry`] values from a running core. Call [`TraceRecorder::after_event`] after
+/// every event, before its effects are carried out. Then call [`TraceRecorder::on_effect`] for each
 /// effect.
 #[derive(Debug, Default)]
 pub struct Witness {
     changes: u64,
     versions: BTreeMap<Key, Stamp>,
     holds: Option<(Term, Mono)>,
-    /// Where the tables that were given to the data plane lead, by version, from the one that it follows on.
+    /// The backends of each published route table, by version, starting with the applied one.
     tables: BTreeMap<u64, BTreeSet<TaskId>>,
     routed: BTreeSet<TaskId>,
     applied: u64,
 }
 
 impl Witness {
-    /// `promised`: see [`OnDisk::lease`].
+    /// Returns the first entry of a generation, with all stored records. `promised` comes from
+    /// [`PersistedState::lease`].
     pub fn boot(&mut self, core: &Core, promised: Term, now: Now) -> Look {
         let boot = Seen::Boot { node: core.me, hostname: core.fact.hostname.clone(), promised };
         let mut look = Look { at: now.mono.0, wall: now.wall, seen: vec![boot] };
@@ -235,6 +295,8 @@ impl Witness {
         look
     }
 
+    /// Returns the changes to records, the lease and the applied routes since the last call, if
+    /// any.
     pub fn look(&mut self, core: &Core, now: Now) -> Option<Look> {
         let mut seen = Vec::new();
         if core.changes() != self.changes {
@@ -245,8 +307,9 @@ impl Witness {
         (!seen.is_empty()).then_some(Look { at: now.mono.0, wall: now.wall, seen })
     }
 
-    pub fn effect(&mut self, effect: &Effect, now: Now) -> Option<Look> {
-        let seen = match effect {
+    /// Returns the entry for an effect, if invariant checkers need one.
+    pub fn effect(&mut self, output: &Effect, now: Now) -> Option<Look> {
+        let seen = match output {
             Effect::Publish { version, table } => {
                 let tasks =
                     table.ports.values().flat_map(|backends| backends.iter()).map(|backend| backend.task).collect();
@@ -322,7 +385,8 @@ fn shown(record: &Record) -> Seen {
     Seen::Record { key, stamp: record.stamp, tombstone, value: value.map(Box::new) }
 }
 
-/// The part of a container's name that is an id; a service's name may have dots of its own.
+/// Extracts the task id from a container name. The id's position varies, because a service name may
+/// contain dots.
 fn task_of(name: &str) -> Option<TaskId> {
     name.rsplit('.').find_map(|part| part.parse().ok())
 }
@@ -336,7 +400,7 @@ mod tests {
         let task = TaskId::from_u128(77);
         assert_eq!(task_of(&format!("my.web.1.{task}")), Some(task));
         assert_eq!(task_of(&format!("web.1.{task}.2")), Some(task));
-        assert_eq!(task_of("somebody-elses"), None);
+        assert_eq!(task_of("unrelated-container"), None);
     }
 
     #[test]
@@ -358,7 +422,7 @@ mod tests {
             let seen = shown(&Record { key, value: Some(value), stamp, seq: 1 });
             let text = serde_json::to_string(&seen).unwrap();
             assert!(!text.contains("a-login") && !text.contains("a-secret"), "{text}");
-            // And what is written is what is read.
+            // The event survives a JSON round trip.
             assert_eq!(serde_json::from_str::<Seen>(&text).unwrap(), seen);
         }
     }

@@ -1,38 +1,43 @@
-//! Whether the voters are there at all: asked for a word, which takes no disk, they answer within a round trip. A voter whose
-//! machine is gone isn't known to be down for some seconds; a write needn't wait that long for it.
+//! Quorum probe: pings the voters so that a write fails fast without a quorum.
+//!
+//! The failure detector needs several seconds to mark a voter down. A ping needs no disk write, so
+//! it takes one round trip.
 
 use super::*;
 use peer_model::lease::ElectorateId;
 
-/// So long the voters have to say a word at all, if their last ones came quickly; else [`PATIENCE`] times as long as those took.
+/// The minimum ping timeout. The actual timeout is [`RTT_MULTIPLIER`] times the estimated round
+/// trip, if that is longer.
 pub(super) const LEAST_SILENCE: Duration = Duration::from_millis(90);
 const PATIENCE: u32 = 4;
 
-/// How long it takes until a majority of the voters has said a word.
+/// An estimate of the time in which a majority of the voters responds to a ping.
 pub(super) struct WordTakes {
     lately: Duration,
-    /// The electorate that was last asked only to learn it.
+    /// The last voter set that was pinged only to measure the round trip.
     learnt_of: Option<ElectorateId>,
-    /// Since when, until it has answered.
+    /// When that ping was sent, until a majority has responded.
     asked: Option<Mono>,
 }
 
 impl WordTakes {
-    /// A little under a round trip of `rtt`, until the voters have shown how long it is.
+    /// Creates an estimate that gives a ping timeout of about `rtt` until the first measurement.
     pub fn at_most(rtt: Duration) -> Self {
         Self { lately: rtt / PATIENCE, learnt_of: None, asked: None }
     }
 }
 
 impl Core {
-    /// Returns until when a majority must have answered; `None` where this node is the only voter.
+    /// Pings the other voters and returns the deadline for a majority to respond. Returns `None` if
+    /// there are no other voters.
     pub(super) fn ask_voters_for_a_word(&mut self, now: Now) -> Option<Mono> {
         let others: Vec<NodeId> = self.lease.electorate().voters.iter().copied().filter(|v| *v != self.me).collect();
         others.iter().for_each(|voter| self.membership.ask_for_a_word(*voter, now.mono));
         (!others.is_empty()).then(|| now.mono + LEAST_SILENCE.max(self.word_takes.lately * PATIENCE))
     }
 
-    /// Whether a majority of the voters was heard since it was asked, at `asked`. If so their next word is expected as soon.
+    /// Returns true if a majority of the voters has responded since `sent_at`, and then updates the
+    /// estimate.
     pub(super) fn voters_have_spoken(&mut self, asked: Mono, now: Now) -> bool {
         let speaks = self.a_majority_spoke_since(asked);
         if speaks {
@@ -47,9 +52,11 @@ impl Core {
         electorate.is_majority(electorate.voters.iter().filter(speaks))
     }
 
-    /// Asks each new electorate once, as soon as it can be reached, so that the first write already knows how long to wait. A word
-    /// that was lost on the way says nothing about the next one. Where there are many they would all ask the same few at once.
-    /// Returns whether it asked.
+    /// Pings each new voter set once, as soon as it is reachable, so that the first write already
+    /// has a good timeout. Returns true if it sent pings.
+    ///
+    /// The measurement can only lower the estimate, because a lost ping would inflate it. Large
+    /// clusters skip it, because all nodes would ping the same few voters at once.
     pub(super) fn time_a_word(&mut self, now: Now) -> bool {
         let current = Some(self.lease.electorate().id);
         let is_new = self.word_takes.learnt_of != current;

@@ -1,4 +1,5 @@
-//! What can be done from the page. Each action is one request to the agent, the same that the command line makes.
+//! Handlers for dashboard actions. Each action sends the same request to the agent as the
+//! equivalent CLI command.
 
 use super::Shared;
 use axum::Json;
@@ -15,17 +16,44 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
+/// The body of `POST /actions`.
 #[derive(Debug, Deserialize)]
-#[serde(tag = "do", rename_all = "kebab-case", deny_unknown_fields)]
+#[serde(tag = "action", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Act {
-    Scale { service: ServiceId, replicas: u32 },
-    UpdateImage { service: ServiceId, image: String },
-    Rollback { service: ServiceId },
-    Resume { service: ServiceId },
-    Availability { node: NodeId, availability: String },
+    /// Sets the replica count of a replicated service.
+    Scale {
+        /// The service to scale.
+        service: ServiceId,
+        /// The new replica count.
+        replicas: u32,
+    },
+    /// Changes the image of a service.
+    UpdateImage {
+        /// The service to update.
+        service: ServiceId,
+        /// The new image reference.
+        image: String,
+    },
+    /// Rolls a service back to its previous revision.
+    Rollback {
+        /// The service to roll back.
+        service: ServiceId,
+    },
+    /// Retries a paused update.
+    Resume {
+        /// The service whose update is paused.
+        service: ServiceId,
+    },
+    /// Sets the availability of a node.
+    Availability {
+        /// The node to update.
+        node: NodeId,
+        /// `active`, `pause` or `drain`.
+        availability: String,
+    },
 }
 
-/// `POST /act`.
+/// Handles `POST /actions`. Requires the token.
 pub async fn act(
     State(page): State<Arc<Shared>>,
     headers: HeaderMap,
@@ -46,7 +74,7 @@ pub async fn act(
             let view = find(&page, service).await?;
             Request::RollbackService { id: service, version: Some(view.index), to: None }
         }
-        // The same spec once more is another try.
+        // Submitting the same spec again restarts the rollout.
         Act::Resume { service } => {
             let ServiceView { service, index, spec_json, rollout, .. } = find(&page, service).await?;
             if !rollout.is_some_and(|rollout| rollout.state.is_paused()) {
@@ -68,7 +96,8 @@ async fn find(page: &Shared, id: ServiceId) -> Result<ServiceView, Failure> {
     view.ok_or_else(|| Failure::not_found(format!("service {id} not found")))
 }
 
-/// The spec with one value put in another's place; `why` says what it means if there is none.
+/// Builds an update that replaces the spec's value at `pointer`. Fails with `reason` if the spec
+/// has no such value.
 fn changed(view: &ServiceView, pointer: &str, value: Value, why: &str) -> Result<Request, Failure> {
     let spec = resolve_minimum(&view.spec_json);
     let mut spec: Value = serde_json::from_str(&spec).map_err(|error| Failure::invalid(error.to_string()))?;
@@ -77,7 +106,8 @@ fn changed(view: &ServiceView, pointer: &str, value: Value, why: &str) -> Result
     Ok(Request::UpdateService { id, version, spec_json: spec.to_string(), auth: None })
 }
 
-/// `GET /history/SERVICE`: its revisions, oldest first. Takes the token, since specs may hold secrets.
+/// Handles `GET /history/SERVICE`: returns the revisions, oldest first. Requires the token, because
+/// specs may contain secrets.
 pub async fn history(State(page): State<Arc<Shared>>, headers: HeaderMap, Path(service): Path<ServiceId>) -> Answer {
     page.guard.may_act(&headers)?;
     let revisions = page.agent.query(move |core| core.revisions(service)).await?;
@@ -89,7 +119,7 @@ pub async fn history(State(page): State<Arc<Shared>>, headers: HeaderMap, Path(s
         json!({
             "number": r.revision.id.number(),
             "current": r.current,
-            "left": r.rolled_back_from,
+            "rolledBack": r.rolled_back_from,
             "created": r.revision.created.0,
             "spec": spec,
         })

@@ -1,4 +1,4 @@
-//! Who may look and who may act.
+//! Authorization of dashboard requests.
 
 use axum::http::HeaderMap;
 use axum::http::StatusCode;
@@ -7,43 +7,49 @@ use peer_api::Failure;
 use peer_identity::token::same_secret;
 use std::net::{IpAddr, SocketAddr};
 
+/// Checks the bearer token of dashboard requests.
 pub struct Guard {
     loopback: bool,
     token: String,
 }
 
 impl Guard {
+    /// Creates an authorizer for a dashboard that listens on `addr`.
     pub fn new(addr: SocketAddr, token: String) -> Self {
         Self { loopback: addr.ip().is_loopback(), token }
     }
 
+    /// Authorizes a read. The token is optional only if both the listener and the `Host` header are
+    /// loopback.
     pub fn may_look(&self, headers: &HeaderMap) -> Result<(), Failure> {
         match self.token_of(headers)? {
             Some(()) => Ok(()),
-            // A name that leads here from a web site's script (DNS rebinding) is not one of these.
+            // Checking the `Host` header blocks DNS rebinding attacks from other web sites.
             None if self.loopback && names_loopback(headers) => Ok(()),
-            None => Err(wanted("to look at this cluster")),
+            None => Err(wanted("to view this cluster")),
         }
     }
 
+    /// Authorizes a change, or a read of sensitive data. The token is always required.
     pub fn may_act(&self, headers: &HeaderMap) -> Result<(), Failure> {
-        self.token_of(headers)?.ok_or_else(|| wanted("to change anything"))
+        self.token_of(headers)?.ok_or_else(|| wanted("for this operation"))
     }
 
-    /// `None` where none was sent; a wrong one is an error even where none is needed.
+    /// Returns `None` if the request has no token. A wrong token is an error even if no token is
+    /// required.
     fn token_of(&self, headers: &HeaderMap) -> Result<Option<()>, Failure> {
         let Some(sent) = headers.get(AUTHORIZATION) else { return Ok(None) };
         let sent = sent.to_str().ok().and_then(|text| text.strip_prefix("Bearer "));
         match sent {
             Some(sent) if same_secret(sent.trim(), &self.token) => Ok(Some(())),
-            _ => Err(wanted("and this one is wrong")),
+            _ => Err(wanted("and the one provided is wrong")),
         }
     }
 }
 
 fn wanted(what_for: &str) -> Failure {
     let text =
-        format!("the page's token is needed {what_for}: open the link that `peer dashboard` prints on this node");
+        format!("the dashboard token is required {what_for}: open the link that `peer dashboard` prints on this node");
     Failure::new(StatusCode::UNAUTHORIZED, text)
 }
 

@@ -1,8 +1,10 @@
-//! The cluster page: one HTTP listener on every node with the page itself, its live stream, its actions and the metrics.
+//! The dashboard: an HTTP server on every node for the web UI, its update stream, its actions and
+//! `/metrics`.
 //!
-//! Who may do what: on a loopback address everybody on this machine may look; on any other address the page's token is
-//! needed for that too. Changing anything always takes the token, since whoever may change a service may become root
-//! on every node. The page shows no spec's environment, so that looking reveals no secret.
+//! On a loopback address, reading needs no token. On any other address it needs the dashboard
+//! token. Changes always need the token, because permission to change a service is equivalent to
+//! root on every node. Reads without a token never include a spec's environment, so they reveal no
+//! secrets.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -47,38 +49,47 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
-/// Where the page is served unless it is said otherwise. (The agents' own port is the same number in UDP.)
+/// The default dashboard address. Traffic between agents uses the same port number over UDP.
 pub const DEFAULT_ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 7373);
 
-/// Connections at a time: all open pages, and some that ask for less.
+/// Maximum number of concurrent connections. This covers all update streams plus short requests.
 const MAX_CONNECTIONS: usize = 512;
-/// For a request's head.
+/// Timeout for the request headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A page that is being served.
+/// A running dashboard server.
 pub struct Page {
+    /// The bound address.
     pub addr: SocketAddr,
     token: String,
 }
 
 impl Page {
-    /// What a person opens: with the token, behind a `#`, so that no server or proxy sees it. A page on all of the machine's
-    /// addresses is opened at the one by which the node is known.
+    /// Returns the URL to open in a browser. The token is in the fragment, so servers and proxies
+    /// do not see it in the URL. If the dashboard listens on all addresses, the URL uses
+    /// `advertised`.
     pub fn link(&self, known: IpAddr) -> String {
         let ip = if self.addr.ip().is_unspecified() { known } else { self.addr.ip() };
         format!("http://{}/#token={}", SocketAddr::new(ip, self.addr.port()), self.token)
     }
 }
 
-/// What the page shows, and where it comes from.
+/// The data sources of the dashboard.
 #[derive(Clone)]
 pub struct Sources {
+    /// Handle for queries and actions.
     pub agent: AgentHandle,
+    /// Counters for `/metrics`.
     pub counters: Arc<Counters>,
+    /// Histograms and traffic counters for `/metrics`.
     pub measured: Arc<Measured>,
+    /// Recent cluster events.
     pub events: Events,
+    /// Reads task logs from any node.
     pub logs: Arc<dyn LogSource>,
+    /// The local data plane, for its traffic counters.
     pub mesh: Arc<dyn DataPlane>,
+    /// Reads resource usage and peer reachability from any node.
     pub vitals: Vitals,
 }
 
@@ -93,10 +104,11 @@ struct Shared {
     guard: Guard,
 }
 
-/// Binds `addr` and serves until `stop`. `token` is what actions need, and on other than loopback addresses every look.
+/// Binds `addr` and serves in the background until `stop` is cancelled. Actions require `token`; on
+/// a non-loopback address, reads do too.
 ///
 /// # Errors
-/// The address can't be bound.
+/// Fails if the address cannot be bound.
 pub async fn serve(addr: SocketAddr, token: String, sources: Sources, stop: CancellationToken) -> anyhow::Result<Page> {
     let listener = TcpListener::bind(addr).await.with_context(|| format!("--dashboard {addr}: can't listen there"))?;
     let addr = listener.local_addr()?;
@@ -108,9 +120,9 @@ pub async fn serve(addr: SocketAddr, token: String, sources: Sources, stop: Canc
         .route("/", get(|| asset("text/html; charset=utf-8", include_str!("assets/page.html"))))
         .route("/page.css", get(|| asset("text/css; charset=utf-8", include_str!("assets/page.css"))))
         .route("/page.js", get(|| asset("text/javascript; charset=utf-8", include_str!("assets/page.js"))))
-        .route("/live", get(live::stream))
+        .route("/stream", get(live::stream))
         .route("/metrics", get(metrics::serve))
-        .route("/act", post(act::act))
+        .route("/actions", post(act::act))
         .route("/history/{service}", get(act::history))
         .route("/logs/{service}", get(look::logs))
         .route("/network/{node}", get(look::network))
@@ -120,7 +132,8 @@ pub async fn serve(addr: SocketAddr, token: String, sources: Sources, stop: Canc
     Ok(Page { addr, token })
 }
 
-/// What is logged of a request stands under its name, and its answer says it, a refusal too.
+/// Runs a request in a span with its request id, and adds the id to every response, including
+/// errors.
 async fn named(request: Request, next: Next) -> Response {
     let id = request_id::of(request.headers());
     let span = request_id::span(&id, request.method(), request.uri().path());
@@ -129,20 +142,21 @@ async fn named(request: Request, next: Next) -> Response {
     response
 }
 
-/// Anybody may connect, so connections are counted, and each must say soon what it wants.
+/// Accepts connections. Clients are not authenticated yet, so their number is limited and their
+/// headers have a timeout.
 async fn answer(listener: TcpListener, router: Router, stop: CancellationToken) {
     let places = Places::new(MAX_CONNECTIONS);
-    while let Some((stream, from)) = accept_loop::next(&listener, "the page", &stop).await {
+    while let Some((stream, from)) = accept_loop::next(&listener, "the dashboard", &stop).await {
         let Some(place) = places.take(from.ip()) else { continue };
         let (service, stop) = (TowerToHyperService::new(router.clone()), stop.clone());
         tokio::spawn(async move {
             let mut builder = hyper::server::conn::http1::Builder::new();
             builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
-            // An open page is a request without end: nothing is waited for.
+            // Update streams never end, so shutdown does not wait for open requests.
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = place.lost() => {}
-                // A client that broke off is no news.
+                // Client disconnects are normal and are not logged.
                 _ = builder.serve_connection(TokioIo::new(stream), service) => {}
             }
         });

@@ -1,5 +1,7 @@
-//! The live stream: a picture first, then what changes, to every open page. Costs nothing while no page is open: only then,
-//! too, are the nodes asked how busy their machines are.
+//! The dashboard's update stream, sent as server-sent events.
+//!
+//! Each client receives a full snapshot, followed by diffs and cluster events. The agent and the
+//! other nodes are polled only while a client is connected.
 
 use super::Shared;
 use super::picture::Picture;
@@ -22,36 +24,40 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Mutex, Notify, broadcast};
 use tokio_util::sync::CancellationToken;
 
-/// How often the agent is asked for changes while a page is open: what people see as at once.
+/// How often the agent is polled for changes. This is short enough to appear instant.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// A look that takes long (with thousands of tasks) is followed by a rest of so many times as long: all looks together take no
-/// more than that share of a processor.
+/// The pause after a poll is at least this multiple of the poll's duration. This limits polling to
+/// 10% of a CPU in large clusters.
 const REST: u32 = 9;
-/// Every so many looks the whole picture is compared, for what [`peer_core::Core::changes`] does not count.
+/// Every this many polls, the snapshot is rebuilt to detect changes that
+/// [`peer_core::Core::changes`] does not count.
 const LOOK_WHOLE: u32 = 20;
-/// Between two rounds in which every node is asked how busy its machine is.
+/// Interval between requests for each node's CPU and memory usage.
 const USAGE_EVERY: Duration = Duration::from_secs(5);
-/// Asked at the same time, and at all: no page shows more nodes than that well.
+/// Maximum number of concurrent usage requests.
 const USAGE_AT_ONCE: usize = 16;
+/// Maximum number of nodes polled for usage. The dashboard cannot usefully show more.
 const USAGE_OF: usize = 500;
-/// Changes that a slow page may fall behind before it is sent a whole picture instead.
+/// A client that falls behind by more than this many diffs receives a new snapshot.
 const MAX_BEHIND: usize = 64;
-/// Events of the past that a page begins with.
+/// Number of past events sent to a new client.
 const LOOK_BACK: u64 = 200;
-/// Open pages of one node.
+/// Maximum number of connected clients.
 const MAX_PAGES: usize = 200;
-/// So that a page finds out that its agent has gone, and proxies leave the stream open.
+/// Keepalive interval. It lets clients detect a dead agent and stops proxies from closing the
+/// stream.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
+/// Polls the agent and broadcasts changes to the connected clients.
 #[derive(Clone)]
 pub struct Watch {
     agent: AgentHandle,
     vitals: Vitals,
     events: Events,
     seen: Arc<Mutex<Seen>>,
-    /// The last round's answers.
+    /// The results of the latest usage poll.
     usage: Arc<std::sync::Mutex<BTreeMap<NodeId, Usage>>>,
-    /// A page was opened.
+    /// Notified when a client connects.
     opened: Arc<Notify>,
     changes: broadcast::Sender<Arc<str>>,
     stop: CancellationToken,
@@ -59,14 +65,15 @@ pub struct Watch {
 
 #[derive(Default)]
 struct Seen {
-    /// [`peer_core::Core::changes`] when `picture` was taken.
+    /// The value of [`peer_core::Core::changes`] when `snapshot` was taken.
     at: Option<u64>,
-    /// Looks since the whole picture was compared.
+    /// Polls since `snapshot` was rebuilt.
     looks: u32,
     picture: Picture,
 }
 
 impl Watch {
+    /// Spawns the polling tasks, which run until `stop` is cancelled.
     pub fn start(agent: AgentHandle, vitals: Vitals, events: Events, stop: CancellationToken) -> Self {
         let changes = broadcast::Sender::new(MAX_BEHIND);
         let (seen, usage, opened) = <(Arc<_>, Arc<_>, Arc<_>)>::default();
@@ -78,10 +85,11 @@ impl Watch {
         watch
     }
 
-    /// Until somebody looks.
+    /// Waits until at least one client is connected.
     async fn is_open(&self) {
         loop {
-            // Before the count is read, so that no page that is opened in between is missed.
+            // Register before reading the count, so that a client that connects in between is not
+            // missed.
             let opened = self.opened.notified();
             if self.changes.receiver_count() > 0 {
                 return;
@@ -90,19 +98,20 @@ impl Watch {
         }
     }
 
-    /// Look after look while a page is open.
+    /// Polls for changes while a client is connected.
     async fn look_again(&self) {
         loop {
             self.is_open().await;
             let begun = Instant::now();
             if self.look(&mut *self.seen.lock().await).await.is_err() {
-                return; // The agent has ended.
+                return; // The agent has stopped.
             }
             tokio::time::sleep(LOOK_EVERY.max(begun.elapsed() * REST)).await;
         }
     }
 
-    /// Round after round while a page is open. Who doesn't answer has no numbers until it does.
+    /// Polls node usage while a client is connected. A node that does not respond is left out of
+    /// that round.
     async fn ask_usage(&self) {
         loop {
             self.is_open().await;
@@ -119,7 +128,7 @@ impl Watch {
         }
     }
 
-    /// Brings `seen` up to date, and tells the open pages what is new.
+    /// Updates `state` and broadcasts the diff to the clients.
     async fn look(&self, seen: &mut Seen) -> Result<(), Refused> {
         seen.looks += 1;
         let last = seen.at.filter(|_| seen.looks < LOOK_WHOLE);
@@ -132,14 +141,14 @@ impl Watch {
         let picture = Picture::of(&snapshot, &usage);
         let delta = picture.since(&seen.picture);
         if !delta.0.is_empty() {
-            // Nobody may be listening yet.
+            // There may be no subscribers yet.
             let _ = self.changes.send(text(&delta));
         }
         *seen = Seen { at: Some(at), looks: 0, picture };
         Ok(())
     }
 
-    /// The picture as it is now, and every change from there on.
+    /// Returns the current snapshot and a receiver for all later diffs.
     async fn join(&self) -> Result<(Arc<str>, broadcast::Receiver<Arc<str>>), Refused> {
         let mut seen = self.seen.lock().await;
         self.look(&mut seen).await?;
@@ -148,15 +157,15 @@ impl Watch {
         Ok((text(&seen.picture), changes))
     }
 
-    /// Ends when the agent does.
+    /// Returns the stream for one client. It ends when the agent stops.
     async fn stream(self) -> Result<impl Stream<Item = Result<Event, Infallible>>, Refused> {
         let (picture, changes) = self.join().await?;
         let stop = self.stop.clone();
         let mut listener = self.events.listen_after(LOOK_BACK);
         let before = happened(&listener.take());
-        let first = stream::iter([event("picture", &picture), before]);
+        let first = stream::iter([event("snapshot", &picture), before]);
         let happens = stream::unfold(listener, |mut listener| async move {
-            // What happens at about the same time is told at one go: twenty pages are twenty times as many writes.
+            // Wait briefly to batch events, because each batch costs one write per client.
             tokio::time::sleep(LOOK_EVERY).await;
             let batch = listener.next().await;
             Some((happened(&batch), listener))
@@ -166,7 +175,7 @@ impl Watch {
                 Ok(delta) => Some((event("change", &delta), (watch, changes))),
                 Err(broadcast::error::RecvError::Lagged(_)) => {
                     let (picture, changes) = watch.join().await.ok()?;
-                    Some((event("picture", &picture), (watch, changes)))
+                    Some((event("snapshot", &picture), (watch, changes)))
                 }
                 Err(broadcast::error::RecvError::Closed) => None,
             }
@@ -175,9 +184,9 @@ impl Watch {
     }
 }
 
-/// Docker's messages, in a list.
+/// Encodes a batch as a JSON array of Docker messages.
 fn happened(batch: &Batch) -> Event {
-    event("happened", &serde_json::Value::from(batch.messages(|_| true)).to_string())
+    event("events", &serde_json::Value::from(batch.messages(|_| true)).to_string())
 }
 
 fn event(name: &str, data: &str) -> Event {
@@ -185,17 +194,17 @@ fn event(name: &str, data: &str) -> Event {
 }
 
 fn text(picture: &Picture) -> Arc<str> {
-    // A map with text for keys can always be written.
+    // Serializing a map with string keys cannot fail.
     serde_json::to_string(&picture.0).unwrap_or_default().into()
 }
 
-/// `GET /live`.
+/// Handles `GET /stream`.
 pub async fn stream(State(page): State<Arc<Shared>>, headers: HeaderMap) -> Answer {
     page.guard.may_look(&headers)?;
     if page.watch.changes.receiver_count() >= MAX_PAGES {
         return Err(Failure::new(
             StatusCode::SERVICE_UNAVAILABLE,
-            format!("{MAX_PAGES} pages are open on this node: close one, or open another node's"),
+            format!("{MAX_PAGES} dashboards are already open on this node: close one, or use another node's dashboard"),
         ));
     }
     let stream = page.watch.clone().stream().await?;

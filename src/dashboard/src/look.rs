@@ -1,5 +1,6 @@
-//! What the page asks for when somebody looks closer: a node's view of the network, and the last lines of a service. The
-//! stream doesn't carry them: they would change all the time for pages that show something else.
+//! On-demand dashboard endpoints: a node's network view and a service's recent logs.
+//!
+//! This data changes constantly and few clients need it, so it is not part of the update stream.
 
 use super::Shared;
 use crate::node_stats::Heard;
@@ -14,30 +15,31 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Of each task, and of all together.
+/// Number of lines requested from each container.
 const LAST_LINES: u64 = 50;
+/// Maximum number of lines in the response.
 const MAX_LINES: usize = 200;
-/// Of one line; the page is no place to read longer ones.
+/// Longer lines are truncated.
 const MAX_LINE_CHARS: usize = 2_000;
-/// Nodes that take longer are left out, and named.
+/// Timeout for collecting logs. After it, the response is marked as incomplete.
 const LOGS_WITHIN: Duration = Duration::from_secs(3);
 
-/// `GET /network/NODE`: whom that node hears, how far they are, and whom it suspects, by its own word; and how this node
-/// hears it.
+/// Handles `GET /network/NODE`. Returns that node's view of its peers (last contact, round-trip
+/// time, suspicion), and the local node's view of that node.
 pub async fn network(State(page): State<Arc<Shared>>, headers: HeaderMap, Path(node): Path<NodeId>) -> Answer {
     page.guard.may_look(&headers)?;
     let (us, view) = page.agent.query(move |core| (core.cluster().node, core.node(node))).await?;
     let view = view.ok_or_else(|| Failure::not_found(format!("node {node} not found")))?;
     let theirs = match view.fact {
         Some(fact) => page.vitals.network(node, fact.addr).await.map_err(|error| error.to_string()),
-        None => Err("nothing is known of it yet".to_owned()),
+        None => Err("no description received from this node yet".to_owned()),
     };
     let ours = if node == us { None } else { page.vitals.hears().await.ok() };
     let ours = ours.and_then(|ours| ours.into_iter().find(|heard| heard.node == node));
     ok(&json!({
-        "hears": theirs.as_ref().ok().map(|heard| heard.iter().map(row).collect::<Vec<_>>()),
-        "why": theirs.err(),
-        "heard": ours.as_ref().map(row),
+        "peers": theirs.as_ref().ok().map(|heard| heard.iter().map(row).collect::<Vec<_>>()),
+        "error": theirs.err(),
+        "localView": ours.as_ref().map(row),
     }))
 }
 
@@ -45,14 +47,15 @@ fn row(heard: &Heard) -> Value {
     let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     json!({
         "node": heard.node.to_string(),
-        "heard": heard.heard.map(millis),
-        "silent": heard.silent,
-        "verdict": heard.verdict.map(millis),
+        "lastSeen": heard.heard.map(millis),
+        "unresponsive": heard.silent,
+        "suspicionTimeout": heard.verdict.map(millis),
         "rtt": heard.round_trip.map(|time| time.as_secs_f64() * 1_000.0),
     })
 }
 
-/// `GET /logs/SERVICE`: its last lines. Takes the token, since logs may hold secrets.
+/// Handles `GET /logs/SERVICE`: returns the latest lines. Requires the token, because logs may
+/// contain secrets.
 pub async fn logs(State(page): State<Arc<Shared>>, headers: HeaderMap, Path(service): Path<ServiceId>) -> Answer {
     page.guard.may_act(&headers)?;
     let snapshot = page.agent.query(|core| Snapshot::of(core, Want::ALL)).await?;
@@ -86,7 +89,7 @@ pub async fn logs(State(page): State<Arc<Shared>>, headers: HeaderMap, Path(serv
         while let Some(item) = items.recv().await {
             match item {
                 LogItem::Line(line) => lines.push(line),
-                LogItem::Trouble { task, why } => troubles.push(json!({"task": task.to_string(), "why": why})),
+                LogItem::Trouble { task, why } => troubles.push(json!({"task": task.to_string(), "reason": why})),
             }
         }
     };
@@ -99,7 +102,7 @@ pub async fn logs(State(page): State<Arc<Shared>>, headers: HeaderMap, Path(serv
     };
     ok(&json!({
         "lines": lines.iter().skip(from).map(row).collect::<Vec<_>>(),
-        "troubles": troubles,
-        "whole": whole,
+        "errors": troubles,
+        "complete": whole,
     }))
 }

@@ -1,5 +1,6 @@
-//! What takes more than counting notices: how long things took, how much was sent, for how long who has led. Kept since the
-//! agent's start. Whatever is told apart by a label has few values, all of which stand in the code.
+//! Latency histograms and traffic counters, accumulated since the agent started.
+//!
+//! All label values are constants in the code, so the number of series is bounded.
 
 use super::metrics::{Text, labels};
 use peer_core::chronicle::{Happening, Kind};
@@ -10,15 +11,16 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-/// Seconds. An engine's answer takes milliseconds, a pull minutes.
+/// Bucket bounds in seconds. Most engine calls take milliseconds, but a pull can take minutes.
 const ENGINE_BOUNDS: &[f64] = &[0.01, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 60.0, 300.0];
-/// From a disk's fsync and a round trip to the timeout after which a command is pending.
+/// Bucket bounds in seconds, from one fsync and round trip up to the timeout after which a write is
+/// pending.
 const REQUEST_BOUNDS: &[f64] = &[0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 1.5, 2.5];
 const ROLLOUT_BOUNDS: &[f64] = &[1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0];
 
 struct Histogram {
     bounds: &'static [f64],
-    /// One for each bound, and not added up.
+    /// The count for each bucket. Not cumulative.
     counts: Vec<u64>,
     count: u64,
     sum: f64,
@@ -49,6 +51,7 @@ impl Histogram {
     }
 }
 
+/// Records the latency of engine calls, requests and rollouts, and the traffic between nodes.
 #[derive(Default)]
 pub struct Measured(Mutex<Kept>);
 
@@ -56,11 +59,11 @@ pub struct Measured(Mutex<Kept>);
 struct Kept {
     calls: BTreeMap<&'static str, Histogram>,
     call_errors: BTreeMap<&'static str, u64>,
-    /// What the engine was asked for and has not answered: as many as the core has in flight.
+    /// Engine calls in flight, with their name and start time. The core bounds their number.
     calling: BTreeMap<OpId, (&'static str, Instant)>,
     requests: BTreeMap<&'static str, Histogram>,
     asking: BTreeMap<RequestId, Instant>,
-    /// By direction and family: messages and bytes.
+    /// Message and byte counts by direction and message family.
     traffic: BTreeMap<(&'static str, &'static str), (u64, u64)>,
     rollouts: BTreeMap<&'static str, Histogram>,
     rollout_failures: u64,
@@ -72,18 +75,22 @@ impl Measured {
         then(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Counts an encoded message sent to another node.
     pub fn sent(&self, bytes: &[u8]) {
         self.kept(|kept| kept.travelled("sent", bytes));
     }
 
+    /// Counts an encoded message received from another node.
     pub fn received(&self, bytes: &[u8]) {
         self.kept(|kept| kept.travelled("received", bytes));
     }
 
+    /// Starts timing an engine call.
     pub fn engine_is_asked(&self, op: OpId, what: &EngineOp) {
         self.kept(|kept| kept.calling.insert(op, (call_name(what), Instant::now())));
     }
 
+    /// Records the duration and result of an engine call if `event` completes one.
     pub fn engine_said(&self, event: &EngineEvent) {
         let EngineEvent::Done { op, result } = event else { return };
         self.kept(|kept| {
@@ -94,10 +101,12 @@ impl Measured {
         });
     }
 
+    /// Starts timing a write request.
     pub fn is_asked(&self, id: RequestId) {
         self.kept(|kept| kept.asking.insert(id, Instant::now()));
     }
 
+    /// Records the duration of a write request, labelled by its result.
     pub fn answers(&self, id: RequestId, reply: &Reply) {
         let result = match reply {
             Ok(accepted) if accepted.warnings.iter().any(|warning| warning.starts_with("pending: ")) => "pending",
@@ -111,8 +120,9 @@ impl Measured {
         });
     }
 
-    pub fn happened(&self, happened: &[Happening]) {
-        for happening in happened {
+    /// Updates the lease and rollout metrics from cluster events.
+    pub fn happened(&self, events: &[Happening]) {
+        for happening in events {
             match (happening.kind, happening.action) {
                 (Kind::Lease, "acquire") => self.kept(|kept| kept.lease_changes += 1),
                 (Kind::Rollout, "failure") => self.kept(|kept| kept.rollout_failures += 1),
@@ -146,17 +156,16 @@ impl Kept {
         text.head(
             "engine_call_seconds",
             "histogram",
-            "How long this node's engine took for each kind of call, waiting for its turn included.",
+            "Duration of calls to this node's engine, including queueing time.",
         );
         self.calls.iter().for_each(|(name, calls)| calls.write(text, "engine_call_seconds", ("call", name)));
         let errors = self.call_errors.iter().map(|(name, count)| (labels(&[("call", name)]), *count));
-        text.metric("engine_call_errors_total", "counter", "Calls that this node's engine failed.", errors);
+        text.metric("engine_call_errors_total", "counter", "Calls to this node's engine that failed.", errors);
 
         text.head(
             "request_seconds",
             "histogram",
-            "How long commands to this node took, by whether a majority of the electorate acknowledged the write, only some \
-             voters hold it yet (pending), or it was refused.",
+            "Duration of write requests to this node, by result: acknowledged by a majority of the voters, pending, or refused.",
         );
         self.requests.iter().for_each(|(result, took)| took.write(text, "request_seconds", ("result", result)));
 
@@ -169,30 +178,30 @@ impl Kept {
         text.metric(
             "messages_total",
             "counter",
-            "Messages between this agent and others, by what they are about.",
+            "Messages exchanged with other nodes, by direction and message family.",
             traffic(|amount| amount.0),
         );
         text.metric(
             "message_bytes_total",
             "counter",
-            "Bytes of those messages, before encryption and resends.",
+            "Bytes exchanged with other nodes, excluding encryption overhead and retransmissions.",
             traffic(|amount| amount.1),
         );
 
         text.head(
             "rollout_seconds",
             "histogram",
-            "How long rollouts took that ended while this node looked on, by how. Every node counts them.",
+            "Duration of rollouts that this node saw end, by final state. Every node counts each rollout.",
         );
         self.rollouts.iter().for_each(|(state, took)| took.write(text, "rollout_seconds", ("state", state)));
         text.one(
             "rollout_task_failures_total",
             "counter",
-            "Times tasks of a rollout were seen to have failed. Every node counts them.",
+            "Task failures observed during rollouts. Every node counts them.",
             self.rollout_failures,
         );
 
-        text.one("lease_changes_total", "counter", "Times this node saw the lease change hands.", self.lease_changes);
+        text.one("leader_changes_total", "counter", "Leader changes that this node observed.", self.lease_changes);
     }
 }
 

@@ -1,5 +1,6 @@
-//! `GET /metrics` in Prometheus' text format 0.0.4. Gauges are read from the core at the moment of the scrape; counters
-//! are kept since the agent's start.
+//! `GET /metrics` in the Prometheus text format 0.0.4.
+//!
+//! Gauges are read from the core at scrape time. Counters accumulate from the start of the agent.
 
 use super::Shared;
 use axum::extract::State;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// What has happened since the agent's start.
+/// Counts of the core's notices since the agent started.
 #[derive(Debug, Default)]
 pub struct Counters {
     nodes_up: AtomicU64,
@@ -37,6 +38,7 @@ pub struct Counters {
 }
 
 impl Counters {
+    /// Increments the counter for `notice`, if it has one.
     pub fn count(&self, notice: &Notice) {
         let counter = match notice {
             Notice::NodeUp(_) => &self.nodes_up,
@@ -56,7 +58,7 @@ impl Counters {
     }
 }
 
-/// `GET /metrics`.
+/// Handles `GET /metrics`.
 pub async fn serve(State(page): State<Arc<Shared>>, headers: HeaderMap) -> Answer {
     page.guard.may_look(&headers)?;
     let (snapshot, health) = page.agent.query(|core| (Snapshot::of(core, Want::ALL), core.health())).await?;
@@ -85,43 +87,43 @@ fn gauges(text: &mut Text, seen: &Snapshot) {
         *members.entry(node.liveness).or_default() += 1;
     }
     let rows = members.into_iter().map(|(liveness, count)| (labels(&[("state", liveness_name(liveness))]), count));
-    text.metric("members", "gauge", "Nodes of the cluster by how this node sees them.", rows);
+    text.metric("members", "gauge", "Cluster nodes by state, as seen from this node.", rows);
 
     text.one(
         "quorum",
         "gauge",
-        "1 while a majority of the electorate is alive in this node's eyes.",
+        "1 while this node sees a majority of the voters alive.",
         u64::from(cluster.has_quorum),
     );
     let holds = cluster.holder.is_some_and(|(node, _)| node == cluster.node);
-    text.one("lease_held", "gauge", "1 while this node holds the scheduler's lease.", u64::from(holds));
+    text.one("is_leader", "gauge", "1 while this node is the leader.", u64::from(holds));
     let round = cluster.holder.map_or(0, |(_, term)| term.round);
-    text.one(
-        "lease_round",
-        "gauge",
-        "The round of the lease's term as far as this node knows; 0 without a holder.",
-        round,
-    );
+    text.one("leader_term", "gauge", "The current leader's term, as seen from this node; 0 without a leader.", round);
     let age = cluster.holder_since.map_or(Duration::ZERO, |since| wall().since(since.at));
     text.one(
-        "lease_age_seconds",
+        "leader_age_seconds",
         "gauge",
-        "How long the present holder has held the lease, as far as this node knows; 0 without one.",
+        "How long the current leader has held the lease, as seen from this node; 0 without a leader.",
         format!("{:.3}", age.as_secs_f64()),
     );
-    text.one("electorate_voters", "gauge", "Voters of the electorate.", cluster.voters.len());
+    text.one("voter_set_size", "gauge", "Number of voters.", cluster.voters.len());
     text.one(
-        "electorate_epoch",
+        "voter_set_epoch",
         "gauge",
-        "Epoch of the electorate: only `peer cluster recover` raises it.",
+        "Epoch of the voter set. It increases when the voter set is rebuilt by `peer cluster recover`.",
         cluster.electorate_epoch,
     );
-    text.one("records", "gauge", "Replicated records this node holds.", cluster.records);
-    text.one("records_refused_total", "counter", "Records of others that this node refused.", cluster.refused_records);
+    text.one("records", "gauge", "Replicated records stored on this node.", cluster.records);
+    text.one(
+        "records_refused_total",
+        "counter",
+        "Records from other nodes that this node rejected.",
+        cluster.refused_records,
+    );
     text.one(
         "disk_failing",
         "gauge",
-        "1 while the disk refuses the agent's writes.",
+        "1 while the agent's disk writes fail.",
         u64::from(cluster.disk_trouble.is_some()),
     );
 
@@ -131,15 +133,20 @@ fn gauges(text: &mut Text, seen: &Snapshot) {
         *phases.entry((phase, task.task.node == Some(cluster.node))).or_default() += 1;
     }
     let rows = phases.into_iter().map(|((phase, here), count)| {
-        (labels(&[("phase", phase), ("here", if here { "true" } else { "false" })]), count)
+        (labels(&[("phase", phase), ("local", if here { "true" } else { "false" })]), count)
     });
-    text.metric("tasks", "gauge", "Tasks of the cluster by phase, and whether they are this node's.", rows);
+    text.metric(
+        "tasks",
+        "gauge",
+        "Tasks in the cluster, by phase and by whether they are assigned to this node.",
+        rows,
+    );
 
     let each = |value: fn(&ServiceView) -> u64| {
         seen.services.iter().map(move |s| (labels(&[("service", &s.service.name)]), value(s))).collect::<Vec<_>>()
     };
-    text.metric("service_replicas_desired", "gauge", "Replicas that should run.", each(|s| s.to_run().into()));
-    text.metric("service_replicas_running", "gauge", "Replicas that run.", each(|s| s.running.into()));
+    text.metric("service_replicas_desired", "gauge", "Desired number of replicas.", each(|s| s.to_run().into()));
+    text.metric("service_replicas_running", "gauge", "Number of running replicas.", each(|s| s.running.into()));
     text.metric(
         "service_rollout_paused",
         "gauge",
@@ -149,30 +156,30 @@ fn gauges(text: &mut Text, seen: &Snapshot) {
     text.metric(
         "service_write_pending",
         "gauge",
-        "1 while no majority of the electorate is known to hold the service's last change.",
+        "1 while a majority of the voters has not acknowledged the service's last change.",
         each(|s| u64::from(s.pending.is_some())),
     );
 }
 
 fn replication(text: &mut Text, health: &HealthView, seen: &Snapshot) {
-    text.one("suspicions_total", "counter", "Times this node came to suspect another one.", health.suspicions);
+    text.one("suspicions_total", "counter", "Times this node started to suspect another node.", health.suspicions);
     text.one(
         "suspicions_refuted_total",
         "counter",
-        "False alarms: times that one whom this node suspected turned out to live.",
+        "Suspicions that were refuted because the node was alive.",
         health.refuted,
     );
     text.one(
-        "probe_patience",
+        "local_health_multiplier",
         "gauge",
-        "How many times as slowly as usual this node probes others, because it doubts itself; 1 is well.",
+        "Factor by which this node slows its probes because it may be unhealthy itself; 1 is healthy.",
         health.patience,
     );
     let name = |id: &NodeId| {
         let fact = seen.node(*id).and_then(|node| node.fact.as_ref());
         fact.map_or_else(|| id.to_string(), |fact| fact.hostname.clone())
     };
-    // By name, of which two may be alike: the worse one counts.
+    // Host names are not unique. Report the largest lag for each name.
     let mut lags: BTreeMap<String, u32> = BTreeMap::new();
     for (node, lag) in &health.lags {
         let worst = lags.entry(name(node)).or_default();
@@ -182,31 +189,31 @@ fn replication(text: &mut Text, health: &HealthView, seen: &Snapshot) {
     text.metric(
         "replication_lag_records",
         "gauge",
-        "How many of this node's writes each other node is not known to hold.",
+        "Writes of this node that each other node has not acknowledged.",
         rows,
     );
 }
 
 fn counters(text: &mut Text, counters: &Counters) {
     let mut one = |name, help, counter: &AtomicU64| text.one(name, "counter", help, counter.load(Ordering::Relaxed));
-    one("nodes_up_total", "Times a node came up in this node's eyes.", &counters.nodes_up);
-    one("nodes_down_total", "Times a node went down in this node's eyes.", &counters.nodes_down);
-    one("leases_acquired_total", "Times this node got the lease.", &counters.leases_acquired);
-    one("leases_lost_total", "Times this node lost or gave up the lease.", &counters.leases_lost);
-    one("electorate_changes_total", "Changes of the electorate that this node saw.", &counters.electorate_changes);
-    one("tasks_failed_total", "Tasks of this node that failed, attempts counted one by one.", &counters.tasks_failed);
-    one("tasks_rejected_total", "Tasks of this node that could not be started.", &counters.tasks_rejected);
-    one("rollouts_completed_total", "Updates completed while this node held the lease.", &counters.rollouts_completed);
+    one("nodes_up_total", "Times this node saw a node come up.", &counters.nodes_up);
+    one("nodes_down_total", "Times this node saw a node go down.", &counters.nodes_down);
+    one("leases_acquired_total", "Times this node acquired the lease.", &counters.leases_acquired);
+    one("leases_lost_total", "Times this node lost or released the lease.", &counters.leases_lost);
+    one("voter_set_changes_total", "Voter set changes that this node observed.", &counters.electorate_changes);
+    one("tasks_failed_total", "Failed task attempts on this node.", &counters.tasks_failed);
+    one("tasks_rejected_total", "Tasks on this node that could not be started.", &counters.tasks_rejected);
+    one("rollouts_completed_total", "Updates completed while this node was the leader.", &counters.rollouts_completed);
     one(
         "rollouts_paused_total",
-        "Updates and rollbacks paused while this node held the lease.",
+        "Updates and rollbacks paused while this node was the leader.",
         &counters.rollouts_paused,
     );
-    one("rollbacks_total", "Automatic rollbacks begun while this node held the lease.", &counters.rollbacks);
+    one("rollbacks_total", "Automatic rollbacks started while this node was the leader.", &counters.rollbacks);
     one("warnings_total", "Warnings in this agent's log.", &counters.warnings);
 }
 
-/// Of what comes in through this node's published ports, by service, port and protocol.
+/// Writes the traffic metrics of this node's published ports, by service, port and protocol.
 fn mesh(text: &mut Text, view: &View, seen: &Snapshot) {
     let each = |value: fn(&PortView) -> u64| {
         let row = move |port: &PortView| {
@@ -225,9 +232,11 @@ fn mesh(text: &mut Text, view: &View, seen: &Snapshot) {
         "Connections (on an HTTP-aware port: requests) sent to replicas through this node's port.",
         |port| port.totals.connections,
     );
-    counter("mesh_retries_total", "Times another replica was tried.", |port| port.totals.retries);
-    counter("mesh_failures_total", "Clients that were turned away.", |port| port.totals.failures);
-    counter("mesh_sent_bytes_total", "Bytes sent to replicas; on HTTP-aware ports those of bodies.", |port| {
+    counter("mesh_retries_total", "Retries on another replica.", |port| port.totals.retries);
+    counter("mesh_failures_total", "Client connections that could not be routed to a replica.", |port| {
+        port.totals.failures
+    });
+    counter("mesh_sent_bytes_total", "Bytes sent to replicas. HTTP-aware ports count only bodies.", |port| {
         port.totals.sent_bytes
     });
     counter("mesh_received_bytes_total", "Bytes received from replicas.", |port| port.totals.received_bytes);
@@ -245,7 +254,8 @@ fn mesh(text: &mut Text, view: &View, seen: &Snapshot) {
     );
 }
 
-/// Under the names that every exporter uses, with our prefix. Where there is no /proc they are left out.
+/// Writes the standard process metrics with the `peer_` prefix. Metrics that need `/proc` are
+/// omitted without it.
 fn process(text: &mut Text) {
     if let Some(kilobytes) = status_field("VmRSS:") {
         text.one("process_resident_memory_bytes", "gauge", "Resident memory of the agent.", kilobytes * 1024);

@@ -1,5 +1,7 @@
-//! What the page shows, as small JSON values by key, and the difference between two pictures. Built from the core's
-//! views and nothing else; a spec's environment and labels of containers never get in.
+//! The dashboard's state snapshot and the diff between two snapshots.
+//!
+//! A snapshot is built from the core's views and node usage. It never includes a spec's environment
+//! or container labels.
 
 use crate::node_stats::Usage;
 use peer_api::Snapshot;
@@ -12,26 +14,30 @@ use peer_model::time::Wall;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// What is finer than this isn't shown, and so is no change: thousandths of a processor, and bytes.
+/// CPU usage is rounded to this many millicores, so that small fluctuations produce no diff.
 const CPU_STEP: u64 = 100;
+/// Memory usage is rounded to this many bytes, for the same reason.
 const MEMORY_STEP: u64 = 1 << 26;
 
-/// `c` is the cluster, `n/ID` a node, `u/ID` what is in use of its machine, `s/ID` a service, `t/ID` a task.
+/// JSON values by key. The keys are `cluster`, `node/ID`, `usage/ID` (a node's resource usage),
+/// `service/ID` and `task/ID`.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Picture(pub BTreeMap<String, Value>);
 
 impl Picture {
+    /// Builds a snapshot. Usage is included only for nodes that are alive.
     pub fn of(seen: &Snapshot, usage: &BTreeMap<NodeId, Usage>) -> Self {
-        let mut entries = BTreeMap::from([("c".to_owned(), cluster(&seen.cluster))]);
-        entries.extend(seen.nodes.iter().map(|n| (format!("n/{}", n.id), node(n))));
+        let mut entries = BTreeMap::from([("cluster".to_owned(), cluster(&seen.cluster))]);
+        entries.extend(seen.nodes.iter().map(|n| (format!("node/{}", n.id), node(n))));
         let there = |id: &NodeId| seen.node(*id).is_some_and(|node| node.liveness == Liveness::Alive);
-        entries.extend(usage.iter().filter(|(id, _)| there(id)).map(|(id, u)| (format!("u/{id}"), used(u))));
-        entries.extend(seen.services.iter().map(|s| (format!("s/{}", s.service.id), service(s))));
-        entries.extend(seen.tasks.iter().map(|t| (format!("t/{}", t.task.id), task(t))));
+        entries.extend(usage.iter().filter(|(id, _)| there(id)).map(|(id, u)| (format!("usage/{id}"), used(u))));
+        entries.extend(seen.services.iter().map(|s| (format!("service/{}", s.service.id), service(s))));
+        entries.extend(seen.tasks.iter().map(|t| (format!("task/{}", t.task.id), task(t))));
         Self(entries)
     }
 
-    /// What makes `older` this one: changed and new entries, and `null` for those that are gone.
+    /// Returns the entries that are new or changed since `older`, and `null` for each removed
+    /// entry.
     pub fn since(&self, older: &Picture) -> Picture {
         let fresh = self.0.iter().filter(|(key, value)| older.0.get(*key) != Some(value));
         let gone = older.0.keys().filter(|key| !self.0.contains_key(*key)).map(|key| (key.clone(), Value::Null));
@@ -45,13 +51,13 @@ fn cluster(view: &ClusterView) -> Value {
         "id": view.id.to_string(),
         "self": view.node.to_string(),
         "created": millis(view.created),
-        "holder": holder,
-        "since": view.holder_since.map(|since| seconds(since.at)),
-        "sinceExactly": view.holder_since.is_some_and(|since| since.is_exact),
+        "leader": holder,
+        "leaderSince": view.holder_since.map(|since| seconds(since.at)),
+        "leaderSinceIsExact": view.holder_since.is_some_and(|since| since.is_exact),
         "voters": view.voters.iter().map(ToString::to_string).collect::<Vec<_>>(),
         "epoch": view.electorate_epoch,
         "quorum": view.has_quorum,
-        "disk": view.disk_trouble,
+        "diskError": view.disk_trouble,
     })
 }
 
@@ -71,19 +77,19 @@ fn node(view: &NodeView) -> Value {
         "id": view.id.to_string(),
         "name": fact.map_or_else(|| view.id.to_string(), |f| f.hostname.clone()),
         "status": status,
-        // Of one that is heard all the time it would change all the time.
-        "heard": view.heard.filter(|_| view.liveness != Liveness::Alive).map(seconds),
+        // Omitted for a live node, where it would change constantly.
+        "lastSeen": view.heard.filter(|_| view.liveness != Liveness::Alive).map(seconds),
         "availability": view.policy.availability.as_str(),
         "addr": fact.map(|f| f.addr.to_string()),
         "engine": fact.map(|f| f.engine_version.clone()),
         "agent": fact.map(|f| f.agent_version.clone()),
-        "trouble": trouble,
+        "engineError": trouble,
         "cpus": fact.map(|f| f.nano_cpus),
         "memory": fact.map(|f| f.memory_bytes),
         "labels": view.policy.labels,
-        "blocked": fact.map(|f| f.blocked_ports.clone()),
+        "blockedPorts": fact.map(|f| f.blocked_ports.clone()),
         "joined": fact.map(|f| millis(f.joined)),
-        "holder": view.is_holder,
+        "leader": view.is_holder,
         "voter": view.is_voter,
     })
 }
@@ -152,7 +158,7 @@ fn task(view: &TaskView) -> Value {
     })
 }
 
-/// What a machine doesn't tell is left out.
+/// Renders usage as `[used, total]` pairs. Unavailable values are null.
 fn used(usage: &Usage) -> Value {
     let rounded = |value: u64, step: u64| value.saturating_add(step / 2) / step * step;
     json!({
@@ -165,7 +171,8 @@ fn millis(wall: Wall) -> u64 {
     wall.0
 }
 
-/// Likewise, without what is reckoned anew at each look and may differ by a little.
+/// Returns milliseconds rounded down to whole seconds. The input is recomputed on each poll, and
+/// its jitter must not produce a diff.
 fn seconds(wall: Wall) -> u64 {
     wall.0 / 1_000 * 1_000
 }

@@ -1,5 +1,7 @@
-//! The demo's greeter as a process of its own: what the containers of `peer demo` run over a Docker Engine. It is the
-//! same server that the built-in engine plays, with the same four ways to be.
+//! The demo's HTTP server (the greeter) as a standalone process.
+//!
+//! The containers of `peer demo` run it on a Docker Engine. The built-in engine runs the same
+//! server with the same four variants.
 
 use anyhow::Context;
 use peer_engine::demo::greeter::{Order, serve};
@@ -10,22 +12,27 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
+/// The port to listen on if `PORT` is not set.
 pub const PORT: u16 = 5000;
-/// How long the bad one lasts.
+/// How long the `bad` variant runs before it exits.
 const BAD_LASTS: Duration = Duration::from_millis(50);
 
+/// A variant of the greeter. Each has its own image tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Greeter {
+    /// A healthy server that reports this version.
     Version(u8),
-    /// Exits soon after its start.
+    /// Exits with code 1 shortly after it starts.
     Bad,
-    /// Serves, but its health check never passes.
+    /// Serves requests, but its health check never passes.
     Sick,
 }
 
 impl Greeter {
+    /// All variants that have an image.
     pub const ALL: [Self; 4] = [Self::Version(1), Self::Version(2), Self::Bad, Self::Sick];
 
+    /// Returns the image tag.
     pub fn tag(self) -> String {
         match self {
             Self::Version(version) => version.to_string(),
@@ -42,15 +49,15 @@ impl FromStr for Greeter {
         Self::ALL
             .into_iter()
             .find(|greeter| greeter.tag() == text)
-            .ok_or_else(|| format!("no greeter {text:?}: want 1, 2, bad or sick"))
+            .ok_or_else(|| format!("unknown greeter {text:?}: expected 1, 2, bad or sick"))
     }
 }
 
-/// Serves until SIGTERM, and then finishes what it has begun. The exit code.
+/// Serves until SIGTERM or SIGINT, finishes the requests in progress and returns the exit code.
 pub async fn run(greeter: Greeter) -> anyhow::Result<i64> {
     if greeter == Greeter::Bad {
         tokio::time::sleep(BAD_LASTS).await;
-        eprintln!("greeter bad: it exits with 1, as it always does");
+        eprintln!("greeter bad: exiting with code 1 on purpose");
         return Ok(1);
     }
     let mut term = signal(SignalKind::terminate())?;
@@ -65,7 +72,7 @@ pub async fn run(greeter: Greeter) -> anyhow::Result<i64> {
             _ = term.recv() => {}
             _ = int.recv() => {}
         }
-        // Fails only when the server has gone.
+        // Fails only if the server has already exited.
         let _ = orders.send(Order::Term);
     });
     Ok(serve(vec![door], &format!("{hello} from greeter {} (container {host})\n", greeter.tag()), heard).await)

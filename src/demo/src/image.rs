@@ -1,9 +1,9 @@
-//! The greeter as images on a Docker Engine, made of the running binary itself: where the demo runs there may be no
-//! registry to pull from.
+//! Docker images of the greeter, built from the running binary so that the demo needs no registry.
 //!
-//! One layer holds the binary with the libraries it runs on, four configurations over it start it in four ways. The
-//! images are named for a registry that nobody can run (port 1 of the engine's own host), so that no stranger's image
-//! can ever be pulled in their place. Whatever is made here carries [`LABEL`], containers included, and goes at the end.
+//! One layer holds the binary and its libraries. Four image configurations share it, one per
+//! variant. The image names use an unusable registry (`localhost:1`), so the engine can never pull
+//! a third-party image in their place. All images and containers carry [`LABEL`] and are removed
+//! when the demo ends.
 
 use super::greeter::{Greeter, PORT};
 use super::program::Program;
@@ -28,16 +28,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
+/// The repository name of the greeter images.
 pub const REPOSITORY: &str = "localhost:1/demo/greeter";
 const LABEL: &str = "peer.demo";
 const LABEL_VALUE: &str = "greeter";
-/// Nobody: the greeter needs no rights.
+/// An unprivileged user and group. The greeter needs no privileges.
 const USER: &str = "65534:65534";
-/// For a socket to say that an engine is behind it.
+/// Timeout for the initial version request.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
-/// For any one call after that; the longest is loading the images.
+/// Timeout for every later call, in seconds. Loading the images takes longest.
 const CALL_LIMIT_S: u64 = 120;
-/// For the first greeter to answer once it was started. Out of reach, nothing comes back at all.
+/// How long to wait for the test container to respond. Connections to an unreachable container
+/// hang.
 const TRIAL_LIMIT: Duration = Duration::from_secs(5);
 const MAX_GREETING: u64 = 4_096;
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
@@ -48,19 +50,23 @@ pub struct DemoDocker {
 }
 
 impl DemoDocker {
-    /// An engine that answers, is none of ours, and runs what we can give it. An error says why there is none.
+    /// Connects to the engine at `socket`. Fails if it does not respond, is a `peer` agent, or
+    /// cannot run this binary.
     pub async fn find(socket: &Path) -> anyhow::Result<Self> {
         let path = socket.to_string_lossy();
         let docker = Docker::connect_with_unix(&path, CALL_LIMIT_S, bollard::API_DEFAULT_VERSION)?;
         let version = timeout(ANSWER_LIMIT, docker.version())
             .await
-            .map_err(|_| anyhow::anyhow!("it doesn't answer within {} s", ANSWER_LIMIT.as_secs()))??;
+            .map_err(|_| anyhow::anyhow!("no response within {} s", ANSWER_LIMIT.as_secs()))??;
         suits(&version)?;
         Ok(Self { docker })
     }
 
-    /// Puts the images there, and tries one: a greeter must answer on its container's own address, because the agents
-    /// reach it there. (Docker Desktop and rootless engines keep their containers out of this machine's reach.)
+    /// Loads the images and checks that a test container responds on its own IP address, as the
+    /// agents require.
+    ///
+    /// The check fails on Docker Desktop and rootless engines, whose containers are not reachable
+    /// from the host.
     pub async fn prepare(&self) -> anyhow::Result<()> {
         self.load().await?;
         let image = format!("{REPOSITORY}:{}", Greeter::Version(1).tag());
@@ -82,7 +88,10 @@ impl DemoDocker {
             let seen = self.docker.inspect_container(id, None::<InspectContainerOptions>).await?;
             let state = seen.state.as_ref();
             if state.and_then(|state| state.running) == Some(false) {
-                bail!("the greeter ends at once, with {}", state.and_then(|state| state.exit_code).unwrap_or(-1));
+                bail!(
+                    "the greeter exited immediately with code {}",
+                    state.and_then(|state| state.exit_code).unwrap_or(-1)
+                );
             }
             if let Some(ip) = address(&seen)
                 && greets(ip).await.unwrap_or(false)
@@ -102,7 +111,10 @@ impl DemoDocker {
                 Ok(image) if image.id.as_ref() == Some(id) => {}
                 Ok(image) => {
                     let labels = image.config.and_then(|config| config.labels).unwrap_or_default();
-                    ensure!(labels.get(LABEL).is_some_and(|v| v == LABEL_VALUE), "it has an image {name} of its own");
+                    ensure!(
+                        labels.get(LABEL).is_some_and(|v| v == LABEL_VALUE),
+                        "an unrelated image named {name} already exists"
+                    );
                     missing = true;
                 }
                 Err(Error::DockerResponseServerError { status_code: 404, .. }) => missing = true,
@@ -119,7 +131,8 @@ impl DemoDocker {
         Ok(())
     }
 
-    /// Removes the containers of a cluster that has ended, and the images where nobody else's demo uses them.
+    /// Removes the containers of `cluster`. Also removes the images, unless another demo still uses
+    /// them.
     pub async fn clear(&self, cluster: Option<&str>) -> anyhow::Result<()> {
         if let Some(cluster) = cluster {
             let ids = self.labelled(LABEL_CLUSTER, cluster).await?;
@@ -150,7 +163,7 @@ impl DemoDocker {
     }
 }
 
-/// Whether it runs what this machine runs, and isn't the socket of an agent of ours.
+/// Checks that the engine has this binary's platform and is not a `peer` agent.
 fn suits(version: &SystemVersion) -> anyhow::Result<()> {
     let mut names = version.components.iter().flatten().map(|component| component.name.as_str());
     let platform = version.platform.as_ref().map(|platform| platform.name.as_str());
@@ -178,7 +191,8 @@ fn address(container: &ContainerInspectResponse) -> Option<IpAddr> {
     networks.values().find_map(|network| network.ip_address.as_ref()?.parse().ok())
 }
 
-/// Whether a greeter answers there: in some networks somebody takes every connection.
+/// Returns whether a greeter responds at `ip`. The body is checked because some networks have a
+/// proxy that accepts every connection.
 async fn greets(ip: IpAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect((ip, PORT)).await?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
@@ -190,16 +204,16 @@ async fn greets(ip: IpAddr) -> std::io::Result<bool> {
 fn gone_is_fine(answer: Result<(), Error>) -> anyhow::Result<()> {
     match answer {
         Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(()),
-        // Somebody is removing it already, or uses it: then it isn't ours to take.
+        // The object is already being removed, or is still in use.
         Err(Error::DockerResponseServerError { status_code: 409, .. }) => Ok(()),
         other => Ok(other?),
     }
 }
 
-/// What `docker load` takes.
+/// An archive in the format of `docker load`.
 struct Archive {
     bytes: Vec<u8>,
-    /// Name and id of each image in it.
+    /// The name and id of each image.
     images: Vec<(String, String)>,
 }
 

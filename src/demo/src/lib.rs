@@ -1,7 +1,8 @@
-//! What `peer demo` is made of: its greeter and the images of it ([`greeter`], [`image`]), the addresses of its nodes,
-//! and its directory. The command itself (`cli/demo`) starts every agent as a process of its own.
+//! Building blocks of `peer demo`: the [`greeter`] server, its [`image`]s, node addresses and a
+//! temporary directory.
 //!
-//! [`Demo`] is the same in one process, for tests: several real agents over the built-in engine.
+//! The command runs each agent as a separate process. For tests, [`DemoCluster`] runs several real
+//! agents in one process on the built-in engine.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod greeter;
@@ -19,23 +20,26 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// For everything to come up.
+/// How long to wait for the cluster to form.
 const UP_LIMIT: Duration = Duration::from_secs(60);
 const MAX_NODES: usize = 50;
 
-/// Agents of one demo; dropping it leaves the directory to [`Demo::end`].
+/// An in-process cluster. Call [`DemoCluster::shutdown`] to stop its agents.
 pub struct Demo {
+    /// The agent of each node, or `None` while it is stopped.
     pub agents: Vec<Option<Agent>>,
+    /// The configuration of each node.
     pub configs: Vec<AgentConfig>,
+    /// The engine that all nodes share.
     pub engine: DemoEngine,
     dir: tempfile_dir::Dir,
 }
 
 impl Demo {
-    /// Brings up `nodes` agents that know each other.
+    /// Starts `nodes` agents. The first creates the cluster and the others join it.
     pub async fn start(nodes: usize) -> anyhow::Result<Self> {
         if nodes == 0 || nodes > MAX_NODES {
-            bail!("--nodes {nodes}: want 1 to {MAX_NODES}");
+            bail!("--nodes {nodes}: expected 1 to {MAX_NODES}");
         }
         let dir = tempfile_dir::Dir::new()?;
         let mut demo = Self { agents: Vec::new(), configs: Vec::new(), engine: DemoEngine::new(), dir };
@@ -68,33 +72,36 @@ impl Demo {
         })
     }
 
-    /// The node's agent, which must run.
+    /// Returns the agent of node `index`. Fails if it is stopped.
     pub fn agent(&self, index: usize) -> anyhow::Result<&Agent> {
         self.agents.get(index).and_then(Option::as_ref).context("that node is stopped")
     }
 
-    /// As `kill -9` would.
+    /// Stops an agent abruptly, like `kill -9`.
     pub async fn kill(&mut self, index: usize) {
         if let Some(agent) = self.agents[index].take() {
             agent.kill().await;
         }
     }
 
+    /// Stops an agent gracefully.
     pub async fn stop(&mut self, index: usize) {
         if let Some(agent) = self.agents[index].take() {
             agent.stop().await;
         }
     }
 
+    /// Starts a stopped agent again with its existing data directory.
     pub async fn restart(&mut self, index: usize) -> anyhow::Result<()> {
         let config = AgentConfig { join: None, ..self.configs[index].clone() };
         self.agents[index] = Some(Agent::start(config.clone(), self.engine_of(&config)).await?);
         Ok(())
     }
 
-    /// Until `node` of the demo sees `count` others and itself alive and somebody holds the lease.
+    /// Waits until the first running agent sees a leader and at least `count` ready nodes,
+    /// including itself.
     pub async fn wait_formed(&self, count: usize) -> anyhow::Result<()> {
-        let agent = self.agents.iter().flatten().next().context("no node runs")?;
+        let agent = self.agents.iter().flatten().next().context("no node is running")?;
         let deadline = Instant::now() + UP_LIMIT;
         loop {
             let (alive, held) = agent
@@ -117,7 +124,7 @@ impl Demo {
         }
     }
 
-    /// Stops all agents and removes what they and their services left.
+    /// Stops all agents and removes their data directories.
     pub async fn end(mut self) {
         for index in 0..self.agents.len() {
             self.kill(index).await;
@@ -125,17 +132,19 @@ impl Demo {
     }
 }
 
-/// On Linux every address of 127/8 is this machine, so each node has its own and can publish the same ports.
+/// Returns a loopback address for node `number`. On Linux, each node gets its own address in 127/8,
+/// so all nodes can publish the same ports.
 pub fn address(number: usize) -> IpAddr {
     let last = u8::try_from(number).unwrap_or(u8::MAX);
     let own = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last));
     if TcpListener::bind((own, 0)).is_ok() { own } else { IpAddr::V4(Ipv4Addr::LOCALHOST) }
 }
 
-/// A node in `dir`, over the built-in engine and on an address of its own; it founds a cluster and has no page.
+/// Returns the configuration of a node in `dir` that creates a cluster. It uses the built-in engine
+/// and its own address, and has no dashboard.
 ///
 /// # Errors
-/// There is no free port on its address.
+/// Fails if there is no free UDP port on the node's address.
 pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
     let ip = address(number);
     Ok(AgentConfig {
@@ -159,30 +168,35 @@ pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
     })
 }
 
+/// Returns a TCP address on `ip` that is currently unused.
 pub fn free_tcp_addr(ip: IpAddr) -> anyhow::Result<SocketAddr> {
     Ok(TcpListener::bind((ip, 0)).context("no free TCP port")?.local_addr()?)
 }
 
+/// Returns a UDP port on `ip` that is currently unused.
 pub fn free_udp_port(ip: IpAddr) -> anyhow::Result<u16> {
     Ok(UdpSocket::bind((ip, 0)).context("no free UDP port")?.local_addr()?.port())
 }
 
-/// A directory that goes when its owner does.
+/// Private temporary directories.
 pub mod tempfile_dir {
     use peer_identity::random;
     use std::os::unix::fs::DirBuilderExt;
     use std::path::{Path, PathBuf};
 
+    /// A temporary directory that is removed on drop.
     pub struct Dir(PathBuf);
 
     impl Dir {
+        /// Creates a directory that only the current user can access.
         pub fn new() -> anyhow::Result<Self> {
             let name = format!("peer-demo-{:08x}", random::number()? as u32);
             let path = std::env::temp_dir().join(name);
-            // The agents' logs are in it, and in those the token: whoever joins commands this user's engine.
+            // The agents' logs contain the join token, which grants control of this user's engine.
             std::fs::DirBuilder::new().mode(0o700).create(&path)?;
             Ok(Self(path))
         }
+        /// Returns the directory's path.
         pub fn path(&self) -> &Path {
             &self.0
         }
@@ -195,11 +209,13 @@ pub mod tempfile_dir {
     }
 }
 
-/// The sockets of a running demo, for tests.
+/// Path accessors for tests.
 impl Demo {
+    /// Returns the API socket of node `index`.
     pub fn socket(&self, index: usize) -> PathBuf {
         self.configs[index].socket.clone()
     }
+    /// Returns the directory that holds all nodes' data.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }

@@ -1,5 +1,5 @@
-//! The running binary with everything it needs to run elsewhere: nothing if it is static, else the loader and the
-//! libraries that the loader finds for it.
+//! A self-contained copy of the running binary. A dynamically linked binary is bundled with its
+//! loader and shared libraries.
 
 use super::tar::Tar;
 use anyhow::{Context, bail, ensure};
@@ -9,13 +9,15 @@ use std::process::{Command, Stdio};
 const SELF: &str = "/proc/self/exe";
 const LIB: &str = "lib";
 
+/// The running binary and the files that it needs to run in an empty container.
 pub struct Program {
     binary: Vec<u8>,
-    /// Their file names, the loader's first; empty for a static binary.
+    /// File name and contents of each library, the loader first. Empty for a static binary.
     libraries: Vec<(String, Vec<u8>)>,
 }
 
 impl Program {
+    /// Reads this process's binary and libraries.
     pub fn of_this_process() -> anyhow::Result<Self> {
         let binary = std::fs::read(SELF).with_context(|| SELF)?;
         let paths = if is_static()? { Vec::new() } else { libraries()? };
@@ -26,8 +28,8 @@ impl Program {
         Ok(Self { binary, libraries })
     }
 
-    /// What starts it from the layer. The loader is called by name and told where to look, so that it doesn't matter
-    /// where the binary expects it.
+    /// Returns the command that starts the binary from the layer. It invokes the loader explicitly,
+    /// so the loader path built into the binary does not matter.
     pub fn command(&self) -> Vec<String> {
         let binary = "/peer".to_owned();
         match self.libraries.first() {
@@ -38,7 +40,7 @@ impl Program {
         }
     }
 
-    /// A file system with nothing else in it.
+    /// Returns an image layer that contains only the bundle.
     pub fn layer(&self) -> anyhow::Result<Vec<u8>> {
         let mut tar = Tar::default();
         tar.file("peer", &self.binary)?;
@@ -49,13 +51,14 @@ impl Program {
         Ok(tar.end())
     }
 
+    /// Returns a bundle with placeholder contents.
     #[cfg(test)]
     pub fn for_test() -> Self {
         Self { binary: b"binary".to_vec(), libraries: vec![("ld.so".to_owned(), b"loader".to_vec())] }
     }
 }
 
-/// Nothing but the binary itself is mapped as code.
+/// Returns whether the binary is the only file mapped as executable.
 fn is_static() -> anyhow::Result<bool> {
     let own = std::fs::read_link(SELF).with_context(|| SELF)?;
     let maps = std::fs::read_to_string("/proc/self/maps").context("/proc/self/maps")?;
@@ -64,33 +67,36 @@ fn is_static() -> anyhow::Result<bool> {
     Ok(files.all(|file| file == own))
 }
 
-/// As `ldd` asks: the loader says what it would load, and runs nothing.
+/// Lists the shared libraries like `ldd`: the loader prints them without running the program.
 fn libraries() -> anyhow::Result<Vec<(String, PathBuf)>> {
     let mut ask = Command::new(SELF);
     ask.arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null());
-    let answer = ask.output().context("asking the loader for this binary's libraries")?;
+    let answer = ask.output().context("cannot list this binary's shared libraries")?;
     parse(&String::from_utf8_lossy(&answer.stdout))
 }
 
-/// Lines as `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x…)`, `/lib64/ld-linux-x86-64.so.2 (0x…)` for the loader, and
-/// `linux-vdso.so.1 (0x…)` for the kernel's own, which is no file.
+/// Parses the loader's output, which has three kinds of lines:
+///
+/// - `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x…)`: a library.
+/// - `/lib64/ld-linux-x86-64.so.2 (0x…)`: the loader.
+/// - `linux-vdso.so.1 (0x…)`: provided by the kernel, not a file.
 fn parse(said: &str) -> anyhow::Result<Vec<(String, PathBuf)>> {
     let (mut loader, mut others) = (None, Vec::new());
     for line in said.lines() {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words.as_slice() {
             [name, "=>", path, ..] => {
-                ensure!(path.starts_with('/'), "this binary's library {name} can't be found");
+                ensure!(path.starts_with('/'), "cannot find the shared library {name}");
                 others.push(((*name).to_owned(), PathBuf::from(path)));
             }
             [path, ..] if path.starts_with('/') => {
-                let name = Path::new(path).file_name().context("a loader without a name")?;
+                let name = Path::new(path).file_name().context("the loader's path has no file name")?;
                 loader = Some((name.to_string_lossy().into_owned(), PathBuf::from(path)));
             }
             _ => {}
         }
     }
-    let Some(loader) = loader else { bail!("this binary's libraries can't be found out") };
+    let Some(loader) = loader else { bail!("cannot determine this binary's shared libraries") };
     Ok(std::iter::once(loader).chain(others).collect())
 }
 

@@ -1,18 +1,22 @@
-//! As much of the ustar format as an image needs: directories and files that anybody may read and run, the same bytes
-//! for the same contents.
+//! Minimal ustar writer for container images.
+//!
+//! It supports files and directories, all with mode 0755. The output is reproducible.
 
 const BLOCK: usize = 512;
-/// What a header has room for.
+/// Size of the header's name field, in bytes.
 const MAX_NAME: usize = 100;
 
+/// A tar archive under construction.
 #[derive(Default)]
 pub struct Tar(Vec<u8>);
 
 impl Tar {
+    /// Appends a directory. Fails if the name is too long.
     pub fn dir(&mut self, name: &str) -> anyhow::Result<()> {
         self.header(&format!("{name}/"), 0, b'5')
     }
 
+    /// Appends a file. Fails if the name is too long.
     pub fn file(&mut self, name: &str, content: &[u8]) -> anyhow::Result<()> {
         self.header(name, content.len(), b'0')?;
         self.0.extend_from_slice(content);
@@ -20,13 +24,14 @@ impl Tar {
         Ok(())
     }
 
+    /// Appends the end marker and returns the archive.
     pub fn end(mut self) -> Vec<u8> {
         self.0.resize(self.0.len() + 2 * BLOCK, 0);
         self.0
     }
 
     fn header(&mut self, name: &str, size: usize, kind: u8) -> anyhow::Result<()> {
-        anyhow::ensure!(name.len() < MAX_NAME, "{name}: too long a name for an archive");
+        anyhow::ensure!(name.len() < MAX_NAME, "{name}: the name is too long for a tar archive");
         let mut block = [0; BLOCK];
         let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
         put(0, name.as_bytes());
@@ -35,7 +40,7 @@ impl Tar {
         put(116, b"0000000\0");
         put(124, format!("{size:011o}\0").as_bytes());
         put(136, b"00000000000\0");
-        // The checksum counts its own field as spaces.
+        // The checksum is computed with its own field filled with spaces.
         put(148, b"        ");
         put(156, &[kind]);
         put(257, b"ustar\x0000");
@@ -63,7 +68,7 @@ mod tests {
         let Ok(mut reader) =
             Command::new("tar").args(["-xOf", "-", "lib/a"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
         else {
-            eprintln!("SKIPPED: there is no tar here that could read it");
+            eprintln!("SKIPPED: tar is not installed");
             return;
         };
         reader.stdin.take().unwrap().write_all(&bytes).unwrap();

@@ -1,10 +1,13 @@
-//! Engines: what runs containers on this machine, behind one small trait.
+//! Container engine drivers, behind the [`Engine`] trait.
 //!
-//! [`docker`] drives a Docker Engine over its unix socket, [`demo`] pretends to be one inside this process.
-//! [`runner`] turns the core's operations into calls and the answers into [`EngineEvent`](peer_model::container::EngineEvent)s,
-//! [`watch`] keeps the core's picture true: the list is the truth, events only say when to ask again.
-//! Nothing here knows services, slots or policies, and nothing here ever touches a container that
-//! lacks one of the owner's labels.
+//! - [`docker`] drives a Docker Engine over its Unix socket.
+//! - [`demo`] simulates an engine in this process.
+//! - [`runner`] executes the core's operations and reports the results as events.
+//! - `watch` keeps the core's view of the containers current. Lists are authoritative, and events
+//!   only trigger a new list.
+//!
+//! This code is independent of services, slots and policies. It never modifies a container that
+//! lacks any of the owner's labels.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 pub mod demo;
@@ -32,50 +35,55 @@ use std::future::Future;
 use std::path::Path;
 use tokio::sync::mpsc;
 
-/// Hints that something about the owner's containers may have changed. Ends, or yields an error,
-/// when the engine's own stream breaks.
+/// Notifications that the owner's containers may have changed. The stream ends or yields an error
+/// when the engine's event stream breaks.
 pub type Changes = BoxStream<'static, Result<(), OpError>>;
 
-/// Calls may take as long as they like: whoever calls sets the bound. All are safe to abandon.
+/// A container engine. The caller is responsible for timeouts. All calls are cancel-safe.
 pub trait Engine: Send + Sync + 'static {
-    /// Does it answer at all? Must be cheap.
+    /// Checks that the engine responds. Must be cheap.
     fn ping(&self) -> impl Future<Output = Result<(), OpError>> + Send;
 
+    /// Returns the engine's version, platform, resources and labels.
     fn info(&self) -> impl Future<Output = Result<EngineInfo, OpError>> + Send;
 
-    /// Every operation but `List`, which is [`Engine::list`].
+    /// Executes an operation. For `List`, use [`Engine::list`] instead.
     fn execute(&self, owner: Owner, op: EngineOp) -> impl Future<Output = Result<(), OpError>> + Send;
 
-    /// What has come of every operation that ended before this call shows in the answer.
+    /// Lists the owner's containers. The result reflects every operation that completed before this
+    /// call.
     fn list(&self, owner: Owner) -> impl Future<Output = Result<Vec<ObservedContainer>, OpError>> + Send;
 
-    /// Covers what happens from this call on, even if the stream is first polled later.
+    /// Subscribes to changes from this call onwards, even if the stream is first polled later.
     fn changes(&self, owner: Owner) -> Changes;
 }
 
-/// The engine that `--engine` names.
+/// The engine selected by `--engine`.
 #[derive(Clone)]
 pub enum AnyEngine {
+    /// A Docker Engine.
     Docker(DockerEngine),
+    /// The built-in engine.
     Demo(DemoEngine),
 }
 
 impl AnyEngine {
-    /// `demo`, `unix:///path/to/docker.sock` or just the path. A socket that is missing now is no error: it may come.
+    /// Parses `demo`, `unix:///path/to/docker.sock` or an absolute path. The socket does not have
+    /// to exist yet.
     pub fn parse(text: &str, hostname: &str) -> Result<Self, String> {
         if text == "demo" {
             return Ok(Self::Demo(DemoEngine::new().on_host(hostname)));
         }
         let path = text.strip_prefix("unix://").unwrap_or(text);
         if !Path::new(path).is_absolute() {
-            return Err(format!("invalid engine {text:?}: want unix:///path/to/docker.sock or demo"));
+            return Err(format!("invalid engine {text:?}: expected unix:///path/to/docker.sock or demo"));
         }
         Ok(Self::Docker(DockerEngine::new(path)))
     }
 }
 
 impl AnyEngine {
-    /// None where containers have no networks.
+    /// Returns the handle for managing networks, or `None` if the engine has no networks.
     pub fn bridges(&self, owner: Owner) -> Option<Bridges> {
         match self {
             Self::Docker(engine) => Some(Bridges::new(engine.clone(), owner)),
@@ -83,7 +91,8 @@ impl AnyEngine {
         }
     }
 
-    /// Sends what the container has said and, if asked to follow, will say; returns when that is all.
+    /// Sends the container's log lines that match `query` to `out`. In follow mode, continues until
+    /// the log ends.
     pub async fn container_logs(
         &self,
         owner: Owner,
@@ -135,7 +144,7 @@ impl Engine for AnyEngine {
     }
 }
 
-/// The task and attempt of a container with these labels, if it is the owner's.
+/// Returns the task id and attempt from a container's labels, if the container belongs to `owner`.
 fn ours<'a>(owner: Owner, label: impl Fn(&str) -> Option<&'a str>) -> Option<(TaskId, u32)> {
     let is = |key: &str, want: &str| label(key) == Some(want);
     if !is(LABEL_CLUSTER, &owner.cluster.to_string()) || !is(LABEL_NODE, &owner.node.to_string()) {
@@ -144,7 +153,7 @@ fn ours<'a>(owner: Owner, label: impl Fn(&str) -> Option<&'a str>) -> Option<(Ta
     Some((label(LABEL_TASK)?.parse().ok()?, label(LABEL_ATTEMPT)?.parse().ok()?))
 }
 
-/// The engine's words, short enough to keep.
+/// Builds a refusal whose message is short enough to store in a task status.
 fn refused(words: impl AsRef<str>) -> OpError {
     OpError::Refused(clip(words.as_ref()))
 }
@@ -154,7 +163,7 @@ fn clip(words: &str) -> String {
 }
 
 fn not_ours(name: &str) -> OpError {
-    refused(format!("container {name:?} does not belong to this node: it lacks its labels"))
+    refused(format!("container {name:?} does not belong to this node: its ownership labels are missing or different"))
 }
 
 #[cfg(test)]

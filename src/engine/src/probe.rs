@@ -1,4 +1,4 @@
-//! Waits until a container accepts a TCP connection: the readiness of what has no health check.
+//! TCP readiness probe for containers that have no health check.
 
 use super::refused;
 use peer_model::container::OpError;
@@ -11,18 +11,21 @@ use tokio::time::{Instant, sleep, timeout};
 const FIRST_PAUSE: Duration = Duration::from_millis(25);
 const LONGEST_PAUSE: Duration = Duration::from_millis(100);
 const CONNECT_LIMIT: Duration = Duration::from_millis(500);
-/// Connections tried before the engine is asked again whether the container still runs.
+/// Connection attempts between two checks of the container's state.
 const TRIES_PER_LOOK: u32 = 4;
 
-/// What the engine says of the container that is probed.
+/// The state of the container being probed.
 pub(super) enum Seen {
-    /// It has not started yet.
+    /// The container has not started yet.
     NotYet,
+    /// The container is running at this address.
     At(IpAddr),
-    /// It can't answer any more, and why.
+    /// The container can never become ready, for this reason.
     Never(String),
 }
 
+/// Waits up to `max_wait` for the container to accept a connection on `port`. `inspect` returns the
+/// container's current state.
 pub(super) async fn probe<F, L>(port: u16, within: Duration, mut look: F) -> Result<(), OpError>
 where
     F: FnMut() -> L + Send,
@@ -30,7 +33,7 @@ where
 {
     let deadline = Instant::now() + within;
     let mut pause = FIRST_PAUSE;
-    let mut last = "it has not started".to_owned();
+    let mut last = "the container has not started".to_owned();
     loop {
         match look().await? {
             Seen::Never(why) => return Err(refused(why)),
@@ -59,6 +62,6 @@ async fn knock(ip: IpAddr, port: u16) -> Result<(), String> {
     match timeout(CONNECT_LIMIT, TcpStream::connect((ip, port))).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("no answer".to_owned()),
+        Err(_) => Err("connection timed out".to_owned()),
     }
 }

@@ -1,8 +1,8 @@
-//! Runs engine operations for the core: each within a time limit, those of different tasks side by side,
-//! none of them ever in the way of the agent's loop.
+//! Executor of the core's engine operations. They run concurrently, each with a timeout, and never
+//! block the agent's loop.
 //!
-//! It keeps one promise that the core builds on: an `Observed` that is delivered after an operation's `Done`
-//! shows what came of that operation (see [`Shared::settle`] and `watch`).
+//! The core relies on one ordering guarantee: an `Observed` event that follows an operation's
+//! `Done` event reflects that operation. See `Shared::complete` and the `watch` module.
 
 use super::Engine;
 use super::watch::Watcher;
@@ -16,36 +16,39 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, Span};
 
-/// Starting and removing, and by itself creating, which may take minutes where volumes are filled: what costs the engine most.
+/// Starts and removals are the most expensive operations. Creates have a separate limit, because
+/// populating volumes can take minutes.
 const WORK_LANE: usize = 16;
 const CREATE_LANE: usize = 16;
-/// Most only wait for another's pull of the same image; how many are fetched at once is the engine's own affair.
+/// Most pulls only wait for another pull of the same image. The driver limits the actual downloads.
 const PULL_LANE: usize = 256;
-/// Stopping is mostly waiting for somebody else's grace; it must not hold up a start.
+/// Stops mostly wait for the grace period. A separate limit keeps them from delaying starts.
 const STOP_LANE: usize = 64;
 const PROBE_LANE: usize = 256;
 
-/// How long an operation may take beyond what it is itself told to wait.
+/// Time allowed beyond an operation's own grace period or timeout.
 const MARGIN: Duration = Duration::from_secs(15);
 const REMOVE_LIMIT: Duration = Duration::from_secs(60);
 
-/// Where the core's operations go. Dropping it stops nothing; the cancellation token does.
+/// Submits operations to the runner. Use the cancellation token, not drop, to abort them.
 #[derive(Clone)]
 pub struct EngineHandle {
     queue: mpsc::UnboundedSender<(OpId, EngineOp, Span)>,
 }
 
 impl EngineHandle {
-    /// Never blocks. The answer comes as [`EngineEvent::Done`]; after the token was cancelled none comes.
-    /// The queue has no bound of its own: the core has at most one operation in flight per task. What the operation logs
-    /// stands in the span of whoever submits it.
+    /// Queues an operation without blocking. The result arrives as [`EngineEvent::Done`], unless
+    /// the token is cancelled.
+    ///
+    /// The queue is unbounded, but the core has at most one operation in flight per task. The
+    /// operation logs in the caller's tracing span.
     pub fn submit(&self, op: OpId, what: EngineOp) {
-        // It fails only when the runner has stopped, and then nobody waits for an answer.
+        // Fails only if the runner has stopped, and then no result is expected.
         let _ = self.queue.send((op, what, Span::current()));
     }
 }
 
-/// Starts the runner and the watcher; both end when `stop` is cancelled.
+/// Starts the runner and the watcher. Both end when `stop` is cancelled.
 pub fn spawn<E: Engine>(
     engine: E,
     owner: Owner,
@@ -70,27 +73,32 @@ pub fn spawn<E: Engine>(
     EngineHandle { queue }
 }
 
-/// What the operations and the watcher of one engine share.
+/// State shared by the operations and the watcher of one engine.
 pub(super) struct Shared<E> {
+    /// The engine driver.
     pub engine: E,
+    /// The cluster and node whose containers are managed.
     pub owner: Owner,
+    /// The channel to the agent's loop.
     pub events: mpsc::Sender<EngineEvent>,
-    /// Operations on containers that are over. Held while a `Done` or an `Observed` is sent, which orders the two.
+    /// The number of completed operations that may have changed a container. The lock is held while
+    /// sending `Done` or `Observed`, which orders the two.
     pub settled: Mutex<u64>,
-    /// An operation found the engine unreachable: time to look.
+    /// Notified when an operation times out or cannot reach the engine. The watcher then pings it.
     pub trouble: Notify,
-    /// A start is over, and somebody waits to hear that the container runs.
+    /// Notified when a start completes, so that the watcher promptly reports the running container.
     pub started: Notify,
     down: StdMutex<Option<String>>,
     lanes: Lanes,
 }
 
 impl<E: Engine> Shared<E> {
-    /// Why the engine is out of reach, as far as the watcher knows.
+    /// Returns why the engine is unreachable, or `None` if the watcher considers it up.
     pub fn down(&self) -> Option<String> {
         self.down.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Marks the engine as unreachable, or as up if `reason` is `None`.
     pub fn set_down(&self, why: Option<String>) {
         *self.down.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
@@ -120,11 +128,12 @@ impl<E: Engine> Shared<E> {
         }
     }
 
-    /// From here on no list that began earlier is delivered, if the operation may have changed a container.
+    /// Reports an operation's result. If `changed` is set, lists that started earlier are no longer
+    /// delivered.
     async fn settle(&self, op: OpId, changed: bool, result: Result<(), OpError>) {
         let mut settled = self.settled.lock().await;
         *settled += u64::from(changed);
-        // Fails only when the agent has gone.
+        // Fails only if the agent has exited.
         let _ = self.events.send(EngineEvent::Done { op, result }).await;
     }
 }
@@ -134,7 +143,8 @@ async fn dispatch<E: Engine>(
     mut orders: mpsc::UnboundedReceiver<(OpId, EngineOp, Span)>,
     lists: mpsc::UnboundedSender<OpId>,
 ) {
-    // Dropped with this future, which aborts what still runs; the next life lists and settles it.
+    // Dropping this future aborts the running operations. The next agent run lists the containers
+    // and reconciles them.
     let mut running = JoinSet::new();
     loop {
         tokio::select! {
@@ -150,7 +160,7 @@ async fn dispatch<E: Engine>(
 }
 
 async fn run<E: Engine>(shared: Arc<Shared<E>>, op: OpId, what: EngineOp) {
-    // Never closed, so this never fails.
+    // Cannot fail, because the semaphore is never closed.
     let _place = shared.lanes.of(&what).acquire().await;
     let changes = !matches!(what, EngineOp::Pull { .. } | EngineOp::Probe { .. });
     let starts = matches!(what, EngineOp::Start { .. });

@@ -1,4 +1,4 @@
-//! Stories of the runner and the watcher with an engine made of switches, on virtual time.
+//! Tests of the runner and the watcher, with a fake engine and virtual time.
 
 use super::{Changes, Engine, EngineHandle, spawn};
 use futures_util::{StreamExt, stream};
@@ -20,7 +20,8 @@ enum Mode {
     Hung,
 }
 
-/// `Start` makes a container of that name appear; `Stop` takes its grace; everything else is instant.
+/// `Start` adds a container, `Stop` takes the full grace period, and `Probe` times out. Other
+/// operations succeed immediately.
 #[derive(Clone)]
 struct Switches {
     mode: Arc<watch::Sender<Mode>>,
@@ -134,7 +135,10 @@ impl Stage {
     }
 
     async fn next(&mut self) -> EngineEvent {
-        timeout(Duration::from_secs(120), self.events.recv()).await.expect("no event came").expect("the runner ended")
+        timeout(Duration::from_secs(120), self.events.recv())
+            .await
+            .expect("timed out waiting for an event")
+            .expect("the runner ended")
     }
 
     async fn up(&mut self) {
@@ -142,7 +146,7 @@ impl Stage {
         assert!(matches!(self.next().await, EngineEvent::Observed(_)));
     }
 
-    /// Skips what else comes.
+    /// Waits for the result of `op`, and skips other events.
     async fn done(&mut self, op: u64) -> Result<(), OpError> {
         loop {
             if let EngineEvent::Done { op: OpId(done), result } = self.next().await
@@ -185,15 +189,21 @@ async fn an_engine_that_vanishes_is_unreachable_once_until_it_is_back() {
     let began = Instant::now();
     stage.engine.mode.send_replace(Mode::Down);
     assert_eq!(stage.unreachable().await, "switched off");
-    assert!(began.elapsed() < Duration::from_secs(1), "its broken event stream tells at once: {:?}", began.elapsed());
+    assert!(
+        began.elapsed() < Duration::from_secs(1),
+        "a broken event stream must be detected immediately: {:?}",
+        began.elapsed()
+    );
     stage.handle.submit(OpId(1), start("a"));
     stage.handle.submit(OpId(2), EngineOp::List);
     for _ in 0..2 {
-        let EngineEvent::Done { result, .. } = stage.next().await else { panic!("only answers while it is down") };
+        let EngineEvent::Done { result, .. } = stage.next().await else {
+            panic!("expected only Done events while the engine is down")
+        };
         assert_eq!(result, Err(OpError::Unreachable("switched off".to_owned())));
     }
     sleep(Duration::from_secs(30)).await;
-    assert!(stage.events.try_recv().is_err(), "nothing new to say");
+    assert!(stage.events.try_recv().is_err(), "the outage must be reported only once");
     stage.engine.mode.send_replace(Mode::Up);
     let began = Instant::now();
     stage.up().await;
@@ -206,7 +216,7 @@ async fn an_engine_that_hangs_is_found_out() {
     stage.up().await;
     let began = Instant::now();
     stage.engine.mode.send_replace(Mode::Hung);
-    assert_eq!(stage.unreachable().await, "no answer within 6 s");
+    assert_eq!(stage.unreachable().await, "no response within 6 s");
     assert!(began.elapsed() < Duration::from_secs(11), "{:?}", began.elapsed());
     stage.engine.mode.send_replace(Mode::Up);
     stage.up().await;
@@ -265,7 +275,8 @@ async fn without_any_hint_it_lists_now_and_then() {
     assert_eq!(began.elapsed().as_secs(), 10);
 }
 
-/// Law: an `Observed` after an operation's `Done` shows what came of it. Here each start ends while a list is under way.
+/// Invariant: an `Observed` event after an operation's `Done` reflects that operation. Here every
+/// start completes during a list.
 #[tokio::test(start_paused = true)]
 async fn a_list_that_was_overtaken_is_not_delivered() {
     let mut stage = Stage::set();
@@ -292,7 +303,7 @@ async fn a_list_that_was_overtaken_is_not_delivered() {
             }
         }
     }
-    assert!(delivered >= 4, "and lists are not starved: {delivered}");
+    assert!(delivered >= 4, "lists must not be starved: {delivered}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -323,7 +334,7 @@ async fn an_operation_that_takes_too_long_ends_as_unreachable_where_the_engine_i
     stage.up().await;
     stage.engine.mode.send_replace(Mode::Hung);
     stage.handle.submit(OpId(1), start("a"));
-    let why = "no answer within 6 s".to_owned();
+    let why = "no response within 6 s".to_owned();
     assert_eq!(stage.done(1).await, Err(OpError::Unreachable(why)));
 }
 

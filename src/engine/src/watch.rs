@@ -1,8 +1,8 @@
-//! Keeps the core's picture of one engine true.
+//! Watcher that keeps the core's view of the engine and its containers current.
 //!
-//! Level over edge: events are hints that it is time to list again, a slow periodic list makes up for any that
-//! is lost. An engine that hangs, restarts or vanishes is reported once as unreachable, then looked for until it
-//! answers again; then come `Reachable` and `Observed`, in this order and with nothing between.
+//! It is level-triggered: an event only triggers a new list, and a periodic list covers lost
+//! events. An engine that hangs, restarts or disappears is reported once as unreachable, and is
+//! then polled. When it recovers, the watcher sends `Reachable` immediately followed by `Observed`.
 
 use super::runner::Shared;
 use super::{Changes, Engine};
@@ -17,37 +17,42 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 const PING_EVERY: Duration = Duration::from_secs(2);
 const PING_LIMIT: Duration = Duration::from_secs(2);
-/// For the second try. One that refuses is gone at once; one that is only slow, on a machine that is busy, isn't: what it
-/// runs would be run elsewhere.
+/// Timeout for the second ping. It is longer, so that a slow engine on a busy machine does not get
+/// its tasks rescheduled. A refused connection still fails immediately.
 const SECOND_PING_LIMIT: Duration = Duration::from_secs(6);
 const LIST_EVERY: Duration = Duration::from_secs(10);
 const LIST_LIMIT: Duration = Duration::from_secs(5);
-/// Hints collect for this long before the engine is asked; longer where a list takes long, so that listing
-/// stays the smaller part of what the engine does.
+/// Minimum delay between a change notification and the list. It grows with the duration of a list,
+/// so that listing remains a small part of the engine's load.
 const DEBOUNCE: Duration = Duration::from_millis(25);
 const LONGEST_DEBOUNCE: Duration = Duration::from_millis(500);
-/// The end of a start is looked at at once if the last list began longer ago than this: of many starts each may not cost a list.
+/// A completed start triggers a list no sooner than this after the previous list began. This limits
+/// the lists caused by many starts.
 const QUIET: Duration = Duration::from_millis(100);
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// A list that was overtaken by an operation is taken again this often before operations have to wait for it.
+/// How many lists may be discarded as stale before the watcher blocks operation results while it
+/// lists.
 const FREE_LISTS: u32 = 2;
 
+/// Lists the containers and monitors the reachability of one engine.
 pub(super) struct Watcher<E> {
     shared: Arc<Shared<E>>,
     lists: mpsc::UnboundedReceiver<OpId>,
-    /// `List` operations to be answered by the next list.
+    /// `List` operations that the next list completes.
     waiting: Vec<OpId>,
-    /// When the last list began, and what it took.
+    /// When the last list began.
     listed: Instant,
     cost: Duration,
 }
 
 impl<E: Engine> Watcher<E> {
+    /// Creates a watcher. `list_requests` delivers the core's `List` operations.
     pub fn new(shared: Arc<Shared<E>>, lists: mpsc::UnboundedReceiver<OpId>) -> Self {
         Self { shared, lists, waiting: Vec::new(), listed: Instant::now(), cost: Duration::ZERO }
     }
 
+    /// Runs until the future is dropped.
     pub async fn run(mut self) {
         loop {
             let changes = self.come_up().await;
@@ -75,7 +80,7 @@ impl<E: Engine> Watcher<E> {
         Ok(changes)
     }
 
-    /// Says so once, and fails the lists that wait.
+    /// Reports the engine as unreachable, once per outage, and fails the pending `List` operations.
     async fn declare_down(&mut self, why: String) {
         let why = bare(why);
         if self.shared.down().is_none() {
@@ -87,7 +92,7 @@ impl<E: Engine> Watcher<E> {
         }
     }
 
-    /// Waits, and answers lists with what is known: that the engine is out of reach.
+    /// Sleeps for `backoff`. Meanwhile, fails incoming `List` operations as unreachable.
     async fn rest(&mut self, pause: Duration) {
         let until = Instant::now() + pause;
         loop {
@@ -101,7 +106,7 @@ impl<E: Engine> Watcher<E> {
         }
     }
 
-    /// While the engine is up. Returns why it no longer is.
+    /// Watches the engine until it becomes unreachable, and returns the reason.
     async fn follow(&mut self, mut changes: Changes) -> String {
         let mut ping = beat(PING_EVERY);
         let mut list_at = Instant::now() + LIST_EVERY;
@@ -119,7 +124,8 @@ impl<E: Engine> Watcher<E> {
                         reopen = FIRST_PAUSE;
                         Ok(())
                     } else {
-                        // The stream broke: the engine may have gone, or only said something we can't read.
+                        // The stream broke. The engine may be down, or may have sent an unparsable
+                        // event.
                         let alive = self.check().await;
                         changes = self.reopened(reopen);
                         reopen = (reopen * 2).min(LONGEST_PAUSE);
@@ -144,7 +150,8 @@ impl<E: Engine> Watcher<E> {
         }
     }
 
-    /// A fresh stream after a pause; its first hint makes up for what was missed meanwhile.
+    /// Resubscribes after `backoff`. The new stream starts with a notification, which covers any
+    /// missed events.
     fn reopened(&self, pause: Duration) -> Changes {
         let shared = self.shared.clone();
         let opened = async move {
@@ -155,7 +162,7 @@ impl<E: Engine> Watcher<E> {
         futures_util::stream::once(opened).flatten().boxed()
     }
 
-    /// One missed answer may be an accident; two are not.
+    /// Pings the engine. Fails only after two consecutive failures.
     async fn check(&self) -> Result<(), OpError> {
         if within(PING_LIMIT, self.shared.engine.ping()).await.is_ok() {
             return Ok(());
@@ -172,7 +179,8 @@ impl<E: Engine> Watcher<E> {
         self.publish(None).await
     }
 
-    /// Lists and delivers; with `info`, as the news that the engine is back.
+    /// Lists the containers and reports them. With `info`, first reports that the engine is
+    /// reachable.
     async fn publish(&mut self, info: Option<EngineInfo>) -> Result<(), OpError> {
         while let Ok(op) = self.lists.try_recv() {
             self.waiting.push(op);
@@ -191,7 +199,7 @@ impl<E: Engine> Watcher<E> {
                 self.list().await?
             };
             if *turn != before {
-                // An operation ended while the engine was listing: what it did may not be in the list.
+                // An operation completed during the list, so the result may be stale.
                 free -= 1;
                 continue;
             }
@@ -219,7 +227,7 @@ impl<E: Engine> Watcher<E> {
     }
 
     async fn send(&self, event: EngineEvent) {
-        // Fails only when the agent has gone; the token ends this task too.
+        // Fails only if the agent has exited. The token then cancels this task too.
         let _ = self.shared.events.send(event).await;
     }
 }
@@ -227,11 +235,11 @@ impl<E: Engine> Watcher<E> {
 async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, OpError>>) -> Result<T, OpError> {
     match timeout(limit, call).await {
         Ok(result) => result,
-        Err(_) => Err(OpError::Unreachable(format!("no answer within {} s", limit.as_secs()))),
+        Err(_) => Err(OpError::Unreachable(format!("no response within {} s", limit.as_secs()))),
     }
 }
 
-/// The reason without the prefix that [`OpError`] shows: the event already says "unreachable".
+/// Removes the prefix that [`OpError`] adds, which is redundant in an `Unreachable` event.
 fn bare(why: String) -> String {
     why.strip_prefix("engine unreachable: ").map_or(why.clone(), str::to_owned)
 }

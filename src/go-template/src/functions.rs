@@ -1,4 +1,4 @@
-//! The functions that are always there: Go's own, and those that Docker adds for `--format`.
+//! Built-in template functions: those of Go, and those that Docker adds for `--format`.
 
 use serde_json::Value;
 use std::cmp::Ordering;
@@ -8,18 +8,20 @@ const NAMES: [&str; 22] = [
     "join", "split", "lower", "upper", "title", "pad", "truncate",
 ];
 
-/// A field is filled up to this at most.
+/// Maximum padding width for `pad` and `printf`.
 const MAX_WIDTH: usize = 1_000;
 
+/// Returns true if `name` is a built-in function.
 pub fn is_known(name: &str) -> bool {
     NAMES.contains(&name)
 }
 
-/// Of separators alone.
+/// Maximum total size in bytes of the separators that `join` inserts.
 const MAX_JOINED: usize = 1024 * 1024;
 
+/// Calls the built-in function `name`. Fails if the number or types of the arguments are wrong.
 pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
-    // To what works on text, a label that isn't there is an empty one.
+    // String functions treat a missing value, such as an absent label, as an empty string.
     let is_for_text = ["split", "lower", "upper", "title", "pad", "truncate"].contains(&name);
     if is_for_text && args.first().is_some_and(Value::is_null) {
         let args = [&[Value::String(String::new())], &args[1..]].concat();
@@ -50,7 +52,7 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
         ("printf", [Value::String(format), args @ ..]) => printf(format, args).map(Value::String),
         ("json", [one]) => Ok(one.to_string().into()),
         ("join", [Value::Array(list), Value::String(by)]) if list.len().saturating_mul(by.len()) > MAX_JOINED => {
-            Err(format!("it yields more than the {MAX_JOINED} bytes allowed"))
+            Err(format!("the output exceeds the limit of {MAX_JOINED} bytes"))
         }
         ("join", [Value::Array(list), Value::String(by)]) => {
             Ok(list.iter().map(go_text).collect::<Vec<_>>().join(by).into())
@@ -67,7 +69,7 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
         }
         ("pad", [Value::String(_), _, _]) => Ok(String::new().into()),
         ("truncate", [Value::String(text), most]) => {
-            let most = most.as_u64().and_then(|n| usize::try_from(n).ok()).ok_or("want a number, 0 or more")?;
+            let most = most.as_u64().and_then(|n| usize::try_from(n).ok()).ok_or("expected a number, 0 or more")?;
             Ok(text.chars().take(most).collect::<String>().into())
         }
         _ => Err(format!("can't be called with {}", kinds(args))),
@@ -81,17 +83,19 @@ fn kinds(args: &[Value]) -> String {
     }
 }
 
+/// Returns the value's type name for error messages.
 pub fn kind(value: &Value) -> &'static str {
     match value {
-        Value::Null => "nothing",
+        Value::Null => "nil",
         Value::Bool(_) => "a boolean",
         Value::Number(_) => "a number",
-        Value::String(_) => "a text",
+        Value::String(_) => "a string",
         Value::Array(_) => "a list",
         Value::Object(_) => "a map",
     }
 }
 
+/// Returns true if Go treats the value as true, which means that it is not zero, empty or nil.
 pub fn is_true(value: &Value) -> bool {
     match value {
         Value::Null => false,
@@ -103,7 +107,7 @@ pub fn is_true(value: &Value) -> bool {
     }
 }
 
-/// As Go prints a value.
+/// Formats a value the way Go prints it.
 pub fn go_text(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
@@ -119,7 +123,7 @@ pub fn go_text(value: &Value) -> String {
 
 fn same(a: &Value, b: &Value) -> Result<bool, String> {
     match (a, b) {
-        // What isn't there is like nothing else.
+        // A missing value is only equal to another missing value.
         (Value::Null, _) | (_, Value::Null) => Ok(a == b),
         (Value::Bool(a), Value::Bool(b)) => Ok(a == b),
         _ => order(a, b).map(|order| order == Ordering::Equal),
@@ -147,7 +151,8 @@ fn length(value: &Value) -> Result<usize, String> {
     }
 }
 
-/// As in Go, what a map hasn't is its type's zero value; here that is an empty text.
+/// Implements `index`. As in Go, a missing map key returns a zero value, which is an empty string
+/// here.
 fn entry(from: &Value, key: &Value) -> Result<Value, String> {
     match (from, key) {
         (Value::Object(map), Value::String(key)) => Ok(map.get(key).cloned().unwrap_or_else(|| String::new().into())),
@@ -176,10 +181,10 @@ fn title(text: &str) -> String {
 
 fn width(value: &Value) -> Result<usize, String> {
     let width = value.as_u64().and_then(|n| usize::try_from(n).ok()).filter(|n| *n <= MAX_WIDTH);
-    width.ok_or_else(|| format!("want a number up to {MAX_WIDTH}"))
+    width.ok_or_else(|| format!("expected a number up to {MAX_WIDTH}"))
 }
 
-/// `%s %v %d %q %t %%`, with a width and `-` or `0` before it.
+/// Implements `printf` for `%s %v %d %q %t %%`, with an optional width and a `-` or `0` flag.
 fn printf(format: &str, args: &[Value]) -> Result<String, String> {
     let (mut out, mut args, mut chars) = (String::new(), args.iter(), format.chars().peekable());
     while let Some(c) = chars.next() {
@@ -197,7 +202,7 @@ fn printf(format: &str, args: &[Value]) -> Result<String, String> {
             }
             chars.next();
         }
-        let verb = chars.next().ok_or("a % at the end")?;
+        let verb = chars.next().ok_or("the format ends with a lone %")?;
         if verb == '%' {
             out.push('%');
             continue;
@@ -208,7 +213,7 @@ fn printf(format: &str, args: &[Value]) -> Result<String, String> {
             ('d', Value::Number(n)) if n.as_f64().is_some_and(|n| n.fract() == 0.0) => n.to_string(),
             ('t', Value::Bool(b)) => b.to_string(),
             ('q', Value::String(text)) => format!("{text:?}"),
-            _ => return Err(format!("%{verb} doesn't fit {}", kind(arg))),
+            _ => return Err(format!("%{verb} can't format {}", kind(arg))),
         };
         let want: usize = if digits.is_empty() { 0 } else { digits.parse().unwrap_or(usize::MAX) };
         if want > MAX_WIDTH {
@@ -223,6 +228,6 @@ fn printf(format: &str, args: &[Value]) -> Result<String, String> {
     }
     match args.next() {
         None => Ok(out),
-        Some(_) => Err("more arguments than the format has places for".to_owned()),
+        Some(_) => Err("too many arguments for the format".to_owned()),
     }
 }

@@ -1,8 +1,11 @@
-//! The part of Go's text/template that Docker's users write: in `--format`, in environment variables, hostnames and mounts,
-//! and in secrets and configs. Fields, variables, pipelines, `if`, `with`, `range` and the functions in [`functions`].
-//! What isn't understood is an error that names it, when the text is parsed wherever that can be told then.
+//! The subset of Go's `text/template` that Docker users need.
 //!
-//! Everything is bounded: how deep blocks stand in one another, how many steps a rendering takes, how much it yields.
+//! Docker uses templates in `--format`, environment variables, hostnames, mounts, secrets and
+//! configs. This implementation supports fields, variables, pipelines, `if`, `with`, `range`, and
+//! the built-in functions of Go and Docker. Unsupported syntax is an error that names the
+//! construct. Errors are reported at parse time where possible.
+//!
+//! The nesting depth, the number of evaluation steps and the output size are all limited.
 
 mod functions;
 mod parse;
@@ -14,9 +17,10 @@ pub use render::Data;
 
 use serde_json::Value;
 
-/// Blocks and brackets within one another; more is somebody's mistake.
+/// Maximum nesting depth of blocks and parentheses.
 const MAX_DEPTH: usize = 32;
 
+/// A parsed template.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Template {
     body: Vec<Node>,
@@ -33,7 +37,7 @@ enum Node {
     Range { key: Option<String>, value: Option<String>, of: Pipe, body: Vec<Node>, otherwise: Vec<Node> },
 }
 
-/// Each call's result is the last argument of the next.
+/// A pipeline. The result of each call becomes the last argument of the next call.
 #[derive(Debug, Clone, PartialEq)]
 struct Pipe(Vec<Call>);
 
@@ -45,23 +49,26 @@ struct Call {
 
 #[derive(Debug, Clone, PartialEq)]
 enum Term {
-    /// `.A.B`; `.` alone has no names.
+    /// A field path such as `.A.B`. The path of a lone `.` is empty.
     Field(Vec<String>),
-    /// `$x.A.B`; `$` alone is the variable "" and means what the template is rendered with.
+    /// A variable and a field path, such as `$x.A.B`. A lone `$` has an empty name and refers to
+    /// the root value.
     Variable(String, Vec<String>),
     Literal(Value),
     Function(String),
-    /// `(...).A`
+    /// A pipeline in parentheses and a field path, such as `(...).A`.
     Inner(Pipe, Vec<String>),
 }
 
 impl Template {
-    /// `more`: names of functions that [`Data::call`] knows beside those that are always there.
+    /// Parses a template. `extra_functions` lists the functions that [`RenderContext::call`]
+    /// provides in addition to the built-in ones. Fails on invalid or unsupported syntax.
     pub fn parse(text: &str, more: &[&str]) -> Result<Self, String> {
         parse::template(text, more)
     }
 
-    /// The titles of a table whose rows it renders: each field that is printed, by its last name.
+    /// Returns the last name of each printed field path. These are the column titles if the
+    /// template renders a table row.
     pub fn printed_fields(&self) -> Vec<&str> {
         let printed = self.body.iter().filter_map(|node| match node {
             Node::Print(pipe) => pipe.first_field(),
@@ -70,7 +77,7 @@ impl Template {
         printed.collect()
     }
 
-    /// With every printed field replaced by what `title` makes of its name: the head of such a table.
+    /// Renders a table header by replacing each printed field with `title(name)`.
     pub fn titles(&self, title: impl Fn(&str) -> String) -> String {
         let part = |node: &Node| match node {
             Node::Text(text) => text.clone(),
@@ -80,17 +87,18 @@ impl Template {
         self.body.iter().map(part).collect()
     }
 
+    /// Renders the template. Fails on a type error, an undefined variable or an exceeded limit.
     pub fn render(&self, data: &Data<'_>) -> Result<String, String> {
         render::render(self, data, render::Branches::Taken)
     }
 
-    /// Tries every branch with data that stand for all: an error is one that some data would meet, too, where all of them
-    /// have the types of these.
+    /// Evaluates every branch with sample data, regardless of the conditions. An error means that
+    /// some real data with the same types would also fail.
     pub fn try_all(&self, data: &Data<'_>) -> Result<(), String> {
         render::render(self, data, render::Branches::All).map(|_| ())
     }
 
-    /// The first chain of fields of what the template is rendered with that `known` doesn't know.
+    /// Returns the first field path on the root value for which `is_known` returns false.
     pub fn unknown_field(&self, known: &dyn Fn(&[String]) -> bool) -> Option<String> {
         unknown_in(&self.body, true, known)
     }
@@ -107,7 +115,8 @@ impl Pipe {
         })
     }
 
-    /// `at_top`: the dot is what the template is rendered with.
+    /// Returns the first unknown field path in the pipeline. `dot_is_root` is true if `.` refers to
+    /// the root value.
     fn unknown(&self, at_top: bool, known: &dyn Fn(&[String]) -> bool) -> Option<String> {
         let terms = self.0.iter().flat_map(|call| std::iter::once(&call.head).chain(&call.args));
         terms.into_iter().find_map(|term| match term {

@@ -1,15 +1,16 @@
-//! Pieces and words into the tree.
+//! Template parser. It builds the syntax tree from the lexer's segments and tokens.
 
 use super::scan::{self, Piece, Word};
 use super::{Call, MAX_DEPTH, Node, Pipe, Template, Term, functions};
 
+/// Parses `text`. `extra_functions` lists the allowed functions in addition to the built-in ones.
 pub fn template(text: &str, more: &[&str]) -> Result<Template, String> {
     let pieces = scan::pieces(text)?;
     let mut parser = Parser { pieces: pieces.into_iter(), more, depth: 0 };
     let (body, end) = parser.block()?;
     match end {
         Stop::Text => Ok(Template { body }),
-        Stop::End => Err("{{end}} without what it ends".to_owned()),
+        Stop::End => Err("{{end}} without an open block".to_owned()),
         Stop::Else(_) => Err("{{else}} without an if".to_owned()),
     }
 }
@@ -20,11 +21,13 @@ struct Parser<'t, I> {
     depth: usize,
 }
 
-/// What a block was ended by.
+/// The construct that ended a block.
 enum Stop {
+    /// The end of the template text.
     Text,
+    /// An `{{end}}` action.
     End,
-    /// With what follows: `if PIPE`, or nothing.
+    /// An `{{else}}` action, with the tokens after it: `if PIPELINE` or none.
     Else(Vec<Word>),
 }
 
@@ -32,7 +35,7 @@ impl<'t, I: Iterator<Item = Piece<'t>>> Parser<'t, I> {
     fn block(&mut self) -> Result<(Vec<Node>, Stop), String> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(format!("more than {MAX_DEPTH} blocks within one another"));
+            return Err(format!("more than {MAX_DEPTH} blocks are nested"));
         }
         let mut body = Vec::new();
         let end = loop {
@@ -108,7 +111,7 @@ impl<'t, I: Iterator<Item = Piece<'t>>> Parser<'t, I> {
                     [Word::Name(name), rest @ ..] if name == "if" => {
                         condition = self.pipe(rest).map_err(|why| unknown(action, &why))?;
                     }
-                    _ => return Err(unknown(action, "want {{else}} or {{else if ...}}")),
+                    _ => return Err(unknown(action, "expected {{else}} or {{else if ...}}")),
                 },
             }
         }
@@ -138,10 +141,11 @@ impl<'t, I: Iterator<Item = Piece<'t>>> Parser<'t, I> {
         Ok(pipe)
     }
 
-    /// Up to the end, or to the bracket that closes it, whose fields come with it.
+    /// Parses a pipeline up to the end of the tokens or its closing parenthesis. Also returns the
+    /// field path that follows the parenthesis.
     fn pipe_until(&self, words: &mut std::slice::Iter<'_, Word>, depth: usize) -> Result<(Pipe, Vec<String>), String> {
         if depth > MAX_DEPTH {
-            return Err(format!("more than {MAX_DEPTH} brackets within one another"));
+            return Err(format!("more than {MAX_DEPTH} parentheses are nested"));
         }
         let (mut calls, mut terms, mut after) = (Vec::new(), Vec::new(), Vec::new());
         let mut closed = depth == 0;
@@ -174,19 +178,19 @@ impl<'t, I: Iterator<Item = Piece<'t>>> Parser<'t, I> {
         calls.push(self.call(terms)?);
         let literal_later = calls.iter().skip(1).any(|call| !matches!(call.head, Term::Function(_)));
         if literal_later {
-            return Err("want a function behind |".to_owned());
+            return Err("expected a function after |".to_owned());
         }
         Ok((Pipe(calls), after))
     }
 
     fn call(&self, mut terms: Vec<Term>) -> Result<Call, String> {
         if terms.is_empty() {
-            return Err("empty: want a field, as .Name".to_owned());
+            return Err("empty action: expected a field, for example .Name".to_owned());
         }
         let head = terms.remove(0);
         let takes_args = match &head {
             Term::Function(_) => true,
-            // Docker's one method with an argument.
+            // `.Label` is the only method in Docker's templates that takes an argument.
             Term::Field(names) | Term::Variable(_, names) => names.last().is_some_and(|name| name == "Label"),
             Term::Literal(_) | Term::Inner(..) => false,
         };
@@ -197,7 +201,7 @@ impl<'t, I: Iterator<Item = Piece<'t>>> Parser<'t, I> {
     }
 }
 
-/// Until `each` says false. It may take further words itself.
+/// Calls `visit` for each token until it returns false. `visit` may consume more tokens itself.
 fn for_each_word<'w>(
     words: &mut std::slice::Iter<'w, Word>,
     mut each: impl FnMut(&mut std::slice::Iter<'w, Word>, &Word) -> Result<bool, String>,
@@ -212,7 +216,7 @@ fn for_each_word<'w>(
 
 fn unknown(action: &str, why: &str) -> String {
     let shown: String = action.chars().take(80).collect();
-    format!("template \"{{{{{shown}}}}}\" is not understood: {why}")
+    format!("invalid template \"{{{{{shown}}}}}\": {why}")
 }
 
 fn without_end(action: &str) -> String {

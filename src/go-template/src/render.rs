@@ -1,48 +1,55 @@
-//! The tree and the data into text.
+//! Template evaluator. It renders a syntax tree with the given data.
 
 use super::functions::{self, go_text, is_true};
 use super::{Call, Node, Pipe, Template, Term};
 use serde_json::Value;
 
-/// A range in a range in a range over long lists is somebody's mistake. What is taken of the data counts by its entries.
+/// Maximum number of evaluation steps, which stops deeply nested loops over long lists. Reading a
+/// list or map costs one step for each entry.
 const MAX_STEPS: usize = 1_000_000;
-/// What a rendering yields at most: more than any secret or config holds.
+/// Maximum output size in bytes. It is larger than any secret or config.
 const MAX_BYTES: usize = 4 * 1024 * 1024;
 
-/// Functions by their names; `None` for any that isn't among them.
+/// Calls a custom function by name. Returns `None` if there is no such function.
 pub type Functions<'d> = &'d dyn Fn(&str, &[Value]) -> Option<Result<Value, String>>;
 
-/// What a template is rendered with.
+/// The data and options for rendering a template.
 pub struct Data<'d> {
+    /// The root value, which `$` and the initial `.` refer to.
     pub top: &'d Value,
-    /// What is printed for a value that isn't there.
+    /// The text that is printed for a missing value.
     pub nothing: &'d str,
-    /// A field that `top` hasn't is an error, if it stands alone (`.Nmae`) and isn't asked for by an `if` or `with`.
+    /// If true, a single-name field that `root` lacks (such as the typo `.Nmae`) is an error,
+    /// except in the condition of an `if`, `with` or `range`.
     pub strict: bool,
-    /// Those whose names were given to [`Template::parse`].
+    /// Implements the extra functions whose names were passed to [`Template::parse`].
     pub call: Functions<'d>,
 }
 
+/// Selects which branches of `if`, `with` and `range` are evaluated.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Branches {
+    /// Only the branches that the conditions select.
     Taken,
+    /// All branches, for validation.
     All,
 }
 
+/// Renders `template` with `data`.
 pub fn render(template: &Template, data: &Data<'_>, branches: Branches) -> Result<String, String> {
     let mut run = Run { data, branches, steps: 0, asking: 0, variables: Vec::new(), out: String::new() };
     run.nodes(&template.body, data.top)?;
     Ok(run.out)
 }
 
-/// Bytes of text that count as much as an entry of a list.
+/// Reading this many bytes of a string costs one step.
 const TEXT_PER_STEP: usize = 64;
 
 struct Run<'d> {
     data: &'d Data<'d>,
     branches: Branches,
     steps: usize,
-    /// Within so many conditions.
+    /// Number of conditions that are currently being evaluated.
     asking: usize,
     variables: Vec<(String, Value)>,
     out: String,
@@ -54,7 +61,7 @@ impl Run<'_> {
             self.take(1)?;
             self.node(node, dot)?;
             if self.out.len() > MAX_BYTES {
-                return Err(format!("it yields more than the {MAX_BYTES} bytes allowed"));
+                return Err(format!("the output exceeds the limit of {MAX_BYTES} bytes"));
             }
         }
         Ok(())
@@ -62,7 +69,7 @@ impl Run<'_> {
 
     fn take(&mut self, steps: usize) -> Result<(), String> {
         self.steps = self.steps.saturating_add(steps);
-        if self.steps > MAX_STEPS { Err(format!("it takes more than the {MAX_STEPS} steps allowed")) } else { Ok(()) }
+        if self.steps > MAX_STEPS { Err(format!("rendering exceeds the limit of {MAX_STEPS} steps")) } else { Ok(()) }
     }
 
     fn node(&mut self, node: &Node, dot: &Value) -> Result<(), String> {
@@ -130,7 +137,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// For a condition: what isn't there is merely false.
+    /// Evaluates a condition. A missing field is false here and not an error.
     fn asked(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, String> {
         self.asking += 1;
         let value = self.pipe(pipe, dot);
@@ -161,7 +168,7 @@ impl Run<'_> {
     }
 
     fn function(&self, name: &str, args: &[Value]) -> Result<Value, String> {
-        // The caller's own go before those that are always there.
+        // Custom functions take precedence over built-in functions.
         let result = (self.data.call)(name, args).unwrap_or_else(|| functions::call(name, args));
         result.map_err(|why| format!("{name}: {why}"))
     }
@@ -171,7 +178,7 @@ impl Run<'_> {
         let entries = match &value {
             Value::Array(list) => list.len(),
             Value::Object(map) => map.len(),
-            // One that is put together with itself again and again is as long as memory allows.
+            // Strings also cost steps. Otherwise repeated concatenation could exhaust memory.
             Value::String(text) => text.len() / TEXT_PER_STEP,
             _ => 0,
         };
@@ -221,16 +228,17 @@ fn fields(from: &Value, names: &[String]) -> Result<Value, String> {
         found = match found {
             Value::Object(map) => map.get(name).unwrap_or(&Value::Null),
             Value::Null => &Value::Null,
-            other => return Err(format!("can't take .{name} of {}", functions::kind(other))),
+            other => return Err(format!("can't read field .{name} of {}", functions::kind(other))),
         };
     }
     Ok(found.clone())
 }
 
-/// `.Label "key"`, of docker's lists: their labels are one text, `a=b,c=d`.
+/// Implements `.Label "key"` for Docker's list commands, where the labels can be one string such as
+/// `a=b,c=d`.
 fn label(names: &[String], args: &[Value], dot: &Value) -> Result<Value, String> {
     let (above, [Value::String(key)]) = (&names[..names.len().saturating_sub(1)], args) else {
-        return Err("Label: want one label's name, as .Label \"tier\"".to_owned());
+        return Err("Label: expected one label name, for example .Label \"tier\"".to_owned());
     };
     let mut path = above.to_vec();
     path.push("Labels".to_owned());

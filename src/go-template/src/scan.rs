@@ -1,22 +1,25 @@
-//! Text into pieces, and the inside of `{{...}}` into words.
+//! Template lexer. It splits a template into segments, and each `{{...}}` action into tokens.
 
 use serde_json::{Number, Value};
 
+/// A part of a template: literal text or an action.
 #[derive(Debug, PartialEq)]
 pub enum Piece<'t> {
+    /// Literal text.
     Text(&'t str),
-    /// What stands between the braces, without blanks and trim marks.
+    /// The text between `{{` and `}}`, without surrounding whitespace and trim markers.
     Action(&'t str),
 }
 
-/// Comments are left out, and blanks around `{{-` and `-}}`.
+/// Splits a template into segments. Drops comments, and the whitespace before `{{-` and after
+/// `-}}`.
 pub fn pieces(text: &str) -> Result<Vec<Piece<'_>>, String> {
     let mut out = Vec::new();
     let (mut rest, mut trim_start) = (text, false);
     while let Some(open) = rest.find("{{") {
         let (mut before, inside) = (&rest[..open], &rest[open + 2..]);
         let close =
-            end_of_action(inside).ok_or_else(|| format!("template without an end: {:?}", shortened(&rest[open..])))?;
+            end_of_action(inside).ok_or_else(|| format!("unclosed template action: {:?}", shortened(&rest[open..])))?;
         let (mut action, after) = (&inside[..close], &inside[close + 2..]);
         if trim_start {
             before = before.trim_start();
@@ -45,7 +48,7 @@ fn shortened(text: &str) -> &str {
     text.char_indices().nth(80).map_or(text, |(cut, _)| &text[..cut])
 }
 
-/// Where the `}}` stands that isn't inside quotes or a comment.
+/// Returns the offset of the first `}}` that is outside quotes and comments.
 fn end_of_action(text: &str) -> Option<usize> {
     let start = text.trim_start_matches('-').trim_start();
     if start.starts_with("/*") {
@@ -65,21 +68,32 @@ fn end_of_action(text: &str) -> Option<usize> {
     })
 }
 
+/// A token inside an action.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Word {
+    /// A field path, such as `.A.B`.
     Field(Vec<String>),
+    /// A variable name and a field path, such as `$x.A`.
     Variable(String, Vec<String>),
+    /// A keyword or a function name.
     Name(String),
+    /// A string, number, boolean or `nil`.
     Literal(Value),
+    /// `|`
     Bar,
+    /// `(`
     Open,
-    /// With the fields that follow it.
+    /// `)` and the field path that follows it.
     Close(Vec<String>),
+    /// `:=`
     Declare,
+    /// `=`
     Assign,
+    /// `,`
     Comma,
 }
 
+/// Splits an action into tokens.
 pub fn words(action: &str) -> Result<Vec<Word>, String> {
     let mut out = Vec::new();
     let mut rest = action.trim_start();
@@ -116,7 +130,7 @@ pub fn words(action: &str) -> Result<Vec<Word>, String> {
             }
             c => return Err(format!("unexpected {c:?}")),
         };
-        // As in Go, operands don't touch one another.
+        // As in Go, operands must be separated from each other.
         let is_operand = !matches!(word, Word::Bar | Word::Open | Word::Comma | Word::Assign | Word::Declare);
         if is_operand && !tail.is_empty() && !tail.starts_with(|c: char| c.is_whitespace() || "|(),=:".contains(c)) {
             return Err(format!("unexpected {:?}", shortened(tail)));
@@ -141,7 +155,8 @@ fn identifier(text: &str) -> (&str, &str) {
     text.split_at(end)
 }
 
-/// `.A.B` at the beginning of the text, as far as they go.
+/// Reads a field path such as `.A.B` from the start of `text`. Returns its names and the remaining
+/// text.
 fn names(text: &str) -> (Vec<String>, &str) {
     let (mut names, mut rest) = (Vec::new(), text);
     while let Some(tail) = rest.strip_prefix('.') {
@@ -156,10 +171,10 @@ fn names(text: &str) -> (Vec<String>, &str) {
 }
 
 fn unfinished(text: &str) -> String {
-    format!("text without an end: {:?}", shortened(text))
+    format!("unterminated string: {:?}", shortened(text))
 }
 
-/// `"..."` with Go's escapes.
+/// Reads a double-quoted string with Go's escape sequences.
 fn text(from: &str) -> Result<(Word, &str), String> {
     let mut out = String::new();
     let mut chars = from.char_indices().skip(1);
@@ -171,7 +186,7 @@ fn text(from: &str) -> Result<(Word, &str), String> {
                 Some('t') => out.push('\t'),
                 Some('r') => out.push('\r'),
                 Some(c @ ('"' | '\\')) => out.push(c),
-                Some(c) => return Err(format!("unknown escape \\{c} in a text")),
+                Some(c) => return Err(format!("unknown escape \\{c} in a string")),
                 None => break,
             },
             c => out.push(c),

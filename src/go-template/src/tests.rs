@@ -1,3 +1,4 @@
+//! Tests of template parsing and rendering.
 use super::*;
 use serde_json::json;
 
@@ -45,13 +46,13 @@ fn what_people_write_is_filled_in_as_go_does_it() {
 fn what_is_not_understood_is_named() {
     for (text, why) in [
         ("{{.Nmae}}", "there is no field Nmae (there are "),
-        ("{{", "without an end"),
+        ("{{", "unclosed template action"),
         ("{{}}", "empty"),
-        ("{{.Name", "without an end"),
-        ("{{\"x}}", "without an end"),
+        ("{{.Name", "unclosed template action"),
+        ("{{\"x}}", "unclosed template action"),
         ("{{if .Name}}x", "has no {{end}}"),
         ("{{if .Name}}x{{else}}y{{else}}z{{end}}", "has no {{end}}"),
-        ("{{end}}", "without what it ends"),
+        ("{{end}}", "without an open block"),
         ("{{else}}", "without an if"),
         ("{{frobnicate .Name}}", "there is no function frobnicate"),
         ("{{index.Labels \"x\"}}", "unexpected"),
@@ -59,16 +60,16 @@ fn what_is_not_understood_is_named() {
         ("{{(.Name}}", "without its )"),
         ("{{.Name)}}", "without its ("),
         ("{{.Name .Replicas}}", "only a function takes arguments"),
-        ("{{.Name | .Replicas}}", "want a function behind |"),
-        ("{{.Name | 5}}", "want a function behind |"),
+        ("{{.Name | .Replicas}}", "expected a function after |"),
+        ("{{.Name | 5}}", "expected a function after |"),
         ("{{upper 5}}", "upper: can't be called with a number"),
-        ("{{eq .Name 5}}", "can't compare a text with a number"),
-        ("{{.Name.First}}", "can't take .First of a text"),
-        ("{{range .Name}}{{end}}", "can't range over a text"),
+        ("{{eq .Name 5}}", "can't compare a string with a number"),
+        ("{{.Name.First}}", "can't read field .First of a string"),
+        ("{{range .Name}}{{end}}", "can't range over a string"),
         ("{{$x}}", "there is no variable $x"),
         ("{{$x = 1}}", "there is no variable $x"),
         ("{{index .Ports 9}}", "no entry 9"),
-        ("{{printf \"%d\" .Name}}", "%d doesn't fit a text"),
+        ("{{printf \"%d\" .Name}}", "%d can't format a string"),
         ("{{printf \"%99999d\" 1}}", "more than the 1000 allowed"),
     ] {
         let error = rendered(text, &service()).expect_err(text);
@@ -77,7 +78,7 @@ fn what_is_not_understood_is_named() {
     let deep = "{{if .Name}}".repeat(40);
     assert!(rendered(&deep, &service()).unwrap_err().contains("32 blocks"));
     let brackets = format!("{{{{{}}}}}", "(".repeat(50));
-    assert!(rendered(&brackets, &service()).unwrap_err().contains("32 brackets"));
+    assert!(rendered(&brackets, &service()).unwrap_err().contains("32 parentheses"));
 }
 
 #[test]

@@ -1,5 +1,7 @@
-//! Certificates: the cluster's CA and one leaf per node, all ed25519. A node's whole identity stands in one DNS
-//! name of its leaf, `<node>.<cluster>.peer.internal`, and is read from nowhere else.
+//! X.509 certificates: the cluster CA, and the node and API certificates. All keys are Ed25519.
+//!
+//! A node's identity is read only from the DNS name in its certificate:
+//! `<node>.<cluster>.peer.internal`.
 
 use super::random::{self, NoRandomness};
 use peer_model::ids::{ClusterId, NodeId};
@@ -15,56 +17,68 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 const NODE_LIFE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// Certificates begin this much before they are made, for the sake of members whose clocks are behind.
+/// How far a certificate's start is backdated, so that members with slow clocks accept it.
 const BACKDATE: Duration = Duration::from_secs(2 * 24 * 60 * 60);
-/// About the year 8000: no honest clock shows it, and the arithmetic on dates ends not far beyond.
+/// Upper bound on the current time, about the year 8000. Keeps date arithmetic from overflowing.
 const LATEST_S: u64 = 190_000_000_000;
 const DOMAIN: &str = "peer.internal";
-/// Clients of the API, and what a node shows them.
+/// Lifetime of the API's client and server certificates.
 const CLIENT_LIFE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const MAX_CLIENT_NAME: usize = 40;
 
 const _: () = assert!(BACKDATE.as_secs() >= peer_model::limits::MAX_CLOCK_DRIFT.as_secs());
 const _: () = assert!(NODE_LIFE.as_secs() > 4 * DAY.as_secs() && CA_LIFE.as_secs() > NODE_LIFE.as_secs());
 
+/// An error from creating or parsing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CertError {
+    /// No serial number could be generated.
     #[error(transparent)]
     Random(#[from] NoRandomness),
-    #[error("making a certificate: {0}")]
+    /// A key or certificate could not be generated, or a signing request is invalid.
+    #[error("cannot create a certificate: {0}")]
     Make(#[from] rcgen::Error),
-    #[error("not a certificate we can read: {0}")]
+    /// The data is not a valid certificate.
+    #[error("invalid certificate: {0}")]
     Parse(String),
-    #[error("the certificate names no node of a cluster")]
+    /// The certificate does not have exactly one DNS name of the expected form.
+    #[error("the certificate does not identify a cluster node")]
     NoName,
 }
 
-/// Who a certificate says it is.
+/// The identity in a node certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeName {
+    /// The node's id.
     pub node: NodeId,
+    /// The id of the node's cluster.
     pub cluster: ClusterId,
 }
 
-/// From and until when, in seconds since 1970.
+/// A certificate's validity period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
+    /// Start, in seconds since the Unix epoch.
     pub from_s: i64,
+    /// End, in seconds since the Unix epoch.
     pub until_s: i64,
 }
 
-/// The CA's certificate and key, as PEM.
+/// A newly created certificate authority.
 pub struct NewCa {
+    /// The self-signed certificate, as PEM.
     pub cert_pem: String,
+    /// The private key, as PEM.
     pub key_pem: String,
 }
 
 impl NodeName {
-    /// The name in the certificate, and what a dialer asks for.
+    /// Returns the DNS name in the certificate. A connecting node uses it as the TLS server name.
     pub fn dns(&self) -> String {
         format!("{}.{}.{DOMAIN}", self.node, self.cluster)
     }
 
+    /// Parses a name in the format of [`Self::dns`].
     pub fn parse(dns: &str) -> Option<Self> {
         let (node, rest) = dns.split_once('.')?;
         let (cluster, domain) = rest.split_once('.')?;
@@ -74,7 +88,8 @@ impl NodeName {
         Some(Self { node: node.parse().ok()?, cluster: cluster.parse().ok()? })
     }
 
-    /// Exactly one alternative name, and it is ours.
+    /// Reads the name from a certificate, which must have exactly one subject alternative name.
+    /// Does not verify the signature.
     pub fn of(cert: &CertificateDer<'_>) -> Result<Self, CertError> {
         let cert = parse(cert)?;
         let names = cert.subject_alternative_name().ok().flatten().ok_or(CertError::NoName)?;
@@ -85,27 +100,35 @@ impl NodeName {
     }
 }
 
-/// Whom a client's certificate proves. A revocation raises the generation that is wanted of a name, so that older
-/// certificates end and later ones don't, whatever the clocks say.
+/// The identity in an API client's certificate.
+///
+/// Revoking a name raises its minimum generation. This invalidates older certificates but not later
+/// ones, independently of any clock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientName {
+    /// The client's name, as chosen by the operator.
     pub name: String,
+    /// The name's revocation counter when the certificate was issued.
     pub generation: u64,
+    /// The id of the issuing cluster.
     pub cluster: ClusterId,
 }
 
 impl ClientName {
-    /// What may stand in a certificate: lower case letters, digits and hyphens.
+    /// Returns whether `name` has 1 to 40 lowercase letters, digits or hyphens, with no hyphen at
+    /// either end.
     pub fn is_fit(name: &str) -> bool {
         let fits = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
         fits && !name.is_empty() && name.len() <= MAX_CLIENT_NAME && !name.starts_with('-') && !name.ends_with('-')
     }
 
-    /// Never a node's name: that has two parts before the domain.
+    /// Returns the DNS name in the certificate. It cannot be mistaken for a node's name, which has
+    /// only two labels before the domain.
     pub fn dns(&self) -> String {
         format!("g{}.{}.client.{}.{DOMAIN}", self.generation, self.name, self.cluster)
     }
 
+    /// Parses a name in the format of [`Self::dns`].
     pub fn parse(dns: &str) -> Option<Self> {
         let (generation, rest) = dns.strip_prefix('g')?.split_once('.')?;
         let (name, rest) = rest.split_once('.')?;
@@ -116,6 +139,8 @@ impl ClientName {
         Some(Self { name: name.to_owned(), generation: generation.parse().ok()?, cluster: cluster.parse().ok()? })
     }
 
+    /// Reads the name from a certificate, which must have exactly one subject alternative name.
+    /// Does not verify the signature.
     pub fn of(cert: &CertificateDer<'_>) -> Result<Self, CertError> {
         let cert = parse(cert)?;
         let names = cert.subject_alternative_name().ok().flatten().ok_or(CertError::NoName)?;
@@ -127,19 +152,21 @@ impl ClientName {
 }
 
 impl Validity {
+    /// Reads the validity period from a certificate.
     pub fn of(cert: &CertificateDer<'_>) -> Result<Self, CertError> {
         let cert = parse(cert)?;
         let validity = cert.validity();
         Ok(Self { from_s: validity.not_before.timestamp(), until_s: validity.not_after.timestamp() })
     }
 
-    /// Past the half of its life, and so due to be replaced.
+    /// Returns whether half of the period has elapsed, which makes the certificate due for renewal.
     pub fn is_half_over(&self, now: Wall) -> bool {
         let half_s = self.from_s.saturating_add(self.until_s.saturating_sub(self.from_s) / 2);
         seconds(now) >= half_s
     }
 
-    /// It was made by a clock that was ahead, or this one is behind.
+    /// Returns whether the period starts in the future. Either the issuer's clock was ahead or the
+    /// local clock is behind.
     pub fn is_unbegun(&self, now: Wall) -> bool {
         seconds(now) < self.from_s
     }
@@ -148,37 +175,42 @@ impl Validity {
 fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertError> {
     match X509Certificate::from_der(cert) {
         Ok(([], parsed)) => Ok(parsed),
-        Ok(_) => Err(CertError::Parse("bytes after its end".to_owned())),
+        Ok(_) => Err(CertError::Parse("trailing bytes".to_owned())),
         Err(e) => Err(CertError::Parse(e.to_string())),
     }
 }
 
-/// The id of the node whose key this is (SubjectPublicKeyInfo). Every member holds the CA's key and can make a certificate over
-/// any key; under another node's id it would need that node's.
+/// Derives a node id from the node's public key (SubjectPublicKeyInfo).
+///
+/// Every member holds the CA key and can sign any certificate. To impersonate a node, it would also
+/// need that node's private key.
 pub fn node_of_key(public: &[u8]) -> NodeId {
     NodeId::from_u128(short_digest("peer node", public))
 }
 
-/// The id of the cluster whose CA has this key. Those founded before ids were made of keys have another.
+/// Derives a cluster id from the CA's public key. Clusters created before ids were derived from
+/// keys have a random id instead.
 pub fn cluster_of_key(ca_public: &[u8]) -> ClusterId {
     ClusterId::from_u128(short_digest("peer cluster", ca_public))
 }
 
-/// The first 128 bits of a SHA-256: too many to find a second key for.
+/// Returns the first 128 bits of a SHA-256 digest, which is enough to resist second preimages.
 fn short_digest(purpose: &str, public: &[u8]) -> u128 {
     let digest = ring::digest::digest(&ring::digest::SHA256, &[purpose.as_bytes(), b"\n", public].concat());
     digest.as_ref().iter().take(16).fold(0, |value, byte| value << 8 | u128::from(*byte))
 }
 
-/// The public key inside, as SubjectPublicKeyInfo.
+/// Returns a certificate's public key as SubjectPublicKeyInfo.
 pub fn public_key(cert: &CertificateDer<'_>) -> Result<Vec<u8>, CertError> {
     Ok(parse(cert)?.public_key().raw.to_vec())
 }
 
+/// Generates an Ed25519 key pair.
 pub fn new_key() -> Result<KeyPair, CertError> {
     Ok(KeyPair::generate_for(&PKCS_ED25519)?)
 }
 
+/// Creates a self-signed CA that is valid for ten years.
 pub fn new_ca(cluster: ClusterId, key: &KeyPair, now: Wall) -> Result<NewCa, CertError> {
     let mut params = base(&format!("peer cluster {cluster}"), CA_LIFE, now)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -187,7 +219,7 @@ pub fn new_ca(cluster: ClusterId, key: &KeyPair, now: Wall) -> Result<NewCa, Cer
     Ok(NewCa { cert_pem: cert.pem(), key_pem: key.serialize_pem() })
 }
 
-/// A node's certificate over `public`, as PEM.
+/// Issues a node certificate for the key `public`, as PEM.
 pub fn issue(
     name: NodeName,
     public: &impl PublicKeyData,
@@ -204,7 +236,7 @@ pub fn issue(
     )
 }
 
-/// A client's certificate, as PEM.
+/// Issues an API client certificate, as PEM.
 pub fn issue_client(
     name: &ClientName,
     public: &impl PublicKeyData,
@@ -215,7 +247,7 @@ pub fn issue_client(
     leaf(params, vec![name.dns()], vec![ExtendedKeyUsagePurpose::ClientAuth], public, ca)
 }
 
-/// What a node shows to clients that reach it under one of these names or addresses, as PEM.
+/// Issues an API server certificate for the given host names and addresses, as PEM.
 pub fn issue_server(
     names: Vec<String>,
     public: &impl PublicKeyData,
@@ -226,7 +258,7 @@ pub fn issue_server(
     leaf(params, names, vec![ExtendedKeyUsagePurpose::ServerAuth], public, ca)
 }
 
-/// Signs a certificate that is no CA's, for these names and uses; as PEM.
+/// Signs an end-entity certificate and returns it as PEM.
 fn leaf(
     mut params: CertificateParams,
     names: Vec<String>,
@@ -241,13 +273,14 @@ fn leaf(
     Ok(params.signed_by(public, ca)?.pem())
 }
 
-/// Proves that whoever asks holds the key. What the request says beyond the key is ignored by [`requested_key`].
+/// Creates a certificate signing request (DER), which proves possession of `key`. The issuer uses
+/// only its public key: see [`verify_request`].
 pub fn request(name: NodeName, key: &KeyPair) -> Result<Vec<u8>, CertError> {
     let request = CertificateParams::new(vec![name.dns()])?.serialize_request(key)?;
     Ok(request.der().to_vec())
 }
 
-/// The key of a request, once its signature was checked.
+/// Verifies the signature of a certificate signing request and returns its public key.
 pub fn requested_key(request_der: &[u8]) -> Result<rcgen::PublicKey, CertError> {
     let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request_der))?;
     Ok(request.public_key)
@@ -258,12 +291,12 @@ fn base(common_name: &str, life: Duration, now: Wall) -> Result<CertificateParam
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
-    // Whole seconds: certificates know no smaller unit, and no year beyond 9999.
+    // Certificate dates have a resolution of one second and end with the year 9999.
     let now = Duration::from_secs((now.0 / 1_000).min(LATEST_S));
     params.not_before = epoch + now.saturating_sub(BACKDATE);
     params.not_after = epoch + (now + life);
     let mut serial = random::bytes::<16>()?;
-    // Serial numbers are positive and not zero.
+    // Serial numbers must be positive.
     serial[0] = serial[0] & 0x7f | 0x01;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     Ok(params)

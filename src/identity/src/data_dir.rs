@@ -1,6 +1,9 @@
-//! The data directory (0700): who this node is, and its state. One agent at a time, held by a lock that the kernel
-//! drops with the process. Every file is private (0600) and replaced whole: written beside, fsynced, renamed.
-//! `identity.json` is written last, so it vouches for the others. What can't be understood is named and left alone.
+//! The data directory (mode 0700), which holds the node's identity and state.
+//!
+//! - Only one agent can use it at a time. The kernel releases the lock when the process exits.
+//! - Files have mode 0600 and are replaced atomically: write a temporary file, fsync, rename.
+//! - `identity.json` is written last, so its presence implies that the other files are complete.
+//! - An unreadable file is reported by name and never modified.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::{Identity, IdentityError, NodeName, Part, Pem};
@@ -23,39 +26,75 @@ const CERT: &str = "node.pem";
 const KEY: &str = "node-key.pem";
 const STATE: &str = "state.redb";
 const LOCK: &str = "lock";
-/// There while an identity is being given up: whoever opens the directory next goes on with it.
+/// Marker file that exists while the identity is being removed. [`DataDir::open`] resumes the
+/// removal.
 const FORGETTING: &str = "forgetting";
-/// Files of other modules that mean nothing without the identity.
+/// The agent's bootstrap file. Removed with the identity.
 pub const FIRST: &str = "first.bin";
+/// The saved advertised address. Removed with the identity.
 pub const ADDR: &str = "addr";
+/// The settings from `docker swarm init` or `join`. Removed with the identity.
 pub const MEMBER: &str = "member.json";
 
 const VERSION: u64 = 1;
-/// None of our files comes near this (the largest may hold a list of members).
+/// Size limit for reads. Even the largest file, which lists the members, is far smaller.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
+/// An error from accessing the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
+    /// An I/O operation failed.
     #[error("{}: {error}", path.display())]
-    Io { path: PathBuf, error: io::Error },
+    Io {
+        /// The file or directory being accessed.
+        path: PathBuf,
+        /// The underlying error.
+        error: io::Error,
+    },
+    /// Another agent holds the lock.
     #[error("{} is in use by another agent{}", dir.display(), pid.map(|p| format!(" (pid {p})")).unwrap_or_default())]
-    InUse { dir: PathBuf, pid: Option<u32> },
-    #[error("{}: {why}; it was left as it is", path.display())]
-    Corrupt { path: PathBuf, why: String },
+    InUse {
+        /// The data directory.
+        dir: PathBuf,
+        /// The other agent's process id, if the lock file records it.
+        pid: Option<u32>,
+    },
+    /// A file has invalid contents. It was not modified.
+    #[error("{}: {why}; it was not modified", path.display())]
+    Corrupt {
+        /// The invalid file.
+        path: PathBuf,
+        /// The problem that was detected.
+        why: String,
+    },
+    /// The identity file has a format version that this build cannot read.
     #[error("{} has version {found}, but this build reads only version {VERSION}: upgrade peer on this node", path.display())]
-    Newer { path: PathBuf, found: u64 },
-    #[error("{} is missing, though {IDENTITY} is there: restore it, or start with an empty directory", path.display())]
-    Missing { path: PathBuf },
+    Newer {
+        /// The identity file.
+        path: PathBuf,
+        /// The file's format version.
+        found: u64,
+    },
+    /// The identity file exists, but a key or certificate is missing.
+    #[error("{} is missing, but {IDENTITY} exists: restore it, or start with an empty directory", path.display())]
+    Missing {
+        /// The missing file.
+        path: PathBuf,
+    },
+    /// The state file exists, but the identity file is missing.
     #[error("{} holds a node's state, but {IDENTITY} is missing: restore it, or start with an empty directory", dir.display())]
-    LostIdentity { dir: PathBuf },
+    LostIdentity {
+        /// The data directory.
+        dir: PathBuf,
+    },
 }
 
-/// How long an agent that was told to end, or killed, may take to let go of its directory: a process that is killed holds
-/// its locks until the last of its threads has ended, a moment after its pid says so.
+/// How long to wait for an exiting agent to release the lock. A killed process keeps its locks
+/// until its last thread ends, slightly after its pid appears dead.
 const LET_GO: Duration = Duration::from_secs(3);
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// Held for as long as the agent runs.
+/// An open data directory. It stays locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -67,12 +106,13 @@ struct IdentityFile {
     version: u64,
     cluster_id: ClusterId,
     node_id: NodeId,
-    /// Milliseconds since 1970.
+    /// Milliseconds since the Unix epoch.
     created_ms: u64,
 }
 
 impl DataDir {
-    /// Creates the directory if need be and takes its lock.
+    /// Creates the directory if needed, locks it, and completes an interrupted
+    /// [`Self::remove_identity`].
     pub fn open(path: impl AsRef<Path>) -> Result<Self, DataDirError> {
         let path = path.as_ref().to_owned();
         create_private_dir(&path)?;
@@ -84,7 +124,7 @@ impl DataDir {
         Ok(dir)
     }
 
-    /// As [`Self::open`], but waits a while for another agent that may be about to end. Blocks.
+    /// Like [`Self::open`], but blocks for up to 3 s while another agent holds the lock.
     pub fn take_over(path: impl AsRef<Path>) -> Result<Self, DataDirError> {
         let deadline = Instant::now() + LET_GO;
         loop {
@@ -95,12 +135,13 @@ impl DataDir {
         }
     }
 
-    /// Whether a node lives in it.
+    /// Returns whether the directory holds a node identity.
     pub fn is_member(&self) -> bool {
         self.path.join(IDENTITY).exists()
     }
 
-    /// `None`: a fresh directory, in which no node has lived yet.
+    /// Loads the identity. Returns `None` if the directory has neither an identity nor a state
+    /// file.
     pub fn load(&self) -> Result<Option<Identity>, DataDirError> {
         let Some(text) = self.read_if_there(IDENTITY)? else {
             let lost = self.state_path().exists();
@@ -112,7 +153,7 @@ impl DataDir {
         Identity::assemble(name, Wall(file.created_ms), pem).map(Some).map_err(|e| self.corrupt_part(e))
     }
 
-    /// Writes everything, `identity.json` last; also how a renewed certificate is kept.
+    /// Writes all identity files, `identity.json` last. Also used to save a renewed certificate.
     pub fn save(&self, identity: &Identity) -> Result<(), DataDirError> {
         let pem = identity.pem();
         for (name, text) in [(CA, &pem.ca), (CA_KEY, &pem.ca_key), (KEY, &pem.key), (CERT, &pem.cert)] {
@@ -128,25 +169,27 @@ impl DataDir {
         self.write_private(IDENTITY, text.as_bytes())
     }
 
-    /// Removes the identity, which goes first as it came last, the state, and what belongs to them. Begun, it is
-    /// finished: by the next who opens the directory if need be.
+    /// Removes the identity, the state and related files, `identity.json` first. If this is
+    /// interrupted, the next [`Self::open`] completes it.
     pub fn forget(&self) -> Result<(), DataDirError> {
         self.write_private(FORGETTING, &[])?;
         let all = [IDENTITY, CA, CA_KEY, CERT, KEY, STATE, FIRST, ADDR, MEMBER, FORGETTING];
         all.into_iter().try_for_each(|name| self.remove_private(name))
     }
 
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
+    /// Returns the path of the state database.
     pub fn state_path(&self) -> PathBuf {
         self.path.join(STATE)
     }
 
-    /// Replaces a file of this directory whole and durably; only this user can read it.
+    /// Replaces a file atomically and durably. Only the current user can read it.
     pub fn write_private(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
-        // Most of what is written at a start was there before: an agent must start on a full disk, too.
+        // Skip unchanged files, so that an agent can restart on a full disk.
         if self.read_private(name).is_ok_and(|there| there.as_deref() == Some(bytes)) {
             return Ok(());
         }
@@ -161,7 +204,7 @@ impl DataDir {
         write().map_err(|e| self.io(name, e))
     }
 
-    /// A file written with [`Self::write_private`], if it is there.
+    /// Reads a file written by [`Self::write_private`]. Returns `None` if it does not exist.
     pub fn read_private(&self, name: &str) -> Result<Option<Vec<u8>>, DataDirError> {
         let file = match File::open(self.path.join(name)) {
             Ok(file) => file,
@@ -176,6 +219,7 @@ impl DataDir {
         Ok(Some(bytes))
     }
 
+    /// Removes a file durably. A missing file is not an error.
     pub fn remove_private(&self, name: &str) -> Result<(), DataDirError> {
         match fs::remove_file(self.path.join(name)) {
             Err(e) if e.kind() != ErrorKind::NotFound => Err(self.io(name, e)),
@@ -183,18 +227,19 @@ impl DataDir {
         }
     }
 
-    /// Gives the directory up, as if nobody had opened it. Whoever opens it now takes a lock of its own.
+    /// Deletes the lock file and closes the directory. The next [`Self::open`] creates a new lock
+    /// file.
     pub fn remove_lock(self) -> Result<(), DataDirError> {
         self.remove_private(LOCK)
     }
 
     fn parse_identity(&self, text: &str) -> Result<IdentityFile, DataDirError> {
-        // The version alone first: a newer file may look different in every other respect.
+        // Check the version first, because a newer file may have a different structure.
         let value: serde_json::Value = serde_json::from_str(text).map_err(|e| self.corrupt(IDENTITY, e.to_string()))?;
         match value.get("version").and_then(serde_json::Value::as_u64) {
             Some(VERSION) => {}
             Some(found) => return Err(DataDirError::Newer { path: self.path.join(IDENTITY), found }),
-            None => return Err(self.corrupt(IDENTITY, "not an identity file of peer: it has no version".to_owned())),
+            None => return Err(self.corrupt(IDENTITY, "not a peer identity file: it has no version".to_owned())),
         }
         serde_json::from_value(value).map_err(|e| self.corrupt(IDENTITY, e.to_string()))
     }
@@ -205,7 +250,7 @@ impl DataDir {
 
     fn read_if_there(&self, name: &str) -> Result<Option<String>, DataDirError> {
         let Some(bytes) = self.read_private(name)? else { return Ok(None) };
-        String::from_utf8(bytes).map(Some).map_err(|_| self.corrupt(name, "not text".to_owned()))
+        String::from_utf8(bytes).map(Some).map_err(|_| self.corrupt(name, "not valid UTF-8".to_owned()))
     }
 
     fn corrupt_part(&self, error: IdentityError) -> DataDirError {
@@ -227,7 +272,8 @@ impl DataDir {
     }
 }
 
-/// An empty file that only this user can open; whatever lay there before (a write cut short) is gone.
+/// Creates an empty file with mode 0600. Replaces any existing file, such as the remains of an
+/// interrupted write.
 pub fn create_private_file(path: &Path) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
@@ -246,7 +292,8 @@ fn create_private_dir(path: &Path) -> Result<(), DataDirError> {
     match fs::metadata(path) {
         Ok(meta) if !meta.is_dir() => Err(io_error(ErrorKind::NotADirectory.into())),
         Ok(meta) => {
-            // Our own files are private whatever this says. Somebody else's directory isn't ours to close.
+            // Restrict the mode only if the directory is empty or was used by an agent. The files
+            // are private in any case.
             let ours = path.join(LOCK).exists() || is_empty(path).map_err(io_error)?;
             if meta.permissions().mode() & 0o077 != 0 && ours {
                 fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(io_error)?;
@@ -265,14 +312,14 @@ fn is_empty(dir: &Path) -> io::Result<bool> {
     Ok(fs::read_dir(dir)?.next().is_none())
 }
 
-/// Given back when it goes, not when the last copy of the file is closed: a process that this one is just starting has one, too, until it
-/// runs a program of its own.
+/// The directory lock. It is released explicitly on drop, because a child process shares the file
+/// descriptor between fork and exec, and would keep it locked.
 #[derive(Debug)]
 struct Lock(File);
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Else the kernel does it, a moment later.
+        // If this fails, the kernel releases the lock when the file is closed.
         let _ = flock(&self.0, FlockOperation::Unlock);
     }
 }
@@ -298,9 +345,9 @@ fn take_lock(dir: &Path) -> Result<Lock, DataDirError> {
         }
         Err(e) => return Err(io_error(e.into())),
     }
-    // The number is for people who read the error; the lock itself is the kernel's.
+    // The pid is used only in error messages. The lock itself is the `flock`.
     if let Err(error) = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())) {
-        tracing::warn!(%error, "can't write down which process has {}", path.display());
+        tracing::warn!(%error, "cannot write the pid to {}", path.display());
     }
     Ok(Lock(file))
 }
@@ -355,7 +402,7 @@ mod tests {
         let (_root, dir, _) = fresh();
         let path = dir.path().to_owned();
         let next = thread::spawn(move || DataDir::take_over(path).map(|next| next.is_member()));
-        // Its first look finds the lock taken, or comes late: both must do.
+        // The first attempt may run before or after the lock is released. Both cases must succeed.
         thread::sleep(LOOK_AGAIN);
         drop(dir);
         assert!(next.join().unwrap().unwrap());
@@ -409,7 +456,7 @@ mod tests {
         let other = Identity::found(wall()).unwrap();
         dir.write_private(KEY, other.pem().key.as_bytes()).unwrap();
         let error = dir.load().unwrap_err().to_string();
-        assert!(error.contains(KEY) && error.contains("does not fit"), "{error}");
+        assert!(error.contains(KEY) && error.contains("does not match"), "{error}");
         fs::remove_file(dir.path().join(CA_KEY)).unwrap();
         let error = dir.load().unwrap_err().to_string();
         assert!(error.contains(CA_KEY) && error.contains("is missing"), "{error}");
@@ -424,7 +471,7 @@ mod tests {
         assert_eq!(mode(root.path()), 0o755);
     }
 
-    /// As many crashes in the middle of it as it has steps.
+    /// Simulates a crash after each step of the removal.
     #[test]
     fn an_identity_whose_removal_was_begun_is_removed_by_the_next_who_opens() {
         let all = [IDENTITY, CA, CA_KEY, CERT, KEY, STATE, FIRST, ADDR, MEMBER];

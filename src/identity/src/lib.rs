@@ -1,9 +1,12 @@
-//! Who this node is: its cluster, its id, the cluster's CA and its own certificate; and the join token.
+//! Node identity: the cluster and node ids, the cluster CA, the node certificate and the join
+//! token.
 //!
-//! Every member holds the CA's key, since any node can admit others and members trust each other. So that none of them can
-//! speak in another's name all the same, a node's id is made of its key, and the cluster's of its CA's key; a cluster that
-//! was founded before this was so has another id, and there ids are held against nothing. Keys never
-//! appear in `Debug` or in errors. What of this lies on disk, and how, is [`data_dir`]'s affair.
+//! Every member holds the CA key, because any node can admit new nodes. To keep members from
+//! impersonating each other, a node's id is derived from its key, and the cluster's id from the CA
+//! key. A cluster created before this rule has a random id, and its node ids are not checked
+//! against keys.
+//!
+//! Keys never appear in `Debug` output or errors. [`data_dir`] stores the identity on disk.
 
 pub mod certs;
 pub mod data_dir;
@@ -28,7 +31,8 @@ use std::fmt;
 use std::time::Duration;
 use token::CaDigest;
 
-/// Complete and consistent by construction: the certificate is signed by the CA, carries these ids, fits the key.
+/// A validated node identity. The certificate is signed by the CA, contains the node's ids and
+/// matches the key.
 #[derive(Clone)]
 pub struct Identity {
     name: NodeName,
@@ -38,32 +42,48 @@ pub struct Identity {
     pem: Pem,
 }
 
-/// The four files, as they stand on disk and travel in the answer to a join.
+/// The PEM-encoded certificates and keys of an identity, as stored on disk.
 #[derive(Clone)]
 pub struct Pem {
+    /// The CA certificate.
     pub ca: String,
+    /// The CA's private key.
     pub ca_key: String,
+    /// The node's certificate.
     pub cert: String,
+    /// The node's private key.
     pub key: String,
 }
 
+/// An error from creating or validating an identity.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
+    /// A certificate could not be created or parsed.
     #[error(transparent)]
     Cert(#[from] CertError),
-    /// Which of the four parts, and what is wrong with it.
+    /// A certificate or key is invalid.
     #[error("the {part} {why}")]
-    Part { part: Part, why: String },
-    #[error("the node id asked for is not made of the node's key: upgrade peer on that machine")]
+    Part {
+        /// The invalid certificate or key.
+        part: Part,
+        /// The problem, worded to follow the part's name.
+        why: String,
+    },
+    /// A joining node requested an id that is not derived from its key.
+    #[error("the requested node id is not derived from the node's key: upgrade peer on that machine")]
     NotOfItsKey,
 }
 
 /// One of the four parts of an identity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
+    /// The CA certificate.
     Ca,
+    /// The CA's private key.
     CaKey,
+    /// The node's certificate.
     Cert,
+    /// The node's private key.
     Key,
 }
 
@@ -79,7 +99,7 @@ impl fmt::Display for Part {
 }
 
 impl Identity {
-    /// A new cluster and its first node.
+    /// Creates a new cluster CA and the identity of its first node.
     pub fn found(now: Wall) -> Result<Self, IdentityError> {
         let (ca_key, key) = (certs::new_key()?, certs::new_key()?);
         let name = NodeName {
@@ -91,27 +111,29 @@ impl Identity {
         Self::assemble(name, now, Pem { ca: ca.cert_pem, ca_key: ca.key_pem, cert, key: key.serialize_pem() })
     }
 
-    /// Checks that the parts belong together and to `name`. Whether the certificate has expired is not looked at:
-    /// a node that was off for long renews its own.
+    /// Builds an identity after checking that the parts match each other and `name`. Expiry is not
+    /// checked, because a node that was offline for a long time renews its own certificate.
     pub fn assemble(name: NodeName, created: Wall, pem: Pem) -> Result<Self, IdentityError> {
         let ca = read_cert(Part::Ca, &pem.ca)?;
         let cert = read_cert(Part::Cert, &pem.cert)?;
         check_key(Part::CaKey, &pem.ca_key, &ca)?;
         check_key(Part::Key, &pem.key, &cert)?;
         check_signed(&cert, &ca)?;
-        let found = NodeName::of(&cert).map_err(|e| wrong(Part::Cert, format!("is not a member's: {e}")))?;
+        let found = NodeName::of(&cert).map_err(|e| wrong(Part::Cert, format!("is not a node certificate: {e}")))?;
         if found != name {
-            return Err(wrong(Part::Cert, format!("is of {}, not of {}", found.dns(), name.dns())));
+            return Err(wrong(Part::Cert, format!("belongs to {}, not to {}", found.dns(), name.dns())));
         }
         let identity = Self { name, created, ca, cert, pem };
         if !identity.is_of_its_key(name.node, &certs::public_key(&identity.cert)?) {
-            return Err(wrong(Part::Cert, "carries an id that is not made of its key".to_owned()));
+            return Err(wrong(Part::Cert, "has a node id that is not derived from its key".to_owned()));
         }
         Ok(identity)
     }
 
-    /// The same node with a fresh certificate, when more than half of the old one's life is over.
-    /// With `unbegun` also when that life hasn't begun.
+    /// Returns this identity with a new certificate, or `None` if renewal is not due.
+    ///
+    /// Renewal is due after half of the certificate's lifetime. With `renew_if_not_yet_valid`, it
+    /// is also due if the validity period starts in the future.
     pub fn renewed(&self, now: Wall, unbegun: bool) -> Result<Option<Self>, IdentityError> {
         let validity = Validity::of(&self.cert)?;
         let is_due = validity.is_half_over(now) || unbegun && validity.is_unbegun(now);
@@ -122,7 +144,8 @@ impl Identity {
         Self::assemble(self.name, self.created, Pem { cert, ..self.pem.clone() }).map(Some)
     }
 
-    /// A certificate of this cluster for `node` over the key in its request.
+    /// Issues a certificate (PEM) to a joining node. Fails if the signing request is invalid or
+    /// `node` does not match its key.
     pub fn admit(&self, node: NodeId, request_der: &[u8], now: Wall) -> Result<String, IdentityError> {
         let key = certs::requested_key(request_der)?;
         if !self.is_of_its_key(node, &key.subject_public_key_info()) {
@@ -131,7 +154,8 @@ impl Identity {
         self.issue_for(node, &key, now)
     }
 
-    /// A new key, and a certificate with which its holder may use the API: both as PEM.
+    /// Generates credentials for an API client. Returns the certificate and the private key, as
+    /// PEM.
     pub fn issue_client(&self, name: &str, generation: u64, now: Wall) -> Result<(String, String), IdentityError> {
         let name = ClientName { name: name.to_owned(), generation, cluster: self.name.cluster };
         let key = certs::new_key()?;
@@ -139,7 +163,7 @@ impl Identity {
         Ok((cert, key.serialize_pem()))
     }
 
-    /// What this node shows to the API's clients: a certificate for these names, the CA's, and the key.
+    /// Generates the API server's certificate chain and private key for the given host names.
     pub fn api_server(
         &self,
         names: Vec<String>,
@@ -158,56 +182,64 @@ impl Identity {
         Ok(certs::issue(name, key, &issuer(&self.pem.ca, &self.pem.ca_key)?, now)?)
     }
 
-    /// Whether a node of this id may have this key.
+    /// Returns whether `node` is a valid id for this public key.
     fn is_of_its_key(&self, node: NodeId, public: &[u8]) -> bool {
         !self.binds_ids() || certs::node_of_key(public) == node
     }
 
-    /// Whether in this cluster the nodes' ids are made of their keys.
+    /// Returns whether this cluster requires node ids to be derived from keys.
     pub fn binds_ids(&self) -> bool {
         certs::public_key(&self.ca).is_ok_and(|key| certs::cluster_of_key(&key) == self.name.cluster)
     }
 
+    /// Returns this node's id.
     pub fn node(&self) -> NodeId {
         self.name.node
     }
 
+    /// Returns the cluster's id.
     pub fn cluster(&self) -> ClusterId {
         self.name.cluster
     }
 
+    /// Returns the node and cluster ids, as named in the certificate.
     pub fn name(&self) -> NodeName {
         self.name
     }
 
+    /// Returns when the identity was created. Renewal does not change this.
     pub fn created(&self) -> Wall {
         self.created
     }
 
-    /// Contains private keys.
+    /// Returns the PEM-encoded parts, including the private keys.
     pub fn pem(&self) -> &Pem {
         &self.pem
     }
 
+    /// Returns the CA certificate.
     pub fn ca(&self) -> &CertificateDer<'static> {
         &self.ca
     }
 
-    /// What this node shows of itself: its certificate and the CA's, which a joiner holds against its token.
+    /// Returns the node certificate followed by the CA certificate. A joining node checks the
+    /// latter against its token.
     pub fn chain(&self) -> Vec<CertificateDer<'static>> {
         vec![self.cert.clone(), self.ca.clone()]
     }
 
+    /// Returns the node's private key.
     pub fn private_key(&self) -> Result<PrivateKeyDer<'static>, IdentityError> {
         PrivateKeyDer::from_pem_slice(self.pem.key.as_bytes())
             .map_err(|e| wrong(Part::Key, format!("can't be read: {e}")))
     }
 
+    /// Returns the digest of the CA certificate.
     pub fn ca_digest(&self) -> CaDigest {
         digest(&self.ca)
     }
 
-    /// The token that admits to this cluster with this secret.
+    /// Returns this cluster's join token for `secret`.
     pub fn token(&self, secret: &str) -> Result<Token, BadToken> {
         Token::new(self.ca_digest(), secret)
     }
@@ -229,11 +261,10 @@ impl fmt::Debug for Pem {
     }
 }
 
-/// SHA-256 of a certificate, as the token carries it.
+/// Returns the SHA-256 digest of a certificate, as used in the join token.
 pub fn digest(cert: &CertificateDer<'_>) -> CaDigest {
     let digest = ring::digest::digest(&ring::digest::SHA256, cert);
     let mut out = [0; 32];
-    // SHA-256 has exactly 32 bytes.
     out.copy_from_slice(digest.as_ref());
     out
 }
@@ -258,15 +289,16 @@ fn read_key(part: Part, pem: &str) -> Result<KeyPair, IdentityError> {
 fn check_key(part: Part, key_pem: &str, cert: &CertificateDer<'_>) -> Result<(), IdentityError> {
     let key = read_key(part, key_pem)?;
     if key.subject_public_key_info() != certs::public_key(cert)? {
-        return Err(wrong(part, "does not fit its certificate".to_owned()));
+        return Err(wrong(part, "does not match its certificate".to_owned()));
     }
     Ok(())
 }
 
-/// As of the instant at which the certificate began.
+/// Checks that `ca` signed `cert`. Verifies at the start of the validity period, so an expired
+/// certificate passes.
 fn check_signed(cert: &CertificateDer<'_>, ca: &CertificateDer<'_>) -> Result<(), IdentityError> {
     let mut roots = RootCertStore::empty();
-    roots.add(ca.clone()).map_err(|e| wrong(Part::Ca, format!("is no CA: {e}")))?;
+    roots.add(ca.clone()).map_err(|e| wrong(Part::Ca, format!("is not a valid CA: {e}")))?;
     let parsed = ParsedCertificate::try_from(cert).map_err(|e| wrong(Part::Cert, format!("can't be read: {e}")))?;
     let from_s = u64::try_from(Validity::of(cert)?.from_s).unwrap_or(0);
     let at = UnixTime::since_unix_epoch(Duration::from_secs(from_s));
@@ -286,7 +318,7 @@ mod tests {
         certs::node_of_key(&key.subject_public_key_info())
     }
 
-    /// As clusters were before ids were made of keys.
+    /// Creates a cluster whose ids are not derived from keys.
     fn old_founder(node: NodeId) -> Identity {
         let name = NodeName { node, cluster: ClusterId::from_u128(7) };
         let (ca_key, key) = (certs::new_key().unwrap(), certs::new_key().unwrap());
@@ -305,11 +337,11 @@ mod tests {
         let name = NodeName { node: founder.node(), cluster: founder.cluster() };
         let refused = founder.admit(founder.node(), &certs::request(name, &key).unwrap(), NOW).unwrap_err();
         assert!(refused.to_string().contains("upgrade peer"), "{refused}");
-        // With the CA's key such a certificate can be made all the same: it is no identity.
+        // A member can sign such a certificate with the CA key, but it does not validate.
         let cert = certs::issue(name, &key, &issuer(&founder.pem.ca, &founder.pem.ca_key).unwrap(), NOW).unwrap();
         let pem = Pem { cert, key: key.serialize_pem(), ..founder.pem().clone() };
         let error = Identity::assemble(name, NOW, pem).unwrap_err();
-        assert!(error.to_string().contains("not made of its key"), "{error}");
+        assert!(error.to_string().contains("not derived from its key"), "{error}");
     }
 
     #[test]
@@ -334,7 +366,7 @@ mod tests {
         let joiner = Identity::assemble(name, NOW, pem).unwrap();
         assert_eq!(joiner.cluster(), founder.cluster());
         assert_eq!(joiner.ca_digest(), founder.ca_digest());
-        // And can admit in turn.
+        // The new member can admit further nodes.
         let key = certs::new_key().unwrap();
         let third = NodeName { node: node_of(&key), cluster: founder.cluster() };
         joiner.admit(third.node, &certs::request(third, &key).unwrap(), NOW).unwrap();

@@ -1,29 +1,32 @@
-//! Randomness from the operating system, for what must not be guessed or must not repeat: secrets, serial numbers,
-//! boot numbers, seeds of the core's own generators.
+//! Secure randomness from the operating system, for secrets, serial numbers, boot ids and the seeds
+//! of the core's generators.
 
 use peer_model::ids::TaskId;
 use ring::rand::{SecureRandom, SystemRandom};
 
+/// The operating system's random number generator failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the operating system gives no random numbers")]
+#[error("the operating system's random number generator failed")]
 pub struct NoRandomness;
 
+/// Returns `N` random bytes.
 pub fn bytes<const N: usize>() -> Result<[u8; N], NoRandomness> {
     let mut out = [0; N];
     SystemRandom::new().fill(&mut out).map_err(|_| NoRandomness)?;
     Ok(out)
 }
 
+/// Returns a random 64-bit number.
 pub fn number() -> Result<u64, NoRandomness> {
     bytes().map(u64::from_be_bytes)
 }
 
-/// A seed for a generator such as the core's.
+/// Returns a seed for a pseudorandom generator.
 pub fn seed() -> Result<[u8; 32], NoRandomness> {
     bytes()
 }
 
-/// 128 random bits as 25 characters of base 36: the form of our ids, which people can copy.
+/// Returns 128 random bits as 25 base-36 characters, the same format as ids.
 pub fn secret() -> Result<String, NoRandomness> {
     number128().map(|value| TaskId::from_u128(value).to_string())
 }

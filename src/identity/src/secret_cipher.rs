@@ -1,8 +1,10 @@
-//! Seals secrets: AES-256-GCM under a key derived from the cluster's own (its CA's, which every member has and nobody
-//! else), bound to the secret's id. So a secret is ciphertext in every record, on every disk and on the wire, and
-//! plain only in memory of a node that is about to start a container with it.
+//! Encryption of secrets with AES-256-GCM.
 //!
-//! A sealed secret is a version byte, the nonce, then ciphertext and tag.
+//! The key is derived from the cluster's CA key, which only members have. The secret's id is
+//! authenticated as associated data. A secret is thus encrypted in every record, on disk and on the
+//! wire. It is decrypted only in the memory of a node that is about to create a container with it.
+//!
+//! A sealed secret consists of a version byte, the nonce, the ciphertext and the tag.
 
 use crate::random::NoRandomness;
 use peer_model::container::{ContainerPlan, EngineOp};
@@ -17,33 +19,40 @@ const VERSION: u8 = 1;
 const SALT: &[u8] = b"peer";
 const PURPOSE: &[u8] = b"secrets at rest, version 1";
 
+/// An error from encrypting or decrypting a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VaultError {
-    #[error("sealed by another cluster's key, or damaged")]
+    /// The ciphertext is damaged, or belongs to another key or secret id.
+    #[error("encrypted with another cluster's key, or damaged")]
     Broken,
-    #[error("sealed in a way (version {0}) that this build doesn't know: upgrade peer on this node")]
+    /// The ciphertext has this unknown format version.
+    #[error("encrypted with format version {0}, which this build does not support: upgrade peer on this node")]
     Newer(u8),
-    #[error("the secret is longer than can be sealed")]
+    /// The plaintext exceeds the AES-GCM limit.
+    #[error("the secret is too long to encrypt")]
     TooLong,
+    /// No nonce could be generated.
     #[error(transparent)]
     Random(#[from] NoRandomness),
 }
 
+/// Encrypts and decrypts the secrets of one cluster.
 pub struct Vault {
     key: LessSafeKey,
 }
 
 impl Vault {
-    /// From the cluster's private key, in PEM.
+    /// Derives the encryption key from the cluster's CA key, given as PEM.
     pub fn new(cluster_key_pem: &str) -> Self {
-        // The text may have been rewrapped on its way; the key is what stands in it.
+        // Ignore whitespace, because the PEM text may have been rewrapped in transit.
         let key: String = cluster_key_pem.split_whitespace().collect();
         let derived = Salt::new(HKDF_SHA256, SALT).extract(key.as_bytes());
         let derived = derived.expand(&[PURPOSE], &AES_256_GCM).map(UnboundKey::from);
-        // It fails only for keys longer than 255 hashes; this one is one hash long.
+        // HKDF fails only for outputs longer than 255 hashes. This key is one hash long.
         Self { key: LessSafeKey::new(derived.expect("a key of 32 bytes from HKDF-SHA256")) }
     }
 
+    /// Encrypts the secret `id` with a new random nonce.
     pub fn seal(&self, id: ObjectId, plain: &[u8]) -> Result<Vec<u8>, VaultError> {
         let mut nonce = [0; NONCE_LEN];
         SystemRandom::new().fill(&mut nonce).map_err(|_| NoRandomness)?;
@@ -54,6 +63,7 @@ impl Vault {
         Ok([&[VERSION], nonce.as_slice(), &body].concat())
     }
 
+    /// Decrypts and authenticates the secret `id`.
     pub fn open(&self, id: ObjectId, sealed: &[u8]) -> Result<Vec<u8>, VaultError> {
         let (version, rest) = sealed.split_first().ok_or(VaultError::Broken)?;
         if *version != VERSION {
@@ -67,21 +77,23 @@ impl Vault {
         Ok(body)
     }
 
-    /// Opens what a container that is about to be created needs. What doesn't open stays sealed, and the engine refuses it.
+    /// Decrypts the secrets and expands the file templates of a `Create` operation. A secret that
+    /// fails to decrypt stays sealed, and the engine driver rejects it.
     pub fn open_for(&self, op: &mut EngineOp) {
         let EngineOp::Create(plan) = op else { return };
         for planned in &mut plan.files {
             let Content::Sealed(sealed) = &planned.content else { continue };
             match self.open(planned.file.object, sealed) {
                 Ok(plain) => planned.content = Content::Plain(plain),
-                Err(error) => tracing::error!(secret = planned.file.name, %error, "a secret can't be opened"),
+                Err(error) => tracing::error!(secret = planned.file.name, %error, "cannot decrypt a secret"),
             }
         }
         fill_templates(plan);
     }
 }
 
-/// Those of its files that are templates, with the task's own; they may name its other files, as these were before.
+/// Expands the plan's file templates in the task's context. A template may include the task's other
+/// files, in their unexpanded form.
 fn fill_templates(plan: &mut ContainerPlan) {
     if !plan.files.iter().any(|planned| planned.is_template) {
         return;
@@ -92,7 +104,7 @@ fn fill_templates(plan: &mut ContainerPlan) {
         let found = raw.iter().find(|planned| planned.file.kind == kind && planned.file.target == wanted);
         match found.map(|planned| &planned.content) {
             Some(Content::Plain(bytes)) => text_of(bytes).map(str::to_owned),
-            Some(_) => Err(format!("{} {name} can't be had", kind.as_str())),
+            Some(_) => Err(format!("{} {name} is not available", kind.as_str())),
             None => Err(format!("the service has no {} with the target {name}", kind.as_str())),
         }
     };
@@ -117,7 +129,7 @@ fn fill_templates(plan: &mut ContainerPlan) {
 }
 
 fn text_of(bytes: &[u8]) -> Result<&str, String> {
-    std::str::from_utf8(bytes).map_err(|_| "it is no text (UTF-8)".to_owned())
+    std::str::from_utf8(bytes).map_err(|_| "the content is not valid UTF-8".to_owned())
 }
 
 fn aad(id: ObjectId) -> Aad<[u8; 16]> {
@@ -142,10 +154,10 @@ mod tests {
         let sealed = vault.seal(ID, b"hunter2").unwrap();
         assert!(!sealed.windows(7).any(|w| w == b"hunter2"));
         assert_eq!(vault.open(ID, &sealed).unwrap(), b"hunter2");
-        assert_eq!(Vault::new(" KE\nY\n").open(ID, &sealed).unwrap(), b"hunter2", "rewrapped text is the same key");
+        assert_eq!(Vault::new(" KE\nY\n").open(ID, &sealed).unwrap(), b"hunter2", "whitespace must not change the key");
         assert_eq!(Vault::new("OTHER").open(ID, &sealed), Err(VaultError::Broken));
         assert_eq!(vault.open(ObjectId::from_u128(8), &sealed), Err(VaultError::Broken));
-        assert_ne!(vault.seal(ID, b"hunter2").unwrap(), sealed, "each time under another nonce");
+        assert_ne!(vault.seal(ID, b"hunter2").unwrap(), sealed, "each encryption must use a new nonce");
     }
 
     fn plan(files: Vec<PlannedFile>) -> ContainerPlan {

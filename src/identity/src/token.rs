@@ -1,5 +1,7 @@
-//! The join token: `PEERTKN-1-<digest of the cluster's CA>-<secret>`. The digest tells the joiner whom to trust,
-//! the secret tells the cluster whom to let in. Neither errors nor `Debug` ever show the secret.
+//! The join token: `PEERTKN-1-<CA digest>-<secret>`.
+//!
+//! The joining node authenticates the cluster by the digest. The cluster authenticates the joining
+//! node by the secret. Errors and `Debug` output never contain the secret.
 
 use super::random::{self, NoRandomness};
 use peer_model::ids::{ID_TEXT_LEN, TaskId};
@@ -13,44 +15,61 @@ const DIGEST_TEXT_LEN: usize = 2 * ID_TEXT_LEN;
 /// SHA-256 of the CA certificate's DER bytes.
 pub type CaDigest = [u8; 32];
 
+/// A well-formed join token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     ca: CaDigest,
     secret: String,
 }
 
+/// An error from parsing a join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
+    /// The text is empty.
     #[error("the token is empty")]
     Empty,
-    #[error("this is a Docker Swarm token, not one of peer (want {PREFIX}-{VERSION}-…)")]
+    /// The text is a Docker Swarm token.
+    #[error("this is a Docker Swarm token, not a peer token (expected {PREFIX}-{VERSION}-…)")]
     Swarm,
-    #[error("not a join token (want {PREFIX}-{VERSION}-…)")]
+    /// The prefix or the version is missing.
+    #[error("not a join token (expected {PREFIX}-{VERSION}-…)")]
     Prefix,
+    /// The token has this unsupported version.
     #[error("a token of version {0:?}, but this build reads only version {VERSION}: upgrade peer on this node")]
     Version(String),
+    /// The digest or the secret is too short.
     #[error("the token is cut short: its {part} has {got} of {want} characters")]
-    Truncated { part: &'static str, got: usize, want: usize },
+    Truncated {
+        /// The name of the short part.
+        part: &'static str,
+        /// The part's actual length.
+        got: usize,
+        /// The part's required length.
+        want: usize,
+    },
+    /// The named part is too long or has invalid characters.
     #[error("the token's {0} is malformed")]
     Malformed(&'static str),
 }
 
-/// A new join secret.
+/// Generates a new join secret.
 pub fn generate_secret() -> Result<String, NoRandomness> {
     random::secret()
 }
 
-/// Compares without telling by its duration where the two differ.
+/// Compares two secrets in constant time.
 pub fn same_secret(a: &str, b: &str) -> bool {
     subtle::ConstantTimeEq::ct_eq(a.as_bytes(), b.as_bytes()).into()
 }
 
 impl Token {
+    /// Builds a token. Fails if `secret` is not in the format of [`generate_secret`].
     pub fn new(ca: CaDigest, secret: &str) -> Result<Self, BadToken> {
         let secret = check_secret(secret)?;
         Ok(Self { ca, secret })
     }
 
+    /// Parses a token, ignoring surrounding whitespace.
     pub fn parse(text: &str) -> Result<Self, BadToken> {
         let text = text.trim();
         if text.is_empty() {
@@ -77,10 +96,12 @@ impl Token {
         }
     }
 
+    /// Returns the digest of the cluster's CA certificate.
     pub fn ca(&self) -> &CaDigest {
         &self.ca
     }
 
+    /// Returns the join secret.
     pub fn secret(&self) -> &str {
         &self.secret
     }
@@ -119,7 +140,6 @@ impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{PREFIX}-{VERSION}-")?;
         for half in self.ca.chunks_exact(16) {
-            // Chunks of exactly sixteen bytes.
             let value = half.iter().fold(0u128, |v, b| (v << 8) | u128::from(*b));
             write!(f, "{}", TaskId::from_u128(value))?;
         }

@@ -1,7 +1,11 @@
-//! What a voter does: promise, accept, and refuse while a grant of its own lives (R1, R2).
+//! The Paxos acceptor: a voter's handling of `Prepare`, `Propose` and `Release` (R1, R2).
 //!
-//! A promise is durable, so it binds later lives too. A grant is not: a restarted voter acts as if it had
-//! just granted the lease to whomever it last made a promise.
+//! Accepting a proposal creates a grant. While the grant is unexpired, the voter makes no promise
+//! to any other node.
+//!
+//! Promises are persisted, so they also bind the voter after a restart. Grants are not persisted. A
+//! restarted voter therefore assumes that it has just granted the lease to the node that has its
+//! last promise.
 
 use super::{Durable, Lease, MAX_ROUND, Timing, is_sane};
 use peer_model::ids::NodeId;
@@ -12,36 +16,45 @@ use peer_model::time::Mono;
 use peer_model::wire::message::LeaseMessage;
 use std::time::Duration;
 
-/// While it lives, nobody but `ballot.node` gets a promise.
+/// A voter's share of the lease. Until it expires, the voter promises only to `ballot.node`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Grant {
+    /// The ballot of the accepted proposal.
     pub ballot: Term,
+    /// The expiry time on this voter's clock.
     pub expires: Mono,
 }
 
 impl Grant {
-    /// The boot wait: a grant that an earlier life may have given and forgotten, assumed to be as fresh as can be.
+    /// Returns the grant that a restarted voter must assume (the boot wait), or `None` if it has
+    /// never made a promise.
     ///
-    /// Only one node can be owed it, the one that holds the last durable promise. A promise is made only while
-    /// no grant to another lives, so right after it every living grant is its own. A later acceptance of a
-    /// higher ballot raises the promise with it and overwrites the grant; a grant it overwrites was worthless,
-    /// since a proposal shows that a majority promised its ballot after all earlier leases had ended. And an
-    /// answer whose persist was not durable never left, so nobody counts on it.
+    /// The previous generation may have issued a grant just before it ended, so the assumed grant
+    /// has the full duration. Only the node that has the last durable promise can depend on it:
     ///
-    /// So everybody else waits for one grant's life after a restart, and that node doesn't: a voter that last
-    /// promised to itself leads again at once after a restart (its own earlier life is over and acts no more),
-    /// under a new, higher round, which is what a cluster with one voter needs.
+    /// - A voter promises only while it has no unexpired grant to another node. Right after a
+    ///   promise, any unexpired grant therefore belongs to the promised node.
+    /// - Accepting a higher ballot raises the promise and overwrites the grant together. No lease
+    ///   depends on the overwritten grant, because a proposal proves that a majority promised its
+    ///   ballot after all earlier leases had ended.
+    /// - A response is sent only after its write is durable, so no node depends on a lost write.
+    ///
+    /// After a restart, all other candidates must wait for one grant duration, but that node need
+    /// not. A voter whose last promise was to itself can lead again immediately, in a higher round,
+    /// because its previous generation can no longer act. Single-voter clusters rely on this.
     pub fn of_an_earlier_life(durable: &Durable, timing: Timing, now: Mono) -> Option<Self> {
         (durable.promised != Term::ZERO).then_some(Self { ballot: durable.promised, expires: now + timing.acceptor })
     }
 }
 
 impl Lease {
-    /// Until when a grant to a node other than `node` lives.
+    /// Returns the expiry time of this voter's grant, if it is unexpired and not for `node`.
     pub(super) fn granted_to_another(&self, node: NodeId, now: Mono) -> Option<Mono> {
         self.grant.filter(|g| g.ballot.node != node && g.expires > now).map(|g| g.expires)
     }
 
+    /// Promises `ballot` unless the ballot is too low, the candidate's voter set is outdated, or
+    /// another node has an unexpired grant (R1).
     pub(super) fn on_prepare(&mut self, from: NodeId, ballot: Term, electorate: &Electorate, now: Mono) {
         if !is_own(from, ballot) || !is_sane(electorate) {
             return;
@@ -53,7 +66,8 @@ impl Lease {
             return;
         }
         let taken = self.granted_to_another(from, now).is_some() && !is_planted(Bug::PromiseWhileGranted);
-        // The same ballot again: the answer was lost, and says nothing new.
+        // An equal ballot is a retransmission after a lost response. It is safe to promise it
+        // again.
         if ballot < self.durable.least() || taken {
             self.refuse(from, now);
             return;
@@ -67,7 +81,10 @@ impl Lease {
         }
     }
 
-    /// A proposal in short. Of another electorate than ours it can't say enough: the holder says it in full when no answer comes.
+    /// Handles `Renew`, the compact form of `Propose`, which carries only the id of the voter set.
+    ///
+    /// Ignores the message if this node has a different voter set. The leader then gets no response
+    /// and resends the full proposal.
     pub(super) fn on_renew(&mut self, from: NodeId, seq: u64, id: ElectorateId, now: Mono) {
         if self.durable.electorate.id == id {
             let electorate = self.durable.electorate.clone();
@@ -80,6 +97,8 @@ impl Lease {
         self.accept(from, ballot, electorate, LeaseMessage::Accepted { ballot, seq }, now);
     }
 
+    /// Accepts a proposal and starts a new grant, unless the ballot is too low or released, or the
+    /// voter set is outdated (R2).
     fn accept(&mut self, from: NodeId, ballot: Term, electorate: Electorate, answer: LeaseMessage, now: Mono) {
         if !is_own(from, ballot) || !is_sane(&electorate) {
             return;
@@ -111,8 +130,10 @@ impl Lease {
         }
     }
 
-    /// The holder gave its lease up: whoever is first may have it. Only its own grant goes; if a delayed
-    /// proposal of the same ballot turns up later it renews nothing.
+    /// Handles the leader's release of its lease, after which any candidate may acquire it.
+    ///
+    /// Drops only a grant for the released ballot. A delayed proposal with that ballot does not
+    /// renew the grant.
     pub(super) fn on_release(&mut self, from: NodeId, ballot: Term, now: Mono) {
         if !is_own(from, ballot) {
             return;
@@ -137,14 +158,14 @@ impl Lease {
             LeaseMessage::Held {
                 promised: self.durable.least(),
                 holder: alive.map(|g| g.ballot.node),
-                // Rounded up: a millisecond too early would be refused again.
+                // Round up, because a retry that is a millisecond early would be refused again.
                 remaining_ms: u32::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX),
             },
         );
     }
 }
 
-/// A ballot carries its candidate; nobody speaks for another.
+/// Returns true if `ballot` is in range and belongs to `from`. A node may use only its own ballots.
 fn is_own(from: NodeId, ballot: Term) -> bool {
     ballot.node == from && ballot != Term::ZERO && ballot.round <= MAX_ROUND
 }

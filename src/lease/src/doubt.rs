@@ -1,19 +1,27 @@
-//! What a voter must hear before it votes in a life that isn't its first (R10).
+//! Recovery of a voter's promises after a restart (R10).
 //!
-//! Its disk tells what it promised, unless the disk was put back to an earlier state; and that no disk tells. So it asks the
-//! other voters what is promised by now, and until it knows enough it promises and accepts nothing:
+//! Promises are persisted, but the disk may have been restored from a snapshot, which a node cannot
+//! detect locally. A restarted node therefore queries the other voters for their highest promises.
+//! It promises and accepts nothing until one of these conditions holds:
 //!
-//! - It hears as many, none of them in doubt itself, that they meet every majority this voter can have been one of, in the
-//!   electorate that it knows or in the next one (of five voters, three of the four others). Whatever ballot it forgot, one of
-//!   them has promised it or a later one. It promises nothing below the highest, and if that is news to it, it
-//!   grants nobody anything until all grants that it may have forgotten have ended.
-//! - Or it hears all others that were not removed, in doubt or not. A ballot that counts is still its candidate's own, and
-//!   that one is among them.
-//! - Or it hears no more than a majority, and in the life of a grant from then on nobody shows that its disk was put back:
-//!   then it trusts the disk. Else losing power everywhere and a voter for good would cost the lease. Once
-//!   shown that its disk was put back, it trusts it no more.
+//! - Enough voters that are not recovering themselves have responded. "Enough" means that they
+//!   intersect every majority that this voter may have been part of, in its known voter set or in
+//!   the next one (with five voters, three of the other four). For any ballot that this voter
+//!   forgot, one of them has promised that ballot or a higher one.
+//! - All other voters that were not removed have responded, even if they are recovering too. A
+//!   ballot that still matters is in use by its candidate, and that candidate is among them.
+//! - A majority, including this node, has responded, and no peer has shown within one further grant
+//!   duration that the disk was restored. The node then trusts its disk. Without this fallback, a
+//!   cluster-wide power failure plus the permanent loss of one voter would prevent all further
+//!   elections. Evidence of a restored disk disables the fallback, and restarts a recovery that
+//!   relied on it.
 //!
-//! Where the electorate is small enough to have changed without anybody in it (one or two voters), all members are asked.
+//! Afterwards the voter promises nothing below the highest reported ballot. If that ballot is above
+//! its own promise, or its disk is known to be restored, it also makes no promise until every grant
+//! that it may have forgotten has expired.
+//!
+//! A set of one or two voters may have been replaced without the other voter's involvement. In that
+//! case the node queries all members.
 
 use super::acceptor::Grant;
 use super::{Lease, Output, is_sane};
@@ -24,30 +32,39 @@ use peer_model::time::Mono;
 use peer_model::wire::message::LeaseMessage;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Answers come within this many resend periods, once links stand.
+/// The maximum number of times that the interval between recovery queries doubles.
 pub(super) const MAX_BACKOFF: u32 = 3;
-/// Nobody has this id: whom a grant to nobody is for.
+/// An id that no node has. A grant to it blocks promises to all candidates.
 pub(super) const NOBODY: NodeId = NodeId::from_u128(0);
 
+/// The state of a recovery in progress.
 #[derive(Debug, Clone)]
 pub(super) struct Doubt {
+    /// Identifies this recovery, so that responses to an earlier one are ignored.
     pub nonce: u64,
+    /// The latest response from each node.
     pub answers: BTreeMap<NodeId, Answer>,
-    /// When every grant of an earlier life has ended.
+    /// The time by which all grants of earlier generations have expired.
     pub grants_end: Mono,
-    /// When the disk is trusted, from the moment on that a majority has answered.
+    /// When the node falls back to trusting its disk. Set once a majority has responded.
     pub trust_at: Option<Mono>,
+    /// When to send the next queries.
     pub ask_at: Mono,
+    /// How many times the queries have been sent.
     pub tries: u32,
 }
 
+/// One node's response to a recovery query.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Answer {
+    /// The highest ballot that the node has promised, is using, or has in its voter set's id.
     pub promised: Term,
+    /// True if the node is not recovering itself.
     pub sure: bool,
 }
 
 impl Doubt {
+    /// Starts a recovery whose first queries are due immediately.
     pub fn new(nonce: u64, grants_end: Mono, now: Mono) -> Self {
         Self { nonce, answers: BTreeMap::new(), grants_end, trust_at: None, ask_at: now, tries: 0 }
     }
@@ -56,32 +73,36 @@ impl Doubt {
         self.answers.values().map(|a| a.promised).max().unwrap_or(Term::ZERO)
     }
 
-    /// When to look again.
+    /// Returns the time of the next query or, if earlier and allowed, of the disk fallback.
     pub fn deadline(&self, may_trust: bool) -> Mono {
         self.trust_at.filter(|_| may_trust).map_or(self.ask_at, |at| at.min(self.ask_at))
     }
 }
 
-/// With `voters` of them, how many others are in every majority's way, of this electorate and of the next.
+/// Returns how many other voters must respond in order to intersect every majority that includes
+/// this voter, both in a set of size `voters` and in its successor.
 fn enough(voters: usize) -> usize {
     let majority = |n: usize| n / 2 + 1;
-    // Of the next one's majority this voter is one, and so may be the voter that is new in it.
+    // A majority of a grown set may include this voter and the new voter. Neither of them counts.
     let grown = majority(voters + 1).saturating_sub(2);
     let shrunk = majority(voters.saturating_sub(1)).saturating_sub(1);
     voters - grown.min(shrunk).min(voters)
 }
 
 impl Lease {
+    /// Returns true while this node is recovering its promises and therefore does not vote.
     pub fn is_in_doubt(&self) -> bool {
         self.doubt.is_some()
     }
 
-    /// What it asks, in doubt: whose answers it waits for.
+    /// Returns the nonce of the recovery in progress, if any.
     pub fn asks(&self) -> Option<u64> {
         self.doubt.as_ref().map(|doubt| doubt.nonce)
     }
 
-    /// Peers hold writes that this node forgot. If it trusted its disk it does so no more.
+    /// Records that the disk was restored from a snapshot: peers have writes that this node lost.
+    ///
+    /// If the last recovery ended by trusting the disk, the node steps down and recovers again.
     pub fn disk_was_put_back(&mut self, now: Mono) {
         if std::mem::take(&mut self.trusts_its_disk) {
             let nonce = self.draw();
@@ -89,13 +110,13 @@ impl Lease {
             self.step_down(now);
         }
         if self.doubt.is_some() && !self.durable.put_back {
-            // For the next lives too, if this one doesn't get to hear enough.
+            // Persist the flag, in case the node restarts before the recovery completes.
             self.durable.put_back = true;
             self.save(true);
         }
     }
 
-    /// Whom it takes to resolve the doubt.
+    /// Returns the nodes to query during recovery.
     fn witnesses(&self) -> BTreeSet<NodeId> {
         let mut witnesses = self.durable.electorate.voters.clone();
         if witnesses.len() <= 2 {
@@ -106,12 +127,15 @@ impl Lease {
         witnesses
     }
 
-    /// Taken from the cluster: nobody hears it any more, so that no ballot of its own counts, and it answers nobody.
+    /// Records that `node` was removed from the cluster, so that recovery stops waiting for it.
+    ///
+    /// Members ignore a removed node, so its ballots cannot succeed, and it no longer responds.
     pub fn forget_voter(&mut self, node: NodeId, now: Mono) {
         self.removed.insert(node);
         self.resolve_doubt(now);
     }
 
+    /// Finishes the recovery if possible, and otherwise resends the queries when they are due.
     pub(super) fn doubt_on(&mut self, now: Mono) {
         self.resolve_doubt(now);
         if self.doubt.is_none() {
@@ -132,7 +156,8 @@ impl Lease {
         }
     }
 
-    /// Behind whatever this node's own state waits for: what it answers is durable.
+    /// Responds to a recovery query. The response is queued behind pending writes, so it reports
+    /// only durable state.
     pub(super) fn on_recall(&mut self, from: NodeId, nonce: u64) {
         let promised = self.durable.least().max(self.role.ballot().unwrap_or(Term::ZERO));
         let electorate = self.durable.electorate.clone();
@@ -156,7 +181,7 @@ impl Lease {
         if electorate.id > self.durable.electorate.id && is_sane(&electorate) {
             self.adopt(electorate);
             self.save(true);
-            // Others are to be asked now.
+            // The new voter set may contain nodes that have not been queried yet.
             if let Some(doubt) = &mut self.doubt {
                 doubt.ask_at = now;
             }
@@ -164,11 +189,12 @@ impl Lease {
         self.resolve_doubt(now);
     }
 
+    /// Ends the recovery if one of the conditions in the module documentation holds.
     pub(super) fn resolve_doubt(&mut self, now: Mono) {
         if self.doubt.is_none() {
             return;
         }
-        // Of a cluster this node may know no electorate, or not yet its members. Then there is nobody to ask.
+        // There is no node to query until the voter set is known and, for a small set, the members.
         let voters = self.durable.electorate.voters.len();
         let knows = voters > 2 || (voters > 0 && self.members.are_known());
         let witnesses = if knows { self.witnesses() } else { BTreeSet::new() };

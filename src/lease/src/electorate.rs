@@ -1,13 +1,17 @@
-//! How the holder keeps the set of voters healthy (R6, R8): grow it with the cluster, replace voters that
-//! are gone, shrink it while nobody can replace them, so that losing nodes one after another never loses
-//! the majority.
+//! Automatic reconfiguration of the voter set by the leader (R6, R8).
 //!
-//! A lost voter is dropped once its successor votes (three, four, three): till then it may come back and vote, and another
-//! may be lost that nobody knows of yet. Only where nobody can succeed it is it dropped first.
+//! The leader grows the set with the cluster, replaces failed voters, and shrinks the set when no
+//! replacement is available. Nodes can therefore fail one after another without loss of the quorum.
 //!
-//! One voter a step, each step in force (accepted by a majority of the new set) before the next. A step that
-//! finds no majority soon, or before the lease ends, is taken back: the voters return to the set before it under a later
-//! id. All sets that anybody may then believe in (before, tried, before) have pairwise intersecting majorities, as after any step.
+//! A failed voter is removed only after its replacement has become a voter (three voters, then
+//! four, then three). Until then the failed voter may return and vote, which matters if another
+//! voter has failed undetected. It is removed first only if there is no replacement.
+//!
+//! Each step adds or removes one voter. A step must be committed (accepted by a majority of the new
+//! set) before the next one starts. A step that is not committed soon, or before the lease ends, is
+//! reverted: the leader restores the previous voters under a higher id. Nodes may then have the
+//! previous set, the attempted set or the restored set. The majorities of all three intersect
+//! pairwise, as after any step.
 
 use super::proposer::{Change, Leading, Role};
 use super::{Lease, Upkeep};
@@ -20,20 +24,23 @@ use peer_model::time::Mono;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Nodes asked at a time whether they would do as voters.
+/// How many non-voters of each kind (responsive and silent) receive a trial proposal per round.
 const SPARES_TRIED: usize = 4;
-/// Fewer voters don't outlive the loss of one.
+/// The smallest number of voters that tolerates the failure of one.
 const YOUNG: usize = 3;
 
-/// The members as membership sees them, and since when.
+/// The liveness of the cluster's members, as reported by the membership layer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Members {
+    /// Each member's liveness and the time at which it last changed.
     pub states: BTreeMap<NodeId, (Liveness, Mono)>,
-    /// Were members in this life and are no more. A voter merely not heard of yet is not among them.
+    /// Nodes that were members earlier in this generation but no longer are. Excludes voters that
+    /// this node has not learned about yet.
     pub gone: BTreeSet<NodeId>,
 }
 
 impl Members {
+    /// Replaces the whole view. Members that are missing from `live` count as departed.
     pub fn set_live(&mut self, live: &BTreeMap<NodeId, Liveness>, now: Mono) {
         let before = std::mem::take(&mut self.states);
         let since = |node, state| match before.get(node) {
@@ -45,7 +52,7 @@ impl Members {
         self.gone.retain(|node| !live.contains_key(node));
     }
 
-    /// Of one that it knows, or not yet.
+    /// Records the liveness of one member, which may be new.
     pub fn saw(&mut self, node: NodeId, state: Liveness, now: Mono) {
         self.gone.remove(&node);
         let known = self.states.entry(node).or_insert((state, now));
@@ -54,16 +61,17 @@ impl Members {
         }
     }
 
-    /// Not known to be down or stopped.
+    /// Returns true unless `node` is known to be down or stopped.
     pub fn may_be_up(&self, node: NodeId) -> bool {
         !matches!(self.states.get(&node), Some((Liveness::Down | Liveness::Away, _)))
     }
 
+    /// Returns the ids of all members, regardless of liveness.
     pub fn all(&self) -> impl Iterator<Item = NodeId> {
         self.states.keys().copied()
     }
 
-    /// It was told of them in this life: at least of this node itself.
+    /// Returns true once any member has been reported in this generation, even if only this node.
     pub fn are_known(&self) -> bool {
         !self.states.is_empty()
     }
@@ -77,7 +85,9 @@ impl Members {
     }
 }
 
-/// 1 for one or two nodes (a second voter would only add a second way to lose the majority), else 3, else 5.
+/// Returns the desired number of voters for a cluster of `nodes` nodes.
+///
+/// Two nodes get one voter, because with two voters the failure of either would lose the quorum.
 fn target_size(nodes: usize) -> usize {
     match nodes {
         0..=2 => 1,
@@ -92,20 +102,20 @@ enum Step {
     Remove(NodeId),
 }
 
-/// All that a step is decided on.
+/// The inputs from which the leader chooses the next reconfiguration step.
 struct Survey<'a> {
     me: NodeId,
     electorate: &'a Electorate,
     members: &'a Members,
     leading: &'a Leading,
     upkeep: Upkeep,
-    /// An acceptance counts as a sign of life for this long.
+    /// How long a node counts as responsive after it accepted a proposal.
     fresh: Duration,
     now: Mono,
 }
 
 impl Survey<'_> {
-    /// How long the holder has had no acceptance from it, within this term.
+    /// Returns the time since `node` last accepted a proposal, or since the start of this term.
     fn silence(&self, node: NodeId) -> Duration {
         self.now.since(self.leading.heard.get(&node).copied().unwrap_or(self.leading.began))
     }
@@ -123,13 +133,15 @@ impl Survey<'_> {
         self.electorate.voters.iter().copied().filter(move |n| *n != me)
     }
 
-    /// Taken from the cluster, seen or inferred: no member that this node knows, and silent.
+    /// Returns true if `node` was removed from the cluster. Removal is either observed, or inferred
+    /// for a node that is not a known member and is silent.
     fn removed(&self, node: NodeId) -> bool {
         let unknown = !self.members.knows(node);
         self.members.gone.contains(&node) || (unknown && self.silence(node) >= self.upkeep.replace_after)
     }
 
-    /// Down, and silent too: membership alone may be wrong about a voter that still answers here.
+    /// Returns true if `node` has been down for long enough. A voter must also be silent, because
+    /// membership may be wrong about a voter that still responds to the leader.
     fn dead(&self, node: NodeId) -> bool {
         let after = self.upkeep.replace_after;
         self.members.been(node, Liveness::Down, after, self.now)
@@ -140,7 +152,8 @@ impl Survey<'_> {
         self.silence(node) >= self.upkeep.replace_mute_after
     }
 
-    /// Nodes to count on for some time: those that are merely suspect, stopped for a moment or freshly down too.
+    /// Returns the cluster size that determines the number of voters. It includes nodes that are
+    /// suspect, briefly stopped or only recently down.
     fn lasting(&self) -> usize {
         let unheard_of = self.voters().filter(|n| !self.members.knows(*n) && !self.removed(*n)).count();
         self.members.states.keys().filter(|n| !self.dead(**n)).count() + unheard_of
@@ -150,38 +163,40 @@ impl Survey<'_> {
         target_size(self.lasting())
     }
 
-    /// How long one must have been alive to be tried as a voter.
+    /// Returns how long a node must have been alive before it is tried as a voter.
     fn admit_after(&self) -> Duration {
         let Upkeep { admit_after, admit_first_after, .. } = self.upkeep;
         if self.electorate.voters.len() < YOUNG { admit_first_after } else { admit_after }
     }
 
-    /// When the next of those will have been that are alive and yet too new to be tried.
+    /// Returns the next time at which a live non-voter becomes old enough to be tried.
     fn next_admitted(&self) -> Option<Mono> {
         let alive =
             self.members.states.iter().filter(|(n, (state, _))| *state == Liveness::Alive && !self.is_voter(**n));
         alive.map(|(_, (_, since))| *since + self.admit_after()).filter(|at| *at > self.now).min()
     }
 
-    /// Could be tried as a voter.
+    /// Returns the non-voters that have been alive for long enough to be tried as voters.
     fn spares(&self) -> Vec<NodeId> {
         let alive = |n: &NodeId| self.members.been(*n, Liveness::Alive, self.admit_after(), self.now);
         self.members.states.keys().copied().filter(|n| !self.is_voter(*n) && alive(n)).collect()
     }
 
-    /// Tried, and answers as a voter would: its disk and the way there and back work.
+    /// Returns the spares that recently accepted a trial proposal. This proves that their disk
+    /// works and that the network works in both directions.
     fn fit_spares(&self) -> Vec<NodeId> {
         self.spares().into_iter().filter(|n| self.answers(*n)).collect()
     }
 
-    /// Early for one that is down, so that who could succeed it is known when that is due.
+    /// Returns true if spares should be tried. This starts as soon as a voter is down, so that a
+    /// replacement is ready when it is needed.
     fn wants_spares(&self) -> bool {
         let may_be_lost = |n| self.members.been(n, Liveness::Down, Duration::ZERO, self.now) && !self.answers(n);
         self.electorate.voters.len() < self.target()
             || self.voters().any(|n| self.removed(n) || may_be_lost(n) || self.mute(n))
     }
 
-    /// A majority of the voters after the step answers by now.
+    /// Returns true if a majority of the voter set that results from `step` is responsive.
     fn stands(&self, step: Step) -> bool {
         let mut voters = self.electorate.voters.clone();
         match step {
@@ -192,18 +207,19 @@ impl Survey<'_> {
         answering > voters.len() / 2
     }
 
-    /// The next step towards an electorate that is right, if one is needed and safe to take.
+    /// Returns the next step towards the desired voter set, if one is needed and safe.
     fn next_step(&self) -> Option<Step> {
         if !self.members.knows(self.me) || !self.is_voter(self.me) {
             return None;
         }
-        // One that was removed can't vote any more: to wait for its successor would be for nothing.
+        // A removed node can never vote again, so there is no reason to wait for its replacement.
         let removed = self.voters().find(|n| self.removed(*n)).map(Step::Remove);
         let step = removed.or_else(|| self.finish_pair()).or_else(|| self.replace_lost()).or_else(|| self.resize());
         step.filter(|step| self.stands(*step))
     }
 
-    /// An even set tolerates no more than the odd one below it: complete what made it even before anything else begins.
+    /// Grows an even-sized set to the next odd size. This takes priority because an even-sized set
+    /// tolerates no more failures than the odd size below it.
     fn finish_pair(&self) -> Option<Step> {
         let size = self.electorate.voters.len();
         let wanted = size.is_multiple_of(2) && size < self.target();
@@ -221,7 +237,7 @@ impl Survey<'_> {
             return Some(Step::Remove(lost));
         }
         let successor = self.fit_spares().first().copied().map(Step::Add);
-        // One that is alive but mute only in exchange for one that answers.
+        // Without a replacement, remove a dead voter but keep one that is alive and unresponsive.
         successor.or_else(|| self.dead(lost).then_some(Step::Remove(lost)))
     }
 
@@ -229,7 +245,7 @@ impl Survey<'_> {
         let (size, target) = (self.electorate.voters.len(), self.target());
         if size < target {
             let fit = self.fit_spares();
-            // From an odd size it takes two to reach the next; one alone would only weaken it.
+            // An odd-sized set needs two more voters. Adding only one would reduce availability.
             let enough = if size.is_multiple_of(2) { 1 } else { 2 };
             return if fit.len() >= enough { fit.first().copied().map(Step::Add) } else { None };
         }
@@ -239,7 +255,8 @@ impl Survey<'_> {
         None
     }
 
-    /// Of the voters but this node: one that doesn't answer, else one not alive, else the last by id.
+    /// Returns the other voter that is best to remove: an unresponsive one, else one that is not
+    /// alive, else the one with the highest id.
     fn weakest(&self) -> Option<NodeId> {
         let alive = |n: NodeId| self.members.been(n, Liveness::Alive, Duration::ZERO, self.now);
         self.voters().min_by_key(|n| (self.answers(*n), alive(*n), std::cmp::Reverse(*n)))
@@ -260,19 +277,23 @@ impl Lease {
         })
     }
 
-    /// Nodes without a vote that get the next proposal too, because one of them may be needed as a voter.
-    /// Only one that accepts it is taken: a step onto a node that doesn't answer could cost the majority.
+    /// Returns the non-voters that also receive the next proposal, as a trial.
+    ///
+    /// Only a node that accepts is added as a voter. Adding an unresponsive node could lose the
+    /// quorum.
     pub(super) fn spares_to_try(&self, now: Mono) -> Vec<NodeId> {
         let Some(survey) = self.survey(now).filter(Survey::wants_spares) else { return Vec::new() };
         let mut spares = survey.spares();
         let (answering, silent): (Vec<_>, Vec<_>) = spares.drain(..).partition(|n| survey.answers(*n));
-        // Silent ones take turns, those that answer are kept fresh.
+        // Rotate through the silent spares. Keep including responsive ones so that they stay
+        // verified.
         let turn = survey.leading.turn() * SPARES_TRIED % silent.len().max(1);
         let taking_turns = silent.iter().cycle().skip(turn).take(silent.len().min(SPARES_TRIED)).copied();
         answering.into_iter().take(SPARES_TRIED).chain(taking_turns).collect()
     }
 
-    /// Takes the next step of the electorate, or takes back one that found no majority. True if it proposed.
+    /// Starts the next reconfiguration step, or reverts one that was not committed in time. Returns
+    /// true if it sent a proposal.
     pub(super) fn maintain(&mut self, now: Mono) -> bool {
         let patience = self.timing.holder / 3;
         if self.held(now).is_none() {
@@ -301,7 +322,8 @@ impl Lease {
         false
     }
 
-    /// While there are fewer than three voters who could be one is tried as soon as that may be, not with the next renewal.
+    /// Moves the next renewal forward to the moment at which a new spare becomes eligible. Applies
+    /// only while there are fewer than three voters.
     fn try_the_next_in_time(&mut self, now: Mono) {
         let young = self.survey(now).filter(|survey| survey.electorate.voters.len() < YOUNG && survey.wants_spares());
         let at = young.and_then(|survey| survey.next_admitted());

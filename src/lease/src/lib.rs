@@ -1,15 +1,22 @@
-//! The lease: which one node may place tasks now, and which few nodes vote on it.
+//! Leader election with a lease that a small set of voters grants.
 //!
-//! This is the protocol "QL": PaxosLease with durable promises, a refusal to promise while a grant lives,
-//! renewal under one ballot, and an electorate that the holder changes one voter at a time. The law it keeps:
-//! at any instant at most one node gets `Some` from [`Lease::held`], and the terms of successive holders grow.
+//! The protocol is PaxosLease with four changes: promises are durable, a voter makes no promise
+//! while it has an unexpired grant to another node, renewals reuse one ballot, and the leader
+//! changes the voter set one voter at a time. ARCHITECTURE.md lists its rules, R1 to R10.
 //!
-//! A pure state machine: messages, the time and the members' liveness go in; what to persist and send comes
-//! out in order. A send that stands behind a persist leaves only once that persist is durable: the driver's
-//! promise, and all that "promise" and "accept" rest on. It knows nothing of records, transport or tasks.
+//! Invariants: at any instant [`Lease::held_term`] returns `Some` on at most one node, and the
+//! terms of successive leaders increase.
 //!
-//! `acceptor` is what a voter does, `proposer` what a candidate and a holder do, `electorate` how the holder
-//! keeps the set of voters healthy, `outline` what of all that a model checker tells apart.
+//! [`Lease`] is a sans-IO state machine. Its inputs are messages, the time and the members'
+//! liveness. Its outputs are an ordered queue of writes and sends. The caller must hold back each
+//! send until all earlier writes are durable, because the safety of promises and acceptances
+//! depends on it. The lease is independent of records, transport and tasks.
+//!
+//! - `acceptor`: the voter's role.
+//! - `proposer`: the candidate's and the leader's role.
+//! - `reconfiguration`: adding, replacing and removing voters.
+//! - `recovery`: restoring a voter's promises after a restart.
+//! - `fingerprint`: the state hash for the model checker.
 
 mod acceptor;
 mod doubt;
@@ -38,24 +45,27 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-/// An electorate larger than this comes from no holder of ours.
+/// The largest valid voter set. No correct leader creates a larger one, so it is ignored.
 pub const MAX_VOTERS: usize = 16;
-/// Voters of a recovered electorate; more would only slow it down.
+/// The maximum number of voters after a forced recovery. More would only slow it down.
 const MAX_RECOVERED_VOTERS: usize = 5;
-/// A round past this is garbage: it would leave no room for the next ones.
+/// The highest valid round. The limit leaves headroom for later rounds.
 const MAX_ROUND: u64 = u64::MAX / 2;
-/// A recovery outbids whatever rounds the lost voters may have gone through unseen.
+/// How many rounds a forced recovery skips, to exceed those that the lost voters may have used.
 const RECOVERY_ROUNDS: u64 = 1_000;
 
-/// The clocks of the lease.
+/// The durations of the lease protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// How long a voter's grant lives, from receipt.
+    /// How long a voter's grant lasts, measured from when the voter receives the proposal.
     pub acceptor: Duration,
-    /// How long the holder trusts it, from before it asked. With clocks whose rates lie within 1 ± r this must
-    /// be at most `acceptor * (1 - r) / (1 + r)`; it is cut to 94 %, which allows r = 3 %.
+    /// How long the leader's lease lasts, measured from before it sends the proposal.
+    ///
+    /// If clock rates are within 1 ± r, this must be at most `grant_duration * (1 - r) / (1 + r)`.
+    /// It is capped at 94% of `grant_duration`, which allows r = 3%.
     pub holder: Duration,
-    /// How often the holder renews; at least twice within `holder`, for what isn't answered is said again long before the next turn.
+    /// How often the leader renews its lease. Capped at half of `lease_duration`. That is often
+    /// enough, because unanswered proposals are resent long before the next renewal.
     pub renew: Duration,
 }
 
@@ -69,34 +79,37 @@ impl Timing {
         Self { acceptor, holder, renew }
     }
 
-    /// The holder stops acting this long before its lease ends: time for what it has just decided to get out.
+    /// Returns how long before the end of its lease the leader stops acting. This gives its last
+    /// decisions time to be sent.
     fn margin(self) -> Duration {
         self.holder / 18
     }
 
-    /// Candidates stand this far apart, so that the first is usually through before the second tries.
+    /// Returns the delay between successive candidates, so that the first usually wins before the
+    /// second starts.
     fn slot(self) -> Duration {
         self.holder / 28
     }
 
-    /// What was not answered within this is said again.
+    /// Returns how long to wait for a response before resending a message.
     fn resend(self) -> Duration {
         self.holder / 10
     }
 }
 
-/// When the holder touches the set of voters.
+/// The timeouts after which the leader changes the voter set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Upkeep {
-    /// A voter must be down, and silent towards the holder, this long before it is replaced.
-    /// Short values replace voters that only restart.
+    /// How long a voter must be both down and silent towards the leader before it is replaced. A
+    /// value that is too short replaces voters that are only restarting.
     pub replace_after: Duration,
-    /// A voter that is alive but answers no lease message (a stalled disk, say) is replaced after this,
-    /// if another node does answer.
+    /// How long a live voter may ignore lease messages (for example, because its disk is stalled)
+    /// before it is replaced. Replacement requires another node that does respond.
     pub replace_mute_after: Duration,
-    /// A node must have been alive this long before it becomes a voter.
+    /// How long a node must have been alive before it can become a voter.
     pub admit_after: Duration,
-    /// Likewise while there are fewer than three voters: who is alone is lost with all that the cluster has.
+    /// Replaces `admit_after` while there are fewer than three voters. It is short because losing a
+    /// single voter then loses the quorum and possibly all cluster state.
     pub admit_first_after: Duration,
 }
 
@@ -111,20 +124,23 @@ impl Default for Upkeep {
     }
 }
 
-/// What must survive a restart, persisted as one value.
+/// The lease state that must survive a restart. It is persisted atomically.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Durable {
-    /// The highest ballot this voter promised; it accepts nothing below.
+    /// The highest ballot that this voter has promised. It accepts no lower ballot.
     pub promised: Term,
-    /// The latest electorate it knows.
+    /// The latest voter set that this node has seen. It may not be committed yet.
     pub electorate: Electorate,
-    /// The highest round it ever stood for election with.
+    /// The highest round that this node has used as a candidate.
     pub round_used: u64,
-    /// What others had promised when this node was in doubt what it had itself: it promises nothing below. Kept apart
-    /// from `promised`, which tells to whom a grant may be owed. (And apart on disk.)
+    /// The highest ballot that other voters reported during recovery. This voter promises and
+    /// accepts no lower ballot.
+    ///
+    /// It is separate from `promised`, which also identifies the node that may have a grant. It is
+    /// stored under its own disk key.
     #[serde(skip, default = "nothing")]
     pub floor: Term,
-    /// The disk was seen to be put back to an earlier state, and what it forgot is not yet made up for.
+    /// True if the disk is known to be restored from a snapshot and recovery has not completed yet.
     #[serde(skip)]
     pub put_back: bool,
 }
@@ -134,32 +150,39 @@ fn nothing() -> Term {
 }
 
 impl Durable {
+    /// Returns the state of a node that has never voted.
     pub fn new(electorate: Electorate) -> Self {
         Self { promised: Term::ZERO, electorate, round_used: 0, floor: Term::ZERO, put_back: false }
     }
 
-    /// Nothing below it may be promised or accepted.
+    /// Returns the lowest ballot that this voter may promise or accept.
     fn least(&self) -> Term {
         self.promised.max(self.floor)
     }
 }
 
+/// An action or notification for the caller, which must process outputs in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// Make this durable; every later `Send` waits for it.
+    /// Write this state to disk. Every later `Send` must wait until the write is durable.
     Persist(Durable),
-    /// Best effort. May go to this node itself.
-    Send { to: NodeId, message: LeaseMessage },
-    /// This node leads from now on, as long as [`Lease::held`] says so.
+    /// Send a message. Delivery is best effort.
+    Send {
+        /// The recipient, which may be this node.
+        to: NodeId,
+        /// The message to send.
+        message: LeaseMessage,
+    },
+    /// This node became the leader. It may act only while [`Lease::held_term`] returns this term.
     Acquired(Term),
-    /// It no longer does. A later election gives a later term.
+    /// This node is no longer the leader. Any later election produces a higher term.
     Lost(Term),
-    /// In force: a majority of it has accepted it. The holder writes it to the records, at the start of its
-    /// term and after each change.
+    /// A majority of this voter set has accepted it. Emitted at the start of a term and after each
+    /// change. The leader writes the set to the replicated store.
     Electorate(Electorate),
 }
 
-/// Where jitter is drawn from; without it there is none, nor any courtesy.
+/// The source of jitter. `None` disables jitter and all optional delays, for the model checker.
 #[derive(Debug)]
 struct Chance(Option<ChaCha8Rng>);
 
@@ -169,40 +192,42 @@ impl Clone for Chance {
     }
 }
 
+/// One node's state machine for the lease protocol, as voter, candidate and leader.
 #[derive(Debug, Clone)]
 pub struct Lease {
     me: NodeId,
     timing: Timing,
     upkeep: Upkeep,
     durable: Durable,
-    /// A persist failed: the next send that rests on durable state brings its own.
+    /// True after a failed write. The state is written again before the next send that depends on
+    /// it.
     unsaved: bool,
 
-    // As a voter.
-    /// Until it is resolved this node promises and accepts nothing.
+    // Acceptor state.
+    /// The recovery in progress. Until it completes, this node promises and accepts nothing.
     doubt: Option<Doubt>,
-    /// The doubt ended by time alone.
+    /// True if the last recovery ended by timeout, without enough responses to verify the disk.
     trusts_its_disk: bool,
-    /// Taken from the cluster for good: nobody waits for their word.
+    /// Nodes that were permanently removed from the cluster. Recovery does not wait for them.
     removed: BTreeSet<NodeId>,
     grant: Option<Grant>,
-    /// The ballot that was given up last: proposals under it that arrive late renew nothing.
+    /// The highest released ballot. Delayed proposals with this ballot do not renew the grant.
     released: Option<Term>,
 
-    // As a candidate and holder.
+    // Proposer state.
     role: Role,
-    /// When to stand for election next, unless something happens before.
+    /// When to start the next election, unless an event postpones it.
     campaign_at: Option<Mono>,
-    /// Campaigns since the last election that worked out.
+    /// The number of failed campaigns since the last successful election. Used for backoff.
     failures: u32,
-    /// The highest round seen anywhere.
+    /// The highest round that this node has used or seen in any message.
     highest_round: u64,
-    /// Who holds the lease by what other voters said, and until when they may be believed.
+    /// The leader's term according to recent messages, and when that information expires.
     hearsay: Option<(Term, Mono)>,
-    /// This life ends: vote, but don't lead again.
+    /// True while the agent is shutting down. The node still votes but does not campaign.
     retired: bool,
     changes_allowed: bool,
-    /// The driver allows each change of the electorate by itself.
+    /// True if the caller must allow each change of the voter set individually.
     gated: bool,
     members: Members,
 
@@ -211,7 +236,11 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// `first_life`: this node has never promised anything, so nobody can hold a grant of an earlier life.
+    /// Creates the state machine from the persisted state. `seed` seeds the jitter.
+    ///
+    /// Pass `is_first_start` only if this node has never made a promise, so that no grant from an
+    /// earlier generation can exist. Otherwise the node starts with the boot wait and recovery
+    /// (R10).
     pub fn new(me: NodeId, timing: Timing, durable: Durable, first_life: bool, seed: u64, now: Mono) -> Self {
         let timing = timing.bounded();
         let forgets = is_planted(Bug::ForgottenPromise) && !first_life;
@@ -244,7 +273,7 @@ impl Lease {
             chance: Chance(Some(ChaCha8Rng::seed_from_u64(seed))),
             outputs: VecDeque::new(),
         };
-        // Each of these bugs would be made up for by the others' answers.
+        // Recovery would mask these injected bugs, so it is skipped when one of them is active.
         let made_up_for =
             [Bug::NoBootWait, Bug::ForgottenPromise, Bug::AckBeforeFsync, Bug::OldElectorates, Bug::NoDoubt];
         let certain = made_up_for.into_iter().any(is_planted);
@@ -256,22 +285,25 @@ impl Lease {
         lease
     }
 
+    /// Replaces the default reconfiguration timeouts.
     pub fn with_upkeep(mut self, upkeep: Upkeep) -> Self {
         self.upkeep = upkeep;
         self
     }
 
-    /// Draws no delays and waits for nothing that only courtesy asks for: a deadline is as early as grants and the lease allow.
-    /// For a model checker, which tries itself what comes of calling later.
+    /// Disables jitter and all optional delays, so that deadlines are as early as safety allows.
+    ///
+    /// Intended for the model checker, which explores later calls by itself.
     pub fn impatient(mut self, now: Mono) -> Self {
         self.chance = Chance(None);
         self.plan_campaign(now);
         self
     }
 
-    // What it knows.
+    // Queries.
 
-    /// The term under which this node may act at this instant. To be asked again before each decision.
+    /// Returns the term if this node may act as the leader at `now`. Call it again before each
+    /// decision.
     pub fn held(&self, now: Mono) -> Option<Term> {
         match &self.role {
             Role::Leading(leading) if leading.in_force(now, self.timing) => Some(leading.ballot),
@@ -279,7 +311,8 @@ impl Lease {
         }
     }
 
-    /// Likewise, and from when on it may not unless a renewal succeeds.
+    /// Like [`Lease::held_term`], but also returns when the node must stop acting unless a renewal
+    /// succeeds.
     pub fn held_until(&self, now: Mono) -> Option<(Term, Mono)> {
         match &self.role {
             Role::Leading(leading) if leading.in_force(now, self.timing) => {
@@ -289,16 +322,17 @@ impl Lease {
         }
     }
 
-    /// Who leads, as far as this node can tell. For people: nothing may be decided on it.
+    /// Returns this node's best guess of the current leader and its term. The result is
+    /// informational and must not be used for decisions that affect safety.
     pub fn holder(&self, now: Mono) -> Option<(NodeId, Term)> {
         if let Some(term) = self.held(now) {
             return Some((self.me, term));
         }
-        // After a start a grant to nobody may stand for those that were forgotten: it names no holder.
+        // Recovery may leave a placeholder grant to `NO_NODE`, which does not identify a leader.
         let held_by = |g: &Grant| g.expires > now && g.ballot.node != self.me && g.ballot.node != doubt::NOBODY;
         let by_grant = self.grant.filter(held_by).map(|g| g.ballot);
         let by_hearsay = self.hearsay.filter(|(_, until)| *until > now).map(|(term, _)| term);
-        // A node without a vote hears no renewals; it names whoever wrote the latest electorate.
+        // A non-voter receives no renewals, so it reports the author of the latest voter set.
         let author = self.durable.electorate.id.term;
         let by_record =
             (!self.is_voter() && author != Term::ZERO && self.members.may_be_up(author.node)).then_some(author);
@@ -306,27 +340,27 @@ impl Lease {
         (term.node != self.me).then_some((term.node, term))
     }
 
-    /// How often a holder speaks to the voters, and they to it.
+    /// Returns how often the leader and the voters exchange renewal messages.
     pub fn renews_every(&self) -> Duration {
         self.timing.renew
     }
 
-    /// The highest ballot that this voter promised.
+    /// Returns the highest ballot that this voter has promised.
     pub fn promised(&self) -> Term {
         self.durable.promised
     }
 
-    /// To whose ballot this voter's grant goes, and until when, if one lives.
+    /// Returns the ballot and expiry time of this voter's grant, if it is unexpired.
     pub fn granted(&self, now: Mono) -> Option<(Term, Mono)> {
         self.grant.filter(|g| g.expires > now).map(|g| (g.ballot, g.expires))
     }
 
-    /// The ballot that it stands for, proposes or holds under.
+    /// Returns this node's own ballot while it is a candidate or the leader.
     pub fn ballot(&self) -> Option<Term> {
         self.role.ballot()
     }
 
-    /// The ballot under which it proposes, whether or not that gave it the lease.
+    /// Returns this node's ballot if a majority has promised it, even if it has no lease yet.
     pub fn proposes(&self) -> Option<Term> {
         match &self.role {
             Role::Leading(leading) => Some(leading.ballot),
@@ -334,15 +368,17 @@ impl Lease {
         }
     }
 
+    /// Returns the latest voter set that this node has seen. It may not be committed yet.
     pub fn electorate(&self) -> &Electorate {
         &self.durable.electorate
     }
 
+    /// Returns true if this node is in its latest voter set.
     pub fn is_voter(&self) -> bool {
         self.durable.electorate.voters.contains(&self.me)
     }
 
-    /// When [`Lease::handle_deadline`] wants to be called.
+    /// Returns when [`Lease::handle_deadline`] must be called next.
     pub fn deadline(&self) -> Option<Mono> {
         match &self.role {
             _ if self.doubt.is_some() => self.doubt.as_ref().map(|d| d.deadline(!self.durable.put_back)),
@@ -352,13 +388,15 @@ impl Lease {
         }
     }
 
+    /// Removes and returns the next output. Drain the outputs after every input.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    // What happens to it.
+    // Inputs.
 
-    /// A message from a member (`from` is proven), or from this node itself.
+    /// Handles a message from a member or from this node. The caller must have authenticated
+    /// `from`.
     pub fn handle(&mut self, from: NodeId, message: LeaseMessage, now: Mono) {
         self.step_down_if_lapsed(now);
         match message {
@@ -390,6 +428,7 @@ impl Lease {
         }
     }
 
+    /// Runs the work that is due at `now`: recovery queries, a campaign, a resend or a renewal.
     pub fn handle_deadline(&mut self, now: Mono) {
         self.step_down_if_lapsed(now);
         match &self.role {
@@ -401,8 +440,9 @@ impl Lease {
         }
     }
 
-    /// An electorate from the records or from a refusal. A later one replaces ours, and ends what we had
-    /// under way in ours (R7).
+    /// Adopts a voter set from the store or from a refusal, if it is newer than the local one.
+    ///
+    /// Adopting it ends this node's campaign or leadership (R7).
     pub fn learn(&mut self, electorate: Electorate, now: Mono) {
         if electorate.id <= self.durable.electorate.id || !is_sane(&electorate) {
             return;
@@ -413,14 +453,17 @@ impl Lease {
             return;
         }
         self.step_down(now);
-        // Somebody led when this was written and most likely still does: let its renewal arrive first.
+        // The set's author is probably still the leader, so wait for its next renewal.
         if self.is_voter() && self.durable.electorate.voters.len() > 1 {
             self.plan_campaign(now + self.courtesy(self.timing.acceptor));
         }
     }
 
-    /// Somebody decided under this term. If it is later than what this node stands with (a lone voter whose disk was put back
-    /// has forgotten its own), this node decides nothing below it.
+    /// Records that a leader wrote a decision in `term`, and steps down if the local ballot is
+    /// lower.
+    ///
+    /// This keeps terms increasing when a sole voter's disk was restored from a snapshot and it
+    /// lost its own later terms.
     pub fn saw_term(&mut self, term: Term, now: Mono) {
         self.saw_round(term.round);
         if self.role.ballot().is_some_and(|own| own < term) {
@@ -428,38 +471,43 @@ impl Lease {
         }
     }
 
-    /// How this node sees every member that has not been removed, itself included.
+    /// Sets the liveness of all members that have not been removed, including this node.
     pub fn set_live(&mut self, live: &BTreeMap<NodeId, Liveness>, now: Mono) {
         self.members.set_live(live, now);
         self.resolve_doubt(now);
         self.maintain(now);
     }
 
-    /// Likewise, of some that are new or whose state has changed; nobody was taken out since the last word about all.
+    /// Updates the liveness of new or changed members. After a removal, call [`Lease::set_members`]
+    /// instead.
     pub fn saw(&mut self, changed: &[(NodeId, Liveness)], now: Mono) {
         changed.iter().for_each(|(node, state)| self.members.saw(*node, *state, now));
         self.resolve_doubt(now);
         self.maintain(now);
     }
 
-    /// From now on the holder takes no step of the electorate that wasn't allowed. For a driver that wants what the old voters
-    /// acknowledged to have reached the new ones before the next.
+    /// Makes every further change of the voter set wait for [`Lease::allow_changes`].
+    ///
+    /// The caller uses this to replicate the writes that the old voters acknowledged to the new
+    /// voters before the next change.
     pub fn forbid_changes(&mut self) {
         (self.changes_allowed, self.gated) = (false, true);
     }
 
-    /// Allows one step. True if it was waited for.
+    /// Allows one change of the voter set. Returns true if a change was proposed immediately.
     pub fn allow_changes(&mut self, now: Mono) -> bool {
         self.changes_allowed = true;
         self.maintain(now)
     }
 
-    /// A persist failed; what waited for it has been dropped. Nothing is answered from undurable state.
+    /// Records that a write failed and that the caller dropped the sends queued behind it. The
+    /// state is written again before the next response that depends on it.
     pub fn persist_failed(&mut self) {
         self.unsaved = true;
     }
 
-    /// A graceful stop: give the lease up so that another node can have it at once, and don't lead again.
+    /// Releases the lease for a graceful shutdown, so that another node can acquire it immediately.
+    /// This node does not campaign again.
     pub fn release(&mut self, now: Mono) {
         self.retired = true;
         if let Role::Leading(leading) = &self.role {
@@ -475,11 +523,16 @@ impl Lease {
         self.step_down(now);
     }
 
-    /// An operator's order, for when a majority of the voters is lost for good: these nodes (with this one)
-    /// are the electorate, under a higher epoch which supersedes whatever the lost voters still believe.
+    /// Forces a new voter set, on an operator's command, after a majority of the voters is
+    /// permanently lost.
     ///
-    /// Two such orders on two nodes give two ids (each carries a round of its own), the later wins where they
-    /// meet. If the old majority lives on behind a cut there are two holders until then: that is the operator's risk.
+    /// The set consists of this node and up to four of `voters`. Its higher epoch supersedes any
+    /// set that the lost voters still have.
+    ///
+    /// Forced recoveries on two nodes produce different ids, because each id contains its node's
+    /// own ballot. The higher id wins when the two sides communicate. If the old majority is still
+    /// running behind a partition, there are two leaders until it heals. The operator accepts that
+    /// risk.
     pub fn recover(&mut self, voters: BTreeSet<NodeId>, now: Mono) {
         self.step_down(now);
         self.doubt = None;
@@ -498,9 +551,12 @@ impl Lease {
         self.plan_campaign(now);
     }
 
-    /// Every voter was removed for good, and this node votes in their place, alone. Whoever of them holds the lease may not
-    /// have heard of it yet: nothing is promised before the lease is over that it may have renewed just now. (One that is cut
-    /// off renews its own vote until it hears. Who removes it answers for that, as with [`Lease::recover`].)
+    /// Makes this node the sole voter after all voters were permanently removed.
+    ///
+    /// A removed leader may not have learned of its removal and may have just renewed its lease.
+    /// This node therefore makes no promise for one grant duration. A removed sole voter behind a
+    /// partition keeps renewing until it learns of the removal. The operator who removes it accepts
+    /// that risk, as with [`Lease::force_recover`].
     pub fn inherit(&mut self, now: Mono) {
         let before = self.durable.electorate.voters.iter().find(|n| **n != self.me).copied();
         self.recover(BTreeSet::from([self.me]), now);
@@ -511,9 +567,10 @@ impl Lease {
         }
     }
 
-    // Shared by the parts.
+    // Helpers for the submodules.
 
-    /// Puts the durable state before whatever is sent next, if it changed or its last write failed.
+    /// Queues a write of the durable state ahead of later sends, if the state changed or the last
+    /// write failed.
     fn save(&mut self, changed: bool) {
         if changed || self.unsaved {
             self.unsaved = false;
@@ -538,12 +595,13 @@ impl Lease {
         self.chance.0.as_mut().map_or(0, |rng| rng.random())
     }
 
-    /// The other voters.
+    /// Returns all voters except this node.
     fn others(&self) -> Vec<NodeId> {
         self.durable.electorate.voters.iter().copied().filter(|n| *n != self.me).collect()
     }
 
-    /// A wait that spares the others work, or a candidate the company of another: no law rests on it.
+    /// Returns `wait`, or zero in the model checker. Use it for delays that only reduce traffic or
+    /// collisions between candidates. No invariant may depend on them.
     fn courtesy(&self, wait: Duration) -> Duration {
         if self.chance.0.is_some() { wait } else { Duration::ZERO }
     }

@@ -1,8 +1,11 @@
-//! A lease as a model checker sees it: all that decides what it will do, and nothing else, so that two moments from
-//! which the same can follow count as one.
+//! Canonical hash of a lease's state, for the model checker.
 //!
-//! It is one without jitter and courtesy ([`Lease::impatient`]). Instants go in as distances from now, in steps of the checker's clock, and as none once it makes no difference how
-//! long ago they were. Everything is named here: who adds a field must say what it decides.
+//! The hash covers exactly the state that affects future behaviour, so that equivalent states are
+//! explored only once. It assumes a lease built with [`Lease::without_optional_delays`].
+//!
+//! Instants are hashed relative to now, in steps of the checker's clock. Their age is capped where
+//! it no longer matters. Every struct is destructured in full, so that a new field does not compile
+//! until it is hashed or explicitly ignored.
 
 use super::doubt::{Answer, Doubt, MAX_BACKOFF};
 use super::electorate::Members;
@@ -12,7 +15,7 @@ use peer_model::time::Mono;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
-/// Distances from now.
+/// Converts instants to a number of clock steps from now.
 #[derive(Clone, Copy)]
 struct Steps {
     now: Mono,
@@ -20,12 +23,12 @@ struct Steps {
 }
 
 impl Steps {
-    /// How many steps of the clock until `at` has come; a deadline between two steps is met by the later one.
+    /// Returns the number of steps until `at`, rounded up.
     fn until(self, at: Mono) -> u64 {
         at.0.saturating_sub(self.now.0).div_ceil(self.step)
     }
 
-    /// How many steps ago; whatever lies further back than `relevant` is the same.
+    /// Returns the number of steps since `at`. All ages above `max_age` give the same result.
     fn since(self, at: Mono, relevant: Duration) -> u64 {
         let relevant = u64::try_from(relevant.as_micros()).unwrap_or(u64::MAX) / self.step;
         (self.now.0.saturating_sub(at.0) / self.step).min(relevant.saturating_add(1))
@@ -33,8 +36,10 @@ impl Steps {
 }
 
 impl Lease {
-    /// Feeds `into` what this lease is, as one whose clock moves by whole `step`s, whose outputs were taken, and whose settings
-    /// (timing, upkeep, whether changes are allowed) stay as they are.
+    /// Writes the canonical state to `hasher`.
+    ///
+    /// The clock must advance in multiples of `step`, and the outputs must have been drained. The
+    /// timing, the reconfiguration timeouts and the gating of changes must stay constant.
     pub fn outline(&self, now: Mono, step: Duration, into: &mut impl Hasher) {
         let Self {
             me: _,
@@ -48,10 +53,10 @@ impl Lease {
             released,
             role,
             campaign_at,
-            // Only lengthens the jitter.
+            // Only affects the jitter.
             failures: _,
             highest_round,
-            // For people.
+            // Informational only.
             hearsay: _,
             retired,
             changes_allowed,
@@ -69,7 +74,7 @@ impl Lease {
         (unsaved, released, highest_round, retired, changes_allowed).hash(into);
         grant.filter(|g| g.expires > now).map(|g| (g.ballot, steps.until(g.expires))).hash(into);
         campaign_at.map(|at| steps.until(at)).hash(into);
-        // For how long somebody has been so matters to changes of the electorate alone.
+        // The age of a member's liveness affects only reconfiguration.
         let relevant = self.upkeep.replace_after.max(self.upkeep.admit_after).max(self.upkeep.admit_first_after);
         for (node, (state, since)) in states {
             (node, *state as u8, changes_allowed.then(|| steps.since(*since, relevant))).hash(into);
@@ -94,7 +99,7 @@ impl Lease {
             no_change_before,
             heard,
             estranged,
-            // Only says how long a message is.
+            // Only selects between the compact and the full form of a proposal.
             unread: _,
             renew_at,
             resend_at,
@@ -105,7 +110,7 @@ impl Lease {
         for (seq, Round { began, accepted }) in rounds {
             (seq, steps.since(*began, holder), accepted).hash(into);
         }
-        // Who was heard when decides on changes of the electorate and on which spares to try.
+        // The times of the last acceptances affect only reconfiguration and the choice of spares.
         let spares = self.members.states.keys().any(|n| !self.durable.electorate.voters.contains(n));
         if self.changes_allowed || spares {
             let upkeep = self.upkeep.replace_after.max(self.upkeep.replace_mute_after);
@@ -128,7 +133,7 @@ impl Lease {
 fn outline_preparing(preparing: &Preparing, steps: Steps, into: &mut impl Hasher) {
     let Preparing { ballot, promised, asked_self, granted_until, tries, resend_at } = preparing;
     (1u8, ballot, promised, asked_self, steps.until(*resend_at)).hash(into);
-    // Repetitions slow down no further after the third.
+    // The backoff stops growing after the third attempt.
     (*tries).min(3).hash(into);
     for (node, until) in granted_until {
         let left = steps.until(*until);
@@ -141,7 +146,7 @@ fn outline_preparing(preparing: &Preparing, steps: Steps, into: &mut impl Hasher
 fn outline_doubt(doubt: &Doubt, steps: Steps, into: &mut impl Hasher) {
     let Doubt { nonce, answers, grants_end, trust_at, ask_at, tries } = doubt;
     (nonce, steps.until(*grants_end), trust_at.map(|at| steps.until(at)), steps.until(*ask_at)).hash(into);
-    // Questions slow down no further after that.
+    // The backoff stops growing at this limit.
     (*tries).min(MAX_BACKOFF).hash(into);
     for (node, Answer { promised, sure }) in answers {
         (node, promised, sure).hash(into);

@@ -1,9 +1,12 @@
-//! What a candidate and a holder do: ask a majority for promises, propose, renew (R3, R4), and drop it all
-//! as soon as this node itself has promised or adopted something higher (R7).
+//! The Paxos proposer: campaigning (R3), renewing the lease (R4) and stepping down (R7).
 //!
-//! A candidate asks itself last, once the others' promises and its own would do: a voter that is cut off then
-//! doesn't bind itself to ballots that nobody else ever saw, and can still accept the holder's renewals
-//! when it is back. For the same reason it repeats its ballot until somebody has promised a higher one.
+//! A proposer abandons its ballot as soon as this node promises a higher ballot or adopts a newer
+//! voter set from another node.
+//!
+//! A candidate sends `Prepare` to itself last, when its own promise would complete the majority. A
+//! partitioned voter therefore does not promise ballots that no other node has seen, and it can
+//! still accept the leader's renewals after the partition heals. For the same reason, a candidate
+//! retries with the same ballot until a voter reports a higher promise.
 
 use super::{Lease, MAX_ROUND, Output, Timing};
 use peer_model::ids::NodeId;
@@ -15,105 +18,134 @@ use peer_model::wire::message::LeaseMessage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A voter that didn't answer so many short proposals in a row may not know them (an earlier build), and is told in full.
+/// After this many consecutive unanswered compact renewals, a voter receives full proposals. It may
+/// be running an older version that does not support the compact form.
 const UNREAD: u32 = 3;
-/// But for one in so many: it may have been replaced.
+/// Such a voter still receives one compact renewal in this many, in case it was upgraded.
 const TRY_SHORT_EVERY: u64 = 64;
-/// Renewals under way at a time; more only if answers take longer than this many renewal periods.
+/// The maximum number of proposals in flight. It is reached only if responses take this many
+/// renewal intervals.
 const MAX_ROUNDS_UNDER_WAY: usize = 8;
 
+/// The state of this node as a proposer.
 #[derive(Debug, Clone)]
 pub(super) enum Role {
+    /// Has no ballot of its own.
     Follower,
+    /// Is collecting promises (Paxos phase 1).
     Preparing(Preparing),
+    /// Has promises from a majority and is sending proposals (Paxos phase 2).
     Leading(Box<Leading>),
 }
 
-/// Asking for promises. Counted against the electorate that the campaign began with: if this node adopts
-/// another one the campaign ends.
+/// The state of a candidate that is collecting promises.
+///
+/// Promises are counted against the voter set that the campaign started with. The campaign ends if
+/// this node adopts another set.
 #[derive(Debug, Clone)]
 pub(super) struct Preparing {
+    /// The ballot of this campaign.
     pub ballot: Term,
+    /// The voters that have promised `ballot`.
     pub promised: BTreeSet<NodeId>,
+    /// True once the candidate has sent `Prepare` to itself.
     pub asked_self: bool,
-    /// Voters that refused because of a grant, and until when it lives.
+    /// The voters that refused because of a grant, with the expiry time of that grant.
     pub granted_until: BTreeMap<NodeId, Mono>,
+    /// How many times `Prepare` has been sent. Used for backoff.
     pub tries: u32,
+    /// When to send `Prepare` again.
     pub resend_at: Mono,
 }
 
-/// Promised by a majority: proposing, then holding.
+/// The state of a proposer that has promises from a majority. It holds the lease once a majority
+/// has accepted a proposal.
 #[derive(Debug, Clone)]
 pub(super) struct Leading {
+    /// The ballot, which is also the leader's term.
     pub ballot: Term,
+    /// When the majority of promises was reached.
     pub began: Mono,
+    /// The sequence number of the latest proposal.
     pub seq: u64,
-    /// Proposals under way, by `seq`; all carry the current electorate.
+    /// The proposals in flight, by sequence number. All of them carry the current voter set.
     pub rounds: BTreeMap<u64, Round>,
-    /// The end of the lease by the best round so far.
+    /// The end of the lease, or `None` until the first proposal succeeds.
     pub until: Option<Mono>,
-    /// The electorate last accepted by a majority of itself.
+    /// The id of the last voter set that a majority of that set accepted in this term.
     pub committed: Option<ElectorateId>,
-    /// The change of the electorate that waits for its majority.
+    /// The change of the voter set that is not committed yet.
     pub change: Option<Change>,
+    /// The earliest time for the next change. Set after a change is reverted.
     pub no_change_before: Mono,
-    /// Who accepted a proposal of this term, and when last; voters and nodes that may become one.
+    /// When each voter or spare last accepted a proposal in this term.
     pub heard: BTreeMap<NodeId, Mono>,
-    /// Refused because they promised a higher ballot, and will as long as this term lasts.
+    /// The nodes that have promised a higher ballot. They refuse every proposal of this term.
     pub estranged: BTreeSet<NodeId>,
-    /// Voters, by how many proposals in short were lost on them since they last answered one.
+    /// The number of compact renewals sent to each voter since it last answered one.
     pub unread: BTreeMap<NodeId, u32>,
+    /// When to send the next proposal.
     pub renew_at: Mono,
+    /// When to resend the latest proposal to the voters that have not accepted it.
     pub resend_at: Option<Mono>,
 }
 
+/// A proposal that is collecting acceptances.
 #[derive(Debug, Clone)]
 pub(super) struct Round {
-    /// Before the proposal left: no voter's grant began earlier.
+    /// A time before the proposal was first sent. No grant for it can have started earlier.
     pub began: Mono,
+    /// The nodes that have accepted it.
     pub accepted: BTreeSet<NodeId>,
 }
 
+/// A change of the voter set that is proposed but not committed.
 #[derive(Debug, Clone)]
 pub(super) struct Change {
+    /// When the change was proposed.
     pub since: Mono,
-    /// The voters before it, in force still; `None` if it takes an earlier change back.
+    /// The committed voters from before the change, or `None` if this change is itself a revert.
     pub previous: Option<BTreeSet<NodeId>>,
 }
 
 impl Leading {
+    /// Returns true if the lease is held at `now` with more than the safety margin left.
     pub fn in_force(&self, now: Mono, timing: Timing) -> bool {
         self.until.is_some_and(|until| now + timing.margin() < until)
     }
 
-    /// When this comes to an end unless a round succeeds: the lease's end less the margin, or, for one that
-    /// never held it, as long as a lease.
+    /// Returns when this node steps down unless a proposal succeeds.
+    ///
+    /// That is the end of the lease minus the safety margin. A proposer that has not acquired the
+    /// lease yet gets one lease duration to do so.
     pub fn lapses_at(&self, timing: Timing) -> Mono {
         self.until.map_or(self.began + timing.holder, |until| until - timing.margin())
     }
 
+    /// Returns the time of the next renewal, resend or expiry, whichever is first.
     pub fn deadline(&self, timing: Timing) -> Mono {
         let next = self.lapses_at(timing).min(self.renew_at);
         self.resend_at.map_or(next, |at| at.min(next))
     }
 
-    /// Counts the proposals of this term.
+    /// Returns the number of proposals made in this term.
     pub fn turn(&self) -> usize {
         usize::try_from(self.seq).unwrap_or(0)
     }
 
-    /// So many voters promised a higher ballot that no round of this one can succeed.
+    /// Returns true if so many voters have promised a higher ballot that no proposal can succeed.
     fn is_outbid(&self, electorate: &Electorate) -> bool {
         !electorate.is_majority(electorate.voters.difference(&self.estranged))
     }
 
-    /// The electorate changed: what older rounds gather counts no more.
+    /// Discards the proposals in flight. Their acceptances must not count for a changed voter set.
     pub fn forget_rounds(&mut self) {
         self.rounds.clear();
     }
 }
 
 impl Role {
+    /// Returns this node's own ballot, or `None` for a follower.
     pub fn ballot(&self) -> Option<Term> {
         match self {
             Role::Follower => None,
@@ -123,9 +155,9 @@ impl Role {
     }
 }
 
-// Coming and going.
+// Role transitions.
 impl Lease {
-    /// Stand for election some time after `from`, and not while a grant of ours to somebody else lives.
+    /// Schedules a campaign after `from`, and after this voter's grant to another node expires.
     pub(super) fn plan_campaign(&mut self, from: Mono) {
         if !self.is_voter() || self.retired || self.doubt.is_some() {
             self.campaign_at = None;
@@ -136,8 +168,10 @@ impl Lease {
         self.campaign_at = Some(free + delay);
     }
 
-    /// One after the other by id, those that are down left out, later after each failure.
-    /// A lone voter has nobody to wait for.
+    /// Returns how long this candidate waits before it campaigns.
+    ///
+    /// Voters campaign in order of id, skipping those that are down. The jitter grows with each
+    /// failed campaign. A sole voter does not wait.
     fn candidate_delay(&mut self) -> Duration {
         if self.durable.electorate.voters.len() == 1 {
             return Duration::ZERO;
@@ -149,7 +183,7 @@ impl Lease {
         self.courtesy(slot * rank) + self.jitter(slot * (1 << self.failures.min(4)))
     }
 
-    /// Drops what this node had under way, the lease with it.
+    /// Abandons this node's campaign or lease and becomes a follower.
     pub(super) fn step_down(&mut self, now: Mono) {
         if let Role::Leading(leading) = &self.role
             && leading.until.is_some()
@@ -172,7 +206,8 @@ impl Lease {
         }
     }
 
-    /// This node promised `ballot` to another: its own lower round is over (R7), and the other gets a chance.
+    /// Abandons a lower ballot of this node after it promised `ballot` to another candidate (R7).
+    /// Delays the next campaign so that the other candidate can finish.
     pub(super) fn yield_to(&mut self, ballot: Term, now: Mono) {
         if is_planted(Bug::NoStepDown) {
             return;
@@ -183,7 +218,8 @@ impl Lease {
         self.step_down(now + self.courtesy(self.timing.resend() * 2));
     }
 
-    /// This node accepted a proposal of another, which has a majority's promises: nothing is left to do here.
+    /// Becomes a follower after accepting another node's proposal (R7). That node has promises from
+    /// a majority.
     pub(super) fn follow(&mut self, ballot: Term, now: Mono) {
         if is_planted(Bug::NoStepDown) {
             return;
@@ -193,7 +229,7 @@ impl Lease {
         self.step_down(now);
     }
 
-    /// `by` gave the lease up on purpose.
+    /// Updates the proposer state after the node `by` released its lease.
     pub(super) fn lease_came_free(&mut self, by: NodeId, now: Mono) {
         match &mut self.role {
             Role::Follower => self.plan_campaign(now),
@@ -208,7 +244,7 @@ impl Lease {
     }
 }
 
-// The candidate.
+// Phase 1: collecting promises.
 impl Lease {
     pub(super) fn campaign(&mut self, now: Mono) {
         if !self.is_voter() || self.retired {
@@ -231,12 +267,13 @@ impl Lease {
             tries: 0,
             resend_at: now,
         });
-        // A ballot is used in one life only: its round is durable before anybody hears of it.
+        // Persist the round before sending it, so that a ballot is never reused after a restart.
         self.save(true);
         self.prepare_again(now);
     }
 
-    /// Asks those that haven't promised yet. More and more seldom; not before enough grants can have ended.
+    /// Sends `Prepare` to the voters that have not promised yet, and schedules a retry with
+    /// exponential backoff. A refusal may move the retry to when enough grants have expired.
     pub(super) fn prepare_again(&mut self, now: Mono) {
         let patience = self.courtesy(self.timing.resend());
         let jitter = self.jitter(self.timing.slot());
@@ -282,8 +319,10 @@ impl Lease {
         }
     }
 
-    /// The first proposal carries the electorate restamped with the new term: that is what it commits first,
-    /// so that a change which an earlier holder left half done can't come back later.
+    /// Sends the first proposal of a term (R3).
+    ///
+    /// It carries the voter set with a new id that contains this term. Committing that id first
+    /// prevents an earlier leader's uncommitted change from taking effect later.
     fn propose_first(&mut self, ballot: Term, now: Mono) {
         let id = ElectorateId { epoch: self.durable.electorate.id.epoch, term: ballot, version: 0 };
         let id = if is_planted(Bug::NoRestamp) { self.durable.electorate.id } else { id };
@@ -307,6 +346,8 @@ impl Lease {
         self.propose(now);
     }
 
+    /// Handles a refusal. The voter has promised `promised` and may have a grant to `holder` that
+    /// lasts for `remaining`.
     pub(super) fn on_held(&mut self, from: NodeId, promised: Term, holder: Option<NodeId>, left: Duration, now: Mono) {
         self.saw_round(promised.round);
         let until = now + left.min(self.timing.acceptor);
@@ -350,8 +391,8 @@ impl Lease {
         }
     }
 
-    /// When, by what refusals said, a majority may promise: the instant at which the last grant that
-    /// stands in the way ends. Voters that said nothing may promise at once.
+    /// Returns the earliest time at which a majority can promise, based on the grants reported in
+    /// refusals. Voters that have not refused are assumed to be available now.
     fn enough_grants_end(&self, now: Mono) -> Mono {
         let Role::Preparing(preparing) = &self.role else { return now };
         let electorate = &self.durable.electorate;
@@ -362,7 +403,7 @@ impl Lease {
     }
 }
 
-// The holder.
+// Phase 2: proposing and renewing.
 impl Lease {
     pub(super) fn leading(&mut self) -> Option<&mut Leading> {
         match &mut self.role {
@@ -371,7 +412,7 @@ impl Lease {
         }
     }
 
-    /// A deadline of a node that leads: renew, or say the last proposal again.
+    /// Handles a deadline of the leader: renews the lease or resends the latest proposal.
     pub(super) fn lead_on(&mut self, now: Mono) {
         let Role::Leading(leading) = &self.role else { return };
         if leading.renew_at <= now {
@@ -389,16 +430,20 @@ impl Lease {
         }
     }
 
-    /// Voters (or nodes that should become one) that promised a higher ballot to a candidate which came to
-    /// nothing refuse every renewal of this term, and quietly cost the lease its tolerance of the next
-    /// failure. A new election, which the others' grants to this node let it win at once, brings them back.
+    /// Returns true if the leader should campaign again with a higher ballot.
+    ///
+    /// A voter or spare that promised a higher ballot to a failed candidate refuses every renewal
+    /// of this term. This silently reduces fault tolerance. A new election makes those nodes usable
+    /// again. The leader wins it immediately, because the other voters' grants block every other
+    /// candidate.
     fn wants_higher_ballot(&self, now: Mono) -> bool {
         let Role::Leading(leading) = &self.role else { return false };
         let settled = now >= leading.began + self.courtesy(self.timing.acceptor);
         (settled && !leading.estranged.is_empty()) || leading.is_outbid(&self.durable.electorate)
     }
 
-    /// A new round: the same ballot, a later `seq`, the lease counted from now.
+    /// Sends a new proposal with the same ballot and the next sequence number (R4). The lease that
+    /// it can win is measured from `now`.
     pub(super) fn propose(&mut self, now: Mono) {
         let (renew, resend) = (self.courtesy(self.timing.renew), self.courtesy(self.timing.resend()));
         let lone = self.durable.electorate.voters.len() == 1;
@@ -417,7 +462,8 @@ impl Lease {
         self.send_proposal([full, spares].concat());
     }
 
-    /// What the voters know already needn't be said again and again. (A model checker would only have more to tell apart.)
+    /// Returns true if `voter` should receive a compact renewal, which omits the committed voter
+    /// set. The model checker never uses the compact form, because it would only add states.
     fn takes_it_short(&self, voter: NodeId) -> bool {
         let Role::Leading(leading) = &self.role else { return false };
         let id = self.durable.electorate.id;
@@ -439,7 +485,8 @@ impl Lease {
         to.into_iter().for_each(|to| self.send(to, LeaseMessage::Renew { round, seq, epoch, version }));
     }
 
-    /// The same round to those that haven't answered; its lease still counts from when it began.
+    /// Resends the latest proposal in full to the voters that have not accepted it. Its lease is
+    /// still measured from the first send.
     fn propose_again(&mut self, now: Mono) {
         let resend = self.courtesy(self.timing.resend());
         let voters = self.durable.electorate.voters.clone();
@@ -481,7 +528,7 @@ impl Lease {
         if let Some(round) = leading.rounds.get_mut(&seq) {
             round.accepted.insert(from);
             let until = round.began + holder;
-            // Answers that come after the end of what they would grant count for nothing (R4).
+            // Acceptances do not count if the lease that they would grant has already ended (R4).
             if electorate.is_majority(&round.accepted) && now + margin < until {
                 leading.rounds = leading.rounds.split_off(&seq);
                 self.round_succeeded(until, &electorate);
@@ -510,7 +557,8 @@ impl Lease {
     }
 }
 
-/// One step of the electorate (R6): stored here, proposed at once, in force when a majority of it accepted.
+// Changing the voter set (R6). A change is persisted locally and proposed immediately. It is
+// committed when a majority of the new set accepts it.
 impl Lease {
     pub(super) fn change_electorate(&mut self, voters: BTreeSet<NodeId>, change: Change, now: Mono) {
         let Some(leading) = self.leading() else { return };
@@ -520,7 +568,8 @@ impl Lease {
         self.propose(now);
     }
 
-    /// A step that isn't in force as its term ends is taken back: the next campaign counts by what was in force before.
+    /// Reverts an uncommitted change at the end of a term, so that the next campaign counts votes
+    /// against the last committed voters.
     fn abandon_step(&mut self) {
         let Role::Leading(leading) = &self.role else { return };
         if let Some(previous) = leading.change.as_ref().and_then(|change| change.previous.clone()) {
@@ -528,7 +577,8 @@ impl Lease {
         }
     }
 
-    /// The next under this node's own ballot, under which nobody else names any.
+    /// Stores `voters` under the next version of the id. The id is unique because it contains this
+    /// node's own ballot, which no other node uses.
     pub(super) fn next_electorate(&mut self, voters: BTreeSet<NodeId>) {
         let id = &mut self.durable.electorate.id;
         id.version = id.version.saturating_add(1);

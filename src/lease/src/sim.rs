@@ -1,8 +1,10 @@
-//! A tiny discrete world for the lease alone: nodes with clocks that drift, disks that take their time, a
-//! network that loses, doubles and delays, and a checker that looks at every instant at which something happens.
+//! Discrete-event test harness for the lease protocol.
 //!
-//! The world keeps the driver's promise (a send waits for the persists before it) and nothing else. Everything
-//! follows from one seed.
+//! It simulates clock drift, slow disks, and a network that loses, duplicates and delays messages.
+//! It checks the invariants after every event.
+//!
+//! The harness guarantees only what the real caller does: a send waits for all earlier writes. A
+//! run is fully determined by its seed.
 
 use super::{Durable, Lease, Output, Timing, Upkeep};
 use peer_model::ids::NodeId;
@@ -18,17 +20,23 @@ use rand::{RngExt, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+/// One millisecond in simulated time, which is counted in microseconds.
 pub const MS: u64 = 1_000;
+/// One second in simulated time.
 pub const SECOND: u64 = 1_000_000;
 
+/// The fault rates of the network and the disks.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Weather {
+    /// The share of messages that are lost.
     pub loss_percent: u32,
+    /// The share of messages that are delivered twice.
     pub double_percent: u32,
-    /// Messages that take up to `slow_us` instead of a LAN's time.
+    /// The share of messages that take up to `max_delay_us` instead of LAN latency.
     pub slow_percent: u32,
+    /// The maximum latency of a slow message.
     pub slow_us: u64,
-    /// Writes that take up to a second instead of a good disk's time.
+    /// The share of writes that take up to a second instead of a few milliseconds.
     pub slow_disk_percent: u32,
 }
 
@@ -40,19 +48,24 @@ enum Event {
     Look { node: usize },
 }
 
+/// A simulated machine.
 pub struct Node {
+    /// The node's id.
     pub id: NodeId,
+    /// The running state machine, or `None` while the node is down.
     pub lease: Option<Lease>,
+    /// The state that is durable on disk.
     pub disk: Durable,
-    /// What it was before.
+    /// Earlier contents of the disk, oldest first.
     older: Vec<Durable>,
+    /// True if the node was removed from the cluster.
     pub removed: bool,
     life: u32,
     rate_ppm: i64,
     booted: u64,
     booted_local: u64,
     paused_until: u64,
-    /// Outputs behind the first unfinished persist, that persist first.
+    /// The first unfinished write, followed by the outputs that wait for it.
     gate: VecDeque<Output>,
     writing: bool,
     woken_at: Option<u64>,
@@ -71,14 +84,19 @@ impl Node {
     }
 }
 
-/// What the laws say about the whole, whatever any node believes.
+/// Checks the invariants with a global view of all nodes.
 #[derive(Debug, Default)]
 pub struct Checker {
+    /// The index and term of the current leader.
     pub holder: Option<(usize, Term)>,
+    /// The index and term of the most recent leader, even if its lease has ended.
     pub last: Option<(usize, Term)>,
+    /// All committed voter sets, in order.
     pub committed: Vec<Electorate>,
     written: BTreeMap<ElectorateId, BTreeSet<NodeId>>,
+    /// The first invariant violation.
     pub violation: Option<String>,
+    /// The number of terms in which a node held the lease.
     pub reigns: u32,
 }
 
@@ -87,17 +105,17 @@ impl Checker {
         self.violation.get_or_insert(what);
     }
 
-    fn holders(&mut self, now: u64, holders: &[(usize, Term)]) {
-        if holders.len() > 1 {
-            self.fail(format!("two holders at {now}: {holders:?}"));
+    fn holders(&mut self, now: u64, leaders: &[(usize, Term)]) {
+        if leaders.len() > 1 {
+            self.fail(format!("two leaders at {now}: {leaders:?}"));
         }
-        self.holder = holders.first().copied();
+        self.holder = leaders.first().copied();
         let Some(new) = self.holder else { return };
         if self.last == Some(new) {
             return;
         }
         if self.last.is_some_and(|(_, term)| term >= new.1) {
-            self.fail(format!("terms went back at {now}: {:?} then {new:?}", self.last));
+            self.fail(format!("term did not increase at {now}: {:?} then {new:?}", self.last));
         }
         self.last = Some(new);
         self.reigns += 1;
@@ -106,17 +124,17 @@ impl Checker {
     fn stored(&mut self, electorate: &Electorate) {
         let known = self.written.entry(electorate.id).or_insert_with(|| electorate.voters.clone());
         if *known != electorate.voters {
-            self.violation.get_or_insert(format!("one id, two electorates: {electorate:?} and {known:?}"));
+            self.violation.get_or_insert(format!("two voter sets share one id: {electorate:?} and {known:?}"));
         }
     }
 
     fn in_force(&mut self, electorate: Electorate) {
         if let Some(last) = self.committed.last() {
             if electorate.id <= last.id {
-                let what = format!("electorate {:?} in force after {:?}", electorate.id, last.id);
+                let what = format!("voter set {:?} committed after {:?}", electorate.id, last.id);
                 self.violation.get_or_insert(what);
             } else if electorate.id.epoch == last.id.epoch && !majorities_meet(&last.voters, &electorate.voters) {
-                let what = format!("majorities of successive electorates need not meet: {last:?} {electorate:?}");
+                let what = format!("majorities of successive voter sets may not intersect: {last:?} {electorate:?}");
                 self.violation.get_or_insert(what);
             }
         }
@@ -124,25 +142,36 @@ impl Checker {
     }
 }
 
+/// A simulated cluster with its event queue.
 pub struct World {
+    /// The true time in microseconds.
     pub now: u64,
+    /// The source of all randomness in the run.
     pub rng: ChaCha8Rng,
+    /// The machines, by index.
     pub nodes: Vec<Node>,
+    /// The current fault rates.
     pub weather: Weather,
+    /// The invariant checker.
     pub check: Checker,
+    /// The lease durations for nodes that start from now on.
     pub timing: Timing,
+    /// The reconfiguration timeouts for nodes that start from now on.
     pub upkeep: Upkeep,
-    /// Membership tells lies.
+    /// If true, membership sometimes reports wrong liveness.
     pub rumours: bool,
+    /// The blocked links, as (sender, receiver).
     pub cut: BTreeSet<(usize, usize)>,
     events: BTreeMap<(u64, u64), Event>,
     order: u64,
 }
 
+/// Returns the id of the node at `index`.
 pub fn node_id(index: usize) -> NodeId {
     NodeId::from_u128(index as u128 + 1)
 }
 
+/// Returns the lease durations that the agent uses by default.
 pub fn timing() -> Timing {
     Timing {
         acceptor: Duration::from_millis(3_000),
@@ -152,7 +181,7 @@ pub fn timing() -> Timing {
 }
 
 impl World {
-    /// `voters` of `size` nodes vote at first; none runs yet.
+    /// Creates `size` stopped nodes, of which the first `voters` form the initial voter set.
     pub fn new(seed: u64, size: usize, voters: usize) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let first = Electorate {
@@ -190,6 +219,7 @@ impl World {
         }
     }
 
+    /// Like [`World::new`], but also starts all nodes.
     pub fn all_up(seed: u64, size: usize, voters: usize) -> Self {
         let mut world = Self::new(seed, size, voters);
         for node in 0..size {
@@ -198,17 +228,19 @@ impl World {
         world
     }
 
+    /// Returns true with the given probability.
     pub fn chance(&mut self, percent: u32) -> bool {
         self.rng.random_range(0..100) < percent
     }
 
-    fn at(&mut self, at: u64, event: Event) {
+    fn at(&mut self, time: u64, event: Event) {
         self.order += 1;
-        self.events.insert((at.max(self.now), self.order), event);
+        self.events.insert((time.max(self.now), self.order), event);
     }
 
-    // What happens to nodes.
+    // Fault injection.
 
+    /// Starts the node from its disk, unless it is already running.
     pub fn start(&mut self, index: usize) {
         let (seed, offset) = (self.rng.random(), self.rng.random_range(0..1_000 * SECOND));
         let (now, timing, upkeep) = (self.now, self.timing, self.upkeep);
@@ -225,7 +257,7 @@ impl World {
         self.look_later();
     }
 
-    /// Only what was written survives; the write under way may or may not.
+    /// Crashes the node. Completed writes survive, and a write in progress may or may not.
     pub fn crash(&mut self, index: usize) {
         let torn = self.chance(50);
         let node = &mut self.nodes[index];
@@ -239,7 +271,7 @@ impl World {
         self.check_now();
     }
 
-    /// Down, and there again with its disk as it was at some time before; the records soon tell it so, or never.
+    /// Crashes the node and restores its disk from a random snapshot. The node is not notified.
     pub fn put_back(&mut self, index: usize) {
         self.crash(index);
         let node = &mut self.nodes[index];
@@ -250,14 +282,17 @@ impl World {
         }
     }
 
+    /// Notifies the node that its disk was restored, as the store would.
     pub fn tell_that_it_was_put_back(&mut self, index: usize) {
         self.call(index, Lease::disk_was_put_back);
     }
 
+    /// Suspends the node for `duration` microseconds. Its clock keeps running.
     pub fn pause(&mut self, index: usize, length: u64) {
         self.nodes[index].paused_until = self.now + length;
     }
 
+    /// Runs `action` on the node's lease, if the node is up, and processes the outputs.
     pub fn call(&mut self, index: usize, what: impl FnOnce(&mut Lease, Mono)) {
         let now = self.now;
         let node = &mut self.nodes[index];
@@ -268,7 +303,7 @@ impl World {
         self.settle(index);
     }
 
-    /// The disk refuses everything that is queued; the node is told and lives on.
+    /// Fails all queued writes. The node is notified and keeps running.
     pub fn fail_writes(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         if node.writing {
@@ -280,11 +315,13 @@ impl World {
         }
     }
 
+    /// Crashes the node and removes it from the cluster.
     pub fn remove(&mut self, index: usize) {
         self.crash(index);
         self.nodes[index].removed = true;
     }
 
+    /// Partitions the nodes in `side` from all others.
     pub fn split(&mut self, side: &[usize]) {
         for a in 0..self.nodes.len() {
             for b in 0..self.nodes.len() {
@@ -296,12 +333,13 @@ impl World {
         self.look_later();
     }
 
+    /// Unblocks all links.
     pub fn heal(&mut self) {
         self.cut.clear();
         self.look_later();
     }
 
-    /// Membership notices within one to three seconds.
+    /// Schedules a membership update on every node in one to three seconds.
     pub fn look_later(&mut self) {
         for node in 0..self.nodes.len() {
             let at = self.now + self.rng.random_range(SECOND..3 * SECOND);
@@ -329,9 +367,10 @@ impl World {
         self.call(index, |lease, now| lease.set_live(&live, now));
     }
 
-    // The machinery.
+    // Event processing.
 
-    /// Takes what the node put out, lets through what needn't wait, and plans its next deadline.
+    /// Drains the node's outputs, sends the messages that wait for no write, and schedules the
+    /// node's next deadline.
     fn settle(&mut self, index: usize) {
         while let Some(output) = self.nodes[index].lease.as_mut().and_then(Lease::poll_output) {
             match output {
@@ -358,7 +397,7 @@ impl World {
         self.check_now();
     }
 
-    /// The records carry the electorate to some nodes soon, to some never.
+    /// Simulates replication of the voter set by the store. It reaches only some of the nodes.
     fn tell_records(&mut self, from: usize, electorate: &Electorate) {
         for to in 0..self.nodes.len() {
             if to != from && self.chance(50) {
@@ -430,7 +469,7 @@ impl World {
         self.check.holders(self.now, &holders);
     }
 
-    /// Runs for `length` or until `done`; true if `done`.
+    /// Runs for `duration` microseconds or until `done` returns true. Returns the result of `done`.
     pub fn run_until(&mut self, length: u64, done: impl Fn(&World) -> bool) -> bool {
         let end = self.now + length;
         while self.check.violation.is_none() {
@@ -451,6 +490,7 @@ impl World {
         done(self)
     }
 
+    /// Runs for `duration` microseconds.
     pub fn run(&mut self, length: u64) {
         self.run_until(length, |_| false);
     }
@@ -500,23 +540,25 @@ impl World {
         }
     }
 
-    // What the stories ask.
+    // Queries for tests.
 
+    /// Returns the index of the current leader.
     pub fn holder(&self) -> Option<usize> {
         self.check.holder.map(|(index, _)| index)
     }
 
-    /// The voters in force.
+    /// Returns the indices in the last committed voter set.
     pub fn voters(&self) -> BTreeSet<usize> {
         let last = self.check.committed.last();
         last.map(|e| e.voters.iter().map(|n| n.as_u128() as usize - 1).collect()).unwrap_or_default()
     }
 
-    /// Nodes that run.
+    /// Returns the indices of the running nodes.
     pub fn up(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|i| self.nodes[*i].lease.is_some()).collect()
     }
 
+    /// Panics if an invariant was violated.
     #[track_caller]
     pub fn assert_lawful(&self) {
         assert_eq!(self.check.violation, None);

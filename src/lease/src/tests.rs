@@ -1,9 +1,12 @@
+//! Tests of the lease protocol: random faults, injected bugs and fixed scenarios.
+//!
+//! Most of them run on the discrete-event harness, which checks the invariants after every event.
 use super::sim::{MS, SECOND, Weather, World, node_id, timing};
 use super::*;
 use peer_model::injected_bugs::inject_in_thread;
 use std::collections::BTreeSet;
 
-/// Votes of all nodes to begin with, quick upkeep, so that a short run sees much.
+/// Creates a cluster with short reconfiguration timeouts, so that a short run has many changes.
 fn hasty(seed: u64, size: usize, voters: usize) -> World {
     let mut world = World::new(seed, size, voters);
     world.upkeep = Upkeep {
@@ -15,14 +18,14 @@ fn hasty(seed: u64, size: usize, voters: usize) -> World {
     world
 }
 
-/// One random fault.
+/// Injects one random fault.
 fn strike(world: &mut World) {
     let size = world.nodes.len();
     let victim = world.rng.random_range(0..size);
     match world.rng.random_range(0..15) {
         0..=1 => world.crash(victim),
         2..=4 => {
-            // A quick restart: the others may not even notice.
+            // The restart is so quick that the other nodes may not detect it.
             world.crash(victim);
             world.run(200 * MS);
             world.start(victim);
@@ -50,9 +53,9 @@ fn strike(world: &mut World) {
     }
 }
 
-/// A machine dies and is back with an older disk, and the records tell it so before long.
+/// Restarts a random node from an older snapshot of its disk, and notifies it shortly afterwards.
 fn strike_memory(world: &mut World) {
-    // A lone voter's memory is the only one: nothing can make up for it.
+    // Recovery cannot repair a sole voter, because no other node has its promises.
     if world.check.committed.last().is_none_or(|e| e.voters.len() < 3) {
         return;
     }
@@ -60,7 +63,7 @@ fn strike_memory(world: &mut World) {
     world.put_back(victim);
     let length = world.rng.random_range(MS..SECOND);
     world.run(length);
-    // Such a node is started only while it reaches the others, and they know what they promised (docs/operations.md).
+    // Operators must start a restored node only while the other voters are reachable and recovered.
     world.heal();
     (0..world.nodes.len()).filter(|node| *node != victim).for_each(|node| world.start(node));
     let knows = |world: &World, node: usize| world.nodes[node].lease.as_ref().is_some_and(|lease| !lease.is_in_doubt());
@@ -79,7 +82,8 @@ fn forgetful_life(seed: u64) -> Result<Life, String> {
     live_through(seed, true)
 }
 
-/// Faults of every kind for a while; then they end, and a holder must be found. Says what went wrong.
+/// Injects random faults, then stops and checks that the cluster converges on one leader and the
+/// right number of voters. Returns a description of the first failure.
 fn live_through(seed: u64, forgets: bool) -> Result<Life, String> {
     let size = 3 + (seed % 4) as usize;
     let voters = [1, 3, size, 2][(seed / 4 % 4) as usize].min(size);
@@ -108,7 +112,7 @@ fn live_through(seed: u64, forgets: bool) -> Result<Life, String> {
         }
     }
 
-    // The faults end.
+    // Stop all faults.
     world.weather = Weather::default();
     world.rumours = false;
     for node in world.up() {
@@ -119,7 +123,7 @@ fn live_through(seed: u64, forgets: bool) -> Result<Life, String> {
     (0..size).for_each(|node| world.start(node));
     world.heal();
     let since = world.now;
-    // A stall may last six seconds yet, a grant three; the rest is elections.
+    // Allow six seconds for a pause to end, three for a grant to expire, and three for elections.
     let found = world.run_until(12 * SECOND, |w| w.holder().is_some());
     let waited = world.now - since;
     world.run(25 * SECOND);
@@ -128,8 +132,8 @@ fn live_through(seed: u64, forgets: bool) -> Result<Life, String> {
     let wanted = [1, 1, 1, 3, 3, 5][size.min(5)];
     let wrong = match (world.check.violation.take(), world.check.holder) {
         (Some(violation), _) => violation,
-        (None, _) if !found => format!("no holder {waited} us after the last fault"),
-        (None, now) if now != reign => format!("unrest in calm weather: {reign:?}, then {now:?}"),
+        (None, _) if !found => format!("no leader {waited} us after the last fault"),
+        (None, now) if now != reign => format!("leader changed without faults: {reign:?}, then {now:?}"),
         (None, _) if world.voters().len() != wanted => format!("{size} nodes, voters {:?}", world.voters()),
         _ => return Ok(Life { reigns: world.check.reigns, waited }),
     };
@@ -141,7 +145,8 @@ struct Life {
     waited: u64,
 }
 
-/// Two voters that can't hear each other, and a third between them which keeps restarting.
+/// Runs two voters that cannot reach each other and a third, reachable by both, that keeps
+/// restarting.
 fn a_weak_bridge(seed: u64) -> Result<Life, String> {
     let mut world = World::new(seed, 3, 3);
     world.weather.slow_disk_percent = 20;
@@ -183,18 +188,18 @@ fn disks_that_were_put_back_never_make_two_holders() {
     }
 }
 
-/// For a change of the protocol: some minutes.
+/// Takes several minutes. Run it after changing the protocol.
 #[test]
-#[ignore = "a soak of minutes, for whoever changes the protocol"]
+#[ignore = "soak test that takes minutes; run it after changing the protocol"]
 fn a_forgetful_life_soak() {
     for seed in 10_000..20_000 {
         forgetful_life(seed).unwrap_or_else(|what| panic!("seed {seed}: {what}"));
     }
 }
 
-/// For a change of the protocol: some minutes.
+/// Takes several minutes. Run it after changing the protocol.
 #[test]
-#[ignore = "a soak of minutes, for whoever changes the protocol"]
+#[ignore = "soak test that takes minutes; run it after changing the protocol"]
 fn a_rough_life_soak() {
     lead_rough_lives(10_000..30_000);
 }
@@ -207,9 +212,9 @@ fn lead_rough_lives(seeds: std::ops::Range<u64>) {
         reigns += u64::from(life.reigns);
         longest = longest.max(life.waited);
     }
-    assert!(reigns > lives * 5 / 2, "the faults left too few elections to prove anything: {reigns}");
-    // A stall may last six seconds after the last fault, a grant three.
-    assert!(longest < 10 * SECOND, "waited {longest} us for a holder");
+    assert!(reigns > lives * 5 / 2, "too few elections for a meaningful test: {reigns}");
+    // After the last fault, a pause may last six seconds and a grant three.
+    assert!(longest < 10 * SECOND, "waited {longest} us for a leader");
 }
 
 #[test]
@@ -236,22 +241,22 @@ fn one_seed_is_one_story() {
     assert_ne!(stories[0], again);
 }
 
-// Ablations: without a rule the checker must find what the rule prevents, or it proves nothing.
+// Each test below disables one rule and checks that the harness detects the resulting violation.
 
 fn first_violation(run: fn(u64) -> Result<Life, String>, bug: Bug, seeds: u64) -> String {
     inject_in_thread(Some(bug));
     let found = (0..seeds).map(run).find_map(Result::err);
-    found.unwrap_or_else(|| panic!("nothing went wrong with {}", bug.name()))
+    found.unwrap_or_else(|| panic!("injected bug {} caused no violation", bug.name()))
 }
 
 #[test]
 fn without_refusing_while_a_grant_lives_two_hold() {
-    assert!(first_violation(a_weak_bridge, Bug::PromiseWhileGranted, 100).contains("two holders"));
+    assert!(first_violation(a_weak_bridge, Bug::PromiseWhileGranted, 100).contains("two leaders"));
 }
 
 #[test]
 fn without_the_boot_wait_two_hold() {
-    assert!(first_violation(a_weak_bridge, Bug::NoBootWait, 100).contains("two holders"));
+    assert!(first_violation(a_weak_bridge, Bug::NoBootWait, 100).contains("two leaders"));
 }
 
 #[test]
@@ -261,7 +266,7 @@ fn without_the_doubt_disks_that_were_put_back_break_the_law() {
 
 #[test]
 fn with_forgotten_promises_two_hold() {
-    assert!(first_violation(a_weak_bridge, Bug::ForgottenPromise, 100).contains("two holders"));
+    assert!(first_violation(a_weak_bridge, Bug::ForgottenPromise, 100).contains("two leaders"));
 }
 
 #[test]
@@ -271,7 +276,7 @@ fn with_sends_that_overtake_their_persist_a_law_breaks() {
 
 #[test]
 fn with_a_holder_that_acts_past_its_lease_two_hold() {
-    assert!(first_violation(rough_life, Bug::PastTheLease, 300).contains("two holders"));
+    assert!(first_violation(rough_life, Bug::PastTheLease, 300).contains("two leaders"));
 }
 
 #[test]
@@ -281,21 +286,23 @@ fn without_refusing_old_electorates_majorities_part() {
 
 #[test]
 fn with_two_changes_at_a_time_majorities_part() {
-    assert!(first_violation(rough_life, Bug::ChangesOverlap, 20).contains("need not meet"));
+    assert!(first_violation(rough_life, Bug::ChangesOverlap, 20).contains("may not intersect"));
 }
 
 #[test]
 fn with_a_voter_swapped_in_one_step_majorities_part() {
-    assert!(first_violation(rough_life, Bug::WithoutTheOldMajority, 300).contains("need not meet"));
+    assert!(first_violation(rough_life, Bug::WithoutTheOldMajority, 300).contains("may not intersect"));
 }
 
 #[test]
 fn without_the_restamp_an_electorate_comes_into_force_twice() {
-    assert!(first_violation(rough_life, Bug::NoRestamp, 20).contains("in force after"));
+    assert!(first_violation(rough_life, Bug::NoRestamp, 20).contains("committed after"));
 }
 
-/// R7: a candidate collects promises, then accepts somebody else's later proposal; the promises that were still
-/// on their way arrive. True if it goes on with its own round, and so takes its electorate back.
+/// Tests R7: a candidate accepts another node's higher proposal, and then receives delayed promises
+/// for its own ballot.
+///
+/// Returns true if the candidate continues with its own ballot, which would revert its voter set.
 fn clings_to_its_round() -> bool {
     let [me, other, third] = [1, 2, 3].map(NodeId::from_u128);
     let id = ElectorateId { epoch: 0, term: Term::ZERO, version: 0 };
@@ -321,25 +328,25 @@ fn clings_to_its_round() -> bool {
 fn a_candidate_that_follows_another_drops_its_round() {
     assert!(!clings_to_its_round());
     inject_in_thread(Some(Bug::NoStepDown));
-    assert!(clings_to_its_round(), "the test would notice");
+    assert!(clings_to_its_round(), "the test must detect the injected bug");
 }
 
-// Stories.
+// Fixed scenarios.
 
-/// Runs until exactly these nodes vote and one of them holds the lease.
+/// Runs until the voter set is exactly `expected` and there is a leader.
 #[track_caller]
 fn expect_voters(world: &mut World, within: u64, wanted: &[usize]) {
     let wanted: BTreeSet<usize> = wanted.iter().copied().collect();
     let done = world.run_until(within, |w| w.voters() == wanted && w.holder().is_some());
     world.assert_lawful();
-    assert!(done, "voters {:?}, holder {:?}, wanted {wanted:?}", world.voters(), world.holder());
+    assert!(done, "voters {:?}, leader {:?}, expected {wanted:?}", world.voters(), world.holder());
 }
 
 #[track_caller]
 fn expect_holder(world: &mut World, within: u64) -> usize {
     let found = world.run_until(within, |w| w.holder().is_some());
     world.assert_lawful();
-    assert!(found, "no holder within {within} us");
+    assert!(found, "no leader within {within} us");
     world.holder().unwrap()
 }
 
@@ -352,7 +359,7 @@ fn a_founding_node_leads_at_once_and_again_after_a_restart() {
         world.crash(0);
         world.run(10 * MS);
         world.start(0);
-        // Its last promise was to itself: nothing to wait for.
+        // The node's last promise was to itself, so the boot wait does not apply.
         expect_holder(&mut world, 50 * MS);
         assert!(world.check.last.unwrap().1 > first);
     }
@@ -376,8 +383,8 @@ fn the_electorate_grows_with_the_cluster_one_three_five() {
         world.start(5);
         expect_voters(&mut world, 15 * SECOND, &[0, 1, 2, 3, 4]);
         let sizes: Vec<usize> = world.check.committed.iter().map(|e| e.voters.len()).collect();
-        assert_eq!(sizes, [1, 2, 3, 4, 5], "one voter a step, each in force before the next");
-        assert_eq!(world.check.reigns, 1, "growing costs no election");
+        assert_eq!(sizes, [1, 2, 3, 4, 5], "each step adds one voter and is committed before the next");
+        assert_eq!(world.check.reigns, 1, "growing must not cause an election");
     }
 }
 
@@ -388,7 +395,8 @@ fn nodes_die_one_after_another_down_to_a_survivor() {
         world.run(20 * SECOND);
         assert_eq!(world.voters().len(), 5);
         for left in (1..7).rev() {
-            // The last two have one voter: that the other dies is all that can be survived.
+            // Two nodes have only one voter, so the cluster survives only the failure of the other
+            // node.
             let up = world.up();
             let holder = world.holder();
             let mortal: Vec<usize> = up.into_iter().filter(|n| left > 1 || Some(*n) != holder).collect();
@@ -398,7 +406,7 @@ fn nodes_die_one_after_another_down_to_a_survivor() {
             expect_holder(&mut world, 0);
             let wanted = [0, 1, 1, 3, 3, 5, 5][left];
             assert_eq!(world.voters().len(), wanted, "{left} nodes left: {:?}", world.voters());
-            assert!(world.voters().iter().all(|v| world.nodes[*v].lease.is_some()), "a dead node still votes");
+            assert!(world.voters().iter().all(|v| world.nodes[*v].lease.is_some()), "a dead node is still a voter");
         }
     }
 }
@@ -411,7 +419,7 @@ fn everybody_can_name_the_holder() {
     let wanted = Some((node_id(holder), term));
     let latest = world.check.committed.last().unwrap().clone();
     for index in 0..6 {
-        // Somebody without a vote knows from the records.
+        // A non-voter learns the leader from the replicated voter set.
         world.call(index, |lease, now| lease.learn(latest.clone(), now));
         world.call(index, |lease, now| assert_eq!(lease.holder(now), wanted));
     }
@@ -443,8 +451,11 @@ fn a_lost_voter_is_dropped_once_its_successor_votes() {
     }
 }
 
-/// Of three voters one is cut off, and another is lost for good so long before the holder's next step that the holder can't know.
-/// What it tries then never comes into force. The one that was cut off comes back.
+/// Partitions one of three voters, then crashes another `lead_time` microseconds before the
+/// leader's next reconfiguration step.
+///
+/// The leader cannot detect the crash in time, so the step is never committed. Checks that there is
+/// a leader again after the partition heals.
 fn lost_before_the_step(seed: u64, nodes: usize, before: u64) {
     let begin = || {
         let mut world = World::all_up(seed, nodes, 3);
@@ -456,7 +467,7 @@ fn lost_before_the_step(seed: u64, nodes: usize, before: u64) {
     let (mut world, holder) = begin();
     let since = world.now;
     let steps = |w: &World| w.nodes[holder].lease.as_ref().is_some_and(|l| l.electorate().voters.len() != 3);
-    assert!(world.run_until(20 * SECOND, steps), "seed {seed}: it never steps");
+    assert!(world.run_until(20 * SECOND, steps), "seed {seed}: the leader never changed the voter set");
     let step = world.now - since;
 
     let (mut world, holder) = begin();
@@ -466,16 +477,17 @@ fn lost_before_the_step(seed: u64, nodes: usize, before: u64) {
     world.heal();
     world.run(8 * SECOND);
     world.assert_lawful();
-    assert!(world.holder().is_some(), "seed {seed}, {nodes} nodes, lost {before} us before: nobody holds the lease");
+    assert!(world.holder().is_some(), "seed {seed}, {nodes} nodes, crash {before} us before the step: no leader");
 }
 
-/// Regression (swarm, seed 34158 at 600 s, L5).
+/// Regression test for a violation of L5 (simulator profile `swarm`, seed 34158, 600 s).
 #[test]
 fn a_voter_lost_before_a_step_costs_no_majority_that_comes_back() {
     for seed in 0..10 {
         for before in (1..26).map(|tenth| tenth * 100 * MS) {
             lost_before_the_step(seed, 4, before);
-            // Nobody can succeed it: it is dropped first, and that is taken back at the latest when the lease ends.
+            // Without a spare, the partitioned voter is removed first. That step is reverted no
+            // later than the end of the lease.
             lost_before_the_step(seed, 3, before);
         }
     }
@@ -493,7 +505,7 @@ fn a_graceful_stop_hands_over_at_once() {
         assert_ne!(new, old);
         world.run(20 * SECOND);
         world.assert_lawful();
-        assert_ne!(world.holder(), Some(old), "it means to stop");
+        assert_ne!(world.holder(), Some(old), "a node that is shutting down must not lead again");
         assert_eq!(world.check.reigns, 2);
     }
 }
@@ -525,7 +537,7 @@ fn a_power_cut_brings_the_same_holder_back_without_a_wait() {
     world.run(SECOND);
     (0..3).for_each(|node| world.start(node));
     world.run(1_500 * MS);
-    assert_eq!(expect_holder(&mut world, 0), old, "the others' last promise was to it");
+    assert_eq!(expect_holder(&mut world, 0), old, "the other voters' last promise was to the old leader");
 }
 
 #[test]
@@ -540,7 +552,7 @@ fn followers_that_restart_one_by_one_cost_no_election() {
             world.run(1_500 * MS);
         }
     }
-    assert_eq!(world.check.reigns, 1, "a restarted voter accepts renewals while it waits");
+    assert_eq!(world.check.reigns, 1, "a restarted voter accepts renewals during the boot wait");
 }
 
 #[test]
@@ -554,7 +566,7 @@ fn a_voter_that_was_cut_off_returns_without_disturbing_the_reign() {
         world.heal();
         world.run(5 * SECOND);
         assert_eq!(world.check.reigns, 1, "seed {seed}");
-        // Its vote counts again: the other follower may die.
+        // The voter counts again, so the cluster survives a crash of the other follower.
         world.crash((holder + 2) % 3);
         world.run(6 * SECOND);
         assert_eq!((world.check.reigns, world.holder()), (1, Some(holder)), "seed {seed}");
@@ -569,11 +581,11 @@ fn voters_bound_to_a_failed_candidate_are_won_back() {
     world.split(&strays);
     world.run(9 * SECOND);
     let bound = |w: &World| strays.iter().any(|s| w.nodes[*s].disk.promised > w.check.last.unwrap().1);
-    assert!(bound(&world), "one of the two promised the other");
+    assert!(bound(&world), "one partitioned voter must have promised the other's ballot");
     world.heal();
     world.run(6 * SECOND);
     assert_eq!(world.holder(), Some(holder));
-    assert!(!bound(&world), "a new term, which everybody accepts");
+    assert!(!bound(&world), "all voters must accept the leader's new term");
     world.assert_lawful();
 }
 
@@ -587,7 +599,7 @@ fn a_step_onto_a_node_that_dies_is_taken_back() {
         world.crash(2);
         world.run(20 * SECOND);
         expect_voters(&mut world, 0, &[0]);
-        assert_eq!(world.check.reigns, 1, "the lease outlives the attempt");
+        assert_eq!(world.check.reigns, 1, "the leader must keep its lease through the failed step");
         world.start(1);
         world.start(2);
         expect_voters(&mut world, 30 * SECOND, &[0, 1, 2]);
@@ -601,11 +613,11 @@ fn an_operator_recovers_from_a_lost_majority() {
     world.run(5 * SECOND);
     [0, 1, 2].into_iter().for_each(|node| world.crash(node));
     world.run(60 * SECOND);
-    assert_eq!(world.holder(), None, "no automatic way is safe");
+    assert_eq!(world.holder(), None, "automatic recovery without a quorum would be unsafe");
     world.call(3, |lease, now| lease.recover([node_id(3), node_id(4)].into(), now));
     let holder = expect_holder(&mut world, 5 * SECOND);
     assert!([3, 4].contains(&holder));
-    // The old majority returns and is superseded.
+    // The old majority returns and adopts the voter set with the higher epoch.
     [0, 1, 2].into_iter().for_each(|node| world.start(node));
     expect_voters(&mut world, 60 * SECOND, &[0, 1, 2, 3, 4]);
     let epochs: BTreeSet<u32> = world.nodes.iter().map(|n| n.disk.electorate.id.epoch).collect();
@@ -613,8 +625,9 @@ fn an_operator_recovers_from_a_lost_majority() {
     assert_eq!(world.holder(), Some(holder));
 }
 
-/// Regression (one, seed 30516 at 600 s, L1): the sole voter was removed while it held the lease, and its heir had the lease
-/// before it heard of that.
+/// Regression test for a violation of L1 (simulator profile `one`, seed 30516, 600 s). The sole
+/// voter was removed while it held the lease, and its successor acquired the lease before the old
+/// leader learned of the removal.
 #[test]
 fn who_inherits_the_vote_waits_for_the_lease_to_end_that_may_be_held_yet() {
     let [me, removed] = [1, 2].map(NodeId::from_u128);

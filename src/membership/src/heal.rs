@@ -1,12 +1,15 @@
-//! What foca doesn't do: find those it has lost, mend its list, and start over when we were the one who was lost.
+//! Periodic repair of the member list, and rejoining after a partition. foca does neither.
 //!
-//! - **Announce for ever.** Foca stops when nobody is left, and never tries the dead. Every few seconds some of the
-//!   nodes that we don't see alive are announced to; faster while we are alone and young.
-//! - **Push-pull.** Rumours die out with a long tail, so tables are compared with a random live node every few
-//!   seconds (`sync.rs`), and shown whole at once to a node that comes up.
-//! - **Start over.** When everybody seems dead, or somebody tells us that we are, the error is ours: the network cut us
-//!   off, or we stood still. What we hold about the death of others is then worthless, and if we kept it each of them would
-//!   have to renew itself, too. A fresh foca under a raised bump keeps those that live and takes the rest as candidates.
+//! - **Announcements.** foca stops when it has no live members and never contacts dead ones. This
+//!   module announces to some of the down or away members every few seconds, forever. It does so
+//!   more often while a recently started node is alone.
+//! - **Push-pull.** Gossip can miss some nodes. Every few seconds this node compares its table with
+//!   a random live member (see `push_pull`). A member that comes up receives the whole table at
+//!   once.
+//! - **Rejoin.** If all members appear dead, or a member reports this node as down, then this node
+//!   was probably partitioned or stalled. Its list of down members is then unreliable, and
+//!   spreading it would force each of them to rejoin too. The node starts a new foca instance with
+//!   a higher generation. It keeps the live members and announces to the rest.
 
 use super::identity::{self, Identity, Member as FocaMember};
 use super::{Membership, Output, Scope, Swim};
@@ -21,38 +24,45 @@ use rand::seq::{IteratorRandom, SliceRandom};
 use std::time::Duration;
 
 const ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
-/// While alone, for [`YOUTH`] after a start.
+/// The announcement period while this node is alone, for [`STARTUP_PHASE`] after a start.
 const ANNOUNCE_PERIOD_ALONE: Duration = Duration::from_secs(1);
 const YOUTH: Duration = Duration::from_secs(10);
 const ANNOUNCES_PER_TICK: usize = 32;
 const EXCHANGE_PERIOD: Duration = Duration::from_secs(5);
-/// Where probes are rare, too.
+/// The push-pull period while heartbeats replace most probes.
 const EXCHANGE_PERIOD_AT_LEISURE: Duration = Duration::from_secs(10);
-/// For [`YOUTH`] after a start, when many may have started with us.
+/// The push-pull period for [`STARTUP_PHASE`] after a start, when many nodes may be starting.
 const EXCHANGE_PERIOD_YOUNG: Duration = Duration::from_millis(700);
-/// Tables sent unasked to nodes that come up.
+/// The rate limit for sending the whole table to members that come up.
 const MEETINGS_PER_SECOND: u32 = 4;
-/// Old suspects reminded per exchange.
+/// The maximum number of stale suspicions that are reopened per push-pull.
 const REMINDERS_PER_TICK: usize = 8;
-/// A suspicion this many times as old as the shortest verdict has lost its accuser.
+/// A suspicion is stale after this multiple of the minimum suspicion timeout. The node that raised
+/// it has probably failed.
 const STUCK_AFTER: u32 = 4;
-/// Two agents under one id would bury each other without end; this makes it slow.
+/// The minimum time between rejoins. Two agents with the same id would otherwise supersede each
+/// other in a tight loop.
 const RENEW_GAP: Duration = Duration::from_millis(200);
 
+/// The deadlines and rate limits for announcements, push-pull and rejoins.
 #[derive(Debug)]
 pub(super) struct Schedule {
     announce_at: Mono,
     exchange_at: Mono,
     young_until: Mono,
-    /// Alternates: the hopeful first, then anyone.
+    /// If true, the next announcements prefer members that are presumed alive. Alternates each
+    /// time.
     hopeful_first: bool,
     renewed_at: Option<Mono>,
+    /// A rejoin delayed by the rate limit: its time, its generation and the member that triggered
+    /// it.
     renew_due: Option<(Mono, u64, Option<NodeId>)>,
     meeting_window: Mono,
     meetings: u32,
 }
 
 impl Schedule {
+    /// Creates a schedule whose first announcements are due immediately.
     pub fn new(now: Mono) -> Self {
         Self {
             announce_at: now,
@@ -66,20 +76,24 @@ impl Schedule {
         }
     }
 
+    /// Returns the time of the next scheduled action.
     pub fn deadline(&self) -> Mono {
         let next = self.announce_at.min(self.exchange_at);
         self.renew_due.as_ref().map_or(next, |(at, ..)| next.min(*at))
     }
 
+    /// Returns the time of the next announcements.
     pub fn announces_at(&self) -> Mono {
         self.announce_at
     }
 
+    /// Makes announcements due now, starting with the members that are presumed alive.
     pub fn announce_now(&mut self, now: Mono) {
         self.announce_at = now;
         self.hopeful_first = true;
     }
 
+    /// Makes a push-pull due now.
     pub fn exchange_now(&mut self, now: Mono) {
         self.exchange_at = now;
     }
@@ -137,7 +151,7 @@ impl Membership {
             false => EXCHANGE_PERIOD,
         };
         self.schedule.exchange_at = self.now + jittered(period, &mut self.rng);
-        // Also the moment to catch any difference that went unnoticed.
+        // Also repair any difference between foca's list and the table that was missed.
         self.compare(None, None);
         self.remind_old_suspects();
         if let Some(node) = self.random_live() {
@@ -150,7 +164,8 @@ impl Membership {
         self.swim.active().map(|member| member.id().node).choose(&mut self.rng)
     }
 
-    /// A suspect whose accuser died or whose refutation was lost would stay one for ever: only the accuser has the timer.
+    /// Takes over stale suspicions. Only the node that raises a suspicion has a timer for it. If
+    /// that node fails or the refutation is lost, the member would stay suspect forever.
     fn remind_old_suspects(&mut self) {
         let old = STUCK_AFTER * self.config.suspect_to_down;
         let suspects = self.table.iter().filter(|(_, known)| known.liveness == Liveness::Suspect);
@@ -161,23 +176,25 @@ impl Membership {
         }
     }
 
-    /// A node has come up and spoke to us itself.
+    /// Sends the whole table to a member that came up and contacted this node directly.
     pub(super) fn meet(&mut self, node: NodeId) {
         if self.schedule.may_meet(self.now) {
             self.tell(node, self.spoken(), true);
         }
     }
 
-    /// A node speaks in an earlier life than we know of: its disk has forgotten the later one, or what it sent then came
-    /// late. It is told, renews itself beyond both in the first case, and until then is not what we know as that node.
+    /// Sends a member its latest known generation, after it sent a message with an older one.
+    ///
+    /// Either the message was delayed or the member's disk lost the newer generation. In the second
+    /// case the member rejoins with a generation above both. Until then its gossip is ignored.
     pub(super) fn tell_of_a_later_life(&mut self, node: NodeId) {
         let Some(known) = self.table.get(node) else { return };
-        // Alive, so that nothing is news to one that lives in it.
+        // Report it as alive, so that a member which is running that generation ignores the entry.
         let later = known.as_entry(node, MemberState::Alive);
         self.tell(node, vec![later, self.own_entry()], false);
     }
 
-    /// Starts over as a new life of this node.
+    /// Restarts the protocol with at least `generation`, and always above the current generation.
     pub(super) fn renew(&mut self, bump: u64, told_by: Option<NodeId>) {
         let bump = bump.max(self.me.bump.saturating_add(1));
         if bump > identity::MAX_BUMP {
@@ -205,11 +222,11 @@ impl Membership {
         self.introduce_ourselves(told_by);
     }
 
-    /// What the new life knows of the old one: the living, those who said goodbye, and the removed.
+    /// Returns the members that a new foca instance starts with: live, away and removed ones.
     fn carried_over(&self) -> Vec<FocaMember> {
         let kept = self.swim.members().filter(|member| self.concerns_another(member.id().node));
         let kept = kept.filter_map(|member| match self.table.liveness(member.id().node)? {
-            // A suspicion of ours is worth as little as a verdict.
+            // This node's suspicions are as unreliable as its list of down members.
             Liveness::Alive | Liveness::Suspect => {
                 Some(FocaMember::new(member.id().clone(), member.incarnation(), foca::State::Alive))
             }

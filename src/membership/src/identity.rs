@@ -1,11 +1,12 @@
-//! Who a member is in foca's eyes, and how foca's packets look on the wire.
+//! Member identities for foca, and the wire encoding of foca's packets.
 //!
-//! An identity is one *life* of a node: the stable id, the address and the bump. Foca keys on the stable id alone
-//! (`Identity::Addr`), so a restart renames a member instead of adding one. An identity never renews itself: only
-//! [`Membership`](super::Membership) may raise the bump, because it must be persisted.
+//! An identity is one generation of a node: its stable id, address and generation number. foca keys
+//! members by the stable id alone (`Identity::Addr`), so a restart renames a member instead of
+//! adding one. foca never renews an identity by itself. Only [`Membership`](super::Membership)
+//! raises the generation, because the new value must be persisted.
 //!
-//! Everything decoded here is bounded by the packet; identities with a bump beyond [`MAX_BUMP`] are refused, which
-//! keeps the values above it for our own tombstones of removed nodes.
+//! Decoding is bounded by the packet size. It rejects generations above [`MAX_GENERATION`], which
+//! reserves the higher values for local tombstones of removed nodes.
 
 use bytes::{Buf, BufMut};
 use peer_model::ids::NodeId;
@@ -14,23 +15,30 @@ use peer_model::wire::message::{MemberEntry, MemberState};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::net::{SocketAddr, SocketAddrV6};
 
-/// No life of a node is ever numbered higher. A rumour that claims so is refused, so nobody can be pushed to the end.
+/// The highest valid generation. Gossip with a higher one is rejected, so that it cannot overflow a
+/// node's counter or override a tombstone.
 pub(super) const MAX_BUMP: u64 = u64::MAX / 2;
-/// Beats every life, see [`Identity::tombstone`].
+/// Higher than every valid generation. See [`Identity::tombstone`].
 const TOMBSTONE_BUMP: u64 = u64::MAX;
-/// A header holds at most three identities of at most 45 bytes.
+/// The maximum encoded size of a header or member. A header contains at most three identities of at
+/// most 45 bytes each.
 const MAX_ITEM_BYTES: usize = 192;
 
+/// One generation of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
+    /// The node's stable id.
     pub node: NodeId,
+    /// The address at which this generation listens.
     pub addr: SocketAddr,
+    /// The generation number, which increases with every restart and rejoin.
     pub bump: u64,
 }
 
 impl Identity {
+    /// Creates an identity with a normalized address.
     pub fn new(node: NodeId, addr: SocketAddr, bump: u64) -> Self {
-        // Flow label and scope don't travel, so they must not make two equal identities differ.
+        // The flow label and scope are not serialized, so they must not affect equality.
         let addr = match addr {
             SocketAddr::V6(v6) => SocketAddr::V6(SocketAddrV6::new(*v6.ip(), v6.port(), 0, 0)),
             v4 @ SocketAddr::V4(_) => v4,
@@ -38,7 +46,7 @@ impl Identity {
         Self { node, addr, bump }
     }
 
-    /// Held as down in place of a removed node: no rumour can win against it.
+    /// Returns the identity that marks a removed node as down. No gossip can override it.
     pub fn tombstone(node: NodeId) -> Self {
         Self { node, addr: SocketAddr::from(([0, 0, 0, 0], 0)), bump: TOMBSTONE_BUMP }
     }
@@ -56,7 +64,7 @@ impl foca::Identity for Identity {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        // The address only makes the order strict: one life has one address.
+        // A generation has only one address. Comparing addresses merely makes the order total.
         (self.bump, self.addr) > (adversary.bump, adversary.addr)
     }
 }
@@ -88,17 +96,22 @@ pub(super) fn from_entry(entry: &MemberEntry) -> Member {
     Member::new(Identity::new(entry.node, entry.addr, entry.bump), entry.incarnation, state)
 }
 
+/// An error in encoding or decoding a gossip packet.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PacketError {
+    /// The item does not fit in the packet. Nothing was written.
     #[error("no room for another item in this packet")]
     Full,
+    /// The bytes are not a valid header or member.
     #[error("malformed item")]
     Malformed,
-    #[error("bump {0} is beyond the highest allowed")]
+    /// An identity's generation is above [`MAX_GENERATION`].
+    #[error("generation {0} exceeds the maximum")]
     Bump(u64),
 }
 
-/// As all our bytes; a packet travels inside a versioned `Message`, so it carries no version of its own.
+/// Encodes foca's packets with the common wire codec. A packet has no version of its own, because
+/// it is sent inside a versioned `Message`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PacketCodec;
 
@@ -106,7 +119,7 @@ fn write<T: Serialize>(item: &T, mut buf: impl BufMut) -> Result<(), PacketError
     let mut scratch = [0u8; MAX_ITEM_BYTES];
     let used = codec::write_bare(item, &mut scratch).ok_or(PacketError::Full)?;
     let bytes = scratch.get(..used).ok_or(PacketError::Full)?;
-    // Foca's contract: nothing is written when the whole doesn't fit.
+    // foca requires that nothing is written unless the whole item fits.
     if bytes.len() > buf.remaining_mut() {
         return Err(PacketError::Full);
     }
@@ -115,14 +128,15 @@ fn write<T: Serialize>(item: &T, mut buf: impl BufMut) -> Result<(), PacketError
 }
 
 fn read<T>(mut buf: impl Buf, take: impl FnOnce(&mut &[u8]) -> Option<T>) -> Result<T, PacketError> {
-    // Foca reads from one slice, so the first chunk is all there is.
+    // foca reads from a single slice, so the first chunk is the whole buffer.
     let mut rest = buf.chunk();
     let item = take(&mut rest).ok_or(PacketError::Malformed)?;
     buf.advance(buf.chunk().len() - rest.len());
     Ok(item)
 }
 
-// Field by field, in the order in which serde writes them: each packet is read twice, by us and by foca, and most messages are packets.
+// These decoders read the fields in serde's order. They are written by hand for speed: most
+// messages are gossip packets, and each is decoded twice (here and by foca).
 
 fn take_header(bytes: &mut &[u8]) -> Option<Header> {
     let (src, src_incarnation) = (take_identity(bytes)?, codec::take_plain(bytes)?);
@@ -179,10 +193,11 @@ impl foca::Codec<Identity> for PacketCodec {
     }
 }
 
-/// What a packet says before foca has a look at it.
+/// A partly decoded packet, for validation before it is passed to foca.
 pub(super) struct Peek<'a> {
+    /// The decoded header.
     pub header: Header,
-    /// How many rumours ride along.
+    /// The number of piggybacked membership updates.
     pub updates: u16,
     head: &'a [u8],
     tail: &'a [u8],
@@ -196,19 +211,19 @@ pub(super) fn peek(packet: &[u8]) -> Result<Peek<'_>, PacketError> {
     Ok(Peek { header, updates, head, tail: rest })
 }
 
-/// The sender's incarnation, as the head of a packet of our own tells it.
+/// Returns the sender's incarnation from the header of a locally built packet.
 pub(super) fn peek_incarnation(mut packet: &[u8]) -> Option<u16> {
     take_identity(&mut packet)?;
     codec::take_plain(&mut packet)
 }
 
 impl Peek<'_> {
-    /// The packet without its rumours.
+    /// Returns the packet without its piggybacked updates.
     pub fn bare(&self) -> &[u8] {
         self.head
     }
 
-    /// The rumours; stops quietly at the first that can't be read.
+    /// Decodes the piggybacked updates. Stops without an error at the first invalid one.
     pub fn rumours(&self) -> Vec<Member> {
         let mut rest = self.tail;
         (0..self.updates).map_while(|_| foca::Codec::decode_member(&mut PacketCodec, &mut rest).ok()).collect()

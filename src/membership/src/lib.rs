@@ -1,16 +1,21 @@
-//! Who is in the cluster and who lives: foca (SWIM) behind our identity, and what foca lacks.
+//! Cluster membership and failure detection, based on SWIM (the foca crate) and Lifeguard.
 //!
-//! Owned here: the member table, failure detection, joining by list, the push-pull of tables, announcing to the dead
-//! for ever, graceful goodbyes, and the renewal of our own identity when the others took us for dead. Not known here:
-//! records, the lease, connections, disks. The caller proves who a message is from, carries what [`Output`] asks for
-//! and persists [`Output::Bump`].
+//! This code owns the member table, failure detection, joining from a list of members, push-pull,
+//! announcements to dead members, graceful leaves, and rejoining after being declared down. It is
+//! independent of records, the lease, connections and disks. The caller authenticates senders,
+//! executes each [`Output`], and persists [`Output::NewGeneration`].
 //!
-//! Laws: a member is named by its stable id, never by foca's identity, so a restart noticed early is no event. Nothing
-//! is believed about ourselves; a rumour that we are suspect, down or further on is answered by a higher incarnation
-//! or a higher bump. Another node's *word* that somebody is down makes him suspect here, never down at once, so
-//! that two halves which meet again don't bury each other. See `suspicion.rs` for how a doubt becomes a verdict, `listen.rs`
-//! for who need not be probed, `heal.rs` for what happens when we were cut off, and `timers.rs` for what happens when we
-//! were stalled.
+//! Invariants:
+//!
+//! - A member is keyed by its stable id and not by foca's identity, so a quick restart does not
+//!   mark it as down.
+//! - A node never accepts gossip about itself. It refutes a suspicion with a higher incarnation. It
+//!   answers a report that it is down, or has a newer generation, with a higher generation.
+//! - A report that a live member is down is normally verified by a direct check or a suspicion
+//!   first. The two sides of a healed partition therefore do not mark each other's members as down.
+//!
+//! `suspicion` decides when a suspect is down, `heartbeat` reduces probing, `rejoin` repairs
+//! partitions, and `timers` compensates for local stalls.
 
 mod heal;
 mod identity;
@@ -48,20 +53,25 @@ pub use sync::MembersPart;
 use table::{Change, Table};
 use timers::{Pending, Timers};
 
-/// News are passed on so soon after they came: together with what comes in the same moment.
+/// The delay before a change is gossiped. It batches changes that arrive together.
 const SPREAD_AFTER: Duration = Duration::from_millis(10);
-/// And again this often, for as long as there are any that were not repeated enough.
+/// The gossip period while any update has not been retransmitted often enough.
 const SPREAD_AGAIN: Duration = Duration::from_millis(200);
 
-/// The timing of the failure detector. A crash shows after about two probe periods and `suspect_to_down`.
+/// The timing of the failure detector. A crash is detected after about two probe periods plus
+/// `suspect_to_down`.
 #[derive(Debug, Clone, Copy)]
 pub struct Config {
-    /// Each node probes one other per period. More than twice `probe_rtt`, or indirect probes have no time to succeed.
+    /// How often each node probes one other member. Must be more than twice `probe_rtt`, so that
+    /// indirect probes have time to succeed.
     pub probe_period: Duration,
-    /// A high percentile of the round trip; a probe that takes longer is tried through three others.
+    /// A high percentile of the round-trip time. A slower probe is retried through three other
+    /// members.
     pub probe_rtt: Duration,
-    /// What a suspect has to refute once others have asked it in vain, too; an accuser alone waits longer. Shorter than
-    /// the usual stall of a process, and stalls look like crashes.
+    /// The minimum suspicion timeout, which applies once other members have confirmed a suspicion.
+    ///
+    /// An unconfirmed suspicion lasts longer. If this is shorter than typical process stalls, they
+    /// are mistaken for crashes.
     pub suspect_to_down: Duration,
 }
 
@@ -75,68 +85,89 @@ impl Default for Config {
     }
 }
 
-/// Another node, as this one sees it.
+/// This node's view of another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Member {
+    /// The member's stable id.
     pub node: NodeId,
+    /// The member's latest known address.
     pub addr: SocketAddr,
+    /// The member's current state.
     pub liveness: Liveness,
-    /// When it became so, or when we first heard of it.
+    /// When `liveness` last changed, or when the member was first seen.
     pub since: Mono,
 }
 
-/// What speaks for and against another node, at this moment.
+/// The failure detector's current evidence about another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sighting {
+    /// The member's stable id.
     pub node: NodeId,
+    /// The member's current state.
     pub liveness: Liveness,
-    /// How long it has been so.
+    /// The time since `liveness` last changed.
     pub since: Duration,
-    /// How long ago it spoke to this node itself; `None` if it never did in this life.
+    /// The time since the member's last direct message, or `None` if there was none since this
+    /// agent started.
     pub heard: Option<Duration>,
-    /// It was asked for a sign of life and has given none since.
+    /// True if the member failed a direct check and has sent nothing since.
     pub mute: bool,
-    /// It is down unless it is heard within this.
+    /// The time until this node's suspicion of the member times out, if it has one.
     pub verdict: Option<Duration>,
 }
 
+/// An action or notification for the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
+    /// Send a message to a member.
     Send {
+        /// The recipient.
         to: NodeId,
+        /// The recipient's address.
         addr: SocketAddr,
+        /// The message to send.
         message: Message,
+        /// If true, send an unreliable datagram. Otherwise use a reliable stream.
         datagram: bool,
     },
-    /// `from` is `None` for a node never heard of before. A candidate that we only know by name counts as down.
+    /// A member's liveness changed.
     Changed {
+        /// The member.
         node: NodeId,
+        /// The previous state, or `None` for a new member. A member that is known only from a list
+        /// counts as down.
         from: Option<Liveness>,
+        /// The new state.
         to: Liveness,
     },
-    /// Our identity was renewed to this life: persist it.
+    /// This node rejoined with a new generation, which the caller must persist.
     Bump(u64),
+    /// A member's address changed.
     AddrChanged {
+        /// The member.
         node: NodeId,
+        /// The new address.
         addr: SocketAddr,
     },
-    /// This member answers us no more, or again, whatever others say of it: see [`Membership::is_mute`].
+    /// This member stopped or resumed responding to this node, regardless of its liveness. See
+    /// [`Membership::is_unresponsive`].
     Reach(NodeId),
 }
 
-/// Whose state an input may have changed without foca's reporting it.
+/// The members whose state an input may have changed without a notification from foca.
 enum Scope {
     Nobody,
     These(Vec<NodeId>),
     All,
 }
 
+/// One node's sans-IO state machine for membership and failure detection.
 pub struct Membership {
     me: Identity,
     config: Config,
     seed: u64,
     rng: ChaCha8Rng,
-    /// The latest time we were told.
+    /// The latest time that the caller passed in.
     now: Mono,
     swim: Swim,
     timers: Timers,
@@ -147,14 +178,15 @@ pub struct Membership {
     spread_at: Option<Mono>,
     schedule: Schedule,
     left: bool,
-    /// The deadline since the last input, once somebody has asked.
+    /// The cached result of [`Membership::deadline`]. Every input clears it.
     deadline: Cell<Option<Mono>>,
     rejected: u64,
     out: VecDeque<Output>,
 }
 
 impl Membership {
-    /// `bump` is higher than any this node has used before.
+    /// Creates the state machine with no other members. `generation` must be higher than any that
+    /// this node has used before.
     pub fn new(me: NodeId, addr: SocketAddr, bump: u64, config: Config, seed: u64, now: Mono) -> Self {
         let me = Identity::new(me, addr, bump.min(identity::MAX_BUMP));
         Self {
@@ -178,7 +210,7 @@ impl Membership {
         }
     }
 
-    /// Every other member we know, dead ones included.
+    /// Returns all other known members, including those that are down.
     pub fn members(&self) -> impl Iterator<Item = Member> {
         self.table.iter().map(|(node, known)| Member {
             node,
@@ -188,13 +220,16 @@ impl Membership {
         })
     }
 
-    /// How many times as slowly as usual this node probes: it doubts itself.
+    /// Returns Lifeguard's local health multiplier, by which this node slows its probes. It is 1 on
+    /// a healthy node.
     pub fn patience(&self) -> u32 {
         self.docket.patience()
     }
 
+    /// Returns the failure detector's evidence about every other member.
     pub fn sightings(&self) -> impl Iterator<Item = Sighting> {
-        // What is heard and judged is told by a clock that stands still in stalls.
+        // Message times and suspicion deadlines use detector time, which pauses during local
+        // stalls.
         let clock = self.timers.clock(self.now);
         self.table.iter().map(move |(node, known)| Sighting {
             node,
@@ -206,55 +241,60 @@ impl Membership {
         })
     }
 
-    /// It was asked for a sign of life and has given this node none since, though others may reach it.
+    /// Returns true if `node` failed a direct check and has sent nothing to this node since. Other
+    /// members may still be able to reach it.
     pub fn is_mute(&self, node: NodeId) -> bool {
         self.table.get(node).is_some_and(|known| known.mute)
     }
 
+    /// Returns the member with this id, or `None` if it is unknown, removed or this node.
     pub fn member(&self, node: NodeId) -> Option<Member> {
         let known = self.table.get(node)?;
         Some(Member { node, addr: known.addr, liveness: known.liveness, since: known.since })
     }
 
-    /// The others that are alive or suspect.
+    /// Returns the number of other members that are alive or suspect.
     pub fn live_count(&self) -> usize {
         self.table.live()
     }
 
-    /// Who has become known since the last call, alive or not.
+    /// Returns the members that were added since the last call, regardless of liveness.
     pub fn take_added(&mut self) -> BTreeSet<NodeId> {
         self.table.take_added()
     }
 
-    /// Another number whenever a member was taken out of those that are known.
+    /// Returns a counter that increases whenever a member is removed from the table.
     pub fn taken_out(&self) -> u64 {
         self.table.taken_out()
     }
 
+    /// Returns this node's current generation.
     pub fn bump(&self) -> u64 {
         self.me.bump
     }
 
-    /// The latest life of this member that we have heard of, and how it lives in our words.
+    /// Returns the latest known generation of `node` and its liveness.
     pub fn life(&self, node: NodeId) -> Option<(u64, Liveness)> {
         self.table.get(node).map(|known| (known.bump, known.liveness))
     }
 
-    /// When those who are not seen alive are announced to next.
+    /// Returns the time of the next announcements to members that are down or away.
     pub fn announces_at(&self) -> Mono {
         self.schedule.announces_at()
     }
 
-    /// Inputs dropped: malformed, not from whom they say, or beyond a limit.
+    /// Returns the number of inputs that were dropped as malformed, misaddressed or over a limit.
     pub fn rejected(&self) -> u64 {
         self.rejected
     }
 
-    /// All we know, ourselves first: to persist, and to answer a join with. Only for [`Membership::restore`], which
-    /// takes it as a list of addresses: who was not heard in this life is in it, too.
+    /// Returns all known members, with this node first, for persisting or for a join response.
+    ///
+    /// The result is only suitable for [`Membership::restore`], which treats it as a list of
+    /// addresses. It includes members that have not been seen in this generation.
     pub fn table(&self) -> Vec<MemberEntry> {
         let mut entries = self.spoken();
-        // Who said goodbye is expected back, also by our next life.
+        // A member that left gracefully is expected to return, even after this node restarts.
         for entry in entries.iter_mut().filter(|e| self.table.liveness(e.node) == Some(Liveness::Away)) {
             entry.state = MemberState::Suspect;
         }
@@ -264,12 +304,12 @@ impl Membership {
         });
         entries.extend(unheard);
         entries.truncate(MAX_MEMBERS);
-        // foca shuffles its list: the same table would look like another each time, and be written again.
+        // foca shuffles its list. Sort it, so that an unchanged table is not persisted again.
         entries.get_mut(1..).unwrap_or_default().sort_by_key(|entry| entry.node);
         entries
     }
 
-    /// What we can vouch for to others: foca's list and ourselves.
+    /// Returns the entries that this node shares with others: its own and those in foca's list.
     fn spoken(&self) -> Vec<MemberEntry> {
         let others = self.swim.members().filter(|member| self.concerns_another(member.id().node));
         std::iter::once(self.own_entry()).chain(others.map(identity::to_entry)).take(MAX_MEMBERS).collect()
@@ -284,8 +324,11 @@ impl Membership {
         node != self.me.node && !self.removed.contains(&node)
     }
 
-    /// Known from the last life, or from the answer to a join: announced to from now on, alive once heard. The first
-    /// to answer ships its table, and then all are known at once.
+    /// Adds members from the persisted table or from a join response, and starts announcing to
+    /// them.
+    ///
+    /// They are not considered alive yet. The first member that responds sends its whole table,
+    /// which updates all the others.
     pub fn restore(&mut self, members: Vec<MemberEntry>, now: Mono) {
         self.now = now;
         self.deadline.take();
@@ -295,7 +338,7 @@ impl Membership {
                 let hopeful = entry.state != MemberState::Down;
                 let is_known = self.table.get(entry.node).is_some();
                 if self.table.candidate(&identity, hopeful, now) && hopeful && !is_known {
-                    // After a power cut of all machines they don't start at the same moment.
+                    // After a cluster-wide power failure, the machines start at different times.
                     self.table.set_away(entry.node, now + RESTART_GRACE, now);
                 }
             } else if entry.node == self.me.node && entry.bump > self.me.bump {
@@ -305,6 +348,7 @@ impl Membership {
         self.schedule.announce_now(now);
     }
 
+    /// Handles a foca packet. The caller must have authenticated `from`.
     pub fn handle_gossip(&mut self, from: NodeId, packet: &[u8], now: Mono) {
         if !self.enter(now) || !self.concerns_another(from) {
             return;
@@ -316,7 +360,8 @@ impl Membership {
         }
         self.heard(from);
         if header.dst.bump > self.me.bump {
-            // Our disk forgot a life of ours, or another table was poisoned: go above it in one step, not by climbing.
+            // The local disk lost a generation, or the sender's table is corrupt. Jump above that
+            // generation in one step.
             self.renew(header.dst.bump.saturating_add(1), Some(from));
         }
         if self.table.get(from).is_some_and(|known| known.bump > header.src.bump) {
@@ -339,7 +384,7 @@ impl Membership {
         if matches!(header.message, foca::Message::Ack(_))
             && let Some(timer) = self.timers.take_indirect_probe(from)
         {
-            // Nothing is left to be done when it is due, and nobody need be woken for it.
+            // The ack makes the indirect probe unnecessary. Fire its timer now to avoid a wakeup.
             self.handle_focas(timer);
         }
         if !all && self.table.liveness(from).is_some_and(|liveness| liveness < Liveness::Away) {
@@ -349,14 +394,18 @@ impl Membership {
             self.settle(wanted, Scope::These(about), None);
         }
         if header.dst.bump < self.me.bump && header.message != foca::Message::Announce {
-            // It talks to a life of ours that is over, and would take its silence for death.
+            // The sender addresses an old generation of this node and would declare it down for not
+            // responding.
             let wanted = self.swim.announce(header.src.clone());
             self.settle(wanted, Scope::Nobody, None);
         }
     }
 
-    /// The rumours that may be taken as they are, and whether these are all. Of lives that are over there are none:
-    /// foca may have forgotten the later one that the table knows, and what becomes of the earlier is not said of it.
+    /// Returns the gossip updates that can be applied, and whether the whole packet can be passed
+    /// to foca.
+    ///
+    /// Drops updates about outdated generations. foca may have forgotten the newer generation that
+    /// the table has, and the state of an old generation does not apply to it.
     fn sift(&mut self, rumours: &[FocaMember]) -> (Vec<FocaMember>, bool) {
         let mut kept = Vec::new();
         for member in rumours {
@@ -376,7 +425,8 @@ impl Membership {
         (kept, all)
     }
 
-    /// Graceful: away for the restart grace, or down at once.
+    /// Handles a member's graceful leave. The member is down immediately if the leave is permanent.
+    /// Otherwise it is away for the restart grace period.
     pub fn handle_leaving(&mut self, from: NodeId, for_good: bool, now: Mono) {
         if !self.enter(now) || !self.concerns_another(from) {
             return;
@@ -388,13 +438,15 @@ impl Membership {
             _ => return,
         };
         self.report(change, None);
-        // Not spread when it means to return: whoever missed the goodbye had better not know before the detector does.
+        // Do not gossip a temporary leave. A node that missed the leave message would mark the
+        // member as down sooner than its failure detector would.
         let over = self.swim.find(from).map(|member| FocaMember::down(member.id().clone()));
         let wanted = self.swim.apply(over.into_iter().collect(), for_good);
         self.settle(wanted, Scope::These(vec![from]), None);
     }
 
-    /// Forgotten for good by an operator: never announced to, never alive again whatever rumours say.
+    /// Permanently removes a member on an operator's command. This node never announces to it
+    /// again, and no gossip can revive it.
     pub fn remove(&mut self, node: NodeId) {
         if node == self.me.node || !self.removed.insert(node) {
             return;
@@ -410,7 +462,8 @@ impl Membership {
         self.settle(wanted, Scope::These(vec![node]), None);
     }
 
-    /// Says goodbye to all who live. Afterwards nothing is sent and nothing is heard.
+    /// Sends a leave message to all live members. Afterwards this node sends nothing and ignores
+    /// messages.
     pub fn leave(&mut self, for_good: bool, now: Mono) {
         if !self.enter(now) {
             return;
@@ -424,6 +477,7 @@ impl Membership {
         self.timers.clear();
     }
 
+    /// Returns when [`Membership::handle_deadline`] must be called next, or `None` after leaving.
     pub fn deadline(&self) -> Option<Mono> {
         if self.left {
             return None;
@@ -436,6 +490,7 @@ impl Membership {
         self.deadline.get()
     }
 
+    /// Runs the work that is due at `now`: probes, timeouts, gossip, announcements and push-pull.
     pub fn handle_deadline(&mut self, now: Mono) {
         if !self.enter(now) {
             return;
@@ -466,7 +521,7 @@ impl Membership {
         let probed =
             if let identity::Timer::SendIndirectProbe { probed_id, .. } = &timer { Some(probed_id.node) } else { None };
         let wanted = self.swim.timer(timer);
-        // Others are asked to reach it: it has not answered us.
+        // If foca sends indirect probes, the member did not answer the direct probe.
         let silent = probed.filter(|_| !wanted.sends.is_empty());
         if probe {
             self.judge_ourselves(wanted.timers.iter().any(|(_, timer)| swim::is_verdict(timer)));
@@ -477,12 +532,14 @@ impl Membership {
         }
     }
 
+    /// Removes and returns the next output. Drain the outputs after every input.
     pub fn poll_output(&mut self) -> Option<Output> {
         limits::give_back(&mut self.out);
         self.out.pop_front()
     }
 
-    /// Every input comes through here. False when we have left.
+    /// Advances the time and detects local stalls before an input. Returns false if this node has
+    /// left.
     fn enter(&mut self, now: Mono) -> bool {
         self.deadline.take();
         let unasked_for = now.since(self.now);
@@ -490,14 +547,15 @@ impl Membership {
         if self.left {
             return false;
         }
-        // Every input is followed by [`Membership::handle_deadline`] of the same instant. So what was due when we were last
-        // called was done then, and nothing can have been late for longer than that is ago.
+        // The caller follows every input with `handle_deadline` at the same instant. All work that
+        // was due at the last call is therefore done, and no deadline can be later than the time
+        // since that call.
         let tolerance = self.config.probe_rtt;
         if unasked_for > tolerance
             && let Some(late) = self.timers.notice_stall(self.next_silence(), now, tolerance)
             && late > self.config.suspect_to_down
         {
-            // They may have buried us meanwhile: ask rather than wait to be told.
+            // Other members may have marked this node as down. Start a push-pull to find out.
             self.schedule.exchange_now(now);
         }
         true
@@ -507,26 +565,29 @@ impl Membership {
         self.rejected += 1;
     }
 
-    /// A message that isn't ours to read came from this member: it lives.
+    /// Records that `from` sent a message of another protocol, which shows that it is alive.
     pub fn heard_from(&mut self, from: NodeId, now: Mono) {
         if self.enter(now) && self.concerns_another(from) {
             self.heard(from);
         }
     }
 
-    /// It is to say a word, which takes no disk: whoever waits for more than that learns whether the wait is worth it.
+    /// Pings `node`. The response needs no disk write, so a caller that waits for a slower response
+    /// can detect early that the member is unreachable.
     pub fn ask_for_a_word(&mut self, node: NodeId, now: Mono) {
         if self.enter(now) {
             self.tell_of_itself(node, true);
         }
     }
 
+    /// Returns true if `node` has sent a direct message at or after `since`.
     pub fn was_heard_since(&self, node: NodeId, since: Mono) -> bool {
         let since = self.timers.clock(since);
         self.table.get(node).and_then(|known| known.heard).is_some_and(|at| at >= since)
     }
 
-    /// Whether there is room for it. The longest dead makes room for a live stranger.
+    /// Adds `member` to the table if necessary, and returns false if that is not possible. If the
+    /// table is full, a live member evicts the one that has been down the longest.
     fn admit(&mut self, member: &FocaMember) -> bool {
         let node = member.id().node;
         if node == self.me.node || self.table.get(node).is_some() {
@@ -546,7 +607,8 @@ impl Membership {
         self.table.candidate(member.id(), false, self.now)
     }
 
-    /// Carries out what foca wants. `heard`: whom the input came from, if a member spoke for itself.
+    /// Executes foca's effects and updates the table. `sender` is the member whose direct message
+    /// caused them, if any.
     fn settle(&mut self, wanted: Wanted, scope: Scope, heard: Option<NodeId>) {
         if wanted.failed {
             self.rejected += 1;
@@ -606,7 +668,8 @@ impl Membership {
         self.spread_at = Some(self.spread_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    /// Brings our table in step with foca's list, whatever the reason for the difference; `about` whom, if not all.
+    /// Updates the table from foca's list for the members in `subset`, or for all members if
+    /// `None`.
     fn compare(&mut self, about: Option<Vec<NodeId>>, heard: Option<NodeId>) {
         let members: Vec<FocaMember> = match about {
             Some(nodes) => self.swim.find_all(&nodes).cloned().collect(),
@@ -658,8 +721,10 @@ impl Membership {
         self.out.push_back(Output::Send { to, addr: known.addr, message, datagram });
     }
 
-    /// Tells a node how we see it, over a stream, which loss can't stop. A suspect refutes, one held for dead
-    /// renews itself; with `reply` it shows us its own state in turn.
+    /// Sends `node` the local entry about it, over a reliable stream.
+    ///
+    /// A suspect refutes the suspicion, and a member that is marked down rejoins. If `reply` is
+    /// true, the member responds with its own entry.
     fn tell_of_itself(&mut self, node: NodeId, reply: bool) {
         if let Some(entry) = self.swim.find(node).map(identity::to_entry) {
             self.tell(node, vec![entry, self.own_entry()], reply);

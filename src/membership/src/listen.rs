@@ -1,7 +1,10 @@
-//! Listening instead of asking. Who speaks to this node by itself again and again (voters to the holder of the lease, and it
-//! to them) is known to live without being probed: only when it is late is it asked for a sign of life, and accused if it
-//! gives none. Where that is so of everybody, and nothing is amiss, probes are there for what it leaves out, and rare.
-//! One doubt, about anybody, and all are probed as usual.
+//! Failure detection from heartbeats instead of probes.
+//!
+//! The leader and the voters exchange lease renewals regularly, and these serve as heartbeats. A
+//! heartbeat peer is checked when its heartbeat is late, and is suspected if it does not respond.
+//!
+//! If heartbeats cover every member and there is no sign of a failure, SWIM probes become rare. Any
+//! open check or suspicion restores the normal probe rate.
 
 use super::Membership;
 use super::table::Known;
@@ -11,29 +14,34 @@ use peer_model::time::Mono;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// So many times as slowly are all probed meanwhile.
+/// The factor by which the probe period grows while heartbeats cover every member.
 const RARELY: u32 = 12;
-/// And by whoever hears all of them anyway.
+/// The same factor for a node that receives heartbeats from all members itself.
 const HARDLY_EVER: u32 = 5 * RARELY;
 
-/// Who speaks to this node by itself, and what that means for the others.
+/// The members that regularly send messages to this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Regulars {
+    /// The ids of those members.
     pub nodes: Vec<NodeId>,
-    /// At least this often.
+    /// The maximum time between two messages from one of them.
     pub every: Duration,
-    /// Every member is somebody's regular: none can fall silent without being missed.
+    /// True if every member sends heartbeats to some node, so that any failure is detected without
+    /// probes.
     pub are_all_missed: bool,
 }
 
+/// Tracks when the next heartbeat from each peer is due.
 #[derive(Debug, Default)]
 pub(super) struct Listener {
     regulars: Regulars,
-    /// Since when each has been waited for, in the detector's time, unless it was heard later.
+    /// When the wait for each peer started, in detector time. A later message from the peer takes
+    /// precedence.
     waits: BTreeMap<NodeId, Mono>,
 }
 
 impl Membership {
+    /// Sets the members from which this node expects heartbeats.
     pub fn listen_to(&mut self, regulars: Regulars, now: Mono) {
         if !self.enter(now) || self.listener.regulars == regulars {
             return;
@@ -44,8 +52,10 @@ impl Membership {
         self.quicken();
     }
 
-    /// It has just come back, perhaps by another's word: its own last one may be long ago, and would look as if this node had stood
-    /// still since.
+    /// Restarts the wait for a member that has just become alive.
+    ///
+    /// The change may come from gossip, so its last direct message may be old. The resulting
+    /// overdue deadline would be mistaken for a local stall.
     pub(super) fn await_anew(&mut self, node: NodeId) {
         let clock = self.timers.clock(self.now);
         if let Some(waited) = self.listener.waits.get_mut(&node) {
@@ -53,14 +63,15 @@ impl Membership {
         }
     }
 
-    /// When a node will have been silent for too long, in the detector's time.
+    /// Returns when the heartbeat from `node` is overdue, in detector time. Returns `None` if the
+    /// member is not alive or is already being checked.
     fn late_at(&self, node: NodeId, waited: Mono) -> Option<Mono> {
         let known = self.table.get(node).filter(|known| known.liveness == Liveness::Alive)?;
         let last = known.heard.map_or(waited, |heard| heard.max(waited));
         (!self.docket.is_asking(node)).then_some(last + self.listener.regulars.every + self.config.probe_rtt / 4)
     }
 
-    /// When the first of them is late.
+    /// Returns the earliest time at which a heartbeat is overdue.
     pub(super) fn next_silence(&self) -> Option<Mono> {
         let first = self.listener.waits.iter().filter_map(|(node, waited)| self.late_at(*node, *waited)).min()?;
         Some(self.timers.wall(first))
@@ -73,8 +84,9 @@ impl Membership {
         let late: Vec<NodeId> = self.listener.waits.iter().filter_map(is_late).collect();
         for node in &late {
             self.listener.waits.insert(*node, clock);
-            // Who has given no sign of life since it was last asked, and lives by the others' word, can't be reached from here alone:
-            // probes judge it, which ask the others.
+            // A member that failed its last check but is alive according to gossip is unreachable
+            // only from this node. Leave the decision to SWIM probes, which also use indirect
+            // paths.
             if self.table.get(*node).is_some_and(|known| known.mute) {
                 self.check(*node);
             } else {
@@ -86,7 +98,10 @@ impl Membership {
         }
     }
 
-    /// Who was cut off together with a regular has nobody left on this side who would miss it before a rare probe does.
+    /// Checks all live members that have not sent a message within one heartbeat interval.
+    ///
+    /// A member may be partitioned together with the peer that monitors it. No node on this side
+    /// would otherwise detect that before the next rare probe.
     fn doubt_the_unheard(&mut self, clock: Mono) {
         let lately = |at: Mono| clock.since(at) <= self.listener.regulars.every;
         let unheard = |(node, known): (NodeId, &Known)| {
@@ -96,12 +111,12 @@ impl Membership {
         unheard.into_iter().for_each(|node| self.doubt(node));
     }
 
-    /// Everybody would be missed, and nobody is.
+    /// Returns true if heartbeats cover every member and there is no sign of a failure.
     pub(super) fn is_at_leisure(&self) -> bool {
         self.listener.regulars.are_all_missed && self.docket.is_at_peace()
     }
 
-    /// How many times as slowly as usual to probe.
+    /// Returns the factor by which heartbeats allow the probe period to grow.
     pub(super) fn leisure(&self) -> u32 {
         match self.is_at_leisure() {
             false => 1,
@@ -110,7 +125,7 @@ impl Membership {
         }
     }
 
-    /// Something is amiss: the next probe isn't put off any longer.
+    /// Moves the next probe forward to the normal period, unless probing may remain slow.
     pub(super) fn quicken(&mut self) {
         if !self.is_at_leisure() {
             self.timers.hasten_probe(self.config.probe_period * self.docket.patience(), self.now);

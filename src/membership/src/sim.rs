@@ -1,5 +1,7 @@
-//! A tiny network on virtual time for the tests of this module: seeded latency and loss, cuts, crashes and stalls.
-//! Messages travel encoded. A stream survives loss (each lost flight costs a retransmission) but not a cut.
+//! Test harness for membership: a simulated network on virtual time.
+//!
+//! It has seeded latency and loss, partitions, crashes and stalls. Messages are sent in encoded
+//! form. A stream survives packet loss, at the cost of a retransmission delay, but not a partition.
 
 use super::{Config, Membership, Output, Regulars};
 use peer_model::ids::NodeId;
@@ -14,10 +16,12 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+/// One second.
 pub const SEC: Duration = Duration::from_secs(1);
+/// One millisecond.
 pub const MS: Duration = Duration::from_millis(1);
 
-/// How often the hub speaks to all, and they to it.
+/// How often the hub exchanges heartbeats with all other nodes.
 pub const BEAT: Duration = Duration::from_millis(1_250);
 
 enum Event {
@@ -26,47 +30,65 @@ enum Event {
     Beat,
 }
 
+/// A simulated machine.
 pub struct Node {
+    /// The state machine under test.
     pub membership: Membership,
     up: bool,
     stalled_until: Mono,
     next_wake: Option<Mono>,
-    /// What a disk would hold.
+    /// The persisted generation.
     pub bump: u64,
+    /// How many times the node has rejoined.
     pub renewals: u32,
 }
 
+/// A liveness change that one node reported about another.
 pub struct Report {
+    /// When the change was reported.
     pub at: Mono,
+    /// The index of the reporting node.
     pub by: usize,
+    /// The index of the node whose liveness changed.
     pub about: usize,
+    /// The new state.
     pub to: Liveness,
 }
 
+/// A simulated cluster with its event queue.
 pub struct Sim {
+    /// The current virtual time.
     pub now: Mono,
+    /// The machines, by index.
     pub nodes: Vec<Node>,
+    /// All liveness changes, in order.
     pub reports: Vec<Report>,
+    /// The probability that a packet is lost.
     pub loss: f64,
-    /// Nodes on different sides don't hear each other.
+    /// Each node's side of a partition. Nodes on different sides cannot communicate.
     pub side: Vec<u8>,
-    /// Who speaks to all by itself, as the holder of a lease does.
+    /// The node that sends heartbeats to all others, as the leader does.
     hub: Option<usize>,
+    /// The number of messages sent.
     pub packets: u64,
+    /// The number of bytes sent.
     pub bytes: u64,
     events: BTreeMap<(Mono, u64), (usize, Event)>,
     serial: u64,
     rng: ChaCha8Rng,
 }
 
+/// Returns the agent's default failure detector timing.
 pub fn timing() -> Config {
     Config::default()
 }
 
+/// Returns the id of the node at `index`.
 pub fn id(index: usize) -> NodeId {
     NodeId::from_u128(1_000 + index as u128)
 }
 
+/// Returns the address of the node at `index`.
 pub fn addr(index: usize) -> SocketAddr {
     ([10, 0, (index >> 8) as u8, index as u8], 7946).into()
 }
@@ -75,13 +97,14 @@ fn index(node: NodeId) -> usize {
     (node.as_u128() - 1_000) as usize
 }
 
+/// Returns entries for the first `count` nodes, all alive in generation 1.
 pub fn list(count: usize) -> Vec<MemberEntry> {
     let entry = |i| MemberEntry { node: id(i), addr: addr(i), bump: 1, incarnation: 0, state: MemberState::Alive };
     (0..count).map(entry).collect()
 }
 
 impl Sim {
-    /// `count` nodes that start at once, each with the list of all.
+    /// Starts `count` nodes at the same time, each with the full member list.
     pub fn new(count: usize, seed: u64) -> Self {
         let mut sim = Self {
             now: Mono(1_000_000),
@@ -102,7 +125,7 @@ impl Sim {
         sim
     }
 
-    /// One more node that knows the first `known`.
+    /// Starts one more node with a list of the first `known_count` nodes. Returns its index.
     pub fn add(&mut self, known: usize) -> usize {
         let i = self.nodes.len();
         let mut membership = Membership::new(id(i), addr(i), 1, timing(), self.rng.random(), self.now);
@@ -114,7 +137,8 @@ impl Sim {
         i
     }
 
-    /// All know all, and no two probe in step.
+    /// Returns a converged cluster whose nodes started at different times, so that their probes are
+    /// not synchronized.
     pub fn joined(count: usize, seed: u64) -> Self {
         let mut sim = Self::new(1, seed);
         for _ in 1..count {
@@ -129,7 +153,7 @@ impl Sim {
         sim
     }
 
-    /// All hear from it, and it from them, whatever membership does.
+    /// Starts heartbeats between `hub` and all other nodes, independently of membership.
     pub fn set_hub(&mut self, hub: usize) {
         self.hub = Some(hub);
         for i in 0..self.nodes.len() {
@@ -142,20 +166,23 @@ impl Sim {
         self.push(self.now, hub, Event::Beat);
     }
 
+    /// Returns the liveness of `target` as seen by `observer`.
     pub fn sees(&self, by: usize, about: usize) -> Option<Liveness> {
         self.nodes[by].membership.member(id(about)).map(|member| member.liveness)
     }
 
+    /// Returns true if all running nodes see each other as alive.
     pub fn all_alive(&self) -> bool {
         let up: Vec<usize> = (0..self.nodes.len()).filter(|i| self.nodes[*i].up).collect();
         up.iter().all(|a| up.iter().all(|b| a == b || self.sees(*a, *b) == Some(Liveness::Alive)))
     }
 
+    /// Stops the node without a leave message.
     pub fn crash(&mut self, i: usize) {
         self.nodes[i].up = false;
     }
 
-    /// Comes back with what a disk holds.
+    /// Restarts the node from its persisted member table, with the next generation.
     pub fn restart(&mut self, i: usize) {
         let members = self.nodes[i].membership.table();
         let bump = self.nodes[i].bump + 1;
@@ -166,34 +193,37 @@ impl Sim {
         self.drain(i);
     }
 
-    /// Starts it if it is not running.
+    /// Restarts the node if it is not running.
     pub fn revive(&mut self, i: usize) {
         if !self.nodes[i].up {
             self.restart(i);
         }
     }
 
+    /// Suspends the node for `duration`.
     pub fn stall(&mut self, i: usize, length: Duration) {
         self.nodes[i].stalled_until = self.now + length;
     }
 
-    pub fn act(&mut self, i: usize, act: impl FnOnce(&mut Membership, Mono)) {
-        act(&mut self.nodes[i].membership, self.now);
+    /// Runs `action` on the node's state machine and processes the outputs.
+    pub fn act(&mut self, i: usize, action: impl FnOnce(&mut Membership, Mono)) {
+        action(&mut self.nodes[i].membership, self.now);
         self.drain(i);
     }
 
+    /// Advances virtual time by `duration`.
     pub fn run(&mut self, length: Duration) {
         self.run_until(length, |_| false);
     }
 
-    /// False if it did not come true within `limit`.
+    /// Runs until `done` returns true. Returns false if that does not happen within `limit`.
     pub fn run_until(&mut self, limit: Duration, done: impl Fn(&Sim) -> bool) -> bool {
         let end = self.now + limit;
         while self.now < end {
             if done(self) {
                 return true;
             }
-            // A condition is looked at every 10 ms.
+            // Evaluate the condition every 10 ms.
             let look = (self.now + 10 * MS).min(end);
             while self.events.first_key_value().is_some_and(|((at, _), _)| *at <= look) {
                 self.step();
@@ -211,7 +241,7 @@ impl Sim {
             return;
         }
         if node.stalled_until > at {
-            // Nothing is lost, all is late; what was due fires first, before the socket is read.
+            // A stall delays events but loses none. Timers fire before the socket is read.
             let wake = matches!(event, Event::Wake);
             let until = node.stalled_until + if wake { Duration::ZERO } else { MS };
             node.next_wake = if wake { Some(until) } else { node.next_wake };
@@ -219,7 +249,7 @@ impl Sim {
         }
         match event {
             Event::Wake => {
-                // An earlier deadline replaced this one.
+                // Skip this wakeup if an earlier deadline has replaced it.
                 if node.next_wake != Some(at) {
                     return;
                 }
@@ -268,7 +298,7 @@ impl Sim {
         while let Some(output) = self.nodes[i].membership.poll_output() {
             match output {
                 Output::Send { to, addr: to_addr, message, datagram } => {
-                    assert_eq!(to_addr, addr(index(to)), "sent to where nobody listens");
+                    assert_eq!(to_addr, addr(index(to)), "message sent to the wrong address");
                     self.send(i, index(to), &message, datagram);
                 }
                 Output::Changed { node, from, to } => {
@@ -277,7 +307,7 @@ impl Sim {
                 }
                 Output::Bump(bump) => {
                     let node = &mut self.nodes[i];
-                    assert!(bump > node.bump, "a bump must only grow");
+                    assert!(bump > node.bump, "the generation must increase");
                     node.bump = bump;
                     node.renewals += 1;
                 }

@@ -1,17 +1,23 @@
-//! From a doubt to a verdict: Lifeguard (Dadgar, Phillips, Currey 2018) round foca's suspicion, and the rules that keep
-//! a node which was itself cut off from blaming others.
+//! Suspicion handling: Lifeguard (Dadgar, Phillips and Currey, 2018) on top of foca.
 //!
-//! - **Accuse.** Whoever misses an answer accuses. A dead connection or another's word is a hint, not a proof: the node
-//!   is asked for a sign of life first, and only its silence makes it suspect. The accused is told, over a stream and
-//!   again and again, and so are some witnesses, who ask it themselves and say what they found.
-//! - **Deliver a verdict.** An accuser alone waits three times as long as one whom all witnesses confirm; what lies
-//!   between goes by the logarithm of their number. Who was heard since he was accused isn't dead: the time runs anew.
-//! - **Never in silence.** While we hear nobody it may be us. Verdicts that fall due are held back, and when the silence
-//!   ends every accusation is told again and gets time to be refuted: what we said meanwhile reached nobody. Only if all
-//!   others are due at once, or the silence lasts, do they fall, all together: then we start over as one who was alone.
-//! - **Weigh a word.** That somebody is down is not believed of a node that we have just heard; in small clusters not
-//!   before it was asked in vain. So two parts that meet again don't bury those who live.
-//! - **Know thyself.** Who misses probes while he hears nobody, or has to refute suspicions, probes more slowly.
+//! Additional rules prevent a partitioned node from marking healthy members as down.
+//!
+//! - **Suspicion.** A failed probe raises a suspicion. A broken connection or another node's report
+//!   is only a hint. It triggers a direct check, and the member is suspected only if it does not
+//!   respond. The suspect is notified repeatedly over a stream. A few other members, the
+//!   confirmers, check the suspect themselves and report the result.
+//! - **Dynamic timeout.** An unconfirmed suspicion lasts three times as long as a fully confirmed
+//!   one. In between, the timeout falls with the logarithm of the number of confirmations. It
+//!   restarts if the suspect has sent a message since the suspicion began.
+//! - **Isolation.** A node that receives no messages at all may be partitioned itself, so it defers
+//!   expired suspicions. When messages arrive again, it resends each suspicion and allows time for
+//!   a refutation. If the suspicions of all members expire, or the isolation lasts too long, it
+//!   marks all members as down together and rejoins.
+//! - **Verification.** A report that a member is down is checked first if the member was seen
+//!   recently, and always in a small cluster. The two sides of a healed partition therefore do not
+//!   mark live members as down.
+//! - **Local health.** A node probes more slowly if its probes fail while it receives nothing, or
+//!   if it has to refute suspicions.
 
 use super::identity::{self, Member as FocaMember, Timer};
 use super::timers::Pending;
@@ -24,37 +30,39 @@ use rand::seq::IteratorRandom;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Lifeguard's K: so many are asked to confirm a suspicion.
+/// Lifeguard's K: the number of members that are requested to confirm a suspicion.
 const WITNESSES: usize = 3;
-/// An accuser whom nobody confirms waits this many times as long.
+/// The timeout of an unconfirmed suspicion, as a multiple of `suspect_to_down`.
 const UNCONFIRMED: u32 = 3;
-/// After this many times `suspect_to_down` a suspicion has mostly ended, and whoever is suspect still has had the time to refute it.
+/// The multiple of `suspect_to_down` after which most suspicions are resolved and the suspect has
+/// had time to refute.
 const OUTCOME_AFTER: u32 = 2;
-/// Up to this many live nodes all who hear of a suspicion ask the suspect themselves; in larger clusters a few.
+/// With at most this many live members, every node that learns of a suspicion checks the suspect.
 const ALL_ASK: usize = 32;
+/// The expected number of nodes that check a suspect in a larger cluster.
 const FEW: u32 = 4;
-/// So many probe periods without a word from anybody are silence.
+/// A node is isolated after this many probe periods without a message from any member.
 const SILENT_PERIODS: u32 = 3;
-/// After so long a silence it is us.
+/// After being isolated for this long, a node concludes that it is partitioned from the cluster.
 const ALONE_AFTER: Duration = Duration::from_secs(6);
-/// A node in doubt of itself probes at most so many times as slowly.
+/// The upper limit of the local health score. The probe period is multiplied by the score plus one.
 const MAX_DOUBT: u32 = 4;
 
-/// What this node holds against others, and how sure it is of itself. Times are the detector's.
+/// This node's open suspicions and checks, and its local health. All times are in detector time.
 #[derive(Debug, Default)]
 pub(super) struct Docket {
     accusations: BTreeMap<NodeId, Accusation>,
     checks: BTreeMap<NodeId, Check>,
     last_heard: Mono,
-    /// When the probe that is under way began.
+    /// When the current probe started.
     probed: Mono,
-    /// Lifeguard's local health score: 0 is well.
+    /// Lifeguard's local health score. Zero is healthy.
     doubt: u32,
 }
 
 #[derive(Debug)]
 struct Accusation {
-    /// Which foca carries out as its own.
+    /// The foca timer that marks the suspect as down when it is passed to foca.
     verdict: Timer,
     since: Mono,
     due: Mono,
@@ -62,56 +70,59 @@ struct Accusation {
     confirmed: BTreeSet<NodeId>,
 }
 
-/// A node was asked for a sign of life.
+/// A direct liveness check in progress.
 #[derive(Debug)]
 pub(super) struct Check {
-    /// As it was known when it was asked. Its silence says nothing of a later life, and no doubt outlives its being refuted.
+    /// The member's state when the check started. A failed check does not apply to a newer
+    /// generation, or after the member has refuted with a newer incarnation.
     asked: FocaMember,
     answered: bool,
-    /// Its silence makes it suspect.
+    /// If true, a failed check raises a suspicion.
     doubted: bool,
-    /// Another has found it dead: its silence is the end.
+    /// True if another node reported the member as down. A failed check then marks it as down.
     condemned: bool,
-    /// Who wants to know.
+    /// The members that requested this check and receive its result.
     asked_by: BTreeSet<NodeId>,
 }
 
 impl Docket {
+    /// Creates an empty table for a healthy node.
     pub fn new(now: Mono) -> Self {
         Self { last_heard: now, probed: now, ..Self::default() }
     }
 
-    /// When the accusation of this node comes to its verdict, if there is one.
+    /// Returns when this node's suspicion of `node` times out, if it has one.
     pub fn due(&self, node: NodeId) -> Option<Mono> {
         self.accusations.get(&node).map(|accusation| accusation.due)
     }
 
-    /// A new life: what the old one held against others is worthless.
+    /// Drops all suspicions. They are unreliable once this node has had to rejoin.
     pub fn dismiss(&mut self) {
         self.accusations.clear();
     }
 
+    /// Drops the suspicion and the check of `node`.
     pub fn drop_all_about(&mut self, node: NodeId) {
         self.accusations.remove(&node);
         self.checks.remove(&node);
     }
 
-    /// It was asked for a sign of life, or is accused.
+    /// Returns true if `node` is being checked or is suspected by this node.
     pub fn is_asking(&self, node: NodeId) -> bool {
         self.checks.contains_key(&node) || self.accusations.contains_key(&node)
     }
 
-    /// It was asked for a sign of life and has given none yet.
+    /// Returns true if `node` is being checked and has not responded yet.
     fn awaits(&self, node: NodeId) -> bool {
         self.checks.get(&node).is_some_and(|check| !check.answered)
     }
 
-    /// Nobody is being asked or accused, and this node has no doubt of itself.
+    /// Returns true if there are no checks or suspicions and the local health score is zero.
     pub fn is_at_peace(&self) -> bool {
         self.checks.is_empty() && self.accusations.is_empty() && self.doubt == 0
     }
 
-    /// How many times as slowly to probe.
+    /// Returns the factor by which this node slows its probes.
     pub fn patience(&self) -> u32 {
         1 + self.doubt
     }
@@ -121,7 +132,7 @@ impl Docket {
     }
 }
 
-/// How long an accusation waits that `confirmed` of `asked` witnesses stand by.
+/// Returns Lifeguard's suspicion timeout when `confirmed` of `requested` members have confirmed.
 fn patience_with(least: Duration, confirmed: usize, asked: usize) -> Duration {
     let most = least * UNCONFIRMED;
     if asked == 0 || confirmed >= asked {
@@ -131,9 +142,9 @@ fn patience_with(least: Duration, confirmed: usize, asked: usize) -> Duration {
     most - (most - least).mul_f64(share)
 }
 
-// What is heard, and what isn't.
+// Received messages, isolation and local health.
 impl Membership {
-    /// A sign of life that this node gave itself.
+    /// Records a direct message from `node`.
     pub(super) fn heard(&mut self, node: NodeId) {
         let now = self.timers.clock(self.now);
         if self.table.hear(node, now) {
@@ -157,7 +168,8 @@ impl Membership {
         self.timers.clock(self.now).since(self.docket.last_heard) > self.silence()
     }
 
-    /// The silence is over: nobody has heard what we said in it, nor could answer.
+    /// Resends and extends all suspicions after isolation ends. The earlier notifications were
+    /// probably lost, so the suspects could not refute them.
     fn reopen(&mut self) {
         let now = self.timers.clock(self.now);
         let least = self.config.suspect_to_down;
@@ -174,7 +186,7 @@ impl Membership {
         }
     }
 
-    /// foca is about to end a probe and begin the next. `failed` is known afterwards.
+    /// Updates the local health score when foca ends a probe and starts the next one.
     pub(super) fn judge_ourselves(&mut self, failed: bool) {
         let heard_nobody = self.docket.last_heard <= self.docket.probed;
         if failed && heard_nobody {
@@ -185,15 +197,16 @@ impl Membership {
         self.docket.probed = self.timers.clock(self.now);
     }
 
-    /// Others suspect us: perhaps rightly.
+    /// Raises the local health score, because another member suspects this node.
     pub(super) fn was_suspected(&mut self) {
         self.docket.doubt_more();
     }
 }
 
-// Asking for a sign of life.
+// Direct checks.
 impl Membership {
-    /// A connection to it died. If it stays silent for two round trips it is accused.
+    /// Reports that a connection to `node` broke. The member is suspected unless it responds within
+    /// two round-trip times.
     pub fn hint_unreachable(&mut self, node: NodeId, now: Mono) {
         if !self.enter(now) || self.table.liveness(node) != Some(Liveness::Alive) {
             return;
@@ -201,14 +214,15 @@ impl Membership {
         self.doubt(node);
     }
 
-    /// Asks it; its silence will make it suspect.
+    /// Checks `node` and suspects it if it does not respond.
     pub(super) fn doubt(&mut self, node: NodeId) {
         if let Some(check) = self.check(node) {
             check.doubted = true;
         }
     }
 
-    /// Asks it, unless it was asked already.
+    /// Starts a direct check of `node` unless one is in progress. Returns `None` if foca has no
+    /// entry for the member.
     pub(super) fn check(&mut self, node: NodeId) -> Option<&mut Check> {
         if !self.docket.checks.contains_key(&node) {
             let asked = self.swim.find(node)?.clone();
@@ -244,7 +258,8 @@ impl Membership {
         }
     }
 
-    /// Somebody wants to know whether we can reach this node, too.
+    /// Handles a request to confirm a suspicion: checks `suspect` and sends the result to
+    /// `requester`.
     pub(super) fn bear_witness(&mut self, to: NodeId, about: NodeId) {
         if self.table.liveness(about).is_some_and(|liveness| liveness < Liveness::Away)
             && let Some(check) = self.check(about)
@@ -255,7 +270,8 @@ impl Membership {
         }
     }
 
-    /// We have come to know of a suspicion.
+    /// Reacts to a member becoming suspect: schedules a follow-up, and may check the member
+    /// directly.
     pub(super) fn look_into(&mut self, node: NodeId) {
         self.timers.put(Pending::Outcome(node), self.outcome_after(), self.now);
         let live = u32::try_from(self.table.live()).unwrap_or(u32::MAX).max(1);
@@ -264,8 +280,10 @@ impl Membership {
         }
     }
 
-    /// Its accuser still waits, or the last rumour of it did not get here: some do not get everywhere, and tables are
-    /// compared seldom.
+    /// Starts a push-pull if another node's suspicion of `node` is still unresolved.
+    ///
+    /// Either that node is still waiting, or the gossip with the outcome did not arrive. Gossip can
+    /// miss nodes, and the regular push-pull is infrequent.
     pub(super) fn miss_the_outcome(&mut self, node: NodeId) {
         if self.table.liveness(node) == Some(Liveness::Suspect) && self.docket.due(node).is_none() {
             self.schedule.exchange_now(self.now);
@@ -277,7 +295,8 @@ impl Membership {
         OUTCOME_AFTER * self.config.suspect_to_down
     }
 
-    /// Whether to take another's word that this life of a node is over. If not, it is asked itself.
+    /// Returns true if a gossiped report that this generation of `node` is down can be accepted.
+    /// Otherwise starts a direct check.
     pub(super) fn believes_in_the_death_of(&mut self, node: NodeId, bump: u64) -> bool {
         let Some(known) = self.table.get(node) else { return true };
         if known.liveness >= Liveness::Away || known.bump != bump || known.mute {
@@ -297,7 +316,8 @@ impl Membership {
         }
     }
 
-    /// Another's table has it dead, who knows since when: in small clusters it is asked, in large ones it becomes suspect.
+    /// Handles a live member that another node's table lists as down. The entry may be old, so a
+    /// small cluster checks the member and a large cluster suspects it.
     pub(super) fn take_for_dead(&mut self, node: NodeId) {
         if self.table.live() > ALL_ASK {
             self.accuse(node);
@@ -308,7 +328,8 @@ impl Membership {
         }
     }
 
-    /// To take it for dead once more would change nothing: it answers the suspicion, or is down when that ends.
+    /// Returns true if another down report for `node` would change nothing. The member is already
+    /// suspect, and will either refute or time out.
     pub(super) fn is_being_judged(&self, node: NodeId) -> bool {
         self.table.live() > ALL_ASK && self.table.liveness(node) == Some(Liveness::Suspect)
     }
@@ -320,9 +341,9 @@ impl Membership {
     }
 }
 
-// Accusations.
+// Suspicions.
 impl Membership {
-    /// Makes a live member suspect, as a failed probe would.
+    /// Marks a live member as suspect, as a failed probe would.
     pub(super) fn accuse(&mut self, node: NodeId) {
         let Some(member) = self.swim.find(node).filter(|member| member.state() != foca::State::Down) else { return };
         let suspect = FocaMember::new(member.id().clone(), member.incarnation(), foca::State::Suspect);
@@ -332,12 +353,12 @@ impl Membership {
         self.open(node, verdict);
     }
 
-    /// From now on we hold it against this node that it doesn't answer.
+    /// Starts the timeout of a suspicion, and notifies the suspect and the confirmers.
     pub(super) fn open(&mut self, node: NodeId, verdict: Timer) {
         if self.docket.accusations.get(&node).is_some_and(|open| open.verdict == verdict) {
-            return; // foca comes back to it with every probe that fails.
+            return; // foca repeats the suspicion after every failed probe.
         }
-        // Who owes us a sign of life itself confirms nothing.
+        // A member with an unanswered check of its own is not used as a confirmer.
         let can_tell =
             |n: &NodeId| *n != node && self.table.liveness(*n) == Some(Liveness::Alive) && !self.docket.awaits(*n);
         let others = self.swim.active().map(|member| member.id().node).filter(can_tell);
@@ -362,7 +383,7 @@ impl Membership {
         }
     }
 
-    /// A witness could not reach it either.
+    /// Records that `confirmer` could not reach `node` either, which shortens the timeout.
     pub(super) fn confirm(&mut self, node: NodeId, by: NodeId) {
         let now = self.timers.clock(self.now);
         let least = self.config.suspect_to_down;
@@ -375,7 +396,7 @@ impl Membership {
         }
     }
 
-    /// The accused is told again for as long as the accusation stands.
+    /// Notifies the suspect again, once per probe period until the suspicion ends.
     pub(super) fn remind(&mut self, node: NodeId) {
         let Some(open) = self.docket.accusations.get(&node) else { return };
         if self.swim.is_moot(&open.verdict) {
@@ -428,7 +449,8 @@ impl Membership {
         self.settle(wanted, Scope::Nobody, None);
     }
 
-    /// Nobody has been heard for long: the one who is cut off is this node. foca falls idle, and we start over.
+    /// Marks all members as down after a long isolation. foca then reports that it is idle, which
+    /// triggers a rejoin.
     fn be_alone(&mut self) {
         let dead = self.swim.active().map(|m| FocaMember::new(m.id().clone(), m.incarnation(), foca::State::Down));
         let dead = dead.collect();
@@ -446,9 +468,9 @@ mod tests {
         let least = Duration::from_secs(1);
         assert_eq!(patience_with(least, 0, 3), 3 * least);
         assert_eq!(patience_with(least, 3, 3), least);
-        assert_eq!(patience_with(least, 0, 0), least, "nobody else could confirm");
+        assert_eq!(patience_with(least, 0, 0), least, "no other member is available to confirm");
         let steps: Vec<Duration> = (0..=3).map(|n| patience_with(least, n, 3)).collect();
         assert!(steps.is_sorted_by(|a, b| a > b));
-        assert!(steps[0] - steps[1] > steps[1] - steps[2], "the first counts most");
+        assert!(steps[0] - steps[1] > steps[1] - steps[2], "the first confirmation has the largest effect");
     }
 }

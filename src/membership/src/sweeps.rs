@@ -1,6 +1,8 @@
-//! Sweeps over many clusters: how fast a crash shows, that loss buries nobody, and that a cut leaves no healthy node
-//! blamed. Each test is a bounded slice; `PEER_SWEEP=n` makes it n times as long. (The figures of real cores, of many
-//! nodes too, are `netsim scale`'s.)
+//! Statistical tests over many seeds: crash detection time, and false positives under packet loss
+//! and partitions.
+//!
+//! Each test runs a small sample by default. `PEER_SWEEP=n` makes it n times as large. Use `netsim
+//! scale` to measure whole agents and large clusters.
 
 use super::sim::{MS, SEC, Sim};
 use super::*;
@@ -9,12 +11,12 @@ fn at(sorted: &[Duration], share: f64) -> Duration {
     sorted[((sorted.len() - 1) as f64 * share) as usize]
 }
 
-#[allow(clippy::disallowed_methods)] // A test's own setting.
+#[allow(clippy::disallowed_methods)] // The variable configures only these tests.
 fn times() -> u64 {
     std::env::var("PEER_SWEEP").ok().and_then(|n| n.parse().ok()).unwrap_or(1)
 }
 
-/// From each crash to the moment at which each survivor holds the node for down, in order.
+/// Returns the sorted times from each crash until each survivor marks the crashed node as down.
 fn detections(count: usize, crashes: u64, loss: f64) -> Vec<Duration> {
     let mut took = Vec::new();
     let mut sim = Sim::joined(count, 40 + count as u64);
@@ -31,7 +33,7 @@ fn detections(count: usize, crashes: u64, loss: f64) -> Vec<Duration> {
             "{count} nodes, crash {n}"
         );
         let downs = sim.reports.iter().filter(|r| r.to == Liveness::Down);
-        assert!(downs.clone().all(|r| r.about == victim), "somebody else is blamed");
+        assert!(downs.clone().all(|r| r.about == victim), "a healthy node was marked down");
         took.extend(downs.map(|r| r.at.since(start)));
         sim.restart(victim);
         assert!(sim.run_until(10 * SEC, Sim::all_alive));
@@ -54,8 +56,9 @@ fn half_of_all_see_a_crash_within_two_and_a_half_seconds_and_nearly_all_within_f
     }
 }
 
-/// One cut: `cut` of `count` nodes behind it, after `before` of peace, for `length`. How many times a node was held for
-/// down by one on its own side of it.
+/// Partitions `minority` of `count` nodes for `duration`, after running for `warmup`.
+///
+/// Returns how often a node was marked as down by a node on its own side.
 fn blamed(count: usize, cut: usize, before: Duration, length: Duration, seed: u64) -> usize {
     let mut sim = Sim::joined(count, seed);
     sim.run(before);
@@ -63,7 +66,7 @@ fn blamed(count: usize, cut: usize, before: Duration, length: Duration, seed: u6
     sim.run(length);
     sim.side.fill(0);
     sim.run(15 * SEC);
-    assert!(sim.all_alive(), "{cut} of {count} cut off for {length:?} after {before:?}, seed {seed}");
+    assert!(sim.all_alive(), "{cut} of {count} partitioned for {length:?} after {before:?}, seed {seed}");
     let same_side = |r: &&super::sim::Report| (r.by < cut) == (r.about < cut);
     sim.reports.iter().filter(|r| r.to == Liveness::Down).filter(same_side).count()
 }
@@ -85,7 +88,7 @@ fn a_cut_leaves_nobody_blamed_who_was_not_behind_it() {
             }
         }
     }
-    println!("{} of {runs} cuts left somebody blamed: {:?}", wrong.len(), &wrong[..wrong.len().min(20)]);
+    println!("{} of {runs} partitions caused false positives: {:?}", wrong.len(), &wrong[..wrong.len().min(20)]);
     assert!(wrong.is_empty());
 }
 

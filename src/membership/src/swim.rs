@@ -1,6 +1,8 @@
-//! One foca instance and what it wants done. Drained after every call; nothing of foca's lives longer than a call
-//! but the instance itself. What foca hides and we need (its timer token, our own incarnation) is read off its
-//! timers and packets.
+//! Adapter around one foca instance.
+//!
+//! Every call returns its effects, so nothing is buffered between calls. foca does not expose its
+//! timer token or the local incarnation. The adapter reads them from the timers and packets that
+//! foca produces.
 
 use super::Config;
 use super::identity::{Identity, Member, PacketCodec, Timer, peek_incarnation};
@@ -13,24 +15,27 @@ use std::collections::BTreeMap;
 use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
 use std::time::Duration;
 
-// The `unwrap`s below run in the compiler.
+// The `unwrap` calls below are evaluated at compile time.
 const THREE: NonZeroUsize = NonZeroUsize::new(3).unwrap();
-/// Small clusters repeat a rumour more often than foca's formula says: it costs nothing there, and they have few paths.
+/// The minimum number of times that an update is gossiped. It exceeds foca's formula in small
+/// clusters, where retransmissions are cheap and there are few paths.
 const MIN_TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(8).unwrap();
 const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(MAX_GOSSIP_PACKET_BYTES).unwrap();
 
-/// What one call to foca brought up.
+/// The effects of one call to foca.
 #[derive(Debug, Default)]
 pub(super) struct Wanted {
+    /// The packets to send, with their recipients.
     pub sends: Vec<(Identity, Vec<u8>)>,
+    /// The timers to set, with their delays.
     pub timers: Vec<(Duration, Timer)>,
-    /// Members that foca reports a change of.
+    /// The members for which foca reported a change.
     pub changed: Vec<NodeId>,
-    /// Nobody is left alive: it is us who were cut off.
+    /// True if no live member is left, which suggests that this node is partitioned.
     pub idle: bool,
-    /// The others hold us for down.
+    /// True if other members have marked this node as down.
     pub defunct: bool,
-    /// foca refused the input.
+    /// True if foca rejected the input.
     pub failed: bool,
 }
 
@@ -42,7 +47,7 @@ impl foca::Runtime<Identity> for Wanted {
             }
             Notification::Idle => self.idle = true,
             Notification::Defunct => self.defunct = true,
-            // Rejoin can't happen: our identity doesn't renew itself.
+            // `Rejoin` never occurs, because `Identity::renew` returns `None`.
             Notification::Active | Notification::Rejoin(_) => {}
         }
     }
@@ -61,18 +66,19 @@ type Inner = Foca<Identity, PacketCodec, ChaCha8Rng, NoCustomBroadcast>;
 pub(super) struct Swim {
     foca: Inner,
     config: Config,
-    /// The cluster size that the configuration was made for, a power of two.
+    /// The cluster size that foca is currently configured for, rounded up to a power of two.
     size: u32,
-    /// Ours, as last seen in a packet that foca built.
+    /// This node's incarnation, from the last packet that foca built.
     incarnation: u16,
-    /// Goes with every timer of foca's that is valid.
+    /// The token that foca currently requires on its timers.
     token: foca::TimerToken,
-    /// Where in foca's list a member was last found, which saves looking through all of it. Foca shuffles its list once
-    /// a round of probes, so that this is mostly right, and it is never trusted.
+    /// A cache of each member's position in foca's list, which avoids a linear search. foca
+    /// shuffles the list once per probe cycle, so a cached position is always verified.
     places: BTreeMap<NodeId, u32>,
 }
 
 impl Swim {
+    /// Creates a foca instance with no other members.
     pub fn new(me: Identity, config: Config, seed: u64) -> Self {
         let size = quantised(1);
         let foca = Foca::new(me, foca_config(config, size), ChaCha8Rng::seed_from_u64(seed), PacketCodec);
@@ -91,33 +97,37 @@ impl Swim {
         wanted
     }
 
-    pub fn packet(&mut self, packet: &[u8]) -> Wanted {
-        self.call(|foca, wanted| foca.handle_data(packet, wanted))
+    /// Passes a received packet to foca.
+    pub fn packet(&mut self, bytes: &[u8]) -> Wanted {
+        self.call(|foca, wanted| foca.handle_data(bytes, wanted))
     }
 
-    pub fn timer(&mut self, timer: Timer) -> Wanted {
-        self.call(|foca, wanted| foca.handle_timer(timer, wanted))
+    /// Passes an expired timer to foca.
+    pub fn timer(&mut self, event: Timer) -> Wanted {
+        self.call(|foca, wanted| foca.handle_timer(event, wanted))
     }
 
-    /// `spread`: these are news to the cluster, not only to us.
+    /// Applies member updates. If `broadcast` is true, foca also gossips them.
     pub fn apply(&mut self, members: Vec<Member>, spread: bool) -> Wanted {
         self.call(|foca, wanted| foca.apply_many(members.into_iter(), spread, wanted))
     }
 
+    /// Sends an announcement, to which the recipient responds with some of its members.
     pub fn announce(&mut self, to: Identity) -> Wanted {
         self.call(|foca, wanted| foca.announce(to, wanted))
     }
 
-    /// There are rumours to spread.
+    /// Returns true if there are updates left to gossip.
     pub fn has_news(&self) -> bool {
         self.foca.updates_backlog() > 0
     }
 
+    /// Sends the pending updates to a few random members.
     pub fn gossip(&mut self) -> Wanted {
         self.call(|foca, wanted| foca.gossip(wanted))
     }
 
-    /// Forgets a member that is down.
+    /// Removes a down member from foca's list.
     pub fn forget_down(&mut self, node: NodeId) -> Wanted {
         match self.find(node).map(|member| member.id().clone()) {
             Some(identity) => self.timer(Timer::RemoveDown(identity)),
@@ -125,25 +135,28 @@ impl Swim {
         }
     }
 
-    /// Everyone foca has heard of in this life, ourselves in former lives and tombstones included.
+    /// Returns all entries in foca's list, including tombstones and this node's earlier
+    /// generations.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.foca.iter_membership_state()
     }
 
-    /// Alive or suspect.
+    /// Returns the members that are alive or suspect.
     pub fn active(&self) -> impl Iterator<Item = &Member> {
         self.foca.iter_members()
     }
 
+    /// Returns the number of other members that are alive or suspect.
     pub fn active_count(&self) -> usize {
         self.foca.num_members()
     }
 
+    /// Returns foca's entry for `node`.
     pub fn find(&self, node: NodeId) -> Option<&Member> {
         self.foca.iter_membership_state().nth(self.place(node)?)
     }
 
-    /// Those of them that foca has heard of, in the order of its list.
+    /// Returns foca's entries for `nodes`, in the order of its list. Skips unknown nodes.
     pub fn find_all(&mut self, nodes: &[NodeId]) -> impl Iterator<Item = &Member> {
         let mut places = Vec::with_capacity(nodes.len());
         for node in nodes {
@@ -164,17 +177,18 @@ impl Swim {
         still.or_else(|| self.foca.iter_membership_state().position(is_it))
     }
 
-    /// Where everybody is now: foca shuffles its list.
+    /// Rebuilds the position cache, which becomes stale when foca shuffles its list.
     pub fn note_places(&mut self) {
         let places = (0..).zip(self.foca.iter_membership_state()).map(|(place, member)| (member.id().node, place));
         self.places = places.collect();
     }
 
+    /// Returns this node's SWIM incarnation number.
     pub fn incarnation(&self) -> u16 {
         self.incarnation
     }
 
-    /// The timer with which foca itself follows up a suspicion.
+    /// Returns the timer that foca itself would set to mark `suspect` as down.
     pub fn verdict_on(&self, suspect: &Member) -> Timer {
         Timer::ChangeSuspectToDown {
             member_id: suspect.id().clone(),
@@ -183,8 +197,10 @@ impl Swim {
         }
     }
 
-    /// A verdict whose suspect has refuted meanwhile. Foca 2.0.0 would change nothing but still tell him that he is
-    /// down, and he would renew himself for nothing after every false suspicion.
+    /// Returns true if `timer` belongs to a suspicion that has been refuted or has otherwise ended.
+    ///
+    /// Such a timer must not reach foca. Version 2.0.0 would leave its state unchanged but still
+    /// notify the member that it is down, causing a needless rejoin after every false suspicion.
     pub fn is_moot(&self, timer: &Timer) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.members().any(|member| {
@@ -192,7 +208,8 @@ impl Swim {
         })
     }
 
-    /// Follows the size of the cluster in powers of two, so that churn doesn't touch the configuration.
+    /// Adapts foca's configuration to the cluster size. The size is rounded up to a power of two,
+    /// so that small changes have no effect.
     pub fn fit(&mut self) {
         let size = quantised(self.foca.num_members() + 1);
         if size != self.size && self.foca.set_config(foca_config(self.config, size)).is_ok() {
@@ -224,7 +241,7 @@ fn quantised(size: usize) -> u32 {
 fn foca_config(config: Config, size: u32) -> foca::Config {
     let rtt = config.probe_rtt.max(Duration::from_millis(1));
     foca::Config {
-        // The indirect stage must come before the next probe, or foca takes its own driver for broken.
+        // The indirect probe must precede the next probe, or foca reports an error.
         probe_period: config.probe_period.max(rtt + rtt / 2),
         probe_rtt: rtt,
         num_indirect_probes: THREE,
@@ -232,11 +249,12 @@ fn foca_config(config: Config, size: u32) -> foca::Config {
             .max_transmissions
             .max(MIN_TRANSMISSIONS),
         suspect_to_down_after: config.suspect_to_down,
-        // A forgotten address can't be announced to, and an old rumour would bring the dead back.
+        // Keep down members. A forgotten one gets no announcements, and old gossip could revive it.
         remove_down_after: None,
         max_packet_size: PACKET_BYTES,
         notify_down_members: true,
-        // These are ours: foca's stop when nobody is left, or go on when there is nothing to say.
+        // `Membership` does these itself. foca's versions stop when no member is alive, or continue
+        // when there are no updates.
         periodic_announce: None,
         periodic_announce_to_down_members: None,
         periodic_gossip: None,

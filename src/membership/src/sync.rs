@@ -1,6 +1,8 @@
-//! Push-pull: tables brought in step two by two, so that no rumour has a long tail. Whole tables would cost every node as
-//! many bytes as there are members, so a node says one short hash for each bucket of its table, and only the buckets
-//! that differ travel, both ways. Nodes that meet for the first time show each other all.
+//! Push-pull synchronization of member tables between two nodes. It repairs what gossip missed.
+//!
+//! Sending whole tables would cost each node traffic proportional to the cluster size. A node
+//! therefore sends one short hash per bucket of its table, and only the buckets that differ are
+//! exchanged. Nodes send whole tables only on first contact.
 
 use super::identity::{self, Member as FocaMember};
 use super::table::Known;
@@ -14,13 +16,13 @@ use rand::seq::IteratorRandom;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// Members of one bucket, about.
+/// The approximate number of members per bucket.
 const PER_BUCKET: usize = 16;
-/// Of those that another's table calls dead so many are looked into at once.
+/// The maximum number of down entries from one message that are verified.
 const ACCUSED_AT_ONCE: usize = 8;
-/// And after so many of those who were expected to be there still is asked at once.
+/// The maximum number of missing members that are queried per push-pull.
 const ASKED_AFTER: usize = 8;
-/// So many hashes fit a datagram.
+/// The maximum number of bucket hashes, chosen to fit in one datagram.
 const MAX_BUCKETS: usize = 128;
 
 fn mix(state: u64, word: u64) -> u64 {
@@ -41,7 +43,7 @@ fn fingerprint(entry: &MemberEntry) -> u64 {
         IpAddr::V4(ip) => u128::from(u32::from(ip)),
         IpAddr::V6(ip) => u128::from(ip),
     };
-    // Down is the end of a life; which incarnation it had then is told in several ways.
+    // Down is final for a generation, and nodes may record different incarnations for it.
     let (state, incarnation) = match entry.state {
         MemberState::Alive => (1, entry.incarnation),
         MemberState::Suspect => (2, entry.incarnation),
@@ -51,7 +53,7 @@ fn fingerprint(entry: &MemberEntry) -> u64 {
     mix(mix(state, entry.bump), u64::from(entry.addr.port()) << 16 | u64::from(incarnation))
 }
 
-/// One hash a bucket; order doesn't matter.
+/// Returns one hash per bucket. The order of the entries does not matter.
 fn hashes(entries: &[MemberEntry], buckets: usize) -> Vec<u32> {
     let mut sums = vec![0u64; buckets];
     for entry in entries {
@@ -62,19 +64,22 @@ fn hashes(entries: &[MemberEntry], buckets: usize) -> Vec<u32> {
     sums.into_iter().map(|sum| (sum ^ sum >> 32) as u32).collect()
 }
 
-/// So many members of a table are told on, one by one. More of them at once, as where a node joins or two sides of a cut meet, are
-/// the tables' affair: each rumour is sent several times by everybody who hears it.
+/// The maximum number of updates from one message that are also gossiped.
+///
+/// Larger batches, as after a join or a healed partition, spread by push-pull only. Gossip would be
+/// expensive, because every node retransmits each update several times.
 const RUMOURS_AT_ONCE: usize = 32;
 
 impl Membership {
-    /// The first half of an exchange.
+    /// Starts a push-pull by sending the bucket hashes of the local table.
     pub(super) fn offer_table(&mut self, to: NodeId) {
         let entries = self.spoken();
         let buckets = hashes(&entries, entries.len().div_ceil(PER_BUCKET).clamp(1, MAX_BUCKETS));
         self.tell_message(to, Message::MembersHash { buckets }, true);
     }
 
-    /// A node's table in short: it is shown, and asked for, what differs.
+    /// Handles another node's bucket hashes. Sends the local entries of the buckets that differ,
+    /// and requests that node's entries in return.
     pub fn handle_members_hash(&mut self, from: NodeId, buckets: &[u32], now: Mono) {
         if !self.enter(now) || !self.concerns_another(from) {
             return;
@@ -93,7 +98,8 @@ impl Membership {
         }
     }
 
-    /// What a node holds in these buckets.
+    /// Merges another node's entries for some buckets, and responds with the local ones if
+    /// requested.
     pub fn handle_members_part(&mut self, from: NodeId, part: MembersPart, now: Mono) {
         let MembersPart { of, buckets, members, reply } = part;
         if !self.enter(now) || !self.concerns_another(from) {
@@ -117,7 +123,8 @@ impl Membership {
         self.tell_message(to, message, false);
     }
 
-    /// A whole table, a part of one, or what one node says about another.
+    /// Handles a list of member entries: a whole table, a direct check, or a request or response
+    /// about a third member.
     pub fn handle_members(&mut self, from: NodeId, members: Vec<MemberEntry>, reply: bool, now: Mono) {
         if !self.enter(now) || !self.concerns_another(from) {
             return;
@@ -144,8 +151,11 @@ impl Membership {
         }
     }
 
-    /// Asks after those who lived when this node was last there, and have not been heard since: the other may have seen them die. (Its
-    /// table doesn't say so for long: whoever was left alone starts a new one.)
+    /// Queries `to` about members that were alive before this node restarted and have not been seen
+    /// since.
+    ///
+    /// That node may have seen them fail. A normal push-pull may not show this, because a node that
+    /// was left alone rejoins and drops its down entries.
     pub(super) fn ask_after_the_missed(&mut self, to: NodeId) {
         let is_missed = |(_, known): &(NodeId, &Known)| known.hopeful && known.liveness == Liveness::Away;
         let as_dead = |(node, known): (NodeId, &Known)| known.as_entry(node, MemberState::Down);
@@ -155,7 +165,8 @@ impl Membership {
         }
     }
 
-    /// Only what this node has seen in this life of its own: who has just started, too, hopes as the other does.
+    /// Responds to a query about a missing member if it is down and this agent saw it alive. A node
+    /// that has just restarted has no better information than the requester.
     fn tell_of_its_death(&mut self, node: NodeId, to: NodeId) {
         let has_died = |known: &&Known| known.liveness == Liveness::Down && known.heard.is_some();
         if let Some(known) = self.table.get(node).filter(has_died) {
@@ -164,7 +175,8 @@ impl Membership {
         }
     }
 
-    /// It doesn't know that we hold it for dead, and is the only one who can change that.
+    /// Notifies `node` if it is marked as down or away here. Only that node can correct this, by
+    /// rejoining.
     fn tell_if_dead(&mut self, node: NodeId) {
         if self.table.liveness(node).is_some_and(|liveness| liveness >= Liveness::Away) {
             self.tell_of_itself(node, false);
@@ -198,14 +210,15 @@ impl Membership {
             let wanted = self.swim.apply(news, spread);
             self.settle(wanted, Scope::These(about), None);
         }
-        // Whoever calls many dead may have been cut off himself, or we were: then to ask after all of them at once would
-        // be what keeps the cluster busy. The rest come up again with the next exchange, here or elsewhere.
+        // Many down entries suggest that the sender or this node was partitioned. Verifying all of
+        // them at once would overload the cluster. Later push-pulls cover the rest.
         for node in accused.into_iter().sample(&mut self.rng, ACCUSED_AT_ONCE) {
             self.take_for_dead(node);
         }
     }
 
-    /// Answers a suspicion, outdoes a verdict. Returns what foca is to hear about us.
+    /// Handles the entries about this node. Rejoins if one marks it as down or has a newer
+    /// generation. Otherwise returns any suspicion, for foca to refute.
     fn take_what_concerns_us(&mut self, members: &[MemberEntry], from: NodeId) -> Vec<FocaMember> {
         let mut suspected = None;
         let mut highest = self.me.bump;
@@ -229,7 +242,8 @@ impl Membership {
         suspected.into_iter().collect()
     }
 
-    /// The same life that another calls down has not been found dead by us, nor left a suspicion standing.
+    /// Returns true if the generation in `entry` is alive in the local table, or has been suspect
+    /// for too short a time to have timed out.
     fn lives_on_our_word(&self, entry: &MemberEntry) -> bool {
         self.table.get(entry.node).is_some_and(|known| {
             let lives = match known.liveness {
@@ -242,12 +256,16 @@ impl Membership {
     }
 }
 
-/// [`Message::MembersPart`] taken apart.
+/// The fields of a `Message::MembersPart`: a node's entries for some buckets of its table.
 #[derive(Debug)]
 pub struct MembersPart {
+    /// The total number of buckets that the table is divided into.
     pub of: u8,
+    /// The indices of the included buckets.
     pub buckets: BTreeSet<u8>,
+    /// The sender's entries in those buckets.
     pub members: Vec<MemberEntry>,
+    /// If true, the receiver responds with its own entries in those buckets.
     pub reply: bool,
 }
 

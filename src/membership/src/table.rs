@@ -1,5 +1,7 @@
-//! Every other node we know, by its stable id: where it is and how it lives, in our words. Foca's list is one source
-//! of it; graceful goodbyes, candidates from the last life and an operator's removal are the others. Bounded.
+//! The member table: the address and liveness of every other node, by stable id.
+//!
+//! It combines foca's list with graceful leaves, members restored from disk and removals by an
+//! operator. It has at most `MAX_MEMBERS` entries.
 
 use super::identity::{Identity, Member, to_entry};
 use peer_model::ids::NodeId;
@@ -10,46 +12,57 @@ use peer_model::wire::message::{MemberEntry, MemberState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+/// The local state of one member.
 #[derive(Debug, Clone)]
 pub(super) struct Known {
+    /// The address of the latest known generation.
     pub addr: SocketAddr,
-    /// The latest life we have heard of.
+    /// The latest known generation.
     pub bump: u64,
+    /// The member's current state.
     pub liveness: Liveness,
+    /// When `liveness` last changed, or when the member was added.
     pub since: Mono,
-    /// Not heard in this life of ours, but it lived when last known: announced to before the long dead.
+    /// True if the member was probably alive when this node restarted or lost contact, and has not
+    /// been seen since. Announcements prefer such members.
     pub hopeful: bool,
-    /// When it last spoke to us itself, in the detector's time.
+    /// When the member last sent a direct message, in detector time.
     pub heard: Option<Mono>,
-    /// It was asked for a sign of life and has given none since.
+    /// True if the member failed a direct check and has sent nothing since.
     pub mute: bool,
-    /// As foca holds it in the life `bump`, where it does.
+    /// The incarnation and state that foca has for this generation, if any.
     held: Option<(u16, MemberState)>,
     away_until: Option<Mono>,
 }
 
 impl Known {
-    /// To tell others of it. foca alone knows an incarnation.
+    /// Returns an entry to send to other nodes. Its incarnation is zero, because only foca tracks
+    /// incarnations.
     pub fn as_entry(&self, node: NodeId, state: MemberState) -> MemberEntry {
         MemberEntry { node, addr: self.addr, bump: self.bump, incarnation: 0, state }
     }
 }
 
+/// A change of one member's liveness.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Change {
+    /// The member.
     pub node: NodeId,
+    /// The previous state, or `None` for a new member.
     pub from: Option<Liveness>,
+    /// The new state.
     pub to: Liveness,
 }
 
+/// All other members, with an index of the grace periods of those that are away.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     known: BTreeMap<NodeId, Known>,
     away: BTreeSet<(Mono, NodeId)>,
     live: usize,
-    /// Who was added since somebody asked.
+    /// The members added since the last call to `take_added`.
     added: BTreeSet<NodeId>,
-    /// How often somebody was taken out.
+    /// The number of members removed so far.
     taken_out: u64,
 }
 
@@ -58,35 +71,43 @@ fn is_live(liveness: Liveness) -> bool {
 }
 
 impl Table {
+    /// Returns the state of `node`.
     pub fn get(&self, node: NodeId) -> Option<&Known> {
         self.known.get(&node)
     }
 
+    /// Returns all members in order of id.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Known)> {
         self.known.iter().map(|(node, known)| (*node, known))
     }
 
+    /// Returns the number of members, including those that are down.
     pub fn len(&self) -> usize {
         self.known.len()
     }
 
+    /// Returns the members added since the last call.
     pub fn take_added(&mut self) -> BTreeSet<NodeId> {
         std::mem::take(&mut self.added)
     }
 
+    /// Returns the number of members removed so far.
     pub fn taken_out(&self) -> u64 {
         self.taken_out
     }
 
+    /// Returns the number of members that are alive or suspect.
     pub fn live(&self) -> usize {
         self.live
     }
 
+    /// Returns the liveness of `node`.
     pub fn liveness(&self, node: NodeId) -> Option<Liveness> {
         self.known.get(&node).map(|known| known.liveness)
     }
 
-    /// An address to announce to. Not heard yet, so not alive; refused when there is no room.
+    /// Adds a member to announce to. It counts as down until it is seen. Returns false if the table
+    /// is full.
     pub fn candidate(&mut self, identity: &Identity, hopeful: bool, now: Mono) -> bool {
         if self.known.len() >= MAX_MEMBERS && !self.known.contains_key(&identity.node) {
             return false;
@@ -112,7 +133,8 @@ impl Table {
         true
     }
 
-    /// foca was told exactly this, and would learn nothing.
+    /// Returns true if foca already has exactly this entry, so that applying it would change
+    /// nothing.
     pub fn holds(&self, entry: &MemberEntry) -> bool {
         let Some(known) = self.known.get(&entry.node) else { return false };
         known.bump == entry.bump
@@ -122,30 +144,32 @@ impl Table {
             })
     }
 
-    /// foca starts over and has forgotten all.
+    /// Clears the cached foca state when a new foca instance starts.
     pub fn forget_held(&mut self) {
         self.known.values_mut().for_each(|known| known.held = None);
     }
 
-    /// True if it was mute.
+    /// Records a direct message from `node`. Returns true if it was marked unresponsive.
     pub fn hear(&mut self, node: NodeId, now: Mono) -> bool {
         let Some(known) = self.known.get_mut(&node) else { return false };
         known.heard = Some(now);
         std::mem::take(&mut known.mute)
     }
 
-    /// True if it wasn't mute before.
+    /// Marks `node` as unresponsive. Returns true if this is a change.
     pub fn found_mute(&mut self, node: NodeId) -> bool {
         self.known.get_mut(&node).is_some_and(|known| !std::mem::replace(&mut known.mute, true))
     }
 
-    /// The node that has been down the longest, or was never heard, which has to make room for a live one.
+    /// Returns the member to evict from a full table: the one that has been down, or unseen, the
+    /// longest.
     pub fn longest_down(&self) -> Option<NodeId> {
         let down = self.known.iter().filter(|(_, known)| known.liveness == Liveness::Down || known.hopeful);
         down.min_by_key(|(node, known)| (known.since, **node)).map(|(node, _)| *node)
     }
 
-    /// What foca holds of a member. Says whether the address is new to us, too.
+    /// Updates a member from foca's entry. Returns the liveness change and whether the address
+    /// changed.
     pub fn observe(&mut self, member: &Member, now: Mono) -> (Option<Change>, bool) {
         let identity = member.id();
         let before = self.liveness(identity.node);
@@ -194,12 +218,14 @@ impl Table {
             known.hopeful = false;
         }
         self.live = self.live + usize::from(is_live(to)) - usize::from(is_live(was));
-        // A dead stranger is no news.
+        // Do not report a new member that is already down.
         if from.is_none() && to == Liveness::Down { None } else { Some(Change { node, from, to }) }
     }
 
-    /// It said goodbye, or lived when this node was last there, and should be back before `until`. Of the latter anyone's word that it
-    /// is down is believed sooner.
+    /// Marks a member as away and expects it back before `until`.
+    ///
+    /// The member either left gracefully or was alive before this node restarted. In the second
+    /// case, a down report from any node ends the grace period early.
     pub fn set_away(&mut self, node: NodeId, until: Mono, now: Mono) -> Option<Change> {
         let known = self.known.get_mut(&node)?;
         if let Some(old) = known.away_until.replace(until) {
@@ -210,6 +236,7 @@ impl Table {
         self.turn(node, from, Liveness::Away, now)
     }
 
+    /// Marks a member as down and ends its grace period.
     pub fn set_down(&mut self, node: NodeId, now: Mono) -> Option<Change> {
         let known = self.known.get_mut(&node)?;
         known.hopeful = false;
@@ -220,22 +247,24 @@ impl Table {
         self.turn(node, from, Liveness::Down, now)
     }
 
+    /// Returns when the next grace period ends.
     pub fn next_grace_end(&self) -> Option<Mono> {
         self.away.first().map(|(until, _)| *until)
     }
 
-    /// The next node whose grace is over.
+    /// Returns a member whose grace period has ended, if any.
     pub fn overdue(&self, now: Mono) -> Option<NodeId> {
         self.away.first().filter(|(until, _)| *until <= now).map(|(_, node)| *node)
     }
 
-    /// We were the one who was cut off: all that we hold for down may well be alive.
+    /// Marks all down members as presumed alive, after this node concludes that it was partitioned.
     pub fn hope(&mut self) {
         for known in self.known.values_mut().filter(|known| known.liveness == Liveness::Down) {
             known.hopeful = true;
         }
     }
 
+    /// Removes a member and returns its state.
     pub fn remove(&mut self, node: NodeId) -> Option<Known> {
         let known = self.known.remove(&node)?;
         self.taken_out += 1;
@@ -280,7 +309,8 @@ mod tests {
         assert_eq!(table.overdue(until), None);
     }
 
-    /// Who is told of the newcomers alone must be told of all once somebody was taken out.
+    /// A caller that tracks only additions needs the removal count to detect when to reload all
+    /// members.
     #[test]
     fn newcomers_are_named_once_and_who_is_taken_out_is_counted() {
         let mut table = Table::default();

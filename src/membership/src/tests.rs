@@ -1,4 +1,4 @@
-//! Stories of whole clusters on virtual time.
+//! Membership scenarios for whole clusters on virtual time.
 
 use super::sim::{MS, Report, SEC, Sim, addr, id, list, timing};
 use super::*;
@@ -48,7 +48,7 @@ fn a_crash_is_seen_by_all_in_a_few_seconds() {
             let start = sim.now;
             let done = sim.run_until(20 * SEC, |sim| (1..count).all(|by| sim.sees(by, 0) == Some(Liveness::Down)));
             assert!(done, "{count} nodes, seed {seed}");
-            assert!(sim.reports.iter().all(|report| report.about == 0), "nobody else is blamed");
+            assert!(sim.reports.iter().all(|report| report.about == 0), "only the crashed node may be reported");
             first.push(sim.reports.iter().find(|report| report.to == Liveness::Down).unwrap().at.since(start));
             last.push(sim.now.since(start));
         }
@@ -71,7 +71,7 @@ fn who_is_heard_anyway_is_hardly_probed_and_missed_as_soon() {
         (sim.packets - before).saturating_sub(beats)
     };
     let (usual, with_a_hub) = (cost(None), cost(Some(2)));
-    println!("{usual} messages a minute, {with_a_hub} and the beat with a hub");
+    println!("{usual} messages per minute without a hub, {with_a_hub} plus heartbeats with one");
     assert!(with_a_hub * 3 < usual);
     let mut took = Vec::new();
     for seed in 0..40 {
@@ -92,7 +92,7 @@ fn who_is_heard_anyway_is_hardly_probed_and_missed_as_soon() {
     assert!(median(took) <= 2_500 * MS && most <= 3_500 * MS);
 }
 
-/// Whoever goes with the hub is nobody's regular on the side that is left.
+/// A node that is partitioned together with the hub has no heartbeat peer on the other side.
 #[test]
 fn who_falls_silent_together_with_the_hub_is_missed_with_it() {
     let mut took = Vec::new();
@@ -110,7 +110,7 @@ fn who_falls_silent_together_with_the_hub_is_missed_with_it() {
         took.push(sim.now.since(start));
     }
     let most = took.iter().max().copied().unwrap();
-    println!("both are down to the others after {:?} (p50), {most:?} at most", median(took.clone()));
+    println!("the others marked both as down after {:?} (p50), {most:?} (max)", median(took.clone()));
     assert!(median(took) <= 2_600 * MS && most <= 3_500 * MS);
 }
 
@@ -134,7 +134,7 @@ fn a_wrong_hint_harms_nobody() {
     }
     sim.run(10 * SEC);
     assert!(sim.reports.is_empty());
-    // Cut from one node alone it is suspected at most, and refutes through the others.
+    // A member that only one node suspects refutes the suspicion and is not marked as down.
     sim.act(1, |membership, _| membership.accuse(id(0)));
     assert_eq!(sim.sees(1, 0), Some(Liveness::Suspect));
     sim.run(10 * SEC);
@@ -167,10 +167,10 @@ fn two_halves_find_back_without_burying_each_other() {
         let took = sim.now.since(start);
         sim.run(20 * SEC);
         let renewed = renewals(&sim, 0..20);
-        println!("10|10 healed in {took:?}, {renewed} renewals, {} downs", downs(&sim));
+        println!("10|10 healed in {took:?}, {renewed} rejoins, {} downs", downs(&sim));
         assert!(sim.all_alive());
         assert!(renewed <= 40);
-        // On either side, nobody took one of his own for dead.
+        // No node marked a member of its own side as down.
         let own = |i: usize| i / 10;
         let buried = sim.reports.iter().filter(|r| r.to == Liveness::Down && own(r.by) == own(r.about)).count();
         assert_eq!(buried, 0, "seed {seed}");
@@ -203,9 +203,9 @@ fn one_who_was_cut_off_for_a_moment_blames_nobody() {
         sim.run(Duration::from_secs(length));
         sim.side[4] = 0;
         sim.run(20 * SEC);
-        assert!(sim.all_alive(), "cut for {length} s");
+        assert!(sim.all_alive(), "partitioned for {length} s");
         let blamed = sim.reports.iter().filter(|r| r.to == Liveness::Down && r.by != 4 && r.about != 4).count();
-        assert_eq!(blamed, 0, "cut for {length} s");
+        assert_eq!(blamed, 0, "partitioned for {length} s");
     }
 }
 
@@ -225,7 +225,7 @@ fn one_who_hears_nobody_holds_his_verdicts_back_and_then_takes_himself_for_the_l
 fn who_is_heard_by_its_accuser_is_not_dead() {
     let mut sim = Sim::joined(5, 1);
     sim.act(1, |membership, _| membership.accuse(id(2)));
-    // Whatever node 2 answers is lost on the way to the accuser's foca; what it says otherwise is not.
+    // Messages of other protocols from node 2 must keep it alive even if no refutation arrives.
     for _ in 0..20 {
         let until = sim.now + 400 * MS;
         sim.act(1, |membership, now| membership.heard_from(id(2), now));
@@ -242,7 +242,8 @@ fn witnesses_speed_a_verdict_that_is_right() {
         let mut sim = Sim::joined(10, 3);
         sim.crash(0);
         if silent_witnesses {
-            // All but the accuser are in another network, and it hears of them only by hand.
+            // Partition the confirmers. The loop below keeps node 1 from considering itself
+            // isolated.
             (2..10).for_each(|i| sim.side[i] = 1);
         }
         let start = sim.now;
@@ -266,19 +267,19 @@ fn tables_that_are_equal_are_not_shipped() {
     let before = sim.bytes;
     sim.run(20 * SEC);
     let each = (sim.bytes - before) / (60 * 20);
-    println!("{each} bytes a node and second at rest");
+    println!("{each} bytes per node per second when idle");
     assert!(each < 400);
-    // What one knows and no rumour tells reaches all, and costs a bucket here and there.
+    // An update that is not gossiped still reaches all nodes, at the cost of a few buckets.
     let news = FocaMember::new(Identity::new(id(7), addr(7), 1), 3, foca::State::Alive);
     drop(sim.nodes[3].membership.swim.apply(vec![news], false));
     let before = sim.bytes;
     let knows = |sim: &Sim, n: usize| n == 7 || sim.nodes[n].membership.swim.find(id(7)).unwrap().incarnation() == 3;
     assert!(sim.run_until(60 * SEC, |sim| (0..60).all(|n| knows(sim, n))));
-    println!("told all in {} bytes", sim.bytes - before);
+    println!("the update reached all nodes in {} bytes", sim.bytes - before);
 }
 
-/// Big halves that met again accused each other's hundreds with every table that was shown, and asked each of them and
-/// its witnesses.
+/// Regression test: after a large partition healed, every table exchange raised hundreds of
+/// suspicions, each with messages to the suspect and its confirmers.
 #[test]
 fn a_table_that_calls_many_dead_makes_few_accusations() {
     let now = Mono(1_000_000);
@@ -292,7 +293,7 @@ fn a_table_that_calls_many_dead_makes_few_accusations() {
     membership.handle_members(id(1), dead(60).collect(), false, now);
     let first: BTreeSet<NodeId> = suspects(&membership);
     assert_eq!(first.len(), 8);
-    // Others, with the next one: nobody is passed over for ever.
+    // The next message selects other members, so that none is skipped forever.
     membership.handle_members(id(1), dead(60).collect(), false, now);
     let both: BTreeSet<NodeId> = suspects(&membership);
     assert!(both.len() > first.len() && both.is_superset(&first), "{} and then {}", first.len(), both.len());
@@ -305,7 +306,7 @@ fn whoever_foca_shuffles_is_found_where_he_is() {
     for n in 1..200 {
         drop(swim.apply(vec![FocaMember::alive(Identity::new(id(n), addr(n), 1))], false));
         if n == 50 {
-            // Each that comes later changes places with another.
+            // foca swaps each later member with a random one, which makes the cache stale.
             swim.note_places();
         }
     }
@@ -336,7 +337,7 @@ fn a_whole_cluster_that_restarts_needs_no_introduction() {
     (0..10).for_each(|i| sim.crash(i));
     sim.run(60 * SEC);
     (0..10).for_each(|i| sim.restart(i));
-    assert!((0..10).all(|i| sim.nodes[i].membership.live_count() == 0), "not alive until heard");
+    assert!((0..10).all(|i| sim.nodes[i].membership.live_count() == 0), "members are not alive until they are seen");
     assert!(sim.run_until(3 * SEC, Sim::all_alive));
 }
 
@@ -377,8 +378,8 @@ fn the_last_one_left_keeps_the_grace_of_the_other() {
     assert_eq!(downs(&sim), 0);
 }
 
-/// The last survivor has long held the others for dead. One who comes back waited for the third as if they all had just been
-/// switched on again, and left its tasks where they were for half a minute.
+/// Regression test: the survivor had marked both other nodes as down long ago. A returning node
+/// still gave the third node the full restart grace period, which delayed rescheduling by 30 s.
 #[test]
 fn who_comes_back_hears_of_the_others_death_from_the_survivor() {
     let mut sim = Sim::joined(3, 1);
@@ -393,7 +394,7 @@ fn who_comes_back_hears_of_the_others_death_from_the_survivor() {
     assert!(sim.run_until(6 * SEC, Sim::all_alive));
 }
 
-/// Who was switched off with the others knows nothing of one who takes longer.
+/// Nodes that restart together have no evidence about a node that starts more slowly.
 #[test]
 fn after_a_power_cut_of_all_nobody_tells_of_a_death() {
     let mut sim = Sim::joined(3, 1);
@@ -455,7 +456,7 @@ fn a_removed_node_never_comes_back() {
     for by in 0..3 {
         sim.act(by, |membership, _| membership.remove(id(4)));
     }
-    // Nodes 3 and 4 don't know, and go on talking about node 4.
+    // Nodes 3 and 4 have not seen the removal and keep gossiping about node 4.
     for _ in 0..3 {
         sim.run(20 * SEC);
         assert!((0..3).all(|by| sim.sees(by, 4).is_none()));
@@ -463,7 +464,7 @@ fn a_removed_node_never_comes_back() {
         sim.run(SEC);
         sim.restart(4);
     }
-    // Not even when a survivor starts over.
+    // The removal also survives a rejoin.
     sim.side[0] = 1;
     sim.run(20 * SEC);
     sim.side[0] = 0;
@@ -492,7 +493,7 @@ fn one_whose_disk_forgot_its_lives_goes_above_them_in_one_step() {
 #[test]
 fn a_stuck_suspicion_is_cleared() {
     let mut sim = Sim::joined(3, 1);
-    // Only node 0 holds it, without a timer, and no rumour runs.
+    // Only node 0 has the suspicion. It has no timer and is not gossiped.
     let suspect = FocaMember::new(Identity::new(id(1), addr(1), 1), 0, foca::State::Suspect);
     sim.act(0, |membership, _| {
         let wanted = membership.swim.apply(vec![suspect], false);
@@ -505,7 +506,7 @@ fn a_stuck_suspicion_is_cleared() {
     assert!(sim.all_alive() && downs(&sim) == 0);
 }
 
-/// Every rumour dies out, and at some moment one does that somebody has not heard yet.
+/// Gossip about an update eventually stops, sometimes before it has reached every node.
 #[test]
 fn who_missed_the_word_of_a_death_asks_for_it_soon() {
     let mut took = Vec::new();
@@ -524,7 +525,11 @@ fn who_missed_the_word_of_a_death_asks_for_it_soon() {
         took.push(sim.now.since(start));
     }
     let most = took.iter().max().copied().unwrap();
-    println!("{} who missed it knew after {:?} (p50), {most:?} at most", took.len(), median(took.clone()));
+    println!(
+        "{} nodes that missed the update learned it after {:?} (p50), {most:?} (max)",
+        took.len(),
+        median(took.clone())
+    );
     assert!(took.len() >= 3 && most <= 2 * SEC);
 }
 
@@ -532,7 +537,7 @@ fn who_missed_the_word_of_a_death_asks_for_it_soon() {
 fn what_was_asked_of_a_life_that_is_over_buries_no_later_one() {
     let mut sim = Sim::joined(5, 9);
     sim.crash(0);
-    // Its death is told while it is asked, and its next life before it is known that it doesn't answer.
+    // A down report starts a check. The next generation appears before that check fails.
     sim.act(1, |membership, now| {
         assert!(!membership.believes_in_the_death_of(id(0), 1));
         let reborn = MemberEntry { bump: 2, ..list(1)[0] };
@@ -603,15 +608,16 @@ fn whatever_happened_they_find_back_when_it_ends() {
         sim.loss = 0.0;
         (0..8).for_each(|i| sim.revive(i));
         let start = sim.now;
-        // Stalls last up to 8 s more.
+        // A stall may continue for up to 8 s.
         assert!(sim.run_until(20 * SEC, Sim::all_alive), "seed {seed}");
-        println!("seed {seed}: all found back after {:?}, {} renewals", sim.now.since(start), renewals(&sim, 0..8));
+        println!("seed {seed}: converged after {:?}, {} rejoins", sim.now.since(start), renewals(&sim, 0..8));
         sim.run(15 * SEC);
         assert!(sim.all_alive(), "seed {seed}");
     }
 }
 
-/// Its disk was put back, and who knows of its later life has started since: foca has forgotten that one.
+/// Node 1's disk was restored from a snapshot. Node 0 has restarted since, so only its table has
+/// node 1's newer generation and foca does not.
 #[test]
 fn who_speaks_in_an_earlier_life_than_is_known_is_told_of_the_later() {
     let now = Mono(1_000_000);
@@ -621,7 +627,7 @@ fn who_speaks_in_an_earlier_life_than_is_known_is_told_of_the_later() {
     knows.restore(known, now);
     let mut forgot = Membership::new(id(1), addr(1), 2, timing(), 2, now);
     forgot.restore(list(1), now);
-    // What others say of that life is not said of the one that came after it.
+    // Gossip about the old generation does not apply to the newer one.
     let over = FocaMember::new(Identity::new(id(1), addr(1), 2), 0, foca::State::Down);
     assert!(knows.sift(&[over]).0.is_empty());
 
@@ -663,9 +669,9 @@ fn is_deterministic() {
     assert_eq!(story(5), story(5));
 }
 
-/// Sizes that take too long unoptimised.
+/// Measures cluster sizes that are too slow for a debug build.
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "benchmark; run it in a release build"]
 fn large_clusters() {
     let mut sim = Sim::new(300, 1);
     let start = sim.now;
@@ -677,10 +683,10 @@ fn large_clusters() {
     sim.side.fill(0);
     let start = sim.now;
     assert!(sim.run_until(30 * SEC, Sim::all_alive));
-    println!("50|50 healed in {:?}, {} renewals", sim.now.since(start), renewals(&sim, 0..100));
+    println!("50|50 healed in {:?}, {} rejoins", sim.now.since(start), renewals(&sim, 0..100));
     let before = sim.packets;
     sim.run(10 * SEC);
-    println!("idle: {} messages per node and second", (sim.packets - before) as f64 / 1_000.0);
+    println!("idle: {} messages per node per second", (sim.packets - before) as f64 / 1_000.0);
     sim.crash(0);
     let start = sim.now;
     assert!(sim.run_until(30 * SEC, |sim| (1..100).all(|by| sim.sees(by, 0) == Some(Liveness::Down))));

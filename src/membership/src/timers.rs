@@ -1,14 +1,17 @@
-//! Everything that waits for an instant in the detector's own time, and the clock of that time.
+//! The failure detector's timer queue and its clock ("detector time").
 //!
-//! Foca's timers can't be cancelled and must be delivered in order of (deadline, kind): an indirect probe before the
-//! next probe that is due at the same instant. All stand in one ordered map.
+//! foca's timers cannot be cancelled and must fire in order of deadline and then kind: an indirect
+//! probe fires before a new probe that is due at the same instant. All timers are in one ordered
+//! map.
 //!
-//! The detector's time stands still while this node does. A node that was stalled (swap, a suspended laptop, an
-//! overloaded host) must not take the silence it caused itself for the death of others. So when the earliest deadline
-//! is found missed by more than a tolerance, the clock is set back by the lateness: every pending timer moves by the
-//! same amount and their distances, which are what the protocol means, stay whole. The first such finding also grants
-//! one tolerance on top, so that the answers waiting in the socket are read before anyone is accused. The second in a
-//! row grants none, so a node that is always late still makes progress: it is merely slow to accuse, as Lifeguard asks.
+//! Detector time pauses while this node is stalled (by swapping, suspension or overload), so that
+//! the node does not mistake its own stall for the failure of others. If the earliest deadline is
+//! missed by more than a tolerance, the clock is set back by the delay. All timers move by the same
+//! amount, which preserves the intervals that the protocol depends on.
+//!
+//! The first stall adds one extra tolerance, so that responses waiting in the socket are read
+//! before any member is suspected. A second consecutive stall adds none. A node that is always late
+//! therefore still makes progress and is only slower to suspect others, as in Lifeguard.
 
 use super::identity::Timer;
 use peer_model::ids::NodeId;
@@ -16,21 +19,23 @@ use peer_model::time::Mono;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// The action to take when a timer fires.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Pending {
+    /// Pass one of foca's own timers back to it.
     Foca(Timer),
-    /// The node was asked for a sign of life: whether it gave one shows now.
+    /// Evaluate the direct check of this member.
     Check(NodeId),
-    /// A verdict on a suspect may be due.
+    /// Mark this member as down if its suspicion has timed out.
     Verdict(NodeId),
-    /// A suspect is told again.
+    /// Notify this suspect again.
     Remind(NodeId),
-    /// What a suspicion came to should be known.
+    /// Start a push-pull if the suspicion of this member is still unresolved.
     Outcome(NodeId),
 }
 
 impl Pending {
-    /// foca's order of events that are due at the same instant.
+    /// Returns the firing order among timers with the same deadline, as foca requires it.
     fn rank(&self) -> u8 {
         match self {
             Pending::Foca(Timer::SendIndirectProbe { .. }) => 0,
@@ -44,37 +49,41 @@ impl Pending {
     }
 }
 
+/// The timer queue and the offset of detector time.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
-    /// (detector's time, rank, order of arrival)
+    /// Keyed by deadline in detector time, rank and insertion order.
     queue: BTreeMap<(Mono, u8, u64), Pending>,
     arrivals: u64,
-    /// How long the detector's clock has stood still so far.
+    /// The total time for which detector time has been paused.
     frozen: Duration,
-    /// The last freeze granted the tolerance and no timer has fired since.
+    /// True if a stall has added the extra tolerance and no timer has fired since.
     excused: bool,
 }
 
 impl Timers {
+    /// Schedules `event` to fire `after` from now.
     pub fn put(&mut self, what: Pending, after: Duration, now: Mono) {
         self.arrivals += 1;
         self.queue.insert(((now - self.frozen) + after, what.rank(), self.arrivals), what);
     }
 
-    /// The detector's time, which stands still while this node does.
+    /// Converts `now` to detector time, which pauses during local stalls.
     pub fn clock(&self, now: Mono) -> Mono {
         now - self.frozen
     }
 
-    /// When it will be this late in the detector's time, if nothing stands still meanwhile.
+    /// Converts detector time to the caller's monotonic time, assuming no further stall.
     pub fn wall(&self, clock: Mono) -> Mono {
         clock + self.frozen
     }
 
+    /// Returns the earliest deadline, in the caller's monotonic time.
     pub fn deadline(&self) -> Option<Mono> {
         self.queue.first_key_value().map(|((at, _, _), _)| *at + self.frozen)
     }
 
+    /// Removes and returns the next timer that is due at `now`.
     pub fn pop_due(&mut self, now: Mono) -> Option<Pending> {
         if self.deadline()? > now {
             return None;
@@ -83,7 +92,8 @@ impl Timers {
         self.queue.pop_first().map(|(_, what)| what)
     }
 
-    /// The indirect probe that waits for an answer of `probed`: foca wants to see its timer even if there was one.
+    /// Removes and returns the indirect probe timer for `probed`. foca requires this timer to fire
+    /// even if the direct probe was answered.
     pub fn take_indirect_probe(&mut self, probed: NodeId) -> Option<Timer> {
         let asks = |what: &Pending| matches!(what, Pending::Foca(Timer::SendIndirectProbe { probed_id, .. }) if probed_id.node == probed);
         let place = self.queue.iter().find(|(_, what)| asks(what)).map(|(place, _)| *place)?;
@@ -93,7 +103,7 @@ impl Timers {
         }
     }
 
-    /// The next probe comes within `wait`.
+    /// Moves the next probe forward so that it fires within `wait`.
     pub fn hasten_probe(&mut self, wait: Duration, now: Mono) {
         let latest = self.clock(now) + wait;
         let is_late = |(at, _, _): &(Mono, u8, u64), what: &Pending| {
@@ -103,8 +113,10 @@ impl Timers {
         self.queue.extend(late.into_iter().map(|((_, rank, arrival), what)| ((latest, rank, arrival), what)));
     }
 
-    /// Returns for how long this node did not do its work, if it was longer than `tolerance`. `other`: another deadline
-    /// that it would have kept.
+    /// Pauses detector time if a deadline was missed by more than `tolerance`, and returns the
+    /// delay.
+    ///
+    /// `other_deadline` is an additional deadline that is not in this queue.
     pub fn notice_stall(&mut self, other: Option<Mono>, now: Mono, tolerance: Duration) -> Option<Duration> {
         let late = now.since(self.deadline().into_iter().chain(other).min()?);
         if late <= tolerance {
@@ -115,11 +127,12 @@ impl Timers {
         Some(late)
     }
 
-    /// A new foca starts: the timers of the old one mean nothing to it.
+    /// Drops foca's timers. They are invalid for a new foca instance.
     pub fn drop_focas(&mut self) {
         self.queue.retain(|_, what| !matches!(what, Pending::Foca(_)));
     }
 
+    /// Drops all timers.
     pub fn clear(&mut self) {
         self.queue.clear();
     }
@@ -161,7 +174,7 @@ mod tests {
         timers.put(check(2), 400 * MS, at(0));
         assert_eq!(timers.notice_stall(None, at(250), 300 * MS), None);
         assert_eq!(timers.notice_stall(None, at(5_100), 300 * MS), Some(5_000 * MS));
-        // One tolerance to read what has arrived meanwhile, then the first; the second 300 ms after it, as planned.
+        // The first timer fires after one tolerance. The second still fires 300 ms after the first.
         assert_eq!(timers.deadline(), Some(at(5_400)));
         assert_eq!(timers.pop_due(at(5_399)), None);
         assert_eq!(timers.pop_due(at(5_400)), Some(check(1)));

@@ -1,7 +1,8 @@
-//! Copies between a client and a replica, and notes when bytes last moved.
+//! Bidirectional copy between a client and a replica, with activity tracking.
 //!
-//! A connection holds a buffer only while it has bytes that the other side hasn't taken: ten thousand idle ones hold none,
-//! and one that is slow to take them stops the reading, so that the sender waits, not our memory.
+//! A connection holds a buffer only while it has bytes that the receiver has not accepted, so idle
+//! connections hold none. A slow receiver pauses reading. This applies backpressure to the sender
+//! and keeps memory use bounded.
 
 use super::table::Counted;
 use std::cell::RefCell;
@@ -14,19 +15,22 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-/// A connection that has carried nothing for this long is closed: nobody remembers it, or a way between has lost it.
+/// A connection without traffic for this long is closed. It was probably abandoned, or dropped by a
+/// middlebox.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
-/// The kernel asks after a silent end, so that one that is gone without a word is found out sooner.
+/// Idle time before the first TCP keepalive probe. Probes detect a dead peer earlier than
+/// [`IDLE_TIMEOUT`] does.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(20);
 const KEEPALIVE_TRIES: u32 = 3;
 const BUFFER_BYTES: usize = 16 * 1024;
-/// Spare buffers that a thread keeps.
+/// Maximum number of spare buffers per thread.
 const MAX_SPARE: usize = 16;
-/// Reads in a row before others get their turn.
+/// Maximum number of consecutive reads before yielding to other tasks.
 const MAX_ROUNDS: u32 = 16;
 
-/// What every TCP connection of the mesh is set to, on both sides. What a listener takes has it from the listener.
+/// Sets `TCP_NODELAY` and keepalive, as used on both sides of every mesh connection. Accepted
+/// sockets inherit these options from their listener.
 pub fn tune<'s>(socket: impl Into<socket2::SockRef<'s>>) {
     let socket = socket.into();
     let _ = socket.set_tcp_nodelay(true);
@@ -37,17 +41,18 @@ pub fn tune<'s>(socket: impl Into<socket2::SockRef<'s>>) {
     let _ = socket.set_tcp_keepalive(&keepalive);
 }
 
-/// Closing it will reset it: what broke elsewhere must not look whole at its other end.
+/// Makes closing `stream` send a TCP reset, so that the peer does not mistake truncated data for
+/// complete data.
 pub fn break_off(stream: &TcpStream) {
     let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
-/// It has ended well: closing it is its end again.
+/// Undoes [`reset_on_close`], so that closing `stream` sends a normal FIN.
 pub fn ended(stream: &TcpStream) {
     let _ = socket2::SockRef::from(stream).set_linger(None);
 }
 
-/// What is written next goes out with the connection's end, in one packet instead of two.
+/// Corks `stream`, so that the next write and the FIN share one packet.
 pub fn end_follows(stream: &TcpStream) {
     #[cfg(target_os = "linux")]
     let _ = socket2::SockRef::from(stream).set_tcp_cork(true);
@@ -74,17 +79,17 @@ fn give_back(buffer: Buffer) {
     });
 }
 
-/// One direction.
+/// State of the copy in one direction.
 #[derive(Default)]
 struct Way {
-    /// Read and not yet taken: from, to.
+    /// Bytes that were read but not yet written: the buffer, the start offset and the end offset.
     held: Option<(Buffer, usize, usize)>,
     unflushed: bool,
-    /// The source has said that nothing more comes.
+    /// The source reached end of file.
     ended: bool,
-    /// And the other side was told.
+    /// The end of file was forwarded to the destination.
     done: bool,
-    /// It broke behind its last bytes, which are passed on before.
+    /// A read error. It is returned after the bytes that preceded it have been written.
     broken: Option<io::Error>,
 }
 
@@ -131,8 +136,9 @@ impl Way {
             let polled = Pin::new(&mut *from).poll_read(cx, &mut into);
             let mut count = into.filled().len();
             if count > 0 && into.remaining() > 0 {
-                // Servers that end a connection do so right behind their answer. (Where nothing else is known to have come this
-                // asks nobody.)
+                // A server usually closes the connection right after its response, so check for end
+                // of file now. This makes no system call unless the socket is already marked as
+                // readable.
                 match Pin::new(&mut *from).poll_read(cx, &mut into) {
                     Poll::Ready(Ok(())) if into.filled().len() == count => {
                         self.ended = true;
@@ -174,8 +180,11 @@ impl Drop for Way {
     }
 }
 
-/// Both directions until both have ended, or nothing has moved for [`IDLE_TIMEOUT`]; half-closes are passed on. An error on
-/// either side ends both, and is returned: what was passed on until then may be half of something.
+/// Copies in both directions until both reach end of file. Forwards half-closes.
+///
+/// # Errors
+/// Fails on an error on either side, or after [`IDLE_TIMEOUT`] without traffic. Both directions
+/// then stop, so the forwarded data may be truncated.
 pub async fn copy<A, B>(counted: Counted, client: A, replica: B) -> io::Result<()>
 where
     A: AsyncRead + AsyncWrite + Unpin,
@@ -184,7 +193,8 @@ where
     copy_for(&counted, client, replica, IDLE_TIMEOUT, |_| ()).await
 }
 
-/// `end_follows`: told before the last bytes to the client are written, if it is known by then that they are the last.
+/// Like [`copy`], with a custom idle timeout. Calls `before_last_write` before writing the last
+/// bytes to the client, if the replica's end of file has already been read.
 pub(super) async fn copy_for<A, B>(
     counted: &Counted,
     mut client: A,
@@ -196,7 +206,7 @@ where
     A: AsyncRead + AsyncWrite + Unpin,
     B: AsyncRead + AsyncWrite + Unpin,
 {
-    // Two streams that are read and written in turns, never at once.
+    // One task polls both directions in turn, so the streams do not need to be split.
     let (client, replica) = (&mut client, &mut replica);
     let (mut up, mut down) = (Way::default(), Way::default());
     counted.touch();

@@ -1,5 +1,7 @@
-//! Datagrams between a client and its replica. In a tunnel each has its length before it, two bytes; the tunnel is reliable and
-//! in order, which a datagram doesn't ask for and doesn't mind.
+//! UDP sockets to replicas, and framing of datagrams in tunnels.
+//!
+//! In a tunnel, each datagram has a two-byte big-endian length prefix. A tunnel is reliable and
+//! ordered, which UDP does not require but tolerates.
 
 use super::table::Counted;
 use std::cell::RefCell;
@@ -9,18 +11,18 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::UdpSocket;
 
-/// No datagram is longer, over IPv4 or IPv6.
+/// Upper bound on the size of a datagram, for both IPv4 and IPv6.
 pub const MAX_BYTES: usize = u16::MAX as usize;
-/// A flow that has carried nothing for this long is over, as the kernel's connection tracking has it: until the replica has
-/// answered, and after that.
+/// Idle timeout of a flow before the replica's first reply. Matches the kernel's conntrack default.
 pub const UNANSWERED_FOR: Duration = Duration::from_secs(30);
+/// Idle timeout of a flow after the replica's first reply. Matches the kernel's conntrack default.
 pub const ANSWERED_FOR: Duration = Duration::from_secs(120);
 
 thread_local! {
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_BYTES]);
 }
 
-/// A socket of one flow to a replica's target.
+/// Creates the socket for one flow and connects it to a replica's `target` address.
 pub async fn to(target: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
@@ -28,7 +30,8 @@ pub async fn to(target: SocketAddr) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// The next datagram, for `take` to look at. An error is the other end's: nobody listens there.
+/// Receives the next datagram and passes it to `handle`. An error usually means that nothing
+/// listens on the remote port.
 pub async fn receive<T>(socket: &UdpSocket, mut take: impl FnMut(&[u8]) -> T) -> io::Result<T> {
     loop {
         if socket.ready(Interest::READABLE | Interest::ERROR).await?.is_error() {
@@ -49,7 +52,7 @@ pub async fn receive<T>(socket: &UdpSocket, mut take: impl FnMut(&[u8]) -> T) ->
     }
 }
 
-/// False at the end of the tunnel.
+/// Reads one framed datagram into `datagram`. Returns false at the end of the tunnel.
 pub async fn read<R: AsyncRead + Unpin>(from: &mut R, datagram: &mut Vec<u8>) -> io::Result<bool> {
     let mut length = [0; 2];
     if from.read(&mut length[..1]).await? == 0 {
@@ -57,7 +60,7 @@ pub async fn read<R: AsyncRead + Unpin>(from: &mut R, datagram: &mut Vec<u8>) ->
     }
     from.read_exact(&mut length[1..]).await?;
     datagram.clear();
-    // What is announced is believed as it comes.
+    // Grow the buffer as bytes arrive. Do not allocate the announced length in advance.
     let length = u16::from_be_bytes(length);
     if (&mut *from).take(length.into()).read_to_end(datagram).await? < length.into() {
         return Err(io::ErrorKind::UnexpectedEof.into());
@@ -65,6 +68,7 @@ pub async fn read<R: AsyncRead + Unpin>(from: &mut R, datagram: &mut Vec<u8>) ->
     Ok(true)
 }
 
+/// Writes and flushes one framed datagram. Fails if it is longer than [`MAX_DATAGRAM_BYTES`].
 pub async fn write<W: AsyncWrite + Unpin>(to: &mut W, datagram: &[u8]) -> io::Result<()> {
     let length = u16::try_from(datagram.len()).map_err(io::Error::other)?;
     let mut framed = Vec::with_capacity(2 + datagram.len());
@@ -74,7 +78,8 @@ pub async fn write<W: AsyncWrite + Unpin>(to: &mut W, datagram: &[u8]) -> io::Re
     to.flush().await
 }
 
-/// At a tunnel's answering end: until the other end has had enough, or the replica refuses.
+/// Relays datagrams between a tunnel and a local replica. Returns when the other node closes the
+/// tunnel, the replica refuses a datagram, or the flow times out.
 pub async fn exchange<S, R>(counted: &Counted, socket: &UdpSocket, send: &mut S, recv: &mut R) -> io::Result<()>
 where
     S: AsyncWrite + Unpin,
@@ -98,12 +103,13 @@ where
     tokio::select! {
         ended = there => ended,
         ended = back => ended,
-        // Who asked ends a flow that rests; one that was lost is not kept for ever.
+        // The node that opened the tunnel closes idle flows. This timeout cleans up if it never
+        // does.
         () = rest(counted, || 2 * ANSWERED_FOR) => Ok(()),
     }
 }
 
-/// Completes once nothing has moved for `limit`.
+/// Completes when `connection` has been idle for the duration that `limit` returns.
 pub async fn rest(counted: &Counted, limit: impl Fn() -> Duration) {
     while let Some(left) = limit().checked_sub(counted.idle()).filter(|left| !left.is_zero()) {
         tokio::time::sleep(left).await;
@@ -140,7 +146,7 @@ mod tests {
                 };
                 assert!(sent.starts_with(&got));
                 assert!(cut > 0 || got == sent && end.is_ok());
-                // Cut between two of them it is a shorter tunnel.
+                // Truncation at a frame boundary is a normal end of the tunnel.
                 let kept: usize = got.iter().map(|datagram| datagram.len() + 2).sum();
                 assert_eq!(end.is_ok(), kept == bytes.len());
             });

@@ -1,4 +1,4 @@
-//! The mesh's readers of others' bytes, for fuzz targets, with what must hold whatever they read.
+//! Fuzz entry points for the mesh's parsers. Each asserts a property that must hold for any input.
 
 use super::table::Shared;
 use super::tunnel::{self, Kind};
@@ -12,17 +12,23 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
 
-/// The one task that is published in [`tunnel`], on this target, over TCP and UDP.
+/// Id of the only task that [`tunnel`] publishes.
 pub const TASK: u128 = 0x7065_6572;
+/// The target port on which [`TASK`] is published, for both TCP and UDP.
 pub const TARGET: u16 = 80;
 
-/// A hostile member opens a tunnel with these bytes: whatever they are, it ends at the published target or nowhere.
+/// Sends `bytes` as a tunnel from a malicious member. Asserts that the tunnel connects only if its
+/// header names the published target.
 pub async fn tunnel(bytes: &[u8]) {
     let Some((&first, rest)) = bytes.split_first() else { return };
     let Some(kind) = Kind::of(first) else { return };
     let any = (Ipv4Addr::LOCALHOST, 0);
-    let (tcp, udp) = (TcpListener::bind(any).await.expect("a port"), UdpSocket::bind(any).await.expect("a port"));
-    let (task, at) = (TaskId::from_u128(TASK), |at: std::io::Result<SocketAddr>| at.expect("its own address"));
+    let (tcp, udp) = (
+        TcpListener::bind(any).await.expect("failed to bind a loopback port"),
+        UdpSocket::bind(any).await.expect("failed to bind a loopback port"),
+    );
+    let (task, at) =
+        (TaskId::from_u128(TASK), |at: std::io::Result<SocketAddr>| at.expect("a bound socket has an address"));
     let local = BTreeMap::from([
         ((task, (Protocol::Tcp, TARGET)), at(tcp.local_addr())),
         ((task, (Protocol::Udp, TARGET)), at(udp.local_addr())),
@@ -32,7 +38,7 @@ pub async fn tunnel(bytes: &[u8]) {
     let (mut peer, ours) = tokio::io::duplex(1 << 17);
     let (recv, send) = tokio::io::split(ours);
     let talk = async {
-        // It may have been turned away before it has said all.
+        // The server may reject the tunnel before all bytes are written.
         let _ = peer.write_all(rest).await;
         let _ = peer.shutdown().await;
         peer.read_u8().await.ok()
@@ -52,22 +58,23 @@ pub async fn tunnel(bytes: &[u8]) {
     assert_eq!(answer == Some(0), bytes.starts_with(&honest), "connected: {answer:?}");
 }
 
-/// Datagrams out of a tunnel: what is read is written the same again.
+/// Asserts that decoding framed datagrams and encoding them again reproduces the input.
 pub async fn framing(bytes: &[u8]) {
     let (mut from, mut datagram, mut again) = (bytes, Vec::new(), Vec::new());
     while let Ok(true) = datagrams::read(&mut from, &mut datagram).await {
-        datagrams::write(&mut again, &datagram).await.expect("memory takes it");
+        datagrams::write(&mut again, &datagram).await.expect("writing to a Vec cannot fail");
     }
     assert!(bytes.starts_with(&again));
 }
 
-/// What is read as a header of the PROXY protocol says the same when it is written anew.
+/// Asserts that a decoded PROXY protocol header yields the same addresses after it is encoded and
+/// decoded again.
 pub fn proxy_header(bytes: &[u8]) {
     let Some((from, to, length)) = proxy_header::decode(bytes) else { return };
     assert!(length <= bytes.len());
     for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
         let header = proxy_header::encode(version, from, to);
-        let (same_from, same_to, length) = proxy_header::decode(&header).expect("what we wrote ourselves");
+        let (same_from, same_to, length) = proxy_header::decode(&header).expect("an encoded header must decode");
         let plain = |at: SocketAddr| (at.ip().to_canonical(), at.port());
         assert_eq!((plain(same_from), plain(same_to), length), (plain(from), plain(to), header.len()));
     }

@@ -1,9 +1,16 @@
-//! The data plane: a published port answers on this node and reaches every routable replica. It follows the route
-//! table that the core publishes and decides nothing about who is in it.
+//! Data plane of the routing mesh.
 //!
-//! The law, which "stop only what nobody routes to" rests on: [`MeshEvent::Applied`] is said only when no connection
-//! picked by an older table is still on its way to its replica, and [`MeshEvent::Drained`] only when no connection
-//! through this node to the replica carries anything any more.
+//! A published port accepts connections on this node and forwards them to any routable replica. The
+//! data plane applies the route table that the core publishes. It never decides which replicas are
+//! routable.
+//!
+//! The rule "stop a task only after every node has stopped routing to it" depends on two
+//! invariants:
+//!
+//! - [`MeshEvent::Applied`] is sent only when no connection that was routed with an older table is
+//!   still connecting to its replica.
+//! - [`MeshEvent::Drained`] is sent only when every connection through this node to the replica is
+//!   closed or idle.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -39,29 +46,32 @@ use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
 use std::sync::Arc;
 
-/// What the agent asks of a data plane; none of it blocks. Answers come as [`MeshEvent`]s.
+/// The agent's interface to a data plane. Commands do not block; their results arrive as
+/// [`MeshEvent`]s.
 pub trait DataPlane: Send + Sync {
-    /// Follow this table from now on; say so when it is in force.
+    /// Switches to `table`, and sends [`MeshEvent::Applied`] when it is active.
     fn apply(&self, version: u64, table: Arc<RouteTable>);
-    /// Say so when the task's connections through this node have ended, or have been quiet for a while. `everywhere`:
-    /// no node leads new ones to it any more.
+    /// Sends [`MeshEvent::Drained`] when all connections through this node to `task` are closed or
+    /// idle. `deregistered_everywhere` is true if no node routes new connections to the task.
     fn await_drained(&self, task: TaskId, everywhere: bool);
-    /// Another node has opened a stream to one of our replicas; its first byte, which told the kind, has been read.
+    /// Serves a tunnel that another node opened to a local replica. The caller has already read the
+    /// first byte, which encodes `kind`.
     fn accept(&self, kind: TunnelKind, from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream);
-    /// What it does on this node, as it really has it.
+    /// Returns the current ports, replicas and counters of this node's data plane.
     fn view(&self) -> View {
         View::default()
     }
-    /// The agent stops: take nothing new, end what can be ended at a boundary, and let what is under way end, for a
-    /// bounded time.
+    /// Shuts down gracefully. Stops accepting connections, closes HTTP connections between
+    /// requests, and waits a bounded time for traffic in progress.
     fn close(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
-    /// This node is no member any more: nothing that would outlive the process is to stay.
+    /// Removes all state that would outlive the process, such as nftables rules. Called when this
+    /// node leaves the cluster.
     fn retire(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
-/// Where a data plane's events go.
+/// The channel on which a data plane sends its events.
 pub type Events = tokio::sync::mpsc::Sender<MeshEvent>;

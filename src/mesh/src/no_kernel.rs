@@ -1,6 +1,6 @@
-//! Where there is no nftables: nothing is ever found that could carry the mesh.
+//! Stub of the kernel data plane for platforms without nftables. [`acquire`] always fails.
 
-use super::{DataPlane, Events, TunnelKind, Tunnels};
+use super::{DataPlane, MeshEventSender, TunnelKind, TunnelOpener};
 use peer_model::ids::{NodeId, TaskId};
 use peer_routing::RouteTable;
 use std::io;
@@ -8,36 +8,45 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-pub struct Style {
+/// Node-wide settings for the nftables rules. Unused on this platform.
+pub struct RuleConfig {
+    /// The address on which ports are published, or `None` for all addresses.
     pub publish_on: Option<Ipv4Addr>,
-    pub own: Option<Ipv4Addr>,
-    pub plain: bool,
+    /// The source address for traffic to other nodes.
+    pub node_ip: Option<Ipv4Addr>,
+    /// Whether traffic between nodes may bypass the encrypted tunnels.
+    pub allow_plaintext: bool,
 }
 
-pub enum Found {}
+/// Exclusive access to the kernel data plane. Cannot be constructed on this platform.
+pub enum KernelAccess {}
 
-pub enum Kernel {}
+/// The kernel data plane. Cannot be constructed on this platform.
+pub enum KernelDataPlane {}
 
-pub async fn examine(_: Style) -> Result<Found, String> {
-    Err("only Linux has nftables".to_owned())
+/// Always fails, because nftables requires Linux.
+pub async fn acquire(_: RuleConfig) -> Result<KernelAccess, String> {
+    Err("nftables is only available on Linux".to_owned())
 }
 
-pub async fn sweep() {}
+/// Does nothing, because no rules can exist on this platform.
+pub async fn remove_stale_rules() {}
 
-impl Kernel {
+impl KernelDataPlane {
+    /// Cannot be called, because no [`KernelAccess`] exists on this platform.
     pub async fn start(
-        found: Found,
+        access: KernelAccess,
         _: IpAddr,
         _: Option<SocketAddr>,
-        _: Arc<dyn Tunnels>,
-        _: Events,
+        _: Arc<dyn TunnelOpener>,
+        _: MeshEventSender,
         _: CancellationToken,
     ) -> io::Result<Self> {
-        match found {}
+        match access {}
     }
 }
 
-impl DataPlane for Kernel {
+impl DataPlane for KernelDataPlane {
     fn apply(&self, _: u64, _: Arc<RouteTable>) {
         match *self {}
     }
@@ -46,7 +55,7 @@ impl DataPlane for Kernel {
         match *self {}
     }
 
-    fn accept(&self, _: TunnelKind, _: NodeId, _: quinn::SendStream, _: quinn::RecvStream) {
+    fn accept_tunnel(&self, _: TunnelKind, _: NodeId, _: quinn::SendStream, _: quinn::RecvStream) {
         match *self {}
     }
 }

@@ -1,12 +1,12 @@
-//! Which replica a connection or request goes to: in turn, or always the same for one client, and to this node's own first
-//! where that is asked for.
+//! Load balancer: round robin, source affinity, and an optional preference for local replicas.
 
 use peer_model::ids::TaskId;
 use peer_model::spec::PortOptions;
 use peer_routing::{Backend, Reach};
 use std::net::IpAddr;
 
-/// `turn` grows with every pick of the port. None of `tried` is chosen again.
+/// Selects a backend that is not in `tried`, or returns `None` if there is none.
+/// `round_robin_index` must increase with every selection for the port.
 pub fn choose<'a>(
     backends: &'a [Backend],
     options: &PortOptions,
@@ -19,18 +19,21 @@ pub fn choose<'a>(
     let only_local = options.prefer_local && backends.iter().any(|b| is_local(b) && untried(b));
     let fits = |b: &&Backend| untried(b) && (!only_local || is_local(b));
     if options.sticky_source {
-        // Rendezvous: the same on every node, and a replica that goes or comes moves its own clients only.
+        // Rendezvous hashing gives the same result on every node. Adding or removing a replica
+        // moves only that replica's clients.
         return backends.iter().filter(fits).max_by_key(|b| weight(client, b.task));
     }
     if only_local {
-        // In turn among those that fit: the neighbour of many that don't would get all of theirs.
+        // Rotate among the eligible backends only. Skipping forward would overload a backend that
+        // follows many ineligible ones.
         let count = backends.iter().filter(fits).count();
         return backends.iter().filter(fits).nth(turn % count.max(1));
     }
     (0..backends.len()).filter_map(|n| backends.get(turn.wrapping_add(n) % backends.len())).find(fits)
 }
 
-/// The client and the task mixed, every bit of both in every bit of it (the finish of SplitMix64).
+/// Returns the rendezvous hash of `client` and `task`. Uses the SplitMix64 finalizer, so every
+/// input bit affects every output bit.
 fn weight(client: IpAddr, task: TaskId) -> u64 {
     let mix = |mut x: u64| {
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -78,7 +81,7 @@ mod tests {
         assert!([1, 3].contains(&choose(&backends, &options, 0, client(1), &both).unwrap().task.as_u128()));
     }
 
-    /// Measured: of 10,000 clients over ten replicas each gets 1,000 give or take 10 %.
+    /// With 10,000 clients and ten replicas, each replica gets 1,000 clients, within 10%.
     #[test]
     fn clients_stick_spread_evenly_and_only_those_of_a_gone_replica_move() {
         let options = PortOptions { sticky_source: true, ..PortOptions::default() };
@@ -89,7 +92,7 @@ mod tests {
             let of =
                 |backends: &[Backend], turn| choose(backends, &options, turn, client(n), &[]).unwrap().task.as_u128();
             let (before, after) = (of(&ten, 0), of(&nine, 7));
-            assert_eq!(before, of(&ten, 5), "the turn doesn't count");
+            assert_eq!(before, of(&ten, 5), "the round-robin index must not affect sticky selection");
             assert!(before == after || before == 4, "client {n} moved from {before} to {after}");
             *counts.entry(before).or_default() += 1;
         }

@@ -1,5 +1,8 @@
-//! The userspace data plane: a listener per published port, and per connection a copy loop or, on an HTTP-aware port,
-//! a server ([`super::http`]); per UDP port a socket ([`super::udp`]).
+//! Userspace data plane.
+//!
+//! Each published TCP port has a listener. A connection is served by a copy loop or, on an
+//! HTTP-aware port, by a reverse proxy ([`super::http`]). Each published UDP port has one socket
+//! ([`super::udp`]).
 
 use super::copy::{IDLE_TIMEOUT, break_off, copy_for, end_follows, ended, tune};
 use super::http::{self, Entry, Gate, Pool};
@@ -25,35 +28,40 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Connections open at once through one node's mesh.
+/// Maximum number of concurrent connections through this node's mesh.
 const MAX_CONNECTIONS: usize = 16_384;
-/// And through one of its ports, so that one alone doesn't take all places.
+/// Maximum number of concurrent connections per port. It is below the node's limit, so that one
+/// port cannot starve the others.
 const MAX_PORT_CONNECTIONS: usize = 12_288;
-/// Requests at once through HTTP-aware ports, whatever the connections.
+/// Maximum number of concurrent requests across all HTTP-aware ports.
 const MAX_REQUESTS: usize = 16_384;
-/// A port that is full is told of this often.
+/// Minimum interval between warnings that a port has reached a connection limit.
 const FULL_AGAIN: Duration = Duration::from_secs(10);
-/// Replicas tried for one connection or request without a rest, and of those that were sent the request, in all.
+/// Maximum number of replicas that are tried for one connection or request before a pause. Also
+/// limits how many replicas in total may receive one HTTP request.
 pub const MAX_TRIES: usize = 4;
-/// Then they are tried again: the agent of the only replica's node may be starting.
+/// Pause before failed replicas are tried again. The agent on the only replica's node may be
+/// starting.
 const AGAIN_AFTER: Duration = Duration::from_millis(500);
-/// A client waits this long for a port's first replica, or for another one after all failed: longer than a port is empty while
-/// its only replica is replaced.
+/// How long a client waits for a reachable replica. This is longer than the gap while a port's only
+/// replica is replaced.
 pub const EMPTY_WAIT: Duration = Duration::from_secs(5);
-/// When the agent stops, what is under way gets this long.
+/// Time that traffic in progress gets to finish when the agent stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A port that something else holds is tried again this often.
+/// Interval between attempts to bind a port that another program owns.
 const REBIND_EVERY: Duration = Duration::from_secs(2);
-/// How often a withdrawn replica's connections are looked at.
+/// Interval between checks of a draining replica's connections.
 const DRAIN_LOOK: Duration = Duration::from_millis(20);
-/// Picks by an older table that take longer than this no longer hold up the new one.
+/// Maximum time for which connection attempts that used an older route table delay
+/// [`MeshEvent::Applied`].
 const PICKING_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The data plane that proxies all traffic through this process.
 pub struct Userspace {
     shared: Arc<Shared>,
-    /// Clients' connections to HTTP-aware ports.
+    /// The tasks that serve client connections on HTTP-aware ports.
     clients: TaskTracker,
-    /// Ends listening, and what can be ended at a boundary.
+    /// Cancelled to stop listening and to close HTTP connections between requests.
     closing: CancellationToken,
     tables: mpsc::UnboundedSender<(u64, Arc<RouteTable>)>,
     drains: mpsc::UnboundedSender<TaskId>,
@@ -62,8 +70,11 @@ pub struct Userspace {
 }
 
 impl Userspace {
-    /// Listens on `bind` for the ports of the tables that are applied, until `stop`. With `plain`, where it takes them itself,
-    /// connections to and from nodes that want the same are plain TCP.
+    /// Starts the data plane. It binds the published ports on `bind` and runs until `stop` is
+    /// cancelled.
+    ///
+    /// If `plaintext_addr` is set, this node accepts unencrypted TCP tunnels on that address. It
+    /// also uses them to reach other nodes that accept them.
     pub fn start(
         bind: IpAddr,
         plain: Option<SocketAddr>,
@@ -101,14 +112,14 @@ impl Userspace {
             match listen(addr) {
                 Ok(listener) => drop(tokio::spawn(take_plain(listener, shared.clone(), slots.clone(), stop.clone()))),
                 Err(error) => {
-                    tracing::warn!(%addr, %error, "can't take plain connections (TCP): other nodes use tunnels")
+                    tracing::warn!(%addr, %error, "cannot listen for plaintext TCP tunnels; other nodes will use QUIC tunnels")
                 }
             }
         }
         Self { shared, clients, closing, tables, drains, slots, stop }
     }
 
-    /// Where [`DataPlane::await_drained`] asks.
+    /// Returns a sender for the queue behind [`DataPlane::await_drained`].
     pub(super) fn drains(&self) -> mpsc::UnboundedSender<TaskId> {
         self.drains.clone()
     }
@@ -116,7 +127,7 @@ impl Userspace {
 
 impl DataPlane for Userspace {
     fn apply(&self, version: u64, table: Arc<RouteTable>) {
-        // Refused only after the stop, when nobody waits for an answer.
+        // Sending fails only after shutdown, when no caller waits for the result.
         let _ = self.tables.send((version, table));
     }
 
@@ -129,7 +140,7 @@ impl DataPlane for Userspace {
         let (shared, stop) = (self.shared.clone(), self.stop.clone());
         tokio::spawn(async move {
             if let Err(mut send) = tunnel::serve(shared, stop, kind, send, recv).await {
-                // Refused only where the connection has gone, and the stream with it.
+                // This fails only if the connection, and with it the stream, is already closed.
                 let _ = send.reset(quinn::VarInt::from_u32(0));
             }
             drop(slot);
@@ -151,25 +162,27 @@ impl DataPlane for Userspace {
                     tokio::time::sleep(DRAIN_LOOK).await;
                 }
             };
-            // What takes longer is cut.
+            // Traffic that is still in progress after the timeout is aborted.
             let _ = timeout(CLOSE_TIMEOUT, ended).await;
         })
     }
 }
 
 impl Userspace {
+    /// Returns true if all connections to `task` are closed or idle.
     #[cfg(test)]
     pub fn is_quiet(&self, task: TaskId) -> bool {
         self.shared.is_quiet(task)
     }
 
-    /// Which ports it has open, for who leads connections past it.
+    /// Returns the routing state. The kernel data plane reads the bound ports from it.
     pub(super) fn shared(&self) -> &Arc<Shared> {
         &self.shared
     }
 }
 
-/// What other nodes send outside of tunnels, in the same words. As on the kernel's path an address is all that tells a member.
+/// Accepts plaintext TCP tunnels from other nodes. They use the same protocol as QUIC tunnels. As
+/// in the kernel data plane, a member is authenticated only by its source address.
 async fn take_plain(listener: TcpListener, shared: Arc<Shared>, slots: Arc<Semaphore>, stop: CancellationToken) {
     loop {
         let accepted = tokio::select! {
@@ -192,7 +205,7 @@ async fn take_plain(listener: TcpListener, shared: Arc<Shared>, slots: Arc<Semap
             let (recv, send) = stream.into_split();
             if let Err(send) = tunnel::serve(shared, stop, kind, send, recv).await {
                 break_off(send.as_ref());
-                // Or it would be ended before it is reset.
+                // Dropping the write half would send a FIN before the reset.
                 send.forget();
             }
             drop(slot);
@@ -200,6 +213,7 @@ async fn take_plain(listener: TcpListener, shared: Arc<Shared>, slots: Arc<Semap
     }
 }
 
+/// Sends [`MeshEvent::Drained`] for each queued task once its connections are closed or idle.
 async fn watch_drains(
     shared: Arc<Shared>,
     mut queue: mpsc::UnboundedReceiver<TaskId>,
@@ -226,12 +240,13 @@ async fn watch_drains(
     }
 }
 
+/// The background task that applies route tables and opens and closes listeners.
 struct Listeners {
     bind: IpAddr,
     gate: Arc<Gate>,
     events: Events,
     slots: Arc<Semaphore>,
-    /// Of UDP.
+    /// Limits on UDP flows, shared by all ports.
     datagrams: udp::Room,
     clients: TaskTracker,
     stop: CancellationToken,
@@ -239,14 +254,16 @@ struct Listeners {
     blocked: BTreeMap<Port, String>,
 }
 
+/// An active route table for which [`MeshEvent::Applied`] has not been sent yet.
 struct Settling {
     version: u64,
-    /// Closes when the last connection picked by the table before is with its replica.
+    /// Closes when every connection that was routed with the previous table has connected or
+    /// failed.
     picked_before: mpsc::Receiver<()>,
     until: Instant,
 }
 
-/// Never, if there is none.
+/// Completes when `oldest` can be reported as applied. Never completes for `None`.
 async fn settled(first: Option<&mut Settling>) {
     match first {
         Some(settling) => drop(tokio::time::timeout_at(settling.until, settling.picked_before.recv()).await),
@@ -257,7 +274,8 @@ async fn settled(first: Option<&mut Settling>) {
 impl Listeners {
     async fn run(mut self, mut tables: mpsc::UnboundedReceiver<(u64, Arc<RouteTable>)>) {
         let mut rebind = Instant::now() + REBIND_EVERY;
-        // Tables in force, each until all that was picked by those before it is with its replica.
+        // Each table stays in this queue until all connections that were routed with earlier tables
+        // have connected.
         let mut settling: VecDeque<Settling> = VecDeque::new();
         loop {
             let next = tokio::select! {
@@ -288,7 +306,7 @@ impl Listeners {
         }
     }
 
-    /// Opens what the table has and closes what it hasn't.
+    /// Opens a listener for each port in the route table and closes all others.
     async fn follow_ports(&mut self) {
         let wanted: BTreeSet<Port> = self.gate.shared.ports().into_iter().collect();
         self.open.retain(|port, listener| {
@@ -332,7 +350,8 @@ impl Listeners {
     }
 }
 
-/// On all IPv4 addresses means on all IPv6 ones too, where there are any and they are free.
+/// Binds a TCP listener. For `0.0.0.0`, first tries a dual-stack socket, so that IPv6 clients are
+/// also served.
 fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
     if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED)
         && let Ok(listener) = listen_on(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()))
@@ -356,7 +375,7 @@ fn listen_on(addr: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Of connections, one port's and the node's.
+/// The per-port and per-node connection limits of one listener.
 struct Places {
     port: u16,
     here: Arc<Semaphore>,
@@ -365,7 +384,7 @@ struct Places {
 }
 
 impl Places {
-    /// Waits for one: meanwhile clients wait in the listener's backlog.
+    /// Waits for a permit from both limits. Meanwhile, new clients wait in the listener's backlog.
     async fn take(&mut self) -> Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)> {
         let free = self.here.available_permits().min(self.all.available_permits());
         if free == 0 && self.told.is_none_or(|told| told.elapsed() >= FULL_AGAIN) {
@@ -373,7 +392,7 @@ impl Places {
             let whose = if self.here.available_permits() == 0 { "this port" } else { "this node's mesh" };
             tracing::warn!(
                 port = self.port,
-                "{whose} has as many connections as it may ({MAX_PORT_CONNECTIONS} a port, {MAX_CONNECTIONS} in all): new ones wait"
+                "{whose} has reached its connection limit ({MAX_PORT_CONNECTIONS} per port, {MAX_CONNECTIONS} per node); new connections must wait"
             );
         }
         let here = self.here.clone().acquire_owned().await.ok()?;
@@ -397,7 +416,8 @@ async fn accept_loop(
         let (client, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of descriptors, most likely: the backlog waits while connections end.
+                // The likely cause is a lack of file descriptors. Clients wait in the backlog until
+                // other connections close.
                 tracing::warn!(port = port.1, %error, "can't accept a connection");
                 tokio::time::sleep(Duration::from_millis(50)).await;
                 continue;
@@ -410,7 +430,7 @@ async fn accept_loop(
         let Some((here, slot)) = place else { return };
         let from = plain(from);
         if gate.shared.options(port).is_http() {
-            // Gone already.
+            // This fails if the client has already disconnected.
             let Ok(to) = client.local_addr().map(plain) else { continue };
             let (gate, stop) = (gate.clone(), stop.clone());
             let entry = Entry { port, from, to, _place: Arc::new((here, slot)) };
@@ -425,37 +445,42 @@ async fn accept_loop(
     }
 }
 
-/// Something of it waits to be read.
+/// Returns true if the client has already sent data.
 fn has_spoken(client: &TcpStream) -> bool {
     socket2::SockRef::from(client).peek(&mut [std::mem::MaybeUninit::uninit()]).is_ok_and(|count| count > 0)
 }
 
-/// A listener for both families shows IPv4 clients in IPv6's clothes: replicas are to be told the plain address.
+/// Converts an IPv4-mapped IPv6 address, as a dual-stack listener reports it, to the IPv4 address
+/// that replicas expect.
 fn plain(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
-/// The replicas that one client's connection or request could not reach.
+/// Retry state for one client connection or request.
 pub struct Tries {
-    /// The client waits until then.
+    /// The time at which the client stops waiting for a replica.
     until: Instant,
     failed: Vec<TaskId>,
 }
 
 impl Tries {
+    /// Starts a wait of at most [`REPLICA_WAIT_TIMEOUT`].
     pub fn new() -> Self {
         Self { until: Instant::now() + EMPTY_WAIT, failed: Vec::new() }
     }
 
+    /// Excludes `task` from selection until the next pause.
     pub fn failed(&mut self, task: TaskId) {
         self.failed.push(task);
     }
 
-    /// Another one. While there is none it waits for the table to change, since a replica may be ready that this node has not
-    /// yet heard of, and tries the same ones again after a rest. None once the client has waited long enough.
+    /// Selects a replica that has not failed yet. Returns `None` if there is none by the deadline.
+    ///
+    /// If no replica is left, waits for a new route table or for [`RETRY_DELAY`], and then tries
+    /// all replicas again. A new table may contain a replica that has just become ready.
     pub async fn next(&mut self, shared: &Arc<Shared>, port: Port, client: IpAddr) -> Option<Pick> {
         loop {
-            // Before the look, so that no swap falls in between.
+            // Subscribe before reading the table, so that no update is missed.
             let swap = shared.next_swap();
             if self.failed.len() < MAX_TRIES
                 && let Some(pick) = shared.pick(port, client, &self.failed)
@@ -472,14 +497,16 @@ impl Tries {
     }
 }
 
-/// One client's connection: to the next replica, or another one if that can't be reached. What breaks, or goes to
-/// a node that is down, is reset: half an answer must not look like a whole one.
+/// Proxies one client connection to a replica, and tries others if it is unreachable. If the
+/// transfer fails or the replica's node goes down, both sides are reset so that truncated data does
+/// not look complete.
 async fn carry(mut client: TcpStream, port: Port, from: SocketAddr, gate: &Gate) {
     let shared = &gate.shared;
     let mut tries = Tries::new();
     while let Some(Pick { backend, options, counted, picking }) = tries.next(shared, port, from.ip()).await {
         let connected = async {
-            // Both futures are of some size, and an idle connection is not to hold them.
+            // The futures are boxed because they are large. An idle connection should not keep
+            // their memory.
             let speaks = options.proxy_protocol.is_some() || has_spoken(&client);
             let mut replica = Box::pin(gate.ways.connect(&backend, Kind::Connection, speaks)).await?;
             if let Some(version) = options.proxy_protocol {
@@ -491,12 +518,14 @@ async fn carry(mut client: TcpStream, port: Port, from: SocketAddr, gate: &Gate)
         match Box::pin(connected).await {
             Ok(mut replica) => {
                 drop((picking, tries));
-                // Until it has ended well: the agent may end in the middle of it.
+                // Reset by default until the copy succeeds, because the agent may exit during the
+                // transfer.
                 break_off(&client);
                 let copied = Box::pin(async {
                     tokio::select! {
                         copied = copy_for(&counted, &mut client, &mut replica, IDLE_TIMEOUT, |client| end_follows(client)) => copied,
-                        // A tunnel takes a while to see that nobody is at its other end.
+                        // A tunnel is slow to detect a dead node, so also watch the membership
+                        // state.
                         () = shared.node_down(&backend) => Err(io::ErrorKind::NotConnected.into()),
                     }
                 });
@@ -514,6 +543,6 @@ async fn carry(mut client: TcpStream, port: Port, from: SocketAddr, gate: &Gate)
         tries.failed(backend.task);
     }
     shared.client_failed(port);
-    // Nobody to serve it: a reset tells the client at once.
+    // No replica is reachable. A reset makes the client fail immediately.
     break_off(&client);
 }

@@ -1,17 +1,19 @@
-//! The PROXY protocol's header (haproxy.org, proxy-protocol.txt, versions 1 and 2): the first bytes of a connection to a
-//! replica whose port asks for it, telling whom the connection is from. We only write it: the connections of a published
-//! port come from clients, whose word about who they are would be worth nothing.
+//! Encoder for PROXY protocol headers, versions 1 and 2 (haproxy.org, proxy-protocol.txt).
+//!
+//! If a port enables the protocol, each connection to a replica starts with a header that contains
+//! the client's address. The mesh never accepts such a header from a client, because the client
+//! could forge it.
 
 use peer_model::spec::ProxyProtocol;
 use std::net::{IpAddr, SocketAddr};
 
 const V2_SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
-/// Version 2, a connection on behalf of another.
+/// Version 2 with the `PROXY` command, which marks a relayed connection.
 const V2_PROXY: u8 = 0x21;
 const V2_TCP4: u8 = 0x11;
 const V2_TCP6: u8 = 0x21;
 
-/// `from` is the client's address, `to` the one that it connected to.
+/// Encodes a header. `from` is the client's address, and `to` is the address to which it connected.
 pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     let (source, destination) = alike(from.ip().to_canonical(), to.ip().to_canonical());
     match version {
@@ -32,7 +34,7 @@ pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u
             addresses.extend(from.port().to_be_bytes());
             addresses.extend(to.port().to_be_bytes());
             header.push(if source.is_ipv4() { V2_TCP4 } else { V2_TCP6 });
-            // 12 or 36 bytes.
+            // The address block has 12 bytes for IPv4 and 36 bytes for IPv6.
             header.extend(u16::try_from(addresses.len()).unwrap_or_default().to_be_bytes());
             header.extend(addresses);
             header
@@ -40,7 +42,7 @@ pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u
     }
 }
 
-/// Both of one family, as the header wants them.
+/// Maps both addresses to IPv6 if their families differ. A header can have only one family.
 fn alike(source: IpAddr, destination: IpAddr) -> (IpAddr, IpAddr) {
     let wide = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().into(),
@@ -49,7 +51,8 @@ fn alike(source: IpAddr, destination: IpAddr) -> (IpAddr, IpAddr) {
     if source.is_ipv4() == destination.is_ipv4() { (source, destination) } else { (wide(source), wide(destination)) }
 }
 
-/// A reader of our own, from the specification: what a replica understands. `None` for what is no header.
+/// Decodes a header as a replica would, following the specification. Returns the source, the
+/// destination and the header's length, or `None` if `bytes` does not start with a valid header.
 #[cfg(any(test, feature = "fuzz"))]
 pub fn decode(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, usize)> {
     if let Some(rest) = bytes.strip_prefix(&V2_SIGNATURE) {
@@ -70,7 +73,7 @@ pub fn decode(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, usize)> {
         };
         return Some((SocketAddr::new(from, port(ports)?), SocketAddr::new(to, port(ports + 2)?), 16 + length));
     }
-    // A line of version 1 has at most 107 bytes, its end counted.
+    // A version 1 header has at most 107 bytes, including the CRLF.
     let end = bytes.iter().take(107).position(|b| *b == b'\n')?;
     let line = std::str::from_utf8(bytes.get(..end)?).ok()?.strip_suffix('\r')?;
     let words: Vec<&str> = line.split(' ').collect();
@@ -96,7 +99,7 @@ mod tests {
         let v1 = encode(ProxyProtocol::V1, addr("192.168.0.1:56324"), addr("192.168.0.11:443"));
         assert_eq!(v1, b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\n");
         let mapped = encode(ProxyProtocol::V1, addr("[::ffff:192.168.0.1]:56324"), addr("192.168.0.11:443"));
-        assert_eq!(mapped, v1, "an IPv4 client of an IPv6 socket is an IPv4 client");
+        assert_eq!(mapped, v1, "an IPv4-mapped address must be encoded as IPv4");
         let v2 = encode(ProxyProtocol::V2, addr("[2001:db8::1]:1"), addr("[2001:db8::2]:2"));
         assert_eq!(
             (&v2[..12], v2[12], v2[13], &v2[14..16], v2.len()),

@@ -1,5 +1,7 @@
-//! A way to a replica: straight to a container of this node, or to the node that runs it: through a tunnel in the agents' QUIC, or,
-//! where both nodes' operators want that, over plain TCP with the same words.
+//! Connector that opens streams to replicas.
+//!
+//! A local replica is reached directly. A remote replica is reached through a tunnel to its node.
+//! The tunnel uses the agents' QUIC connection, or plaintext TCP if both nodes enable that.
 
 use super::copy::{break_off, tune};
 use super::tunnel::{self, CONNECT_TIMEOUT, Kind, TUNNEL_TIMEOUT, Tunnels};
@@ -16,29 +18,36 @@ use tokio::io::{AsyncRead, AsyncWrite, Join, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout};
 
-/// For a plain connection's answer: the other node may need [`CONNECT_TIMEOUT`] to reach the replica.
+/// Time limit for the response on a plaintext tunnel. The other node may need up to
+/// [`CONNECT_TIMEOUT`] to reach the replica.
 const PLAIN_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// A node that takes no plain connections is asked for one again after this.
+/// Time before plaintext is tried again on a node that did not accept it.
 const PLAIN_AGAIN: Duration = Duration::from_secs(60);
 
+/// An established byte stream to a replica.
 pub enum Replica {
+    /// A TCP connection to a local replica, or a plaintext tunnel to another node.
     Straight(TcpStream),
+    /// A QUIC tunnel to another node.
     Tunnel(Join<RecvStream, SendStream>),
 }
 
-/// To other nodes.
+/// Opens streams to local and remote replicas.
 pub struct Ways {
     tunnels: Arc<dyn Tunnels>,
-    /// Plain connections are wanted: the nodes that take none, and since when that is known.
+    /// The nodes that did not accept a plaintext tunnel, with the time of the attempt. `None` if
+    /// plaintext is disabled on this node.
     plain: Option<Mutex<BTreeMap<SocketAddr, Instant>>>,
 }
 
 impl Ways {
+    /// Creates a connector. With `allow_plaintext`, it tries plaintext TCP before QUIC.
     pub fn new(tunnels: Arc<dyn Tunnels>, plain: bool) -> Self {
         Self { tunnels, plain: plain.then(Mutex::default) }
     }
 
-    /// None where the node takes tunnels only, or something else than its agent answers at that port.
+    /// Tries a plaintext tunnel. Returns `None` if the caller must use QUIC: plaintext is disabled
+    /// on either node, or another program listens on the agent's TCP port.
     async fn plain(&self, agent: SocketAddr, kind: Kind, backend: &Backend) -> Option<io::Result<Replica>> {
         let deaf = || self.plain.as_ref().map(|deaf| deaf.lock().unwrap_or_else(PoisonError::into_inner));
         if deaf()?.get(&agent).is_some_and(|since| since.elapsed() < PLAIN_AGAIN) {
@@ -50,7 +59,8 @@ impl Ways {
             let asked = tunnel::ask(&mut replica, kind, backend.task, backend.target);
             match timeout(PLAIN_TIMEOUT, asked).await {
                 Ok(Ok(())) => return Some(Ok(replica)),
-                // An agent's own words.
+                // These errors come from a valid agent response, so QUIC would give the same
+                // result.
                 Ok(Err(error)) if matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::Other) => {
                     return Some(Err(error));
                 }
@@ -58,19 +68,22 @@ impl Ways {
             }
         }
         deaf()?.insert(agent, Instant::now());
-        tracing::debug!(%agent, "takes no plain connections: tunnels it is");
+        tracing::debug!(%agent, "node does not accept plaintext tunnels; using QUIC");
         None
     }
 
-    /// `kind`: what is to be carried, should it be another node's. A datagram's local way is [`super::datagrams::to`]. `speaks`:
-    /// there is something to be sent at once.
+    /// Connects to `backend`. `kind` is the tunnel type for a remote replica. `has_data` means that
+    /// the caller will write immediately.
+    ///
+    /// For UDP to a local replica, use [`super::udp_framing::connect`] instead.
     pub async fn connect(&self, backend: &Backend, kind: Kind, speaks: bool) -> io::Result<Replica> {
         let agent = match backend.reach {
             Reach::Local(ip) => {
                 let socket = if ip.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
                 tune(&socket);
                 if speaks {
-                    // What is written at once goes out with the handshake's last packet.
+                    // Delay the handshake's final ACK, so that it shares a packet with the first
+                    // data.
                     #[cfg(target_os = "linux")]
                     let _ = socket2::SockRef::from(&socket).set_tcp_quickack(false);
                 }
@@ -94,11 +107,11 @@ impl Ways {
 }
 
 impl Replica {
-    /// Resets it, once dropped, instead of ending it.
+    /// Makes the stream end with a reset instead of a graceful close.
     pub fn break_off(&mut self) {
         match self {
             Self::Straight(stream) => break_off(stream),
-            // Refused only where the connection has gone, and the stream with it.
+            // This fails only if the connection, and with it the stream, is already closed.
             Self::Tunnel(stream) => _ = stream.writer_mut().reset(quinn::VarInt::from_u32(0)),
         }
     }

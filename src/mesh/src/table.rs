@@ -1,4 +1,5 @@
-//! The table in force, who is picked by it, the connections counted against it, and who waits for what.
+//! Routing state of the userspace data plane: the active route table, replica selection and
+//! connection tracking.
 
 use super::pick::choose;
 use super::view::{PortView, ReplicaState, ReplicaView, Totals, View};
@@ -14,13 +15,15 @@ use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-/// A connection that has carried nothing for this long doesn't hold up its replica's stop: a request that takes
-/// longer is the server's to finish after SIGTERM.
+/// A connection without traffic for this long no longer delays its replica's stop. The server must
+/// finish slower requests itself after SIGTERM.
 pub const QUIET_AFTER: Duration = Duration::from_secs(3);
 
-/// Held by every connection that was picked by a generation of the table and isn't established yet.
+/// Held by a connection from replica selection until it is established. A new route table is
+/// reported as applied when all guards of earlier tables are dropped.
 pub type Picking = mpsc::Sender<()>;
 
+/// The active route table and the connections that were routed with it.
 pub struct Shared {
     started: Instant,
     inner: Mutex<Inner>,
@@ -29,20 +32,22 @@ pub struct Shared {
 
 struct Inner {
     table: Arc<RouteTable>,
-    /// Cloned into every connection that this table is picked for; the receiver closes when all are gone.
+    /// The sender is cloned for each connection that is routed with this table. The receiver closes
+    /// when all senders are dropped.
     picking: (Picking, mpsc::Receiver<()>),
-    /// Round robin per port.
+    /// The round-robin index of each port.
     turns: BTreeMap<Port, usize>,
     open: BTreeMap<TaskId, BTreeMap<u64, Arc<Activity>>>,
     next_id: u64,
-    /// Since the agent's start, for as long as the port is in the table.
+    /// Counters of each port, kept while the port is in the table.
     totals: BTreeMap<Port, Arc<Counts>>,
-    /// Of what is in the table, and of what has left it for as long as connections last.
+    /// Statistics of routable replicas, and of deregistered replicas that still have connections.
     replicas: BTreeMap<(Port, TaskId), Replica>,
-    /// Ports that can't be opened here, and why.
+    /// Ports that cannot be bound on this node, with the error.
     blocked: BTreeMap<Port, String>,
 }
 
+/// The live counters behind [`PortTotals`].
 #[derive(Default)]
 pub struct Counts {
     connections: AtomicU64,
@@ -62,67 +67,68 @@ struct Replica {
     failures: u64,
 }
 
-/// What a connection does.
+/// The activity of one connection, which determines whether it delays a drain.
 pub struct Activity {
-    /// Milliseconds since `Shared::started` at which bytes last moved.
+    /// Time of the last traffic, in milliseconds since `RoutingState::started`.
     last_ms: AtomicU64,
-    /// It holds up its replica's stop until it ends, however quiet it is.
+    /// If true, the connection delays its replica's stop until it closes, even while it is idle.
     holds: AtomicBool,
 }
 
-/// One connection to a replica, or one request; counted from before the connect until it is dropped.
+/// One connection or request to a replica. It counts as open from before the connect until this
+/// value is dropped.
 pub struct Counted {
     shared: Arc<Shared>,
     task: TaskId,
     id: u64,
     activity: Arc<Activity>,
-    /// None for what comes in through another node's port.
+    /// The published port and its counters. `None` for a tunnel from another node.
     port: Option<(Port, Arc<Counts>)>,
 }
 
 impl Counted {
-    /// Towards the replica.
+    /// Counts bytes sent to the replica.
     pub fn sent(&self, bytes: usize) {
         if let Some((_, counts)) = &self.port {
             counts.sent.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
-    /// Towards the client.
+    /// Counts bytes received from the replica.
     pub fn received(&self, bytes: usize) {
         if let Some((_, counts)) = &self.port {
             counts.received.fetch_add(bytes as u64, Ordering::Relaxed);
         }
     }
 
-    /// For what moves on while this is held elsewhere.
+    /// Returns a handle that counts sent bytes, for a request body that is owned separately.
     pub fn meter(&self) -> Meter {
         Meter(self.port.as_ref().map(|(_, counts)| counts.clone()))
     }
 
-    /// Whether it holds up its replica's stop until it ends, as a request does until it has its answer, or only while
-    /// something moves.
+    /// Sets whether this connection delays its replica's stop until it is dropped, as an HTTP
+    /// request does. Otherwise, it delays the stop only while it has traffic.
     pub fn hold(&self, until_dropped: bool) {
         self.activity.holds.store(until_dropped, Ordering::Relaxed);
     }
 
-    /// Bytes have moved.
+    /// Records traffic at the current time.
     pub fn touch(&self) {
         self.activity.last_ms.store(self.shared.now_ms(), Ordering::Relaxed);
     }
 
-    /// For so long nothing has moved.
+    /// Returns the time since the last traffic.
     pub fn idle(&self) -> Duration {
         let last = self.activity.last_ms.load(Ordering::Relaxed);
         Duration::from_millis(self.shared.now_ms().saturating_sub(last))
     }
 }
 
-/// Counts bytes.
+/// Counts the bytes that are sent to replicas through one port.
 pub struct Meter(Option<Arc<Counts>>);
 
 impl Meter {
-    /// Towards the replica.
+    /// Counts bytes sent to the replica.
     pub fn sent(&self, bytes: usize) {
         if let Some(counts) = &self.0 {
             counts.sent.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -130,14 +136,20 @@ impl Meter {
     }
 }
 
+/// The replica that was selected for a connection or request.
 pub struct Pick {
+    /// The selected replica.
     pub backend: Backend,
+    /// The options of the published port.
     pub options: PortOptions,
+    /// Counts the connection as open until it is dropped.
     pub counted: Counted,
+    /// Must be dropped once the connection is established or has failed.
     pub picking: Picking,
 }
 
 impl Shared {
+    /// Creates the state with an empty route table.
     pub fn new() -> Arc<Self> {
         let inner = Inner {
             table: Arc::default(),
@@ -153,7 +165,7 @@ impl Shared {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Nothing panics while it holds the lock; if something did, counts are at worst stale.
+        // No code panics while it holds the lock. If it did, the counters would at worst be stale.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -161,7 +173,8 @@ impl Shared {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Puts a table in force. The receiver closes once every connection picked before is established or given up.
+    /// Activates `table`. The returned receiver closes once every connection that was routed with
+    /// the previous table is established or has failed.
     pub fn swap(&self, table: Arc<RouteTable>) -> mpsc::Receiver<()> {
         let mut inner = self.lock();
         inner.table = table.clone();
@@ -175,16 +188,17 @@ impl Shared {
         before
     }
 
-    /// Completes at the next swap after this call.
+    /// Completes at the first table change after this call.
     pub fn next_swap(&self) -> Notified<'_> {
         self.swapped.notified()
     }
 
-    /// Completes once the node of a replica elsewhere is thought to be down.
+    /// Completes when the node of a remote `backend` is considered down. Never completes for a
+    /// local backend.
     pub async fn node_down(&self, backend: &Backend) {
         let Reach::Remote { agent, .. } = backend.reach else { return std::future::pending().await };
         loop {
-            // Before the look, so that no swap falls in between.
+            // Subscribe before reading the table, so that no update is missed.
             let swap = self.next_swap();
             if self.lock().table.members.get(&agent.ip()) == Some(&false) {
                 return;
@@ -193,7 +207,8 @@ impl Shared {
         }
     }
 
-    /// Completes once a replica of this node has gone, container and all.
+    /// Completes when `target` of the local `task` is no longer in the table, for example because
+    /// its container has stopped.
     pub async fn gone(&self, task: TaskId, target: Port) {
         loop {
             let swap = self.next_swap();
@@ -204,7 +219,8 @@ impl Shared {
         }
     }
 
-    /// The next replica for this client's connection to this port, leaving out those already tried.
+    /// Selects a replica for a connection from `client` to `port`, and starts tracking the
+    /// connection. Returns `None` if every replica is in `tried`.
     pub fn pick(self: &Arc<Self>, port: Port, client: IpAddr, tried: &[TaskId]) -> Option<Pick> {
         let mut inner = self.lock();
         let table = inner.table.clone();
@@ -225,7 +241,8 @@ impl Shared {
         Some(Pick { backend, options, counted, picking })
     }
 
-    /// A tunnel from another node asks for one of our replicas: its address, if it is one, counted at once.
+    /// Looks up a local replica for an incoming tunnel, and starts tracking the connection under
+    /// the same lock. Returns `None` if `target` is not a published target of `task`.
     pub fn admit(self: &Arc<Self>, task: TaskId, target: Port) -> Option<(SocketAddr, Counted)> {
         let mut inner = self.lock();
         let address = *inner.table.local.get(&(task, target))?;
@@ -240,7 +257,7 @@ impl Shared {
         Counted { shared: self.clone(), task, id, activity, port }
     }
 
-    /// The replica didn't take, or didn't answer, what was sent its way; another one is tried.
+    /// Records that a replica refused a connection or did not respond, which causes a retry.
     pub fn replica_failed(&self, port: Port, task: TaskId) {
         let mut inner = self.lock();
         if let Some(replica) = inner.replicas.get_mut(&(port, task)) {
@@ -249,18 +266,19 @@ impl Shared {
         inner.totals.entry(port).or_default().retries.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A client was turned away, or told that it couldn't be served.
+    /// Records that a client could not be served.
     pub fn client_failed(&self, port: Port) {
         self.lock().totals.entry(port).or_default().failures.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// No connection to the task has carried anything lately.
+    /// Returns true if every connection to `task` is closed or has been idle for
+    /// [`DRAIN_IDLE_TIME`], and no request is open.
     pub fn is_quiet(&self, task: TaskId) -> bool {
         let inner = self.lock();
         inner.open.get(&task).is_none_or(|open| self.are_quiet(open))
     }
 
-    /// Nor to any of this node's.
+    /// Returns true if [`Self::is_idle`] holds for all tasks.
     pub fn is_all_quiet(&self) -> bool {
         self.lock().open.values().all(|open| self.are_quiet(open))
     }
@@ -275,39 +293,43 @@ impl Shared {
         open.values().all(is_quiet)
     }
 
+    /// Returns the published ports in the route table.
     pub fn ports(&self) -> Vec<Port> {
         self.lock().table.ports.keys().copied().collect()
     }
 
+    /// Returns the options of `port`.
     pub fn options(&self, port: Port) -> PortOptions {
         self.lock().table.options(port)
     }
 
-    /// Whether new requests of the port may go to the task.
+    /// Returns true if new connections on `port` may go to `task`.
     pub fn is_routed(&self, port: Port, task: TaskId) -> bool {
         self.lock().table.ports.get(&port).is_some_and(|of| of.iter().any(|b| b.task == task))
     }
 
-    /// See [`RouteTable::keeps`].
+    /// Returns true if a pooled connection to this target of `task` may be kept for `port`.
     pub fn keeps(&self, port: Port, task: TaskId, target: u16) -> bool {
         self.lock().table.keeps(port, task, target)
     }
 
+    /// Replaces the set of ports that cannot be bound, each with its error.
     pub fn set_blocked(&self, blocked: BTreeMap<Port, String>) {
         self.lock().blocked = blocked;
     }
 
-    /// Open here, as far as this process could open them.
+    /// Returns the published ports, except those that could not be bound.
     pub fn open_ports(&self) -> BTreeSet<Port> {
         let inner = self.lock();
         inner.table.ports.keys().filter(|port| !inner.blocked.contains_key(port)).copied().collect()
     }
 
-    /// Another node is at this address.
+    /// Returns true if another member has the address `ip`.
     pub fn is_member(&self, ip: IpAddr) -> bool {
         self.lock().table.members.contains_key(&ip.to_canonical())
     }
 
+    /// Returns the current ports, replicas and counters.
     pub fn view(&self) -> View {
         let inner = self.lock();
         let port_view = |(port, backends): (&Port, &Arc<[Backend]>)| {

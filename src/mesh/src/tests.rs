@@ -1,4 +1,5 @@
-//! The userspace data plane over loopback, and what a hostile member gets out of the answering side of a tunnel.
+//! Tests of the userspace data plane over loopback, including tunnel requests from a malicious
+//! member.
 
 use super::copy::{IDLE_TIMEOUT, copy_for};
 use super::reach::Ways;
@@ -20,11 +21,11 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// For things that happen at once unless something is broken.
+/// Time limit for operations that complete immediately unless there is a bug.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 pub async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.unwrap_or_else(|_| panic!("waited in vain for {what}"))
+    tokio::time::timeout(DEADLINE, future).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
 }
 
 struct NoTunnels;
@@ -58,11 +59,11 @@ impl Mesh {
     }
 
     pub async fn event(&mut self) -> MeshEvent {
-        within("an event of the mesh", self.events.recv()).await.expect("the mesh runs")
+        within("a mesh event", self.events.recv()).await.expect("the mesh is running")
     }
 }
 
-/// A number nobody listens on.
+/// Returns a TCP port that has no listener.
 pub async fn free_port() -> u16 {
     TcpListener::bind((HERE, 0)).await.unwrap().local_addr().unwrap().port()
 }
@@ -79,7 +80,8 @@ pub fn table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
     Arc::new(RouteTable { ports, ..RouteTable::default() })
 }
 
-/// Reads to the client's half-close, then answers with its name and what it read.
+/// Starts a replica that reads until the client's half-close, then responds with its name and the
+/// data.
 async fn replica(name: &'static str) -> u16 {
     let listener = TcpListener::bind((HERE, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -102,7 +104,7 @@ async fn ask(port: u16, words: &str) -> String {
         client.read_to_string(&mut answer).await.unwrap();
         answer
     };
-    within("an answer through the mesh", talk).await
+    within("a response through the mesh", talk).await
 }
 
 #[tokio::test]
@@ -116,11 +118,12 @@ async fn connections_take_turns_a_refused_one_goes_to_another_replica_and_half_c
     for _ in 0..6 {
         *answers.entry(ask(port, "hello").await).or_default() += 1;
     }
-    // A refused try uses up a turn of its own, so the one that refuses doesn't load its neighbour.
+    // A refused attempt advances the round robin, so the next replica does not get extra load.
     assert_eq!(answers, BTreeMap::from([("a:hello".to_owned(), 3), ("b:hello".to_owned(), 3)]));
 }
 
-/// Regression: once its only replica was tried, a client waited in vain for another one, though the agent it was asked of was only starting.
+/// Regression test: after the only replica failed once, the client waited for a different one and
+/// timed out. The replica's agent had only been starting.
 #[tokio::test]
 async fn the_only_replica_is_tried_again_while_the_client_waits() {
     let (port, target) = (free_port().await, free_port().await);
@@ -129,14 +132,14 @@ async fn the_only_replica_is_tried_again_while_the_client_waits() {
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     let asked = tokio::spawn(async move { ask(port, "hello").await });
     let refused = || mesh.plane.view().ports.iter().flat_map(|port| &port.replicas).any(|replica| replica.failures > 0);
-    within("the first try", async {
+    within("the first attempt", async {
         while !refused() {
             tokio::task::yield_now().await
         }
     })
     .await;
     let listener = TcpListener::bind((HERE, target)).await.unwrap();
-    let (mut client, _) = within("another try", listener.accept()).await.unwrap();
+    let (mut client, _) = within("another attempt", listener.accept()).await.unwrap();
     client.write_all(b"here I am").await.unwrap();
     client.shutdown().await.unwrap();
     assert_eq!(asked.await.unwrap(), "here I am");
@@ -151,7 +154,7 @@ async fn a_port_held_by_somebody_else_is_told_and_taken_when_it_is_free_while_ot
     both.ports.extend(table(other, &[a]).ports.clone());
     let mut mesh = Mesh::start();
     mesh.plane.apply(1, Arc::new(both));
-    let MeshEvent::Blocked(blocked) = mesh.event().await else { panic!("the held port must be told first") };
+    let MeshEvent::Blocked(blocked) = mesh.event().await else { panic!("the blocked port must be reported first") };
     assert_eq!(blocked.keys().copied().collect::<Vec<_>>(), [port]);
     assert!(blocked[&port].contains("in use"), "{blocked:?}");
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
@@ -163,7 +166,8 @@ async fn a_port_held_by_somebody_else_is_told_and_taken_when_it_is_free_while_ot
 
 #[tokio::test]
 async fn a_port_that_asks_for_it_tells_replicas_the_clients_address() {
-    // The second listens for IPv6 clients, too, and is shown IPv4 ones as mapped addresses.
+    // The second address gives a dual-stack listener, which reports IPv4 clients as mapped
+    // addresses.
     for bind in [HERE, Ipv4Addr::UNSPECIFIED.into()] {
         let port = free_port().await;
         let mut with = (*table(port, &[replica("a").await])).clone();
@@ -177,7 +181,7 @@ async fn a_port_that_asks_for_it_tells_replicas_the_clients_address() {
         client.write_all(b"hello").await.unwrap();
         client.shutdown().await.unwrap();
         let mut answer = String::new();
-        within("an answer", client.read_to_string(&mut answer)).await.unwrap();
+        within("a response", client.read_to_string(&mut answer)).await.unwrap();
         assert_eq!(answer, format!("a:PROXY TCP4 127.0.0.1 127.0.0.1 {own} {port}\r\nhello"));
     }
 }
@@ -193,21 +197,21 @@ async fn what_breaks_at_the_replica_breaks_at_the_client() {
     let (mut server, _) = within("the connection at the replica", listener.accept()).await.unwrap();
     server.write_all(b"half an ans").await.unwrap();
     let mut half = [0; 11];
-    within("half an answer", client.read_exact(&mut half)).await.unwrap();
+    within("a partial response", client.read_exact(&mut half)).await.unwrap();
     socket2::SockRef::from(&server).set_linger(Some(Duration::ZERO)).unwrap();
     drop(server);
-    let end = within("the end", client.read_to_end(&mut Vec::new())).await;
+    let end = within("the connection to close", client.read_to_end(&mut Vec::new())).await;
     assert_eq!(end.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 
-    // And the other way: half a question is none.
+    // A reset by the client must reach the replica in the same way.
     let mut client = TcpStream::connect((HERE, port)).await.unwrap();
     let (mut server, _) = within("the connection at the replica", listener.accept()).await.unwrap();
     client.write_all(b"half a quest").await.unwrap();
     let mut half = [0; 12];
-    within("half a question", server.read_exact(&mut half)).await.unwrap();
+    within("a partial request", server.read_exact(&mut half)).await.unwrap();
     super::copy::break_off(&client);
     drop(client);
-    let end = within("the end", server.read_to_end(&mut Vec::new())).await;
+    let end = within("the connection to close", server.read_to_end(&mut Vec::new())).await;
     assert_eq!(end.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
 }
 
@@ -228,16 +232,16 @@ async fn the_view_is_what_is_really_there_while_a_replica_drains() {
     let shown: Vec<_> = seen.replicas.iter().map(|r| (r.task.as_u128(), r.state, r.open, r.total)).collect();
     assert_eq!(shown, [(1, ReplicaState::Draining, 1, 1)]);
     drop((client, server));
-    within("the end of the connection", async {
+    within("the connection to close", async {
         while mesh.plane.view().ports[0].totals.open > 0 {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    assert!(mesh.plane.view().ports[0].replicas.is_empty(), "what has gone for good isn't shown");
+    assert!(mesh.plane.view().ports[0].replicas.is_empty(), "a fully drained replica must not be listed");
 }
 
-/// Time is the test's own: an hour passes at once, and what moves in it is counted.
+/// Uses tokio's paused clock, so that hours pass instantly.
 #[tokio::test(start_paused = true)]
 async fn a_connection_is_closed_after_an_hour_of_silence_and_not_before() {
     let shared = Shared::new();
@@ -257,7 +261,7 @@ async fn a_connection_is_closed_after_an_hour_of_silence_and_not_before() {
     assert!(began.elapsed() >= IDLE_TIMEOUT * 5 / 2 - Duration::from_secs(1), "{:?}", began.elapsed());
 }
 
-/// Answers each datagram with its name and what it got.
+/// Starts a replica that responds to each datagram with its name and the payload.
 async fn udp_replica(name: &'static str) -> u16 {
     let socket = UdpSocket::bind((HERE, 0)).await.unwrap();
     let port = socket.local_addr().unwrap().port();
@@ -271,7 +275,7 @@ async fn udp_replica(name: &'static str) -> u16 {
     port
 }
 
-/// A client that hears only whom it asked.
+/// Returns a connected socket, which accepts replies only from the address that it sends to.
 async fn udp_client(to: &str, port: u16) -> UdpSocket {
     let to = SocketAddr::new(to.parse().unwrap(), port);
     datagrams::to(to).await.unwrap()
@@ -280,7 +284,7 @@ async fn udp_client(to: &str, port: u16) -> UdpSocket {
 async fn say(client: &UdpSocket, words: &str) -> String {
     client.send(words.as_bytes()).await.unwrap();
     let answer = datagrams::receive(client, |answer| String::from_utf8(answer.to_vec()).unwrap());
-    within("an answer to a datagram", answer).await.unwrap()
+    within("a reply to a datagram", answer).await.unwrap()
 }
 
 fn udp_table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
@@ -309,10 +313,10 @@ async fn a_udp_client_keeps_its_replica_until_that_is_gone_and_hears_the_address
     if UdpSocket::bind("[::1]:0").await.is_ok() {
         assert_eq!(say(&udp_client("::1", port).await, "over IPv6").await, "a:over IPv6");
     }
-    assert!(!mesh.plane.is_quiet(TaskId::from_u128(1)), "it has just answered");
+    assert!(!mesh.plane.is_quiet(TaskId::from_u128(1)), "the replica had recent traffic");
     let seen = &mesh.plane.view().ports[0];
     assert_eq!((seen.protocol, seen.port, seen.blocked.as_ref()), (Protocol::Udp, port, None));
-    // Withdrawn, it keeps its client until that rests.
+    // A deregistered replica keeps its flow until the flow is idle.
     let table = |routed: &[u16], gone: Option<u128>| {
         let (mut table, all) = ((*udp_table(port, &[a, b])).clone(), udp_table(port, &[a, b]));
         let routed = all.ports[&(Protocol::Udp, port)].iter().filter(|of| routed.contains(&of.target));
@@ -324,7 +328,7 @@ async fn a_udp_client_keeps_its_replica_until_that_is_gone_and_hears_the_address
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     assert_eq!(say(&one, "still").await, "a:still");
     let until_one_is_left = async |mesh: &Mesh| {
-        within("the end of the other's flows", async {
+        within("the other replica's flows to end", async {
             while mesh.plane.view().ports[0].replicas.len() > 1 {
                 tokio::task::yield_now().await;
             }
@@ -333,7 +337,7 @@ async fn a_udp_client_keeps_its_replica_until_that_is_gone_and_hears_the_address
     };
     until_one_is_left(&mesh).await;
     assert_eq!(say(&one, "moved").await, "b:moved");
-    // Gone, it keeps nobody.
+    // When a replica stops, its flows end immediately.
     mesh.plane.apply(3, table(&[a], Some(2)));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 3 });
     until_one_is_left(&mesh).await;
@@ -351,7 +355,7 @@ async fn a_datagram_that_a_replica_refuses_goes_to_another_one() {
     assert_eq!(mesh.plane.view().ports[0].totals.retries, 1);
 }
 
-/// `--mesh-transport tcp` on both nodes: no tunnels are there to be had.
+/// Both nodes use `--mesh-transport tcp`, and QUIC tunnels are unavailable.
 #[tokio::test]
 async fn nodes_that_both_want_it_reach_each_other_plainly_and_strangers_reach_nobody() {
     let (tcp, udp) = (replica("far").await, udp_replica("far").await);
@@ -372,7 +376,7 @@ async fn nodes_that_both_want_it_reach_each_other_plainly_and_strangers_reach_no
         RouteTable { local: [local(Protocol::Tcp, tcp), local(Protocol::Udp, udp)].into(), ..RouteTable::default() };
     far.plane.apply(1, Arc::new(table.clone()));
     assert_eq!(far.event().await, MeshEvent::Applied { version: 1 });
-    // We aren't a member there.
+    // The sender is not yet a member in the remote node's table.
     let mut stranger = TcpStream::connect(agent).await.unwrap();
     let asked = tunnel::encode(Kind::Connection, TaskId::from_u128(tcp.into()), tcp);
     let _ = stranger.write_all(&asked).await;
@@ -387,17 +391,22 @@ async fn nodes_that_both_want_it_reach_each_other_plainly_and_strangers_reach_no
     }
 }
 
-/// Another service has the agent's number for TCP.
+/// Another program listens on the TCP port with the agent's port number.
 #[tokio::test]
 async fn what_answers_plainly_and_is_no_agent_is_left_for_a_tunnel() {
-    let reach = Reach::Remote { agent: SocketAddr::new(HERE, replica("stranger").await), delivery: None };
+    let reach = Reach::Remote { agent: SocketAddr::new(HERE, replica("other program").await), delivery: None };
     let backend = Backend { task: TaskId::from_u128(1), node: NodeId::from_u128(2), target: 80, reach };
     let ways = Ways::new(Arc::new(NoTunnels), true);
-    let asked = within("an answer", ways.connect(&backend, Kind::Connection, true)).await;
-    assert_eq!(asked.err().map(|error| error.kind()), Some(io::ErrorKind::Unsupported), "a tunnel was asked for");
+    let asked = within("the connection attempt", ways.connect(&backend, Kind::Connection, true)).await;
+    assert_eq!(
+        asked.err().map(|error| error.kind()),
+        Some(io::ErrorKind::Unsupported),
+        "the connector must fall back to QUIC"
+    );
 }
 
-/// What the answering side says to these bytes, a tunnel's header without its first, when nothing follows.
+/// Sends a tunnel `header` without its first byte, closes the stream, and returns the server's
+/// response.
 async fn answer_to(shared: &Arc<Shared>, header: &[u8]) -> Vec<u8> {
     answer_to_kind(shared, Kind::Connection, header).await
 }
@@ -413,7 +422,7 @@ async fn answer_to_kind(shared: &Arc<Shared>, kind: Kind, header: &[u8]) -> Vec<
         answer
     };
     let serving = async { drop(tunnel::serve(shared.clone(), CancellationToken::new(), kind, send, recv).await) };
-    within("the tunnel's end", async { tokio::join!(serving, talk).1 }).await
+    within("the tunnel to close", async { tokio::join!(serving, talk).1 }).await
 }
 
 #[tokio::test]
@@ -427,23 +436,23 @@ async fn whatever_a_member_asks_its_tunnel_ends_at_a_published_target_or_nowhere
     drop(shared.swap(Arc::new(RouteTable { local, ..RouteTable::default() })));
 
     let asked = tunnel::encode(Kind::Connection, task, published);
-    assert_eq!(answer_to(&shared, &asked[1..]).await, b"\0published:", "the honest question");
-    // The same machine and task, a port that isn't published.
+    assert_eq!(answer_to(&shared, &asked[1..]).await, b"\0published:", "a valid request");
+    // The task is correct, but the port is not published.
     assert_eq!(answer_to(&shared, &tunnel::encode(Kind::Connection, task, private_port)[1..]).await, [1]);
-    // Published for TCP is not published for UDP.
+    // A target that is published for TCP is not reachable over UDP.
     assert_eq!(answer_to_kind(&shared, Kind::Datagrams, &asked[1..]).await, [1]);
-    // One bit off anywhere, task or port: not the target any more.
+    // Flipping any bit of the task or the port makes the request invalid.
     for bit in 0..(asked.len() - 1) * 8 {
         let mut header = asked[1..].to_vec();
         header[bit / 8] ^= 1 << (bit % 8);
         assert_eq!(answer_to(&shared, &header).await, [1], "bit {bit}");
     }
-    // Cut anywhere: no answer, no connection.
+    // A truncated header gets no response and opens no connection.
     for length in 0..asked.len() - 1 {
         assert_eq!(answer_to(&shared, &asked[1..=length]).await, b"", "{length} bytes");
     }
-    // Nobody knocked where nobody may: what waits in the backlog now is our own knock alone.
+    // The unpublished port received no connection: the first one in its backlog is the test's own.
     let own = TcpStream::connect((HERE, private_port)).await.unwrap();
-    let (_first, from) = within("our own knock", private.accept()).await.unwrap();
+    let (_first, from) = within("the test's own connection", private.accept()).await.unwrap();
     assert_eq!(from, own.local_addr().unwrap());
 }

@@ -1,6 +1,9 @@
-//! A connection to a replica on another node rides in a QUIC stream between the two agents, encrypted and under their
-//! certificates. The stream opens with a header (kind, task, port); the other side answers with one byte once
-//! it has connected. It connects to its own replicas' published targets and to nothing else, whatever is asked.
+//! Tunnel protocol for connections to replicas on other nodes.
+//!
+//! A tunnel is a QUIC stream between two agents, encrypted and authenticated with their
+//! certificates. It starts with a header that contains the kind, the task and the target port. The
+//! receiving node connects to the replica and responds with one status byte. It connects only to
+//! published targets of its own replicas, regardless of the header.
 
 use super::copy::copy;
 use super::datagrams;
@@ -18,18 +21,21 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// What a tunnel carries, said by its first byte; other streams between nodes begin with others.
+/// The type of traffic in a tunnel, encoded as its first byte. Other streams between nodes use the
+/// remaining values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
+    /// One TCP connection.
     Connection = 1,
-    /// Requests one after the other: who opened it closes it as soon as its replica is withdrawn and has answered, so until
-    /// then it holds up the replica's stop, however quiet it is.
+    /// A sequence of HTTP requests. This tunnel delays the replica's stop even while it is idle.
+    /// The opening node closes it once the replica is deregistered and has sent its responses.
     Requests = 3,
-    /// Of one client, each with its length before it ([`super::datagrams`]).
+    /// The datagrams of one UDP client, each with a length prefix ([`super::udp_framing`]).
     Datagrams = 5,
 }
 
 impl Kind {
+    /// Decodes the first byte of a stream. Returns `None` if the stream is not a tunnel.
     pub fn of(byte: u8) -> Option<Self> {
         [Self::Connection, Self::Requests, Self::Datagrams].into_iter().find(|kind| *kind as u8 == byte)
     }
@@ -44,19 +50,24 @@ const CONNECTED: u8 = 0;
 const NOT_HERE: u8 = 1;
 const REFUSED: u8 = 2;
 
+/// Time limit for a TCP connect to a replica or to another node.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// For a stream to a node: it may have to be dialled first.
+/// Time limit for setting up a tunnel. Includes connecting to the other node if necessary.
 pub const TUNNEL_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The two halves of a bidirectional QUIC stream.
 pub type Streams = (quinn::SendStream, quinn::RecvStream);
+/// The future that [`TunnelOpener::open`] returns.
 pub type TunnelFuture = Pin<Box<dyn Future<Output = io::Result<Streams>> + Send>>;
 
-/// Opens a stream to a member; the network's part of a tunnel.
+/// Opens QUIC streams to other members. Implemented on top of the transport.
 pub trait Tunnels: Send + Sync + 'static {
+    /// Opens a bidirectional stream to the node `to` at `addr`.
     fn open(&self, to: NodeId, addr: SocketAddr) -> TunnelFuture;
 }
 
-/// The asking side, on a stream to the replica's node: it is connected to the replica when this returns.
+/// Performs the client side of the tunnel handshake. On success, `stream` is connected to the
+/// replica.
 pub async fn ask<S>(stream: &mut S, kind: Kind, task: TaskId, target: u16) -> io::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -66,10 +77,14 @@ where
         CONNECTED => Ok(()),
         NOT_HERE => Err(io::Error::other("the replica is not on that node")),
         REFUSED => Err(io::ErrorKind::ConnectionRefused.into()),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "what answers there is no agent")),
+        _ => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "invalid tunnel response: the remote program is not an agent",
+        )),
     }
 }
 
+/// Encodes a tunnel header: the kind, then the task id and the target port in big-endian order.
 pub fn encode(kind: Kind, task: TaskId, target: u16) -> [u8; TUNNEL_HEADER_BYTES] {
     let mut header = [0; TUNNEL_HEADER_BYTES];
     header[0] = kind as u8;
@@ -78,7 +93,7 @@ pub fn encode(kind: Kind, task: TaskId, target: u16) -> [u8; TUNNEL_HEADER_BYTES
     header
 }
 
-/// A header without its first byte.
+/// Decodes a header without its first byte.
 fn decode(header: [u8; TUNNEL_HEADER_BYTES - 1]) -> (TaskId, u16) {
     let (mut task, mut target) = ([0; 16], [0; 2]);
     task.copy_from_slice(&header[..16]);
@@ -86,11 +101,13 @@ fn decode(header: [u8; TUNNEL_HEADER_BYTES - 1]) -> (TaskId, u16) {
     (TaskId::from_u128(u128::from_be_bytes(task)), u16::from_be_bytes(target))
 }
 
-/// The answering side, until the connection ends, or this node's agent does. The first byte, `kind`, has been read.
+/// Serves one tunnel until the connection ends or `stop` is cancelled. The caller has already read
+/// the first byte, `kind`.
 ///
 /// # Errors
-/// The connection broke, or was cut off by the agent's end: the sending half, to be reset, so that what was sent doesn't look whole
-/// (quinn ends a stream that is dropped). The replica's is reset, too.
+/// If the transfer fails or is aborted, resets the replica's connection and returns the sending
+/// half. The caller must reset it. quinn finishes a dropped stream normally, so truncated data
+/// would look complete.
 pub async fn serve<S, R>(
     shared: Arc<Shared>,
     stop: CancellationToken,
@@ -159,7 +176,8 @@ mod tests {
 
     const HERE: Ipv4Addr = Ipv4Addr::LOCALHOST;
 
-    /// What the answering side says to these bytes behind the first, and whether somebody came to the published target.
+    /// Sends `bytes` after the first byte of a tunnel. Returns the response, and whether the
+    /// published target received a connection.
     async fn answered(bytes: &[u8], task: TaskId, target: u16, kind: Kind) -> (Vec<u8>, bool) {
         let published = TcpListener::bind((HERE, 0)).await.unwrap();
         let shared = Shared::new();
@@ -168,7 +186,7 @@ mod tests {
         let (mut peer, ours) = tokio::io::duplex(1024);
         let (recv, send) = tokio::io::split(ours);
         let talk = async {
-            // It may have been turned away before it has said all.
+            // The server may reject the tunnel before all bytes are written.
             let _ = peer.write_all(bytes).await;
             let _ = peer.shutdown().await;
             let mut answer = Vec::new();
@@ -188,7 +206,8 @@ mod tests {
         }
     }
 
-    /// Regression: the stream was dropped, which ends it, and a client took half an answer for a whole one.
+    /// Regression test: the stream was dropped and thus finished normally, so a client accepted a
+    /// truncated response as complete.
     #[tokio::test]
     async fn what_the_agents_end_cuts_off_is_given_back_to_be_reset() {
         let published = TcpListener::bind((HERE, 0)).await.unwrap();

@@ -1,6 +1,9 @@
-//! UDP through this process: one socket for each published port, and for each client a flow, which keeps its replica as long as it
-//! lasts. Answers leave by the address that the client asked. Where a replica refuses before it has answered anything, the last
-//! datagram is sent to another one; beyond that a datagram may be lost, as everywhere.
+//! Userspace UDP proxy.
+//!
+//! Each published port has one socket. Each client has a flow, which stays with one replica.
+//! Replies are sent from the address to which the client sent. If a replica refuses before its
+//! first reply, the last datagram is resent to another replica. Otherwise, datagrams may be lost,
+//! as usual for UDP.
 
 use super::datagrams::{self, ANSWERED_FOR, MAX_BYTES, UNANSWERED_FOR};
 use super::http::Gate;
@@ -23,26 +26,31 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-/// Of all ports of this node, each with a socket. Beyond it those go first that were answered and have rested for longest (a question
-/// and its answer are a flow, too), and where all are busy what begins is lost.
+/// Maximum number of flows across all ports of this node. Each flow uses a socket.
+///
+/// At the limit, the flows that got a reply and have been idle longest are evicted. A single
+/// request and reply, such as a DNS query, is also a flow. If no flow can be evicted, datagrams
+/// from new clients are dropped.
 pub const MAX_FLOWS: usize = 4_096;
-/// Those that have rested for less are busy.
+/// Minimum idle time before a flow may be evicted.
 const MAY_GO_AFTER: Duration = Duration::from_secs(2);
-/// So many go at once, so that not every newcomer has to look for one.
+/// Number of flows that are evicted at once, so that not every new flow needs a scan.
 const GO_AT_ONCE: usize = MAX_FLOWS / 16;
-/// After none was found.
+/// Delay before the next scan after one found no flow to evict.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// Datagrams of one client that wait to be sent on; more are lost, so that the newest aren't the latest.
+/// Maximum number of queued datagrams per flow. Further ones are dropped to keep the queueing delay
+/// low.
 const MAX_WAITING: usize = 64;
-/// Bytes that wait so, of all ports of this node and of one: a port without a replica holds what comes for a while, and isn't to take
-/// the room of all others.
+/// Maximum number of queued bytes across all ports of this node.
 const MAX_WAITING_BYTES: usize = 32 * 1024 * 1024;
+/// Maximum number of queued bytes per port. A port without replicas queues datagrams for a while,
+/// and must not starve the other ports.
 const MAX_PORT_BYTES: usize = 4 * 1024 * 1024;
-/// Flows that have ended are forgotten after so many new ones.
+/// Ended flows are removed from a port's map once per this many new flows.
 const SWEEP_AFTER: usize = 256;
 const TELL_AGAIN: Duration = Duration::from_secs(10);
 
-/// What may go on at once, on all ports together.
+/// Node-wide limits on UDP flows and queued bytes. Clones share their state.
 #[derive(Clone)]
 pub struct Room {
     flows: Arc<Mutex<Flows>>,
@@ -53,17 +61,17 @@ pub struct Room {
 struct Flows {
     begun: u64,
     places: BTreeMap<u64, Arc<Place>>,
-    /// All were busy then.
+    /// The time of the last scan, if it found no flow to evict.
     full: Option<Instant>,
 }
 
-/// A flow's.
+/// One flow's entry in the flow table.
 struct Place {
     number: u64,
-    /// When something last went either way.
+    /// Time of the last datagram in either direction.
     moved: Mutex<Instant>,
     answered: AtomicBool,
-    /// It is needed for another.
+    /// Cancelled when the flow is evicted.
     out: CancellationToken,
 }
 
@@ -77,18 +85,21 @@ impl Place {
     }
 }
 
-/// A datagram that waits to be sent on, with its room.
+/// A datagram that waits to be forwarded. Holds permits for its bytes from the port's and the
+/// node's limits.
 struct Waiting {
     datagram: Vec<u8>,
     _room: [OwnedSemaphorePermit; 2],
 }
 
 impl Room {
+    /// Creates the limits with no flows and no queued bytes.
     pub fn new() -> Self {
         Self { flows: Arc::default(), bytes: Arc::new(Semaphore::new(MAX_WAITING_BYTES)) }
     }
 
-    /// None if all are busy.
+    /// Allocates a slot for a new flow, and evicts idle flows if necessary. Returns `None` if no
+    /// flow can be evicted.
     fn take(&self) -> Option<Arc<Place>> {
         let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
         if flows.places.len() >= MAX_FLOWS {
@@ -112,7 +123,8 @@ impl Room {
         self.flows.lock().unwrap_or_else(PoisonError::into_inner).places.remove(&place.number);
     }
 
-    /// None if it would be one too many, here or on its port.
+    /// Copies `datagram` for queueing. Returns `None` if it would exceed the port's or the node's
+    /// byte limit.
     fn keep(&self, datagram: &[u8], port: &Arc<Semaphore>) -> Option<Waiting> {
         let bytes = u32::try_from(datagram.len()).ok()?;
         let room = |of: &Arc<Semaphore>| of.clone().try_acquire_many_owned(bytes).ok();
@@ -136,18 +148,19 @@ impl Flows {
     }
 }
 
-/// Who asks, and under which of this machine's addresses.
+/// Identifies a flow by the client's address and the local address to which it sent.
 type Client = (SocketAddr, Option<IpAddr>);
 
-/// The socket of a published port.
+/// The socket of a published UDP port.
 pub struct Listener {
     socket: UdpSocket,
-    /// Tells where a datagram was sent to, and lets the answer come from there.
+    /// Reports the destination address of each datagram, and sets the source address of replies.
     state: UdpSocketState,
 }
 
 impl Listener {
-    /// On all IPv4 addresses means on all IPv6 ones too, where there are any and they are free.
+    /// Binds the socket. For `0.0.0.0`, first tries a dual-stack socket, so that IPv6 clients are
+    /// also served.
     pub fn bind(addr: SocketAddr) -> io::Result<Self> {
         if addr.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED)
             && let Ok(listener) = Self::bind_to(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), addr.port()))
@@ -169,7 +182,8 @@ impl Listener {
         Ok(Self { socket: UdpSocket::from_std(socket.into())?, state })
     }
 
-    /// One datagram, or several of one client that have the same length but for the last.
+    /// Receives one datagram, or a batch from one client (GRO). In a batch, all datagrams except
+    /// the last have the same length.
     async fn receive(&self, buffer: &mut [u8]) -> io::Result<RecvMeta> {
         let mut meta = [RecvMeta::default()];
         let receive = || self.state.recv(UdpSockRef::from(&self.socket), &mut [IoSliceMut::new(buffer)], &mut meta);
@@ -177,7 +191,7 @@ impl Listener {
         Ok(meta[0])
     }
 
-    /// Lost where the way is full.
+    /// Sends a reply to a client. Drops it if the socket buffer is full.
     fn answer(&self, (to, from): Client, datagram: &[u8]) {
         let transmit = Transmit { destination: to, ecn: None, contents: datagram, segment_size: None, src_ip: from };
         let _ =
@@ -185,7 +199,8 @@ impl Listener {
     }
 }
 
-/// QUIC forbids it for its sockets; answers here are as long as the replica makes them.
+/// Allows IP fragmentation again. quinn's socket setup disables it, but a replica's replies can
+/// have any size.
 fn may_fragment(socket: &socket2::Socket, v6: bool) {
     #[cfg(target_os = "linux")]
     {
@@ -201,7 +216,7 @@ fn may_fragment(socket: &socket2::Socket, v6: bool) {
     let _ = (socket, v6);
 }
 
-/// Until the port goes.
+/// Proxies datagrams on `port` until `stop` is cancelled.
 pub async fn serve(listener: Listener, port: Port, gate: Arc<Gate>, room: Room, stop: CancellationToken) {
     let listener = Arc::new(listener);
     let mut flows: BTreeMap<Client, mpsc::Sender<Waiting>> = BTreeMap::new();
@@ -239,7 +254,7 @@ pub async fn serve(listener: Listener, port: Port, gate: Arc<Gate>, room: Room, 
                         told = Some(Instant::now());
                         tracing::warn!(
                             port = port.1,
-                            "as many clients as may be at once ({MAX_FLOWS}): new ones are not heard"
+                            "reached the limit of {MAX_FLOWS} UDP flows; dropping datagrams from new clients"
                         );
                     }
                     break;
@@ -267,7 +282,8 @@ pub async fn serve(listener: Listener, port: Port, gate: Arc<Gate>, room: Room, 
     }
 }
 
-/// One client's flow: to the next replica, or to another one if that refuses at once.
+/// Proxies one client's flow to a replica. Tries another replica if one fails before its first
+/// reply.
 async fn carry(
     listener: &Listener,
     client: Client,
@@ -281,7 +297,7 @@ async fn carry(
     let mut flow = Flow { listener, client, said, place, last: Mutex::default() };
     let (mut tried, mut tries) = (Vec::new(), 0);
     while tries < MAX_TRIES {
-        // Before the look, so that no swap falls in between.
+        // Subscribe before reading the table, so that no update is missed.
         let swap = shared.next_swap();
         let Some(Pick { backend, counted, picking, .. }) = shared.pick(port, client.0.ip(), &tried) else {
             if timeout_at(patience, swap).await.is_err() {
@@ -296,7 +312,8 @@ async fn carry(
                 drop(picking);
                 tokio::select! {
                     ended = flow.talk(&counted, way) => ended,
-                    // A client that says something after a pause is better led to a replica that stays.
+                    // End an idle flow to a deregistered replica, so that the client's next
+                    // datagram goes to a routable one.
                     () = quiet_once_withdrawn(shared, port, &backend, &counted) => Ok(()),
                     () = shared.node_down(&backend) => Err(io::ErrorKind::NotConnected.into()),
                     () = shared.gone(backend.task, (port.0, backend.target)), if matches!(backend.reach, Reach::Local(_)) => {
@@ -308,7 +325,7 @@ async fn carry(
         };
         match ended {
             Ok(()) => return,
-            // What comes next begins a flow of its own, to another replica.
+            // The client's next datagram starts a new flow, which selects a replica again.
             Err(_) if place.answered.load(Ordering::Relaxed) => return,
             Err(error) => {
                 tracing::debug!(port = port.1, task = %backend.task, %error, "a replica could not be reached; trying another")
@@ -320,6 +337,7 @@ async fn carry(
     shared.client_failed(port);
 }
 
+/// Completes when `backend` is deregistered and the flow has been idle for [`DRAIN_IDLE_TIME`].
 async fn quiet_once_withdrawn(shared: &Shared, port: Port, backend: &Backend, counted: &Counted) {
     loop {
         let swap = shared.next_swap();
@@ -335,7 +353,8 @@ struct Flow<'a> {
     client: Client,
     said: mpsc::Receiver<Waiting>,
     place: &'a Place,
-    /// What was sent last, until something is answered: another replica may have to be asked.
+    /// The last datagram sent, kept until the first reply so that it can be resent to another
+    /// replica.
     last: Mutex<Option<Vec<u8>>>,
 }
 
@@ -352,7 +371,8 @@ impl Flow<'_> {
         }
     }
 
-    /// Until it rests or the port goes; an error is the replica's.
+    /// Relays datagrams until the flow times out or the port is closed. An error means that the
+    /// replica or its tunnel failed.
     async fn talk(&mut self, counted: &Counted, way: Way) -> io::Result<()> {
         let Self { listener, client, said, place, last } = self;
         let (answered, last) = (&place.answered, &*last);
@@ -412,7 +432,7 @@ impl Flow<'_> {
     }
 }
 
-/// First what another replica has refused.
+/// Returns the next datagram to forward. A datagram that another replica refused comes first.
 async fn next(again: &mut Option<Vec<u8>>, said: &mut mpsc::Receiver<Waiting>) -> Option<Vec<u8>> {
     match again.take() {
         Some(again) => Some(again),
@@ -424,13 +444,13 @@ async fn next(again: &mut Option<Vec<u8>>, said: &mut mpsc::Receiver<Waiting>) -
 mod tests {
     use super::*;
 
-    /// A name server's clients each ask once: they had every place for two minutes.
+    /// Regression test: DNS clients that sent one query each occupied all slots for two minutes.
     #[tokio::test(start_paused = true)]
     async fn who_was_answered_and_rests_makes_room_for_newcomers() {
         let room = Room::new();
         let places: Vec<Arc<Place>> = (0..MAX_FLOWS).map(|_| room.take().unwrap()).collect();
         places[7].answered.store(true, Ordering::Relaxed);
-        assert!(room.take().is_none(), "it may have just been answered");
+        assert!(room.take().is_none(), "a flow with a recent reply must not be evicted");
         tokio::time::advance(MAY_GO_AFTER).await;
         places[8].answered.store(true, Ordering::Relaxed);
         places[8].touch();

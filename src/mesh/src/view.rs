@@ -1,62 +1,81 @@
-//! What a data plane does on this node, as it really has it: for `peer mesh ls` and the metrics.
+//! Status types of the data plane, used by `peer mesh ls` and the metrics.
 
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol};
 
+/// The current state of this node's data plane.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct View {
-    /// Which data plane carries the ports.
+    /// The data plane in use: `kernel` or `userspace`.
     pub plane: &'static str,
+    /// The published ports.
     pub ports: Vec<PortView>,
 }
 
+/// The state of one published port on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortView {
+    /// The transport protocol.
     pub protocol: Protocol,
+    /// The published port number.
     pub port: u16,
+    /// The port's proxy and load-balancing options.
     pub options: PortOptions,
-    /// What carries its connections just now: `kernel`, which counts what is open and nothing else, or `userspace`.
+    /// The component that currently forwards this port's connections: `kernel` or `userspace`. The
+    /// kernel keeps no cumulative counters.
     pub path: &'static str,
-    /// Why it isn't open here, if it isn't.
+    /// The error, if the port could not be bound on this node.
     pub blocked: Option<String>,
+    /// The traffic counters.
     pub totals: Totals,
+    /// The routable and the draining replicas.
     pub replicas: Vec<ReplicaView>,
 }
 
-/// Since the port is open here. On an HTTP-aware port requests are counted, elsewhere connections.
+/// Counters since the port was opened on this node. An HTTP-aware port counts requests instead of
+/// connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Totals {
-    /// Tries included that a replica didn't take.
+    /// Number of connections, including attempts that a replica refused.
     pub connections: u64,
+    /// Number of connections that are open now.
     pub open: u64,
-    /// Times another replica was tried.
+    /// Number of failed attempts that caused a retry.
     pub retries: u64,
-    /// Clients that were turned away.
+    /// Number of clients that could not be served.
     pub failures: u64,
-    /// Towards replicas.
+    /// Bytes forwarded to replicas.
     pub sent_bytes: u64,
-    /// Towards clients.
+    /// Bytes forwarded to clients.
     pub received_bytes: u64,
 }
 
+/// The state of one replica behind a published port, as seen from this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaView {
+    /// The replica's task.
     pub task: TaskId,
+    /// The node that runs the task.
     pub node: NodeId,
+    /// The port inside the container.
     pub target: u16,
-    /// It runs on this node.
+    /// True if the replica runs on this node.
     pub local: bool,
+    /// Whether the replica receives new connections.
     pub state: ReplicaState,
+    /// Number of connections that are open now.
     pub open: u64,
+    /// Number of connections that were routed to the replica.
     pub total: u64,
-    /// Times that it didn't take, or didn't answer, what was sent its way.
+    /// Number of attempts that the replica refused or did not respond to.
     pub failures: u64,
 }
 
+/// Whether a replica receives new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReplicaState {
-    /// It gets what comes.
+    /// The replica receives new connections.
     Routable,
-    /// It gets nothing new; what it has may end.
+    /// The replica receives no new connections. Existing ones may finish.
     Draining,
 }

@@ -1,4 +1,6 @@
-//! What the worker asks of an engine and what an engine reports, as data. The engines themselves live in the shell.
+//! Interface between the worker and a container engine: operations and events as plain data.
+//!
+//! The drivers that execute the operations are in `peer-engine`.
 
 use crate::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use crate::object::{PlannedFile, PlannedNetwork};
@@ -10,135 +12,214 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// One engine operation; never used again for another.
+/// Identifies one engine operation. An id is never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// Labels by which an agent knows its containers. One without all of them is never touched.
+/// Container label that holds the cluster id. The agent recognizes its containers by this label and
+/// the four that follow. It never modifies a container that lacks one of them.
 pub const LABEL_CLUSTER: &str = "peer.cluster";
+/// Container label that holds the node id.
 pub const LABEL_NODE: &str = "peer.node";
+/// Container label that holds the task id.
 pub const LABEL_TASK: &str = "peer.task";
+/// Container label that holds the attempt number.
 pub const LABEL_ATTEMPT: &str = "peer.attempt";
+/// Container label that holds the service id.
 pub const LABEL_SERVICE: &str = "peer.service";
-/// On a bridge that stands for one of the cluster's networks: that network's id.
+/// Label on a local bridge network. It holds the id of the cluster network that the bridge
+/// represents.
 pub const LABEL_NETWORK: &str = "peer.network";
 
-/// Whose containers an agent looks for.
+/// The cluster and node whose containers an agent manages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Owner {
+    /// Value of the [`LABEL_CLUSTER`] label.
     pub cluster: ClusterId,
+    /// Value of the [`LABEL_NODE`] label.
     pub node: NodeId,
 }
 
+/// An operation that the worker requests from the engine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum EngineOp {
-    /// Make sure the image is there. An image that is present by digest, or present at all where the
-    /// registry can't be asked, is good enough; `auth` is X-Registry-Auth as the client sent it.
-    Pull { image: String, auth: Option<String> },
-    /// Create the container; one of this name that is ours already counts as success.
+    /// Ensures that the image is present. A local image is sufficient if it is referenced by
+    /// digest, or if the registry is unreachable.
+    Pull {
+        /// Image reference.
+        image: String,
+        /// The `X-Registry-Auth` header, as the client sent it.
+        auth: Option<String>,
+    },
+    /// Creates the container. Succeeds if this agent already has a container with that name.
     Create(Box<ContainerPlan>),
-    /// Start it; already running counts as success.
-    Start { name: String },
-    /// Send `signal` (the image's or SIGTERM if none), after `grace` SIGKILL. Done when it is not running.
-    Stop { name: String, signal: Option<String>, grace: Duration },
-    /// Remove it with its anonymous volumes, killing it if it must; gone already counts as success.
-    Remove { name: String },
-    /// Done (`Ok`) as soon as the container accepts a TCP connection on `port`; fails after `within`.
-    Probe { name: String, port: u16, within: Duration },
-    /// Report all of `Owner`'s containers as an [`EngineEvent::Observed`].
+    /// Starts the container. Succeeds if it is already running.
+    Start {
+        /// Container name.
+        name: String,
+    },
+    /// Stops the container. Completes when the container is no longer running.
+    Stop {
+        /// Container name.
+        name: String,
+        /// Signal to send first. `None` means the image's stop signal, or SIGTERM.
+        signal: Option<String>,
+        /// How long to wait before sending SIGKILL.
+        grace: Duration,
+    },
+    /// Removes the container and its anonymous volumes, and kills it first if necessary. Succeeds
+    /// if the container does not exist.
+    Remove {
+        /// Container name.
+        name: String,
+    },
+    /// Waits until the container accepts a TCP connection.
+    Probe {
+        /// Container name.
+        name: String,
+        /// Container port to connect to.
+        port: u16,
+        /// The operation fails after this time.
+        within: Duration,
+    },
+    /// Lists all containers of the [`ContainerOwner`] in an [`EngineEvent::Observed`].
     List,
 }
 
 /// Everything an engine needs to create a task's container.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ContainerPlan {
-    /// `service.slot.task` and `.attempt` after the first: derived, so that creating twice is creating once.
+    /// Container name: `service.slot.task`, followed by `.attempt` for a restart. The name is
+    /// deterministic, which makes creation idempotent.
     pub name: String,
+    /// The task's service.
     pub service: ServiceId,
+    /// The task that the container belongs to.
     pub task: TaskId,
+    /// Attempt number of the task, starting at 0.
     pub attempt: u32,
-    /// The spec's container labels, Swarm's `com.docker.swarm.*` and ours.
+    /// Container labels from the spec, plus Swarm's `com.docker.swarm.*` labels and the `peer.*`
+    /// labels.
     pub labels: BTreeMap<String, String>,
+    /// The task's spec.
     pub spec: Arc<TaskSpec>,
-    /// The container's hostname, templates filled in; `None` leaves it to the engine.
+    /// Hostname with templates expanded. With `None`, the engine chooses it.
     pub hostname: Option<String>,
-    /// `KEY=value`, templates filled in.
+    /// Environment as `KEY=value` entries, with templates expanded.
     pub env: Vec<String>,
-    /// Ports in host mode, to be bound on this machine.
+    /// Host-mode ports to bind on this node.
     pub host_ports: Vec<PublishedPort>,
-    /// Secrets and configs, with their content.
+    /// Secret and config files, with their content.
     pub files: Vec<PlannedFile>,
-    /// None: the engine's default network.
+    /// Networks to attach. If empty, the container uses the engine's default network.
     pub networks: Vec<PlannedNetwork>,
-    /// What templates in its files stand for.
+    /// Values for expanding the templates in `files`.
     pub context: TemplateContext,
 }
 
-/// What went wrong, in the engine's words, short enough to keep.
+/// Failure of an engine operation, with the engine's message shortened for storage.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpError {
-    /// The engine understood and refused: no such image, port taken, bad mount. Trying again at once won't help.
+    /// The engine rejected the operation, for example because of a missing image, a port in use or
+    /// an invalid mount. An immediate retry will fail again.
     #[error("{0}")]
     Refused(String),
-    /// The engine did not answer, or broke off. What it did is unknown: list before the next step.
+    /// The engine did not respond, or the connection broke. The outcome is unknown, so the worker
+    /// must list the containers before its next step.
     #[error("engine unreachable: {0}")]
     Unreachable(String),
-    /// It took longer than the operation may.
+    /// The operation exceeded its timeout.
     #[error("timed out: {0}")]
     TimedOut(String),
 }
 
+/// An event that the engine driver reports to the worker.
 #[derive(Debug, Clone, PartialEq)]
 pub enum EngineEvent {
+    /// An operation has finished.
     Done {
+        /// The operation.
         op: OpId,
+        /// Its outcome.
         result: Result<(), OpError>,
     },
-    /// All of this agent's containers as the engine has them now: the truth that events only hint at.
+    /// The current state of all of this agent's containers. This list is authoritative. Docker's
+    /// own events are only hints that it has changed.
     Observed(Vec<ObservedContainer>),
-    /// The engine answers (again); always followed by an `Observed`.
+    /// The engine has become reachable. An `Observed` event always follows.
     Reachable(EngineInfo),
+    /// The engine has become unreachable, for the given reason.
     Unreachable(String),
 }
 
+/// Information that the engine reports about itself and its host.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EngineInfo {
+    /// Engine version.
     pub version: String,
+    /// Operating system, such as "linux".
     pub os: String,
-    /// Docker's architecture names as Swarm stores them: "x86_64", "aarch64".
+    /// CPU architecture in Swarm's spelling, such as "x86_64" or "aarch64".
     pub arch: String,
+    /// CPU capacity in billionths of a CPU.
     pub nano_cpus: u64,
+    /// Total memory in bytes.
     pub memory_bytes: u64,
+    /// Engine labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// One container of ours.
+/// The observed state of one of this agent's containers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedContainer {
+    /// Container name.
     pub name: String,
+    /// Container id assigned by the engine.
     pub id: String,
+    /// The task that the container belongs to.
     pub task: TaskId,
+    /// The attempt that created the container.
     pub attempt: u32,
+    /// Lifecycle state.
     pub state: ContainerState,
+    /// Id of the main process, if it is known.
     pub pid: Option<i64>,
-    /// Where this machine reaches its ports, while it runs.
+    /// IP address at which this node can reach the container while it is running.
     pub address: Option<IpAddr>,
-    /// What its label [`crate::generic::NAMES`] says.
+    /// Value of the container's [`crate::generic_resources::RESOURCE_NAMES_LABEL`] label.
     pub pieces: String,
 }
 
+/// Lifecycle state of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ContainerState {
+    /// Created but not started.
     Created,
-    Running { health: Health },
-    Exited { code: i64, error: String, at: Wall },
+    /// The container is running.
+    Running {
+        /// Result of its health check.
+        health: Health,
+    },
+    /// The container has stopped.
+    Exited {
+        /// Exit code of the main process.
+        code: i64,
+        /// The engine's error message, or an empty string.
+        error: String,
+        /// When the container stopped.
+        at: Wall,
+    },
 }
 
+/// Health check state of a running container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Health {
     /// The container has no health check.
     None,
+    /// The health check has not succeeded yet.
     Starting,
+    /// The health check succeeds.
     Healthy,
+    /// The health check failed too many times in a row.
     Unhealthy,
 }

@@ -1,30 +1,37 @@
-//! Generic resources: kinds of things that a node has so many of (GPUs, licences, slots of a device), of which a task
-//! reserves some. They only count in placement, as in Swarm.
+//! Generic resources: countable node resources such as GPUs, licences or device slots.
 //!
-//! A node says what it has in the engine label [`LABEL`], `gpu=2,ssd=3`: from its engine's own `node-generic-resources`,
-//! or set as a label there. (In a label, so that a node's record has the form that all agents read.) Where the pieces of a kind have
-//! names (`gpu=UUID1,gpu=UUID2`), [`NAMES`] has them beside the number, and each task gets certain ones.
+//! A task reserves a number of units of a resource kind. As in Swarm, reservations only affect
+//! scheduling.
+//!
+//! A node advertises its resources in the engine label [`RESOURCE_COUNTS_LABEL`], for example
+//! `gpu=2,ssd=3`. The value comes from the engine's `node-generic-resources` setting, or the
+//! operator sets the label directly. Using a label keeps the node record readable by all agent
+//! versions. If the units of a kind have names (`gpu=UUID1,gpu=UUID2`), [`RESOURCE_NAMES_LABEL`]
+//! also lists them, and each task is assigned specific units.
 
 use std::collections::BTreeMap;
 
+/// Engine label that lists how many units of each kind a node has.
 pub const LABEL: &str = "peer.generic-resources";
-/// Of a node: the names of its pieces. Of a container: of those that are its own.
+/// Label that lists named units. On a node it lists all units. On a container it lists the units
+/// assigned to that container.
 pub const NAMES: &str = "peer.generic-resource-names";
-/// In a container's environment: which, or how many of a kind are its own.
+/// Prefix of the environment variables that contain a container's unit names or unit count for each
+/// kind.
 pub const ENV: &str = "DOCKER_RESOURCE_";
 
 const MAX_KINDS: usize = 50;
 const MAX_KIND_CHARS: usize = 64;
-/// Of all kinds together.
+/// Maximum number of named units, over all kinds.
 const MAX_NAMES: usize = 1_000;
 
-/// How many of each kind.
+/// Number of units of each resource kind.
 pub type Generic = BTreeMap<String, u64>;
 
-/// The names of the pieces of each kind that has such.
+/// Unit names of each resource kind that has named units.
 pub type Names = BTreeMap<String, Vec<String>>;
 
-/// `gpu=UUID1,gpu=UUID2`, each name once; what can't be read is left out.
+/// Parses `gpu=UUID1,gpu=UUID2`. Skips duplicate names and invalid entries.
 pub fn parse_names(text: &str) -> Names {
     let mut out = Names::new();
     for (kind, name) in text.split(',').take(MAX_NAMES).filter_map(|entry| entry.split_once('=')) {
@@ -36,28 +43,34 @@ pub fn parse_names(text: &str) -> Names {
     out
 }
 
+/// Formats unit names in the form that [`parse_names`] reads.
 pub fn names_text(names: &Names) -> String {
     let each = names.iter().flat_map(|(kind, names)| names.iter().map(move |name| format!("{kind}={name}")));
     each.collect::<Vec<_>>().join(",")
 }
 
-/// `gpu=2,ssd=3`, each kind once.
+/// Parses `gpu=2,ssd=3`. Fails if an entry is invalid or a kind appears twice.
 pub fn parse(text: &str) -> Result<Generic, String> {
     let mut out = Generic::new();
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
-        let (kind, count) = entry.split_once('=').ok_or_else(|| format!("{entry:?}: want KIND=NUMBER, as gpu=2"))?;
+        let (kind, count) =
+            entry.split_once('=').ok_or_else(|| format!("{entry:?}: expected KIND=NUMBER, for example gpu=2"))?;
         let count = count.trim().parse::<u64>().ok().filter(|count| i64::try_from(*count).is_ok());
-        let count = count.ok_or_else(|| format!("{entry:?}: want a whole number, as {}=2", kind.trim()))?;
+        let count =
+            count.ok_or_else(|| format!("{entry:?}: expected a whole number, for example {}=2", kind.trim()))?;
         add(&mut out, kind.trim(), count)?;
     }
     Ok(out)
 }
 
-/// Each kind once; none of a kind is nothing.
+/// Adds `count` units of `kind`. A count of 0 adds nothing. Fails if the kind is invalid or already
+/// present, or if there are too many kinds.
 pub fn add(to: &mut Generic, kind: &str, count: u64) -> Result<(), String> {
     let fits = |c: char| c.is_alphanumeric() || "-_.".contains(c);
     if kind.is_empty() || kind.chars().count() > MAX_KIND_CHARS || !kind.chars().all(fits) {
-        return Err(format!("{kind:?} is no kind of resource: want letters, digits, - _ ., {MAX_KIND_CHARS} at most"));
+        return Err(format!(
+            "{kind:?} is not a valid resource kind: expected 1 to {MAX_KIND_CHARS} letters, digits, - _ or ."
+        ));
     }
     if count > 0 && to.insert(kind.to_owned(), count).is_some() {
         return Err(format!("{kind} is given twice"));
@@ -68,11 +81,13 @@ pub fn add(to: &mut Generic, kind: &str, count: u64) -> Result<(), String> {
     Ok(())
 }
 
+/// Formats resource counts in the form that [`parse`] reads.
 pub fn text(generic: &Generic) -> String {
     generic.iter().map(|(kind, count)| format!("{kind}={count}")).collect::<Vec<_>>().join(",")
 }
 
-/// What a node with these engine labels has. What can't be read counts as nothing.
+/// Returns the resources that a node's engine labels advertise. An invalid label counts as no
+/// resources.
 pub fn of_node(engine_labels: &BTreeMap<String, String>) -> Generic {
     engine_labels.get(LABEL).and_then(|text| parse(text).ok()).unwrap_or_default()
 }
@@ -88,12 +103,12 @@ mod tests {
         assert_eq!(parse(&text(&generic)).unwrap(), generic);
         assert_eq!(parse("").unwrap(), Generic::new());
         for (bad, why) in [
-            ("gpu", "want KIND=NUMBER"),
-            ("gpu=UUID1", "want a whole number"),
-            ("gpu=-1", "want a whole number"),
+            ("gpu", "expected KIND=NUMBER"),
+            ("gpu=UUID1", "expected a whole number"),
+            ("gpu=-1", "expected a whole number"),
             ("gpu=1,gpu=2", "given twice"),
-            ("=1", "no kind"),
-            ("a b=1", "no kind"),
+            ("=1", "not a valid resource kind"),
+            ("a b=1", "not a valid resource kind"),
         ] {
             assert!(parse(bad).unwrap_err().contains(why), "{bad}");
         }

@@ -1,20 +1,23 @@
-//! Typed ids. Each is 128 random (or derived) bits shown as Docker shows its own: 25 characters of base 36.
+//! Typed ids for nodes, clusters, services, tasks and objects.
 //!
-//! Ids order and hash by value; the text form is fixed width, so text order and value order agree.
+//! An id has 128 bits, which are random or derived from a name. Its text form is the same as
+//! Docker's: 25 base-36 characters. The text has a fixed width, so sorting by text and sorting by
+//! value give the same order.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::str::FromStr;
 
-/// Width of the text form: 36^25 > 2^128.
+/// Length of an id's text form. 25 digits are enough because 36^25 > 2^128.
 pub const ID_TEXT_LEN: usize = 25;
 
+/// Error for a string that is not a valid id. Holds the first 64 characters of the string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("not an id: {0:?} (want {ID_TEXT_LEN} characters of 0-9 a-z)")]
+#[error("invalid id {0:?}: expected {ID_TEXT_LEN} characters from 0-9 and a-z")]
 pub struct BadId(String);
 
 fn write_base36(mut value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    // Twelve digits fit 64 bits, where division is many times faster.
+    // Convert 12 digits at a time. They fit in 64 bits, and 64-bit division is much faster.
     const TWELVE: u128 = 36u128.pow(12);
     let mut text = [b'0'; ID_TEXT_LEN];
     for part in text.rchunks_mut(12) {
@@ -40,14 +43,17 @@ fn read_base36(text: &str) -> Result<u128, BadId> {
     })
 }
 
-/// The sixteen bytes as two numbers that bincode writes as they are, eight bytes each, where it would go about the others byte by
-/// byte: that was a twelfth of all that a busy agent does. The bytes are those of `[u8; 16]`. (Nothing is reckoned with them, so that
-/// patterns that are no number stay what they are.)
+/// Reinterprets an id as two `f64` values for fast binary encoding.
+///
+/// bincode writes an `f64` as one 8-byte block, but it writes a `[u8; 16]` byte by byte, which cost
+/// a busy agent about 8% of its CPU time. The encoded bytes are the same as for a big-endian `[u8;
+/// 16]`. No arithmetic is done on the values, so NaN bit patterns are preserved.
 fn halves(id: u128) -> (f64, f64) {
     let half = |half: u128| f64::from_bits((half as u64).swap_bytes());
     (half(id >> 64), half(id))
 }
 
+/// Reverses [`to_f64_pair`].
 fn whole((high, low): (f64, f64)) -> u128 {
     let half = |half: f64| u128::from(half.to_bits().swap_bytes());
     half(high) << 64 | half(low)
@@ -57,14 +63,17 @@ macro_rules! id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        // Aligned to sixteen it would pad every key, stamp and term by a third.
+        // The default 16-byte alignment would add about a third of padding to keys, stamps and
+        // terms.
         #[repr(Rust, packed(8))]
         pub struct $name(u128);
 
         impl $name {
+            /// Creates an id from its numeric value.
             pub const fn from_u128(value: u128) -> Self {
                 Self(value)
             }
+            /// Returns the id's numeric value.
             pub const fn as_u128(self) -> u128 {
                 self.0
             }
@@ -90,7 +99,7 @@ macro_rules! id {
             }
         }
 
-        // Text for people's formats (JSON), sixteen fixed bytes for ours.
+        // Human-readable formats such as JSON use the text form. Binary formats use 16 bytes.
         impl Serialize for $name {
             fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
                 if s.is_human_readable() { s.collect_str(self) } else { halves(self.0).serialize(s) }
@@ -110,38 +119,40 @@ macro_rules! id {
 }
 
 id!(
-    /// One machine's agent, fixed at its first start and bound to its certificate.
+    /// Identifies a node. It is generated at the agent's first start and stored in its certificate.
     NodeId
 );
 id!(
-    /// One cluster; made by the first node, carried in every certificate.
+    /// Identifies a cluster. The first node generates it, and every certificate contains it.
     ClusterId
 );
 id!(
-    /// One service. Derived from the name (see [`ServiceId::of_name`]) so that two partitions
-    /// which create the same name meet in one record.
+    /// Identifies a service. It is derived from the name (see [`ServiceId::from_name`]), so two
+    /// network partitions that create the same name write the same record.
     ServiceId
 );
 id!(
-    /// One attempt to fill a slot on one node. Never moves: a replacement is a new task.
+    /// Identifies a task. A task never moves to another node: its replacement has a new id.
     TaskId
 );
 
 id!(
-    /// One secret, config or network; derived from its kind and name.
+    /// Identifies a secret, config, network or API client. It is derived from the kind and name.
     ObjectId
 );
 
 impl ServiceId {
-    /// FNV-1a over the name, 128 bits. Names are checked (short, `[a-zA-Z0-9_.-]`) before they come here;
-    /// a collision somebody constructs merges two services of his own.
+    /// Derives the id from the service name with 128-bit FNV-1a.
+    ///
+    /// The caller must have validated the name (short, `[a-zA-Z0-9_.-]`). The hash is not
+    /// cryptographic: an operator who constructs a collision only merges two of their own services.
     pub fn of_name(cluster: ClusterId, name: &str) -> Self {
         Self(fnv1a(cluster, name))
     }
 }
 
 impl ObjectId {
-    /// Of the cluster and a text that names one object in it.
+    /// Derives the id by hashing the cluster id and a string that is unique within the cluster.
     pub fn derived(cluster: ClusterId, text: &str) -> Self {
         Self(fnv1a(cluster, text))
     }
@@ -172,7 +183,7 @@ mod tests {
     #[test]
     fn bytes_are_those_of_a_list_of_sixteen() {
         use crate::wire::codec::{decode, encode};
-        // Among them patterns that are no number, quiet or signalling, and zeros with a sign.
+        // These include quiet NaNs, signalling NaNs and signed zeros.
         let odd = [0x7ff0_0000_0000_0001, 0xfff8_0000_0000_0000, 0x0100_0000_0000_f07f, 0x80, u64::MAX, 0];
         for (high, low) in odd.iter().flat_map(|high| odd.map(|low| (*high, low))) {
             let id = TaskId::from_u128(u128::from(high) << 64 | u128::from(low));

@@ -1,16 +1,21 @@
-//! Known bugs, planted one at a time to prove that the simulator catches them. Without the feature `plant` every
-//! question here is answered `false` at compile time.
+//! Known bugs that tests can inject, one at a time, to prove that the simulator detects them.
+//!
+//! Unless the Cargo feature for bug injection is enabled, [`is_injected`] is a constant `false` and
+//! the compiler removes the buggy code.
 
 macro_rules! bugs {
     ($($(#[$doc:meta])* $bug:ident = $name:literal),* $(,)?) => {
+        /// A known bug that a test can inject.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Bug {
             $($(#[$doc])* $bug,)*
         }
 
         impl Bug {
+            /// All bugs, in declaration order.
             pub const ALL: &[Bug] = &[$(Bug::$bug),*];
 
+            /// Returns the kebab-case name that `netsim` accepts on its command line.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Bug::$bug => $name),*
@@ -21,68 +26,74 @@ macro_rules! bugs {
 }
 
 bugs! {
-    /// A voter starts without what it promised in its last life.
+    /// A restarted voter loses the promises of its previous generation.
     ForgottenPromise = "forgotten-promise",
-    /// A voter votes at once after its start, though a grant of its last life may still live.
+    /// A restarted voter votes immediately, although a grant from its previous generation may still
+    /// be valid.
     NoBootWait = "no-boot-wait",
-    /// The holder acts for longer than the voters grant.
-    PastTheLease = "past-the-lease",
-    // Of the lease, which the model check finds (`netsim model`).
-    /// The holder trusts a grant for as long as the voter that gave it, as if their clocks ran alike.
+    /// The leader keeps acting after the voters' grants have expired.
+    PastTheLease = "acts-after-lease-expiry",
+    // Bugs in the lease protocol. The model checker (`netsim model`) finds them.
+    /// The leader assumes that a grant lasts as long as the voter does, with no margin for clock
+    /// drift.
     NoDriftMargin = "no-drift-margin",
-    /// A voter promises though a grant of its own to somebody else lives.
+    /// A voter makes a promise while its grant to another node is still valid.
     PromiseWhileGranted = "promise-while-granted",
-    /// A voter promises and accepts under an older electorate than it knows.
-    OldElectorates = "old-electorates",
-    /// Whoever promises or accepts somebody else's ballot goes on with its own.
+    /// A voter promises and accepts under a voter set that is older than its own.
+    OldElectorates = "accepts-stale-voter-set",
+    /// A node continues with its own ballot after it promised or accepted another node's ballot.
     NoStepDown = "no-step-down",
-    /// A new holder proposes the electorate that it found under the id that it found.
-    NoRestamp = "no-restamp",
-    /// The electorate is changed again before the last change is in force.
-    ChangesOverlap = "changes-overlap",
-    /// One voter is swapped for another in one step: a majority of the new electorate may hold nobody of a majority
-    /// of the old one.
-    WithoutTheOldMajority = "without-the-old-majority",
-    /// Promises and acknowledgements leave before the disk has them.
+    /// A new leader proposes the existing voter set with the old id, not with an id from its own
+    /// term.
+    NoRestamp = "reuses-voter-set-id",
+    /// A change of the voter set starts before the previous change is committed.
+    ChangesOverlap = "overlapping-voter-changes",
+    /// One voter replaces another in a single step, so a majority of the new voter set may not
+    /// overlap a majority of the old one.
+    WithoutTheOldMajority = "single-step-voter-swap",
+    /// Promises and acknowledgements are sent before they are on disk.
     AckBeforeFsync = "ack-before-fsync",
-    /// A push with a gap before it moves the digest.
-    DigestOverGap = "digest-over-gap",
-    /// Each life numbers its writes on from where its disk says that the last one came.
-    OneLogForAllLives = "one-log-for-all-lives",
-    /// A voter trusts its disk at once, whatever its last life may have promised after it.
-    NoDoubt = "no-doubt",
-    /// SIGTERM without asking whether anybody still routes there.
-    StopBeforeWithdraw = "stop-before-withdraw",
-    /// Started is serving, whatever the health check and the port say.
+    /// A pushed record advances the version vector although earlier records are missing.
+    DigestOverGap = "version-vector-skips-gap",
+    /// A new generation continues the previous generation's log from the last number on disk.
+    OneLogForAllLives = "reuses-log-after-restart",
+    /// A restarted voter skips recovery and trusts its disk, which may lack its latest promises.
+    NoDoubt = "no-promise-recovery",
+    /// A task receives SIGTERM before all nodes have stopped routing to it.
+    StopBeforeWithdraw = "stop-before-deregister",
+    /// A task counts as running as soon as it starts, regardless of its health check and port.
     ReadyBeforeHealthy = "ready-before-healthy",
-    /// start-first stops the old task when the new one is created, not when it serves.
-    KillsForTheUnproven = "kills-for-the-unproven",
-    /// Replacements know no parallelism.
-    NoBudget = "no-budget",
-    /// Members that are down are never asked again.
+    /// A start-first update stops the old task when the new task is created, not when it is
+    /// running.
+    KillsForTheUnproven = "stops-old-before-new-runs",
+    /// Replacements ignore the parallelism limit.
+    NoBudget = "no-disruption-budget",
+    /// A node never contacts members that are marked down again.
     NoReannounce = "no-reannounce",
-    /// While an update is paused, lost tasks are made anew of the bad release.
-    PausedSpreads = "paused-spreads",
-    /// Failures count only for tasks of the very revision that is rolled out.
-    FailuresOfOthers = "failures-of-others",
-    /// Tombstones go before their time.
-    TombstoneEarly = "tombstone-early",
-    /// Tombstones go at their time, whether every member has them or not.
-    TombstoneUnseen = "tombstone-unseen",
-    /// A new holder begins a rollout's account of failures anew.
-    CountsReset = "counts-reset",
-    /// Replacements for a drained node know no parallelism.
+    /// While an update is paused, lost tasks are recreated from the failing revision.
+    PausedSpreads = "paused-update-uses-new-revision",
+    /// A rollout counts only the failures of tasks of exactly its target revision.
+    FailuresOfOthers = "counts-only-target-failures",
+    /// Tombstones are collected before the retention period ends.
+    TombstoneEarly = "tombstone-collected-early",
+    /// Tombstones are collected after the retention period even if some members do not have them.
+    TombstoneUnseen = "tombstone-collected-unacked",
+    /// A new leader resets the failure count of a rollout.
+    CountsReset = "new-leader-resets-failures",
+    /// Replacements for a drained node ignore the parallelism limit.
     DrainIgnoresBudget = "drain-ignores-budget",
-    /// A start whose answer is lost is done again in a second container.
+    /// When the response to a start request is lost, the worker starts a second container.
     DuplicateAfterLostReply = "duplicate-after-lost-reply",
-    /// A node says nothing when its word about its own task is cleared away.
-    NoInsisting = "no-insisting",
-    /// Hybrid time follows any wall time that somebody else's stamp claims.
+    /// A node does not write the status of its own task again after that status was deleted.
+    NoInsisting = "deleted-status-not-rewritten",
+    /// The hybrid logical clock accepts any remote timestamp, however far ahead it is.
     HlcUnbounded = "hlc-unbounded",
-    /// The agent's clock stands still while its machine sleeps (the simulator's clock has it).
+    /// The agent's monotonic clock stops while the machine is suspended. The simulator's clock
+    /// implements this bug.
     ClockStopsInSuspend = "clock-stops-in-suspend",
-    /// The holder lets a task run though another of its slot, which may run at most once, may not have stopped yet.
-    NoDisconnectWait = "no-disconnect-wait",
+    /// The leader starts an at-most-once task although the previous task in its slot may still be
+    /// running.
+    NoDisconnectWait = "no-fencing-wait",
 }
 
 pub use switch::*;

@@ -1,39 +1,45 @@
-//! The invariants, each written once as a predicate on plain values: asserted where the core decides (debug builds) and
-//! held by the simulator and the lab's chaos against what every node has (`netsim/src/law`).
+//! Invariants, each defined once as a predicate over plain values.
+//!
+//! The core asserts them in debug builds. The simulator and the lab's chaos tests check them
+//! against the state of every node (`netsim/src/invariants`).
 
 use crate::ids::NodeId;
 use crate::rollout::{Rollout, RolloutState};
 use crate::task::{Task, TaskPhase, TaskStatus};
 use std::collections::BTreeSet;
 
-/// P3: a task's status only moves forward: a later attempt, or a later phase of the same attempt.
+/// Checks P3: a task's status never moves backward. The attempt increases, or the attempt stays the
+/// same and the phase does not decrease.
 pub fn status_moves_forward(old: &TaskStatus, new: &TaskStatus) -> bool {
     (new.attempt, new.phase) >= (old.attempt, old.phase)
 }
 
-/// L6: no majority of the voters `a` is disjoint from any majority of the voters `b`: two electorates that follow on each
-/// other can't be acted under side by side.
+/// Checks L6: every majority of voter set `a` shares a node with every majority of voter set `b`.
+/// This prevents two leaders from acting at the same time under two consecutive voter sets.
 pub fn majorities_meet(a: &BTreeSet<NodeId>, b: &BTreeSet<NodeId>) -> bool {
     let shared = a.intersection(b).count();
     let needed = |x: &BTreeSet<NodeId>| (x.len() / 2 + 1).saturating_sub(x.len() - shared);
     needed(a) + needed(b) > shared
 }
 
-/// A phase that ends an attempt.
+/// Returns true if `phase` ends an attempt.
 pub fn is_terminal(phase: TaskPhase) -> bool {
     phase >= TaskPhase::Complete
 }
 
-/// P2, P3: what one holder makes of a task that it knows. It is the same task in the same slot of the same revision; once
-/// it has a node it stays there; what is desired of it only rises.
+/// Checks P2 and P3 for a leader's update of a task. The id, service, slot and revision do not
+/// change. An assigned node does not change. The desired state never moves backward.
 pub fn task_moves_forward(old: &Task, new: &Task) -> bool {
     let same = old.id == new.id && old.service == new.service && old.slot == new.slot && old.revision == new.revision;
     same && (old.node.is_none() || old.node == new.node) && old.desired <= new.desired
 }
 
-/// U3: what one holder makes of a rollout that it knows. An end is an end, a pause is left by nobody but an operator (who
-/// then begins another rollout), a rollback begins where an update was under way, and a failure is never forgotten, but
-/// that a rollback starts its own account.
+/// Checks U3 for a leader's update of a rollout.
+///
+/// - A completed or paused rollout keeps its state. Only an operator ends a pause, by starting a
+///   new rollout.
+/// - A rollback can only start from an update that is in progress.
+/// - Failed tasks stay counted, except that a rollback starts with its own failure count.
 pub fn rollout_moves_forward(old: &Rollout, new: &Rollout) -> bool {
     use RolloutState::{Completed, Paused, RollbackCompleted, RollbackPaused, RollbackStarted, Updating};
     if (old.to, old.started) != (new.to, new.started) {
@@ -41,7 +47,7 @@ pub fn rollout_moves_forward(old: &Rollout, new: &Rollout) -> bool {
     }
     let turned = old.state == Updating && new.state.is_rollback();
     let may = match old.state {
-        // A rollback that has nothing to do is over at once.
+        // Any state may follow: a rollback that has nothing to replace completes immediately.
         Updating => true,
         RollbackStarted => matches!(new.state, RollbackStarted | RollbackPaused | RollbackCompleted),
         Paused | Completed | RollbackPaused | RollbackCompleted => new.state == old.state,
@@ -64,7 +70,7 @@ mod tests {
         let set = |nodes: &[u128]| nodes.iter().map(|n| NodeId::from_u128(*n)).collect();
         assert!(majorities_meet(&set(&[1, 2, 3]), &set(&[1, 2, 3, 4])));
         assert!(majorities_meet(&set(&[1]), &set(&[1, 2])));
-        assert!(!majorities_meet(&set(&[1, 2, 3]), &set(&[2, 3, 4])), "a swap in one step");
+        assert!(!majorities_meet(&set(&[1, 2, 3]), &set(&[2, 3, 4])), "swapping a voter in one step is unsafe");
         assert!(!majorities_meet(&set(&[1]), &set(&[1, 2, 3])));
     }
 
@@ -108,11 +114,11 @@ mod tests {
         let law = |old, had: &[u128], new, has: &[u128]| rollout_moves_forward(&rollout(old, had), &rollout(new, has));
         use RolloutState::*;
         assert!(law(Updating, &[1], Updating, &[1, 2]));
-        assert!(!law(Updating, &[1], Updating, &[]), "a new holder counts on");
-        assert!(law(Updating, &[1], RollbackStarted, &[]), "the way back has its own account");
+        assert!(!law(Updating, &[1], Updating, &[]), "a new leader must keep the failure count");
+        assert!(law(Updating, &[1], RollbackStarted, &[]), "a rollback has its own failure count");
         assert!(!law(Paused, &[1], Updating, &[1]));
         assert!(!law(Completed, &[], RollbackStarted, &[]));
         let later = Rollout { started: Wall(9), ..rollout(Updating, &[]) };
-        assert!(rollout_moves_forward(&rollout(Paused, &[1]), &later), "an operator began another one");
+        assert!(rollout_moves_forward(&rollout(Paused, &[1]), &later), "an operator started a new rollout");
     }
 }

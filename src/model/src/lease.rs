@@ -1,35 +1,43 @@
-//! The set of voters behind the lease.
+//! The voter set: the nodes that elect the leader.
 
 use crate::ids::NodeId;
 use crate::record::Term;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Ordered by `id` alone: the later version replaces the earlier.
+/// One version of the voter set. A version with a higher `id` replaces one with a lower `id`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Electorate {
+    /// Identifies and orders this version.
     pub id: ElectorateId,
+    /// The voting nodes.
     pub voters: BTreeSet<NodeId>,
 }
 
-/// (epoch, term that wrote it, counter within the term). Only `peer cluster recover` raises the epoch.
+/// Version of a voter set. Versions are ordered by epoch, then term, then counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ElectorateId {
+    /// Increased only by `peer cluster recover`.
     pub epoch: u32,
+    /// Term of the leader that wrote this version.
     pub term: Term,
+    /// Counter within the term.
     pub version: u32,
 }
 
 impl Electorate {
-    /// The electorate of a cluster's first moment: its first node alone.
+    /// Returns the voter set of a new cluster, which contains only its first node.
     pub fn first(node: NodeId) -> Self {
         Self { id: ElectorateId { epoch: 0, term: Term::ZERO, version: 0 }, voters: BTreeSet::from([node]) }
     }
 
+    /// Returns the number of voters that form a majority.
     pub fn majority(&self) -> usize {
         self.voters.len() / 2 + 1
     }
 
+    /// Returns true if `nodes` includes a majority of the voters. `nodes` must not contain
+    /// duplicates.
     pub fn is_majority<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> bool {
         nodes.into_iter().filter(|n| self.voters.contains(n)).count() >= self.majority()
     }

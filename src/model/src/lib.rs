@@ -1,5 +1,7 @@
-//! The vocabulary everything else speaks: services, tasks, nodes, rollouts, what an engine is asked and reports,
-//! and the keys and values of the replicated records. Data and its own rules only; no planning, no replication.
+//! Data types shared by all other parts: services, tasks, nodes, rollouts, engine operations, and
+//! the keys and values of the replicated records.
+//!
+//! This module contains only data and its validation. It has no scheduling or replication logic.
 
 pub mod container;
 pub mod generic;

@@ -1,90 +1,110 @@
-//! Every bound in one place. Whatever comes from the network, a file or a person is held against these
-//! before it is trusted; the error that a bound causes names it.
+//! Size limits and timeouts, all in one place.
+//!
+//! Input from the network, from files and from users is checked against these limits before it is
+//! used. An error caused by a limit names that limit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// One message between nodes, encoded. Bigger states travel as several deltas.
+/// Maximum size of one encoded message between nodes. A larger state is sent as several pages.
 pub const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
-/// One membership packet. A fresh QUIC connection carries about 1,160 bytes in a datagram.
+/// Maximum size of one membership packet. A datagram on a new QUIC connection holds about 1,160
+/// bytes.
 pub const MAX_GOSSIP_PACKET_BYTES: usize = 1_100;
-/// One record's value, encoded, as it may be written. (Read are all that a message can carry: what others took must not keep a node
-/// from starting.)
+/// Maximum encoded size of a record's value when it is written. Reading accepts up to
+/// [`MAX_MESSAGE_BYTES`], so that a record that other nodes accepted cannot prevent this node from
+/// starting.
 pub const MAX_RECORD_BYTES: usize = 1_200_000;
-/// Record bytes put into one delta before it is closed and the next one asked for.
+/// Maximum bytes of records in one page of a delta. A single larger record is sent alone.
 pub const MAX_DELTA_BYTES: usize = 512 * 1024;
-/// Records put into one delta.
+/// Maximum number of records in one page of a delta.
 pub const MAX_DELTA_RECORDS: usize = 2_000;
-/// Of one answer: more than the records of 1,000 nodes and 50,000 tasks take ten times over. They are kept until the last is here.
+/// Maximum number of pages in one delta. The receiver buffers all pages until the last one arrives.
+/// The limit is more than ten times what 1,000 nodes and 50,000 tasks need.
 pub const MAX_ANSWER_PAGES: usize = 1_024;
-/// One service spec as JSON text.
+/// Maximum size of a service spec as JSON text.
 pub const MAX_SPEC_BYTES: usize = 1024 * 1024;
-/// One secret, and one config; Docker's bounds.
+/// Maximum size of a secret's content. Same as Docker's limit.
 pub const MAX_SECRET_BYTES: usize = 500 * 1024;
+/// Maximum size of a config's content. Same as Docker's limit.
 pub const MAX_CONFIG_BYTES: usize = 1000 * 1024;
-/// Members one node will keep track of.
+/// Maximum number of members that a node tracks.
 pub const MAX_MEMBERS: usize = 4_096;
-/// Up to this many live nodes a new record is pushed to all of them at once.
+/// With at most this many live nodes, a new record is pushed directly to all of them.
 pub const PUSH_TO_ALL_NODES: usize = 32;
-/// Replicas of one service.
+/// Maximum number of replicas of one service.
 pub const MAX_REPLICAS: u64 = 50_000;
-/// Body of one API request.
+/// Maximum size of the body of an API request.
 pub const MAX_API_BODY_BYTES: usize = 2 * 1024 * 1024;
-/// Text of one error kept in a task's status.
+/// Maximum length of an error message in a task's status.
 pub const MAX_ERROR_CHARS: usize = 1_024;
-/// Past attempts kept in a task's status, so that `ps` can show them.
+/// Maximum number of past attempts in a task's status. `ps` shows them.
 pub const MAX_PAST_ATTEMPTS: usize = 4;
-/// Revisions kept per service.
+/// Maximum number of revisions kept for each service.
 pub const MAX_REVISIONS: usize = 20;
-/// Finished tasks kept per slot for `ps` if nobody says otherwise (Swarm's task history limit counts the live one in and is 5).
+/// Default number of finished tasks kept for each slot. `ps` shows them. Swarm's default of 5
+/// includes the running task.
 pub const TASK_HISTORY: usize = 4;
-/// As many as anybody may ask for. Every node holds them all.
+/// Highest task history limit that an operator can set. Every node stores the whole history.
 pub const MAX_TASK_HISTORY: usize = 99;
-/// Messages held back for a disk write that has not finished. Beyond it the oldest go: all are retried.
+/// Maximum number of messages that wait for an unfinished disk write. Above this limit the oldest
+/// messages are dropped, which is safe because all of them are retried.
 pub const MAX_GATED_EFFECTS: usize = 50_000;
 
-/// Room that a drained queue keeps. What a burst needed (a join of thousands) isn't kept for ever.
+/// Capacity that an empty queue keeps. Memory allocated for a burst, such as thousands of nodes
+/// joining, is released.
 const QUEUE_KEPT: usize = 64;
 
-/// To be called where a queue is drained: an empty one gives back what it no longer needs.
+/// Releases the excess capacity of `queue` if it is empty. Call it wherever a queue is drained.
 pub fn give_back<T>(queue: &mut VecDeque<T>) {
     if queue.is_empty() {
         queue.shrink_to(QUEUE_KEPT);
     }
 }
 
-/// How far ahead of ours a remote clock may stamp a record before the record is refused.
+/// A record is rejected if its timestamp is more than this far ahead of the local clock.
 pub const MAX_CLOCK_DRIFT: Duration = Duration::from_secs(60 * 60 * 24);
-/// A command waits this long for a majority of the electorate before it answers "pending".
+/// How long a write waits for a majority of the voters before it is reported as "pending".
 pub const WRITE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// It waits this long for a disk of its own that is only busy: while a big image is written out, an fsync takes seconds.
+/// How long a write waits for the local disk. An fsync can take seconds while the engine is writing
+/// a large image.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(10);
-/// A worker waits this long for every live node to withdraw a task before it stops it anyway.
+/// How long a worker waits for all live nodes to deregister a task. After that it stops the task
+/// anyway.
 pub const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(3);
-/// Open connections of a withdrawn task get at most this long to end before SIGTERM, where the service sets no stop grace.
+/// How long open connections to a deregistered task may continue before SIGTERM, if the service
+/// sets no stop grace period.
 pub const DRAIN_GRACE: Duration = Duration::from_secs(10);
-/// The same where a port has no other replica: while they go on, everybody else waits for the next one.
+/// Replaces [`DRAIN_GRACE`] when the port has no other replica. It is shorter because new clients
+/// must wait until the replacement runs.
 pub const LAST_DRAIN_GRACE: Duration = Duration::from_secs(3);
-/// A task that was told to start must be running within this, or has failed (image pull not counted).
+/// A task fails if it is not running this long after it was started. Pulling the image does not
+/// count.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Creating a container may take this long: the engine copies what the image has where a new volume is mounted.
+/// Timeout for creating a container. It is long because the engine copies the image's files into
+/// each new volume.
 pub const CREATE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// Pulling an image may take this long.
+/// Timeout for pulling an image.
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(30 * 60);
-/// A node that stopped gracefully keeps its tasks for this long before they run elsewhere.
+/// How long a node that stopped gracefully keeps its tasks before they are rescheduled.
 pub const RESTART_GRACE: Duration = Duration::from_secs(30);
-/// Of these ports a node gives one to each published target of its replicas, for the kernels of other nodes to send to:
-/// above what Linux gives to outgoing connections, and beside what a service gets that names no port.
+/// Range of node ports. A node allocates one for each published target port of its replicas, and
+/// the kernels of other nodes forward traffic to it. The range is above Linux's ephemeral ports and
+/// does not overlap the range for automatically assigned published ports.
 pub const DELIVERY_PORTS: std::ops::RangeInclusive<u16> = 61_000..=64_999;
-/// Logs of which no record is left, remembered so that what was collected isn't taken again.
+/// Number of emptied logs (logs with no current record) that the store remembers, so that it does
+/// not accept their collected tombstones again.
 pub const ENDED_LOGS: usize = 2_048;
-/// How long a task that may run at most once can go on without contact to the lease holder (`stop-after-disconnect`). Less
-/// than the least is used up by a change of the holder; with more than the most nobody would take its place for hours.
+/// Minimum value of `stop-after-disconnect`: how long an at-most-once task may run without contact
+/// with the leader. A leader change alone could exceed a shorter time.
 pub const MIN_DISCONNECT: Duration = Duration::from_secs(10);
+/// Maximum value of `stop-after-disconnect`. With a longer time, a lost task would not be replaced
+/// for hours.
 pub const MAX_DISCONNECT: Duration = Duration::from_secs(60 * 60);
-/// Beyond its own grace, an engine may take this long to end such a task before another takes its slot.
+/// Extra time, after the stop grace period, that the engine gets to stop an at-most-once task
+/// before another task takes its slot.
 pub const DISCONNECT_SLACK: Duration = Duration::from_secs(5);
-/// A tombstone older than this, seen by every member, may go.
+/// Minimum age of a tombstone before it is collected. Every member must also have received it.
 pub const TOMBSTONE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
 const _: () = assert!(MAX_RECORD_BYTES > MAX_SPEC_BYTES);

@@ -1,4 +1,4 @@
-//! Nodes: what each says of itself, and what operators want of it.
+//! Node records: the description that a node publishes, and the spec that operators set.
 
 use crate::ids::NodeId;
 use crate::time::Wall;
@@ -6,63 +6,86 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// What a node says of itself; only that node writes it.
+/// A node's description of itself. Only that node writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFact {
+    /// The node's id.
     pub id: NodeId,
+    /// The node's hostname.
     pub hostname: String,
-    /// Where other agents reach this one (UDP).
+    /// UDP address at which other agents reach this agent.
     pub addr: SocketAddr,
+    /// Operating system, such as "linux".
     pub os: String,
+    /// CPU architecture, such as "x86_64".
     pub arch: String,
+    /// CPU capacity in billionths of a CPU.
     pub nano_cpus: u64,
+    /// Total memory in bytes.
     pub memory_bytes: u64,
+    /// Version of the agent.
     pub agent_version: String,
+    /// Version of the container engine.
     pub engine_version: String,
+    /// Labels of the container engine.
     pub engine_labels: BTreeMap<String, String>,
+    /// State of the agent's connection to the engine.
     pub engine: EngineState,
-    /// Drawn at every start, so that others can tell a restart.
+    /// Random value chosen at every agent start, so that other nodes can detect a restart.
     pub boot: u64,
+    /// When the node joined the cluster.
     pub joined: Wall,
-    /// Ports that the mesh could not open here, with the reason: this node's ingress for them is degraded.
+    /// Published ports that the mesh could not open on this node, each with the reason. Ingress on
+    /// these ports is degraded on this node.
     pub blocked_ports: BTreeMap<u16, String>,
 }
 
+/// State of an agent's connection to its container engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EngineState {
-    /// Not asked yet since the agent started.
+    /// The agent has not contacted the engine since it started.
     Unknown,
+    /// The engine responds.
     Ready,
-    /// With the reason in the engine's or the system's words.
+    /// The engine does not respond. Holds the error from the engine or the operating system.
     Unreachable(String),
 }
 
-/// What operators want of a node. A node without a record is [`NodePolicy::new`].
+/// The settings that operators choose for a node. A node without this record uses
+/// [`NodeSpec::new`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodePolicy {
+    /// The node's id.
     pub id: NodeId,
+    /// Controls whether the node receives and keeps tasks.
     pub availability: Availability,
+    /// Node labels, which placement constraints and preferences can use.
     pub labels: BTreeMap<String, String>,
-    /// Forgotten for good: its certificate counts no more.
+    /// True if the node was removed permanently. Its certificate is no longer accepted.
     pub removed: bool,
 }
 
 impl NodePolicy {
+    /// Returns the default spec: active, with no labels.
     pub fn new(id: NodeId) -> Self {
         Self { id, availability: Availability::Active, labels: BTreeMap::new(), removed: false }
     }
 }
 
+/// Scheduling availability of a node, as in Swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Availability {
+    /// The node receives new tasks.
     Active,
-    /// Gets no new tasks, keeps those it has.
+    /// The node keeps its tasks but receives no new ones.
     Pause,
-    /// Gets none and gives up those it has, within each service's budget.
+    /// The node receives no new tasks. Its tasks move to other nodes, within each service's
+    /// disruption budget.
     Drain,
 }
 
 impl Availability {
+    /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
         match self {
             Availability::Active => "active",
@@ -79,18 +102,21 @@ impl std::str::FromStr for Availability {
             "active" => Ok(Availability::Active),
             "pause" => Ok(Availability::Pause),
             "drain" => Ok(Availability::Drain),
-            _ => Err(format!("invalid availability {text:?}: want active, pause or drain")),
+            _ => Err(format!("invalid availability {text:?}: expected active, pause or drain")),
         }
     }
 }
 
-/// How this node sees another, from membership.
+/// The local node's view of another node, as reported by membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Liveness {
+    /// The node responds.
     Alive,
-    /// Missed a probe; given time to refute.
+    /// The node missed a probe and has some time to refute the suspicion.
     Suspect,
-    /// Stopped on purpose and expected back soon: keeps its tasks for the restart grace.
+    /// The agent stopped gracefully and is expected back soon. The node keeps its tasks for the
+    /// restart grace period.
     Away,
+    /// The node is considered failed.
     Down,
 }

@@ -1,8 +1,10 @@
-//! Secrets, configs and networks: what operators name and services refer to. One shape for the three, because to
-//! the cluster they are the same: a name that is unique within its kind, Docker's spec as its author sent it, and bytes.
+//! Secrets, configs and networks: named objects that services refer to.
 //!
-//! A secret's bytes are sealed before they come here and opened only where a container needs them; nothing that
-//! holds one of these records can read it without the cluster's key. Debug output never shows bytes of any kind.
+//! All kinds share one record type. It holds a name that is unique within the kind, the Docker spec
+//! as the client sent it, and the content.
+//!
+//! A secret's content is encrypted before it is stored in a record, and decrypted only when a
+//! container needs it. Reading it requires the cluster key. `Debug` output never includes content.
 
 use crate::ids::{ClusterId, ObjectId};
 use crate::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
@@ -11,16 +13,22 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
+/// The kind of an [`Object`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ObjectKind {
+    /// A Docker secret. Its content is encrypted.
     Secret,
+    /// A Docker config.
     Config,
+    /// A cluster network.
     Network,
-    /// Who may use the API from afar, by name: of which generation its certificates must be at least.
+    /// A named client of the remote API. The record holds the lowest certificate generation that is
+    /// still accepted for that client.
     Client,
 }
 
 impl ObjectKind {
+    /// Returns the lowercase name of the kind.
     pub fn as_str(self) -> &'static str {
         match self {
             ObjectKind::Secret => "secret",
@@ -30,7 +38,7 @@ impl ObjectKind {
         }
     }
 
-    /// What its content may have at most; a network has none.
+    /// Returns the maximum content size in bytes. Networks and clients have no content.
     pub fn max_bytes(self) -> usize {
         match self {
             ObjectKind::Secret => MAX_SECRET_BYTES,
@@ -40,18 +48,24 @@ impl ObjectKind {
     }
 }
 
-/// One secret, config or network, as a record.
+/// The record of one secret, config, network or API client.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Object {
+    /// Id derived from the kind and name.
     pub id: ObjectId,
+    /// The kind of object.
     pub kind: ObjectKind,
+    /// Name, unique within the kind.
     pub name: String,
+    /// Labels from the spec.
     pub labels: BTreeMap<String, String>,
-    /// Docker's spec without `Data`, to the letter.
+    /// Docker's spec exactly as the client sent it, but without `Data`.
     pub spec_json: String,
-    /// A config's content; a secret's, sealed.
+    /// The content of a config, or the encrypted content of a secret.
     pub data: Vec<u8>,
+    /// When the object was created.
     pub created: Wall,
+    /// When the object was last changed.
     pub updated: Wall,
 }
 
@@ -62,23 +76,27 @@ impl fmt::Debug for Object {
 }
 
 impl ObjectId {
-    /// From the name, so that two partitions that create the same one meet in one record.
+    /// Derives the id from the kind and name, so that two network partitions that create the same
+    /// object write the same record.
     pub fn of_name(cluster: ClusterId, kind: ObjectKind, name: &str) -> Self {
         Self::derived(cluster, &format!("{}/{name}", kind.as_str()))
     }
 }
 
-/// What was read of Docker's spec of one of these.
+/// The name and labels from the Docker spec of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heading {
+    /// The validated name.
     pub name: String,
+    /// The labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// Docker's bound for secrets and configs.
+/// Maximum name length. Same as Docker's limit for secrets and configs.
 const MAX_NAME_CHARS: usize = 64;
 
-/// Reads the name and the labels, and refuses what is no name; the error begins with the field's.
+/// Parses the name and labels of a spec. Fails if the JSON or the name is invalid. An error about
+/// the name starts with `Name:`.
 pub fn heading(spec_json: &str) -> Result<Heading, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
@@ -93,24 +111,24 @@ pub fn heading(spec_json: &str) -> Result<Heading, String> {
     let edge = |c: char| c.is_ascii_alphanumeric();
     let inner = |c: char| edge(c) || "-_.".contains(c);
     if name.is_empty() || name.len() > MAX_NAME_CHARS {
-        return Err(format!("Name: want 1 to {MAX_NAME_CHARS} characters, found {}", name.len()));
+        return Err(format!("Name: expected 1 to {MAX_NAME_CHARS} characters, found {}", name.len()));
     }
     if !name.starts_with(edge) || !name.ends_with(edge) || !name.chars().all(inner) {
         return Err(format!(
-            "Name: {name:?} is not a name: want letters, digits, - _ . and neither end but a letter or digit"
+            "Name: {name:?} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends"
         ));
     }
     Ok(Heading { name, labels: wanted.labels.unwrap_or_default() })
 }
 
 impl Object {
-    /// Its content is a template, filled in for each task.
+    /// Returns true if the content is a template that is expanded for each task.
     pub fn is_template(&self) -> bool {
         template_driver(&self.spec_json).is_some()
     }
 }
 
-/// The name of what fills in its content; nothing for one that is taken as it is.
+/// Returns the name of the spec's template driver, or `None` if the content is not a template.
 pub fn template_driver(spec_json: &str) -> Option<String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
@@ -124,7 +142,7 @@ pub fn template_driver(spec_json: &str) -> Option<String> {
         #[serde(default)]
         name: String,
     }
-    // Most have none, and it is asked of each for each task.
+    // Fast path: this runs for every object of every task, and few objects are templates.
     if !spec_json.contains("Templating") {
         return None;
     }
@@ -132,79 +150,93 @@ pub fn template_driver(spec_json: &str) -> Option<String> {
     wanted.templating.map(|driver| driver.name).filter(|name| !name.is_empty())
 }
 
-/// Where a container is to have the content of a secret or config.
+/// A service's reference to a secret or config, and the file that holds it in the container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileRef {
+    /// Secret or config.
     pub kind: ObjectKind,
+    /// Id of the secret or config.
     pub object: ObjectId,
-    /// What its operator called it, for errors.
+    /// Name of the secret or config, for error messages.
     pub name: String,
-    /// Absolute.
+    /// Absolute path of the file in the container.
     pub target: String,
+    /// User id of the file's owner.
     pub uid: u32,
+    /// Group id of the file.
     pub gid: u32,
-    /// The permission bits.
+    /// Permission bits of the file.
     pub mode: u32,
 }
 
-/// A network that a container is to be on.
+/// A service's reference to a network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkRef {
-    /// The network's id; a name is only another way to write it.
+    /// Id or name of the network.
     pub target: String,
+    /// Additional DNS names of the container on this network.
     pub aliases: Vec<String>,
 }
 
-/// A file with its content, as an engine gets it.
+/// A secret or config file with its content, as passed to the engine driver.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PlannedFile {
+    /// Path, owner and permissions of the file.
     pub file: FileRef,
+    /// The content, or the reason why it is unavailable.
     pub content: Content,
-    /// The content is a template still.
+    /// True if the content is a template that has not been expanded yet.
     pub is_template: bool,
 }
 
 impl PlannedFile {
-    /// What the container is to read; an error says why it can't be made.
+    /// Returns the file's plaintext, or an error that explains why it is unavailable.
     pub fn bytes(&self) -> Result<&[u8], String> {
         let (what, name) = (self.file.kind.as_str(), &self.file.name);
         match &self.content {
             Content::Plain(bytes) => Ok(bytes),
             Content::Gone => Err(format!("{what} {name} was removed")),
-            Content::Unfilled(why) => Err(format!("the template in {what} {name} can't be filled in: {why}")),
-            Content::Sealed(_) => Err(format!("{what} {name} could not be opened on this node")),
+            Content::Unfilled(why) => Err(format!("failed to expand the template in {what} {name}: {why}")),
+            Content::Sealed(_) => Err(format!("{what} {name} could not be decrypted on this node")),
         }
     }
 }
 
+/// The content of a [`PlannedFile`].
 #[derive(Clone, PartialEq)]
 pub enum Content {
-    /// Its record is gone: the container can't be made.
+    /// The secret or config was removed, so the container cannot be created.
     Gone,
-    /// It can't be made of its template, and why.
+    /// Expanding the template failed with this error.
     Unfilled(String),
+    /// Content that is still encrypted.
     Sealed(Vec<u8>),
+    /// Plaintext content.
     Plain(Vec<u8>),
 }
 
 impl fmt::Debug for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Content::Gone => f.write_str("Gone"),
-            Content::Unfilled(why) => write!(f, "Unfilled({why:?})"),
-            Content::Sealed(bytes) => write!(f, "Sealed({} bytes)", bytes.len()),
+            Content::Gone => f.write_str("Removed"),
+            Content::Unfilled(why) => write!(f, "TemplateError({why:?})"),
+            Content::Sealed(bytes) => write!(f, "Encrypted({} bytes)", bytes.len()),
             Content::Plain(bytes) => write!(f, "Plain({} bytes)", bytes.len()),
         }
     }
 }
 
-/// A network as a bridge on this machine, and under which names the container is found on it.
+/// A network to attach to a container. The engine driver creates it as a bridge on the local node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedNetwork {
+    /// Id of the cluster network.
     pub id: ObjectId,
+    /// Name of the cluster network.
     pub name: String,
-    /// Docker's `POST /networks/create`, as the operator sent it. `None`: its record is gone.
+    /// Body of Docker's `POST /networks/create` as the operator sent it. `None` if the network was
+    /// removed.
     pub spec_json: Option<String>,
+    /// DNS names of the container on this network.
     pub aliases: Vec<String>,
 }
 
@@ -242,6 +274,6 @@ mod tests {
     #[test]
     fn nothing_printed_for_debugging_shows_content() {
         let text = format!("{:?} {:?}", Content::Plain(b"hunter2".to_vec()), Content::Sealed(b"hunter2".to_vec()));
-        assert_eq!(text, "Plain(7 bytes) Sealed(7 bytes)");
+        assert_eq!(text, "Plain(7 bytes) Encrypted(7 bytes)");
     }
 }

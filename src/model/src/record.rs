@@ -1,5 +1,8 @@
-//! What is replicated: a key, a value or a tombstone, the stamp that orders versions of one key, and the
-//! author's sequence number that drives replication. Each key has one kind of author (DESIGN rule 3).
+//! Replicated records.
+//!
+//! A record has a key, a value or a tombstone, a stamp that orders the versions of the key, and a
+//! sequence number that replication uses. Each key has one kind of writer: a node, the leader or
+//! operators (see ARCHITECTURE.md).
 
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use crate::object::{Object, ObjectKind};
@@ -7,141 +10,183 @@ use crate::time::Wall;
 use crate::{lease::Electorate, node::*, rollout::Rollout, service::*, task::*};
 use serde::{Deserialize, Serialize};
 
-/// Hybrid logical time: the upper 48 bits are wall milliseconds, the lower 16 count within one.
-/// It is Docker's `Version.Index` of the objects that operators write.
+/// A hybrid logical clock (HLC) timestamp.
+///
+/// The upper 48 bits are wall-clock milliseconds. The lower 16 bits are a counter within one
+/// millisecond. The API reports it as Docker's `Version.Index` for objects that operators write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Hlc(pub u64);
 
 impl Hlc {
+    /// Creates a timestamp from a wall time and a counter.
     pub fn new(wall: Wall, count: u16) -> Self {
         Self(wall.0 << 16 | u64::from(count))
     }
+    /// Returns the wall-clock part.
     pub fn wall(self) -> Wall {
         Wall(self.0 >> 16)
     }
+    /// Returns the counter part.
     pub fn count(self) -> u16 {
         self.0 as u16
     }
 }
 
-/// The lease's ballot: who leads, and the fence that orders what successive leaders wrote.
-/// Zero for what operators and nodes write themselves.
+/// A leader's term, which is also its ballot in the lease protocol.
+///
+/// It acts as a fencing token: records from a later term replace records from an earlier term.
+/// Records that operators and nodes write have [`Term::ZERO`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Term {
+    /// Election round.
     pub round: u64,
+    /// The candidate or leader. It breaks ties within a round.
     pub node: NodeId,
 }
 
 impl Term {
+    /// The term of records that the leader does not write. It is lower than all other terms.
     pub const ZERO: Term = Term { round: 0, node: NodeId::from_u128(0) };
 }
 
-/// Orders the versions of one key: the later term wins, then the later hybrid time, then the author.
+/// Orders the versions of one key: by term, then by timestamp, then by author.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp {
+    /// The leader's term, or [`Term::ZERO`].
     pub term: Term,
+    /// When the version was written.
     pub hlc: Hlc,
+    /// The node that wrote the version.
     pub author: NodeId,
 }
 
-/// Names one accepted version of a service's spec, for ever.
+/// Permanently identifies one accepted version of a service's spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RevisionId {
-    /// When it was accepted; what counts within one millisecond elsewhere is the revision's number here.
+    /// When the revision was accepted. The counter part holds the revision number.
     pub hlc: Hlc,
+    /// The node that accepted the revision.
     pub author: NodeId,
 }
 
 impl RevisionId {
-    /// Its number among its service's, from 1, whatever becomes of the others. Two that were accepted on different nodes at the same
-    /// time may have the same, and those of the first versions have none (0, or any).
+    /// Returns the revision's number within its service. Numbers start at 1 and do not change when
+    /// other revisions are removed.
+    ///
+    /// Two revisions that different nodes accepted concurrently can have the same number. Revisions
+    /// written by early agent versions have an arbitrary number, often 0.
     pub fn number(self) -> u16 {
         self.hlc.count()
     }
 }
 
+/// The key of a replicated record.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Key {
-    /// Cluster-wide settings. Author: operators.
+    /// Cluster-wide settings. Written by operators.
     Cluster,
-    /// Who votes. Author: the lease holder.
+    /// The voter set. Written by the leader.
     Electorate,
-    /// What a node says of itself. Author: that node.
+    /// A node's description of itself. Written by that node.
     NodeFact(NodeId),
-    /// What operators want of a node. Author: operators.
+    /// The availability and labels of a node. Written by operators.
     NodePolicy(NodeId),
-    /// Author: operators.
+    /// A service. Written by operators.
     Service(ServiceId),
-    /// Immutable. Author: operators.
+    /// One immutable revision of a service's spec. Written by operators.
     Revision(ServiceId, RevisionId),
-    /// Author: the lease holder.
+    /// The latest rollout of a service. Written by the leader.
     Rollout(ServiceId),
-    /// An assignment. Author: the lease holder.
+    /// A task assignment. Written by the leader.
     Task(TaskId),
-    /// Author: the node that the task is assigned to.
+    /// The status of a task. Written by the node that the task is assigned to.
     TaskStatus(TaskId),
-    /// A secret, config or network. Author: operators.
+    /// A secret, config, network or API client. Written by operators.
     Object(ObjectKind, ObjectId),
-    /// How many ended tasks each slot keeps; without it [`crate::limits::TASK_HISTORY`]. Author: operators.
+    /// The number of finished tasks kept for each slot. The default is
+    /// [`crate::limits::DEFAULT_TASK_HISTORY`]. Written by operators.
     History,
 }
 
-/// New fields go into new variants: the encoding is positional.
+/// The value of a replicated record.
+///
+/// The encoding is positional, so add a new variant instead of adding a field to an existing one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Value {
+    /// Value of [`Key::Cluster`].
     Cluster(ClusterSettings),
+    /// Value of [`Key::VoterSet`].
     Electorate(Electorate),
+    /// Value of [`Key::NodeDescription`].
     NodeFact(NodeFact),
+    /// Value of [`Key::NodeSpec`].
     NodePolicy(NodePolicy),
+    /// Value of [`Key::Service`].
     Service(Service),
+    /// Value of [`Key::Revision`].
     Revision(Revision),
+    /// Value of [`Key::Rollout`].
     Rollout(Rollout),
+    /// Value of [`Key::Task`].
     Task(Task),
+    /// Value of [`Key::TaskStatus`].
     TaskStatus(TaskStatus),
+    /// Value of [`Key::Object`].
     Object(Object),
+    /// Value of [`Key::TaskHistoryLimit`].
     History(u32),
 }
 
+/// One version of one key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
+    /// The key.
     pub key: Key,
-    /// `None` is a tombstone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<Value>,
+    /// Orders this version among the other versions of the key.
     pub stamp: Stamp,
-    /// The author's (`stamp.author`) number for it: which life of the author in the upper half, and in the lower one
-    /// the how manieth write of that life, without gaps, from 1. (Writes of the first versions have life 0.)
+    /// Sequence number assigned by `stamp.author`. The upper 32 bits are the author's generation,
+    /// which is 0 for early agent versions. The lower 32 bits count the writes of that generation,
+    /// from 1 and without gaps.
     pub seq: u64,
 }
 
-/// All that one node wrote within one of its lives: what replication counts by. One process writes it and nobody else
-/// ever adds to it, so that no two records have the same place in it, whatever becomes of the author's disk.
+/// Identifies a log: the sequence of writes that one node made in one generation (one run of its
+/// agent process).
+///
+/// Replication tracks progress per log. Only one process ever appends to a log. Therefore two
+/// records never have the same position, even if the author's disk is restored from a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Log {
+    /// The node that writes the log.
     pub author: NodeId,
+    /// Identifies the run of the agent. The value is random, so it does not order generations.
     pub life: u32,
 }
 
 impl Log {
-    /// The log and the place in it that a record's author and `seq` tell.
+    /// Splits a record's author and `seq` into the log and the record's number in that log.
     pub fn of(author: NodeId, seq: u64) -> (Self, u32) {
         (Self { author, life: (seq >> 32) as u32 }, seq as u32)
     }
 
+    /// Returns the `seq` of the record with this number in the log.
     pub fn seq(self, number: u32) -> u64 {
         u64::from(self.life) << 32 | u64::from(number)
     }
 }
 
 impl Record {
-    /// Its log, and its place in it.
+    /// Returns the record's log and its number in that log.
     pub fn place(&self) -> (Log, u32) {
         Log::of(self.stamp.author, self.seq)
     }
 }
 
 impl Key {
-    /// True if `value` is the kind that belongs under this key, naming the same object.
-    /// Everything that decodes records from elsewhere asks this before it trusts them.
+    /// Returns true if `value` has the right type and id for this key. Code that decodes records
+    /// from the disk or the network must check this.
     pub fn fits(&self, value: &Value) -> bool {
         match (self, value) {
             (Key::Cluster, Value::Cluster(_)) | (Key::Electorate, Value::Electorate(_)) => true,
@@ -158,7 +203,7 @@ impl Key {
         }
     }
 
-    /// Written only by whoever holds the lease, under its term.
+    /// Returns true if only the leader writes this key, under its term.
     pub fn is_decision(&self) -> bool {
         matches!(self, Key::Electorate | Key::Rollout(_) | Key::Task(_))
     }
@@ -167,7 +212,8 @@ impl Key {
 /// Cluster-wide settings that operators change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
+    /// When the cluster was created.
     pub created: Wall,
-    /// The secret half of the join token.
+    /// The secret part of the join token.
     pub join_secret: String,
 }

@@ -1,4 +1,6 @@
-//! A rollout's progress, as a record: a new lease holder goes on where the old one stopped (DESIGN rule 8).
+//! The replicated progress of a rolling update.
+//!
+//! Because it is a record, a new leader continues an update where the previous leader stopped.
 
 use crate::ids::{ServiceId, TaskId};
 use crate::record::RevisionId;
@@ -6,37 +8,52 @@ use crate::time::Wall;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The last rollout of a service. It is about the service's `current` revision `to`; when the service has
-/// moved on to another, this record is history and a new one takes its key.
+/// The latest rollout of a service. It applies while `to` is the service's `current` revision. When
+/// the service changes again, the record of the next rollout replaces this one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rollout {
+    /// The service that is being updated.
     pub service: ServiceId,
-    /// What ran before; the target of an automatic rollback and what a pause pins for replacements.
+    /// The revision that ran before. An automatic rollback returns to it, and lost tasks are
+    /// recreated from it while the update is paused.
     pub from: Option<RevisionId>,
-    /// The service's `current` when this rollout began.
+    /// The service's `current` revision when this rollout started.
     pub to: RevisionId,
+    /// Current state.
     pub state: RolloutState,
+    /// When the rollout started.
     pub started: Wall,
+    /// When the rollout finished, if it has.
     pub completed: Option<Wall>,
+    /// Human-readable status, reported as Docker's `UpdateStatus.Message`.
     pub message: String,
-    /// Slots that had to change when it began: the failure ratio's denominator.
+    /// Number of slots that needed replacement at the start. This is the denominator of the failure
+    /// ratio.
     pub total: u32,
-    /// Tasks of this rollout that failed, each counted once whoever leads.
+    /// Tasks of this rollout that failed. The set ensures that each counts once, even across leader
+    /// changes.
     pub failed: BTreeSet<TaskId>,
 }
 
+/// State of a rollout, as in Swarm's `UpdateStatus.State`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RolloutState {
+    /// Tasks are being replaced.
     Updating,
+    /// The update stopped because too many tasks failed.
     Paused,
+    /// The update has finished.
     Completed,
+    /// Tasks are being returned to the previous revision.
     RollbackStarted,
+    /// The rollback stopped because too many tasks failed.
     RollbackPaused,
+    /// The rollback has finished.
     RollbackCompleted,
 }
 
 impl RolloutState {
-    /// Docker's name for it in `UpdateStatus.State`.
+    /// Returns the name that Docker uses in `UpdateStatus.State`.
     pub fn as_str(self) -> &'static str {
         match self {
             RolloutState::Updating => "updating",
@@ -48,23 +65,28 @@ impl RolloutState {
         }
     }
 
+    /// Returns true for the three rollback states.
     pub fn is_rollback(self) -> bool {
         matches!(self, Self::RollbackStarted | Self::RollbackPaused | Self::RollbackCompleted)
     }
 
-    /// Slots are being replaced, or will be.
+    /// Returns true if an update or a rollback is in progress.
     pub fn is_active(self) -> bool {
         matches!(self, Self::Updating | Self::RollbackStarted)
     }
 
+    /// Returns true if an update or a rollback is paused.
     pub fn is_paused(self) -> bool {
         matches!(self, Self::Paused | Self::RollbackPaused)
     }
 }
 
 impl Rollout {
-    /// The revision that slots should run: `to`, or what ran before once an automatic rollback began.
-    /// (A manual rollback changes the service's `current` instead, and so `to`.)
+    /// Returns the revision that the slots should run: `to`, or `from` after an automatic rollback
+    /// has started.
+    ///
+    /// `manual` is true if an operator requested the rollback. A manual rollback changes the
+    /// service's `current` revision, so its target is `to`.
     pub fn target(&self, manual: bool) -> RevisionId {
         match self.from {
             Some(from) if self.state.is_rollback() && !manual => from,

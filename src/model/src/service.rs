@@ -1,4 +1,6 @@
-//! Services and their revisions as records. What a revision means is [`crate::spec::ServiceSpec`].
+//! Records for services and their revisions.
+//!
+//! The parsed form of a revision is [`crate::spec::ServiceSpec`].
 
 use crate::ids::ServiceId;
 use crate::record::RevisionId;
@@ -6,38 +8,49 @@ use crate::spec::PublishedPort;
 use crate::time::Wall;
 use serde::{Deserialize, Serialize};
 
-/// Which revision of a service its operators want.
+/// A service, and the revision that it should run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
+    /// Id derived from the name.
     pub id: ServiceId,
+    /// Name, unique within the cluster.
     pub name: String,
+    /// When the service was created.
     pub created: Wall,
+    /// When the service was last changed.
     pub updated: Wall,
+    /// The revision that the service should run.
     pub current: RevisionId,
-    /// What `current` replaced: where a rollback goes. Unlike Swarm's it survives writes that change nothing.
+    /// The revision that `current` replaced, which is the target of a rollback. Unlike in Swarm, an
+    /// update that changes nothing keeps it.
     pub previous: Option<RevisionId>,
-    /// `current` was reached by an operator's rollback.
+    /// True if an operator's rollback set `current`.
     pub rolled_back: bool,
-    /// The published ports with every "any port" (0) given a number.
+    /// The published ports. Every port that the spec leaves as 0 has an assigned number here.
     pub ports: Vec<PublishedPort>,
 }
 
 impl Service {
-    /// Of one of the same name, and so the same id, that was removed before this one was made. Its last tasks may still need it.
+    /// Returns true if `revision` belongs to an earlier, removed service with the same name and
+    /// therefore the same id. The remaining tasks of that service may still need the revision.
     pub fn is_of_earlier(&self, revision: RevisionId) -> bool {
         revision.hlc.wall() < self.created
     }
 }
 
-/// One accepted spec; written once and never changed, but for the credentials.
+/// One accepted version of a service's spec. It is immutable, except for the registry credentials.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
+    /// The service that the revision belongs to.
     pub service: ServiceId,
+    /// The revision's id.
     pub id: RevisionId,
-    /// Docker's ServiceSpec as the client sent it, kept to the letter so that what we don't know survives an update.
+    /// Docker's `ServiceSpec` exactly as the client sent it, so that unknown fields survive an
+    /// update.
     pub spec_json: String,
-    /// X-Registry-Auth as it came with the request (base64 JSON), for pulls; refreshed
-    /// without a new revision. Never shown, never logged.
+    /// The request's `X-Registry-Auth` header (base64 JSON), used to pull the image. It can be
+    /// refreshed without a new revision. It is never displayed or logged.
     pub registry_auth: Option<String>,
+    /// When the revision was accepted.
     pub created: Wall,
 }

@@ -1,8 +1,10 @@
-//! Tasks: one attempt to fill one slot of a service on one node. After Swarm's task model
-//! (moby/swarmkit design/task_model.md): what is wanted and what is seen are kept apart, and both only grow.
+//! Tasks and their status. A task fills one slot of a service on one node.
 //!
-//! One thing differs. A node restarts a crashed task by itself (DESIGN rule 2), so a task has *attempts*;
-//! its status is ordered by (attempt, phase).
+//! This follows Swarm's task model (moby/swarmkit, `design/task_model.md`): the desired state and
+//! the observed state are separate, and both only move forward.
+//!
+//! There is one difference. A node restarts a crashed task without the leader, so a task has
+//! *attempts*. Statuses are ordered by attempt, then by phase.
 
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::record::RevisionId;
@@ -10,74 +12,85 @@ use crate::spec::Protocol;
 use crate::time::Wall;
 use serde::{Deserialize, Serialize};
 
-/// The place a task fills: the n-th replica (from 1), or a node of a global service.
+/// The position in a service that a task fills.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Slot {
+    /// The replica with this number, starting at 1.
     Replica(u32),
+    /// The instance of a global service on this node.
     Node(NodeId),
 }
 
-/// What the lease holder wants of a task. Only rises.
+/// The desired state of a task. The leader sets it, and it only moves forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Desired {
-    /// Image pulled, container created, not started.
+    /// Pull the image and create the container, but do not start it.
     Ready,
+    /// Run the container.
     Running,
-    /// Withdrawn from routing, then stopped.
+    /// Deregister the task from routing, then stop it.
     Shutdown,
-    /// Stopped, and forgotten once it is.
+    /// Stop the task, then delete its records.
     Remove,
 }
 
-/// An assignment; the lease holder writes it.
+/// A task assignment. The leader writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
+    /// The task's id.
     pub id: TaskId,
+    /// The service that the task belongs to.
     pub service: ServiceId,
+    /// The slot that the task fills.
     pub slot: Slot,
-    /// `None` while no node fits; once set it never changes.
+    /// The assigned node, or `None` while no node is suitable. Once set, it never changes.
     pub node: Option<NodeId>,
+    /// The revision of the service that the task runs.
     pub revision: RevisionId,
+    /// The desired state.
     pub desired: Desired,
+    /// When the task was created.
     pub created: Wall,
-    /// When `desired` was last raised.
+    /// When `desired` last changed.
     pub updated: Wall,
-    /// The task of the same slot that this one is to take over from.
+    /// The task in the same slot that this task replaces.
     pub replaces: Option<TaskId>,
-    /// Made by a rollout: its failures count for it.
+    /// True if a rollout created the task. Its failures then count for that rollout.
     pub in_rollout: bool,
-    /// Why it has no node, or why it is to stop; for people.
+    /// Human-readable reason why the task has no node or why it must stop.
     pub message: String,
 }
 
-/// What is seen of a task. The order is Swarm's.
+/// The observed state of a task. The order is the same as in Swarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum TaskPhase {
-    /// No node yet.
+    /// The task has no node yet.
     Pending,
+    /// The leader has assigned the task to a node.
     Assigned,
-    /// The node has seen it.
+    /// The node has received the assignment.
     Accepted,
-    /// Pulling the image, creating the container.
+    /// The node is pulling the image or creating the container.
     Preparing,
-    /// Created, waiting for desired Running.
+    /// The container is created and waits for the desired state `Running`.
     Ready,
-    /// Started; not yet healthy, or its port not yet accepting.
+    /// The container has started, but it is not healthy yet or its port does not accept connections
+    /// yet.
     Starting,
-    /// Serving: it may get traffic.
+    /// The container is ready to receive traffic.
     Running,
-    /// Exited with 0.
+    /// The container exited with code 0.
     Complete,
-    /// Stopped because it was told to.
+    /// The container was stopped on request.
     Shutdown,
-    /// Died after it was started.
+    /// The container failed after it started.
     Failed,
-    /// Could not be started at all (image, mount, port).
+    /// The container could not be started, for example because of its image, a mount or a port.
     Rejected,
 }
 
 impl TaskPhase {
-    /// Docker's name for it.
+    /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
         match self {
             TaskPhase::Pending => "pending",
@@ -96,6 +109,7 @@ impl TaskPhase {
 }
 
 impl Desired {
+    /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
         match self {
             Desired::Ready => "ready",
@@ -104,74 +118,99 @@ impl Desired {
             Desired::Remove => "remove",
         }
     }
-    /// The task is to serve, now or soon.
+    /// Returns true if the task should run now or soon (`Ready` or `Running`).
     pub fn is_live(self) -> bool {
         self <= Desired::Running
     }
 }
 
-/// What the node says of a task; only the task's node writes it.
+/// The observed status of a task. Only the task's node writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskStatus {
+    /// The task.
     pub task: TaskId,
+    /// The node that wrote this status.
     pub node: NodeId,
-    /// 0 at first; one more for each local restart.
+    /// Attempt number. It starts at 0 and increases with each local restart.
     pub attempt: u32,
+    /// Phase of the current attempt.
     pub phase: TaskPhase,
-    /// When this phase was reached, by the node's wall clock.
+    /// When the task entered this phase, on the node's wall clock.
     pub since: Wall,
-    /// What is going on, for people ("pulling image", "waiting for port 5000").
+    /// Human-readable progress, such as "pulling image" or "waiting for port 5000".
     pub message: String,
-    /// Why it failed or was rejected, in the engine's words where it had some; empty otherwise.
+    /// Why the task failed or was rejected, using the engine's message if there is one. Empty
+    /// otherwise.
     pub error: String,
+    /// Exit code, if the container has exited.
     pub exit_code: Option<i64>,
+    /// The engine's id of the container, if it was created.
     pub container_id: Option<String>,
+    /// Id of the container's main process, if it is known.
     pub pid: Option<i64>,
-    /// Attempts before this one, oldest first, at most `MAX_PAST_ATTEMPTS`.
+    /// Earlier attempts, oldest first. There are at most [`crate::limits::MAX_PAST_ATTEMPTS`].
     pub past: Vec<PastAttempt>,
-    /// The node will start another attempt by the restart policy, not before this time of its wall clock.
+    /// If the restart policy allows another attempt, the earliest time for it, on the node's wall
+    /// clock.
     pub retry_at: Option<Wall>,
+    /// Additional information that depends on the phase.
     pub standing: Standing,
 }
 
-/// What the error of an attempt begins with that ended while its engine or its agent was away: most likely the machine went down.
-/// (That it did has no field of its own: earlier agents read these records, too.)
+/// Error prefix for an attempt that ended while the engine or the agent was not running, most
+/// likely because the machine went down. It is a prefix and not a field because older agents must
+/// be able to decode the record.
 pub const ENDED_AWAY: &str = "container stopped while the engine or the agent was away";
-/// Likewise, of one that may run at most once and had to stop.
-pub const CUT_OFF: &str = "stopped itself: no contact with the lease holder";
+/// Error prefix for an at-most-once task that stopped itself because it lost contact with the
+/// leader.
+pub const CUT_OFF: &str = "stopped itself: no contact with the leader";
 
-/// What else there is to know of a task, by its phase. The encoding begins with that of the `given_up: bool` which once
-/// stood here, so that older records still read.
+/// Phase-dependent information in a [`TaskStatus`].
+///
+/// The first two variants are encoded like the `given_up: bool` field that this type replaced, so
+/// older records can still be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Standing {
+    /// No additional information.
     Plain,
-    /// A terminal phase that the restart policy makes final: attempts used up, or not to be restarted.
+    /// The phase is terminal, and the restart policy allows no further attempt.
     GivenUp,
-    /// It runs, and other nodes reach it without an agent in between at these ports of its node.
+    /// The task is running. Other nodes can reach it at these ports of its node, without passing
+    /// through an agent.
     Delivers(Vec<Delivery>),
 }
 
-/// A port of a task's node that leads other members to one published target of this one task, and to nothing else.
+/// A port on a task's node that forwards traffic from other members to exactly one published target
+/// port of that task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
+    /// Transport protocol.
     pub protocol: Protocol,
+    /// The container's port.
     pub target: u16,
-    /// One of [`crate::limits::DELIVERY_PORTS`].
+    /// The port on the node, within [`crate::limits::NODE_PORT_RANGE`].
     pub port: u16,
 }
 
+/// Summary of a finished attempt of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastAttempt {
+    /// Attempt number, starting at 0.
     pub attempt: u32,
+    /// The phase in which the attempt ended.
     pub phase: TaskPhase,
+    /// When the attempt ended, on the node's wall clock.
     pub since: Wall,
+    /// Why the attempt failed, or an empty string.
     pub error: String,
+    /// Exit code, if the container exited.
     pub exit_code: Option<i64>,
+    /// The engine's id of the container, if it was created.
     pub container_id: Option<String>,
 }
 
 impl TaskStatus {
-    /// Before the node has said anything.
+    /// Returns the status of an assigned task whose node has not reported anything yet.
     pub fn new(task: TaskId, node: NodeId, now: Wall) -> Self {
         Self {
             task,
@@ -190,10 +229,12 @@ impl TaskStatus {
         }
     }
 
+    /// Returns true if the task has ended and the restart policy allows no further attempt.
     pub fn is_given_up(&self) -> bool {
         self.standing == Standing::GivenUp
     }
 
+    /// Returns the task's node ports. The slice is empty unless the task is running.
     pub fn deliveries(&self) -> &[Delivery] {
         match &self.standing {
             Standing::Delivers(deliveries) => deliveries,
@@ -201,20 +242,22 @@ impl TaskStatus {
         }
     }
 
-    /// How many attempts have ended by themselves, of those that are remembered: that speaks against the image, or the node.
-    /// What ended along with its engine, or for want of contact, doesn't.
+    /// Counts the recorded attempts that ended unexpectedly, which indicates a problem with the
+    /// image or the node. Attempts that ended because the engine or agent was down, or because
+    /// contact with the leader was lost, do not count.
     pub fn own_failures(&self) -> usize {
         let is_own = |error: &str| ![ENDED_AWAY, CUT_OFF].iter().any(|why| error.starts_with(why));
         let past = self.past.iter().filter(|past| past.phase >= TaskPhase::Complete && is_own(&past.error));
         past.count() + usize::from(self.phase >= TaskPhase::Failed && is_own(&self.error))
     }
 
-    /// Some attempt has failed, even if a later one runs.
+    /// Returns true if any attempt has failed, even if a later attempt is running.
     pub fn ever_failed(&self) -> bool {
         self.attempt > 0 || self.phase >= TaskPhase::Failed
     }
 
-    /// Nothing of it runs or will run without a new order.
+    /// Returns true if the current attempt has ended. The node may still start another attempt (see
+    /// `retry_at`).
     pub fn is_over(&self) -> bool {
         self.phase >= TaskPhase::Complete
     }
@@ -225,7 +268,7 @@ mod tests {
     use super::*;
     use crate::wire::codec;
 
-    /// Records of before there were deliveries ended with `given_up: bool`.
+    /// Records written before node ports existed ended with `given_up: bool`.
     #[test]
     fn a_status_without_deliveries_reads_and_writes_as_it_always_did() {
         let plain = TaskStatus::new(TaskId::from_u128(1), NodeId::from_u128(2), Wall(3));

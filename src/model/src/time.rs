@@ -1,35 +1,41 @@
-//! Time as values. Nothing in the core reads a clock: the driver says what time it is with every event.
+//! Time as plain values.
 //!
-//! Decisions compare [`Mono`]; [`Wall`] is for people, for record stamps (bounded, see `store`), and never
-//! decides when something expires on another node.
+//! The core never reads a clock. Its driver passes the current time with every event.
+//!
+//! Timeouts and deadlines use [`MonoTime`]. [`WallTime`] is for display and for record stamps,
+//! where the store limits its drift. Wall time never decides when something expires on another
+//! node.
 
 use serde::{Deserialize, Serialize};
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-/// Microseconds on this node's monotonic clock (CLOCK_BOOTTIME in the agent: it runs on in suspend).
-/// Means nothing on another node or after a reboot.
+/// Microseconds on this node's monotonic clock. The agent uses `CLOCK_BOOTTIME`, which keeps
+/// running during suspend. A value has no meaning on another node or after a reboot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Mono(pub u64);
 
-/// Milliseconds since the Unix epoch by this node's wall clock, which may be wrong and may jump.
+/// Milliseconds since the Unix epoch on a node's wall clock, which can be wrong and can jump.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Wall(pub u64);
 
-/// Both clocks at one instant.
+/// The current time on both clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
+    /// Monotonic time.
     pub mono: Mono,
+    /// Wall-clock time.
     pub wall: Wall,
 }
 
 impl Mono {
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub fn since(self, earlier: Mono) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Of two deadlines, where none is never.
+/// Returns the earlier of two deadlines. `None` means no deadline.
 pub fn sooner(one: Option<Mono>, other: Option<Mono>) -> Option<Mono> {
     match (one, other) {
         (Some(one), Some(other)) => Some(one.min(other)),
@@ -52,20 +58,21 @@ impl Sub<Duration> for Mono {
 }
 
 impl Wall {
-    /// RFC 3339 with nanoseconds, as Docker writes times.
+    /// Formats the time as RFC 3339 with nanoseconds, as Docker does.
     pub fn rfc3339(self) -> String {
         let ms = i64::try_from(self.0).unwrap_or(i64::MAX);
         jiff::Timestamp::from_millisecond(ms).map_or_else(|_| "0001-01-01T00:00:00Z".to_owned(), |t| format!("{t:.9}"))
     }
 
-    /// How long ago `earlier` was by the wall clock; zero if the clock went back.
+    /// Returns the time elapsed since `earlier`, or zero if the clock went backward.
     pub fn since(self, earlier: Wall) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 }
 
 impl Now {
-    /// What the wall clock showed when the monotonic clock showed `at`, by the distance between the two now.
+    /// Converts the monotonic time `at` to wall time, using the current offset between the two
+    /// clocks.
     pub fn wall_at(&self, at: Mono) -> Wall {
         let ago = self.mono.since(at).as_millis();
         let ahead = at.since(self.mono).as_millis();

@@ -1,24 +1,29 @@
-//! Jobs: services whose tasks come to an end. Each revision is a run of its own (Docker's JobIteration): an update
-//! stops what is left of the run before and begins again.
+//! Reconciliation of jobs, which are services whose tasks run to completion.
 //!
-//! A slot is done when a task of it has ended with success. It is run *at least* once, and twice only for cause: its node
-//! was lost, drained, or restarted while it ran. A slot whose task has used up its restarts stays failed, as in
-//! Swarm, until the job is updated. Unlike Swarm's, a job's lost tasks run elsewhere at once and not after a day, and a
-//! new lease holder finds what is done in the records (Swarm's runs jobs again when its leader changes, moby#53632).
+//! Each revision is a separate run (Docker's `JobIteration`). An update stops the remaining tasks
+//! of the previous run and starts again.
+//!
+//! A slot is complete when one of its tasks has exited successfully. Each slot runs *at least*
+//! once. It runs again only if its node was lost, drained or restarted while the task was running.
+//! As in Swarm, a slot whose task has exhausted its restarts stays failed until the job is updated.
+//!
+//! There are two differences from Swarm. Tasks on lost nodes are rescheduled immediately instead of
+//! after a day. A new leader reads the completed slots from the task records, whereas Swarm reruns
+//! jobs after a leader change (moby#53632).
 
 use super::slots::Slots;
 use super::*;
 use peer_model::spec::Mode;
 
-/// What became of one slot of this run.
+/// The state of one slot in the current run.
 #[derive(Debug, Default)]
 struct Tally {
     done: bool,
-    /// Its restarts are used up.
+    /// The slot's task has exhausted its restarts.
     failed: bool,
-    /// Tasks that run or will, the furthest first.
+    /// Tasks that are running or about to run, most advanced phase first.
     active: Vec<TaskId>,
-    /// Something may run of it that was told to stop.
+    /// A task of this slot is being stopped and may still be running.
     stopping: bool,
 }
 
@@ -50,7 +55,7 @@ impl ServicePlan<'_> {
             self.create(new_id(), slot, revision, None, Desired::Running, placer);
         }
         self.place_waiting(placer);
-        // All slots' tasks are this run's history: what is done is known by them.
+        // Keep the tasks of every slot. They are the only record of which slots have completed.
         self.reap(&Slots { wanted: self.tasks.all().map(|t| t.slot).collect() }, memory);
     }
 
@@ -62,7 +67,7 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// What has ended on a drained node stays there as what it is.
+    /// Shuts down unfinished tasks on drained or removed nodes. Finished tasks keep their result.
     fn leave_drained(&mut self) {
         let drained = |node: NodeId| {
             let policy = self.nodes.get(&node).map(|n| &n.policy);
@@ -75,7 +80,8 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// What is tried again for as long as it takes may do better elsewhere.
+    /// Shuts down tasks with unlimited restarts that keep failing on their node, so that their
+    /// slots move to another node.
     fn leave_where_it_fails(&mut self, spec: &ServiceSpec, placer: &Placer) {
         let may_go = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && t.desired.is_live() && !self.has_ended(t);
         let fails = |t: &&Task| self.phase(t.id) >= TaskPhase::Failed && self.fails_here_for_good(t, spec, placer);
@@ -89,7 +95,8 @@ impl ServicePlan<'_> {
         self.phase(task.id) == TaskPhase::Complete || self.tasks.status(task.id).is_some_and(|s| s.is_given_up())
     }
 
-    /// Of a slot that is done, and of one that two holders have begun, one task is enough.
+    /// Shuts down active tasks in completed slots, and duplicates that different leaders created
+    /// for one slot.
     fn end_surplus(&mut self, memory: &Memory) {
         for tally in self.tallies(memory).into_values() {
             let enough = usize::from(!tally.done);
@@ -128,11 +135,12 @@ impl ServicePlan<'_> {
         match spec.mode {
             Mode::ReplicatedJob { concurrent, total } => {
                 let busy = tallies.values().filter(|t| !t.done && (t.stopping || !t.active.is_empty())).count();
-                // Numbered from 0, as Swarm's are: the docker CLI's progress counts on it.
+                // Slots are numbered from 0, as in Swarm. The docker CLI's progress display depends
+                // on this.
                 let open = (0..total).map(Slot::Replica).filter(is_free);
                 open.take((concurrent as usize).saturating_sub(busy)).collect()
             }
-            // Swarm's node by node rule: one that joins or returns later has its turn too.
+            // As in Swarm, a global job also runs on nodes that join or return later.
             _ => self.wanted_slots(spec, placer).wanted.into_iter().filter(is_free).collect(),
         }
     }

@@ -1,13 +1,23 @@
-//! The lease holder's duties as one pure function: from what is wanted and what is seen to the next decisions.
+//! The orchestrator, which reconciles the desired state of services with their observed state.
 //!
-//! There is one replacement engine ([`replace`]) for what is to run for ever, and one for what is to end ([`job`]). A new spec, a rollback, a drain, a changed constraint, a node that is
-//! gone and a task that keeps failing where it is all mean "replace this task", under one disruption budget per
-//! service. All that must survive a change of the holder stands in the records; [`Memory`] holds only what a new
-//! holder may learn again by waiting a little longer.
+//! The leader calls [`reconcile`], which performs no I/O and returns the records to write.
+//! `rolling_update` handles long-running services, and `job` handles services that run to
+//! completion.
 //!
-//! The law: planning twice changes nothing (`plan(apply(plan(x)))` is empty); what is desired of a task only rises;
-//! a task's node never changes; the last serving task of a slot is not stopped for one that has not been seen to serve
-//! (start-first) or to be ready to start (stop-first).
+//! A new spec, a rollback, a drain, a changed constraint, a lost node and a task that keeps failing
+//! on its node all lead to the same action: replace the task. They share one disruption budget per
+//! service.
+//!
+//! All state that must survive a leader change is stored in replicated records. [`SoftState`] holds
+//! only what a new leader can rebuild by waiting.
+//!
+//! # Invariants
+//!
+//! - Reconciliation is idempotent: `reconcile(apply(reconcile(x)))` contains no changes.
+//! - A task's desired state only advances.
+//! - A task's node never changes once it is set.
+//! - The last serving task of a slot is stopped only after its successor was observed serving
+//!   (start-first) or ready to start (stop-first).
 
 mod job;
 mod memory;
@@ -39,40 +49,52 @@ use std::sync::Arc;
 use std::time::Duration;
 use tasks::Tasks;
 
-/// An engine that doesn't answer for this long is taken for gone, as a node is (and about as fast). One that is started
-/// again at once, its containers living on, is back within it.
+/// An engine that is unreachable for this long is treated like a down node. The value is close to
+/// the time needed to detect a node failure, and long enough for a quick engine restart that keeps
+/// its containers running.
 const ENGINE_GRACE: Duration = Duration::from_secs(2);
 
+/// The cluster state that [`reconcile`] reads.
 pub struct View<'a> {
+    /// All services, with their tasks.
     pub services: BTreeMap<ServiceId, ServiceState<'a>>,
+    /// All nodes.
     pub nodes: &'a BTreeMap<NodeId, NodeInfo>,
-    /// Tasks whose service is gone.
+    /// Tasks whose service has been removed.
     pub orphans: Vec<Orphan<'a>>,
-    /// Tasks that an earlier holder made and, as far as is known here, gave to no node.
+    /// Tasks that a previous leader created and that have no node in the local store.
     pub inherited: BTreeSet<TaskId>,
-    /// How many ended tasks a slot keeps.
+    /// Number of ended tasks to keep per slot.
     pub history: usize,
-    /// The content of this secret or config is made for each task.
+    /// Returns whether a secret or config is a template that is rendered separately for each task.
     pub is_template: Box<dyn Fn(&FileRef) -> bool + 'a>,
 }
 
+/// A task whose service has been removed.
 pub struct Orphan<'a> {
+    /// The task's assignment.
     pub task: &'a Task,
+    /// The latest status from the task's node, if any.
     pub status: Option<&'a TaskStatus>,
-    /// What it runs, if that is still known.
+    /// The spec of the task's revision, if it is still available.
     pub spec: Option<Arc<ServiceSpec>>,
 }
 
+/// The desired and observed state of one service.
 pub struct ServiceState<'a> {
+    /// The service record.
     pub service: &'a Service,
-    /// Every revision that the service, its rollout or its tasks name, as far as their records are here.
+    /// The spec of each revision that the service, its rollout or its tasks refer to. Revisions
+    /// missing from the local store are omitted.
     pub specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
+    /// The latest rollout, if any.
     pub rollout: Option<&'a Rollout>,
+    /// The service's tasks, each with its latest status.
     pub tasks: Vec<(&'a Task, Option<&'a TaskStatus>)>,
 }
 
 impl ServiceState<'_> {
-    /// What a rollback goes back to is not known here.
+    /// Returns whether a rollback's target revision is missing from the local store.
     fn lacks_the_way_back(&self) -> bool {
         let back = self.rollout.filter(|r| r.to == self.service.current && r.state.is_rollback());
         let known = |revision: &RevisionId| self.specs.contains_key(revision);
@@ -80,23 +102,32 @@ impl ServiceState<'_> {
     }
 }
 
+/// The result of [`reconcile`].
 #[derive(Debug, Default, PartialEq)]
 pub struct Plan {
-    /// At most one for each task.
+    /// The records to write or delete. There is at most one change per task.
     pub changes: Vec<Change>,
-    /// Plan again then, even if nothing has changed.
+    /// The time at which to reconcile again, even if nothing has changed.
     pub wake: Option<Mono>,
 }
 
+/// A write to the replicated store.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Change {
+    /// Creates or updates a task's assignment.
     PutTask(Task),
-    /// The assignment and its status.
+    /// Deletes a task's assignment and status.
     RemoveTask(TaskId),
+    /// Creates or updates a service's rollout record.
     PutRollout(Rollout),
+    /// Deletes a service's rollout record.
     RemoveRollout(ServiceId),
 }
 
+/// Computes the changes that move all services toward their desired state.
+///
+/// Idle services are skipped, so the caller must report changes with [`SoftState::mark_dirty`].
+/// `new_id` must return a unique id on each call.
 pub fn plan(view: &View, memory: &mut Memory, now: Now, new_id: &mut dyn FnMut() -> TaskId) -> Plan {
     memory.observe(view, now.mono);
     let mut placer = Placer::new(view.nodes);
@@ -114,7 +145,7 @@ pub fn plan(view: &View, memory: &mut Memory, now: Now, new_id: &mut dyn FnMut()
     out
 }
 
-/// Returns when time alone may ask for another plan.
+/// Reconciles one service and returns its next timer, if any.
 fn plan_service(
     view: &View,
     state: &ServiceState,
@@ -126,7 +157,8 @@ fn plan_service(
 ) -> Option<Mono> {
     let before = changes.len();
     let wake = ServicePlan::new(view, state, now).run(memory, placer, new_id, changes);
-    // Who waits for a place waits for whatever other services leave.
+    // A service with unplaced tasks is never idle, because other services may free capacity at any
+    // time.
     let waits = state.tasks.iter().any(|(task, _)| task.node.is_none() && task.desired.is_live());
     if changes.len() == before && !waits {
         memory.rest(state.service.id, wake, now.mono);
@@ -134,6 +166,7 @@ fn plan_service(
     wake
 }
 
+/// Records the reservations of all existing tasks in the scheduler.
 fn occupy(view: &View, placer: &mut Placer) {
     let mut occupy = |task: &Task, status: Option<&TaskStatus>, spec: Option<&Arc<ServiceSpec>>, waits: bool| {
         let (Some(node), Some(spec)) = (task.node, spec) else { return };
@@ -149,7 +182,8 @@ fn occupy(view: &View, placer: &mut Placer) {
                 let mut tasks = state.tasks.iter();
                 tasks.any(|(t, s)| t.id == old && t.node == task.node && takes_room(t, *s))
             };
-            // What ends soon, or begins only once another here has ended, crowds out nothing that runs.
+            // A task that is stopping, or that waits for its predecessor on the same node, must not
+            // evict running tasks.
             let ends = !task.desired.is_live();
             let waits = ends || task.desired == Desired::Ready && task.replaces.is_some_and(runs_here);
             occupy(task, *status, state.specs.get(&task.revision), waits);
@@ -160,12 +194,13 @@ fn occupy(view: &View, placer: &mut Placer) {
     }
 }
 
-/// It runs, or will, or has not yet ended. What failed and is tried again keeps its place meanwhile.
+/// Returns whether the task holds its reservation. A failed task that will be restarted keeps it.
 fn takes_room(task: &Task, status: Option<&TaskStatus>) -> bool {
     !status.is_some_and(|s| s.is_over() && (!task.desired.is_live() || s.is_given_up()))
 }
 
-/// One service's planning: decides step by step, and tells at the end what has changed.
+/// Reconciles one service. Decisions accumulate in an overlay and are emitted as changes at the
+/// end.
 struct ServicePlan<'a> {
     service: &'a Service,
     specs: &'a BTreeMap<RevisionId, Arc<ServiceSpec>>,
@@ -174,7 +209,7 @@ struct ServicePlan<'a> {
     history: usize,
     is_template: &'a dyn Fn(&FileRef) -> bool,
     tasks: Tasks<'a>,
-    /// Something is desired of a task that wasn't when this was last cleared.
+    /// Set when any task's desired state advances. The rolling update clears it before each pass.
     raised: bool,
     rollout_before: Option<&'a Rollout>,
     rollout: Option<Rollout>,
@@ -184,7 +219,7 @@ struct ServicePlan<'a> {
 
 impl<'a> ServicePlan<'a> {
     fn new(view: &'a View<'a>, state: &'a ServiceState, now: Now) -> Self {
-        // A rollout about another revision than the current one is history: nothing may act on it.
+        // Ignore a rollout for any revision other than the current one. It is obsolete.
         let rollout = state.rollout.filter(|r| r.to == state.service.current).cloned();
         Self {
             service: state.service,
@@ -210,7 +245,7 @@ impl<'a> ServicePlan<'a> {
         changes: &mut Vec<Change>,
     ) -> Option<Mono> {
         self.cant_go_back(memory);
-        // Without the spec that is wanted nothing can be judged: its record is on its way.
+        // The target spec has not been replicated to this node yet. Wait for it.
         let Some(spec) = self.specs.get(&self.target()).cloned() else { return self.wake };
         if spec.mode.is_job() {
             self.run_job(&spec, memory, placer, new_id);
@@ -221,7 +256,8 @@ impl<'a> ServicePlan<'a> {
         let slots = self.wanted_slots(&spec, placer);
         self.begin_rollout(&spec, &slots, placer);
         self.account_failures(memory);
-        // The failures may have turned the rollout round, to a revision with other slots: nothing goes before that.
+        // The failures may have triggered a rollback to a revision with different slots. Recompute
+        // the slots before stopping any task.
         let (spec, slots) = match self.specs.get(&self.target()) {
             Some(other) if !Arc::ptr_eq(other, &spec) => (other.clone(), self.wanted_slots(other, placer)),
             _ => (spec, slots),
@@ -245,13 +281,15 @@ impl<'a> ServicePlan<'a> {
         changes.extend(self.tasks.into_changes());
     }
 
-    /// The revision that slots are to run.
+    /// Returns the revision that all slots should run.
     fn target(&self) -> RevisionId {
         self.rollout.as_ref().map_or(self.service.current, |r| r.target(self.service.rolled_back))
     }
 
-    /// The revision for tasks that are made now: while a rollout is paused that is what ran before it, so that
-    /// a bad release doesn't spread as nodes fail (Swarm's does).
+    /// Returns the revision for newly created tasks.
+    ///
+    /// While a rollout is paused, this is the revision from before the rollout. A bad release
+    /// therefore does not spread when nodes fail, as it does in Swarm.
     fn revision_to_make(&self) -> RevisionId {
         let pinned = self.rollout.as_ref().filter(|r| r.state.is_paused()).and_then(|r| r.from);
         let pinned = pinned.filter(|_| !is_planted(Bug::PausedSpreads));
@@ -269,7 +307,7 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    // ---- questions about tasks
+    // ---- Task queries
 
     fn phase(&self, id: TaskId) -> TaskPhase {
         self.tasks.status(id).map_or(TaskPhase::Pending, |s| s.phase)
@@ -279,7 +317,7 @@ impl<'a> ServicePlan<'a> {
         self.phase(id) >= TaskPhase::Complete
     }
 
-    /// Seen running on a node that is there, or will be right back.
+    /// Returns whether the task is reported as running and its node is not down or removed.
     fn serves(&self, task: &Task) -> bool {
         self.phase(task.id) == TaskPhase::Running && task.node.is_some_and(|n| !self.is_down(n))
     }
@@ -288,17 +326,20 @@ impl<'a> ServicePlan<'a> {
         self.nodes.get(&node).is_some_and(|n| n.policy.removed || n.liveness == Liveness::Down)
     }
 
-    /// Gone as far as anyone can tell: nothing there can be asked to stop or to start.
+    /// Returns whether the node is down or its engine is lost, so that it cannot start or stop
+    /// tasks.
     fn is_lost(&self, node: NodeId, memory: &Memory) -> bool {
         self.is_down(node) || memory.engine_gone(node, self.now.mono)
     }
 
-    /// Until when a task that may run at most once may go on, though it was told to stop or its node is gone.
+    /// Returns the time until which an at-most-once task may still be running, even if it was shut
+    /// down or its node is lost.
     fn may_run(&self, task: &Task, memory: &Memory) -> Option<Mono> {
         memory.permits.may_run(task, self.specs.get(&task.revision)?, self.now.mono)
     }
 
-    /// Nothing else runs in the slot, or one more does no harm.
+    /// Returns whether a task of `revision` may start in `slot`. For an at-most-once service, every
+    /// task of the slot other than `except` must have stopped.
     fn is_free(&mut self, slot: Slot, but: Option<TaskId>, revision: RevisionId, memory: &Memory) -> bool {
         let once = |spec: &Arc<ServiceSpec>| spec.task.container.stop_after_disconnect.is_some();
         if !self.specs.get(&revision).is_some_and(once) {
@@ -312,6 +353,7 @@ impl<'a> ServicePlan<'a> {
         until.is_none()
     }
 
+    /// Advances a task's desired state and records the reason. Never moves the state backward.
     fn raise(&mut self, id: TaskId, desired: Desired, why: &str) {
         if let Some(task) = self.tasks.get(id).filter(|t| t.desired < desired) {
             self.raised = true;

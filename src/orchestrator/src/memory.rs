@@ -1,26 +1,34 @@
-//! What the holder has seen with its own clock. Soft: a new holder starts with no more than which nodes are down, and at worst
-//! waits again.
+//! The leader's soft state: timers and observations measured with its own monotonic clock.
+//!
+//! This state is not replicated. A new leader starts with only the set of down nodes. In the worst
+//! case it repeats a wait that the previous leader had begun.
 
 use super::permits::Permits;
 use super::*;
 
-/// More than a third of the nodes gone within this: more likely our own trouble than theirs.
+/// Losing more than a third of the nodes within this window is a mass failure. It more likely
+/// indicates a problem on the leader itself.
 const MASS_WINDOW: Duration = Duration::from_secs(10);
-/// How long such a loss is waited out before tasks are moved: meanwhile a majority has renewed the lease, or given it to this
-/// node, and so the trouble isn't its own.
+/// Delay before tasks are rescheduled after a mass failure. If this node is still the leader
+/// afterwards, a majority has granted or renewed its lease in the meantime, so the problem is not
+/// local.
 const MASS_WAIT: Duration = Duration::from_millis(750);
-/// Tasks moved off lost nodes in a second: this many, or a tenth of all if that is more.
+/// Rate limit for rescheduling tasks from lost nodes. The limit is a tenth of all live tasks if
+/// that is higher.
 const MOVES_PER_SECOND: usize = 5;
 const MOVE_PERIOD: Duration = Duration::from_secs(1);
-/// A service at rest is looked at again after this, should something that it rests on have changed unnoticed.
+/// An idle service is reconciled again after this interval, in case a change went unnoticed.
 const REST_LIMIT: Duration = Duration::from_secs(30);
 
+/// The leader's unreplicated state, kept between calls to [`reconcile`].
 #[derive(Debug, Default, Clone)]
 pub struct Memory {
     tasks: BTreeMap<TaskId, Seen>,
-    /// Attempts that tasks had behind them as this holder first looked: what came of those an earlier one has judged.
+    /// Each task's attempt number when this leader first reconciled. Earlier leaders have already
+    /// evaluated the failures before that.
     attempts: Option<BTreeMap<TaskId, u32>>,
-    /// Services that are to go back to what isn't known here.
+    /// Services whose rollback target is unavailable on this node, and when that was first
+    /// observed.
     lost_way: BTreeMap<ServiceId, Mono>,
     down: BTreeMap<NodeId, Mono>,
     engine_down: BTreeMap<NodeId, Mono>,
@@ -28,17 +36,18 @@ pub struct Memory {
     moves_left: usize,
     hold_moves_until: Option<Mono>,
     at_rest: BTreeMap<ServiceId, Rest>,
+    /// Run permits of at-most-once tasks.
     pub permits: Permits,
 }
 
-/// Since when a task is what it is.
+/// The time at which a task entered each of its current states. `None` if it is not in that state.
 #[derive(Debug, Default, Clone)]
 struct Seen {
     running: Option<Mono>,
-    /// How long it once ran, if it no longer does, or does again.
+    /// The longest uninterrupted time that the task ran before its latest failure or stop.
     ran: Option<Duration>,
     starting: Option<Mono>,
-    /// Told to stop, and not said to have ended.
+    /// The desired state is shutdown or remove, but the node has not reported the end yet.
     stopping: Option<Mono>,
     ended: Option<Mono>,
     unplaced: Option<Mono>,
@@ -60,14 +69,17 @@ impl Seen {
     }
 }
 
-/// The last plan changed nothing of a service: planning it again changes nothing either, until something stirs it.
+/// Marks a service whose last reconciliation produced no changes. It is skipped until it is marked
+/// dirty.
 #[derive(Debug, Clone, Copy)]
 struct Rest {
     since: Mono,
-    /// By then time alone may have changed that.
+    /// The service's next timer, at which it must be reconciled even if nothing else has changed.
     wake: Option<Mono>,
 }
 
+/// Makes `current` the key set of `map`. Existing keys keep their timestamp, and new keys get
+/// `now`.
 fn keep<K: Ord + Copy>(map: &mut BTreeMap<K, Mono>, holds: &BTreeSet<K>, now: Mono) {
     map.retain(|key, _| holds.contains(key));
     for key in holds {
@@ -76,22 +88,24 @@ fn keep<K: Ord + Copy>(map: &mut BTreeMap<K, Mono>, holds: &BTreeSet<K>, now: Mo
 }
 
 impl Memory {
-    /// That of a holder whose time begins now, and who has seen these nodes go down before.
+    /// Creates the state for a leader whose term starts at `now`. `down` holds the time at which
+    /// each down node was first seen down.
     pub fn since(now: Mono, down: BTreeMap<NodeId, Mono>) -> Self {
         Self { permits: Permits::new(now), down, ..Self::default() }
     }
 
-    /// Something of this service has changed.
+    /// Marks a service as changed, so that the next call to [`reconcile`] processes it.
     pub fn stir(&mut self, service: ServiceId) {
         self.at_rest.remove(&service);
     }
 
-    /// Something that all services rest on has changed.
+    /// Marks all services as changed, for example after a node has changed.
     pub fn stir_all(&mut self) {
         self.at_rest.clear();
     }
 
-    /// The service need not be planned now, but at the instant that is returned, if any.
+    /// Returns `Some` if the service is idle and can be skipped. The inner value is its next timer,
+    /// if any.
     pub(super) fn rests(&self, service: ServiceId, now: Mono) -> Option<Option<Mono>> {
         let rest = self.at_rest.get(&service)?;
         let over = now.since(rest.since) >= REST_LIMIT || rest.wake.is_some_and(|at| at <= now);
@@ -102,7 +116,7 @@ impl Memory {
         self.at_rest.insert(service, Rest { since: now, wake });
     }
 
-    /// Notes since when each thing is as it is.
+    /// Updates the timers of tasks, nodes and rollbacks from the current state.
     pub(super) fn observe(&mut self, view: &View, now: Mono) {
         let tasks = || view.services.values().flat_map(|s| &s.tasks);
         self.attempts.get_or_insert_with(|| tasks().filter_map(|(t, s)| Some((t.id, (*s)?.attempt))).collect());
@@ -128,13 +142,14 @@ impl Memory {
         keep(&mut self.engine_down, &engine_down.collect(), now);
     }
 
-    /// Without a break, now or before it failed.
+    /// Returns whether the task has run for `duration` without interruption, either now or before a
+    /// failure.
     pub(super) fn has_run_for(&self, task: TaskId, long: Duration, now: Mono) -> bool {
         let Some(seen) = self.tasks.get(&task) else { return false };
         seen.running.map(|since| now.since(since)).max(seen.ran).is_some_and(|ran| ran >= long)
     }
 
-    /// It has failed in this holder's time.
+    /// Returns whether the task is failed now or has restarted since this leader took over.
     pub(super) fn has_failed(&self, task: &TaskStatus) -> bool {
         let before = self.attempts.as_ref().and_then(|attempts| attempts.get(&task.task));
         task.phase >= TaskPhase::Failed || task.attempt > before.copied().unwrap_or_default()
@@ -172,19 +187,21 @@ impl Memory {
         self.engine_down.get(&node).is_some_and(|since| now.since(*since) >= ENGINE_GRACE)
     }
 
-    /// When the next engine that doesn't answer is taken for gone.
+    /// Returns the next time at which an unreachable engine's grace period expires.
     pub(super) fn next_engine_loss(&self, now: Mono) -> Option<Mono> {
         self.engine_down.values().map(|since| *since + ENGINE_GRACE).filter(|at| *at > now).min()
     }
 
-    /// Refills the allowance for moving tasks off lost nodes, and holds it back after a mass loss.
+    /// Refills the rate limit for rescheduling tasks from lost nodes, and suspends rescheduling
+    /// after a mass failure.
     pub(super) fn begin_moves(&mut self, view: &View, now: Mono) {
         let recent: Vec<Mono> = self.down.values().copied().filter(|since| now.since(*since) < MASS_WINDOW).collect();
-        // One node is one node, however small the cluster.
+        // A single failed node is never a mass failure, even in a small cluster.
         let mass = recent.len() >= 2 && recent.len() * 3 > view.nodes.values().filter(|n| !n.policy.removed).count();
         let hold = recent.into_iter().max().filter(|_| mass).map(|last| last + MASS_WAIT);
         if std::mem::replace(&mut self.hold_moves_until, hold) != hold {
-            // It may end sooner than it said, as losses grow old.
+            // The suspension can end earlier than the services' timers, because old failures leave
+            // the window.
             self.stir_all();
         }
         if self.moves_since.is_none_or(|since| now.since(since) >= MOVE_PERIOD) {
@@ -195,7 +212,7 @@ impl Memory {
         }
     }
 
-    /// Takes one move from the allowance, or says when to ask again.
+    /// Takes one token from the rescheduling rate limit, or returns the time at which to retry.
     pub(super) fn take_move(&mut self, now: Mono) -> Result<(), Mono> {
         if let Some(until) = self.hold_moves_until.filter(|until| *until > now) {
             return Err(until);

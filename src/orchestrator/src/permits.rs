@@ -1,14 +1,21 @@
-//! Which task of a slot that may run at most once runs, as far as this lease holder can know: by what the nodes say of their
-//! tasks, each time that they ask for leave to go on (`worker::permit`).
+//! The leader's side of fencing for at-most-once tasks.
 //!
-//! The law: while a task may run, no other of its slot is given leave. One may run until its node says that it doesn't, or until so
-//! long after its node was last heard that its leave has run out by any clock, and the stop grace has passed. Of a node that has not
-//! been heard in this holder's time the last answer was another's, who had given it before this time began. Where the machine answers that
-//! no agent is there, nobody stops what may run, and that time begins anew.
+//! Nodes send periodic permit requests that list their tasks (see `fencing` in `peer-worker`). The
+//! leader uses them to track which task of each slot may be running.
 //!
-//! What a node said to an earlier holder counts for nothing here, nor what it says late: then it may have been sent before somebody
-//! else was given leave. Hence `office` in the messages. That a task's leave is still good is proof enough that it has its slot: no
-//! holder gives the slot away before that.
+//! Invariant: while a task may be running, no other task of its slot receives a permit.
+//!
+//! A task may be running until its node reports that it is not, or until the fencing timeout has
+//! passed since the node's last request. The timeout covers the permit's lifetime, clock drift and
+//! the stop grace period. If a node has sent no request in this term, its last permit came from a
+//! previous leader before the term began, so the timeout counts from the start of the term. If the
+//! node's machine is up but its agent is not running, nothing can stop the container, so the
+//! timeout restarts.
+//!
+//! Requests sent to a previous leader are ignored, even if they arrive late. They may have been
+//! sent before another task received a permit. For this reason each message identifies the leader's
+//! period of leadership. An unexpired permit proves that a task still owns its slot, because no
+//! leader reassigns the slot before the permit expires.
 
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_planted};
@@ -20,45 +27,53 @@ use peer_model::wire::message::Wish;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// Tracks the permit requests that this leader has received and the permits that it has granted.
 #[derive(Debug, Default, Clone)]
 pub struct Permits {
-    /// When this holder's time began.
+    /// The start of this leader's term.
     since: Mono,
     said: BTreeMap<NodeId, Said>,
-    /// When a node's machine was last known to live without an agent, who could stop something there.
+    /// The last time at which each node's machine was seen up without an agent to stop its
+    /// containers.
     unattended: BTreeMap<NodeId, Mono>,
-    /// Tasks that this holder has let run, at most one a slot.
+    /// Tasks that this leader has granted a permit to. There is at most one per slot.
     given: BTreeSet<TaskId>,
 }
 
-/// A node's latest word.
+/// The latest permit request message from a node.
 #[derive(Debug, Clone)]
 struct Said {
     number: u64,
     at: Mono,
-    /// What may run there: by its word, or since it was given leave on it.
+    /// Tasks that may be running on the node: those that it reported, and those granted a permit
+    /// since.
     holds: BTreeSet<TaskId>,
-    /// What it asks leave for and has not been given.
+    /// Requests that have not been granted or denied yet.
     open: Vec<Wish>,
     answered: bool,
 }
 
-/// So long after its node was heard a task runs no more: clocks run off by up to 3 % either way (see `lease::Timing`).
+/// Returns how long after its node's last request a task has certainly stopped. Allows for 3% clock
+/// drift in either direction (see `Timing` in `peer-lease`).
 fn given_up_after(disconnect: Duration, spec: &ServiceSpec) -> Duration {
     disconnect + disconnect / 16 + spec.task.container.stop_grace() + DISCONNECT_SLACK
 }
 
 impl Permits {
+    /// Creates an empty table for a leader whose term starts at `term_start`.
     pub fn new(since: Mono) -> Self {
         Self { since, ..Self::default() }
     }
 
-    /// Until when the task may run, though it was told to stop or its node can't be reached; `None` if it doesn't run, or may run
-    /// as often as it likes.
+    /// Returns the time until which the task may still be running, even if it was shut down or its
+    /// node is unreachable.
+    ///
+    /// Returns `None` if the task is certainly not running or is not an at-most-once task.
     pub fn may_run(&self, task: &Task, spec: &ServiceSpec, now: Mono) -> Option<Mono> {
         let disconnect = spec.task.container.stop_after_disconnect?;
         let node = task.node?;
-        // It was never told to run: whoever is given leave is known to a majority of the voters as one that was.
+        // The task never had a permit. A permit is granted only after a majority of the voters has
+        // stored the desired state `Running`.
         if task.desired == Desired::Ready || is_planted(Bug::NoDisconnectWait) {
             return None;
         }
@@ -71,7 +86,10 @@ impl Permits {
         Some(heard + given_up_after(disconnect, spec)).filter(|until| *until > now)
     }
 
-    /// A node's word, and of which tasks it says something else than before; `None` if a later word is known.
+    /// Records a node's permit requests and returns the tasks whose reported state has changed.
+    ///
+    /// Returns `None` and ignores the message if its sequence number is not higher than the last
+    /// one.
     pub fn hear(&mut self, from: NodeId, number: u64, wishes: Vec<Wish>, now: Mono) -> Option<BTreeSet<TaskId>> {
         let before = self.said.get(&from);
         if before.is_some_and(|said| said.number >= number) {
@@ -79,7 +97,7 @@ impl Permits {
         }
         let holds: BTreeSet<TaskId> = wishes.iter().filter(|wish| wish.holds).map(|wish| wish.task).collect();
         let held = before.map(|said| said.holds.clone());
-        // Of a node that is heard for the first time all may be news.
+        // In a node's first message, every task counts as changed.
         let changed = match &held {
             Some(held) => held.symmetric_difference(&holds).copied().collect(),
             None => wishes.iter().map(|wish| wish.task).collect(),
@@ -91,26 +109,31 @@ impl Permits {
         Some(changed)
     }
 
+    /// Records that the node's machine is up without an agent. This restarts the fencing timeout of
+    /// its tasks.
     pub fn runs_unattended(&mut self, node: NodeId, now: Mono) {
         self.unattended.insert(node, now);
     }
 
-    /// Who waits for an answer, with the number of its question and what it asks leave for.
+    /// Returns each node that awaits a response, with its sequence number and its pending requests.
     pub fn open(&self) -> Vec<(NodeId, u64, Vec<Wish>)> {
         let open = self.said.iter().filter(|(_, said)| !said.answered || !said.open.is_empty());
         open.map(|(node, said)| (*node, said.number, said.open.clone())).collect()
     }
 
-    /// It goes on with what this holder gave it.
+    /// Returns whether the request renews a permit that this leader granted.
     pub fn goes_on(&self, wish: &Wish) -> bool {
         wish.holds && self.given.contains(&wish.task)
     }
 
+    /// Returns whether this leader has granted the task a permit that has not been released or
+    /// replaced.
     pub fn is_given(&self, task: TaskId) -> bool {
         self.given.contains(&task)
     }
 
-    /// The others of its slot have lost theirs by now.
+    /// Grants `task` a permit. `others` are the other tasks of its slot, whose permits must have
+    /// expired or been released.
     pub fn give(&mut self, node: NodeId, task: TaskId, others: impl IntoIterator<Item = TaskId>) {
         for other in others {
             self.given.remove(&other);
@@ -122,12 +145,13 @@ impl Permits {
         }
     }
 
-    /// True if it had no answer before.
+    /// Marks the node's latest message as responded to. Returns `true` if this is the first
+    /// response.
     pub fn answer(&mut self, node: NodeId) -> bool {
         self.said.get_mut(&node).is_some_and(|said| !std::mem::replace(&mut said.answered, true))
     }
 
-    /// Nobody will be given leave for it as things are: not asked about again before the node asks.
+    /// Denies a pending request. It is not evaluated again until the node repeats it.
     pub fn drop_wish(&mut self, node: NodeId, task: TaskId) {
         if let Some(said) = self.said.get_mut(&node) {
             said.open.retain(|wish| wish.task != task);
@@ -149,7 +173,8 @@ mod tests {
         Mono((DAY + secs) * 1_000_000)
     }
 
-    /// Ten seconds of grace, and thirty without contact: given up after 30 + 1.875 + 10 + 5.
+    /// Returns a spec with a 30 s disconnect timeout and 10 s of stop grace. Its fencing timeout is
+    /// 30 + 1.875 + 10 + 5 s.
     fn spec() -> ServiceSpec {
         let json = r#"{"Name":"one","Labels":{"peer.stop-after-disconnect":"30s"},"TaskTemplate":{"ContainerSpec":{"Image":"a"}}}"#;
         peer_model::spec::parse(json).unwrap()
@@ -181,22 +206,26 @@ mod tests {
         let mut permits = Permits::new(at(0));
         let one = task(1, 7, Desired::Running);
         let until = |permits: &Permits, secs| permits.may_run(&one, &spec, at(secs));
-        assert_eq!(until(&permits, 46), Some(Mono(at(46).0 + 875_000)), "an earlier holder may have let it run");
+        assert_eq!(until(&permits, 46), Some(Mono(at(46).0 + 875_000)), "a previous leader may have granted a permit");
         assert_eq!(until(&permits, 47), None);
         permits.hear(node, 5, vec![wish(1, true)], at(40));
         assert!(until(&permits, 86).is_some() && until(&permits, 87).is_none());
-        assert_eq!(permits.hear(node, 4, Vec::new(), at(41)), None, "said before that");
+        assert_eq!(permits.hear(node, 4, Vec::new(), at(41)), None, "an older message is ignored");
         assert!(until(&permits, 50).is_some());
-        // Its agent died, and nobody is there to stop it.
+        // The agent has died, so nothing can stop the container.
         permits.runs_unattended(node, at(45));
         assert!(until(&permits, 91).is_some() && until(&permits, 92).is_none());
         let changed = permits.hear(node, 6, vec![wish(1, false)], at(50)).unwrap();
         assert!(changed.contains(&one.id) && until(&permits, 50).is_none());
-        // What it is given on this word may run again.
+        // After a new permit, the task may be running again.
         permits.give(node, one.id, []);
         assert!(until(&permits, 50).is_some() && permits.open().len() == 1);
         assert!(permits.answer(node) && !permits.answer(node) && permits.open().is_empty());
-        assert_eq!(permits.may_run(&task(1, 7, Desired::Ready), &spec, at(50)), None, "it was never told to run");
+        assert_eq!(
+            permits.may_run(&task(1, 7, Desired::Ready), &spec, at(50)),
+            None,
+            "a task with desired state Ready never had a permit"
+        );
     }
 
     #[test]
@@ -207,6 +236,9 @@ mod tests {
         assert!(permits.goes_on(&wish(1, true)) && !permits.goes_on(&wish(1, false)));
         permits.hear(NodeId::from_u128(8), 1, vec![wish(2, false)], at(90));
         permits.give(NodeId::from_u128(8), TaskId::from_u128(2), [TaskId::from_u128(1)]);
-        assert!(permits.goes_on(&wish(2, true)) && !permits.goes_on(&wish(1, true)), "a word that was long under way");
+        assert!(
+            permits.goes_on(&wish(2, true)) && !permits.goes_on(&wish(1, true)),
+            "a delayed request does not renew a replaced permit"
+        );
     }
 }

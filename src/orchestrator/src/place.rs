@@ -1,8 +1,10 @@
-//! Which node a task goes to, or in its own message why none fits.
+//! Assignment of tasks to nodes through the scheduler.
+//!
+//! If no node is suitable, the reason is stored in the task's message.
 
 use super::*;
 
-/// A node where a task failed and went well again is avoided for so long after that.
+/// How long a node is still avoided after a task that failed there has recovered.
 const AVOIDED_FOR: Duration = Duration::from_secs(10 * 60);
 
 impl ServicePlan<'_> {
@@ -26,7 +28,8 @@ impl ServicePlan<'_> {
     fn find_place(&self, task: &Task, spec: &ServiceSpec, placer: &Placer) -> Result<NodeId, String> {
         let avoid = self.failures_by_node(task.revision);
         let old = task.replaces.and_then(|id| self.tasks.get(id)).filter(|t| t.desired.is_live() && self.takes_room(t));
-        // Of what it ran nothing may be known any more: it was made for a service of this name that was removed since.
+        // The old task's spec may be unavailable, if it belonged to a removed service with the same
+        // name.
         let frees = old.filter(|_| task.desired == Desired::Ready).and_then(|t| self.specs.get(&t.revision));
         let instead_of = old.and_then(|t| t.node).map(|node| Vacating { node, frees: frees.map(Arc::as_ref) });
         let demand = Demand { service: task.service, spec, avoid: &avoid, instead_of };
@@ -36,14 +39,17 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// Some node has room for one like this beside the task that it replaces.
+    /// Returns whether some node has capacity for the successor while the old task keeps running.
     pub(super) fn starts_beside(&self, successor: &Task, placer: &Placer) -> bool {
         self.fits_as(Desired::Running, successor, placer)
     }
 
-    /// A successor that is to start first has room nowhere, but would have it where the old task is, which fails and runs
-    /// another release: nobody loses anything if that one stops first, and if it doesn't, the update that mends it may never come.
-    /// (To run the same again where it fails would mend nothing.)
+    /// Returns whether an unplaced start-first successor should use stop-first instead.
+    ///
+    /// This is the case if the successor fits only by reusing the old task's reservation, and the
+    /// old task is failing and has a different spec. Stopping that task first costs no
+    /// availability. Without the fallback, the update that fixes the failure might never be placed.
+    /// An identical spec is excluded because running it again on the same node would fix nothing.
     pub(super) fn takes_the_old_ones_room(&self, successor: &Task, placer: &Placer) -> bool {
         if successor.node.is_some() || successor.desired != Desired::Running {
             return false;
@@ -57,6 +63,7 @@ impl ServicePlan<'_> {
             && self.fits_as(Desired::Ready, successor, placer)
     }
 
+    /// Returns whether `old` must be replaced in order to run `spec`.
     pub(super) fn asks_for_other_than(&self, old: &Task, spec: &ServiceSpec) -> bool {
         self.specs.get(&old.revision).is_some_and(|has| spec.needs_replacement(has))
     }
@@ -70,7 +77,8 @@ impl ServicePlan<'_> {
         takes_room(task, self.tasks.status(task.id))
     }
 
-    /// What went well again long ago is no reason to crowd the other nodes.
+    /// Counts the tasks of `revision` that failed on each node. Tasks that recovered long ago are
+    /// ignored, so that other nodes are not overloaded.
     pub(super) fn failures_by_node(&self, revision: RevisionId) -> BTreeMap<NodeId, u32> {
         let mut failures = BTreeMap::new();
         for (task, status) in self.tasks.failed().filter(|(task, _)| task.revision == revision) {
@@ -83,8 +91,11 @@ impl ServicePlan<'_> {
         failures
     }
 
-    /// Holders that didn't know of each other may have given one port of a node to two slots. The task that came second would be
-    /// refused by the engine for ever, and its claim would keep the other from being updated there: its slot waits for a place instead.
+    /// Shuts down rejected tasks whose host port is used by a serving task of another slot.
+    ///
+    /// Leaders that had not seen each other's writes can assign one host port to two slots. The
+    /// engine would reject the second task forever, and its reservation would block updates of the
+    /// first. After the shutdown, its slot waits for a suitable node instead.
     pub(super) fn give_up_crowded_out(&mut self) {
         let ports = |task: &Task| {
             let ports = self.specs.get(&task.revision).into_iter().flat_map(|spec| spec.host_ports());
@@ -97,7 +108,7 @@ impl ServicePlan<'_> {
         let refused = self.tasks.failed().filter(|(t, s)| t.desired.is_live() && s.phase == TaskPhase::Rejected);
         let out: Vec<TaskId> = refused.filter(|(task, _)| is_crowded_out(task)).map(|(task, _)| task.id).collect();
         for id in out {
-            self.raise(id, Desired::Shutdown, "another task has its port on this node");
+            self.raise(id, Desired::Shutdown, "host port is in use by another task on this node");
         }
     }
 

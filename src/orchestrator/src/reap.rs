@@ -1,14 +1,15 @@
-//! Forgetting: what has ended is kept a while as history and then removed.
+//! The task reaper, which keeps a limited history of ended tasks and deletes the rest.
 
 use super::slots::Slots;
 use super::*;
 use std::cmp::Reverse;
 
-/// Tasks that a lost node was told to give up are forgotten after this; its containers, should it return, are
-/// stopped by the tombstone.
+/// Shut-down tasks are deleted after their node has been down for this long. If the node returns,
+/// the tombstones make it stop the containers.
 const LOST_FOR_GOOD: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Nothing of it runs any more, or nobody will ever know.
+/// Returns whether the task has ended, was never placed, or is on a node that is not expected to
+/// report again.
 fn is_gone(
     task: &Task,
     status: Option<&TaskStatus>,
@@ -26,7 +27,7 @@ impl ServicePlan<'_> {
     pub(super) fn reap(&mut self, slots: &Slots, memory: &Memory) {
         let mut history = Vec::new();
         let mut forget = Vec::new();
-        // What is done of a job is known by its tasks alone.
+        // A job's completed tasks are the only record of its progress, so they are kept.
         let is_job = self.specs.get(&self.target()).is_some_and(|spec| spec.mode.is_job());
         for task in self.tasks.all().filter(|t| !t.desired.is_live()) {
             let status = self.tasks.status(task.id);
@@ -37,13 +38,14 @@ impl ServicePlan<'_> {
             if is_job && task.desired < Desired::Remove && self.phase(task.id) == TaskPhase::Complete {
                 continue;
             }
-            // Of a node that was removed no last word comes any more: what it said last would stand for ever.
+            // A removed node never sends a final status. Its non-terminal tasks would otherwise
+            // appear to run forever.
             let removed = task.node.and_then(|node| self.nodes.get(&node)).is_some_and(|n| n.policy.removed);
             let told = status.is_some_and(|s| s.is_over() || !removed);
             let keeps = task.desired == Desired::Shutdown && task.node.is_some() && told;
             if keeps && (slots.wanted.contains(&task.slot) || matches!(task.slot, Slot::Node(_))) {
-                // By our own clock first: a wall clock that was set back would have the latest forgotten at once, and how
-                // often a slot was tried lately with them.
+                // Order by the monotonic clock first. If the wall clock were set back, the newest
+                // tasks would be deleted first, and the slot's retry count would be lost with them.
                 let ended = memory.ended_since(task.id);
                 history.push((task.slot, Reverse((ended, task.created, task.id))));
             } else {
@@ -52,14 +54,14 @@ impl ServicePlan<'_> {
         }
         history.sort_unstable();
         for ended in history.chunk_by(|(one, _), (next, _)| one == next) {
-            // The last one always stays: when a slot is tried again goes by it.
+            // Always keep the newest task, because the slot's retry backoff is computed from it.
             forget.extend(ended.iter().skip(self.history.max(1)).map(|(_, Reverse((.., id)))| *id));
         }
         self.tasks.remove(forget);
     }
 }
 
-/// Tasks of services that are gone: stopped, then forgotten.
+/// Stops the tasks of removed services and deletes them once they have ended.
 pub(super) fn orphans(view: &View, memory: &Memory, now: Now, out: &mut Plan) {
     for Orphan { task, status, spec } in &view.orphans {
         let until = spec.as_ref().and_then(|spec| memory.permits.may_run(task, spec, now.mono));

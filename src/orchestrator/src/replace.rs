@@ -1,43 +1,59 @@
-//! The replacement engine: fills empty slots, starts replacements within the budget, and drives each pair of a
-//! task and its successor to the end, whatever the cause was.
+//! Rolling updates, and every other kind of task replacement.
 //!
-//! stop-first: the successor is made ready (image pulled, container created) beside the old task; only then the old
-//! one is told to stop, and only when it has stopped the successor starts. start-first: the successor starts beside
-//! the old task, which is told to stop when the successor is *seen* running. Nothing else stops a serving task.
+//! This module fills empty slots, starts replacements within the disruption budget, and advances
+//! each pair of a task and its successor until the successor has taken over. Updates, rollbacks,
+//! drains and evictions all use this code.
 //!
-//! What is to stop first and run the same elsewhere, as in a drain, is prepared ahead: while as many slots as the policy allows are
-//! replaced, as many successors again are made ready, so that nobody waits for a pull in his turn. They take nothing of the budget,
-//! for nothing serves less for them. Not so what is updated: there the time that it takes is what a release has to fail in before the
-//! next slot is given it.
+//! There are two update orders. No other step of a replacement stops a serving task.
 //!
-//! A drain of what [`ServiceSpec::bears_one_more`] stops nothing before the same serves elsewhere, so several go at once.
+//! - **stop-first**: the successor is prepared (image pulled, container created) while the old task
+//!   runs. Then the old task is stopped. The successor starts after the old task has ended.
+//! - **start-first**: the successor starts while the old task runs. The old task is stopped after
+//!   the successor is *observed* running.
 //!
-//! start-first needs room for both. Where no node has that, what fails and doesn't serve is replaced stop-first, or failing tasks
-//! could fill the nodes for ever; it is looked at again before it is told to stop, and let be if it serves by then.
+//! A stop-first replacement that keeps the spec, as in a drain, is prepared in advance. While one
+//! batch of slots is replaced, the successors for the next batch pull their images. They do not
+//! count against the budget, because they do not reduce availability. Spec updates are not prepared
+//! in advance: the preparation time gives a bad release time to fail before it reaches the next
+//! slot.
+//!
+//! If a service tolerates one extra replica (see [`ServiceSpec`]), a drain starts each successor
+//! before it stops the old task. Several such tasks can therefore move at once.
+//!
+//! Start-first needs capacity for both tasks. If no node has it, a failing task that is not serving
+//! is replaced stop-first. Otherwise failing tasks could occupy the nodes forever. The old task is
+//! checked again before it is stopped, and is kept if it is serving by then.
 
 use super::slots::{SlotTasks, Slots};
 use super::*;
 use peer_model::injected_bugs::{Bug, is_planted};
 use peer_model::spec::{DEFAULT_STOP_GRACE, Order};
 
-/// A task that has failed this often where it is may run better elsewhere.
+/// Number of failures on one node after which a task is moved to another node.
 const MOVE_AFTER_FAILURES: usize = 3;
-/// Beyond the graces of its drain and of its stop a container gets this long to end before its slot goes on without it (Swarm's
-/// updater waits for 60 s in all). Its worker goes on trying.
+/// Extra time for a container to end, beyond its drain and stop grace periods, before its slot
+/// proceeds without it. The worker keeps trying to stop it. Swarm's updater waits 60 s in total.
 const STOP_SLACK: Duration = Duration::from_secs(60);
-/// So many of a service's tasks are started at once where none stops before the next serves and no policy says how many.
+/// Maximum number of surge replacements per service. These are drain replacements that start first,
+/// for services with no configured update order.
 const BESIDE: usize = 4;
-/// Drives at most this many steps of a slot within one plan: old told to stop, successor told to run.
+/// Maximum number of passes over the slots per reconciliation. One pass may stop the old task and
+/// the next may start its successor.
 const STEPS: usize = 3;
 
-/// Why a slot's task is to be replaced.
+/// The reason why a slot's task must be replaced.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Cause {
+    /// The task's spec differs from the target revision.
     Updated,
+    /// The task's node is being drained.
     Drained,
+    /// The task's node no longer passes the scheduler's filters, for this reason.
     Unfit(String),
-    /// It fails while a rollout is paused, and doesn't run what ran before that.
+    /// The rollout is paused, and the task is failing and does not run the revision from before the
+    /// rollout.
     FailingRelease,
+    /// The task keeps failing on its node, and another node is available.
     FailingHere,
 }
 
@@ -46,14 +62,16 @@ impl Cause {
         match self {
             Cause::Updated => "replaced by update".to_owned(),
             Cause::Drained => "node is drained".to_owned(),
-            Cause::Unfit(why) => format!("node no longer fits: {why}"),
-            Cause::FailingRelease => "replaced by what ran before the paused update".to_owned(),
+            Cause::Unfit(why) => format!("node is no longer suitable: {why}"),
+            Cause::FailingRelease => "replaced by the previous revision because the update is paused".to_owned(),
             Cause::FailingHere => "failed repeatedly on this node".to_owned(),
         }
     }
 }
 
 impl ServicePlan<'_> {
+    /// Reconciles the slots of a long-running service: fills empty slots, advances replacements in
+    /// progress and starts new ones.
     pub(super) fn fill_and_replace(
         &mut self,
         spec: &ServiceSpec,
@@ -68,7 +86,8 @@ impl ServicePlan<'_> {
         self.give_up_lost(slots, memory);
         self.give_up_undone();
         self.give_up_crowded_out();
-        // What fills a slot takes its place in the budget before another is stopped.
+        // Fill empty slots first, so that they count against the budget before any other task is
+        // stopped.
         let mut by_slot = self.slot_tasks(slots, memory);
         self.fill(&mut by_slot, memory, placer, new_id);
         for _ in 0..STEPS {
@@ -88,10 +107,12 @@ impl ServicePlan<'_> {
         self.start_replacements(spec, &by_slot, memory, placer, new_id);
     }
 
-    // ---- slots without a task
+    // ---- Empty slots
 
-    /// Tasks on nodes that are gone are told to stop, should they ever hear of it; their slots are filled anew.
-    /// A global service's task stays where it belongs and returns with its node.
+    /// Shuts down tasks on lost nodes, so that their slots are filled again.
+    ///
+    /// The node stops the containers if it returns. A global service's task is kept and resumes
+    /// when its node returns.
     pub(super) fn give_up_lost(&mut self, slots: &Slots, memory: &mut Memory) {
         let on_lost =
             |t: &&Task| t.desired.is_live() && slots.wanted.contains(&t.slot) && matches!(t.slot, Slot::Replica(_));
@@ -112,14 +133,16 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// What holders decided that didn't know of each other. A task without a node may have been given to one by the last word of
-    /// an earlier holder, which gets lost: it is not given to another. And what was told to stop by one holder isn't
-    /// started again by the next.
+    /// Shuts down tasks whose records may conflict with a lost write of a previous leader.
+    ///
+    /// A previous leader may have assigned an inherited unplaced task to a node, so that task must
+    /// not be assigned to another. A task that one leader has shut down must not be restarted by
+    /// the next.
     fn give_up_undone(&mut self) {
         let stopped = |t: &Task| self.phase(t.id) == TaskPhase::Shutdown;
         let undone = |t: &&Task| t.desired.is_live() && (stopped(t) || self.inherited.contains(&t.id));
         for id in self.tasks.all().filter(undone).map(|t| t.id).collect::<Vec<_>>() {
-            self.raise(id, Desired::Shutdown, "undone by a change of the lease holder");
+            self.raise(id, Desired::Shutdown, "cancelled after a leader change");
         }
     }
 
@@ -149,7 +172,8 @@ impl ServicePlan<'_> {
         desired: Desired,
         placer: &mut Placer,
     ) {
-        // Also what fills a slot anew (its node was lost in the middle of it): it runs the release on trial.
+        // This includes a task that refills a slot after a node failure, because it also runs the
+        // new revision.
         let in_rollout = self.rollout.as_ref().is_some_and(|r| r.state.is_active());
         let mut task = Task {
             id,
@@ -171,9 +195,10 @@ impl ServicePlan<'_> {
         self.tasks.put(task);
     }
 
-    // ---- slots with a task
+    // ---- Occupied slots
 
-    /// Takes a slot's tasks one step on. `may_stop` is how many slots that serve the budget lets stop now.
+    /// Advances one slot's replacement by one step. `may_stop` is the remaining disruption budget:
+    /// the number of serving slots that may still be stopped.
     fn drive(&mut self, spec: &ServiceSpec, tasks: &SlotTasks, may_stop: &mut usize, memory: &Memory, placer: &Placer) {
         let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return };
         if !tasks.surplus.is_empty() && self.serves(&current) {
@@ -196,7 +221,7 @@ impl ServicePlan<'_> {
         };
         if takes_over {
             if self.serves(&current) && self.is_instead_of_start_first(spec, &successor) {
-                return; // Not yet: see `not_wanted`.
+                return; // The old task has recovered. See `cancellation_reason`.
             }
             let cause = self.cause(spec, &current, memory, placer);
             let unbounded = is_planted(Bug::DrainIgnoresBudget) && cause == Some(Cause::Drained);
@@ -205,9 +230,14 @@ impl ServicePlan<'_> {
                     return self.raise(successor.id, Desired::Running, "");
                 }
                 let Some(left) = may_stop.checked_sub(1) else {
-                    // It is not its turn, which may be because what has it waits for the room that this one takes.
+                    // The budget is exhausted. A slot that holds it may be waiting for the capacity
+                    // that this successor reserves, so release that capacity.
                     if self.unplaced().any(|t| !self.is_served(t.slot)) {
-                        self.raise(successor.id, Desired::Shutdown, "makes room for another that is to go first");
+                        self.raise(
+                            successor.id,
+                            Desired::Shutdown,
+                            "replacement postponed: another slot needs the capacity first",
+                        );
                     }
                     return;
                 };
@@ -218,6 +248,8 @@ impl ServicePlan<'_> {
         }
     }
 
+    /// Advances a slot that has no successor. Starts its prepared task once the predecessor has
+    /// stopped.
     fn drive_alone(&mut self, current: &Task, memory: &Memory) {
         if current.node.is_none() && current.revision != self.revision_to_make() {
             self.raise(current.id, Desired::Shutdown, "superseded before it was placed");
@@ -231,7 +263,7 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// Those that wait for a place.
+    /// Returns the live tasks that have no node yet.
     fn unplaced(&self) -> impl Iterator<Item = &Task> {
         self.tasks.all().filter(|t| t.node.is_none() && t.desired.is_live())
     }
@@ -240,7 +272,8 @@ impl ServicePlan<'_> {
         self.tasks.all().any(|t| t.slot == slot && t.desired.is_live() && self.serves(t))
     }
 
-    /// The task that a successor waits for no longer runs, or nobody can tell, or its engine can't stop it.
+    /// Returns whether a successor can stop waiting for `old`: it has ended, its node is lost, or
+    /// stopping it has timed out.
     pub(super) fn has_stopped(&mut self, old: Option<TaskId>, memory: &Memory) -> bool {
         let Some(old) = old.and_then(|id| self.tasks.get(id)) else { return true };
         let Some(node) = old.node else { return true };
@@ -253,7 +286,7 @@ impl ServicePlan<'_> {
         until <= self.now.mono
     }
 
-    /// Why a successor that doesn't serve yet should not go on.
+    /// Returns the reason to cancel `successor`, or `None` if the replacement should continue.
     fn not_wanted(
         &mut self,
         spec: &ServiceSpec,
@@ -270,27 +303,30 @@ impl ServicePlan<'_> {
             }
         };
         if self.serves(successor) {
-            // It serves what it should: let it take over. Otherwise the old one serves as well as it would.
+            // A serving successor takes over, unless it is outdated and the old task is still
+            // serving.
             return (stale && self.serves(current)).then_some("superseded");
         }
         if stale {
             return Some("superseded");
         }
-        // Between two attempts a failing task looks as if it might still come up: only one that serves is proof.
+        // Between two attempts, a failing task looks like one that is starting. Cancel only if the
+        // old task is actually serving.
         if self.serves(current) && self.cause(spec, current, memory, placer).is_none() {
             return Some("no longer needed");
         }
         if self.serves(current) && self.is_instead_of_start_first(spec, successor) {
-            // What comes up may fail again in a moment: only one that has proven itself is waited for no more.
+            // The old task may fail again soon. Cancel only after it has run for the monitor
+            // period, or if start-first has become possible.
             let monitor = self.config(spec).monitor;
             let since = memory.running_since(current.id).unwrap_or(self.now.mono);
             self.wake_at(since + monitor);
             if self.now.mono.since(since) >= monitor || self.starts_beside(successor, placer) {
-                return Some("what it was to replace serves");
+                return Some("replacement cancelled: the old task is healthy again");
             }
         }
         if self.takes_the_old_ones_room(successor, placer) {
-            return Some("what it is to replace makes room for another");
+            return Some("replacement restarted as stop-first: no capacity for both tasks");
         }
         let node = successor.node.and_then(|n| self.nodes.get(&n))?;
         if node.policy.availability == Availability::Drain && !matches!(successor.slot, Slot::Node(_)) {
@@ -300,26 +336,27 @@ impl ServicePlan<'_> {
         if fails && !self.is_dirty(current) && self.fails_here_for_good(successor, spec, placer) {
             return Some("failed repeatedly on this node");
         }
-        // Made ready in vain: a worker doesn't try again what isn't to run yet.
-        (self.is_over(successor.id) && successor.desired == Desired::Ready).then_some("could not be made ready")
+        // Preparation failed. A worker does not retry a task whose desired state is `Ready`.
+        (self.is_over(successor.id) && successor.desired == Desired::Ready).then_some("could not be prepared")
     }
 
-    /// Why this task is to be replaced, if it is.
+    /// Returns the reason why `task` must be replaced, if any.
     fn cause(&self, spec: &ServiceSpec, task: &Task, memory: &Memory, placer: &Placer) -> Option<Cause> {
         let node = self.nodes.get(&task.node?)?;
         if self.is_lost(node.id, memory) {
-            return None; // Not replaced but given up: see `give_up_lost`.
+            return None; // Handled by `stop_tasks_on_lost_nodes`.
         }
         let paused = self.rollout.as_ref().filter(|r| r.state.is_paused());
         let status = self.tasks.status(task.id);
         if paused.is_none() && self.is_dirty(task) {
-            // A paused node of a global service can't take the new version.
+            // A global service's task cannot be updated while its node accepts no new tasks.
             let stuck = matches!(task.slot, Slot::Node(_)) && !node.is_ready();
             return (!stuck).then_some(Cause::Updated);
         }
         let failing = status.is_some_and(|s| s.phase >= TaskPhase::Failed);
         if let Some(rollout) = paused {
-            // Also what an earlier rollout has left, which this one was to replace and now never will.
+            // This includes tasks left by an earlier rollout, which the paused rollout will never
+            // replace.
             let before = self.revision_to_make();
             let is_left_over = || self.specs.get(&before).is_some_and(|spec| self.asks_for_other_than(task, spec));
             let unproven = || task.revision != before && (task.in_rollout || is_left_over());
@@ -328,7 +365,7 @@ impl ServicePlan<'_> {
             }
         }
         if status.is_some_and(|s| s.is_given_up()) {
-            return None; // Dead until the spec changes, as in Swarm.
+            return None; // As in Swarm, the task stays down until the spec changes.
         }
         if matches!(task.slot, Slot::Node(_)) {
             return None;
@@ -345,14 +382,17 @@ impl ServicePlan<'_> {
         (failing && self.fails_here_for_good(task, spec, placer)).then_some(Cause::FailingHere)
     }
 
-    /// It has failed repeatedly, and there is another node to try. Elsewhere its attempts would be counted anew, and where there are to
-    /// be only so many they would never end.
+    /// Returns whether the task has failed repeatedly and another node is available.
+    ///
+    /// Tasks with a restart limit are never moved. A move resets the attempt count, so the limit
+    /// would never be reached.
     pub(super) fn fails_here_for_good(&self, task: &Task, spec: &ServiceSpec, placer: &Placer) -> bool {
         let repeatedly = self.tasks.status(task.id).is_some_and(|s| s.own_failures() >= MOVE_AFTER_FAILURES);
         repeatedly && spec.task.restart.max_attempts == 0 && self.has_elsewhere(task, spec, placer)
     }
 
-    /// Some other ready node that it may run on has room, and has not failed this version yet.
+    /// Returns whether another ready, eligible node has capacity and no recent failure of this
+    /// revision.
     fn has_elsewhere(&self, task: &Task, spec: &ServiceSpec, placer: &Placer) -> bool {
         let avoid = self.failures_by_node(task.revision);
         let demand = Demand { service: task.service, spec, avoid: &avoid, instead_of: None };
@@ -363,12 +403,14 @@ impl ServicePlan<'_> {
     }
 
     fn order(&self, spec: &ServiceSpec, slot: Slot) -> Order {
-        // A container that binds a port of its node can't start beside the old one there.
+        // A global service's successor cannot bind a host port while the old task on the same node
+        // holds it.
         let same_node = matches!(slot, Slot::Node(_)) && spec.host_ports().next().is_some();
         if same_node { Order::StopFirst } else { self.config(spec).order.unwrap_or(Order::StopFirst) }
     }
 
-    /// What serves on a drained node stays until another serves elsewhere, though an update would stop it first.
+    /// Returns whether a serving task on a drained node is replaced start-first, although updates
+    /// of its service are stop-first.
     fn goes_beside(&self, current: &Task, cause: Option<&Cause>) -> bool {
         let bears = |made_of: &Arc<ServiceSpec>| {
             made_of.bears_one_more() && !made_of.task.container.files.iter().any(|file| (self.is_template)(file))
@@ -378,14 +420,15 @@ impl ServicePlan<'_> {
             && self.specs.get(&self.revision_to_make()).is_some_and(bears)
     }
 
-    /// Made to be started when the old task has stopped, though the service's tasks are to start first.
+    /// Returns whether the successor waits for the old task to stop although the update order is
+    /// start-first.
     fn is_instead_of_start_first(&self, spec: &ServiceSpec, successor: &Task) -> bool {
         successor.desired == Desired::Ready && self.order(spec, successor.slot) == Order::StartFirst
     }
 
-    // ---- the budget
+    // ---- Disruption budget
 
-    /// How many slots may be out of service at once for a change that somebody planned.
+    /// Returns how many slots a planned change may make unavailable at the same time.
     fn budget(&self, spec: &ServiceSpec) -> usize {
         match self.config(spec).parallelism {
             0 => usize::MAX,
@@ -394,8 +437,10 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// Slots that are on their way back to serving, or came back less than the policy's delay ago. What was made ready may have
-    /// to wait for them before it stops anything.
+    /// Counts the slots that use the disruption budget.
+    ///
+    /// These are slots that are not serving again yet, or that resumed less than the update delay
+    /// ago. A prepared successor may have to wait for them before its old task is stopped.
     fn out_of_service(
         &mut self,
         spec: &ServiceSpec,
@@ -413,10 +458,13 @@ impl ServicePlan<'_> {
         out
     }
 
-    /// Slots that nobody wants any more, where the task that was to be replaced still stops: who scales down may scale up again in
-    /// a moment, and has then lost these and those that would have been stopped instead of them.
+    /// Counts the slots that were scaled down while their replaced task was still stopping.
+    ///
+    /// They count against the budget because the service may be scaled up again immediately.
+    /// Otherwise both these slots and the next batch would be unavailable.
     fn let_go_in_the_middle(&mut self, slots: &Slots, memory: &Memory) -> usize {
-        // What serves as its slot is let go is to be removed, not only to shut down.
+        // A task that was live when its slot was scaled down has the desired state `Remove`.
+        // `Shutdown` therefore means that it was replaced.
         let was_replaced = |t: &&Task| t.desired == Desired::Shutdown && !self.is_over(t.id);
         let is_let_go = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && !slots.wanted.contains(&t.slot);
         let let_go: Vec<_> = self.tasks.all().filter(was_replaced).filter(is_let_go).map(|t| (t.id, t.slot)).collect();
@@ -424,6 +472,8 @@ impl ServicePlan<'_> {
         stopping.map(|(_, slot)| slot).collect::<BTreeSet<_>>().len()
     }
 
+    /// Creates successors for the tasks that need replacement, as far as the disruption budget
+    /// allows.
     fn start_replacements(
         &mut self,
         spec: &ServiceSpec,
@@ -455,12 +505,14 @@ impl ServicePlan<'_> {
                 waiting.push(((tried, self.serves(&current), *slot), current, cause));
             }
         }
-        // What was tried less often comes first: a try may take longer than a slot cools down, and the others would never
-        // have their turn. Of those, what doesn't serve anyway.
+        // Slots with fewer failed attempts go first. An attempt can take longer than a slot's
+        // backoff, so other slots could otherwise starve. Among equals, slots that are not serving
+        // go first.
         waiting.sort_by_key(|(order, ..)| *order);
         for ((.., slot), current, cause) in waiting {
             let unbounded = is_planted(Bug::DrainIgnoresBudget) && cause == Cause::Drained;
-            // A successor that waits for a place may wait for ever, or until a failing slot makes room: none of those waits with it.
+            // An unplaced successor may wait forever, or until a failing slot frees capacity. It
+            // must therefore not block slots that are not serving.
             let goes_beside = self.goes_beside(&current, Some(&cause));
             let has_turn = match self.serves(&current) {
                 true if goes_beside => beside < BESIDE,
@@ -486,7 +538,7 @@ impl ServicePlan<'_> {
             let (id, revision) = (new_id(), self.revision_to_make());
             self.create(id, slot, revision, Some(current.id), desired, placer);
             if !has_turn && !unbounded && self.tasks[id].node.is_none() {
-                self.tasks.remove(vec![id]); // Nobody waits for a place before his turn.
+                self.tasks.remove(vec![id]); // Prepare in advance only if a node is available now.
                 continue;
             }
             if goes_beside {
@@ -500,15 +552,19 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// Made ready beside a task that serves until it is told to stop.
+    /// Returns whether `successor` is a stop-first replacement whose old task is still serving.
     fn is_prepared(&self, spec: &ServiceSpec, current: &Task, successor: &Task) -> bool {
         let waits = successor.desired == Desired::Ready && self.serves(current);
         waits && self.order(spec, successor.slot) == Order::StopFirst
     }
 
-    /// A slot takes a place in the budget from the moment its replacement begins until the new task serves, and for
-    /// the delay after that. One that was filled anew (its node was lost, or it was let go and wanted again while
-    /// its old task still stopped) takes one, too, until it serves: whatever the cause, it is one that serves less.
+    /// Returns whether the slot is in transition and therefore counts against the disruption
+    /// budget.
+    ///
+    /// A slot is in transition from the start of its replacement until the new task has served for
+    /// the update delay. A refilled slot is also in transition until it serves, because it reduces
+    /// availability too. A slot is refilled after its node is lost, or after a scale-down and
+    /// scale-up while its old task was still stopping.
     fn in_transition(
         &mut self,
         spec: &ServiceSpec,
@@ -517,9 +573,10 @@ impl ServicePlan<'_> {
         memory: &Memory,
         placer: &Placer,
     ) -> bool {
-        // One that failed is no longer on its way: what becomes of it is the failure action's affair.
+        // A failed task is no longer in transition. The rollout's failure action handles it.
         let has_failed = |id: TaskId| self.tasks.status(id).is_some_and(|s| s.ever_failed());
-        // A global service's task on a node that is gone, or its successor: nothing of it is on its way.
+        // A global service's task or successor on a lost node makes no progress, so it does not use
+        // the budget.
         let latest = successor.map_or(current, |id| &self.tasks[id]);
         if latest.node.is_some_and(|n| self.is_lost(n, memory)) {
             return false;
@@ -531,8 +588,8 @@ impl ServicePlan<'_> {
             return true;
         }
         if current.replaces.is_none() {
-            // What has no node waits for a room that the others' replacement may make, and what is to be replaced
-            // itself is not on its way to what is wanted.
+            // An unplaced task does not count, because replacing other slots may free the capacity
+            // that it needs. A task that must itself be replaced does not count either.
             let comes =
                 current.node.is_some() && !self.serves(current) && self.cause(spec, current, memory, placer).is_none();
             return comes && !has_failed(current.id) && !self.is_over(current.id);
@@ -549,14 +606,16 @@ impl ServicePlan<'_> {
         fresh
     }
 
-    /// The successors of this task that failed to get ready, as far as they are remembered.
+    /// Returns the failed successors of `current` that are still in the task history.
     fn failed_to_replace(&self, current: &Task) -> impl Iterator<Item = &Task> {
         let was_to_replace_it = move |t: &&Task| t.replaces == Some(current.id) && !t.desired.is_live();
         self.tasks.all().filter(was_to_replace_it).filter(|t| self.phase(t.id) >= TaskPhase::Failed)
     }
 
-    /// A successor that failed to get ready was dropped a moment ago: not at once again, and later each time. Its tries
-    /// leave records behind, so an image that no registry has must not be tried every few seconds for ever.
+    /// Returns whether the slot must wait before another successor is created.
+    ///
+    /// The delay doubles with each failed successor. Every attempt leaves records behind, so a
+    /// missing image must not be retried every few seconds forever.
     fn cools_down(&mut self, current: &Task, spec: &ServiceSpec, memory: &Memory) -> bool {
         let revision = self.revision_to_make();
         let ended: Vec<(Mono, bool)> = self
@@ -564,7 +623,8 @@ impl ServicePlan<'_> {
             .filter_map(|t| Some((memory.ended_since(t.id)?, t.revision == revision)))
             .collect();
         let Some(last) = ended.iter().map(|(at, _)| *at).max() else { return false };
-        // As many as the history keeps: from half a second to eight, from Docker's five seconds to over a minute.
+        // The task history limits the doublings: 0.5 s grows to 8 s, and Docker's default of 5 s to
+        // over a minute.
         let doublings =
             ended.iter().filter(|(_, same)| *same).count().saturating_sub(1).min(peer_model::limits::TASK_HISTORY);
         let until = last + spec.task.restart.delay * (1 << doublings);

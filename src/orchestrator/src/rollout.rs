@@ -1,5 +1,7 @@
-//! A rollout's record: when one begins, whose failures count for it, and how it ends. Progress itself is not kept:
-//! it is what the slots run.
+//! The status of a rollout: start, failure counting, pause, rollback and completion.
+//!
+//! The rollout record stores no progress. Progress is derived from the revisions that the slots
+//! run. The tasks themselves are replaced in `rolling_update`.
 
 use super::slots::Slots;
 use super::*;
@@ -9,12 +11,15 @@ use peer_model::rollout::RolloutState;
 use peer_model::spec::FailureAction;
 use peer_model::time::Wall;
 
-/// A record that another one names is here within this, or nowhere.
+/// How long to wait for the rollback target's record to be replicated before treating it as lost.
 const LOST_WAY_GRACE: Duration = Duration::from_secs(10);
 
 impl ServicePlan<'_> {
-    /// A new current revision that running slots don't match, in what they run or in where, is a rollout. One that an
-    /// operator rolled back to is, too, where nothing has to change: who asked for it wants to see it completed.
+    /// Starts a rollout if a live task does not match the current revision's spec or placement
+    /// rules.
+    ///
+    /// A manual rollback always starts a rollout, even if no task has to change, so that the
+    /// operator sees it complete.
     pub(super) fn begin_rollout(&mut self, spec: &ServiceSpec, slots: &Slots, placer: &Placer) {
         if self.rollout.is_some() {
             return;
@@ -32,7 +37,8 @@ impl ServicePlan<'_> {
         if dirty.is_empty() && !manual {
             return;
         }
-        // Tasks of a service that was removed, and made anew before anybody stopped them, are no release to go back to.
+        // The service may have been removed and recreated while its old tasks still ran. Their
+        // revision is not a valid rollback target.
         let running = dirty.iter().map(|t| t.revision).find(|r| !self.service.is_of_earlier(*r));
         let from = self.proven_before().or(running);
         if !self.takes_over() {
@@ -51,7 +57,8 @@ impl ServicePlan<'_> {
         });
     }
 
-    /// Who scales a service whose update has paused asks for another number, and not for another try.
+    /// Returns the paused rollout, retargeted to the current revision, if that revision only scales
+    /// the service. Scaling does not retry a paused update.
     fn stays_paused(&self, spec: &ServiceSpec) -> Option<Rollout> {
         let paused = self.rollout_before.filter(|r| r.state == RolloutState::Paused && !self.service.rolled_back)?;
         let tried = self.specs.get(&paused.to)?;
@@ -59,26 +66,28 @@ impl ServicePlan<'_> {
         is_scaled.then(|| Rollout { to: self.service.current, ..paused.clone() })
     }
 
-    /// `spec` has other words on where it may run than what the task was made from.
+    /// Returns whether `spec` has different placement rules than the task's revision.
     fn is_sent_away(&self, task: &Task, spec: &ServiceSpec) -> bool {
         self.specs.get(&task.revision).is_some_and(|has| has.task.placement != spec.task.placement)
     }
 
-    /// The task may not stay where it is. (A global service's slots are their nodes: those that don't fit are let go.)
+    /// Returns whether the task's node fails the filters of `spec`. Global tasks are excluded
+    /// because their slots are removed instead.
     fn is_misplaced(&self, task: &Task, spec: &ServiceSpec, placer: &Placer) -> bool {
         let Some(node) = task.node.and_then(|id| self.nodes.get(&id)) else { return false };
         matches!(task.slot, Slot::Replica(_)) && node.is_ready() && placer.check(node.id, spec).is_err()
     }
 
-    /// The rollout that was under way asked for the same (somebody scales in the middle of it): what it has started is this
-    /// one's, failures and all.
+    /// Returns whether the new rollout continues one in progress with the same task spec, as after
+    /// scaling during an update. It then inherits that rollout's tasks, including failed ones.
     fn takes_over(&self) -> bool {
         let specs = |r: &Rollout| Some((self.specs.get(&self.service.current)?, self.specs.get(&r.to)?));
         let under_way = self.rollout_before.filter(|r| r.state == RolloutState::Updating);
         under_way.and_then(specs).is_some_and(|(new, old)| !new.needs_replacement(old))
     }
 
-    /// What runs the target already was made by no rollout that counts, and how it did before is not held against one.
+    /// Clears `in_rollout` on tasks that already match the target, so that their earlier failures
+    /// do not count against this rollout.
     fn acquit_what_is_there(&mut self) {
         let there: Vec<Task> = self.tasks.all().filter(|t| t.in_rollout && !self.is_dirty(t)).cloned().collect();
         for task in there {
@@ -86,9 +95,11 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// What the new revision replaces, as far as it ever got through: a write on top of what has not ended well, or was
-    /// never begun, must not make that the thing to go back to. (Somebody scales while it is paused, or updates after an
-    /// operator's rollback that failed; two operators write within a moment, each on top of what he knew.)
+    /// Returns the revision to roll back to if the new rollout fails.
+    ///
+    /// This is the previous revision, unless its rollout did not complete or never started. That
+    /// happens when an operator scales a paused service, updates after a failed manual rollback, or
+    /// when two updates follow each other immediately.
     fn proven_before(&self) -> Option<RevisionId> {
         let previous = self.service.previous?;
         let ended_well = |state| matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
@@ -97,7 +108,7 @@ impl ServicePlan<'_> {
         before_that.or_else(|| self.runs_instead_of(previous)).or(Some(previous))
     }
 
-    /// What serves, if none of it is what `revision` asks for.
+    /// Returns the revision of the oldest serving task, if no serving task matches `revision`.
     fn runs_instead_of(&self, revision: RevisionId) -> Option<RevisionId> {
         let asked = self.specs.get(&revision)?;
         let serving: Vec<&Task> = self.tasks.live().filter(|t| self.serves(t)).collect();
@@ -108,14 +119,16 @@ impl ServicePlan<'_> {
         serving.into_iter().min_by_key(|t| (t.created, t.id)).map(|t| t.revision)
     }
 
-    /// Counts each failed task of an active rollout once, and acts when there are too many.
+    /// Counts each failed task of an active rollout once, and applies the failure action if the
+    /// maximum failure ratio is exceeded.
     pub(super) fn account_failures(&mut self, memory: &Memory) {
         let Some(rollout) = self.rollout.as_ref().filter(|r| r.state.is_active()).cloned() else { return };
         let target = self.target();
         let Some(spec) = self.specs.get(&target).cloned() else { return };
         let config = self.config(&spec);
         let own = |t: &Task| !is_planted(Bug::FailuresOfOthers) || t.revision == target;
-        // A later revision that asks for the same (a scale) takes over what an earlier one has started.
+        // Include tasks of earlier revisions with the same task spec, as after scaling during an
+        // update.
         let of_this: Vec<Task> =
             self.tasks.live().filter(|t| t.in_rollout && !self.is_dirty(t) && own(t)).cloned().collect();
         let mut failed = rollout.failed.clone();
@@ -135,7 +148,7 @@ impl ServicePlan<'_> {
         let turned = updated.state.is_rollback() && !was_rollback;
         self.rollout = Some(updated);
         if turned {
-            // What already runs what is gone back to was not made by the way back.
+            // Tasks that already run the rollback target were not created by the rollback.
             self.acquit_what_is_there();
         }
     }
@@ -154,7 +167,7 @@ impl ServicePlan<'_> {
                 rollout.message = format!("update rolled back {because}");
                 rollout.failed.clear();
             }
-            // Nobody rolls back a rollback; it pauses, and stays paused.
+            // A failed rollback is never rolled back. It stays paused.
             FailureAction::Pause | FailureAction::Rollback => {
                 rollout.state = if rolling_back { RolloutState::RollbackPaused } else { RolloutState::Paused };
                 let what = if rolling_back { "rollback" } else { "update" };
@@ -164,9 +177,11 @@ impl ServicePlan<'_> {
         rollout
     }
 
-    /// What a rollback goes back to may be gone for good: somebody who hadn't heard of the service removed it and made another of
-    /// its name, whose update is the later word. Then the update stays where it is, paused, for somebody to look at. The record
-    /// may also be on its way, and is waited for.
+    /// Pauses the update if its rollback target is still missing after a grace period.
+    ///
+    /// The record may only be delayed, but it can also be lost permanently. This happens when a
+    /// node with stale state removes the service, and a concurrent update of a service with the
+    /// same name wins. An operator must then intervene.
     pub(super) fn cant_go_back(&mut self, memory: &Memory) {
         let since = memory.lost_way_since(self.service.id);
         if !self.overdue(since, LOST_WAY_GRACE) {
@@ -176,23 +191,26 @@ impl ServicePlan<'_> {
         self.rollout = Some(Rollout {
             from: None,
             state: RolloutState::Paused,
-            // Another rollout than the one that went back: no record of one ever turns round twice.
+            // A later start time makes this a new rollout, because one rollout never changes
+            // direction twice.
             started: self.now.wall.max(Wall(old.started.0 + 1)),
-            message: "update paused: it failed, and what ran before is no longer known".to_owned(),
+            message: "update paused: it failed, and the previous revision is no longer available".to_owned(),
             failed: BTreeSet::new(),
             ..old.clone()
         });
     }
 
+    /// Returns whether `task` counts as a failure of the rollout.
     fn has_failed(&mut self, task: &Task, spec: &ServiceSpec, config: &UpdateConfig, memory: &Memory) -> bool {
-        // Stopped because it was told to, or lost with its node: not its own failure.
+        // A task that was shut down or lost with its node has not failed by itself.
         let told = !task.desired.is_live();
         if told || task.node.is_some_and(|n| self.is_lost(n, memory)) {
             return false;
         }
         let proven = memory.has_run_for(task.id, config.monitor, self.now.mono);
         let Some(status) = self.tasks.status(task.id) else {
-            // What had no place before the rollout, or lost it in the middle, says nothing of the release.
+            // An unplaced task counts only if it replaces a live task. A slot that was already
+            // empty, or lost its node, is no evidence against the revision.
             let old = task.replaces.and_then(|id| self.tasks.get(id));
             return old.is_some_and(|old| old.desired.is_live()) && self.has_no_place(task, memory);
         };
@@ -212,9 +230,12 @@ impl ServicePlan<'_> {
         self.now.mono.since(since) >= bound
     }
 
-    /// Done when every wanted slot serves what it should and the last has done so for the monitor period. A slot in which
-    /// that failed, without bringing the rollout to an end, is not waited for (Swarm's aren't, either): there it is tried
-    /// again for as long as it takes. Nor is one that has ended for good, or has found no place.
+    /// Completes the rollout once every desired slot serves the target revision and the monitor
+    /// period has passed.
+    ///
+    /// As in Swarm, the rollout does not wait for slots whose failure was tolerated. Those slots
+    /// keep being retried. It also does not wait for tasks that have ended permanently or could not
+    /// be placed in time.
     pub(super) fn finish_rollout(&mut self, spec: &ServiceSpec, slots: &Slots, memory: &Memory, placer: &Placer) {
         let Some(mut rollout) = self.rollout.as_ref().filter(|r| r.state.is_active()).cloned() else { return };
         let config = self.config(spec);
@@ -225,7 +246,8 @@ impl ServicePlan<'_> {
         let (mut in_vain, mut left) = (0, 0);
         for (slot, tasks) in &by_slot {
             let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return };
-            // A node that is paused or away can't take the new version: it does when it is back.
+            // A node that is not ready cannot be updated now. Its task is updated when the node is
+            // ready again.
             let absent =
                 matches!(current.slot, Slot::Node(node) if self.nodes.get(&node).is_some_and(|n| !n.is_ready()));
             if absent {
@@ -234,13 +256,13 @@ impl ServicePlan<'_> {
             let sent_away = self.is_sent_away(&current, spec) && self.is_misplaced(&current, spec, placer);
             let serves = tasks.successor.is_none() && !self.is_dirty(&current) && self.serves(&current) && !sent_away;
             let latest = tasks.successor.map_or_else(|| current.clone(), |id| self.tasks[id].clone());
-            // What was there before is no affair of this rollout.
+            // This task existed before the rollout and does not belong to it.
             let foreign = !latest.in_rollout && !self.is_dirty(&latest);
             if !serves && (tried.contains(slot) || foreign && self.has_failed(&latest, spec, &config, memory)) {
                 in_vain += 1;
                 continue;
             }
-            // It has proven itself: what becomes of it since is no affair of this rollout.
+            // The task has passed the monitor period. Later failures do not affect this rollout.
             let has_proven = !self.is_dirty(&latest) && memory.has_run_for(latest.id, config.monitor, self.now.mono);
             if !serves && !sent_away && has_proven {
                 continue;
@@ -251,7 +273,8 @@ impl ServicePlan<'_> {
                     left += 1;
                     continue;
                 }
-                // On a node that has just gone it proves itself by then, if nothing takes its place.
+                // If the task's node has just gone down and the task is not replaced, it passes the
+                // monitor period at this time.
                 if let Some(since) = memory.running_since(latest.id) {
                     self.wake_at(since + config.monitor);
                 }
@@ -280,8 +303,9 @@ impl ServicePlan<'_> {
     }
 }
 
-/// How long a task may take from "start" to serving: the worker's own bound, and what its health check may need
-/// to make up its mind. The holder's clock only backs up the worker's.
+/// Returns how long a task may take from start to serving, including its health check.
+///
+/// The worker enforces its own, shorter timeout. The leader's timeout is only a fallback.
 fn start_bound(spec: &ServiceSpec) -> Duration {
     (START_TIMEOUT * 2).saturating_add(spec.health_wait())
 }

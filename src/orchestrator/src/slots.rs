@@ -1,9 +1,9 @@
-//! Which slots a service is to have, and what is in each.
+//! Slots: the set that a service should have, and the role of each task within a slot.
 
 use super::*;
 use peer_model::spec::Mode;
 
-/// What the wanted slots are; all other live tasks go.
+/// The slots that a service should have. Live tasks in any other slot are stopped.
 pub(super) struct Slots {
     pub(super) wanted: BTreeSet<Slot>,
 }
@@ -11,11 +11,11 @@ pub(super) struct Slots {
 /// The live tasks of one slot.
 #[derive(Debug, Default, Clone)]
 pub(super) struct SlotTasks {
-    /// What the slot has: serves, or should.
+    /// The task that serves the slot, or is expected to.
     pub(super) current: Option<TaskId>,
-    /// What is to take over from it.
+    /// The task that is replacing `current`.
     pub(super) successor: Option<TaskId>,
-    /// Live tasks beyond the two, from holders that didn't know of each other.
+    /// Any further live tasks. Leaders that had not seen each other's writes can create them.
     pub(super) surplus: Vec<TaskId>,
 }
 
@@ -25,13 +25,13 @@ impl ServicePlan<'_> {
             wanted: match spec.mode {
                 Mode::Replicated(replicas) => self.replica_slots(replicas),
                 Mode::Global | Mode::GlobalJob => self.node_slots(spec, placer),
-                // Not how a job's slots are told: see `job`.
+                // The `job` module computes the slots of a replicated job.
                 Mode::ReplicatedJob { .. } => BTreeSet::new(),
             },
         }
     }
 
-    /// The tasks of slots that are not wanted go.
+    /// Stops the tasks of slots that are no longer desired.
     pub(super) fn let_go(&mut self, spec: &ServiceSpec, slots: &Slots) {
         let surplus: Vec<TaskId> = self
             .tasks
@@ -56,7 +56,8 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// Keeps the slots that do best and opens the lowest free numbers.
+    /// Returns `replicas` slots. Scaling down keeps the best slots, and scaling up uses the lowest
+    /// free numbers.
     fn replica_slots(&self, replicas: u32) -> BTreeSet<Slot> {
         let mut wanted = BTreeSet::new();
         wanted.extend(self.tasks.live().map(|t| t.slot).filter(|slot| matches!(slot, Slot::Replica(_))));
@@ -85,7 +86,8 @@ impl ServicePlan<'_> {
             *on_node.entry(node).or_default() += 1;
         }
         while wanted.len() > replicas as usize {
-            // Not serving goes first, then from the node with most of the service, then the highest number.
+            // Remove slots that are not serving first, then those on the node with the most tasks
+            // of this service, then the highest number.
             let worst = wanted.iter().max_by_key(|slot| {
                 let (serves, node) = slots[slot];
                 (!serves, node.and_then(|n| on_node.get(&n)).copied().unwrap_or(u32::MAX), **slot)
@@ -98,9 +100,11 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// Every eligible node, and those that keep what they have: down ones until they return, paused ones.
+    /// Returns a global service's slots: every ready, eligible node, and down or paused nodes that
+    /// already have a task.
     fn node_slots(&self, spec: &ServiceSpec, placer: &Placer) -> BTreeSet<Slot> {
-        // A node that takes nothing new just now (paused, unreachable engine) is wanted only for what it has.
+        // A node that accepts no new tasks (paused, engine unreachable) has a slot only if it
+        // already has a task.
         let ready = |id: &NodeId| self.nodes.get(id).is_some_and(NodeInfo::is_ready);
         let mut wanted: BTreeSet<Slot> = placer.eligible(spec).into_iter().filter(ready).map(Slot::Node).collect();
         for task in self.tasks.live() {
@@ -115,7 +119,7 @@ impl ServicePlan<'_> {
         wanted
     }
 
-    /// Each wanted slot, with its live tasks sorted by their part in it.
+    /// Returns each desired slot with its live tasks, grouped by role.
     pub(super) fn slot_tasks(&self, slots: &Slots, memory: &Memory) -> Vec<(Slot, SlotTasks)> {
         let mut live = Vec::with_capacity(2 * slots.wanted.len());
         live.extend(self.tasks.live());
@@ -133,13 +137,14 @@ impl ServicePlan<'_> {
         if let [only] = tasks {
             return SlotTasks { current: Some(only.id), ..SlotTasks::default() };
         }
-        // The best comes first: serving, of the wanted revision, wanted to run, oldest.
+        // Order of preference: serving, on a reachable node, desired to run, up to date, oldest.
         let clean = |t: &Task| !self.is_dirty(t);
         let lost = |t: &Task| t.node.is_some_and(|n| self.is_lost(n, memory));
         let mut ranked: Vec<&Task> = tasks.to_vec();
         ranked.sort_by_key(|t| (!self.serves(t), lost(t), t.desired != Desired::Running, !clean(t), t.created, t.id));
         let is_successor_of = |t: &Task, current: &Task| t.replaces == Some(current.id);
-        // A task that takes over is not the current one while the one it replaces is still live.
+        // A successor does not become the current task while the task that it replaces is still
+        // live.
         let replaced_live = |t: &Task| tasks.iter().any(|o| is_successor_of(t, o));
         let Some(current) = ranked.iter().find(|t| !replaced_live(t)).or(ranked.first()).copied() else {
             return SlotTasks::default();
@@ -153,7 +158,8 @@ impl ServicePlan<'_> {
         }
     }
 
-    /// Runs something else than its slot should.
+    /// Returns whether the task's spec differs from the target revision in a way that requires
+    /// replacement.
     pub(super) fn is_dirty(&self, task: &Task) -> bool {
         let target = self.target();
         if task.revision == target {

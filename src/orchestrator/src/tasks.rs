@@ -1,5 +1,6 @@
-//! One service's tasks within one plan: as the records have them, with what the plan has decided laid over that. Most plans change
-//! one task or none, so a task is copied only when it is changed.
+//! Copy-on-write view of a service's tasks during one reconciliation.
+//!
+//! Most reconciliations change at most one task, so a task is copied only when it is modified.
 
 use super::Change;
 use peer_model::ids::TaskId;
@@ -7,12 +8,14 @@ use peer_model::task::{Task, TaskStatus};
 use std::cell::OnceCell;
 use std::ops::Index;
 
+/// The stored tasks of one service, overlaid with the changes made so far.
 pub(super) struct Tasks<'a> {
-    /// In the order of their ids.
+    /// Sorted by task id.
     entries: Vec<Entry<'a>>,
-    /// Those that have a record, and are to have none.
+    /// Stored tasks whose records must be deleted.
     removed: Vec<TaskId>,
-    /// Asked for with each task that is placed, and no plan changes it.
+    /// Cached statuses of tasks with failures. Every placement reads them, and reconciliation never
+    /// changes them.
     failed: OnceCell<Vec<&'a TaskStatus>>,
 }
 
@@ -44,6 +47,7 @@ impl<'a> Entry<'a> {
 }
 
 impl<'a> Tasks<'a> {
+    /// Creates an overlay with no changes.
     pub fn new(recorded: &[(&'a Task, Option<&'a TaskStatus>)]) -> Self {
         let entries =
             recorded.iter().map(|&(task, status)| Entry { id: task.id, status, version: Version::Recorded(task) });
@@ -52,32 +56,35 @@ impl<'a> Tasks<'a> {
         Self { entries, removed: Vec::new(), failed: OnceCell::new() }
     }
 
-    /// In the order of their ids.
+    /// Returns all tasks, sorted by id.
     pub fn all(&self) -> impl Iterator<Item = &Task> {
         self.entries.iter().map(Entry::task)
     }
 
-    /// Those that are to serve, now or soon.
+    /// Returns the tasks whose desired state is `Ready` or `Running`.
     pub fn live(&self) -> impl Iterator<Item = &Task> {
         self.all().filter(|task| task.desired.is_live())
     }
 
+    /// Returns the task with this id, including pending changes.
     pub fn get(&self, id: TaskId) -> Option<&Task> {
         Some(self.entries[self.find(id).ok()?].task())
     }
 
+    /// Returns the latest status that the task's node has reported.
     pub fn status(&self, id: TaskId) -> Option<&'a TaskStatus> {
         self.entries[self.find(id).ok()?].status
     }
 
-    /// Those of which some attempt has ended by itself.
+    /// Returns the tasks that have at least one failed attempt, excluding failures caused by their
+    /// node.
     pub fn failed(&self) -> impl Iterator<Item = (&Task, &TaskStatus)> {
         let statuses = self.entries.iter().filter_map(|entry| entry.status);
         let failed = self.failed.get_or_init(|| statuses.filter(|status| status.own_failures() > 0).collect());
         failed.iter().filter_map(|status| Some((self.get(status.task)?, *status)))
     }
 
-    /// A new one, or another version of one that is there.
+    /// Inserts a new task or replaces an existing one.
     pub fn put(&mut self, task: Task) {
         let id = task.id;
         let decided = |recorded| Version::Decided { task: Box::new(task), recorded };
@@ -87,10 +94,10 @@ impl<'a> Tasks<'a> {
         }
     }
 
-    /// All at once: there may be tens of thousands.
+    /// Removes tasks in one pass, because there can be tens of thousands.
     pub fn remove(&mut self, mut ids: Vec<TaskId>) {
         for id in &ids {
-            // One made and dropped within this very plan was never written.
+            // A task that was created in this reconciliation has no record to delete.
             if self.find(*id).is_ok_and(|at| self.entries[at].recorded().is_some()) {
                 self.removed.push(*id);
             }
@@ -99,7 +106,7 @@ impl<'a> Tasks<'a> {
         self.entries.retain(|entry| ids.binary_search(&entry.id).is_err());
     }
 
-    /// What differs from the records.
+    /// Returns the differences from the stored records.
     pub fn into_changes(self) -> impl Iterator<Item = Change> {
         let changed = self.entries.into_iter().filter_map(|entry| match entry.version {
             Version::Decided { task, recorded } if recorded != Some(&task) => Some(Change::PutTask(*task)),
@@ -117,6 +124,6 @@ impl Index<TaskId> for Tasks<'_> {
     type Output = Task;
 
     fn index(&self, id: TaskId) -> &Task {
-        self.get(id).expect("a plan indexes by ids that it has just read from its tasks")
+        self.get(id).expect("the task id was read from this overlay")
     }
 }

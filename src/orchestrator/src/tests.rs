@@ -1,5 +1,6 @@
-//! The stage for stories of one service under the replacement engine, with workers that do as they are told unless a story says
-//! otherwise.
+//! Test harness for the orchestrator: one service, one leader and simulated workers.
+//!
+//! The workers follow their assignments unless a test configures a failure.
 
 use super::*;
 use peer_model::limits::START_TIMEOUT;
@@ -22,23 +23,23 @@ const TICK: Duration = Duration::from_millis(100);
 const LOOKED_FOR: Duration = Duration::from_secs(12);
 const MONITOR: Duration = Duration::from_secs(2);
 
-/// What a container does when it is to run.
+/// The simulated behavior of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Serves,
-    /// Ends with an error as soon as it is started, again and again.
+    /// Exits with an error immediately after every start.
     Crashes,
-    /// Never gets beyond its preparation.
+    /// Stays in the `Preparing` phase forever.
     Hangs,
-    /// Its image is in no registry, which takes a while to find out.
+    /// Fails after `PULL_FAILURE_DELAY` because its image does not exist.
     Missing,
-    /// Ends with success when it has run a while.
+    /// Runs briefly and exits successfully.
     Ends,
-    /// Ends with an error, and its restarts are used up.
+    /// Runs briefly, exits with an error and has no restarts left.
     Fails,
 }
 
-/// One service with everything that its holder and its workers know.
+/// One service, with the state of its leader and its workers.
 struct Stage {
     service: Service,
     specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
@@ -48,19 +49,19 @@ struct Stage {
     nodes: BTreeMap<NodeId, NodeInfo>,
     memory: Memory,
     mono: Mono,
-    /// By how many milliseconds the holder's wall clock was set back.
+    /// Milliseconds by which the leader's wall clock has been set back.
     set_back: u64,
     ids: u128,
     planned_of: Option<Known>,
-    /// By the image's tag.
+    /// Maps an image tag to the behavior of its containers.
     fate: fn(&str) -> Fate,
-    /// Their engines can't stop them.
+    /// Tasks that their engine cannot stop.
     unstoppable: BTreeSet<TaskId>,
-    /// Whatever is started there ends with an error, each time that it is tried.
+    /// Nodes on which every attempt fails.
     sick: BTreeSet<NodeId>,
 }
 
-/// What the last plan was made of.
+/// The input of the last reconciliation.
 #[derive(Debug, Clone, PartialEq)]
 struct Known {
     service: Service,
@@ -75,7 +76,7 @@ struct Known {
 struct Deploy {
     tag: &'static str,
     replicas: u32,
-    /// "": the service has no policy at all.
+    /// The update order. An empty string omits the update and rollback configs.
     order: &'static str,
     parallelism: u32,
     action: &'static str,
@@ -107,7 +108,7 @@ impl Deploy {
     }
 }
 
-/// After an end that is remembered.
+/// Records a failed attempt in the status and starts the next one.
 fn begins_again(status: &mut TaskStatus) {
     let (attempt, since, error) = (status.attempt, status.since, status.error.clone());
     let phase = TaskPhase::Failed;
@@ -116,12 +117,12 @@ fn begins_again(status: &mut TaskStatus) {
 }
 
 impl Stage {
-    /// Everything runs, on `nodes` nodes.
+    /// Creates a cluster of `nodes` nodes and runs it until all replicas are serving.
     fn set(nodes: u128, deploy: &Deploy) -> Self {
         let mut stage = Self::bare(nodes, deploy);
         stage.play(20);
         assert_eq!(stage.serving().len(), deploy.replicas as usize);
-        assert_eq!(stage.rollout, None, "the first start is no rollout");
+        assert_eq!(stage.rollout, None, "the initial deployment is not a rollout");
         stage
     }
 
@@ -177,7 +178,7 @@ impl Stage {
     }
 
     fn plan(&mut self) -> Plan {
-        // As the composer does: what has changed is told, and nothing else.
+        // Like the core, mark the service dirty only if its input has changed.
         let known = Known {
             service: self.service.clone(),
             specs: self.specs.len(),
@@ -196,9 +197,10 @@ impl Stage {
         let mut memory = std::mem::take(&mut self.memory);
         let plan = self.plan_with(&mut memory);
         self.memory = memory;
-        // One that was stirred by the plan itself was planned.
+        // Skipping an idle service must give the same result as reconciling it. A plan with changes
+        // was not skipped.
         if rests && plan.changes.is_empty() {
-            assert_eq!(self.plan_with(&mut stirred), plan, "a service at rest was in need of a plan");
+            assert_eq!(self.plan_with(&mut stirred), plan, "an idle service was skipped but needed reconciliation");
         }
         plan
     }
@@ -222,7 +224,7 @@ impl Stage {
         })
     }
 
-    /// What the plan must not do, whatever the story.
+    /// Asserts the invariants that every plan must satisfy.
     fn check(&self, plan: &Plan) {
         let mut after = self.tasks.clone();
         for change in &plan.changes {
@@ -235,11 +237,11 @@ impl Stage {
         for (id, old) in &self.tasks {
             let Some(new) = after.get(id) else {
                 let ended = old.node.is_none() || self.status.get(id).is_some_and(TaskStatus::is_over);
-                assert!(ended, "a task was forgotten that may still run: {old:?}");
+                assert!(ended, "a task that may still be running was deleted: {old:?}");
                 continue;
             };
-            assert!(new.desired >= old.desired, "what is desired only rises: {old:?} -> {new:?}");
-            assert!(old.node.is_none() || new.node == old.node, "a task never moves: {old:?} -> {new:?}");
+            assert!(new.desired >= old.desired, "the desired state moved backward: {old:?} -> {new:?}");
+            assert!(old.node.is_none() || new.node == old.node, "a task changed its node: {old:?} -> {new:?}");
             let told_to_stop = old.desired.is_live() && !new.desired.is_live() && self.serves(old);
             let mut others = after.values().filter(|t| t.slot == old.slot && t.desired.is_live()).peekable();
             if told_to_stop && others.peek().is_some() {
@@ -251,7 +253,7 @@ impl Stage {
                 };
                 assert!(
                     others.any(takes_over),
-                    "the last serving task of {:?} was stopped for nothing: {old:?}",
+                    "the last serving task of {:?} was stopped without a ready successor: {old:?}",
                     old.slot
                 );
             }
@@ -263,7 +265,8 @@ impl Stage {
         up && self.status.get(&task.id).is_some_and(|s| s.phase == TaskPhase::Running)
     }
 
-    /// Plans until nothing is left to decide, and no further: planning twice changes nothing.
+    /// Reconciles once, checks and applies the plan, and asserts that a second reconciliation
+    /// changes nothing.
     fn settle(&mut self) {
         let plan = self.plan();
         self.check(&plan);
@@ -278,15 +281,15 @@ impl Stage {
                 Change::RemoveRollout(_) => self.rollout = None,
             }
         }
-        assert_eq!(self.plan().changes, [], "planning twice changes nothing");
+        assert_eq!(self.plan().changes, [], "reconciliation must be idempotent");
     }
 
-    /// Every worker that is there takes each of its tasks one step on.
+    /// Advances every task on a live node by one phase.
     fn work(&mut self) {
         let now = self.now().wall;
         for task in self.tasks.values() {
             let Some(node) = task.node.filter(|n| self.nodes[n].liveness == Liveness::Alive) else { continue };
-            // What a worker has begun goes on when its record has gone.
+            // A task whose spec has been deleted keeps its current status.
             let Some(spec) = self.specs.get(&task.revision) else { continue };
             let image = &spec.task.container.image;
             let fate = match self.sick.contains(&node) {
@@ -341,7 +344,7 @@ impl Stage {
             }
             self.play(1);
         }
-        panic!("never: {what}; {:?}\n{:#?}", self.rollout, self.tasks);
+        panic!("timed out waiting for: {what}; {:?}\n{:#?}", self.rollout, self.tasks);
     }
 
     fn serving(&self) -> Vec<&Task> {

@@ -1,9 +1,13 @@
-//! Who is routable: the endpoint table that every node's data plane follows, as a pure function of the records.
+//! The route table that each node's data plane applies, computed as a pure function of the records.
 //!
-//! The law it keeps (DESIGN rule 6): a task gets connections only while it is wanted and seen running, and a
-//! task that is to stop leaves the table before it is stopped. A replica on a node in doubt is left out while
-//! a better one remains, and kept when it is the last: doubt alone never empties a port.
-//! It knows nothing of sockets, of how a table is applied, or of which nodes have applied it.
+//! Invariants (see ARCHITECTURE.md):
+//!
+//! - A task receives new connections only while it should run and is observed running.
+//! - A task that must stop leaves the table before it is stopped.
+//! - A replica on a suspected node is used only if no replica on a healthier node exists. Suspicion
+//!   alone never leaves a port without backends.
+//!
+//! This module does not open sockets, apply tables or track which nodes have applied them.
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::DELIVERY_PORTS;
@@ -15,126 +19,160 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+/// A transport protocol and a port number.
 pub type Port = (Protocol, u16);
 
-/// Published port -> the replicas behind it, in a fixed order.
+/// The routing state of one node: the backends of each published port, and the local targets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RouteTable {
-    /// Every service's ports. One without a routable replica is there with no backend: it is open, and clients wait.
+    /// The backends of every published port, in a deterministic order. A port with no routable
+    /// replica has an empty list: it stays open, and clients wait.
     pub ports: BTreeMap<Port, Arc<[Backend]>>,
-    /// Every local replica's published targets, withdrawn ones too while their connections last: the only
-    /// places this agent will connect a tunnel from another node to.
+    /// The published target ports of all local replicas, including deregistered replicas whose
+    /// connections are draining. The agent connects tunnels from other nodes only to these
+    /// addresses.
     pub local: BTreeMap<(TaskId, Port), SocketAddr>,
-    /// Local targets that are published no more, while their containers live: connections from before may go on there.
+    /// Local targets that are no longer published but whose containers still run. Existing
+    /// connections to them may continue.
     pub leaving: BTreeMap<(TaskId, Port), SocketAddr>,
-    /// All replicas behind these are on nodes that said that they will be right back: a connection there ends with its request.
+    /// Ports whose backends are all on nodes that are restarting their agent ([`Liveness::Away`]).
+    /// Connections to those backends are closed after each request.
     pub resting: BTreeSet<Port>,
-    /// Of the ports that ask for something out of the ordinary.
+    /// Options of the ports that do not use the defaults.
     pub options: BTreeMap<Port, PortOptions>,
-    /// This node's delivery ports and where each leads: to one target of `local`.
+    /// This node's node ports. Each forwards to one address in `local_targets`.
     pub deliveries: BTreeMap<Port, SocketAddr>,
-    /// The other members: who may send to those ports; false if all of that address are thought to be down.
+    /// IP addresses of the other members, which may send traffic to the node ports. The value is
+    /// false if all members with that address are considered down.
     pub members: Arc<BTreeMap<IpAddr, bool>>,
 }
 
+/// A report from the data plane of the routing mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MeshEvent {
-    /// The data plane follows this version of the table (or a later one).
-    Applied { version: u64 },
-    /// No connection through this node to the task is open any more.
-    Drained { task: TaskId },
-    /// These published ports can't be opened here, with the reason; replaces the last such report.
+    /// The data plane has applied a route table.
+    Applied {
+        /// The table's version. The data plane may already use a later one.
+        version: u64,
+    },
+    /// All connections through this node to a task have closed.
+    Drained {
+        /// The drained task.
+        task: TaskId,
+    },
+    /// The published ports that cannot be opened on this node, each with the reason. Replaces the
+    /// previous report.
     Blocked(BTreeMap<u16, String>),
 }
 
 impl RouteTable {
+    /// Returns the options of `port`, or the defaults if it has none.
     pub fn options(&self, port: Port) -> PortOptions {
         self.options.get(&port).copied().unwrap_or_default()
     }
 
-    /// A connection for the port's requests may be kept between two of them.
+    /// Returns true if a connection to this backend of `port` may stay open between requests.
     pub fn keeps(&self, port: Port, task: TaskId, target: u16) -> bool {
         let leads_there = |of: &Arc<[Backend]>| of.iter().any(|b| (b.task, b.target) == (task, target));
         self.ports.get(&port).is_some_and(leads_there) && !self.resting.contains(&port)
     }
 }
 
+/// A replica that can receive the traffic of a published port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
+    /// The replica's task.
     pub task: TaskId,
+    /// The node that runs the task.
     pub node: NodeId,
+    /// The container's port.
     pub target: u16,
+    /// How to connect to the replica.
     pub reach: Reach,
 }
 
+/// How the local node connects to a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reach {
-    /// A container of this node.
+    /// The container is on this node and has this IP address.
     Local(IpAddr),
-    /// Through `Backend::node`: by its agent, in a tunnel, or plainly to its delivery port, if it has one.
-    Remote { agent: SocketAddr, delivery: Option<u16> },
+    /// The container is on another node.
+    Remote {
+        /// Address of that node's agent, for connecting through a tunnel.
+        agent: SocketAddr,
+        /// The node port for connecting directly, if the replica has one.
+        delivery: Option<u16>,
+    },
 }
 
-/// One task of a service that publishes ports, as the records and membership have it.
+/// Input to the [`Router`]: one task of a service that publishes ports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
+    /// The task.
     pub task: TaskId,
+    /// The node that runs the task.
     pub node: NodeId,
-    /// Where the agent of `node` is reached.
+    /// Address of the agent on `node`.
     pub node_addr: SocketAddr,
-    /// How this node sees `node`: a replica behind an [`Liveness::Alive`] one is preferred.
+    /// The local view of `node`. Replicas on [`Liveness::Alive`] nodes are preferred.
     pub liveness: Liveness,
-    /// [`is_routable`]'s answer.
+    /// The result of [`is_routable`].
     pub routable: bool,
-    /// Where this machine reaches the container, for a task of this node whose container runs.
+    /// The container's IP address, if the task is local and its container is running.
     pub local_ip: Option<IpAddr>,
-    /// Where other nodes deliver to it.
+    /// The node ports at which other nodes reach the task.
     pub deliveries: Vec<Delivery>,
 }
 
-/// New connections may go to this task. `Suspect` and `Away` nodes count here: the [`Router`] uses them only
-/// where nothing better is left.
+/// Returns true if the task may receive new connections. Tasks on `Suspect` and `Away` nodes count
+/// as routable, but the [`Router`] uses them only if there is no better replica.
 pub fn is_routable(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> bool {
     let serves = |s: &TaskStatus| s.task == task.id && task.node == Some(s.node) && s.phase == TaskPhase::Running;
     task.desired.is_live() && status.is_some_and(serves) && node != Liveness::Down
 }
 
-/// Keeps the table that a node is to follow, service by service, so that what concerns one service costs no more than
-/// that service. The same services make the same table, whatever the order in which they were told.
+/// Maintains a node's [`RouteTable`] incrementally.
+///
+/// An update recomputes only the routes of one service. The resulting table does not depend on the
+/// order in which services are updated.
 #[derive(Debug)]
 pub struct Router {
     me: NodeId,
     shares: BTreeMap<ServiceId, Share>,
-    /// Two nodes may have given one port to two services at the same time: the one that was created first has it.
+    /// The services that publish each port, oldest first. Two nodes can concurrently assign one
+    /// port to two services. The service that was created first gets the port.
     services: BTreeMap<Port, BTreeSet<(Wall, ServiceId)>>,
     contested: Contested,
     table: Arc<RouteTable>,
 }
 
-/// The services that go without a port of theirs, and the one that has it.
+/// Maps a port and a service that lost it to the service that has the port.
 pub type Contested = BTreeMap<(Port, ServiceId), ServiceId>;
 
-/// What a service publishes. One that is gone has nothing.
+/// The ports that a service publishes. The default value represents a removed service.
 #[derive(Debug, Clone, Default)]
 pub struct Published<'a> {
+    /// When the service was created. The oldest service wins a port conflict.
     pub created: Wall,
-    /// Their numbers are chosen; they are there before the first replica runs.
+    /// The ports, with their numbers assigned. They are opened before the first replica runs.
     pub ports: &'a [PublishedPort],
+    /// Options of each port.
     pub options: BTreeMap<Port, PortOptions>,
 }
 
-/// What one service adds to the table.
+/// The part of the route table that one service contributes.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Share {
     created: Wall,
     ports: BTreeMap<Port, Vec<(Liveness, Backend)>>,
-    /// Of its ports that ask for something.
+    /// Options of the ports that do not use the defaults.
     options: BTreeMap<Port, PortOptions>,
     local: BTreeMap<(TaskId, Port), SocketAddr>,
     deliveries: BTreeMap<Port, SocketAddr>,
 }
 
 impl Router {
+    /// Creates a router with an empty table for the local node `me`.
     pub fn new(me: NodeId) -> Self {
         Self {
             me,
@@ -145,15 +183,17 @@ impl Router {
         }
     }
 
+    /// Returns the current table.
     pub fn table(&self) -> &Arc<RouteTable> {
         &self.table
     }
 
+    /// Returns the current port conflicts.
     pub fn contested(&self) -> &Contested {
         &self.contested
     }
 
-    /// The service as it is now, and its tasks. True if the table is another one now.
+    /// Replaces the ports and endpoints of `service`. Returns true if the table changed.
     pub fn update(
         &mut self,
         service: ServiceId,
@@ -190,7 +230,8 @@ impl Router {
         self.replace(table)
     }
 
-    /// Leads the port to whoever is to have it now.
+    /// Routes `port` to the oldest service that publishes it, and records conflicts with the
+    /// others.
     fn lead(&mut self, port: Port, table: &mut RouteTable) {
         table.ports.remove(&port);
         table.options.remove(&port);
@@ -211,7 +252,8 @@ impl Router {
         table.options.extend(share.options.get(&port).map(|options| (port, *options)));
     }
 
-    /// `addresses`: this node's containers. Nothing goes on where there is none. True if the table is another one now.
+    /// Removes the draining targets whose container no longer runs at the same address. `addresses`
+    /// lists this node's containers. Returns true if the table changed.
     pub fn forget_ended(&mut self, addresses: &BTreeMap<TaskId, IpAddr>) -> bool {
         let goes_on = |task: &TaskId, at: &SocketAddr| addresses.get(task) == Some(&at.ip());
         if self.table.leaving.iter().all(|((task, _), at)| goes_on(task, at)) {
@@ -230,7 +272,7 @@ impl Router {
         changed
     }
 
-    /// True if the table is another one now.
+    /// Sets [`RouteTable::members`]. Returns true if the table changed.
     pub fn set_members(&mut self, members: BTreeMap<IpAddr, bool>) -> bool {
         *self.table.members != members
             && self.replace(RouteTable { members: Arc::new(members), ..RouteTable::clone(&self.table) })
@@ -249,7 +291,8 @@ impl Router {
         for endpoint in endpoints {
             let here = (endpoint.node == self.me).then_some(endpoint.local_ip).flatten();
             for port in &routed {
-                // Another node's word: it may lead to a delivery port, and to none of its machine's own.
+                // Another node reported this port. Accept only the node port range, so that clients
+                // cannot be routed to other services on that machine.
                 let delivers = |d: &&Delivery| {
                     (d.protocol, d.target) == (port.protocol, port.target) && DELIVERY_PORTS.contains(&d.port)
                 };
@@ -270,21 +313,22 @@ impl Router {
     }
 }
 
-/// Ports in host mode are the container's own; SCTP has no data plane.
+/// Returns true if the mesh routes this port. Host-mode ports belong to the container, the data
+/// plane does not support SCTP, and port 0 has no number yet.
 pub fn is_routed(port: &PublishedPort) -> bool {
     port.mode == PublishMode::Ingress && port.protocol != Protocol::Sctp && port.published != 0
 }
 
 fn reach(endpoint: &Endpoint, delivery: Option<u16>, me: NodeId) -> Option<Reach> {
     if endpoint.node == me {
-        // No address, no way in: a container that has just gone.
+        // A local container without an address has just stopped and is unreachable.
         endpoint.local_ip.map(Reach::Local)
     } else {
         Some(Reach::Remote { agent: endpoint.node_addr, delivery })
     }
 }
 
-/// Those on the most trusted nodes that there are, in a fixed order.
+/// Returns the backends on the nodes with the best liveness, in a deterministic order.
 fn best(mut backends: Vec<(Liveness, Backend)>) -> Vec<Backend> {
     let trust = backends.iter().map(|(liveness, _)| *liveness).min();
     backends.retain(|(liveness, _)| Some(*liveness) == trust);
@@ -366,7 +410,8 @@ mod tests {
         assert_eq!(table.local, BTreeMap::from([((TaskId::from_u128(1), (Protocol::Tcp, 8080)), target)]));
     }
 
-    /// Also while it is withdrawn: somebody may not have heard yet.
+    /// The node port also works for a deregistered replica, because other nodes may still have old
+    /// routes.
     #[test]
     fn a_delivery_port_leads_to_one_replica_here_and_is_what_others_dial() {
         let delivery = Delivery { protocol: Protocol::Tcp, target: 8080, port: 61_007 };
@@ -387,7 +432,8 @@ mod tests {
         assert!(build(&[foreign]).local.is_empty());
     }
 
-    /// It would have our kernel lead clients to whatever listens on that machine.
+    /// Otherwise the local kernel would forward clients to any service that listens on that
+    /// machine.
     #[test]
     fn another_nodes_word_leads_to_delivery_ports_alone() {
         for port in [22, 60_999, 65_000] {
@@ -418,7 +464,8 @@ mod tests {
         assert_eq!(tasks_behind(router.table(), 81), [1]);
     }
 
-    /// Two nodes took them at the same time: answers of both behind one port would be worse than none of one.
+    /// Two nodes assigned the port concurrently. Mixing two services on one port would be worse
+    /// than leaving one of them unreachable.
     #[test]
     fn of_two_services_the_one_created_first_has_the_port_on_every_node() {
         let (both, shared) = ([port(80, 8080), port(81, 8081)], [port(80, 8080)]);
@@ -434,12 +481,12 @@ mod tests {
                 };
             }
             assert_eq!(tasks_behind(router.table(), 80), [1]);
-            assert_eq!(tasks_behind(router.table(), 81), [2], "what is its own it has");
+            assert_eq!(tasks_behind(router.table(), 81), [2], "the later service keeps its other port");
             assert_eq!(router.table().options((Protocol::Tcp, 80)), PortOptions::default());
             assert_eq!(*router.contested(), BTreeMap::from([(((Protocol::Tcp, 80), OTHER), WEB)]));
         }
         let [mut router, _] = routers;
-        assert!(router.update(WEB, &Published::default(), std::iter::empty()), "the first is gone");
+        assert!(router.update(WEB, &Published::default(), std::iter::empty()), "the older service was removed");
         assert_eq!(tasks_behind(router.table(), 80), [2]);
         assert_eq!(router.table().options((Protocol::Tcp, 80)), sticky);
         assert!(router.contested().is_empty());
@@ -459,7 +506,7 @@ mod tests {
         assert!(router.shares.is_empty() && router.services.is_empty());
     }
 
-    /// Nobody is led there any more, but who waits for an answer shall have it.
+    /// The target receives no new connections, but requests in progress must complete.
     #[test]
     fn what_is_published_no_more_is_remembered_while_its_container_lives() {
         let mut router = Router::new(ME);
@@ -472,7 +519,7 @@ mod tests {
         assert!(!router.table().local.contains_key(&target.0));
         router.update(WEB, &publishes(&[port(80, 8080)]), [endpoint(1, 1)].into_iter());
         assert_eq!(router.table().local, BTreeMap::from([target]));
-        assert!(!router.table().leaving.contains_key(&target.0), "it is published again");
+        assert!(!router.table().leaving.contains_key(&target.0), "the target is published again");
         router.update(WEB, &Published::default(), std::iter::empty());
         assert!(router.table().leaving.contains_key(&target.0) && router.table().local.is_empty());
         let another = BTreeMap::from([(TaskId::from_u128(1), IpAddr::from([172, 17, 0, 9]))]);
@@ -529,6 +576,9 @@ mod tests {
         assert!(!routable(&Task { desired: Desired::Shutdown, ..wanted.clone() }, &running));
         assert!(!routable(&wanted, &TaskStatus { phase: TaskPhase::Starting, ..running.clone() }));
         assert!(!routable(&wanted, &TaskStatus { phase: TaskPhase::Failed, ..running.clone() }));
-        assert!(!routable(&wanted, &TaskStatus { node: node(3), ..running.clone() }), "another node's word");
+        assert!(
+            !routable(&wanted, &TaskStatus { node: node(3), ..running.clone() }),
+            "a status from another node is ignored"
+        );
     }
 }

@@ -1,20 +1,21 @@
-//! Taking connections from a listener, through the troubles of the system (no descriptors left) and until it is to stop.
+//! TCP accept loop that survives transient errors, such as running out of file descriptors.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-/// After such a trouble before the next try: the backlog waits while connections end.
+/// Delay after a failed accept. Clients wait in the backlog while other connections close.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The next that comes; `None` once it is to stop. `who` takes it, for the log.
+/// Accepts the next connection, and retries after errors. Returns `None` once `stop` is cancelled.
+/// `server_name` identifies the listener in log messages.
 pub async fn next(listener: &TcpListener, who: &str, stop: &CancellationToken) -> Option<(TcpStream, SocketAddr)> {
     loop {
         match stop.run_until_cancelled(listener.accept()).await? {
             Ok(accepted) => return Some(accepted),
             Err(error) => {
-                tracing::warn!(%error, "{who} can't take a connection");
+                tracing::warn!(%error, "{who} failed to accept a connection");
                 tokio::time::sleep(PAUSE).await;
             }
         }

@@ -1,5 +1,7 @@
-//! The agent's two clocks, read together. The monotonic one is CLOCK_BOOTTIME, which runs on in suspend
-//! (Rust's `Instant` does not): a lease holder that slept must know that its lease is over.
+//! The agent's monotonic clock and wall clock.
+//!
+//! On Linux, the monotonic clock is `CLOCK_BOOTTIME`, which keeps running during suspend. Rust's
+//! `Instant` does not. A leader that was suspended must detect that its lease has expired.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use peer_model::time::{Mono, Now, Wall};
@@ -8,23 +10,27 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-/// Cheap to clone; all clones share one floor, so no two readings of the monotonic clock go backwards.
+/// Reads both clocks. Clones are cheap and share the highest monotonic reading, so time never goes
+/// backwards between them.
 #[derive(Debug, Clone, Default)]
 pub struct Clock {
     floor_us: Arc<AtomicU64>,
 }
 
 impl Clock {
+    /// Creates a clock.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// Returns the current monotonic time and wall-clock time.
     pub fn now(&self) -> Now {
         let mono_us = self.raise_floor(monotonic_us());
         Now { mono: Mono(mono_us), wall: wall() }
     }
 
-    /// The kernel promises this already; a hypervisor that lies about it must not reach the core.
+    /// Returns the highest reading so far. The kernel already guarantees monotonic time, but a
+    /// faulty hypervisor can break that, and the core must never see time go backwards.
     fn raise_floor(&self, reading_us: u64) -> u64 {
         self.floor_us.fetch_max(reading_us, Ordering::Relaxed).max(reading_us)
     }
@@ -41,7 +47,8 @@ fn monotonic_us() -> u64 {
     seconds.saturating_mul(1_000_000).saturating_add(nanos / 1_000)
 }
 
-/// Ticks for housekeeping, the first in a moment. All of them fall on one beat, so that a machine at rest is woken once for all.
+/// Returns an interval for periodic maintenance. All such intervals are aligned to one start time,
+/// so an idle machine wakes up once for all of them. The first tick comes within one `period`.
 pub fn beat(every: Duration) -> Interval {
     static FIRST: OnceLock<Instant> = OnceLock::new();
     let first = *FIRST.get_or_init(Instant::now);
@@ -51,7 +58,7 @@ pub fn beat(every: Duration) -> Interval {
     ticks
 }
 
-/// The wall clock; a time before 1970 reads as 1970.
+/// Returns the wall-clock time. A time before 1970 is reported as the Unix epoch.
 pub fn wall() -> Wall {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Wall(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))

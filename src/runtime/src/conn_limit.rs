@@ -1,6 +1,8 @@
-//! Places for those who have not proven who they are: so many at a time. Where all are taken and one address has a crowd of
-//! them, whoever comes gets that of its oldest caller. Who is honest is done in milliseconds; so a
-//! crowd that says nothing only turns out its own. And how much may be logged about them.
+//! Limiter for concurrent unauthenticated connections, and a throttle for log messages about them.
+//!
+//! When the limit is reached and one source holds many slots, a new connection evicts that source's
+//! oldest connection. A legitimate client authenticates within milliseconds. A flood of silent
+//! connections therefore evicts only its own.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -9,9 +11,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// So many of one address are a crowd. A cluster that comes up all at once has one or two of each.
+/// A source with at least this many slots can have connections evicted. When a whole cluster starts
+/// at once, each address needs only one or two.
 const CROWD: usize = 8;
 
+/// Limits the number of concurrent unauthenticated connections.
 #[derive(Debug)]
 pub struct Places {
     most: usize,
@@ -22,11 +26,11 @@ pub struct Places {
 struct Taken {
     count: usize,
     next: u64,
-    /// Per network, in the order in which they came.
+    /// The eviction token of each slot, by source network and in order of arrival.
     by_source: BTreeMap<IpAddr, BTreeMap<u64, CancellationToken>>,
 }
 
-/// Given back when it is dropped.
+/// One connection's slot in a [`ConnectionLimiter`]. Released on drop.
 #[derive(Debug)]
 pub struct Place {
     places: Arc<Places>,
@@ -36,11 +40,13 @@ pub struct Place {
 }
 
 impl Places {
+    /// Creates a limiter with `capacity` slots, but at least one.
     pub fn new(most: usize) -> Arc<Self> {
         Arc::new(Self { most: most.max(1), taken: Mutex::default() })
     }
 
-    /// None if all are taken, and by no crowd: then whoever came first is served first.
+    /// Acquires a slot, and evicts another connection if necessary. Returns `None` if all slots are
+    /// in use and no source has reached [`EVICTION_THRESHOLD`].
     pub fn take(self: &Arc<Self>, source: IpAddr) -> Option<Place> {
         let source = network(source);
         let mut taken = self.taken();
@@ -54,6 +60,7 @@ impl Places {
         Some(Place { places: self.clone(), source, number, lost })
     }
 
+    /// Returns the number of unused slots.
     pub fn free(&self) -> usize {
         self.most.saturating_sub(self.taken().count)
     }
@@ -64,7 +71,8 @@ impl Places {
 }
 
 impl Taken {
-    /// Whether there was a crowd to turn one out of.
+    /// Evicts the oldest connection of the source with the most slots. Returns false if that source
+    /// is below [`EVICTION_THRESHOLD`].
     fn turn_one_out(&mut self) -> bool {
         let greediest = self.by_source.iter().max_by_key(|(_, callers)| callers.len());
         let oldest = greediest.filter(|(_, callers)| callers.len() >= CROWD).and_then(|(source, callers)| {
@@ -90,7 +98,7 @@ impl Taken {
 }
 
 impl Place {
-    /// When somebody else got it.
+    /// Completes when this slot is evicted. The caller must then close its connection.
     pub async fn lost(&self) {
         self.lost.cancelled().await;
     }
@@ -102,7 +110,8 @@ impl Drop for Place {
     }
 }
 
-/// One customer usually has 2^64 IPv6 addresses at hand: they count as one.
+/// Returns the key under which `source` is limited: an IPv4 address, or the /64 prefix of an IPv6
+/// address. One customer usually controls a whole /64.
 pub fn network(source: IpAddr) -> IpAddr {
     match source.to_canonical() {
         IpAddr::V4(v4) => IpAddr::V4(v4),
@@ -110,7 +119,7 @@ pub fn network(source: IpAddr) -> IpAddr {
     }
 }
 
-/// Lines in the log about strangers: some now and then, whatever they do.
+/// Rate limiter for log messages about unauthenticated clients, so that they cannot flood the log.
 #[derive(Debug, Default)]
 pub struct Complaints {
     begun: Option<Instant>,
@@ -121,6 +130,7 @@ impl Complaints {
     const AT_MOST: u32 = 20;
     const WITHIN: Duration = Duration::from_secs(10);
 
+    /// Counts one message and returns true if it may be logged. Allows 20 messages per 10 seconds.
     pub fn may_complain(&mut self, now: Instant) -> bool {
         if self.begun.is_none_or(|begun| now >= begun + Self::WITHIN) {
             *self = Self { begun: Some(now), made: 0 };
@@ -163,7 +173,7 @@ mod tests {
         let places = Places::new(CROWD);
         let network: Vec<Place> = (0..CROWD).map(|n| places.take(ip(&format!("2001:db8::{n}"))).unwrap()).collect();
         let other = places.take(ip("10.0.0.1")).unwrap();
-        assert!(network[0].lost.is_cancelled(), "all are of one network");
+        assert!(network[0].lost.is_cancelled(), "all addresses are in one /64");
         drop(network);
         assert_eq!(places.free(), CROWD - 1);
         drop(other);

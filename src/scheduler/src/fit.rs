@@ -1,5 +1,7 @@
-//! The filters, in the order in which they are asked, and their words for people. A node that fits no demand
-//! is counted once, under the first filter that it fails.
+//! Node filters and the messages that explain why a node was rejected.
+//!
+//! The filters run in a fixed order. A rejected node is counted once, under the first filter that
+//! it fails.
 
 use super::node::{NodeInfo, Unready};
 use super::occupancy::{Claim, Port, Room, Seat};
@@ -9,24 +11,33 @@ use peer_model::spec::{Mode, ServiceSpec};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Why a node can't take a task. Small and ordered, so that a thousand of them are counted quickly; a constraint is
-/// meant by its place in the spec.
+/// The reason why a filter rejected a node.
+///
+/// The type is small and ordered so that failures on a thousand nodes can be counted quickly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Misfit {
+    /// The node accepts no new tasks.
     Unready(Unready),
+    /// The node violates the constraint at this index in the spec.
     Constraint(usize),
+    /// The node's OS or architecture is not one of the spec's platforms.
     Platform,
+    /// The node has too few unreserved CPUs.
     Cpus,
+    /// The node has too little unreserved memory.
     Memory,
-    /// A kind by its place among those that the spec reserves.
+    /// The node has too few units of the generic resource at this index in the spec's reservations.
     Generic(usize),
+    /// Another task on the node uses this host port.
     HostPort(Port),
+    /// The node already runs the service's maximum number of replicas per node.
     MaxReplicas,
 }
 
-/// May a new task go here?
+/// Runs all filters for a new task and returns the first failure, or `None` if the node passes.
 pub fn misfit(seat: &Seat<'_>, room: &Room<'_>, spec: &ServiceSpec, claim: &Claim) -> Option<Misfit> {
-    // A suspicion is told where nothing else is wrong: see `NodeInfo::unready`.
+    // Report a suspected node only if it passes every other filter. See
+    // `NodeInfo::not_ready_reason`.
     let suspected = seat.unready == Some(Unready::Suspect);
     if let Some(unready) = seat.unready.filter(|_| !suspected) {
         return Some(Misfit::Unready(unready));
@@ -40,7 +51,8 @@ pub fn misfit(seat: &Seat<'_>, room: &Room<'_>, spec: &ServiceSpec, claim: &Clai
         .or_else(|| suspected.then_some(Misfit::Unready(Unready::Suspect)))
 }
 
-/// What holds for a task as long as it runs, whatever else runs there.
+/// Checks constraints and platform. They apply for a task's whole lifetime and do not depend on
+/// other tasks.
 pub fn lasting_misfit(node: &NodeInfo, spec: &ServiceSpec) -> Option<Misfit> {
     let placement = &spec.task.placement;
     if let Some(at) = placement.constraints.iter().position(|constraint| !node.meets(constraint)) {
@@ -49,7 +61,10 @@ pub fn lasting_misfit(node: &NodeInfo, spec: &ServiceSpec) -> Option<Misfit> {
     (!node.runs_platform(&placement.platforms)).then_some(Misfit::Platform)
 }
 
-/// Who reserves nothing fits any node, and a node whose size isn't known has room for all.
+/// Checks that the node has enough CPUs, memory and generic resources for `reservation`.
+///
+/// A task that reserves nothing always passes. A CPU or memory capacity of 0 means unknown and
+/// imposes no limit.
 pub fn overdrawn(seat: &Seat<'_>, room: &Room<'_>, claim: &Claim) -> Option<Misfit> {
     let exceeds =
         |taken: u64, more: u64, capacity: u64| more > 0 && capacity > 0 && taken.saturating_add(more) > capacity;
@@ -62,7 +77,10 @@ pub fn overdrawn(seat: &Seat<'_>, room: &Room<'_>, claim: &Claim) -> Option<Misf
     generic_missing(seat, room, claim).map(Misfit::Generic)
 }
 
-/// A node has none of a kind that it doesn't name; what it has isn't known before its engine was reached.
+/// Returns the index of the first reserved generic resource of which the node has too few units.
+///
+/// A node has zero units of a kind that it does not advertise. The check passes until the agent has
+/// reached its engine, because the resources are unknown until then.
 fn generic_missing(seat: &Seat<'_>, room: &Room<'_>, claim: &Claim) -> Option<usize> {
     if claim.generic.is_empty() || seat.node.fact.engine == EngineState::Unknown {
         return None;
@@ -73,7 +91,8 @@ fn generic_missing(seat: &Seat<'_>, room: &Room<'_>, claim: &Claim) -> Option<us
     })
 }
 
-/// A global service has one task a node anyhow.
+/// Checks the limit on replicas per node. Global services are exempt because they run one task per
+/// node.
 fn too_many(room: &Room<'_>, spec: &ServiceSpec) -> Option<Misfit> {
     let max = spec.task.placement.max_replicas;
     let is_counted = max > 0 && !matches!(spec.mode, Mode::Global | Mode::GlobalJob);
@@ -81,7 +100,7 @@ fn too_many(room: &Room<'_>, spec: &ServiceSpec) -> Option<Misfit> {
 }
 
 impl Misfit {
-    /// What is wrong with the whole node, as an adjective; nothing where a part of it doesn't suit.
+    /// Returns a description such as "down" if the failure is a state of the whole node.
     fn state(self) -> Option<&'static str> {
         let Misfit::Unready(unready) = self else { return None };
         match unready {
@@ -95,7 +114,7 @@ impl Misfit {
         }
     }
 
-    /// What is wrong with one node.
+    /// Describes the failure for a single node.
     fn words(self, spec: &ServiceSpec) -> String {
         let placement = &spec.task.placement;
         match self {
@@ -118,7 +137,7 @@ impl Misfit {
         }
     }
 
-    /// "2 nodes down", "insufficient memory on 1 node".
+    /// Describes the failure for `count` nodes: "2 nodes down", "insufficient memory on 1 node".
     fn phrase(self, count: u32, spec: &ServiceSpec) -> String {
         let nodes = if count == 1 { "node" } else { "nodes" };
         match self.state() {
@@ -127,39 +146,43 @@ impl Misfit {
         }
     }
 
+    /// Converts the failure into an error with a readable message.
     pub fn unfit(self, spec: &ServiceSpec) -> Unfit {
         Unfit(self.words(spec))
     }
 }
 
-/// Why one node doesn't suit: "insufficient memory".
+/// Error for a specific node that cannot run a task, such as "insufficient memory".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Unfit(String);
 
 impl Unfit {
+    /// Returns the error for a node id that the scheduler has no record of.
     pub fn unknown_node() -> Self {
         Self("node not known".to_owned())
     }
 }
 
-/// Why no node suits, each reason with its number of nodes, the most frequent first.
+/// Error for a task that no node can run. Lists each reason with its node count, most frequent
+/// first.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct NoFit {
     reasons: Vec<String>,
 }
 
 impl NoFit {
+    /// Builds the error from the number of nodes that each filter rejected.
     pub fn new(counts: BTreeMap<Misfit, u32>, spec: &ServiceSpec) -> Self {
         let mut counts: Vec<(Misfit, u32)> = counts.into_iter().collect();
-        // Nobody wants to read about nodes that were removed.
+        // Removed nodes are irrelevant to the user.
         counts.retain(|(misfit, _)| *misfit != Misfit::Unready(Unready::Removed));
-        // Stable: the filters' own order stays among equals.
+        // The sort is stable, so equal counts stay in filter order.
         counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         Self { reasons: counts.into_iter().map(|(misfit, count)| misfit.phrase(count, spec)).collect() }
     }
 
-    /// "insufficient memory on 2 nodes", and so on.
+    /// Returns one message per reason, such as "insufficient memory on 2 nodes".
     pub fn reasons(&self) -> &[String] {
         &self.reasons
     }

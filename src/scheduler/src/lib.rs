@@ -1,13 +1,16 @@
-//! Placement: which node a task should run on, as a pure function of what is known of the nodes and of what runs
-//! on them. The same question gets the same answer on every machine.
+//! The scheduler, which selects the node for a task.
 //!
-//! Filters come first and explain themselves (`fit`): the user reads "no suitable node (insufficient memory on
-//! 2 nodes)". Among the nodes that are left the emptiest wins (`rank`): where this version hasn't just failed, by the
-//! spread preferences from the outermost in, by tasks of this service, by all tasks weighed by what they reserve, and
-//! last by a fixed shuffle that differs from service to service.
+//! Selection is a pure function of the nodes and their reservations, so every machine computes the
+//! same result from the same input. It has two stages:
 //!
-//! Nothing here knows of slots, rollouts or time. A caller that places several tasks says what it placed
-//! ([`Placer::occupy`]) before it asks for the next.
+//! 1. `filter` rejects unsuitable nodes and records the reason. The user sees, for example, "no
+//!    suitable node (insufficient memory on 2 nodes)".
+//! 2. `score` orders the remaining nodes. It compares, in this order: recent failures of this
+//!    revision on the node, the spread preferences (outermost first), the number of tasks of this
+//!    service, the total load, and a hash that differs per service.
+//!
+//! The scheduler is independent of slots, rollouts and time. A caller that places several tasks
+//! must call [`Scheduler::reserve`] after each placement.
 
 mod fit;
 mod node;
@@ -29,42 +32,50 @@ use peer_model::spec::ServiceSpec;
 use rank::{Branches, Rank};
 use std::collections::BTreeMap;
 
-/// Somebody who wants a place for one task.
+/// A request to find a node for one task.
 #[derive(Debug, Clone, Copy)]
 pub struct Demand<'d> {
+    /// The service that the task belongs to.
     pub service: ServiceId,
+    /// The spec of the task's revision.
     pub spec: &'d ServiceSpec,
-    /// Nodes where this version failed lately, and how often: tried last.
+    /// Number of recent failures of this revision per node. Nodes with failures are chosen last.
     pub avoid: &'d BTreeMap<NodeId, u32>,
+    /// The task that the new task replaces, if any.
     pub instead_of: Option<Vacating<'d>>,
 }
 
-/// The task that the new one replaces. It must still be counted (not yet vacated).
+/// The task that a new task replaces. Its reservation must not have been released yet.
 ///
-/// It never counts against the maximum of replicas per node, or no full node could ever be updated
-/// start-first (moby#40797).
+/// The replaced task never counts toward the maximum number of replicas per node. Otherwise a
+/// start-first update could not proceed on a full node (moby#40797).
 #[derive(Debug, Clone, Copy)]
 pub struct Vacating<'d> {
+    /// The node that the replaced task runs on.
     pub node: NodeId,
-    /// What it runs, if it ends before the new one starts: what that reserves and its host ports are free for the new one.
-    /// Nothing is where its spec is no longer known: then it isn't counted either.
+    /// The replaced task's spec, if that task stops before the new one starts. The new task may
+    /// then reuse its resources and host ports.
+    ///
+    /// Also `None` if the spec is no longer available. Such a task has no reservation to reuse.
     pub frees: Option<&'d ServiceSpec>,
 }
 
-/// The nodes, and what is placed on them.
+/// Selects nodes for tasks and tracks the reservations on each node.
 #[derive(Debug, Clone)]
 pub struct Placer<'a> {
-    /// In the order of their ids.
+    /// Sorted by node id.
     seats: Vec<Seat<'a>>,
     held: BTreeMap<ServiceId, BTreeMap<NodeId, Held>>,
 }
 
 impl<'a> Placer<'a> {
+    /// Creates a scheduler with no reservations on `nodes`.
     pub fn new(nodes: &'a BTreeMap<NodeId, NodeInfo>) -> Self {
         Self { seats: nodes.values().map(Seat::new).collect(), held: BTreeMap::new() }
     }
 
-    /// A live task of this service is on this node. One on a node that we don't know counts nowhere.
+    /// Reserves resources and host ports on `node` for one task of `service`. Ignores unknown
+    /// nodes.
     pub fn occupy(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
         let Some(at) = self.seat_index(node) else { return };
         let claim = Claim::of(spec);
@@ -72,7 +83,10 @@ impl<'a> Placer<'a> {
         self.held.entry(service).or_default().entry(node).or_default().add(claim);
     }
 
-    /// Likewise, of one that is to start only when another task there has ended: those that run there needn't make room for it.
+    /// Like [`Self::reserve`], for a task that starts only after another task on the node has
+    /// ended.
+    ///
+    /// The reservation blocks new placements, but never causes a running task to be evicted.
     pub fn occupy_in_turn(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
         self.occupy(node, service, spec);
         if let Some(at) = self.seat_index(node) {
@@ -80,7 +94,8 @@ impl<'a> Placer<'a> {
         }
     }
 
-    /// Undoes [`Self::occupy`] with the same arguments; does nothing if there was none.
+    /// Undoes a [`Self::reserve`] call with the same arguments. Does nothing if there was no such
+    /// call.
     pub fn vacate(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
         let Some(at) = self.seat_index(node) else { return };
         let Some(on_nodes) = self.held.get_mut(&service) else { return };
@@ -94,7 +109,7 @@ impl<'a> Placer<'a> {
         }
     }
 
-    /// The best node for it, or why there is none. Only nodes that are ready for new work come into question.
+    /// Returns the best ready node for a new task, or the reasons why no node is suitable.
     pub fn place(&self, demand: &Demand<'_>) -> Result<NodeId, NoFit> {
         let claim = Claim::of(demand.spec);
         let branches = Branches::grow(self, demand);
@@ -111,7 +126,7 @@ impl<'a> Placer<'a> {
                 load: seat.load_with(&room, &claim),
                 tie: rank::shuffle(demand.service, id),
             };
-            // Looking at the rank first saves most of the filtering.
+            // Comparing the score first avoids running the filters on most nodes.
             let is_better = best.as_ref().is_none_or(|(b, b_id)| branches.compare(&rank, id, b, *b_id).is_lt());
             if is_better && fit::misfit(seat, &room, demand.spec, &claim).is_none() {
                 best = Some((rank, id));
@@ -120,7 +135,8 @@ impl<'a> Placer<'a> {
         best.map(|(_, id)| id).ok_or_else(|| self.explain(demand, &claim))
     }
 
-    /// May a new task go to just this node? For global services, which don't choose.
+    /// Checks that `node` can accept a new task. Used for global services, whose tasks have a fixed
+    /// node.
     pub fn admit(&self, node: NodeId, demand: &Demand<'_>) -> Result<(), Unfit> {
         let Some(at) = self.seat_index(node) else { return Err(Unfit::unknown_node()) };
         let claim = Claim::of(demand.spec);
@@ -129,11 +145,13 @@ impl<'a> Placer<'a> {
         fit::misfit(&self.seats[at], &room, demand.spec, &claim).map_or(Ok(()), |m| Err(m.unfit(demand.spec)))
     }
 
-    /// May a task that runs here (and is counted) stay? Asks for constraints, platform and reservations, not for
-    /// liveness or availability.
+    /// Checks that a task with a reservation on `node` may stay there.
     ///
-    /// Where a node has shrunk below what is reserved, every task that reserves is told to go; vacate one before
-    /// asking for the next and just enough of them go.
+    /// Checks constraints, platform and resources, but not liveness or availability.
+    ///
+    /// If a node's capacity has dropped below its reservations, the check fails for every task that
+    /// reserves that resource. To evict no more tasks than necessary, release each evicted task
+    /// before checking the next.
     pub fn check(&self, node: NodeId, spec: &ServiceSpec) -> Result<(), Unfit> {
         let Some(at) = self.seat_index(node) else { return Err(Unfit::unknown_node()) };
         let claim = Claim::of(spec);
@@ -143,9 +161,11 @@ impl<'a> Placer<'a> {
         misfit.map_or(Ok(()), |m| Err(m.unfit(spec)))
     }
 
-    /// The nodes that a global service should have a task on, in the order of their ids: all that are not removed,
-    /// draining or down and that meet constraints and platform. A paused or suspect node, or one whose engine doesn't
-    /// answer, keeps the task it has; ask [`Self::admit`] before a new one is put there.
+    /// Returns the nodes on which a global service should have a task, sorted by id.
+    ///
+    /// These are the nodes that satisfy the constraints and platform and are not removed, draining
+    /// or down. A node that is paused, is suspected or has an unreachable engine keeps its existing
+    /// task. Call [`Self::check_new_task`] before creating a task on any of these nodes.
     pub fn eligible(&self, spec: &ServiceSpec) -> Vec<NodeId> {
         let stays = |node: &NodeInfo| {
             !node.policy.removed
@@ -156,7 +176,7 @@ impl<'a> Placer<'a> {
         self.seats.iter().map(|seat| seat.node).filter(|node| stays(node)).map(|node| node.id).collect()
     }
 
-    /// Live tasks of the service on the node, as far as they were said to be there.
+    /// Returns the number of tasks of `service` that have a reservation on `node`.
     pub fn tasks_of(&self, service: ServiceId, node: NodeId) -> u32 {
         self.held.get(&service).and_then(|on_nodes| on_nodes.get(&node)).map_or(0, |held| held.count)
     }

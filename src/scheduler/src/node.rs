@@ -1,39 +1,55 @@
-//! A node as placement sees it: its own word, its operators', and how membership sees it.
+//! The scheduler's view of a node: readiness, constraint matching and platform matching.
 
 use peer_model::ids::NodeId;
 use peer_model::node::{Availability, EngineState, Liveness, NodeFact, NodePolicy};
 use peer_model::spec::{Constraint, NodeAttribute, is_within};
 use std::borrow::Cow;
 
+/// The information about a node that scheduling depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeInfo {
+    /// The node's id.
     pub id: NodeId,
+    /// Resources, platform and engine state, as reported by the node.
     pub fact: NodeFact,
+    /// Availability and labels, as set by operators.
     pub policy: NodePolicy,
+    /// The node's state according to the failure detector.
     pub liveness: Liveness,
 }
 
-/// Why a node takes no new work at all. The order is that in which they are asked.
+/// The reason why a node accepts no new tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unready {
+    /// An operator removed the node from the cluster.
     Removed,
+    /// The failure detector declared the node down.
     Down,
+    /// The agent announced a restart and has not returned yet.
     Away,
+    /// The failure detector suspects that the node is down.
     Suspect,
+    /// The node's availability is `drain`.
     Draining,
+    /// The node's availability is `pause`.
     Paused,
+    /// The agent cannot reach its Docker Engine.
     EngineUnreachable,
-    /// The agent has started and not reached its engine yet.
+    /// The agent has started but has not reached its engine yet.
     EngineUnknown,
 }
 
 impl NodeInfo {
-    /// New work goes only to a node that is alive, whose engine answers, and which its operators let work.
-    /// What runs already is judged more gently: see `Placer::check` and `Placer::eligible`.
+    /// Returns whether the node accepts new tasks: it is alive and active, and its engine is
+    /// reachable.
+    ///
+    /// The rules for tasks that already run are less strict. See `Scheduler::check_running_task`
+    /// and `Scheduler::eligible_nodes`.
     pub fn is_ready(&self) -> bool {
         self.unready().is_none()
     }
 
+    /// Returns the reason why the node accepts no new tasks, or `None` if it is ready.
     pub fn unready(&self) -> Option<Unready> {
         if self.policy.removed {
             return Some(Unready::Removed);
@@ -53,18 +69,20 @@ impl NodeInfo {
             EngineState::Unreachable(_) => return Some(Unready::EngineUnreachable),
             EngineState::Unknown => return Some(Unready::EngineUnknown),
         }
-        // Last, for it passes within moments: what waits would be told another reason each time.
+        // Checked last because suspicion is brief. Otherwise the reason shown for a pending task
+        // would keep changing.
         (self.liveness == Liveness::Suspect).then_some(Unready::Suspect)
     }
 
-    /// The attribute as text; empty where the node hasn't got it. Spreading groups nodes by it.
+    /// Returns the attribute's value, or an empty string if it is not set. Spread preferences group
+    /// nodes by this value.
     pub fn attribute<'n>(&'n self, attribute: &NodeAttribute) -> Cow<'n, str> {
         let text = |found: Option<&'n String>| Cow::Borrowed(found.map_or("", String::as_str));
         match attribute {
             NodeAttribute::Id => Cow::Owned(self.id.to_string()),
             NodeAttribute::Hostname => Cow::Borrowed(&self.fact.hostname),
             NodeAttribute::Ip => Cow::Owned(self.fact.addr.ip().to_canonical().to_string()),
-            // Every node is both; as a single word it is what it can do most.
+            // Every node is both manager and worker. Report the more capable role.
             NodeAttribute::Role => Cow::Borrowed("manager"),
             NodeAttribute::Os => Cow::Borrowed(&self.fact.os),
             NodeAttribute::Arch => Cow::Borrowed(plain_arch(&self.fact.arch)),
@@ -73,13 +91,14 @@ impl NodeInfo {
         }
     }
 
-    /// Does the constraint hold here? Values are compared without regard to case, as in Swarm, and:
+    /// Returns whether the node satisfies `constraint`. As in Swarm, values are compared
+    /// case-insensitively.
     ///
-    /// - `node.role`: every node here is manager and worker at once, so `==` either holds, and `!=` excludes none.
-    /// - `node.ip` takes an address or a network.
-    /// - `node.platform.arch` knows both of the names that one architecture goes by.
-    /// - What only the engine can tell counts as met while it doesn't answer: nothing is moved for want of knowledge,
-    ///   and new work doesn't come here anyhow.
+    /// - `node.role` constraints always pass, because every node is both manager and worker.
+    /// - `node.ip` accepts an address or a CIDR network.
+    /// - `node.platform.arch` accepts aliases, such as `amd64` and `x86_64`.
+    /// - Constraints on attributes reported by the engine pass while the engine is not ready.
+    ///   Missing information must not evict tasks, and such a node receives no new tasks anyway.
     pub fn meets(&self, constraint: &Constraint) -> bool {
         let want = constraint.value.as_str();
         let same = match &constraint.attribute {
@@ -100,8 +119,10 @@ impl NodeInfo {
         same == constraint.equal
     }
 
-    /// May an image for one of these (os, architecture) pairs run here? None at all means any; so does an empty part,
-    /// on either side.
+    /// Returns whether the node matches one of the (OS, architecture) pairs.
+    ///
+    /// An empty list matches every node. An empty OS or architecture, on either side, matches any
+    /// value.
     pub fn runs_platform(&self, platforms: &[(String, String)]) -> bool {
         let matches = |have: &str, want: &str, same: fn(&str, &str) -> bool| {
             have.is_empty() || want.is_empty() || same(have, want)
@@ -130,7 +151,8 @@ fn same_arch(a: &str, b: &str) -> bool {
     plain_arch(a).eq_ignore_ascii_case(plain_arch(b))
 }
 
-/// Images say amd64 and arm64 (Go's names), engines x86_64 and aarch64 (the kernel's).
+/// Converts a kernel architecture name (`x86_64`), as engines report it, to the Go name (`amd64`)
+/// that images use.
 fn plain_arch(name: &str) -> &str {
     const ALIASES: [(&str, &str); 8] = [
         ("x86_64", "amd64"),

@@ -1,4 +1,6 @@
-//! Which of the nodes that fit is best: integers in a total order, so that every machine chooses the same.
+//! Node scoring.
+//!
+//! Scores are integers with a total order, so every machine selects the same node.
 
 use super::occupancy::Along;
 use super::{Demand, Placer};
@@ -7,29 +9,36 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 
-/// Less is better, field by field.
+/// A node's score for one request. Fields are compared in order, and lower is better.
 #[derive(Debug, Clone, Copy)]
 pub struct Rank {
-    /// Of this version, lately, here.
+    /// Number of recent failures of this revision on the node.
     pub failures: u32,
-    /// Where the node hangs in the tree of the spread preferences; [`Branches`] knows how full that is.
+    /// Offset of the node's path in the [`SpreadTree`]. The task counts along that path are
+    /// compared.
     pub branch: usize,
+    /// Number of the service's tasks on the node.
     pub of_service: u32,
+    /// The node's load, including the new task's reservation.
     pub load: u64,
+    /// Hash of the service and node ids. See [`tie_breaker`].
     pub tie: u64,
 }
 
-/// The tree of the spread preferences: one level a preference, one branch a value; a node without the label hangs on
-/// the branch of the empty value. Each branch counts the service's tasks under it, and the emptiest is filled first.
+/// Tree of spread preferences, with one level per preference and one branch per attribute value.
+///
+/// Nodes without the attribute share the branch of the empty value. Each branch counts the
+/// service's tasks below it. The branch with the fewest tasks is filled first.
 pub struct Branches {
     levels: usize,
-    /// For each node in turn, its branch on each level.
+    /// Branch indices: `levels` consecutive entries for each node.
     path: Vec<u32>,
-    /// The service's tasks under each branch.
+    /// Number of the service's tasks below each branch.
     tasks: Vec<u32>,
 }
 
 impl Branches {
+    /// Builds the tree for the spread preferences of `request`.
     pub fn grow(placer: &Placer<'_>, demand: &Demand<'_>) -> Self {
         let preferences = &demand.spec.task.placement.spread;
         let mut tree = Self { levels: preferences.len(), path: Vec::new(), tasks: Vec::new() };
@@ -43,7 +52,7 @@ impl Branches {
             let here = seat.room(demand, held.at(seat.node.id)).of_service;
             let mut parent = u32::MAX;
             for attribute in preferences {
-                // There are at most as many branches as nodes times levels.
+                // The number of branches is at most nodes times levels.
                 let fresh = u32::try_from(tree.tasks.len()).unwrap_or(u32::MAX - 1);
                 let branch = *known.entry((parent, seat.node.attribute(attribute))).or_insert(fresh);
                 if branch == fresh {
@@ -57,7 +66,7 @@ impl Branches {
         tree
     }
 
-    /// What to put into [`Rank::branch`] for the node in this place.
+    /// Returns the [`Score::path_offset`] of the node at `node_index`.
     pub fn rank_of(&self, at: usize) -> usize {
         at * self.levels
     }
@@ -67,6 +76,8 @@ impl Branches {
         path.iter().map(|b| self.tasks.get(*b as usize).copied().unwrap_or(0))
     }
 
+    /// Compares two scored nodes. `Less` means that `a` is better. The node id breaks any remaining
+    /// tie.
     pub fn compare(&self, a: &Rank, a_id: NodeId, b: &Rank, b_id: NodeId) -> Ordering {
         let inner = |r: &Rank, id: NodeId| (r.of_service, r.load, r.tie, id);
         a.failures
@@ -76,13 +87,14 @@ impl Branches {
     }
 }
 
-/// A number that looks random and isn't: services that find all nodes equal don't all begin with the same one.
+/// Returns a deterministic hash that breaks ties, so that different services start on different
+/// nodes.
 pub fn shuffle(service: ServiceId, node: NodeId) -> u64 {
     mix(mix(fold(service.as_u128())) ^ fold(node.as_u128()))
 }
 
 fn fold(id: u128) -> u64 {
-    // Both halves, and not their symmetric sum, so that small ids stay apart.
+    // Mix the high half first, so that ids with swapped halves do not collide.
     mix((id >> 64) as u64) ^ (id as u64)
 }
 

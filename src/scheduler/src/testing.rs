@@ -1,4 +1,4 @@
-//! Nodes and specs for the tests of this folder.
+//! Node and spec fixtures for scheduler and orchestrator tests.
 
 use super::{Demand, NodeInfo, Placer, Vacating};
 use peer_model::ids::{NodeId, ServiceId};
@@ -13,7 +13,7 @@ pub fn id(n: u128) -> NodeId {
     NodeId::from_u128(n)
 }
 
-/// Ready, linux, amd64, 4 CPUs, 8 GiB.
+/// Returns a ready linux/amd64 node with 4 CPUs and 8 GiB of memory.
 pub fn node(n: u128) -> NodeInfo {
     NodeInfo {
         id: id(n),
@@ -47,7 +47,7 @@ pub fn cluster(count: u128, change: impl Fn(u128, &mut NodeInfo)) -> BTreeMap<No
     (1..=count).map(|n| (id(n), changed(n))).collect()
 }
 
-/// A spec with this as its task's Resources, Placement and so on, and these ports.
+/// Returns a spec with the given `TaskTemplate` fields and published ports.
 pub fn spec_with(task: serde_json::Value, ports: serde_json::Value) -> ServiceSpec {
     let mut text = serde_json::json!({"Name": "web", "TaskTemplate": task, "EndpointSpec": {"Ports": ports}});
     text["TaskTemplate"]["ContainerSpec"]["Image"] = "nginx".into();
@@ -68,12 +68,13 @@ pub fn demand(service: ServiceId, spec: &ServiceSpec) -> Demand<'_> {
     Demand { service, spec, avoid: &NOWHERE, instead_of: None }
 }
 
-/// `frees`: what the old task runs, if it stops first.
+/// Marks `request` as replacing a task on `node`. `released_spec` is that task's spec if it stops
+/// first.
 pub fn instead_of<'d>(demand: Demand<'d>, node: NodeId, frees: Option<&'d ServiceSpec>) -> Demand<'d> {
     Demand { instead_of: Some(Vacating { node, frees }), ..demand }
 }
 
-/// Places `count` tasks one after another and says how many each node got.
+/// Places `count` tasks one at a time and returns the number placed on each node.
 pub fn fill(placer: &mut Placer<'_>, demand: &Demand<'_>, count: usize) -> BTreeMap<NodeId, u32> {
     let mut got = BTreeMap::new();
     for _ in 0..count {

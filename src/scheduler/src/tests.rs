@@ -1,3 +1,4 @@
+//! Tests of node filtering and scoring.
 use super::testing::*;
 use super::*;
 use peer_model::node::EngineState;
@@ -21,7 +22,7 @@ fn host_port(number: u16) -> ServiceSpec {
     spec_with(json!({}), json!([{"TargetPort": 80, "PublishedPort": number, "PublishMode": "host"}]))
 }
 
-// ---- the filters and their words
+// ---- Filters and their messages
 
 #[test]
 fn every_filter_explains_itself() {
@@ -102,13 +103,14 @@ fn generic_resources_are_counted_where_a_node_names_them() {
         placer.place(&demand(service(1), &one)).unwrap_err().to_string(),
         "no suitable node (insufficient gpu on 3 nodes)"
     );
-    assert_eq!(placer.check(id(2), &one), Ok(()), "who has it keeps it");
-    // A task that gives back its own may take them again, and one more than there are fits nowhere.
+    assert_eq!(placer.check(id(2), &one), Ok(()), "a running task keeps its resource");
+    // A replacement may reuse the units of the task that it replaces. Without them, two GPUs fit on
+    // no node.
     placer.vacate(id(2), service(1), &one);
     assert!(placer.place(&demand(service(1), &two)).is_err());
     let frees = Demand { instead_of: Some(Vacating { node: id(2), frees: Some(&one) }), ..demand(service(1), &two) };
     assert_eq!(placer.place(&frees), Ok(id(2)));
-    // One that the node no longer has is to go; before its engine was reached nobody knows.
+    // A task is evicted if its node loses the resource, but not while the engine state is unknown.
     let mut shrunk = nodes.clone();
     let node = shrunk.get_mut(&id(1)).unwrap();
     node.fact.engine_labels.clear();
@@ -162,16 +164,17 @@ fn occupying_and_vacating_leaves_nothing_behind() {
         placer.occupy(id(1), service(1), &full);
         assert!(placer.place(&demand(service(1), &full)).is_err());
         placer.vacate(id(1), service(1), &full);
-        // Once too often, and somebody who was never there.
+        // Releasing twice, or on an unknown node, has no effect.
         placer.vacate(id(1), service(1), &full);
         placer.vacate(id(9), service(1), &full);
     }
     assert_eq!(placer.tasks_of(service(1), id(1)), 0);
 }
 
-// ---- who is replaced makes room
+// ---- Reusing the reservation of a replaced task
 
-/// moby#40797: with a maximum of one replica a node, all nodes full and start-first, Swarm waits for ever.
+/// In Swarm, a start-first update hangs if every node is at its maximum number of replicas
+/// (moby#40797).
 #[test]
 fn start_first_on_full_nodes_with_a_maximum_goes_on() {
     let nodes = cluster(3, |_, _| {});
@@ -181,7 +184,8 @@ fn start_first_on_full_nodes_with_a_maximum_goes_on() {
     fill(&mut placer, &demand(service(1), &old), 3);
     assert!(placer.place(&demand(service(1), &new)).is_err());
 
-    // All three at once, as with parallelism 0: each finds the one place that its forerunner leaves.
+    // Replace all three at once, as with parallelism 0. Each new task fits only on its
+    // predecessor's node.
     for n in 1..=3 {
         let successor = instead_of(demand(service(1), &new), id(n), None);
         assert_eq!(placer.place(&successor), Ok(id(n)));
@@ -191,7 +195,7 @@ fn start_first_on_full_nodes_with_a_maximum_goes_on() {
         placer.vacate(id(n), service(1), &old);
         assert_eq!(placer.tasks_of(service(1), id(n)), 1);
     }
-    assert!(placer.place(&demand(service(1), &new)).is_err(), "and then they are full again");
+    assert!(placer.place(&demand(service(1), &new)).is_err(), "the nodes are full again");
 }
 
 #[test]
@@ -206,7 +210,7 @@ fn only_stop_first_frees_what_the_old_task_holds() {
         assert_eq!(placer.place(&start_first).unwrap_err().reasons(), [reason]);
         let stop_first = instead_of(demand(service(1), &spec), id(1), Some(&spec));
         assert_eq!(placer.place(&stop_first), Ok(id(1)));
-        // Somebody else's port and memory stay taken.
+        // The port and memory of another service are not released.
         let stranger = instead_of(demand(service(2), &spec), id(1), Some(&spec));
         assert!(placer.place(&stranger).is_err());
     }
@@ -222,14 +226,18 @@ fn the_old_version_frees_what_it_claimed_itself() {
     assert!(placed(&reserving(8)));
     assert!(!placed(&reserving(9)));
 
-    // Beside a task of the new version, it is the old one that goes.
+    // If the node also runs a task of the new revision, the old task's reservation is the one
+    // released.
     placer.occupy(id(1), service(1), &one);
     assert!(placer.place(&instead_of(demand(service(1), &one), id(1), Some(&six))).is_ok());
     let (mut small, big) = (Placer::new(&nodes), reserving(4));
     small.occupy(id(1), service(1), &reserving(4));
     small.occupy(id(1), service(1), &three);
-    assert!(small.place(&instead_of(demand(service(1), &big), id(1), Some(&three))).is_ok(), "4 of 8 stay, 3 go");
-    // One that isn't counted, as what it runs is no longer known, leaves no room: the other of 4 stays.
+    assert!(
+        small.place(&instead_of(demand(service(1), &big), id(1), Some(&three))).is_ok(),
+        "4 of 8 GiB stay reserved and 3 are released"
+    );
+    // A replaced task whose spec is unknown or has no matching reservation releases nothing.
     assert!(small.place(&instead_of(demand(service(1), &big), id(1), None)).is_err());
     assert!(small.place(&instead_of(demand(service(1), &big), id(1), Some(&one))).is_err());
     small.occupy(id(1), service(2), &one);
@@ -247,7 +255,7 @@ fn a_replacement_prefers_the_node_it_comes_from_to_a_fuller_one() {
     }
 }
 
-// ---- which is best
+// ---- Scoring
 
 #[test]
 fn tasks_spread_evenly() {
@@ -267,7 +275,7 @@ fn one_service_more_goes_where_the_fewest_tasks_are() {
         (0..tasks).for_each(|_| placer.occupy(id(node), service(1), &spec));
     }
     assert_eq!(placer.place(&demand(service(2), &spec)), Ok(id(2)));
-    // But the service's own count more.
+    // The service's own task count takes priority over the total count.
     placer.occupy(id(2), service(2), &spec);
     assert_eq!(placer.place(&demand(service(2), &spec)), Ok(id(3)));
 }
@@ -284,7 +292,7 @@ fn reservations_weigh() {
     placer.occupy(id(2), service(1), &reserving(3));
     placer.occupy(id(3), service(1), &reserving(6));
     assert_eq!(placer.place(&demand(service(2), &spec())), Ok(id(3)), "6 of 64 is less than 3 of 8");
-    // Two more small tasks there don't make it the fuller one; ten do.
+    // Two more small tasks do not outweigh the difference in reservations, but twelve do.
     (0..2).for_each(|_| placer.occupy(id(3), service(3), &spec()));
     assert_eq!(placer.place(&demand(service(2), &spec())), Ok(id(3)));
     (0..10).for_each(|_| placer.occupy(id(3), service(3), &spec()));
@@ -299,18 +307,18 @@ fn where_it_just_failed_comes_last() {
     (0..5).for_each(|_| placer.occupy(id(3), service(1), &spec));
     let avoid = BTreeMap::from([(id(1), 2), (id(2), 1)]);
     let demand = Demand { avoid: &avoid, ..demand(service(1), &spec) };
-    assert_eq!(placer.place(&demand), Ok(id(3)), "the fullest, but nothing failed there");
+    assert_eq!(placer.place(&demand), Ok(id(3)), "a node without failures wins even if it is the most loaded");
     let without_3 = cluster(3, |n, node| {
         if n == 3 {
             node.liveness = Liveness::Down;
         }
     });
-    assert_eq!(Placer::new(&without_3).place(&demand), Ok(id(2)), "and if all failed, the least");
+    assert_eq!(Placer::new(&without_3).place(&demand), Ok(id(2)), "otherwise the node with the fewest failures wins");
 }
 
 #[test]
 fn preferences_spread_over_zones_and_then_over_racks() {
-    // Zone a has 6 nodes in racks r1 and r2, zone b 2 nodes, and one node has no labels.
+    // Zone a has 6 nodes in racks r1 and r2. Zone b has 2 nodes. One node has no labels.
     let nodes = cluster(9, |n, node| {
         let labels = match n {
             1..=4 => [("zone", "a"), ("rack", "r1")],
@@ -324,8 +332,12 @@ fn preferences_spread_over_zones_and_then_over_racks() {
         {"Spread": {"SpreadDescriptor": "node.labels.zone"}}, {"Spread": {"SpreadDescriptor": "node.labels.rack"}}]}));
     let got = fill(&mut Placer::new(&nodes), &demand(service(1), &spec), 24);
     let sum = |ids: std::ops::RangeInclusive<u128>| ids.map(|n| got.get(&id(n)).copied().unwrap_or(0)).sum::<u32>();
-    assert_eq!((sum(1..=6), sum(7..=8), sum(9..=9)), (8, 8, 8), "a third a zone, none being one");
-    assert_eq!((sum(1..=4), sum(5..=6)), (4, 4), "half a rack");
+    assert_eq!(
+        (sum(1..=6), sum(7..=8), sum(9..=9)),
+        (8, 8, 8),
+        "each zone gets a third; unlabeled nodes form one zone"
+    );
+    assert_eq!((sum(1..=4), sum(5..=6)), (4, 4), "each rack gets half of its zone");
     assert_eq!((1..=4).map(|n| got[&id(n)]).collect::<Vec<_>>(), [1, 1, 1, 1]);
 }
 
@@ -353,7 +365,7 @@ fn services_of_one_replica_do_not_pile_up_on_the_first_node() {
     assert!(first.len() >= 8, "{first:?}");
 }
 
-// ---- running tasks, global services
+// ---- Running tasks and global services
 
 #[test]
 fn a_running_task_may_stay_while_its_node_suits_it() {
@@ -367,12 +379,12 @@ fn a_running_task_may_stay_while_its_node_suits_it() {
         placer.occupy(id(1), service(1), &spec);
         placer.check(id(1), &spec).map_err(|unfit| unfit.to_string())
     };
-    assert_eq!(check(&nodes), Ok(()), "its own port and memory don't count against it");
+    assert_eq!(check(&nodes), Ok(()), "the task's own port and memory are excluded");
     let node = nodes.get_mut(&id(1)).unwrap();
     node.liveness = Liveness::Down;
     node.policy.availability = Availability::Drain;
     node.fact.engine = EngineState::Unknown;
-    assert_eq!(check(&nodes), Ok(()), "that is others' business");
+    assert_eq!(check(&nodes), Ok(()), "liveness, availability and engine state are not checked");
     nodes.get_mut(&id(1)).unwrap().fact.memory_bytes = 4 * GIB;
     assert_eq!(check(&nodes), Err("insufficient memory".into()));
     nodes.get_mut(&id(1)).unwrap().policy.labels.clear();
@@ -387,7 +399,7 @@ fn of_a_node_that_shrank_just_enough_tasks_go() {
     let mut placer = Placer::new(&nodes);
     (0..3).for_each(|_| placer.occupy(id(1), service(1), &spec));
     assert!(placer.check(id(1), &spec).is_err());
-    assert_eq!(placer.check(id(1), &self::spec()), Ok(()), "who reserves nothing stays");
+    assert_eq!(placer.check(id(1), &self::spec()), Ok(()), "a task without reservations stays");
     placer.vacate(id(1), service(1), &spec);
     assert_eq!(placer.check(id(1), &spec), Ok(()));
 }
@@ -415,14 +427,14 @@ fn where_a_global_service_belongs_and_where_it_may_go_now() {
     assert_eq!(why(8), Err("unsupported platform".into()));
     assert_eq!(why(9), Err("node not known".into()));
     placer.occupy(id(1), service(1), &global);
-    assert_eq!(placer.admit(id(1), &demand), Ok(()), "a successor may start beside it");
+    assert_eq!(placer.admit(id(1), &demand), Ok(()), "a replacement may start next to the old task");
 }
 
 fn parse_global(placement: Value) -> ServiceSpec {
     ServiceSpec { mode: Mode::Global, ..placed(placement) }
 }
 
-// ---- laws
+// ---- Property tests
 
 #[derive(Debug, Clone)]
 struct Story {
@@ -444,7 +456,7 @@ fn story() -> impl Strategy<Value = Story> {
     })
 }
 
-/// Plays it and returns what was placed where.
+/// Runs the scenario, checks the invariants and returns the result of each placement.
 fn play(story: &Story) -> Vec<Result<NodeId, NoFit>> {
     let nodes = cluster(story.zones.len() as u128, |n, node| {
         let at = n as usize - 1;
@@ -499,7 +511,7 @@ fn place_five_thousand(spec: &ServiceSpec) {
     assert!(got.len() == 1_000 && got.values().all(|n| (4..=6).contains(n)));
 }
 
-// Placement at the size we mean to bear; run these in release with `--run-ignored all` to see how long they take.
+// Benchmarks at the target cluster size. Run them in release mode with `--run-ignored all`.
 
 #[test]
 #[ignore = "large: for timing"]
@@ -529,7 +541,8 @@ fn five_thousand_refusals_of_a_thousand_nodes() {
     }
 }
 
-/// An update once sent a neighbour away: the successor that waited for the old task's end was counted beside it.
+/// Regression: an update evicted an unrelated task because the old task and its waiting replacement
+/// were both counted.
 #[test]
 fn who_waits_for_the_end_of_another_crowds_nobody_out() {
     let nodes = cluster(1, |_, n| n.fact.memory_bytes = 4 * GIB);
@@ -539,7 +552,7 @@ fn who_waits_for_the_end_of_another_crowds_nobody_out() {
     placer.occupy(id(1), service(2), &small);
     placer.occupy_in_turn(id(1), service(1), &big);
     assert_eq!((placer.check(id(1), &small), placer.check(id(1), &big)), (Ok(()), Ok(())));
-    assert!(placer.place(&demand(service(3), &small)).is_err(), "there is no room for more");
+    assert!(placer.place(&demand(service(3), &small)).is_err(), "the node has no capacity for a new task");
     placer.occupy(id(1), service(3), &small);
     assert!(placer.check(id(1), &small).is_err());
 }

@@ -1,5 +1,5 @@
-//! The suite that the simulator's disk passes too (`tests/conformance/disk.rs`), on redb over a platter that tears what
-//! was not synced.
+//! The disk conformance suite (`tests/conformance/disk.rs`), run on redb over a fake block device
+//! that tears unsynced writes. The simulator's disk passes the same suite.
 
 #[path = "../../../tests/conformance/disk.rs"]
 mod suite;
@@ -47,10 +47,10 @@ impl Subject for OnPlatter {
 
     fn crash(&mut self) -> Contents {
         self.platter = self.platter.after_cut(&mut self.rng);
-        let contents = read(Path::new("test"), &self.platter.open().expect("the file opens after a cut"));
-        // The old writer goes on with the old platter, which nobody sees any more.
+        let contents = read(Path::new("test"), &self.platter.open().expect("the file must open after a power loss"));
+        // The old writer keeps using the old device, which the test no longer reads.
         (self.writer, self.reports) = start(&self.platter, |_| {});
-        contents.expect("and reads")
+        contents.expect("the file must be readable after a power loss")
     }
 
     fn set_full(&mut self, full: bool) {
@@ -58,25 +58,25 @@ impl Subject for OnPlatter {
     }
 }
 
-/// Each with several ways of tearing.
-macro_rules! stories {
-    ($($story:ident),* $(,)?) => {
+/// Defines one test per scenario. Each runs with several seeds, which tear writes differently.
+macro_rules! scenarios {
+    ($($scenario:ident),* $(,)?) => {
         $(
             #[test]
-            fn $story() {
+            fn $scenario() {
                 for seed in 0..8 {
-                    suite::$story(&mut OnPlatter::new(seed));
+                    suite::$scenario(&mut OnPlatter::new(seed));
                 }
             }
         )*
     };
 }
 
-stories!(
-    writes_are_reported_in_their_order,
-    what_was_reported_survives_and_of_the_rest_a_beginning,
-    what_is_replaced_or_deleted_stays_so,
-    the_next_life_goes_on_from_what_it_found,
-    a_full_disk_says_so_and_takes_writes_again_once_freed,
-    nothing_overtakes_a_write_that_failed,
+scenarios!(
+    writes_are_reported_in_order,
+    crash_keeps_reported_writes_and_prefix_of_others,
+    overwrites_and_deletions_survive_crash,
+    restart_continues_from_stored_contents,
+    full_disk_fails_writes_until_space_is_freed,
+    writes_after_failure_fail_until_retry,
 );

@@ -1,5 +1,8 @@
-//! A disk under the test's control. Unsynced sectors are kept, dropped or torn at random when the power is cut; writes
-//! fail when it is full or broken. What was reported done must survive every cut, and nothing half-applied may show.
+//! Crash and I/O error tests on a fake block device.
+//!
+//! On power loss, the device randomly keeps or drops each unsynced sector. It can also fail writes
+//! as if it were full or broken. Completed writes must survive every power loss, and no write may
+//! be partially applied.
 
 use super::{Disk, DiskEvent, Opener, Reopen, Writes, builder, fill, read};
 use peer_core::face::PersistId;
@@ -17,11 +20,11 @@ const SECTOR: usize = 512;
 
 #[derive(Debug, Default)]
 struct Platter {
-    /// As the system shows it.
+    /// The contents that reads return, including unsynced writes.
     seen: Vec<u8>,
-    /// As it would be after a cut that loses everything unsynced.
+    /// The contents at the last sync.
     durable: Vec<u8>,
-    /// Operations until the power fails.
+    /// The number of operations until the power fails.
     cut_after: Option<u64>,
     fail_with: Option<ErrorKind>,
     syncs: u64,
@@ -35,16 +38,18 @@ impl TestDisk {
         self.0.lock().unwrap()
     }
 
+    /// Opens a database on this device.
     pub fn open(&self) -> Result<Database, redb::DatabaseError> {
         builder().create_with_backend(self.clone())
     }
 
-    /// Every operation fails so, or none does.
+    /// Makes every write, resize and sync fail with this error. `None` clears the fault.
     pub fn set_failing(&self, with: Option<ErrorKind>) {
         self.platter().fail_with = with;
     }
 
-    /// The power comes back: each sector that was not synced is old or new.
+    /// Returns the device after a power loss. Each unsynced sector has either its old or its new
+    /// contents.
     pub fn after_cut(&self, rng: &mut ChaCha8Rng) -> TestDisk {
         let platter = self.platter();
         let len = if rng.random() { platter.seen.len() } else { platter.durable.len() };
@@ -122,26 +127,26 @@ pub(super) fn start(
         again.open().map_err(|e| super::explain(Path::new("test"), e))
     });
     let disk = Disk::start(disk.open().unwrap(), reopen, move |event| {
-        // The test may have seen enough.
+        // The test may have dropped the receiver.
         let _ = events.send(event);
     });
     (disk.unwrap(), reports)
 }
 
 pub(super) fn next(reports: &Receiver<DiskEvent>) -> DiskEvent {
-    reports.recv_timeout(Duration::from_secs(20)).expect("a report of the disk")
+    reports.recv_timeout(Duration::from_secs(20)).expect("timed out waiting for a disk event")
 }
 
-/// Every write puts its number under two keys.
+/// Returns a batch that stores `n` under two keys, so that a partial write is detectable.
 fn pair(n: u64) -> Writes {
     let value = [n.to_be_bytes().as_slice(), &[n as u8; 300]].concat();
     vec![(b"left".to_vec(), Some(value.clone())), (b"right".to_vec(), Some(value))]
 }
 
 fn stored(disk: &TestDisk) -> Option<u64> {
-    let database = disk.open().expect("the file opens after a cut");
-    let contents = read(Path::new("test"), &database).expect("and reads");
-    assert_eq!(contents.get(b"left".as_slice()), contents.get(b"right".as_slice()), "half a write shows");
+    let database = disk.open().expect("the file must open after a power loss");
+    let contents = read(Path::new("test"), &database).expect("the file must be readable after a power loss");
+    assert_eq!(contents.get(b"left".as_slice()), contents.get(b"right".as_slice()), "a write was partially applied");
     contents.get(b"left".as_slice()).map(|v| u64::from_be_bytes(v[..8].try_into().unwrap()))
 }
 
@@ -152,7 +157,8 @@ fn no_cut_of_the_power_loses_what_was_reported_done() {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut disk = formatted();
         let mut number = 0;
-        // Several lives of one file, each ended by a cut; some while the last one is being repaired.
+        // Several runs on one file, each ended by a power loss. Some lose power during the repair
+        // of the previous run.
         for life in 0..4 {
             let floor = number;
             disk.platter().cut_after = Some(rng.random_range(0..40));
@@ -187,7 +193,7 @@ fn no_cut_of_the_power_loses_what_was_reported_done() {
             cuts_that_hit += u32::from(disk.platter().cut_after == Some(0));
             let after = disk.after_cut(&mut rng);
             let found = stored(&after).unwrap_or(0);
-            assert!((done..=number).contains(&found), "seed {seed} life {life}: {found} of {done}..={number}");
+            assert!((done..=number).contains(&found), "seed {seed} run {life}: {found} of {done}..={number}");
             number = found;
             disk = after;
         }
@@ -210,7 +216,7 @@ fn a_full_disk_fails_each_write_in_order_and_works_again_once_there_is_room() {
     }
     disk.platter().fail_with = None;
     writer.persist(PersistId(5), pair(5));
-    assert!(matches!(next(&reports), DiskEvent::Failed { .. }), "it would be there without what was written before it");
+    assert!(matches!(next(&reports), DiskEvent::Failed { .. }), "a write must not succeed after an earlier one failed");
     writer.persist_again(PersistId(6), pair(5));
     writer.persist(PersistId(7), pair(6));
     assert_eq!([next(&reports), next(&reports)], [6, 7].map(|n| DiskEvent::Done(PersistId(n))));
@@ -226,7 +232,7 @@ fn a_broken_device_is_not_trusted_with_the_old_file() {
     disk.platter().fail_with = Some(ErrorKind::Other);
     writer.persist(PersistId(1), pair(1));
     assert!(matches!(next(&reports), DiskEvent::Failed { .. }));
-    // Out of room as well, on top: still not to be trusted.
+    // A later out-of-space error must not cancel the rebuild.
     disk.platter().fail_with = Some(ErrorKind::StorageFull);
     writer.persist_again(PersistId(2), pair(2));
     assert!(matches!(next(&reports), DiskEvent::Failed { .. }));

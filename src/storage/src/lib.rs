@@ -1,9 +1,12 @@
-//! What this node must not forget, in one redb file: keys and values that the core chose, and nothing of their meaning.
+//! Durable key-value storage in one redb file. Keys and values are opaque to this module.
 //!
-//! One writer thread commits in groups: whatever is queued when it comes round goes into one transaction and one
-//! fsync, then each id is reported in order. A commit that fails is reported for every id in it, and all that comes after it is
-//! refused until what failed is written again: what is on the disk is always a beginning of what was asked for. A file that is corrupt, foreign or newer is refused before a single byte of it is changed: it is
-//! first opened, checked and read through a copy-on-write view in memory.
+//! One writer thread performs group commit: the queued requests share one transaction and one
+//! fsync, and are then reported in order. A failed commit fails every request in it. Later requests
+//! also fail until the caller retries the failed writes, so the disk always holds a prefix of the
+//! requested writes.
+//!
+//! A file that is corrupt, belongs to another program or has a newer version is rejected
+//! unmodified. It is first opened, checked and read through an in-memory copy-on-write view.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 #[cfg(test)]
@@ -31,39 +34,67 @@ const FORMAT: &[u8] = b"peer state";
 const VERSION_KEY: &str = "version";
 const VERSION: u32 = 1;
 
-/// A group commit takes at most this many requests, so that the first of them does not wait for ever.
+/// Maximum number of requests per group commit. Bounds the latency of the first request.
 const MAX_GROUP: usize = 4_096;
-/// And about this many bytes.
+/// A group takes no more requests once it has reached this size.
 const MAX_GROUP_BYTES: usize = 16 * 1024 * 1024;
 const CACHE_BYTES: usize = 32 * 1024 * 1024;
 
+/// All stored keys and their values.
 pub type Contents = BTreeMap<Vec<u8>, Vec<u8>>;
-/// Put (`Some`) or delete (`None`) each key.
+/// A batch of writes: `Some` sets a key and `None` deletes it.
 pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
+/// The outcome of a write request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DiskEvent {
+    /// The writes are durable.
     Done(PersistId),
-    /// Not known to be durable; it may be on disk all the same.
+    /// The writes are not known to be durable. They may still have reached the disk.
     Failed {
+        /// The request that failed.
         id: PersistId,
+        /// The cause of the failure.
         why: String,
     },
 }
 
+/// An error from opening the state file.
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
+    /// An I/O operation failed.
     #[error("{}: {error}", path.display())]
-    Io { path: PathBuf, error: io::Error },
-    #[error("{}: {why}; it was left as it is", path.display())]
-    Corrupt { path: PathBuf, why: String },
+    Io {
+        /// The file being accessed.
+        path: PathBuf,
+        /// The underlying error.
+        error: io::Error,
+    },
+    /// The file is damaged or is not a state file. It was not modified.
+    #[error("{}: {why}; it was not modified", path.display())]
+    Corrupt {
+        /// The state file.
+        path: PathBuf,
+        /// The problem that was detected.
+        why: String,
+    },
+    /// The file has a format version that this build cannot read. It was not modified.
     #[error("{} has version {found}, but this build reads only version {VERSION}: upgrade peer on this node", path.display())]
-    Newer { path: PathBuf, found: u32 },
+    Newer {
+        /// The state file.
+        path: PathBuf,
+        /// The file's format version.
+        found: u32,
+    },
+    /// Another process has the file open.
     #[error("{} is open in another process", path.display())]
-    Busy { path: PathBuf },
+    Busy {
+        /// The state file.
+        path: PathBuf,
+    },
 }
 
-/// The only handle to the writer thread. Dropping it finishes what is queued.
+/// The only handle to the writer thread. Dropping it waits for the queued writes.
 #[derive(Debug)]
 pub struct Disk {
     queue: Option<mpsc::Sender<Job>>,
@@ -74,13 +105,15 @@ pub struct Disk {
 struct Job {
     id: PersistId,
     writes: Writes,
-    /// It holds what failed, and all that was asked for since.
+    /// Whether this job repeats the failed writes and all writes requested since.
     again: bool,
 }
 
 impl Disk {
-    /// Opens or creates the file and returns what it holds. `report` is called on the writer thread, in the order of
-    /// the ids, and must not wait for whoever drops the `Disk`.
+    /// Opens or creates the file and returns its contents.
+    ///
+    /// `report` is called on the writer thread, in request order. It must not wait for the thread
+    /// that drops the `Disk`.
     pub fn open(
         path: impl AsRef<Path>,
         report: impl FnMut(DiskEvent) + Send + 'static,
@@ -99,19 +132,20 @@ impl Disk {
         Ok((disk, contents))
     }
 
-    /// Never blocks. Ids complete in the order in which they were given.
+    /// Queues a batch of writes without blocking. Requests complete in submission order.
     pub fn persist(&self, id: PersistId, writes: Writes) {
         self.ask(Job { id, writes, again: false });
     }
 
-    /// After a failure, with all that was asked for since the first write that failed.
+    /// Queues a retry after a failure. `writes` must include everything requested since, and
+    /// including, the first failed write.
     pub fn persist_again(&self, id: PersistId, writes: Writes) {
         self.ask(Job { id, writes, again: true });
     }
 
     fn ask(&self, job: Job) {
         if let Some(queue) = &self.queue {
-            // The writer outlives its queue, so this can't fail.
+            // The writer thread outlives its queue, so this cannot fail.
             let _ = queue.send(job);
         }
     }
@@ -135,19 +169,19 @@ impl Drop for Disk {
     fn drop(&mut self) {
         self.queue.take();
         if let Some(writer) = self.writer.take() {
-            // A writer that panicked has said so on stderr.
+            // A panic of the writer thread has already been printed to stderr.
             let _ = writer.join();
         }
     }
 }
 
-/// How to get a database back after a commit failed.
+/// How to reopen the database after a failed commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reopen {
-    /// There was no room: the file is as the last commit left it.
+    /// Open the same file. After an out-of-space error, it still holds the last successful commit.
     Plain,
-    /// The device failed. After a failed fsync the kernel calls pages clean that never reached the disk, so what
-    /// it shows us is not what a power cut would leave: everything is written again, into a new file.
+    /// Copy everything to a new file. After a failed fsync, the kernel marks unwritten pages as
+    /// clean, so reads may return data that a power loss would destroy.
     Rebuild,
 }
 
@@ -157,7 +191,7 @@ struct Writer {
     database: Option<Database>,
     reopen: Opener,
     next_open: Reopen,
-    /// The last write failed: what comes after it would be there without it.
+    /// Whether the last commit failed. Committing a later write would then leave a gap.
     has_gap: bool,
 }
 
@@ -168,7 +202,7 @@ impl Writer {
             if self.has_gap {
                 let late = group.iter().position(|job| job.again).unwrap_or(group.len());
                 for Job { id, .. } in group.drain(..late) {
-                    report(DiskEvent::Failed { id, why: "what was to be written before it failed".to_owned() });
+                    report(DiskEvent::Failed { id, why: "an earlier write failed".to_owned() });
                 }
             }
             if group.is_empty() {
@@ -188,7 +222,8 @@ impl Writer {
         }
     }
 
-    /// After a failure the database is dropped: redb refuses to go on with one that has seen an I/O error.
+    /// Commits a group. On failure, drops the database, because redb cannot continue after an I/O
+    /// error.
     fn commit(&mut self, group: &[Job]) -> Result<(), String> {
         let database = match self.database.take() {
             Some(database) => database,
@@ -213,7 +248,7 @@ impl Writer {
             Err(panic) => {
                 self.next_open = Reopen::Rebuild;
                 drop_quietly(database);
-                Err(format!("the database gave up: {}", panic_text(&*panic)))
+                Err(format!("the database panicked: {}", panic_text(&*panic)))
             }
         }
     }
@@ -251,7 +286,7 @@ fn apply(database: &Database, group: &[Job]) -> Result<(), redb::Error> {
     Ok(())
 }
 
-/// Dropping a database writes, too, and may fail in its own ways.
+/// Drops a database and ignores panics. Closing a database also writes to the file and may fail.
 fn drop_quietly(database: Database) {
     let _ = catch_unwind(AssertUnwindSafe(|| drop(database)));
 }
@@ -283,7 +318,8 @@ fn open_file(path: &Path) -> Result<Database, DiskError> {
     builder().open(path).map_err(|e| explain(path, e))
 }
 
-/// A cut while redb lays out a new file leaves one that doesn't open, so that happens under another name.
+/// Creates the file under a temporary name and renames it. A crash while redb initializes a file
+/// would leave it unreadable.
 fn create(path: &Path, contents: &Contents) -> Result<(), DiskError> {
     let io_error = |error| DiskError::Io { path: path.to_owned(), error };
     let temporary = path.with_extension("redb.new");
@@ -293,7 +329,7 @@ fn create(path: &Path, contents: &Contents) -> Result<(), DiskError> {
     drop(database);
     file.sync_all().map_err(io_error)?;
     fs::rename(&temporary, path).map_err(io_error)?;
-    // A relative name alone has an empty parent.
+    // A bare file name has an empty parent.
     let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     sync_dir(parent).map_err(io_error)
 }
@@ -316,19 +352,19 @@ fn fill(database: &Database, contents: &Contents) -> Result<(), redb::Error> {
 fn rebuild(path: &Path) -> Result<Database, DiskError> {
     let contents = inspect(path)?;
     create(path, &contents)?;
-    tracing::warn!(path = %path.display(), "the state was written into a new file after the disk had failed");
+    tracing::warn!(path = %path.display(), "rebuilt the state file after a disk error");
     open_file(path)
 }
 
-/// Repairs (in memory), checks and reads the whole file without changing it.
+/// Repairs the file in memory, checks it and returns its contents. Does not modify the file.
 fn inspect(path: &Path) -> Result<Contents, DiskError> {
     let io_error = |error| DiskError::Io { path: path.to_owned(), error };
     let corrupt = |why: String| DiskError::Corrupt { path: path.to_owned(), why };
     let overlay = Overlay::open(path).map_err(io_error)?;
     if overlay.is_empty() {
-        return Err(corrupt("an empty file".to_owned()));
+        return Err(corrupt("the file is empty".to_owned()));
     }
-    // redb reports most damage as an error, but not all.
+    // redb reports most corruption as an error, but sometimes panics.
     let attempt = catch_unwind(AssertUnwindSafe(|| {
         let mut builder = builder();
         builder.set_check_integrity_on_open(true);
@@ -344,20 +380,20 @@ fn read(path: &Path, database: &Database) -> Result<Contents, DiskError> {
     let meta = match transaction.open_table(META) {
         Ok(meta) => meta,
         Err(TableError::Storage(e)) => return Err(corrupt(e.to_string())),
-        Err(_) => return Err(corrupt("a redb database, but not one of peer".to_owned())),
+        Err(_) => return Err(corrupt("a redb database of another program".to_owned())),
     };
     let value = |key| match meta.get(key) {
         Ok(value) => Ok(value.map(|v| v.value().to_vec())),
         Err(e) => Err(corrupt(e.to_string())),
     };
     if value(FORMAT_KEY)?.as_deref() != Some(FORMAT) {
-        return Err(corrupt("a redb database, but not one of peer".to_owned()));
+        return Err(corrupt("a redb database of another program".to_owned()));
     }
     let version = value(VERSION_KEY)?.and_then(|v| v.try_into().ok()).map(u32::from_le_bytes);
     match version {
         Some(VERSION) => {}
         Some(found) => return Err(DiskError::Newer { path: path.to_owned(), found }),
-        None => return Err(corrupt("without a version".to_owned())),
+        None => return Err(corrupt("the format version is missing".to_owned())),
     }
     let table = transaction.open_table(KV).map_err(|e| corrupt(e.to_string()))?;
     let mut contents = Contents::new();
@@ -372,9 +408,9 @@ fn explain(path: &Path, error: DatabaseError) -> DiskError {
     let path = path.to_owned();
     match error {
         DatabaseError::DatabaseAlreadyOpen => DiskError::Busy { path },
-        // redb says so of a file that doesn't begin like one of its own.
+        // redb returns this error if the file does not start with its magic number.
         DatabaseError::Storage(StorageError::Io(e)) if e.kind() == ErrorKind::InvalidData => {
-            DiskError::Corrupt { path, why: format!("not a state file of peer: {e}") }
+            DiskError::Corrupt { path, why: format!("not a peer state file: {e}") }
         }
         DatabaseError::Storage(StorageError::Io(error)) => DiskError::Io { path, error },
         other => DiskError::Corrupt { path, why: other.to_string() },
@@ -398,7 +434,7 @@ mod tests {
     }
 
     fn next(reports: &Receiver<DiskEvent>) -> DiskEvent {
-        reports.recv_timeout(Duration::from_secs(20)).expect("a report of the disk")
+        reports.recv_timeout(Duration::from_secs(20)).expect("timed out waiting for a disk event")
     }
 
     fn text(contents: &Contents) -> Vec<(String, String)> {
@@ -495,7 +531,7 @@ mod tests {
         let good = fs::read(&path).unwrap();
         let contents = inspect(&path).unwrap();
         let mut refused = 0;
-        // Most of the file is room to grow.
+        // Most of the file is preallocated, unused space.
         let used: Vec<usize> = (0..good.len()).filter(|at| good[*at] != 0).collect();
         for at in used.into_iter().step_by(397) {
             let mut bad = good.clone();
@@ -522,7 +558,7 @@ mod tests {
         let transaction = database.begin_write().unwrap();
         transaction.open_table(META).unwrap().insert(VERSION_KEY, 2u32.to_le_bytes().as_slice()).unwrap();
         transaction.commit().unwrap();
-        // The copy is taken while the database is open: it looks as if its writer had been killed.
+        // A copy of an open database looks like the file of a crashed process.
         let crashed = dir.path().join("crashed.redb");
         fs::copy(&path, &crashed).unwrap();
         drop(database);
@@ -537,7 +573,7 @@ mod tests {
         let path = dir.path().join("state.redb");
         create(&path, &Contents::from([(b"a".to_vec(), b"1".to_vec())])).unwrap();
         let inode = |path: &Path| std::os::unix::fs::MetadataExt::ino(&fs::metadata(path).unwrap());
-        // Kept open, so that its number isn't given to the new one.
+        // Keep the old file open so that its inode number is not reused.
         let _old = fs::File::open(&path).unwrap();
         let before = inode(&path);
         let database = rebuild(&path).unwrap();

@@ -1,5 +1,7 @@
-//! A copy-on-write view of a file: reads come from it, writes stay in memory. redb repairs a file when it opens it;
-//! through this it can do so, and we can look inside, before we decide whether the file is ours to touch.
+//! Copy-on-write view of a file. Writes stay in memory.
+//!
+//! redb repairs a file when it opens it. With this view, the file can be repaired and validated
+//! before anything on disk is modified.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use redb::StorageBackend;
@@ -12,6 +14,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const PAGE: u64 = 4_096;
 
+/// A redb storage backend that reads from a file and never writes to it.
 #[derive(Debug)]
 pub struct Overlay {
     file: File,
@@ -21,18 +24,21 @@ pub struct Overlay {
 #[derive(Debug)]
 struct State {
     len: u64,
-    /// How much of the file still shows through: what was cut off stays cut off.
+    /// How many bytes of the file are still visible. Truncated data stays hidden if the view grows
+    /// again.
     file_len: u64,
     written: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
 }
 
 impl Overlay {
+    /// Opens `path` read-only.
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
         Ok(Self { file, state: Mutex::new(State { len, file_len: len, written: BTreeMap::new() }) })
     }
 
+    /// Returns whether the view has zero length.
     pub fn is_empty(&self) -> bool {
         self.state().len == 0
     }
@@ -53,7 +59,7 @@ impl Overlay {
     }
 }
 
-/// The part of each page that a range covers: page number, range within the page.
+/// Splits a byte range into pages. Yields each page number and the range within that page.
 fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, std::ops::Range<usize>)> {
     let end = offset.saturating_add(len as u64);
     let mut at = offset;
@@ -139,7 +145,7 @@ mod tests {
         let mut want = original.clone();
         want[4_090..4_110].fill(0xee);
         assert_eq!(read(0, 10_000).unwrap(), want);
-        // Cut and grown again: zeros, not the old bytes.
+        // After truncating and growing, reads return zeros instead of the old bytes.
         overlay.set_len(4_100).unwrap();
         overlay.set_len(10_000).unwrap();
         want[4_100..].fill(0);

@@ -1,8 +1,10 @@
-//! Reading an answer: the pages of a delta, and what of it may be taken.
+//! Reassembly, validation and merging of a paged delta.
 //!
-//! An answer claims that nothing is missing up to where it ends, and that rests on all of it: what one log lacks may have
-//! been superseded by another's record, which a later page holds. So pages are kept in memory until the last is here,
-//! and taken at once. An answer lost half way leaves nothing behind, and is asked for again with the next exchange.
+//! A delta states that no record is missing up to its end versions. This only holds for the
+//! complete delta: a record that is missing from one log may have been superseded by a record of
+//! another log on a later page. The store therefore buffers the pages in memory and merges them
+//! together when the last one arrives. An incomplete delta changes nothing, and the next
+//! anti-entropy round requests it again.
 
 use super::Store;
 use peer_model::ids::NodeId;
@@ -13,37 +15,45 @@ use peer_model::wire::message::{Digest, Message, Scope};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// After so long without a page an answer is given up for another's.
+/// If no page arrives for this long, a delta from another node may replace the incomplete one.
 const PAGE_OVERDUE: Duration = Duration::from_secs(3);
 
-/// [`Message::Delta`] taken apart.
+/// The fields of a [`Message::Delta`].
 #[derive(Debug)]
 pub struct Delta {
+    /// Id of the request.
     pub nonce: u64,
+    /// Scope of the request.
     pub scope: Scope,
+    /// The versions that the records extend.
     pub base: Digest,
+    /// Current records with numbers above `base`.
     pub records: Vec<Record>,
+    /// The versions that the receiver has after merging.
     pub upto: Digest,
+    /// True if more pages follow.
     pub more: bool,
 }
 
-/// The pages of one answer that are here so far, as one.
+/// An incomplete delta: the pages received so far, combined.
 #[derive(Debug)]
 pub(super) struct Reading {
     from: NodeId,
     so_far: Delta,
-    /// What the next page was asked for with, and begins from.
+    /// The versions sent in the request for the next page. That page must start at them.
     read: Digest,
     pages: usize,
     last: Mono,
 }
 
 impl Reading {
+    /// Returns true if `node` is the sender of this delta.
     pub fn is_of(&self, node: NodeId) -> bool {
         self.from == node
     }
 
-    /// Whether this is the page that was asked for: it begins where the last one ended.
+    /// Returns true if `page` is the requested next page, which starts where the previous page
+    /// ended.
     fn goes_on_with(&self, from: NodeId, page: &Delta) -> bool {
         let begins = |log: &Log, number: &u32| self.read.get(log).is_none_or(|read| read == number);
         self.from == from
@@ -63,9 +73,13 @@ impl Reading {
 }
 
 impl Store {
-    /// Merges an answer to [`Store::ask`] once it is here whole, and asks for its next page till then. True if all of it was taken,
-    /// but for what its own author's clock puts too far ahead: what others have taken of that, and we refuse, shows that it
-    /// is our own clock that is wrong, and what `from` holds isn't known here.
+    /// Handles one page of the response to [`Store::request_delta`]. Requests the next page, or
+    /// merges the delta if it is complete.
+    ///
+    /// Returns true if the complete delta was merged, so that this node has everything that `from`
+    /// has. Records that `from` itself wrote with a timestamp too far ahead are an exception: they
+    /// are rejected, but the result is still true. If such a record has another author, then `from`
+    /// accepted it, which indicates that the local clock is wrong. The result is then false.
     pub fn handle_delta(&mut self, from: NodeId, page: Delta, now: Now) -> bool {
         self.notice_rewind(&page.upto);
         self.peers.note(from, &page.upto);
@@ -75,16 +89,18 @@ impl Store {
         }
     }
 
-    /// An answer of several pages is read from one node at a time: others would mostly give the same.
+    /// Returns true while a paged delta is being received. The store receives only one at a time,
+    /// because deltas from other nodes would contain mostly the same records.
     pub fn is_reading(&self, now: Mono) -> bool {
         self.reading.as_ref().is_some_and(|reading| now < reading.last + PAGE_OVERDUE)
     }
 
-    /// The next page of its answer is still awaited.
+    /// Returns true if the store is waiting for the next page of a delta from `node`.
     pub fn is_reading_from(&self, node: NodeId, now: Mono) -> bool {
         self.is_reading(now) && self.reading.as_ref().is_some_and(|reading| reading.is_of(node))
     }
 
+    /// Adds a page to the buffered delta. Returns the delta if it is complete.
     fn whole_answer(&mut self, from: NodeId, page: Delta, now: Mono) -> Option<Delta> {
         let more = page.more;
         let mut reading = match self.reading.take() {
@@ -100,7 +116,7 @@ impl Store {
                 self.reading = Some(another);
                 return None;
             }
-            // A later page that comes late is no first one.
+            // This is a delayed later page. It must not be treated as a first page.
             another if self.lacks_some(&page.base) => {
                 self.reading = another;
                 return None;
@@ -127,8 +143,10 @@ impl Store {
 
     fn merge_answer(&mut self, from: NodeId, answer: Delta, now: Now) -> bool {
         let Delta { base, records, upto, .. } = answer;
-        // What we don't hold up to where the answer begins would have a gap: nothing may be left of the log, or it was an earlier
-        // life of ours that asked, and our disk has been put back since. A log without a beginning is one that the asker had all of.
+        // Merge a log only if this node has it up to the delta's base. Otherwise there would be a
+        // gap. That happens if the log was emptied, or if a previous generation sent the request
+        // and the disk was then restored from a snapshot. A log has no base if the requester
+        // already had all of it.
         let begins = |log: &Log| base.get(log).is_some_and(|before| self.held.ever(*log) >= *before);
         let joins_on: BTreeSet<Log> = upto.keys().filter(|log| begins(log)).copied().collect();
         let all_join_on = !self.lacks_some(&base);
@@ -139,8 +157,10 @@ impl Store {
                 early.insert((log, number));
             }
         }
-        // That nothing is missing up to here rests on all that the answer holds and begins from: what a refused record superseded, in
-        // whichever log, is neither in it nor here. Then only what joins on number by number is taken.
+        // The delta is only gap-free if this node has its whole base and accepts all of its
+        // records. A rejected record may have superseded a record of any log, and that record is
+        // then neither in the delta nor stored here. In that case, accept only records with
+        // consecutive numbers.
         let by_number = !early.is_empty() || !all_join_on;
         let mut passed_over = false;
         let mut reached = Digest::new();
@@ -174,7 +194,8 @@ impl Store {
         }
         let mut moved = BTreeSet::new();
         for (log, number) in upto.iter().filter(|(log, _)| joins_on.contains(log)) {
-            // A log of which nothing is left, here or there, is not taken up again.
+            // Do not add a log to the version vector again if it has no current record on either
+            // node.
             let number = if by_number { reached.get(log).unwrap_or(&0) } else { number };
             if *number > self.held.of(*log) && (self.held.of(*log) > 0 || self.has_records(*log)) {
                 self.held.set(*log, *number);
@@ -185,8 +206,10 @@ impl Store {
         let has_ended =
             |(log, number): &(&Log, &u32)| self.held.of(**log) < **number && **number <= self.held.ever(**log);
         held.extend(upto.iter().filter(has_ended));
-        // Read whole, and all of it superseded here: no digest will ever say so, and `from` may be refusing what superseded it.
-        // Of our own lives no more is said than the disk keeps.
+        // Also acknowledge logs that were received completely but whose records are all superseded
+        // here. They never appear in the version vector, and `from` may be rejecting the records
+        // that superseded them. For this node's own logs, acknowledge only the numbers that are on
+        // disk.
         let is_superseded = |log: &Log| !by_number && joins_on.contains(log) && self.held.of(*log) == 0;
         let may_say = |log: &Log, number: &u32| log.author != self.me || self.mine.get(&log.life) >= Some(number);
         held.extend(upto.iter().filter(|(log, number)| is_superseded(log) && may_say(log, number)));
@@ -200,13 +223,15 @@ impl Store {
         all_join_on && !passed_over && early.iter().all(|(log, _)| log.author == from)
     }
 
-    /// Not all that an answer begins from was ever held here.
+    /// Returns true if `base` contains a version that this node has never had.
     fn lacks_some(&self, base: &Digest) -> bool {
         base.iter().any(|(log, before)| self.held.ever(*log) < *before)
     }
 
-    /// A tombstone that was here and has gone, since every member had it. (A live record in its place is taken: only a disk
-    /// that was put back by more than the retention can hold one.)
+    /// Returns true if `record` is a tombstone that this node had and has collected.
+    ///
+    /// A record with a value at such a position is accepted. It can only come from a disk that was
+    /// restored from a snapshot older than the retention period.
     fn has_collected(&self, record: &Record) -> bool {
         let (log, number) = record.place();
         record.value.is_none() && number <= self.held.ever(log) && self.records.get(&record.key).is_none()

@@ -1,19 +1,23 @@
-//! Replication between two nodes: hashes, digests, deltas and pushes.
+//! Anti-entropy and push replication between two nodes.
 //!
-//! Two nodes that hold the same find out by one hash each way. Others tell each other the hashes of buckets of logs, and
-//! then exchange digests and deltas of the buckets that differ. A delta is every current record numbered above the
-//! asker's digest, closed by "complete up to": numbers that are missing in between were superseded by records that
-//! are in it or that the asker already holds. How an answer is read, whole or not at all, is in [`super::answer`].
+//! Two nodes first compare one hash of their version vectors. If the hashes differ, they compare
+//! the hashes of buckets of logs. They then exchange version vectors and deltas for the buckets
+//! that differ. A delta contains every current record above the requester's version vector, and the
+//! versions up to which it is complete. A number that is missing in between was superseded by a
+//! record that is in the delta or that the requester already has. [`super::delta`] merges a delta
+//! atomically.
 //!
-//! The law: what is here is just what the digest says. A push moves it only where it joins on without a gap; what
-//! lies behind a gap is left alone and asked for, for if what is missing is lost with its author, nothing that was taken
-//! from behind it could ever travel further.
+//! Invariant: the store contains exactly the records that its version vector covers. A push
+//! advances the version vector only if it leaves no gap. Records after a gap are dropped and
+//! requested again. If they were stored and the missing record was lost with its author, they could
+//! never be replicated further.
 //!
-//! Tombstones are collected by each node for itself. Whoever has done so leaves the log out of its digest if nothing else
-//! is left of it, but still knows that it held it ([`Held::ever`]): the tombstone isn't taken again from those that
-//! keep it yet, who are told instead that it is gone ([`Message::Collected`]). That one is enough for them: every member
-//! has had it. Else one that has started since would wait for the word of a member that died meanwhile, and never get it.
-//! So the nodes that have it only become fewer.
+//! Each node collects tombstones independently. It then removes a log with no remaining records
+//! from its version vector, but remembers how far it had that log (`VersionTracker::highest_ever`).
+//! It therefore does not accept the tombstone again from a node that still has it, and responds
+//! with [`Message::TombstonesCollected`]. That message proves that every member received the
+//! tombstone. Without it, a restarted node could wait forever for an acknowledgement from a member
+//! that has since failed. As a result, the number of nodes that have the tombstone only decreases.
 
 use super::held::{MAX_BUCKETS, bucket};
 use super::{Output, Store};
@@ -26,7 +30,8 @@ use peer_model::wire::message::{Digest, Message, Scope};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Up to so many logs the digest itself is not bigger than what it takes to find the difference.
+/// With at most this many logs, sending the whole version vector costs no more than comparing
+/// bucket hashes.
 const FEW_LOGS: usize = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,18 +41,21 @@ enum Page {
 }
 
 impl Store {
-    /// Finds out whether `to` holds the same, and exchanges what differs.
+    /// Starts an anti-entropy round with `to`. The nodes compare hashes and exchange the records
+    /// that differ.
     pub fn compare(&mut self, to: NodeId) {
         let hash = self.held.hash();
         self.send(to, Message::Compare { hash });
     }
 
-    /// Asks `to` for all that it has and we lack, and offers the reverse. The answer carries the nonce.
+    /// Requests all records that `to` has and this node lacks. `to` may send a reverse request. The
+    /// response contains `nonce`.
     pub fn ask(&mut self, to: NodeId, nonce: u64) {
         let digest = self.held.logs().clone();
         self.send(to, Message::Ask { nonce, scope: Scope::All, digest, in_return: false });
     }
 
+    /// Handles [`Message::CompareHash`].
     pub fn handle_compare(&mut self, from: NodeId, hash: u64, now: Mono) {
         if hash == self.held.hash() {
             self.peers.note_all(from, self.held.logs(), hash);
@@ -60,7 +68,8 @@ impl Store {
         }
     }
 
-    /// True if it still is.
+    /// Handles [`Message::HashMatch`]. Returns true if the local version vector still has this
+    /// hash.
     pub fn handle_same(&mut self, from: NodeId, hash: u64) -> bool {
         let is_same = hash == self.held.hash();
         if is_same {
@@ -69,6 +78,7 @@ impl Store {
         is_same
     }
 
+    /// Handles [`Message::HashMismatch`] by requesting a delta for the buckets that differ.
     pub fn handle_differs(&mut self, from: NodeId, theirs: &[u64], now: Mono) {
         let of = theirs.len();
         if !(1..=MAX_BUCKETS).contains(&of) || self.is_reading(now) {
@@ -86,25 +96,30 @@ impl Store {
         self.send(from, Message::Ask { nonce: 0, scope, digest, in_return: false });
     }
 
+    /// Handles [`Message::DeltaRequest`]. Sends the first page, and a reverse request if `from` has
+    /// records that this node lacks.
     pub fn handle_ask(&mut self, from: NodeId, nonce: u64, scope: Scope, digest: &Digest, in_return: bool, now: Mono) {
         self.notice_rewind(digest);
         self.peers.note(from, digest);
         let delta = self.delta(nonce, scope.clone(), digest, Page::First);
         self.send(from, delta);
-        // A question in return is never returned, or two nodes that lack something of each other would go on for ever.
-        // And while a long answer is read its sender's next would begin it anew: what is missing then is found by a later exchange.
+        // A reverse request never triggers another one. Otherwise two nodes could exchange requests
+        // forever. Also send no request while receiving a paged delta, because the response would
+        // restart that delta. A later round finds the records that are still missing.
         if !in_return && !self.is_reading(now) && digest.iter().any(|(log, number)| self.held.of(*log) < *number) {
             self.ask_again(from, 0, scope, digest);
         }
     }
 
-    /// The next page of an answer. What the asker has read so far it doesn't hold yet: nothing is noted of it.
+    /// Handles [`Message::NextPageRequest`]. The requester has not stored `received` yet, so it
+    /// does not count as an acknowledgement.
     pub fn handle_ask_on(&mut self, from: NodeId, nonce: u64, scope: Scope, read: &Digest) {
         let delta = self.delta(nonce, scope, read, Page::Later);
         self.send(from, delta);
     }
 
-    /// For a scope that was asked about before, of which `listed` gave the logs.
+    /// Sends a reverse request for the scope of a received request. `listed` is the version vector
+    /// of that request.
     fn ask_again(&mut self, to: NodeId, nonce: u64, scope: Scope, listed: &Digest) {
         let mut digest = self.held.within(&scope, listed);
         if scope == Scope::Listed {
@@ -112,14 +127,15 @@ impl Store {
                 digest.entry(*log).or_insert(0);
             }
         }
-        // Of logs of which nothing is left here the rest is enough.
+        // For emptied logs, request only the records after the last one that this node had.
         for log in listed.keys().filter(|log| self.held.of(**log) < self.held.ever(**log)) {
             digest.insert(*log, self.held.ever(*log));
         }
         self.send(to, Message::Ask { nonce, scope, digest, in_return: true });
     }
 
-    /// Whether we may follow is for our own clock to say ([`Store::collect_tombstones`]).
+    /// Handles [`Message::TombstonesCollected`]. The tombstones are only marked here.
+    /// [`Store::collect_tombstones`] deletes them once they have expired on the local clock.
     pub fn handle_collected(&mut self, places: &[(Log, u32)]) {
         for place in places {
             if self.by_log.get(place).is_some_and(|record| record.value.is_none()) {
@@ -128,14 +144,16 @@ impl Store {
         }
     }
 
-    /// Returns the records that were new here, for the caller to pass on in clusters too big to push to all.
+    /// Handles [`Message::Push`]. Returns the records that were new to this node. In a large
+    /// cluster the caller forwards them to other nodes.
     pub fn handle_push(&mut self, from: NodeId, mut records: Vec<Record>, now: Now) -> Vec<Arc<Record>> {
         records.sort_by_key(Record::place);
         let mut new = Vec::new();
         let mut moved = BTreeSet::new();
         let mut lacks = false;
         let mut held = Digest::new();
-        // Who passes on what we wrote holds that, and needn't have what we wrote since.
+        // The sender has the records that it pushed. If it forwards this node's own writes, it may
+        // still lack later ones.
         let mut theirs = Digest::new();
         let mut stopped = BTreeSet::new();
         for record in records {
@@ -165,8 +183,9 @@ impl Store {
         new
     }
 
-    /// What is missing of one log may have been superseded by another's: who asked for the one alone would then claim what
-    /// it has nothing of.
+    /// Starts anti-entropy for all logs after a gap in one log. A missing record may have been
+    /// superseded by a record in another log. Requesting only one log would make the version vector
+    /// cover a key that this node does not have.
     fn make_up_with(&mut self, with: NodeId) {
         if self.held.logs().len() <= FEW_LOGS {
             let digest = self.held.logs().clone();
@@ -176,23 +195,24 @@ impl Store {
         }
     }
 
+    /// Handles [`Message::PushAck`] by recording the versions that `from` has on disk.
     pub fn handle_push_ack(&mut self, from: NodeId, held: &Digest) {
         self.notice_rewind(held);
         self.peers.note(from, held);
     }
 
-    /// Forgets what a node said that is no longer a member, or begins a new life.
+    /// Discards the acknowledgements and the incomplete delta of a node that has left or restarted.
     pub fn forget_peer(&mut self, node: NodeId) {
         self.peers.forget(node);
         self.reading.take_if(|reading| reading.is_of(node));
     }
 
-    /// Whose word on everything counts, and so is remembered.
+    /// Sets the voters. The store tracks their acknowledgements for all logs.
     pub fn remember(&mut self, voters: BTreeSet<NodeId>) {
         self.peers.remember_whole(voters);
     }
 
-    /// Records of the scope above `asked`, as many as one message should carry.
+    /// Builds one page of the records in `scope` that are above `peer_versions`.
     fn delta(&self, nonce: u64, scope: Scope, asked: &Digest, page: Page) -> Message {
         let mut records = Vec::new();
         let mut base = Digest::new();
@@ -201,7 +221,8 @@ impl Store {
         let mut more = false;
         'logs: for (log, last) in self.held.within(&scope, asked) {
             let known = asked.get(&log).copied().unwrap_or(0);
-            // A later page says of each log what it rests on, so that it can't be taken for a first one.
+            // A later page lists the base of every log, so that it cannot be mistaken for a first
+            // page.
             if page == Page::Later && known > 0 {
                 base.insert(log, known);
             }
@@ -225,8 +246,9 @@ impl Store {
         Message::Delta { nonce, scope, base, records, upto, more }
     }
 
-    /// If a peer holds more of what we wrote in an earlier life than we do, our disk was put back. The lost writes come
-    /// back as anybody's would: their numbers are no others'. But what else was forgotten nobody can tell.
+    /// Reports a disk rollback if a peer has more of this node's own writes than this node has.
+    /// Normal replication restores the lost writes, because their numbers are never reused. Other
+    /// state that the disk lost cannot be detected.
     pub(super) fn notice_rewind(&mut self, theirs: &Digest) {
         let lives = Log { author: self.me, life: 0 }..=Log { author: self.me, life: u32::MAX };
         for (log, number) in theirs.range(lives) {
@@ -238,12 +260,14 @@ impl Store {
         }
     }
 
+    /// Queues `message` for sending to `to`.
     pub(super) fn send(&mut self, to: NodeId, message: Message) {
         self.out.push_back(Output::Send { to, message });
     }
 }
 
-/// How many of these records, at least one, one message should carry.
+/// Returns how many records from the start of `records` fit in one message. The result is at least
+/// 1.
 pub fn fits_one_message(records: &[Record]) -> usize {
     let mut bytes = 0;
     let fits = |record: &&Record| {
@@ -253,14 +277,15 @@ pub fn fits_one_message(records: &[Record]) -> usize {
     records.iter().take(MAX_DELTA_RECORDS).take_while(fits).count().max(1)
 }
 
-/// About how many bytes a record takes in a message; the big ones are measured, the rest are small.
+/// Estimates the encoded size of a record in bytes. Record types that are always small use a
+/// constant.
 fn weight(record: &Record) -> usize {
     match &record.value {
         Some(Value::Revision(revision)) => {
             256 + revision.spec_json.len() + revision.registry_auth.as_ref().map_or(0, String::len)
         }
         Some(Value::TaskStatus(status)) => 256 + status.error.len() * (1 + status.past.len()),
-        // Labels stand in the spec and beside it.
+        // The labels are stored twice: in the spec and in their own field.
         Some(Value::Object(object)) => 256 + object.data.len() + 2 * object.spec_json.len(),
         Some(Value::NodePolicy(policy)) => {
             512 + policy.labels.iter().map(|(k, v)| k.len() + v.len() + 2).sum::<usize>()

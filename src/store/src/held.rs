@@ -1,47 +1,57 @@
-//! What this node holds of each log, and the hashes by which two nodes find out where they differ without telling
-//! each other all of it: one of everything, kept as it changes, and one a bucket of logs, made when asked for.
+//! The local version vector and its hashes.
+//!
+//! The hashes let two nodes find their differences without sending the whole vector. The hash of
+//! the whole vector is updated incrementally. The hashes of buckets of logs are computed on demand.
 
 use peer_model::limits;
 use peer_model::record::Log;
 use peer_model::wire::message::{Digest, Scope};
 use std::collections::BTreeSet;
 
-/// About so many logs share a bucket: what one changed record makes two nodes tell each other.
+/// Target number of logs in a bucket. One changed record makes two nodes exchange about this many
+/// entries.
 const LOGS_PER_BUCKET: usize = 16;
-/// More buckets than this would make the list of their hashes the bigger part.
+/// Maximum number of buckets. With more, the list of hashes would be most of the traffic.
 pub(super) const MAX_BUCKETS: usize = 128;
 
-/// The law: an entry is never zero, and `hash` is that of the entries.
+/// This node's version vector, with its hash and the recently emptied logs.
+///
+/// Invariants: no entry is zero, and `hash` is the sum of the hashes of the entries.
 #[derive(Debug, Default)]
 pub(super) struct Held {
     logs: Digest,
     hash: u64,
-    /// Logs of which nothing was left here, and how far they had come: in memory alone, the latest `limits::ENDED_LOGS`
-    /// and up to as many before them. To forget one is to be sent what it held once more.
+    /// The last version of each log that has no current record any more. It is kept in memory only.
+    /// At `limits::MAX_EMPTIED_LOGS` entries it replaces `previously_emptied`. Forgetting an entry
+    /// only means that a peer sends the log's records again.
     ended: Digest,
     ended_before: Digest,
 }
 
 impl Held {
+    /// Returns the version vector.
     pub fn logs(&self) -> &Digest {
         &self.logs
     }
 
+    /// Returns the hash of the whole version vector.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
+    /// Returns the version of `log`, or 0 if it has no entry.
     pub fn of(&self, log: Log) -> u32 {
         self.logs.get(&log).copied().unwrap_or(0)
     }
 
-    /// How far this log was ever held since this node started, whether anything is left of it or not.
+    /// Returns the highest version of `log` since this agent started, even if the log has been
+    /// emptied.
     pub fn ever(&self, log: Log) -> u32 {
         let all = [&self.logs, &self.ended, &self.ended_before];
         all.into_iter().filter_map(|logs| logs.get(&log)).copied().max().unwrap_or(0)
     }
 
-    /// Zero takes the log out.
+    /// Sets the version of `log`. Zero removes the entry and remembers the log as emptied.
     pub fn set(&mut self, log: Log, number: u32) {
         let before = if number == 0 { self.logs.remove(&log) } else { self.logs.insert(log, number) };
         if let Some(before) = before {
@@ -62,11 +72,12 @@ impl Held {
         self.ended.insert(log, number);
     }
 
-    /// As many as are worth while for so many logs; one if there are few.
+    /// Returns a suitable number of buckets for the current number of logs. It is at least 1.
     pub fn bucket_count(&self) -> usize {
         (self.logs.len() / LOGS_PER_BUCKET).next_power_of_two().clamp(1, MAX_BUCKETS)
     }
 
+    /// Returns the hash of each of `bucket_count` buckets.
     pub fn buckets(&self, of: usize) -> Vec<u64> {
         let mut buckets = vec![0u64; of];
         for (log, number) in &self.logs {
@@ -77,7 +88,7 @@ impl Held {
         buckets
     }
 
-    /// What is held in a scope; of a `Listed` one that which `listed` lists.
+    /// Returns the entries within `scope`. For [`Scope::Listed`], these are the logs in `listed`.
     pub fn within(&self, scope: &Scope, listed: &Digest) -> Digest {
         match scope {
             Scope::All => self.logs.clone(),
@@ -91,7 +102,7 @@ impl Held {
     }
 }
 
-/// Which of `of` buckets a log falls into.
+/// Returns the index of the bucket that `log` belongs to.
 pub(super) fn bucket(log: Log, of: usize) -> usize {
     (log_hash(log) % of.max(1) as u64) as usize
 }
@@ -105,8 +116,9 @@ fn entry_hash(log: Log, number: u32) -> u64 {
     mix(log_hash(log) ^ (u64::from(number) << 32 | 0x9e37_79b9))
 }
 
-/// The finalizer of splitmix64: every bit of the outcome depends on every bit of the input. Members trust each other,
-/// so that nobody looks for collisions; by chance two of 2^64 meet.
+/// The splitmix64 finalizer: every output bit depends on every input bit. It is not cryptographic,
+/// which is acceptable because members trust each other. The probability of an accidental collision
+/// is 2^-64.
 fn mix(input: u64) -> u64 {
     let z = input.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -125,7 +137,8 @@ mod tests {
     }
 
     proptest! {
-        /// However it came about: equal entries have equal hashes, others don't, and the buckets find the difference.
+        /// The hash depends only on the entries, not on the order of updates. The bucket hashes
+        /// locate a difference.
         #[test]
         fn the_hashes_are_those_of_what_is_held(steps in proptest::collection::vec((any::<u8>(), 0u32..4), 0..200)) {
             let mut held = Held::default();

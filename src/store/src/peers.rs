@@ -1,35 +1,40 @@
-//! What others are known to hold, durably. All of it is remembered for the few whose word on everything counts (the
-//! voters); of the rest only what concerns this node's own log and those that hold old tombstones, so that a node
-//! in a big cluster does not keep a digest of everybody's for everybody.
+//! Replication progress of other nodes: the versions that each has acknowledged as durable.
+//!
+//! For voters, all logs are tracked. For other nodes, only this node's own log and the logs with
+//! expired tombstones are tracked. This avoids storing a full version vector for every member of a
+//! large cluster.
 
 use peer_model::ids::NodeId;
 use peer_model::record::Log;
 use peer_model::wire::message::Digest;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The acknowledged version of each tracked pair of node and log.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    /// In one map: of most others it is a single number that is remembered.
+    /// A single flat map, because most nodes have only one entry.
     known: BTreeMap<(NodeId, Log), u32>,
-    /// Of these everything is remembered.
+    /// Nodes for which all logs are tracked.
     whole: BTreeSet<NodeId>,
-    /// Of everybody these are.
+    /// Logs that are tracked for all nodes.
     logs: BTreeSet<Log>,
-    /// The hash of the last whole digest that was noted of each of those.
+    /// For each voter, the hash of the last complete version vector that was recorded.
     noted: BTreeMap<NodeId, u64>,
 }
 
 impl Peers {
+    /// Returns true if `node` has acknowledged `log` up to `number`.
     pub fn hold(&self, node: NodeId, log: Log, number: u32) -> bool {
         self.known.get(&(node, log)).is_some_and(|held| *held >= number)
     }
 
-    /// How far it is known to hold a log.
+    /// Returns the version of `log` that `node` has acknowledged, or 0.
     pub fn number(&self, node: NodeId, log: Log) -> u32 {
         self.known.get(&(node, log)).copied().unwrap_or(0)
     }
 
-    /// What others hold only grows: an older message that comes late takes nothing back.
+    /// Records versions that `from` has acknowledged. Versions only increase, so a delayed older
+    /// message has no effect.
     pub fn note<'a>(&mut self, from: NodeId, held: impl IntoIterator<Item = (&'a Log, &'a u32)>) {
         let all = self.whole.contains(&from);
         for (log, number) in held {
@@ -40,7 +45,8 @@ impl Peers {
         }
     }
 
-    /// It holds all that this node does, of which this is the hash. Said every second, and mostly nothing new.
+    /// Records that `from` has the same version vector as this node. This happens every second, so
+    /// `hash` is used to skip a vector that has not changed.
     pub fn note_all(&mut self, from: NodeId, held: &Digest, hash: u64) {
         if !self.whole.contains(&from) {
             let known = self.logs.iter().filter_map(|log| Some((*log, *held.get(log)?))).collect::<Vec<_>>();
@@ -50,7 +56,8 @@ impl Peers {
         }
     }
 
-    /// Nothing that it said counts any more: it left, or begins a new life, maybe on an older disk.
+    /// Discards all acknowledgements of `node`. Call it when the node leaves or restarts, because
+    /// it may restart with an older disk.
     pub fn forget(&mut self, node: NodeId) {
         let log = |n, life| Log { author: NodeId::from_u128(n), life };
         let all = (node, log(0, 0))..=(node, log(u128::MAX, u32::MAX));
@@ -61,6 +68,7 @@ impl Peers {
         self.noted.remove(&node);
     }
 
+    /// Sets the nodes for which all logs are tracked.
     pub fn remember_whole(&mut self, nodes: BTreeSet<NodeId>) {
         if self.whole != nodes {
             self.whole = nodes;
@@ -68,6 +76,7 @@ impl Peers {
         }
     }
 
+    /// Sets the logs that are tracked for all nodes.
     pub fn remember_logs(&mut self, logs: BTreeSet<Log>) {
         if self.logs != logs {
             self.logs = logs;
@@ -81,7 +90,7 @@ impl Peers {
         self.known.retain(|(node, log), _| whole.contains(node) || logs.contains(log));
     }
 
-    /// Entries remembered, of all together.
+    /// Returns the total number of entries.
     #[cfg(test)]
     pub fn len(&self) -> usize {
         self.known.len()

@@ -1,7 +1,10 @@
-//! The current version of each key, kept so that the two usual questions are cheap: what one key holds, and all that lives of one
-//! kind. Tombstones last a day and may far outnumber the rest: no walk over a kind meets them. Which version wins isn't known here.
+//! In-memory index of the current version of each key.
 //!
-//! The law: whatever is walked is in the order of its keys. The hash table is only ever asked for one key.
+//! It makes two operations cheap: looking up one key, and iterating over the values of one kind.
+//! Tombstones are kept for a day and can far outnumber the values, so they are indexed separately.
+//! The caller decides which version of a key wins.
+//!
+//! Invariant: iteration is always in key order. The hash table is only used to look up single keys.
 
 use foldhash::fast::FixedState;
 use hashbrown::HashTable;
@@ -12,7 +15,7 @@ use std::hash::BuildHasher;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// In the order of their keys.
+/// A group of keys that has its own ordered index. The variants are in key order.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
     Cluster,
@@ -42,6 +45,7 @@ impl Kind {
 
 type Ordered = BTreeMap<Key, Arc<Record>>;
 
+/// The current record of each key.
 #[derive(Debug, Clone)]
 pub(super) struct Records {
     hasher: FixedState,
@@ -51,26 +55,30 @@ pub(super) struct Records {
 }
 
 impl Records {
-    /// `seed` is drawn at random, so that no choice of names makes keys collide in every life. It is no secret from members, who are trusted.
+    /// Creates an empty index. `seed` must be random, so that no set of names collides in every
+    /// run. It need not be secret, because members are trusted.
     pub fn new(seed: u64) -> Self {
         let hasher = FixedState::with_seed(seed);
         Self { hasher, all: HashTable::new(), live: Default::default(), tombstones: Ordered::new() }
     }
 
+    /// Returns the number of records, including tombstones.
     pub fn len(&self) -> usize {
         self.all.len()
     }
 
+    /// Returns true if there are no records and no tombstones.
     pub fn is_empty(&self) -> bool {
         self.all.is_empty()
     }
 
+    /// Returns the record of `key`, which may be a tombstone.
     #[inline]
     pub fn get(&self, key: &Key) -> Option<&Arc<Record>> {
         self.all.find(self.hasher.hash_one(key), |record| record.key == *key)
     }
 
-    /// Tombstones too.
+    /// Iterates over all records in key order, including tombstones.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Record>> {
         let (mut live, mut tombstones) = (self.live.iter().flatten().peekable(), self.tombstones.iter().peekable());
         std::iter::from_fn(move || {
@@ -79,25 +87,27 @@ impl Records {
         })
     }
 
-    /// Those that aren't tombstones.
+    /// Iterates over the keys of one kind, excluding tombstones.
     pub fn keys(&self, kind: Kind) -> impl Iterator<Item = &Key> {
         self.live[kind as usize].keys()
     }
 
+    /// Iterates over the values of one kind in key order.
     pub fn values(&self, kind: Kind) -> impl Iterator<Item = &Value> {
         self.live[kind as usize].values().filter_map(|record| record.value.as_ref())
     }
 
-    /// Both ends are of one kind.
+    /// Iterates over the values in a key range. Both ends of the range must be of the same kind.
     pub fn values_in(&self, keys: RangeInclusive<Key>) -> impl Iterator<Item = &Value> {
         self.live[Kind::of(keys.start()) as usize].range(keys).filter_map(|(_, record)| record.value.as_ref())
     }
 
+    /// Iterates over the tombstones in key order.
     pub fn tombstones(&self) -> impl Iterator<Item = &Record> {
         self.tombstones.values().map(Arc::as_ref)
     }
 
-    /// Returns the version that it replaces.
+    /// Inserts `record` and returns the version that it replaces.
     pub fn insert(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
         self.home_of(&record).insert(record.key.clone(), record.clone());
         let lives = record.value.is_some();
@@ -115,6 +125,7 @@ impl Records {
         Some(old)
     }
 
+    /// Removes and returns the record of `key`, without leaving a tombstone.
     pub fn remove(&mut self, key: &Key) -> Option<Arc<Record>> {
         let (old, _) = self.all.find_entry(self.hasher.hash_one(key), |record| record.key == *key).ok()?.remove();
         self.home_of(&old).remove(key)

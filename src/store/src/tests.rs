@@ -1,3 +1,4 @@
+//! Test harness for the store, and tests of replication, restarts and the disk format.
 mod answers;
 mod refused;
 mod tombstones;
@@ -18,7 +19,7 @@ fn at(ms: u64) -> Now {
     Now { mono: Mono(ms * 1000), wall: Wall(1_700_000_000_000 + ms) }
 }
 
-/// Nodes, what their disks hold, and the messages between them, delivered when the test says so.
+/// A set of stores with their disks and in-flight messages. The test controls message delivery.
 struct Net {
     stores: BTreeMap<NodeId, Store>,
     disks: BTreeMap<NodeId, BTreeMap<Vec<u8>, Vec<u8>>>,
@@ -39,7 +40,8 @@ impl Net {
         at(self.now)
     }
 
-    /// Applies a node's outputs: its disk, its messages, its pushes to all others.
+    /// Executes a node's outputs: writes its disk, queues its messages and pushes to all other
+    /// nodes.
     fn settle(&mut self, id: NodeId) {
         let others: Vec<NodeId> = self.stores.keys().copied().filter(|n| *n != id).collect();
         while let Some(output) = self.stores.get_mut(&id).unwrap().poll_output() {
@@ -105,10 +107,10 @@ impl Net {
             }
             self.deliver(0);
         }
-        panic!("the exchange does not come to rest");
+        panic!("the nodes did not stop exchanging messages");
     }
 
-    /// Every pair exchanges once, then all is delivered.
+    /// Runs two rounds of anti-entropy between all pairs of nodes and delivers all messages.
     fn exchange(&mut self) {
         let ids: Vec<NodeId> = self.stores.keys().copied().collect();
         for _ in 0..2 {
@@ -146,7 +148,7 @@ fn a_push_reaches_everyone_and_a_lost_one_is_pulled() {
     net.write(node(1), "b");
     net.wires.clear();
     net.write(node(1), "c");
-    // The gap makes the receivers ask; nobody's digest skips what was lost.
+    // The receivers detect the gap and request the lost write. No version vector skips it.
     net.deliver_all();
     net.assert_equal();
 }
@@ -172,7 +174,7 @@ fn a_disk_put_back_to_an_earlier_state_loses_nothing_and_reuses_no_number() {
     net.deliver_all();
     net.disks.insert(node(1), old);
     net.restart(node(1));
-    // Before it has heard from anyone it writes: under numbers that nobody knows.
+    // The node writes before it receives any message. The write goes to a new log.
     net.write(node(1), "after the restore");
     net.deliver_all();
     net.exchange();
@@ -183,8 +185,8 @@ fn a_disk_put_back_to_an_earlier_state_loses_nothing_and_reuses_no_number() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
-    /// Whatever is lost, doubled, reordered, restarted or put back on the way: once the network works, all agree, and the
-    /// later write of each key has won.
+    /// Messages are lost, duplicated and reordered, and nodes restart or restore a disk snapshot.
+    /// Once the network works again, all nodes converge, and the latest write of each key wins.
     #[test]
     fn replicas_converge(steps in proptest::collection::vec((0u8..8, 1u8..5, any::<u16>()), 1..120)) {
         let mut net = Net::new(4);
@@ -224,7 +226,7 @@ proptest! {
         net.deliver_all();
         net.exchange();
         net.assert_equal();
-        // What only a disk had that was put back is lost.
+        // A write is lost if its only copy was on a disk that was restored from a snapshot.
         if let Some(label) = last.filter(|_| !put_back) {
             let Some(Value::Cluster(settings)) = net.stores[&node(1)].get(&Key::Cluster) else { panic!() };
             prop_assert_eq!(&settings.join_secret, &label);
@@ -232,7 +234,7 @@ proptest! {
     }
 }
 
-/// A record of the `number`th life-one write of `author`, about itself.
+/// Returns write number `number` of generation 1 of `author`. It contains that node's spec.
 fn fact_of(author: u128, number: u32, now: Now) -> Record {
     let author = NodeId::from_u128(author);
     let policy =
@@ -242,7 +244,7 @@ fn fact_of(author: u128, number: u32, now: Now) -> Record {
     Record { key: Key::NodePolicy(author), value: Some(Value::NodePolicy(policy)), stamp, seq }
 }
 
-/// Two stores that hold a record of each of a thousand authors.
+/// Returns two stores that both have one record from each of 1,000 authors.
 fn thousand() -> Net {
     let mut net = Net::new(2);
     let now = net.now();
@@ -254,7 +256,8 @@ fn thousand() -> Net {
     net
 }
 
-/// Seeds 15 and 89 of rewind: two lives from one disk, whose clock ran ahead, gave the same time to two versions.
+/// Regression test for seeds 15 and 89 of the disk rollback profile. Two generations started from
+/// one disk snapshot whose clock was ahead, and gave two versions the same timestamp.
 #[test]
 fn two_versions_of_one_time_end_the_same_way_everywhere() {
     let mut net = Net::new(2);
@@ -290,7 +293,7 @@ fn a_digest_of_the_first_versions_is_read_as_that_of_life_zero() {
     assert!(!net.disks[&node(1)].keys().any(|key| key.first() == Some(&DISK_OLD_DIGEST)));
 }
 
-/// Found by the fuzz target `disk`: the next write's time ran over.
+/// Regression test from the fuzz target `disk`: the timestamp of the next write overflowed.
 #[test]
 fn a_disk_with_a_time_that_no_clock_shows_is_refused() {
     let stamp = |hlc| Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: node(2) };
@@ -311,7 +314,7 @@ fn a_record_is_kept_once_for_its_key_and_its_place() {
     let old = store.records.get(&Key::Cluster).unwrap().clone();
     assert!(Arc::ptr_eq(&old, &store.by_log[&old.place()]));
     store.write(vec![(Key::Cluster, None)], Term::ZERO, at(2));
-    assert_eq!((Arc::strong_count(&old), store.by_log.len()), (1, 1), "a version that is over is let go");
+    assert_eq!((Arc::strong_count(&old), store.by_log.len()), (1, 1), "the superseded version must be released");
 }
 
 #[test]
@@ -324,7 +327,7 @@ fn what_a_burst_of_changes_took_is_given_back() {
     assert!(store.out.capacity() < 100, "{}", store.out.capacity());
 }
 
-/// Of most others one number is remembered, and all of it is forgotten with them.
+/// Forgetting one peer removes all of its entries and none of its neighbours' entries.
 #[test]
 fn who_is_forgotten_takes_nobody_with_him() {
     let mut peers = Peers::default();

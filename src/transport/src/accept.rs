@@ -1,5 +1,7 @@
-//! Whoever calls: limits first, then TLS, then by protocol to the member's hello or to the join desk. Nothing that a
-//! caller sends is read before that.
+//! Accept loop for incoming QUIC connections.
+//!
+//! Each connection passes the connection limiter and then the TLS handshake. Its ALPN protocol then
+//! selects the member hello or the join server. No application data is read before that.
 
 use super::reason::{self, close};
 use super::shared::{MAX_HANDSHAKES, Shared};
@@ -11,11 +13,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::time::timeout;
 
+/// Accepts connections until the endpoint is closed.
 pub async fn run(shared: Arc<Shared>) {
     while let Some(incoming) = shared.endpoint.accept().await {
         let crowded = shared.handshakes.free() < MAX_HANDSHAKES / 2;
         if crowded && incoming.may_retry() && !incoming.remote_address_validated() {
-            // It was checked that a retry is possible.
+            // This cannot fail, because `may_retry` returned true.
             let _ = incoming.retry();
             continue;
         }
@@ -29,7 +32,7 @@ pub async fn run(shared: Arc<Shared>) {
 async fn meet(shared: Arc<Shared>, incoming: Incoming, place: Place) {
     let from = dial::canonical(incoming.remote_address());
     let conn = tokio::select! {
-        () = place.lost() => return tracing::debug!(%from, "a handshake made way for another"),
+        () = place.lost() => return tracing::debug!(%from, "handshake evicted by the connection limiter"),
         conn = handshake(&shared, incoming, from) => conn,
     };
     let Some(conn) = conn else { return };
@@ -44,7 +47,7 @@ async fn meet(shared: Arc<Shared>, incoming: Incoming, place: Place) {
             drop(place);
             join_desk::serve(shared, conn, from).await;
         }
-        // TLS agrees on one of the two or on nothing.
+        // Unreachable in practice: TLS negotiates one of the two protocols or fails.
         _ => close(&conn, reason::PROTOCOL),
     }
 }
@@ -54,7 +57,7 @@ async fn handshake(shared: &Shared, incoming: Incoming, from: SocketAddr) -> Opt
     match timeout(shared.timing.handshake, shaken).await {
         Ok(Ok(conn)) => return Some(conn),
         Ok(Err(e)) => shared.complain(from, &reason::explain(&e).to_string()),
-        Err(_) => tracing::debug!(%from, "a handshake took too long"),
+        Err(_) => tracing::debug!(%from, "handshake timed out"),
     }
     None
 }
@@ -63,28 +66,29 @@ fn protocol(conn: &Connection) -> Option<Vec<u8>> {
     conn.handshake_data()?.downcast::<HandshakeData>().ok()?.protocol
 }
 
+/// Checks the member's certificate, exchanges hellos, and registers the connection as a link.
 async fn welcome(shared: &Arc<Shared>, conn: Connection, from: SocketAddr) {
     let Some(node) = tls::proven_node(&conn) else {
-        shared.complain(from, "a connection without a certificate");
+        shared.complain(from, "the client presented no certificate");
         return close(&conn, reason::NO_CERTIFICATE);
     };
     if shared.banned.contains(node) {
-        shared.complain(from, "a node that was removed");
+        shared.complain(from, "the node was removed from the cluster");
         return close(&conn, reason::BANNED);
     }
     if node == shared.us {
-        shared.complain(from, "a node that shows our own certificate: was our data directory copied?");
+        shared.complain(from, "the client presented this node's own certificate; was the data directory copied?");
         return close(&conn, reason::PROTOCOL);
     }
     transport::trust(&conn);
     match timeout(shared.timing.handshake, dial::greet(&conn, shared.instance)).await {
         Ok(Ok(instance)) => shared.register(conn, node, node, instance),
         Ok(Err(why)) => {
-            tracing::debug!(%from, %node, "a member's hello failed: {why}");
+            tracing::debug!(%from, %node, "hello exchange with a member failed: {why}");
             close(&conn, reason::PROTOCOL);
         }
         Err(_) => {
-            tracing::debug!(%from, %node, "a member said no hello in time");
+            tracing::debug!(%from, %node, "timed out waiting for a member's hello");
             close(&conn, reason::PROTOCOL);
         }
     }

@@ -1,5 +1,4 @@
-//! Looking after all links at once, now and then: one that another makes superfluous is closed, and a peer that has not
-//! answered what was sent is asked after.
+//! Periodic link maintenance: closes duplicate links and probes peers that have stopped responding.
 
 use super::links::Link;
 use super::shared::Shared;
@@ -12,14 +11,14 @@ use std::time::Duration;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// Packets in and out so far.
+/// Cumulative UDP datagram counts of one link.
 #[derive(Clone, Copy, Default)]
 struct Traffic {
     sent: u64,
     received: u64,
 }
 
-/// Until nobody uses the network any more.
+/// Checks all links periodically until the transport state is dropped.
 pub async fn run(shared: Weak<Shared>) {
     let mut look = beat(LOOK_EVERY);
     let mut seen = BTreeMap::new();
@@ -30,7 +29,8 @@ pub async fn run(shared: Weak<Shared>) {
     }
 }
 
-/// `seen`: the links' traffic at the last look, by their numbers. Returns what it is now.
+/// Checks all links once. `previous` contains the counts from the last check, by link id. Returns
+/// the current counts.
 fn look_after(shared: &Shared, seen: &BTreeMap<u64, Traffic>) -> BTreeMap<u64, Traffic> {
     let mut now = BTreeMap::new();
     for (link, is_redundant) in shared.all_links() {
@@ -49,6 +49,7 @@ fn look_after(shared: &Shared, seen: &BTreeMap<u64, Traffic>) -> BTreeMap<u64, T
     now
 }
 
+/// Closes `link` if the peer's host reports that the agent's port is closed.
 async fn ask_after(link: Arc<Link>) {
     if knock::is_shut(link.remote()).await {
         reason::close(&link.conn, reason::GONE);

@@ -1,6 +1,9 @@
-//! Opening a connection to a member: TLS proves who answers, then both sides say hello. The hello tells the dialer that
-//! it was accepted (in TLS 1.3 a client is done before the server has looked at its certificate), and tells each side
-//! which life of the other it talks to.
+//! Outgoing connections to members.
+//!
+//! TLS authenticates the remote node, and then both sides send a hello. The hello confirms to the
+//! dialer that it was accepted: in TLS 1.3, the client finishes before the server has verified the
+//! client's certificate. The hello also identifies each side's agent process, so that restarts are
+//! detected.
 
 use super::knock;
 use super::links::Link;
@@ -18,12 +21,13 @@ use tokio::time::timeout;
 
 const MAX_HELLO_BYTES: usize = 64;
 
-/// The first unidirectional stream of each side.
+/// The content of the first unidirectional stream in each direction.
 #[derive(Debug, Serialize, Deserialize)]
 struct Hello {
     instance: u64,
 }
 
+/// Connects to `node` at `addr`, and registers the link or records the failure.
 pub async fn run(shared: Arc<Shared>, node: NodeId, addr: SocketAddr) {
     match dial(&shared, node, addr).await {
         Ok((conn, instance)) => shared.register(conn, node, shared.us, instance),
@@ -41,9 +45,9 @@ async fn dial(shared: &Shared, node: NodeId, addr: SocketAddr) -> Result<(Connec
             .connect_with(credentials.client, addr, &name)
             .map_err(|e| Refusal::Silent(format!("can't connect: {e}")))?;
         let conn = connecting.await.map_err(|e| unproven(explain(&e)))?;
-        // The verifier has seen to it already; nothing below may rest on that alone.
+        // The TLS verifier has already checked this. Check again as defense in depth.
         if tls::proven_node(&conn) != Some(node) {
-            return Err(Refusal::Said("another node answers there".to_owned()));
+            return Err(Refusal::Said("a different node responded at that address".to_owned()));
         }
         let instance = greet(&conn, shared.instance).await?;
         Ok((conn, instance))
@@ -60,24 +64,22 @@ async fn dial(shared: &Shared, node: NodeId, addr: SocketAddr) -> Result<(Connec
     };
     timeout(limit, either)
         .await
-        .unwrap_or_else(|_| Err(Refusal::Silent(format!("no answer within {} s", limit.as_secs_f32()))))
+        .unwrap_or_else(|_| Err(Refusal::Silent(format!("no response within {} s", limit.as_secs_f32()))))
 }
 
-/// What is said before the other side has proven who it is can come from anybody on the way; of what a node does when
-/// it was removed, nothing may follow from that.
+/// Downgrades a removal notice that arrived before the peer was authenticated. An on-path attacker
+/// can forge it, so it must not trigger the actions of a removed node.
 fn unproven(refusal: Refusal) -> Refusal {
     match refusal {
-        Refusal::Removed => {
-            Refusal::Said("somebody there, who proved nothing, says that this node was removed".to_owned())
-        }
+        Refusal::Removed => Refusal::Said("an unauthenticated peer claims that this node was removed".to_owned()),
         other => other,
     }
 }
 
-/// Says hello and hears the other side's.
+/// Sends this process's `instance` id and returns the peer's.
 pub async fn greet(conn: &Connection, instance: u64) -> Result<u64, Refusal> {
     let lost = |e: ConnectionError| explain(&e);
-    let odd = |what: &str| Refusal::Said(format!("it does not keep to the protocol ({what})"));
+    let odd = |what: &str| Refusal::Said(format!("protocol violation ({what})"));
     let mut send = conn.open_uni().await.map_err(lost)?;
     let hello = codec::encode(&Hello { instance });
     send.write_all(&hello).await.map_err(|_| closed(conn))?;
@@ -85,7 +87,7 @@ pub async fn greet(conn: &Connection, instance: u64) -> Result<u64, Refusal> {
     let mut recv = conn.accept_uni().await.map_err(lost)?;
     let bytes = recv.read_to_end(MAX_HELLO_BYTES).await.map_err(|e| match e {
         ReadToEndError::Read(_) if conn.close_reason().is_some() => closed(conn),
-        _ => odd("its hello can't be read"),
+        _ => odd("cannot read the peer's hello"),
     })?;
     let hello: Hello = codec::decode(&bytes, MAX_HELLO_BYTES).map_err(|e| odd(&e.to_string()))?;
     Ok(hello.instance)
@@ -95,12 +97,13 @@ fn closed(conn: &Connection) -> Refusal {
     conn.close_reason().map_or_else(|| Refusal::Said("the stream was refused".to_owned()), |e| explain(&e))
 }
 
-/// IPv4 addresses as such, also when they come through an IPv6 socket.
+/// Converts an IPv4-mapped IPv6 address, as a dual-stack socket reports it, to IPv4.
 pub fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
 impl Link {
+    /// Returns the peer's address in canonical form.
     pub fn remote(&self) -> SocketAddr {
         canonical(self.conn.remote_address())
     }

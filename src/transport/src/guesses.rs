@@ -1,5 +1,7 @@
-//! Who guesses at the join secret, and how often. A source that was wrong too often is refused for a while, right or
-//! wrong, so that guessing from there tells it nothing.
+//! Rate limiter for join attempts with a wrong secret.
+//!
+//! A source with too many failures is blocked for a while, even if it then sends the correct
+//! secret. Further guesses therefore reveal nothing.
 
 use peer_runtime::conn_limit::network;
 use std::collections::BTreeMap;
@@ -8,21 +10,23 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const MAX_WRONG: u32 = 5;
-/// Of a whole IPv6 network, which one customer usually has: there may be others in it who know the secret.
+/// Failure limit for a whole IPv6 /64. It is higher, because the network may also contain
+/// legitimate nodes.
 const MAX_WRONG_OF_NETWORK: u32 = 20 * MAX_WRONG;
 const WITHIN: Duration = Duration::from_secs(10);
 const BLOCKED_FOR: Duration = Duration::from_secs(60);
 const MAX_SOURCES: usize = 1_024;
 
+/// Counts failed join attempts per source, for at most [`MAX_SOURCES`] sources.
 #[derive(Debug, Default)]
 pub struct Guesses {
     sources: BTreeMap<Source, Tally>,
 }
 
-/// An address, or (true) the network around it.
+/// A single address (`false`) or the /64 network that contains it (`true`).
 type Source = (bool, IpAddr);
 
-/// By which it is counted, and how often it may be wrong.
+/// Returns the keys under which `address` is counted, each with its failure limit.
 fn sources(of: IpAddr) -> impl Iterator<Item = (Source, u32)> {
     let ip = of.to_canonical();
     let around = ip.is_ipv6().then(|| ((true, network(ip)), MAX_WRONG_OF_NETWORK));
@@ -43,13 +47,13 @@ impl Tally {
 }
 
 impl Guesses {
-    /// For how long this source is still refused, if it is.
+    /// Returns the remaining block time of `source`, or `None` if it is not blocked.
     pub fn blocked(&self, source: IpAddr, now: Instant) -> Option<Duration> {
         let tallies = sources(source).filter_map(|(source, _)| self.sources.get(&source));
         tallies.filter(|tally| tally.blocked && now < tally.ends()).map(|tally| tally.ends() - now).max()
     }
 
-    /// Whether this wrong guess was one too many.
+    /// Records a wrong secret from `source`. Returns true if this failure starts a block.
     pub fn wrong(&mut self, source: IpAddr, now: Instant) -> bool {
         let mut one_too_many = false;
         for (source, most) in sources(source) {
@@ -121,7 +125,11 @@ mod tests {
         let start = Instant::now();
         assert_eq!((0..5).filter(|_| guesses.wrong(ip("2001:db8::1"), start)).count(), 1);
         assert!(guesses.blocked(ip("2001:db8::1"), start).is_some());
-        assert_eq!(guesses.blocked(ip("2001:db8::ffff"), start), None, "its neighbours may know the secret");
+        assert_eq!(
+            guesses.blocked(ip("2001:db8::ffff"), start),
+            None,
+            "other addresses in the /64 are not blocked yet"
+        );
         let blocked = (5..100).filter(|n| guesses.wrong(ip(&format!("2001:db8::{n}")), start)).count();
         assert_eq!(blocked, 1);
         assert!(guesses.blocked(ip("2001:db8::ffff"), start).is_some());

@@ -1,11 +1,12 @@
-//! Addresses as people say them: an IP address, or the network interface that has it, with or without a port.
+//! Parser for address arguments: an IP address or a network interface name, with an optional port.
 
 use std::net::{IpAddr, SocketAddr};
 
-/// IP, IP:PORT, [IPv6]:PORT, INTERFACE or INTERFACE:PORT.
+/// Parses `IP`, `IP:PORT`, `[IPv6]:PORT`, `INTERFACE` or `INTERFACE:PORT`.
 ///
 /// # Errors
-/// It is none of these, or the interface has no address, or several that would do; in words.
+/// Returns a message for the user if `text` has none of these forms, or if the interface does not
+/// have exactly one usable address.
 pub fn ip_and_port(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     if let Ok(addr) = text.parse::<SocketAddr>() {
         return Ok((addr.ip(), Some(addr.port())));
@@ -14,7 +15,7 @@ pub fn ip_and_port(text: &str) -> Result<(IpAddr, Option<u16>), String> {
         return Ok((ip, None));
     }
     let (name, port) = match text.rsplit_once(':') {
-        Some((name, port)) => (name, Some(port.parse().map_err(|_| format!("{port:?} is no port"))?)),
+        Some((name, port)) => (name, Some(port.parse().map_err(|_| format!("{port:?} is not a valid port"))?)),
         None => (text, None),
     };
     let interfaces = if_addrs::get_if_addrs().map_err(|error| format!("can't list the interfaces: {error}"))?;
@@ -22,7 +23,8 @@ pub fn ip_and_port(text: &str) -> Result<(IpAddr, Option<u16>), String> {
     Ok((the_one_of(name, &all)?, port))
 }
 
-/// As Swarm chooses: the only IPv4 address, or without any the only IPv6 address.
+/// Selects the address of an interface as Swarm does: its only IPv4 address or, if it has none, its
+/// only IPv6 address that is not link-local.
 fn the_one_of(name: &str, all: &[(String, IpAddr)]) -> Result<IpAddr, String> {
     let of_it = || all.iter().filter(|(of, _)| of == name).map(|(_, ip)| *ip);
     let v4: Vec<IpAddr> = of_it().filter(IpAddr::is_ipv4).collect();
@@ -30,7 +32,9 @@ fn the_one_of(name: &str, all: &[(String, IpAddr)]) -> Result<IpAddr, String> {
     let candidates = if v4.is_empty() { v6 } else { v4 };
     match candidates[..] {
         [ip] => Ok(ip),
-        [] if of_it().next().is_some() => Err(format!("the interface {name} has no address that others could use")),
+        [] if of_it().next().is_some() => {
+            Err(format!("the interface {name} has no address that other nodes can reach"))
+        }
         [] => {
             let mut names: Vec<&str> = all.iter().map(|(name, _)| name.as_str()).collect();
             names.sort_unstable();
@@ -39,7 +43,7 @@ fn the_one_of(name: &str, all: &[(String, IpAddr)]) -> Result<IpAddr, String> {
         }
         _ => {
             let told: Vec<String> = candidates.iter().map(IpAddr::to_string).collect();
-            Err(format!("the interface {name} has several addresses, say which: {}", told.join(", ")))
+            Err(format!("the interface {name} has several addresses; specify one of: {}", told.join(", ")))
         }
     }
 }
@@ -81,15 +85,15 @@ mod tests {
         assert_eq!(found("lo"), Ok(ip("127.0.0.1")));
         assert_eq!(found("eth0"), Ok(ip("10.0.0.5")));
         assert_eq!(found("six"), Ok(ip("fd00::7")));
-        assert!(found("eth1").unwrap_err().ends_with("say which: 10.0.1.5, 10.0.1.6"));
-        assert!(found("link").unwrap_err().contains("no address that others could use"));
+        assert!(found("eth1").unwrap_err().ends_with("specify one of: 10.0.1.5, 10.0.1.6"));
+        assert!(found("link").unwrap_err().contains("no address that other nodes can reach"));
         assert!(found("wlan0").unwrap_err().ends_with("(eth0, eth1, link, lo, six)"));
     }
 
     #[test]
     fn this_machines_interfaces_are_asked() {
         assert_eq!(ip_and_port("lo:7"), Ok((ip("127.0.0.1"), Some(7))));
-        assert!(ip_and_port("lo:http").unwrap_err().contains("no port"));
+        assert!(ip_and_port("lo:http").unwrap_err().contains("not a valid port"));
         assert!(ip_and_port("nowhere").unwrap_err().starts_with("neither"));
     }
 }

@@ -1,5 +1,8 @@
-//! Where strangers join: one request, one answer, within limits of size, time and number. The agent says whether the
-//! secret is right and who the members are; the certificate is made here.
+//! Server side of joining a cluster.
+//!
+//! Each connection carries one request and one response. The request size, the duration and the
+//! number of concurrent joins are limited. The agent checks the secret and supplies the member
+//! list. This module issues the certificate.
 
 use super::guesses::Guesses;
 use super::join::{JOIN_TIMEOUT, JoinAnswer, JoinReply, JoinRequest, MAX_HOSTNAME_BYTES, MAX_JOIN_REQUEST_BYTES};
@@ -14,6 +17,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use tokio::time::{Instant, timeout};
 
+/// Serves one join connection and then closes it.
 pub async fn serve(shared: Arc<Shared>, conn: Connection, from: SocketAddr) {
     let Some(place) = shared.joins.take(from.ip()) else {
         return close(&conn, reason::BUSY);
@@ -23,7 +27,7 @@ pub async fn serve(shared: Arc<Shared>, conn: Connection, from: SocketAddr) {
         done = timeout(JOIN_TIMEOUT, talk(&shared, &conn, from)) => done,
     };
     if !matches!(done, Ok(Some(()))) {
-        shared.complain(from, "a join that was not completed");
+        shared.complain(from, "the join exchange was not completed");
     }
     close(&conn, reason::JOIN_OVER);
 }
@@ -34,13 +38,13 @@ async fn talk(shared: &Shared, conn: &Connection, from: SocketAddr) -> Option<()
     let reply = match decide(shared, &bytes, from).await {
         Ok(answer) => JoinReply::Welcome(Box::new(answer)),
         Err(why) => {
-            shared.complain(from, &format!("a join: {why}"));
+            shared.complain(from, &format!("join request: {why}"));
             JoinReply::Refused(why)
         }
     };
     send.write_all(&codec::encode(&reply)).await.ok()?;
     send.finish().ok()?;
-    // Until it has all arrived.
+    // Wait until the client has received the whole response.
     send.stopped().await.ok()?;
     Some(())
 }
@@ -55,7 +59,7 @@ async fn decide(shared: &Shared, bytes: &[u8], from: SocketAddr) -> Result<JoinA
     check(&request)?;
     let node = request.node;
     if node == shared.us || shared.banned.contains(node) {
-        return Err("this node id is taken".to_owned());
+        return Err("this node id is already in use".to_owned());
     }
     let addr =
         if request.addr.ip().is_unspecified() { SocketAddr::new(source, request.addr.port()) } else { request.addr };
@@ -65,14 +69,14 @@ async fn decide(shared: &Shared, bytes: &[u8], from: SocketAddr) -> Result<JoinA
     answer(shared, &request.csr_der, node, members, from)
 }
 
-/// Names and numbers before anybody is asked.
+/// Validates the hostname and the port before the request is passed to the agent.
 fn check(request: &JoinRequest) -> Result<(), String> {
     let hostname = &request.hostname;
     if hostname.is_empty() || hostname.len() > MAX_HOSTNAME_BYTES || hostname.chars().any(char::is_control) {
         return Err("the host name is empty, too long or not printable".to_owned());
     }
     if request.addr.port() == 0 {
-        return Err("the address to reach the node at has no port".to_owned());
+        return Err("the node's advertised address has no port".to_owned());
     }
     Ok(())
 }
@@ -82,9 +86,9 @@ fn refuse(shared: &Shared, from: SocketAddr, refusal: JoinRefusal) -> String {
         JoinRefusal::Other(why) => why,
         JoinRefusal::WrongToken => {
             if guesses(shared).wrong(from.ip(), Instant::now()) {
-                tracing::warn!(source = %from.ip(), "too many wrong join tokens: refusing joins from there for a while");
+                tracing::warn!(source = %from.ip(), "too many wrong join tokens; temporarily blocking joins from this source");
             }
-            "wrong token (it may have been rotated: ask a member for `peer token`)".to_owned()
+            "wrong token (it may have been rotated: run `peer token` on a member)".to_owned()
         }
     }
 }
@@ -97,7 +101,7 @@ fn answer(
     from: SocketAddr,
 ) -> Result<JoinAnswer, String> {
     let identity = shared.credentials().identity;
-    // Only who knew the secret gets this far: nobody else has his request parsed.
+    // The certificate request is parsed only here, after the secret was verified.
     let cert_pem = identity.admit(node, csr_der, wall()).map_err(|e| e.to_string())?;
     Ok(JoinAnswer {
         cluster: identity.cluster(),

@@ -1,5 +1,8 @@
-//! Is anybody there at all? A machine whose agent died answers UDP with "port unreachable", which QUIC doesn't listen
-//! for. One byte from a connected socket does: it tells a killed agent within a second, long before a timeout.
+//! Probe that detects a dead agent on a running host.
+//!
+//! The host responds to UDP on a closed port with ICMP "port unreachable", which QUIC ignores. A
+//! connected UDP socket reports it as an error. Sending one byte from such a socket detects a
+//! killed agent within a second, long before the idle timeout.
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -7,10 +10,11 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-/// How long the answer may take. Silence means nothing: the port is open, or the answer was lost or filtered.
+/// How long to wait for the ICMP error. A timeout is inconclusive: the port may be open, or the
+/// error may be lost or filtered.
 const ANSWER_WITHIN: Duration = Duration::from_millis(500);
 
-/// True only when the machine says that nothing listens at this port.
+/// Returns true only if the host reports that nothing listens on the port.
 pub async fn is_shut(addr: SocketAddr) -> bool {
     let any: IpAddr = match addr.ip().to_canonical() {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -25,7 +29,7 @@ pub async fn is_shut(addr: SocketAddr) -> bool {
     matches!(answer, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused)
 }
 
-/// Ends only when the port is known to be shut.
+/// Probes the port once. Completes if it is closed, and never completes otherwise.
 pub async fn until_shut(addr: SocketAddr) {
     if !is_shut(addr).await {
         std::future::pending::<()>().await;

@@ -1,9 +1,13 @@
-//! Messages and tunnels between members, over QUIC on one UDP socket. Who sent a message is read from the certificate
-//! of its connection and from nowhere else. Sending is best effort and never waits: connections are made on demand and
-//! kept, queues are bounded and drop their oldest. What the messages mean is none of this module's business.
+//! QUIC transport for messages and tunnels between members, on one UDP socket.
 //!
-//! [`dial`] and [`accept`] make links, [`serve`] reads them, [`pump`] writes them, [`care`] looks after them, [`shared`] keeps count;
-//! [`join`] is the stranger's side of joining and [`join_desk`] ours.
+//! - The sender of a message is identified only by the certificate of its connection.
+//! - Sending is best effort and never blocks. Queues are bounded and drop their oldest messages.
+//! - Connections are opened on demand and then kept open.
+//! - Messages are opaque bytes to this module.
+//!
+//! `dial` and `accept` create links, `recv` reads from them, and `send` writes to them.
+//! `maintenance` checks them periodically, and `state` tracks them. `join_client` and `join_server`
+//! implement joining a cluster.
 
 mod accept;
 mod care;
@@ -46,44 +50,53 @@ use tls::BanList;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-/// Where agents listen (UDP) unless told otherwise.
+/// The default UDP port of an agent.
 pub const DEFAULT_PORT: u16 = 7373;
 
-/// Events that the agent has not taken yet; beyond it reading stops.
+/// Capacity of the event queue to the agent. Reading pauses while it is full.
 const MAX_EVENTS: usize = 1_024;
-/// Asked of the kernel, which may give less.
+/// The requested size of the socket buffers. The kernel may grant less.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-/// What may come of a connection before its handshake is begun; of all of them together eight times as much.
+/// Maximum number of bytes that are buffered per incoming connection before its handshake starts.
+/// The total limit is eight times this.
 const INCOMING_BYTES: u64 = 64 * 1024;
-/// A graceful close waits this long for what is on its way, and then for the goodbyes.
+/// How long a graceful close waits for queued and in-flight messages.
 const FLUSH_LIMIT: Duration = Duration::from_millis(500);
+/// How long a graceful close then waits for connections and tasks to finish.
 const GOODBYE_LIMIT: Duration = Duration::from_millis(500);
 
+/// Configuration for [`Net::start`].
 pub struct NetConfig {
+    /// The UDP address to bind.
     pub listen: SocketAddr,
+    /// This node's certificate and keys.
     pub identity: Arc<Identity>,
-    /// Banned from the first moment on.
+    /// Nodes that are rejected from the start.
     pub banned: BTreeSet<NodeId>,
+    /// Timeouts and intervals.
     pub timing: Timing,
 }
 
 impl NetConfig {
+    /// Creates a configuration with default timing and no banned nodes.
     pub fn new(listen: SocketAddr, identity: Arc<Identity>) -> Self {
         Self { listen, identity, banned: BTreeSet::new(), timing: Timing::default() }
     }
 }
 
+/// Timeouts and intervals of the transport.
 #[derive(Debug, Clone, Copy)]
 pub struct Timing {
-    /// A quiet link is used at least this often, which also keeps NAT entries alive.
+    /// Interval between keep-alive packets on an idle link. They also keep NAT mappings alive.
     pub keep_alive: Duration,
-    /// A link from which nothing comes for this long is dead. Several keep-alives long.
+    /// A link that receives nothing for this long is closed. Must be several times `keep_alive`.
     pub idle: Duration,
-    /// From the first packet to the hello. Three retransmissions fit in.
+    /// Time limit from the first packet to the hello. The default allows three retransmissions.
     pub handshake: Duration,
-    /// One message, from its first byte to its last. Too short and large states never cross slow lines.
+    /// Time limit for transferring one message. If it is too short, large messages never cross slow
+    /// networks.
     pub message: Duration,
-    /// A second connection to the same node is closed after it was idle for this long.
+    /// Idle time after which a duplicate connection to a node is closed.
     pub linger: Duration,
 }
 
@@ -99,73 +112,127 @@ impl Default for Timing {
     }
 }
 
+/// An event from the transport to the agent.
 #[derive(Debug)]
 pub enum NetEvent {
-    /// A whole message; `from` is proven.
-    Message { from: NodeId, bytes: Vec<u8> },
-    /// The first connection with this node.
-    LinkUp { node: NodeId },
-    /// No connection with this node is left.
-    LinkLost { node: NodeId },
-    /// Its machine says that no agent is there. Told each time that a connection is tried.
-    Unattended { node: NodeId },
-    /// A member opened a stream to us; what it says first is for the mesh to read.
-    Tunnel { from: NodeId, send: SendStream, recv: RecvStream },
-    /// A node to which we have something to say does not take our connection; told once until the reason changes.
-    /// `removed`: it says that we were removed from the cluster.
-    Refused { by: NodeId, removed: bool, why: String },
+    /// A complete message arrived.
+    Message {
+        /// The authenticated sender.
+        from: NodeId,
+        /// The encoded message.
+        bytes: Vec<u8>,
+    },
+    /// The first connection to a node was established.
+    LinkUp {
+        /// The remote node.
+        node: NodeId,
+    },
+    /// The last connection to a node was closed.
+    LinkLost {
+        /// The remote node.
+        node: NodeId,
+    },
+    /// A node's host reported that the agent's port is closed. Sent for every such connection attempt.
+    Unattended {
+        /// The node whose agent is not running.
+        node: NodeId,
+    },
+    /// A member opened a bidirectional stream. The receiver of this event reads its header.
+    Tunnel {
+        /// The authenticated node that opened the stream.
+        from: NodeId,
+        /// The sending half.
+        send: SendStream,
+        /// The receiving half.
+        recv: RecvStream,
+    },
+    /// A node rejected a connection from this node. Repeated dials send it again only if the reason
+    /// changes.
+    Refused {
+        /// The remote node.
+        by: NodeId,
+        /// True if the remote node reports that this node was removed from the cluster.
+        removed: bool,
+        /// A description for the operator.
+        why: String,
+    },
 }
 
-/// A stranger wants to join.
+/// A join request whose secret has not been verified yet. Passed to the [`JoinService`].
 #[derive(Clone)]
 pub struct JoinAsk {
-    /// To be held against the cluster's with [`peer_identity::token::same_secret`].
+    /// The secret from the token. Must be compared with the cluster's secret in constant time.
     pub secret: String,
+    /// The joining node's id.
     pub node: NodeId,
+    /// The joining node's hostname.
     pub hostname: String,
-    /// Where it says that it will listen, or its source address if it doesn't know.
+    /// The address on which the node will listen. Contains `source` if the node did not specify an
+    /// IP address.
     pub addr: SocketAddr,
+    /// The source address of the connection.
     pub source: IpAddr,
 }
 
+/// The reason why the agent rejects a join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinRefusal {
-    /// Counted, per source.
+    /// The secret is wrong. This counts towards the source's rate limit.
     WrongToken,
-    /// In words for the one who joins.
+    /// Any other reason, as a message for the operator of the joining node.
     Other(String),
 }
 
+/// The future that a [`JoinService`] returns.
 pub type JoinFuture = Pin<Box<dyn Future<Output = Result<Vec<MemberEntry>, JoinRefusal>> + Send>>;
-/// Decides over a join: the members that the joiner is told, or why not. Refuses a node id that is in use.
+/// Decides whether to admit a node. Returns the member list for the new node, or a rejection. Must
+/// reject a node id that is already in use.
 pub type JoinService = Arc<dyn Fn(JoinAsk) -> JoinFuture + Send + Sync>;
 
+/// An error from starting or reconfiguring the transport.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
+    /// The UDP socket could not be set up.
     #[error("can't listen on {addr} (UDP): {error}")]
-    Listen { addr: SocketAddr, error: io::Error },
+    Listen {
+        /// The requested address.
+        addr: SocketAddr,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The TLS configuration could not be built from the identity.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// The system's random number generator failed.
     #[error(transparent)]
     Random(#[from] NoRandomness),
 }
 
+/// An error from [`Net::open_tunnel`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no tunnel to node {node} at {addr}: {why}")]
 pub struct TunnelError {
+    /// The node that could not be reached.
     pub node: NodeId,
+    /// The address that was tried.
     pub addr: SocketAddr,
+    /// A description of the failure.
     pub why: String,
 }
 
-/// Cheap to clone; the connections live until [`Net::close`].
+/// Handle to the transport. Clones are cheap. Connections stay open until [`Net::close`].
 #[derive(Clone)]
 pub struct Net {
     shared: Arc<Shared>,
 }
 
 impl Net {
+    /// Binds the socket and starts the background tasks. Returns the handle and the event queue.
     /// Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if the address cannot be bound, the identity is unusable for TLS, or no randomness is
+    /// available.
     pub fn start(config: NetConfig, join: JoinService) -> Result<(Self, mpsc::Receiver<NetEvent>), NetError> {
         let NetConfig { listen, identity, banned: banned_at_start, timing } = config;
         let banned = BanList::default();
@@ -193,10 +260,12 @@ impl Net {
         Ok((Self { shared }, receiver))
     }
 
-    /// Never waits. Best effort: lost if the node can't be reached, if too much waits for it already, or if it dies.
+    /// Sends a message without blocking. With `datagram`, uses a QUIC datagram if the message fits.
+    /// The message is lost if it is too large, the node is unreachable, its queue overflows, or its
+    /// connection fails.
     pub fn send(&self, to: NodeId, addr: SocketAddr, bytes: Vec<u8>, datagram: bool) {
         if bytes.len() > MAX_MESSAGE_BYTES {
-            return tracing::error!(%to, "not sent: a message of {} bytes, more than the {MAX_MESSAGE_BYTES} allowed", bytes.len());
+            return tracing::error!(%to, "dropped a message of {} bytes: the limit is {MAX_MESSAGE_BYTES}", bytes.len());
         }
         let bytes = Bytes::from(bytes);
         if datagram
@@ -208,12 +277,16 @@ impl Net {
         self.shared.enqueue(to, addr, Outgoing { bytes, datagram, tries: 0 });
     }
 
-    /// Closes the connections of these nodes and takes none from them again. Only ever adds.
+    /// Closes the connections to `nodes` and rejects future ones. A ban cannot be lifted.
     pub fn ban(&self, nodes: &BTreeSet<NodeId>) {
         self.shared.ban(nodes);
     }
 
-    /// A stream to a node's mesh. Opens a connection if there is none.
+    /// Opens a bidirectional stream to a node, and connects first if necessary.
+    ///
+    /// # Errors
+    /// Fails if the node is banned or unreachable, if the transport is closing, or after twice the
+    /// handshake timeout.
     pub async fn open_tunnel(&self, to: NodeId, addr: SocketAddr) -> Result<(SendStream, RecvStream), TunnelError> {
         let error = |why: String| TunnelError { node: to, addr, why };
         let opening = async {
@@ -223,22 +296,22 @@ impl Net {
                     Way::None(why) => return Err(why),
                     Way::Wait(mut changed) => {
                         asked = true;
-                        // Fails when the peer was banned; the next look sees it.
+                        // This fails if the peer was banned. The next iteration detects that.
                         let _ = changed.changed().await;
                     }
-                    // A link that dies at this instant is not counted the next time.
+                    // If the link has just closed, the next iteration skips it.
                     Way::Link(link) => match link.conn.open_bi().await {
                         Ok(streams) => return Ok(streams),
-                        Err(e) => tracing::debug!(%to, "no stream: {}", reason::explain(&e)),
+                        Err(e) => tracing::debug!(%to, "failed to open a stream: {}", reason::explain(&e)),
                     },
                 }
             }
         };
         let limit = 2 * self.shared.timing.handshake;
-        timeout(limit, opening).await.unwrap_or_else(|_| Err("it took too long".to_owned())).map_err(error)
+        timeout(limit, opening).await.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(error)
     }
 
-    /// Shows a renewed certificate from now on; open connections keep what they have.
+    /// Uses a renewed certificate for new connections. Existing connections are not affected.
     pub fn replace_identity(&self, identity: Arc<Identity>) -> Result<(), NetError> {
         let server = server_config(&identity, &self.shared.banned, &self.shared.timing)?;
         self.shared.set_credentials(Credentials::new(identity, &self.shared.banned, &self.shared.timing)?);
@@ -246,29 +319,34 @@ impl Net {
         Ok(())
     }
 
+    /// Returns the address of the UDP socket.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.shared.endpoint.local_addr()
     }
 
+    /// Returns true if there is a live connection to `node`.
     pub fn is_connected(&self, node: NodeId) -> bool {
         self.shared.link(node).is_some()
     }
 
-    /// Usually one; two for a while when both sides dialed at once.
+    /// Returns the number of connections to `node`. It is usually one, and briefly two after both
+    /// sides dialed at the same time.
     pub fn connections(&self, node: NodeId) -> usize {
         self.shared.connections(node)
     }
 
+    /// Returns the estimated round-trip time to `node`, or `None` without a connection.
     pub fn rtt(&self, node: NodeId) -> Option<Duration> {
         self.shared.link(node).map(|link| link.conn.rtt())
     }
 
-    /// Where the node's connection comes from or leads to.
+    /// Returns the remote address of the connection to `node`, or `None` without a connection.
     pub fn remote_addr(&self, node: NodeId) -> Option<SocketAddr> {
         self.shared.link(node).map(|link| link.remote())
     }
 
-    /// Graceful: what is on its way may arrive, then every connection is closed. Takes about a second at most.
+    /// Waits briefly for pending messages and then closes all connections. Takes at most about one
+    /// second.
     pub async fn close(&self) {
         self.shared.start_closing();
         let flushed = async {
@@ -276,7 +354,7 @@ impl Net {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        // Whoever doesn't take it in time has lost it.
+        // Messages that are not delivered in time are lost.
         let _ = timeout(FLUSH_LIMIT, flushed).await;
         self.shared.endpoint.close(reason::STOPPING, b"the agent is stopping");
         self.shared.tasks.close();
@@ -288,19 +366,22 @@ impl Net {
         self.give_port_back();
     }
 
-    /// Whoever still holds the endpoint (a request under way, a dial that hasn't given up) holds its socket, and the next agent of this
-    /// process wants that port. The endpoint keeps the socket before its last one, hence twice.
+    /// Releases the UDP port by rebinding the endpoint to a temporary socket.
+    ///
+    /// A request or a dial in progress may still hold the endpoint, but the next agent in this
+    /// process needs the port. quinn also keeps the previous socket, so the endpoint is rebound
+    /// twice.
     fn give_port_back(&self) {
         for _ in 0..2 {
             let moved = bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).and_then(|s| self.shared.endpoint.rebind(s));
             if let Err(error) = moved {
-                return tracing::debug!(%error, "the port is held until all have let go of the network");
+                return tracing::debug!(%error, "failed to release the UDP port; it stays bound until the transport is dropped");
             }
         }
     }
 }
 
-/// Links come and go in the order in which they did, even when the agent is slow to listen.
+/// Forwards link events to the agent in order, even if the agent's queue is temporarily full.
 async fn pass_on(mut heralded: mpsc::UnboundedReceiver<NetEvent>, events: mpsc::Sender<NetEvent>) {
     while let Some(event) = heralded.recv().await {
         if events.send(event).await.is_err() {
@@ -322,7 +403,7 @@ fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
     if addr.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // As much as the kernel allows; it says nothing when that is less.
+    // The kernel silently caps these sizes at its configured maximum.
     socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
     socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
     socket.bind(&addr.into())?;

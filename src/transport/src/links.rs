@@ -1,6 +1,10 @@
-//! Who is connected to whom by what, and what waits to be sent. Plain data under one lock; [`super::Shared`] does the
-//! work. Two nodes that dial each other at once get two connections: both are read, the one opened by the lower id is
-//! preferred for sending, and whoever opened the other closes it once it has been idle for a while.
+//! Table of links and send queues, per peer.
+//!
+//! This is plain data under one lock. [`super::NetState`] operates on it.
+//!
+//! Two nodes that dial each other at the same time get two connections. Both are read. The one
+//! opened by the node with the lower id is preferred for sending. The node that opened the other
+//! one closes it after it has been idle for a while.
 
 use super::reason::Refusal;
 use bytes::Bytes;
@@ -14,41 +18,47 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-/// Waiting for one node; beyond it the oldest go.
+/// Maximum number of queued messages per peer. Beyond it, the oldest are dropped.
 pub const MAX_QUEUED: usize = 1_024;
+/// Maximum number of queued bytes per peer. Beyond it, the oldest messages are dropped.
 pub const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
-/// On their way to one node, not acknowledged yet.
+/// Maximum number of sent but unacknowledged bytes per peer.
 pub const MAX_IN_FLIGHT_BYTES: usize = 16 * 1024 * 1024;
-/// Connections to one node at a time.
+/// Maximum number of concurrent connections per peer.
 const MAX_LINKS: usize = 8;
-/// Earlier lives of a node's agent that are remembered.
+/// Number of previous agent processes that are remembered per peer.
 const MAX_REPLACED: usize = 4;
-/// Nodes we remember anything of; idle ones go beyond it.
+/// Size of the peer table at which idle peers are removed.
 const MAX_PEERS: usize = 2 * peer_model::limits::MAX_MEMBERS;
 
 const _: () = assert!(MAX_QUEUED_BYTES >= peer_model::limits::MAX_MESSAGE_BYTES);
 const _: () = assert!(MAX_IN_FLIGHT_BYTES >= peer_model::limits::MAX_MESSAGE_BYTES);
 
-/// One live connection to a member, proven from both sides.
+/// A mutually authenticated connection to a member.
 #[derive(Debug)]
 pub struct Link {
+    /// The QUIC connection.
     pub conn: Connection,
+    /// The remote node.
     pub node: NodeId,
+    /// The node that dialed: either the local or the remote node.
     pub opened_by: NodeId,
-    /// Which life of the other side's agent this belongs to.
+    /// The random id of the remote agent process. It changes on every restart.
     pub instance: u64,
-    /// In the order of their making here.
+    /// A local id that increases in order of creation.
     pub number: u64,
-    /// A tunnel has run here, and one may still: never closed to save a connection.
+    /// Set once the link has carried a tunnel. The tunnel may still be open, so the link is never
+    /// closed as a duplicate.
     pub tunnels: AtomicBool,
-    /// Messages that are being read or written.
+    /// Number of messages that are being read or written.
     pub busy: AtomicUsize,
-    /// Somebody is finding out whether the other side's port is still open.
+    /// True while a probe of the peer's port is in progress.
     pub knocking: AtomicBool,
     last_used: Mutex<Instant>,
 }
 
 impl Link {
+    /// Wraps an authenticated connection.
     pub fn new(conn: Connection, node: NodeId, opened_by: NodeId, instance: u64, number: u64) -> Self {
         Self {
             conn,
@@ -63,10 +73,12 @@ impl Link {
         }
     }
 
+    /// Returns true if the connection has not been closed.
     pub fn is_live(&self) -> bool {
         self.conn.close_reason().is_none()
     }
 
+    /// Records that the link was just used.
     pub fn touch(&self) {
         *self.last_used.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
@@ -77,22 +89,26 @@ impl Link {
             && self.last_used.lock().unwrap_or_else(PoisonError::into_inner).elapsed() >= linger
     }
 
-    /// Both ends rank the same; between two opened by one side its younger one, which that side settles.
+    /// Returns the sort key for choosing a link; the lowest wins. Both ends prefer the link opened
+    /// by the lower node id. Among links from one opener, the newest wins, and the opener closes
+    /// the others.
     fn rank(&self) -> (NodeId, std::cmp::Reverse<u64>) {
         (self.opened_by, std::cmp::Reverse(self.number))
     }
 }
 
-/// One message on its way.
+/// A message that waits to be sent.
 #[derive(Debug, Clone)]
 pub struct Outgoing {
+    /// The encoded message.
     pub bytes: Bytes,
+    /// If true, the message is sent as a QUIC datagram when it fits.
     pub datagram: bool,
-    /// Connections that died under it.
+    /// Number of send attempts that failed because the connection closed.
     pub tries: u8,
 }
 
-/// First in, first out, bounded twice: the oldest make room for the newest.
+/// A FIFO queue, bounded in messages and in bytes. It drops the oldest messages when full.
 #[derive(Debug, Default)]
 pub struct Queue {
     items: VecDeque<Outgoing>,
@@ -100,7 +116,7 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// How many had to go.
+    /// Appends `item`. Returns the number of old messages that were dropped.
     pub fn push(&mut self, item: Outgoing) -> usize {
         self.bytes += item.bytes.len();
         self.items.push_back(item);
@@ -111,44 +127,56 @@ impl Queue {
         before - self.items.len()
     }
 
+    /// Puts `item` at the front for a retry, without checking the limits.
     pub fn push_front(&mut self, item: Outgoing) {
         self.bytes += item.bytes.len();
         self.items.push_front(item);
     }
 
+    /// Removes and returns the oldest message.
     pub fn pop(&mut self) -> Option<Outgoing> {
         let item = self.items.pop_front()?;
         self.bytes -= item.bytes.len();
         Some(item)
     }
 
+    /// Returns true if no message is queued.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
 
+    /// Drops all messages and returns their number.
     pub fn clear(&mut self) -> usize {
         self.bytes = 0;
         std::mem::take(&mut self.items).len()
     }
 }
 
+/// The connections and the send state for one remote node.
 #[derive(Debug)]
 pub struct Peer {
+    /// The address that was last given for the node.
     pub addr: Option<SocketAddr>,
+    /// The registered links, oldest first.
     pub links: Vec<Arc<Link>>,
-    /// Earlier lives of that agent, and how often each came back.
+    /// The instance ids of superseded agent processes, each with the number of times it has
+    /// reconnected.
     replaced: VecDeque<(u64, u32)>,
+    /// The messages that wait to be sent.
     pub queue: Queue,
-    /// A task is sending what the queue holds.
+    /// True while a task is sending the queued messages.
     pub pumping: bool,
-    /// A task is opening a connection.
+    /// True while a task is opening a connection.
     pub dialing: bool,
+    /// The earliest time at which a message may trigger a new dial after a failure.
     pub retry_at: Option<Instant>,
+    /// The time of the last dial that an address change caused.
     pub redialed_at: Option<Instant>,
-    /// Why the last attempt to connect failed.
+    /// The reason why the last dial failed.
     pub failure: Option<Refusal>,
+    /// Limits unacknowledged data. One permit is one byte.
     pub in_flight: Arc<Semaphore>,
-    /// Touched whenever a link comes or goes or a dial ends.
+    /// Notified when a link is added or removed, or when a dial ends.
     pub changed: watch::Sender<()>,
 }
 
@@ -169,16 +197,19 @@ impl Peer {
         }
     }
 
-    /// The one to send by.
+    /// Returns the live link that is preferred for sending.
     pub fn best(&self) -> Option<Arc<Link>> {
         self.links.iter().filter(|link| link.is_live()).min_by_key(|link| link.rank()).cloned()
     }
 
-    /// How often this life has come back since another one replaced it, this time included; 0 if none did. The last connection of one
-    /// that has ended may come late; who comes again runs beside the other.
+    /// Records a connection from `instance`. Returns how often it has connected since it was
+    /// superseded, including this time, or 0 if it was not superseded.
+    ///
+    /// One such connection can be a late arrival from a process that has exited. More than one
+    /// means that two agents run as the same node.
     pub fn comes_back(&mut self, instance: u64) -> u32 {
         if self.best().is_none() {
-            // The other has gone, and this one is all there is.
+            // The process that superseded this one is disconnected, so accept this one again.
             self.replaced.retain(|(life, _)| *life != instance);
             return 0;
         }
@@ -189,7 +220,8 @@ impl Peer {
         })
     }
 
-    /// Takes it in; returns what it replaces: links to an earlier life of that agent, and any beyond the limit.
+    /// Adds `link`. Returns the links that the caller must close: those to other instances of the
+    /// agent, and the oldest if there are too many.
     pub fn add(&mut self, link: Arc<Link>) -> Vec<Arc<Link>> {
         let (mut replaced, kept): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.links).into_iter().partition(|old| old.instance != link.instance);
@@ -212,7 +244,7 @@ impl Peer {
         replaced
     }
 
-    /// Whether it was still counted.
+    /// Removes `link`. Returns true if it was registered.
     pub fn remove(&mut self, link: &Link) -> bool {
         let before = self.links.len();
         self.links.retain(|other| other.number != link.number);
@@ -220,7 +252,8 @@ impl Peer {
         self.links.len() < before
     }
 
-    /// Opened by us, idle, and another one serves both sides.
+    /// Returns true if this node opened `link`, it has been idle for `linger`, and a preferred link
+    /// exists.
     pub fn is_redundant(&self, link: &Link, us: NodeId, linger: Duration) -> bool {
         link.opened_by == us
             && link.is_idle_for(linger)
@@ -232,19 +265,25 @@ impl Peer {
     }
 }
 
+/// The state of all peers.
 #[derive(Debug, Default)]
 pub struct Links {
+    /// The peers, by node id.
     pub peers: BTreeMap<NodeId, Peer>,
+    /// Set during shutdown. No new messages or links are accepted.
     pub closing: bool,
     next_number: u64,
 }
 
 impl Links {
+    /// Allocates an id for a new link.
     pub fn next_number(&mut self) -> u64 {
         self.next_number += 1;
         self.next_number
     }
 
+    /// Returns the state of `node`, and creates it if necessary. If the table is full, removes idle
+    /// peers first.
     pub fn peer(&mut self, node: NodeId) -> &mut Peer {
         if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(&node) {
             self.peers.retain(|_, peer| !peer.is_idle());

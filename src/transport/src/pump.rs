@@ -1,5 +1,7 @@
-//! Sending what waits for one peer: one task per peer while there is something to send. It opens streams one after the
-//! other but does not wait for them to finish, so that a slow message holds up nobody.
+//! Send loop for one peer.
+//!
+//! One task runs per peer while its queue is not empty. The task opens streams in order but does
+//! not wait for them to finish, so a slow message does not block later ones.
 
 use super::links::{Link, MAX_IN_FLIGHT_BYTES, Outgoing};
 use super::reason::STREAM_TOO_SLOW;
@@ -12,21 +14,23 @@ use std::sync::atomic::Ordering;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
-/// Even an empty message costs this much of what may be in flight.
+/// Minimum number of bytes that a message counts against the in-flight limit.
 const MIN_COST: usize = 4 * 1024;
 
+/// Sends the queued messages for `node`. Returns when the queue is empty or was dropped.
 pub async fn run(shared: Arc<Shared>, node: NodeId) {
     loop {
         match shared.next_step(node) {
             Step::Done => return,
-            // Fails when the peer was banned; the next step sees it.
+            // This fails if the peer was banned. The next step detects that.
             Step::Wait(mut changed) => drop(changed.changed().await),
             Step::Send { link, item, in_flight } => send(&shared, link, item, in_flight).await,
         }
     }
 }
 
-/// Whether the connection took it: it has room and the message fits.
+/// Sends `bytes` as a datagram. Returns false if it is too large, the send buffer is full, or
+/// sending fails.
 pub fn try_datagram(link: &Link, bytes: &Bytes) -> bool {
     let fits = link.conn.max_datagram_size().is_some_and(|max| bytes.len() <= max);
     let room = link.conn.datagram_send_buffer_space() >= bytes.len();
@@ -53,11 +57,11 @@ async fn send(shared: &Arc<Shared>, link: Arc<Link>, item: Outgoing, in_flight: 
             shared.tasks.spawn(write(shared.clone(), link, stream, item.bytes, permit));
         }
         Ok(None) => shared.give_back(link.node, item),
-        Err(_) => tracing::warn!(node = %link.node, "dropped a message: the peer does not read"),
+        Err(_) => tracing::warn!(node = %link.node, "dropped a message: timed out waiting for the peer to read"),
     }
 }
 
-/// Holds the permit until the other side has acknowledged all of it.
+/// Writes one message. Holds the in-flight permit until the peer has acknowledged all of it.
 async fn write(
     shared: Arc<Shared>,
     link: Arc<Link>,
@@ -71,12 +75,12 @@ async fn write(
         stream.stopped().await.ok()?
     };
     match timeout(shared.timing.message, whole).await {
-        Ok(Some(code)) => tracing::warn!(node = %link.node, code = code.into_inner(), "a message was refused"),
-        // Received, or the connection ended.
+        Ok(Some(code)) => tracing::warn!(node = %link.node, code = code.into_inner(), "the peer rejected a message"),
+        // The peer received the message, or the connection closed.
         Ok(None) => {}
         Err(_) => {
-            tracing::warn!(node = %link.node, "a message took too long");
-            // Fails only if it ended meanwhile.
+            tracing::warn!(node = %link.node, "timed out sending a message");
+            // This fails only if the stream has already ended.
             let _ = stream.reset(STREAM_TOO_SLOW);
         }
     }

@@ -1,54 +1,57 @@
-//! Why a connection ended or never came to be: the codes we close with, and what people are told.
+//! QUIC close codes, and translation of connection errors into messages for operators.
 
 use super::tls::{WRONG_CA, WRONG_NODE};
 use quinn::{Connection, ConnectionError, TransportErrorCode, VarInt};
 
-/// The agent stops.
+/// The agent is shutting down.
 pub const STOPPING: VarInt = VarInt::from_u32(1);
-/// The member protocol was asked for without a certificate.
+/// The client requested the member protocol without a certificate.
 pub const NO_CERTIFICATE: VarInt = VarInt::from_u32(2);
-/// The other side was removed from the cluster.
+/// The remote node was removed from the cluster.
 pub const BANNED: VarInt = VarInt::from_u32(3);
-/// Another connection between the two serves both.
+/// Another connection between the two nodes is used instead.
 pub const SETTLED: VarInt = VarInt::from_u32(4);
-/// The other side was restarted and has a new connection.
+/// The remote agent restarted and opened a new connection.
 pub const SUPERSEDED: VarInt = VarInt::from_u32(5);
-/// The other side did not keep to the protocol.
+/// The remote side violated the protocol.
 pub const PROTOCOL: VarInt = VarInt::from_u32(6);
+/// The limit on unauthenticated connections was reached.
 pub const BUSY: VarInt = VarInt::from_u32(7);
+/// The join exchange has ended.
 pub const JOIN_OVER: VarInt = VarInt::from_u32(8);
 
-/// Another agent has been running as the same node since.
+/// Another agent process has since connected with the same node id.
 pub const COPIED: VarInt = VarInt::from_u32(10);
 
-/// Nothing listens any more at the other side's port.
+/// The remote agent's port is closed.
 pub const GONE: VarInt = VarInt::from_u32(9);
 
-/// A stream that was longer than allowed, or took longer.
+/// Stream error code: the message exceeds the size limit.
 pub const STREAM_TOO_LARGE: VarInt = VarInt::from_u32(1);
+/// Stream error code: the message exceeded the time limit.
 pub const STREAM_TOO_SLOW: VarInt = VarInt::from_u32(2);
 
-/// Alerts of TLS (RFC 8446), as QUIC carries them.
+/// Base of the QUIC error codes for TLS alerts (RFC 8446).
 const ALERT: u64 = 0x100;
 const ALERT_REVOKED: u64 = ALERT + 44;
 const ALERT_EXPIRED: u64 = ALERT + 45;
 const ALERT_UNKNOWN_CA: u64 = ALERT + 48;
 const ALERT_NO_PROTOCOL: u64 = ALERT + 120;
 
-/// What the other side's refusal, or its silence, means to us.
+/// The reason why a connection failed or was closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Refusal {
-    /// It says that this node was removed from the cluster.
+    /// The peer reports that this node was removed from the cluster.
     Removed,
-    /// It is no node of our cluster, or takes us for none.
+    /// One side rejected the other's certificate as belonging to another cluster.
     OtherCluster,
-    /// The token pins another CA than the one it shows.
+    /// The server's CA does not match the digest in the join token.
     WrongCa,
-    /// Something else it said, or we found wrong with it.
+    /// Either side rejected the connection for another reason, which the string describes.
     Said(String),
-    /// Nothing came back in time, or the way there is shut.
+    /// The peer did not respond, or the connection was lost. The string describes the cause.
     Silent(String),
-    /// The machine answers, and no agent is there.
+    /// The host is up, but reports that the agent's port is closed.
     Shut,
 }
 
@@ -66,6 +69,7 @@ impl std::fmt::Display for Refusal {
     }
 }
 
+/// Closes `conn` with `code` and the matching reason text.
 pub fn close(conn: &Connection, code: VarInt) {
     conn.close(code, text(code).as_bytes());
 }
@@ -73,17 +77,18 @@ pub fn close(conn: &Connection, code: VarInt) {
 fn text(code: VarInt) -> &'static str {
     match code {
         STOPPING => "the agent is stopping",
-        NO_CERTIFICATE => "members must show a certificate of this cluster",
+        NO_CERTIFICATE => "members must present a certificate of this cluster",
         BANNED => "this node was removed from the cluster",
-        SETTLED => "the other connection serves",
+        SETTLED => "duplicate connection",
         SUPERSEDED => "replaced by a newer connection",
-        PROTOCOL => "protocol violated",
+        PROTOCOL => "protocol violation",
         BUSY => "busy, try again",
         COPIED => "another agent runs as this node: was its data directory copied?",
         _ => "done",
     }
 }
 
+/// Classifies a QUIC connection error.
 pub fn explain(error: &ConnectionError) -> Refusal {
     match error {
         ConnectionError::ApplicationClosed(close) if close.error_code == BANNED => Refusal::Removed,
@@ -94,27 +99,32 @@ pub fn explain(error: &ConnectionError) -> Refusal {
             Refusal::Said(from(&error.reason, WRONG_NODE))
         }
         ConnectionError::TransportError(error) => of_code(error.code, || error.reason.clone(), false),
-        ConnectionError::TimedOut => Refusal::Silent("no answer".to_owned()),
+        ConnectionError::TimedOut => Refusal::Silent("no response".to_owned()),
         ConnectionError::Reset => Refusal::Silent("the agent there was restarted".to_owned()),
-        ConnectionError::VersionMismatch => Refusal::Said("it speaks another version of QUIC".to_owned()),
+        ConnectionError::VersionMismatch => Refusal::Said("the peer uses an incompatible QUIC version".to_owned()),
         ConnectionError::LocallyClosed => Refusal::Silent("closed".to_owned()),
         ConnectionError::CidsExhausted => Refusal::Silent("out of connection ids".to_owned()),
     }
 }
 
-/// `about_us`: the other side speaks of our certificate, rather than we of theirs.
+/// Classifies a transport error code. `from_peer` is true if the peer sent the code, so that a
+/// certificate alert refers to this node's certificate.
 fn of_code(code: TransportErrorCode, said: impl FnOnce() -> String, about_us: bool) -> Refusal {
     match u64::from(code) {
         ALERT_REVOKED if about_us => Refusal::Removed,
         ALERT_REVOKED => Refusal::Said("the node there was removed from the cluster".to_owned()),
         ALERT_UNKNOWN_CA => Refusal::OtherCluster,
-        ALERT_EXPIRED if about_us => {
-            Refusal::Said("our certificate is not valid by its clock: compare the clocks".to_owned())
+        ALERT_EXPIRED if about_us => Refusal::Said(
+            "this node's certificate is not valid according to the peer's clock; check both clocks".to_owned(),
+        ),
+        ALERT_EXPIRED => Refusal::Said(
+            "the peer's certificate is not valid according to this node's clock; check both clocks".to_owned(),
+        ),
+        ALERT_NO_PROTOCOL => Refusal::Said("the peer supports no compatible protocol version".to_owned()),
+        _ if code == TransportErrorCode::CONNECTION_REFUSED => {
+            Refusal::Said("the peer is overloaded or shutting down".to_owned())
         }
-        ALERT_EXPIRED => Refusal::Said("its certificate is not valid by our clock: compare the clocks".to_owned()),
-        ALERT_NO_PROTOCOL => Refusal::Said("it speaks no version of our protocol".to_owned()),
-        _ if code == TransportErrorCode::CONNECTION_REFUSED => Refusal::Said("too busy, or stopping".to_owned()),
-        // What rustls puts before words that are ours.
+        // rustls adds this prefix to the messages of custom verifiers.
         _ => match said().trim_start_matches("unexpected error: ") {
             "" => Refusal::Said(code.to_string()),
             words => Refusal::Said(words.to_owned()),
@@ -122,11 +132,13 @@ fn of_code(code: TransportErrorCode, said: impl FnOnce() -> String, about_us: bo
     }
 }
 
+/// Returns `text` from the first occurrence of `marker`, or all of it if there is none.
 fn from(text: &str, marker: &str) -> String {
     text.find(marker).and_then(|at| text.get(at..)).unwrap_or(text).to_owned()
 }
 
-/// Text from the other side, safe to print: short, and nothing that moves a terminal's cursor.
+/// Makes untrusted text safe to print. Truncates it to 300 characters and replaces control
+/// characters.
 pub fn printable(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).chars().take(300).map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
@@ -138,7 +150,7 @@ mod tests {
     use quinn::{ApplicationClose, ConnectionClose};
 
     fn closed_with(code: u64) -> ConnectionError {
-        // Any alert will do as a start; the code type can't be made of a number directly.
+        // An error code cannot be built from a raw number, so build it from the TLS alert.
         let error_code = TransportErrorCode::crypto(u8::try_from(code - ALERT).unwrap());
         ConnectionError::ConnectionClosed(ConnectionClose { error_code, frame_type: None, reason: Bytes::new() })
     }

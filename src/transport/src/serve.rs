@@ -1,6 +1,8 @@
-//! Reading one link until it ends: datagrams and whole streams become messages, a bidirectional stream is a tunnel,
-//! which the mesh reads. A stream that is too long or too slow is stopped; the link lives on. When nobody takes the
-//! events, reading stops, and QUIC's flow control tells the sender.
+//! Receive loop for one link.
+//!
+//! Datagrams and complete unidirectional streams become messages. A bidirectional stream becomes a
+//! tunnel. A stream that is too large or too slow is stopped, and the link stays open. When the
+//! event queue is full, reading pauses and QUIC flow control slows down the sender.
 
 use super::NetEvent;
 use super::links::Link;
@@ -12,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::time::timeout;
 
+/// Reads from `link` until it closes, and then unregisters it.
 pub async fn run(shared: Arc<Shared>, link: Arc<Link>) {
     let error = read(&shared, &link).await;
     tracing::debug!(node = %link.node, addr = %link.remote(), "link ended: {}", reason::explain(&error));
@@ -35,7 +38,7 @@ async fn read(shared: &Arc<Shared>, link: &Arc<Link>) -> ConnectionError {
         };
         match arrived {
             Ok(Some(event)) => {
-                // Nobody listens any more once the agent has stopped.
+                // Sending fails only after the agent has stopped.
                 let _ = shared.events.send(event).await;
             }
             Ok(None) => {}
@@ -57,13 +60,13 @@ async fn read_message(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream
         }
         Ok(Err(ReadToEndError::TooLong)) => {
             tracing::warn!(%node, "refused a message of more than {MAX_MESSAGE_BYTES} bytes");
-            // Fails only if the stream has ended by itself.
+            // This fails only if the stream has already ended.
             let _ = recv.stop(STREAM_TOO_LARGE);
         }
-        // Reset by the sender, or the connection ended.
+        // The sender reset the stream, or the connection closed.
         Ok(Err(ReadToEndError::Read(_))) => {}
         Err(_) => {
-            tracing::warn!(%node, "gave up on a message that took too long");
+            tracing::warn!(%node, "timed out receiving a message");
             let _ = recv.stop(STREAM_TOO_SLOW);
         }
     }

@@ -1,5 +1,7 @@
-//! The working state behind [`super::Net`] and its tasks: registering and losing links, choosing what happens next for
-//! a peer. Every decision is taken under one lock and announced in the order in which it was taken.
+//! Shared state of [`super::Net`] and its tasks.
+//!
+//! This module registers and removes links and decides the next action for each peer. All decisions
+//! are made under one lock, and their events are emitted in the same order.
 
 use super::links::{Link, Links, Outgoing, Peer};
 use super::reason::{self, Refusal};
@@ -19,44 +21,61 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
-/// After silence: whoever sends next dials again.
+/// Delay before the next message may trigger a new dial, after the peer was unreachable.
 const RETRY_SILENT: Duration = Duration::from_millis(100);
-/// After a refusal, which will hardly change at once.
+/// The same delay after a rejection. It is longer, because a rejection rarely changes quickly.
 const RETRY_REFUSED: Duration = Duration::from_secs(1);
-/// A node whose address changed is dialed beside its old link at most this often.
+/// Minimum interval between dials to a node's new address while its old link is still open.
 const REDIAL: Duration = Duration::from_secs(5);
-/// Handshakes under way at a time; beyond half of it callers must prove their address first.
+/// Maximum number of concurrent incoming handshakes. Above half of it, clients must first validate
+/// their address with a QUIC retry.
 pub const MAX_HANDSHAKES: usize = 256;
-/// Joins under way at a time.
+/// Maximum number of concurrent joins.
 pub const MAX_JOINS: usize = 32;
 
+/// The state that all transport tasks share.
 pub struct Shared {
+    /// This node's id.
     pub us: NodeId,
-    /// This life of the agent, told to the other side of each link.
+    /// The random id of this agent process, sent in the hello of each link.
     pub instance: u64,
+    /// The QUIC endpoint for incoming and outgoing connections.
     pub endpoint: Endpoint,
+    /// Timeouts and intervals.
     pub timing: Timing,
+    /// The nodes that were removed from the cluster.
     pub banned: BanList,
+    /// The event queue to the agent.
     pub events: mpsc::Sender<NetEvent>,
+    /// Decides whether to admit joining nodes.
     pub join: JoinService,
+    /// Blocks sources that send too many wrong join secrets.
     pub guesses: Mutex<Guesses>,
     complaints: Mutex<Complaints>,
+    /// Limits concurrent incoming handshakes.
     pub handshakes: Arc<Places>,
+    /// Limits concurrent joins.
     pub joins: Arc<Places>,
+    /// The tasks that a graceful close waits for.
     pub tasks: TaskTracker,
     credentials: RwLock<Credentials>,
     links: Mutex<Links>,
-    /// Links coming and going, in order; a task passes them on to `events`.
+    /// Ordered queue of link events. It is unbounded, so it can be written under the lock. A task
+    /// forwards it to `events`.
     herald: mpsc::UnboundedSender<NetEvent>,
 }
 
+/// This node's identity and the client configuration built from it.
 #[derive(Clone)]
 pub struct Credentials {
+    /// This node's certificate and keys.
     pub identity: Arc<Identity>,
+    /// The configuration for dialing members.
     pub client: quinn::ClientConfig,
 }
 
 impl Credentials {
+    /// Builds the client configuration. Fails if `identity` is unusable for TLS.
     pub fn new(identity: Arc<Identity>, banned: &BanList, timing: &Timing) -> Result<Self, TlsError> {
         let mut client = quinn::ClientConfig::new(Arc::new(tls::client(&identity, banned)?));
         client.transport_config(Arc::new(transport::member(timing)));
@@ -64,32 +83,55 @@ impl Credentials {
     }
 }
 
-/// What the task that empties a peer's queue does next.
+/// The next action of a peer's send loop.
 pub enum Step {
-    Send { link: Arc<Link>, item: Outgoing, in_flight: Arc<Semaphore> },
+    /// Send one message.
+    Send {
+        /// The link to use.
+        link: Arc<Link>,
+        /// The message.
+        item: Outgoing,
+        /// The peer's limit on unacknowledged bytes.
+        in_flight: Arc<Semaphore>,
+    },
+    /// Wait for the dial in progress, and then request the next step.
     Wait(watch::Receiver<()>),
+    /// Exit the loop.
     Done,
 }
 
-/// The way to a peer, for those who need one and can wait for it.
+/// The result of looking up a link for a tunnel.
 pub enum Way {
+    /// A live link exists.
     Link(Arc<Link>),
+    /// A dial is in progress. Wait for the receiver, and then look up the link again.
     Wait(watch::Receiver<()>),
+    /// No link can be established, for the given reason.
     None(String),
 }
 
+/// The arguments of [`NetState::new`].
 pub struct Parts {
+    /// This node's identity and client configuration.
     pub credentials: Credentials,
+    /// The random id of this agent process.
     pub instance: u64,
+    /// The bound QUIC endpoint.
     pub endpoint: Endpoint,
+    /// Timeouts and intervals.
     pub timing: Timing,
+    /// The ban list, shared with the TLS verifiers.
     pub banned: BanList,
+    /// The event queue to the agent.
     pub events: mpsc::Sender<NetEvent>,
+    /// The ordered queue of link events.
     pub herald: mpsc::UnboundedSender<NetEvent>,
+    /// Decides whether to admit joining nodes.
     pub join: JoinService,
 }
 
 impl Shared {
+    /// Creates the state with no links.
     pub fn new(parts: Parts) -> Self {
         Self {
             us: parts.credentials.identity.node(),
@@ -110,10 +152,12 @@ impl Shared {
         }
     }
 
+    /// Returns the current credentials.
     pub fn credentials(&self) -> Credentials {
         self.credentials.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Replaces the credentials for future connections.
     pub fn set_credentials(&self, credentials: Credentials) {
         *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = credentials;
     }
@@ -122,22 +166,22 @@ impl Shared {
         self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says in the log that somebody was turned away, unless too many were of late.
+    /// Logs a rejected connection as a warning, or at debug level if there were too many recently.
     pub fn complain(&self, from: SocketAddr, why: &str) {
         let mut complaints = self.complaints.lock().unwrap_or_else(PoisonError::into_inner);
         if complaints.may_complain(Instant::now()) {
-            tracing::warn!(%from, "turned away: {why}");
+            tracing::warn!(%from, "rejected a connection: {why}");
         } else {
-            tracing::debug!(%from, "turned away: {why}");
+            tracing::debug!(%from, "rejected a connection: {why}");
         }
     }
 
     fn announce(&self, event: NetEvent) {
-        // Nobody listens any more once the agent has stopped.
+        // Sending fails only after the agent has stopped.
         let _ = self.herald.send(event);
     }
 
-    /// The best live link, after noting where the peer is said to be.
+    /// Records `addr` as the address of `node`, and returns the preferred live link, if any.
     pub fn link_at(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Option<Arc<Link>> {
         let mut links = self.links();
         if links.closing || self.is_out_of_bounds(node) {
@@ -148,14 +192,18 @@ impl Shared {
         peer.best()
     }
 
+    /// Returns the preferred live link to `node`, if any.
     pub fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.links().peers.get(&node)?.best()
     }
 
+    /// Returns the number of registered links to `node`.
     pub fn connections(&self, node: NodeId) -> usize {
         self.links().peers.get(&node).map_or(0, |peer| peer.links.len())
     }
 
+    /// Queues a message and starts the peer's send loop if necessary. Drops the message during
+    /// shutdown, or if `node` is banned or is this node.
     pub fn enqueue(self: &Arc<Self>, node: NodeId, addr: SocketAddr, item: Outgoing) {
         let mut links = self.links();
         if links.closing || self.is_out_of_bounds(node) {
@@ -173,6 +221,8 @@ impl Shared {
         }
     }
 
+    /// Returns the next action for the send loop of `node`, and dials if necessary. Drops the queue
+    /// if there is no link and dialing is not possible now.
     pub fn next_step(self: &Arc<Self>, node: NodeId) -> Step {
         let mut links = self.links();
         let closing = links.closing;
@@ -196,7 +246,8 @@ impl Shared {
         )
     }
 
-    /// An item whose connection died under it goes first on the next one, but not for ever.
+    /// Puts a message back at the front of the queue after its connection closed. A message is
+    /// retried only once.
     pub fn give_back(&self, node: NodeId, mut item: Outgoing) {
         const MAX_TRIES: u8 = 2;
         item.tries += 1;
@@ -205,14 +256,15 @@ impl Shared {
         }
     }
 
-    /// `asked`: a dial was already waited for, so its failure is the answer.
+    /// Returns a link for a tunnel, and dials if there is none. If `waited_for_dial` is true,
+    /// reports the last dial's failure instead of dialing again.
     pub fn way_to(self: &Arc<Self>, node: NodeId, addr: SocketAddr, asked: bool) -> Way {
         let mut links = self.links();
         if links.closing {
             return Way::None("the agent is stopping".to_owned());
         }
         if self.is_out_of_bounds(node) {
-            return Way::None("it was removed from the cluster".to_owned());
+            return Way::None("the node was removed from the cluster".to_owned());
         }
         let peer = links.peer(node);
         self.note_addr(peer, node, addr);
@@ -230,7 +282,8 @@ impl Shared {
         node == self.us || self.banned.contains(node)
     }
 
-    /// A node that moved may not know yet that its old connection leads nowhere, and neither may we.
+    /// Records the peer's address, and dials it if it changed. After a node moves, its old link can
+    /// still look alive to both sides.
     fn note_addr(self: &Arc<Self>, peer: &mut Peer, node: NodeId, addr: SocketAddr) {
         if peer.addr.replace(addr).is_none_or(|old| old == addr) {
             return;
@@ -253,6 +306,8 @@ impl Shared {
         Some(changed)
     }
 
+    /// Records a failed dial. Unless another link exists, drops the queue, delays the next dial and
+    /// reports the failure.
     pub fn dial_failed(&self, node: NodeId, addr: SocketAddr, refusal: Refusal) {
         let mut links = self.links();
         let closing = links.closing;
@@ -269,10 +324,10 @@ impl Shared {
         peer.retry_at = Some(Instant::now() + if silent { RETRY_SILENT } else { RETRY_REFUSED });
         let dropped = peer.queue.clear();
         if peer.failure.as_ref() == Some(&refusal) {
-            tracing::debug!(%node, %addr, dropped, "still no connection: {refusal}");
+            tracing::debug!(%node, %addr, dropped, "still failing to connect: {refusal}");
             return;
         }
-        tracing::warn!(%node, %addr, dropped, "no connection: {refusal}");
+        tracing::warn!(%node, %addr, dropped, "failed to connect: {refusal}");
         peer.failure = Some(refusal.clone());
         if !silent {
             let removed = refusal == Refusal::Removed;
@@ -280,7 +335,8 @@ impl Shared {
         }
     }
 
-    /// From here on the connection counts; both sides were proven.
+    /// Registers a mutually authenticated connection as a link and starts its receive loop. Closes
+    /// it instead during shutdown, if the node is banned, or if `instance` was superseded.
     pub fn register(self: &Arc<Self>, conn: Connection, node: NodeId, opened_by: NodeId, instance: u64) {
         let mut links = self.links();
         if opened_by == self.us
@@ -316,6 +372,8 @@ impl Shared {
         self.tasks.spawn(serve::run(self.clone(), link));
     }
 
+    /// Removes a closed link. Reports if it was the peer's last link, or if the peer closed it
+    /// because this node was removed.
     pub fn unregister(&self, link: &Link) {
         let mut links = self.links();
         let Some(peer) = links.peers.get_mut(&link.node) else { return };
@@ -328,7 +386,7 @@ impl Shared {
         }
     }
 
-    /// Every link, and whether another one makes it superfluous.
+    /// Returns every link, with a flag that is true if it is a duplicate that should be closed.
     pub fn all_links(&self) -> Vec<(Arc<Link>, bool)> {
         let links = self.links();
         let judged =
@@ -336,7 +394,10 @@ impl Shared {
         links.peers.values().flat_map(|peer| peer.links.iter().map(|link| judged(peer, link))).collect()
     }
 
-    /// On the list first, under the lock second: a handshake that ends in between sees one or the other.
+    /// Bans `nodes` and closes their links.
+    ///
+    /// The ban list is updated before the lock is taken. A concurrent handshake therefore either
+    /// sees the ban, or registers its link in time to be closed here.
     pub fn ban(&self, nodes: &BTreeSet<NodeId>) {
         let others: BTreeSet<NodeId> = nodes.iter().copied().filter(|node| *node != self.us).collect();
         self.banned.add(&others);
@@ -353,11 +414,12 @@ impl Shared {
         }
     }
 
+    /// Stops accepting new messages, links and tunnels.
     pub fn start_closing(&self) {
         self.links().closing = true;
     }
 
-    /// Whether anything that could still be delivered is on its way.
+    /// Returns true if no connected peer has queued or unacknowledged messages.
     pub fn is_flushed(&self) -> bool {
         self.links().peers.values().filter(|peer| peer.best().is_some()).all(|peer| {
             peer.queue.is_empty()

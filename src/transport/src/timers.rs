@@ -1,6 +1,9 @@
-//! Timers for quinn that don't wake an idle machine for nothing. tokio leaves a timer that is put off where it was in its
-//! wheel, and looks at it there in vain. That is cheap for a busy connection. But one that is quiet most of the time sets
-//! its timer to the loss of each packet, and puts it off for seconds when the answer comes a moment later.
+//! Timers for quinn that avoid needless wakeups on an idle machine.
+//!
+//! When a tokio timer is postponed, it stays in its old slot of the timer wheel, and the runtime
+//! still wakes up at the old time. That is cheap for a busy connection. But a mostly idle
+//! connection arms a loss timer for each packet, and postpones it by seconds when the
+//! acknowledgement arrives. Each packet would then cause one extra wakeup.
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
 use std::future::Future;
@@ -12,10 +15,10 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::time::{Sleep, sleep_until};
 
-/// What is further off than this is taken out of the wheel and put in anew.
+/// A timer that is reset to further than this in the future is recreated instead of postponed.
 const SOON: Duration = Duration::from_millis(200);
 
-/// tokio as quinn knows it, but for the timers.
+/// quinn's tokio runtime with the timers of this module.
 #[derive(Debug)]
 pub struct Quiet;
 

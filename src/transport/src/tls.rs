@@ -1,7 +1,12 @@
-//! TLS for both ways in: members (`peer/1`, both sides proven) and joiners (`peer-join/1`, only the server proven, by
-//! the CA digest in the token). One server configuration serves both, so a client certificate is optional here and
-//! demanded by [`super::accept`] once the protocol is known. Session resumption is off: it would skip the verifiers,
-//! and with them the ban list. The crypto provider is passed in, never installed globally.
+//! TLS configuration for members and for joining nodes.
+//!
+//! Members use `peer/1` with mutual authentication. Joining nodes use `peer-join/1`, in which only
+//! the server is authenticated, by the CA digest in the token. One server configuration serves both
+//! protocols. A client certificate is therefore optional here, and [`super::accept`] requires it
+//! once the protocol is known.
+//!
+//! Session resumption is disabled, because it would skip the verifiers and thus the ban list. The
+//! crypto provider is passed explicitly and never installed globally.
 
 use peer_identity::certs::{self, NodeName};
 use peer_identity::token::CaDigest;
@@ -18,41 +23,51 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, RwLock};
 
+/// The ALPN protocol for connections between members.
 pub const ALPN_MEMBER: &[u8] = b"peer/1";
+/// The ALPN protocol for joining a cluster.
 pub const ALPN_JOIN: &[u8] = b"peer-join/1";
 
+/// An error from building a TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
+    /// The identity's key or certificate is invalid.
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    /// rustls rejected the configuration.
     #[error("tls: {0}")]
     Rustls(#[from] rustls::Error),
+    /// The client certificate verifier could not be built.
     #[error("tls: {0}")]
     Verifier(#[from] VerifierBuilderError),
+    /// The crypto provider lacks the cipher suite that QUIC requires.
     #[error("tls: {0}")]
     Quic(#[from] NoInitialCipherSuite),
 }
 
-/// Nodes that count as members no more, whatever their certificates say.
+/// Nodes that are rejected even if their certificates are valid. Clones share the list.
 #[derive(Debug, Clone, Default)]
 pub struct BanList(Arc<RwLock<BTreeSet<NodeId>>>);
 
 impl BanList {
+    /// Adds `nodes` to the list.
     pub fn add(&self, nodes: &BTreeSet<NodeId>) {
         self.0.write().unwrap_or_else(PoisonError::into_inner).extend(nodes);
     }
 
+    /// Returns true if `node` is banned.
     pub fn contains(&self, node: NodeId) -> bool {
         self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&node)
     }
 }
 
-/// Whom a certificate of a live connection proves.
+/// Returns the node id in the peer's verified certificate, or `None` if the peer presented none.
 pub fn proven_node(conn: &quinn::Connection) -> Option<NodeId> {
     let chain = conn.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
     NodeName::of(chain.first()?).ok().map(|name| name.node)
 }
 
+/// Builds the server configuration for both members and joining nodes.
 pub fn server(identity: &Identity, banned: &BanList) -> Result<QuicServerConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity.ca())?), provider.clone())
@@ -70,7 +85,8 @@ pub fn server(identity: &Identity, banned: &BanList) -> Result<QuicServerConfig,
     Ok(QuicServerConfig::try_from(tls)?)
 }
 
-/// For dialing members. The name given to `connect` says which node must answer.
+/// Builds the client configuration for dialing members. The server name that is passed to `connect`
+/// specifies the expected node.
 pub fn client(identity: &Identity, banned: &BanList) -> Result<QuicClientConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let verifier =
@@ -85,7 +101,8 @@ pub fn client(identity: &Identity, banned: &BanList) -> Result<QuicClientConfig,
     Ok(QuicClientConfig::try_from(tls)?)
 }
 
-/// For one join: trusts the CA with this digest, which the server shows, and nobody else.
+/// Builds the client configuration for a join. It trusts only a CA that has the digest `ca`, which
+/// the server must send in its chain.
 pub fn joiner(ca: CaDigest) -> Result<QuicClientConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider.clone())
@@ -98,12 +115,15 @@ pub fn joiner(ca: CaDigest) -> Result<QuicClientConfig, TlsError> {
     Ok(QuicClientConfig::try_from(tls)?)
 }
 
-/// What a joiner's verifier says of a server whose CA isn't the token's; read back from the connection's error.
+/// The verifier's message if the server's CA does not match the token.
+/// [`super::close_reason::classify`] matches on it.
 pub const WRONG_CA: &str = "the CA does not match the token";
-/// What a dialer's verifier says of a server that is another node than the one asked for.
-pub const WRONG_NODE: &str = "another node answers there";
-/// Of a certificate under an id that is made of another key: only a member can have made it.
-const NOT_ITS_KEY: &str = "a certificate under the id of another node's key";
+/// The verifier's message if the server is not the expected node. [`super::close_reason::classify`]
+/// matches on it.
+pub const WRONG_NODE: &str = "a different node responded at that address";
+/// The verifier's message if a certificate's node id is not derived from its key. Only a member can
+/// have issued such a certificate.
+const NOT_ITS_KEY: &str = "the certificate's node id does not match its key";
 
 fn roots(ca: &CertificateDer<'static>) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
@@ -111,7 +131,8 @@ fn roots(ca: &CertificateDer<'static>) -> Result<RootCertStore, rustls::Error> {
     Ok(roots)
 }
 
-/// Beyond the chain: of our cluster, under the id of its own key, and not banned.
+/// Checks in addition to chain validation: the certificate belongs to this cluster, its node id
+/// matches its key, and the node is not banned.
 #[derive(Debug)]
 struct Rules {
     us: NodeName,
@@ -298,5 +319,5 @@ fn verify_chain(
 }
 
 fn no_tls12() -> rustls::Error {
-    rustls::Error::General("only TLS 1.3 is spoken here".to_owned())
+    rustls::Error::General("only TLS 1.3 is supported".to_owned())
 }

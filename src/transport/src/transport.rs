@@ -1,4 +1,5 @@
-//! QUIC's knobs. Strangers get next to nothing until they are known; members get room to work.
+//! QUIC parameters. Unauthenticated clients get minimal limits, which are raised after they
+//! authenticate as members.
 
 use super::Timing;
 use peer_identity::Identity;
@@ -7,21 +8,23 @@ use ring::rand::{SecureRandom, SystemRandom};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Messages a member may send at once; more wait at the sender.
+/// Maximum number of concurrent messages from a member. Further ones wait at the sender.
 const MEMBER_UNI_STREAMS: VarInt = VarInt::from_u32(256);
-/// Tunnels of the mesh, one per connection of a client.
+/// Maximum number of concurrent tunnels from a member. The mesh uses one per client connection.
 const MEMBER_BI_STREAMS: VarInt = VarInt::from_u32(8_192);
 const STREAM_WINDOW: VarInt = VarInt::from_u32(1024 * 1024);
 const STRANGER_UNI_STREAMS: VarInt = VarInt::from_u32(1);
 const STRANGER_BI_STREAMS: VarInt = VarInt::from_u32(1);
-/// All that a stranger can make us hold.
+/// Maximum amount of stream data that is buffered for an unauthenticated client.
 const STRANGER_WINDOW: VarInt = VarInt::from_u32(64 * 1024);
 const DATAGRAM_BUFFER: usize = 512 * 1024;
-/// The first guess, which paces the first retransmissions; QUIC's own third of a second is slow for a LAN.
+/// The initial RTT estimate, which sets the first retransmission timeouts. QUIC's default of 333 ms
+/// is too slow for a LAN.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
 
-/// For connections that we open: the other side has proven itself before it can send. Who opens one keeps it alive; both would
-/// only say the same twice.
+/// Returns the parameters for outgoing connections to members. The server authenticates before it
+/// can send data, so it gets the full limits. Only the dialing side sends keep-alives, which is
+/// enough for both.
 pub fn member(timing: &Timing) -> TransportConfig {
     let mut config = base(timing);
     config
@@ -31,7 +34,8 @@ pub fn member(timing: &Timing) -> TransportConfig {
     config
 }
 
-/// For connections that come in, until [`trust`].
+/// Returns the parameters for incoming connections. They apply until [`raise_to_member_limits`] is
+/// called.
 pub fn stranger(timing: &Timing) -> TransportConfig {
     let mut config = base(timing);
     config
@@ -41,7 +45,7 @@ pub fn stranger(timing: &Timing) -> TransportConfig {
     config
 }
 
-/// For a connection on which we only ask: the other side opens nothing.
+/// Returns the parameters for a join client. The server may not open streams.
 pub fn joiner(timing: &Timing) -> TransportConfig {
     let mut config = base(timing);
     config
@@ -51,18 +55,18 @@ pub fn joiner(timing: &Timing) -> TransportConfig {
     config
 }
 
-/// The caller has shown a member's certificate.
+/// Raises the limits of an incoming connection whose client presented a member certificate.
 pub fn trust(conn: &Connection) {
     conn.set_max_concurrent_uni_streams(MEMBER_UNI_STREAMS);
     conn.set_max_concurrent_bi_streams(MEMBER_BI_STREAMS);
-    // Bounded per stream only: tunnels that nobody empties must not hold up messages.
+    // Limit only each stream, so that stalled tunnels cannot block messages.
     conn.set_receive_window(VarInt::MAX);
 }
 
 fn base(timing: &Timing) -> TransportConfig {
     let mut config = TransportConfig::default();
     config
-        // Out of range only for idle times of ages, which mean the same as none.
+        // The conversion fails only for a huge timeout, which is equivalent to none.
         .max_idle_timeout(IdleTimeout::try_from(timing.idle).ok())
         .initial_rtt(INITIAL_RTT)
         .stream_receive_window(STREAM_WINDOW)
@@ -71,8 +75,11 @@ fn base(timing: &Timing) -> TransportConfig {
     config
 }
 
-/// The key of stateless resets comes from the node's own key: after a restart the agent can still tell the others
-/// that their connections to its former life are gone, and they need not wait for them to time out.
+/// Returns the endpoint configuration.
+///
+/// The stateless reset key is derived from the node's private key, so it survives restarts. A
+/// restarted agent can then reset the connections of its previous process, and peers do not have to
+/// wait for a timeout.
 pub fn endpoint(identity: &Identity) -> EndpointConfig {
     let context = ring::digest::Context::new(&ring::digest::SHA256);
     let secret = [b"peer stateless reset\n".as_slice(), identity.pem().key.as_bytes()].into_iter().fold(
@@ -88,17 +95,19 @@ pub fn endpoint(identity: &Identity) -> EndpointConfig {
     config
 }
 
-/// Unlike quinn's default these carry no mark of one process: that would keep a restarted agent silent about
-/// connections it does not know.
+/// Generates purely random connection ids. quinn's default ids include a per-process hash, so a
+/// restarted agent would ignore packets of old connections instead of resetting them.
 struct RandomIds;
 
-/// Every packet carries one. quinn draws again where one is taken.
+/// Length of a connection id. It is short because every packet contains one. quinn generates
+/// another id on a collision.
 const ID_BYTES: usize = 4;
 
 impl ConnectionIdGenerator for RandomIds {
     fn generate_cid(&mut self) -> quinn::ConnectionId {
         let mut bytes = [0; ID_BYTES];
-        // Ids need not be secret. Without randomness no handshake succeeds anyway.
+        // The ids do not need to be secret. If the generator fails, no TLS handshake can succeed
+        // either.
         let _ = SystemRandom::new().fill(&mut bytes);
         quinn::ConnectionId::new(&bytes)
     }

@@ -1,4 +1,4 @@
-//! How an attempt ends and whether another begins: exits, failures, and the step from one attempt to the next.
+//! The end of a task's attempt (exit or failure) and the start of the next attempt.
 
 use super::World;
 use super::restart::{Ended, Verdict};
@@ -9,7 +9,7 @@ use peer_model::task::{ENDED_AWAY, PastAttempt, Standing, TaskPhase, TaskStatus}
 use peer_model::time::Mono;
 use std::time::Duration;
 
-/// Lost replies in a row after which an attempt is given up rather than tried again.
+/// Number of consecutive inconclusive engine operations after which an attempt is rejected.
 const MAX_TRIES: u32 = 5;
 
 impl Machine {
@@ -18,13 +18,14 @@ impl Machine {
         self.note_container(w);
         self.status.exit_code = Some(code);
         match code {
-            // Engines and machines that go down stop their containers, which may well end with 0. A service
-            // that is restarted on failure only must not stay down for that. (A job is meant to end, and would run once more.)
+            // An engine or machine that shuts down stops its containers, which may then exit with
+            // 0. Report a failure so that the `on-failure` restart policy restarts the service.
+            // Jobs are excluded, because a completed job would run twice.
             0 if self.away && !self.spec().is_some_and(|spec| spec.mode.is_job()) => {
                 self.end(TaskPhase::Failed, ENDED_AWAY, w)
             }
             0 => self.end(TaskPhase::Complete, "", w),
-            // (Where the engine knows a reason, such as want of memory, it is the container's own.)
+            // If the engine reports a reason, such as out of memory, the container itself failed.
             _ if self.away && error.is_empty() => {
                 self.end(TaskPhase::Failed, &format!("{ENDED_AWAY} (exit code {code})"), w)
             }
@@ -37,6 +38,7 @@ impl Machine {
         self.end(TaskPhase::Rejected, why, w);
     }
 
+    /// Rejects the attempt and returns `true` if it has reached `MAX_TRIES`.
     pub(super) fn tried_enough(&mut self, w: &mut World<'_>) -> bool {
         let enough = self.tries >= MAX_TRIES;
         if enough {
@@ -46,7 +48,7 @@ impl Machine {
         enough
     }
 
-    /// The attempt is over. What may still run of it is stopped next.
+    /// Ends the attempt. If its container is still running, the next step stops it.
     pub(super) fn end(&mut self, phase: TaskPhase, error: &str, w: &World<'_>) {
         self.let_go();
         self.finish(phase, error, w);
@@ -59,14 +61,16 @@ impl Machine {
         self.step = Step::Over;
     }
 
-    /// The attempt is over, desired is Running: is there to be another, and is it time?
+    /// Applies the restart policy to an ended attempt whose desired state is `Running`. Returns
+    /// `true` if a new attempt began.
     pub(super) fn restart_round(&mut self, w: &mut World<'_>) -> bool {
         let Some(spec) = self.spec().filter(|_| !self.status.is_given_up() && self.status.phase != TaskPhase::Shutdown)
         else {
             return false;
         };
         if self.retry.is_none() && self.run.cut_off {
-            // Not the container's doing: whatever the policy says, it goes on as soon as it may.
+            // Fencing is not a failure of the container, so restart immediately regardless of the
+            // policy.
             self.retry_at(w.now.mono, w);
         } else if self.retry.is_none() {
             let ended = Ended { attempt: self.status.attempt, phase: self.status.phase, blameless: self.run.blameless };
@@ -81,7 +85,8 @@ impl Machine {
         if self.run.stopped_in == Some(w.observations)
             && matches!(self.current(w.containers).map(|c| &c.state), Some(ContainerState::Running { .. }))
         {
-            // It has just been stopped: the next listing says so, and then it is kept for its logs.
+            // The container was just stopped. Wait until a listing shows it as exited, so that it
+            // is kept for its logs.
             self.look = Some(w.observations);
             return false;
         }
@@ -95,15 +100,15 @@ impl Machine {
     }
 
     fn begin_attempt(&mut self, w: &mut World<'_>) {
-        // Before it becomes the past: others shall see that it failed.
+        // Publish the failure before the next attempt replaces the status.
         self.say(w);
-        // One that has ended is kept for its logs: see `collect_litter`.
+        // An exited container is kept for its logs. See `queue_stale_containers`.
         let has_ended = matches!(self.current(w.containers).map(|c| &c.state), Some(ContainerState::Exited { .. }));
         if let Some(name) = self.container_name(w).filter(|_| self.run.exists && !has_ended) {
             self.litter.insert(name, w.now.mono);
         }
         self.history.note_restart(self.run.blameless, w.now.mono);
-        // Where the container was made, the image is here.
+        // If the container was created, the image is already present.
         let must_pull = self.status.phase == TaskPhase::Rejected && !self.run.made;
         self.next_attempt(self.status.attempt.saturating_add(1), w);
         self.run = Run { must_pull, ..Run::default() };
@@ -112,7 +117,8 @@ impl Machine {
         self.collect_litter(w);
     }
 
-    /// Turns the status into that of another attempt, which is being prepared.
+    /// Moves the current status into the list of past attempts and starts a `Preparing` status for
+    /// `attempt`.
     pub(super) fn next_attempt(&mut self, attempt: u32, w: &World<'_>) {
         let old = TaskStatus::new(self.id, self.status.node, w.now.wall);
         let old = std::mem::replace(&mut self.status, old);

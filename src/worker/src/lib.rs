@@ -1,14 +1,23 @@
-//! This node's duties: what the lease holder assigned to it, compared with the containers its engine has, gives
-//! engine operations and task statuses. Nothing here needs another node: containers are kept, restarted and
-//! adopted with the rest of the cluster gone (DESIGN rule 2).
+//! The worker, which reconciles this node's assigned tasks with the containers of its Docker
+//! Engine.
 //!
-//! The laws it keeps: a task's status only moves forward; a task has one engine operation in flight at most
-//! (a pull or a probe that is no longer wanted is let go and its answer ignored); a container is stopped only on
-//! an explicit order, after routing was withdrawn and drained or the bounds for that have passed; what is missing
-//! is no order, and containers of tasks it knows nothing of are left alone; every wait has a deadline.
+//! Its inputs are assignments and engine events. Its outputs are engine operations and task
+//! statuses. It depends on no other node: it keeps, restarts and adopts containers even if the rest
+//! of the cluster is unreachable (see ARCHITECTURE.md).
 //!
-//! It is told the engine's truth as whole observations and compares levels, so a lost reply costs a listing.
-//! It must not know how engines are driven, how statuses are replicated or who follows the route table.
+//! # Invariants
+//!
+//! - A task's status only moves forward.
+//! - A task has at most one engine operation in flight. An obsolete pull or probe is abandoned and
+//!   its response is ignored.
+//! - A container is stopped only on an explicit instruction, and only after it was deregistered and
+//!   drained or those steps timed out.
+//! - A missing record is not an instruction. Containers of unknown tasks are left alone.
+//! - Every wait has a deadline.
+//!
+//! The worker is level-triggered. It receives complete container listings, so a lost response costs
+//! only one extra listing. It must stay independent of the engine driver, status replication and
+//! routing.
 
 mod attempt;
 mod ops;
@@ -40,79 +49,100 @@ use std::sync::Arc;
 use std::time::Duration;
 use task::Machine;
 
-/// A listing that has not been answered after this is asked for again.
+/// A container listing is requested again if there is no response within this time.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Listings are at least this far apart.
+/// Minimum interval between container listings.
 const LIST_EVERY: Duration = Duration::from_secs(1);
-/// After a listing failed, or if none came by itself when the engine returned.
+/// Delay before requesting a listing after one has failed, or after the engine reconnected without
+/// sending one.
 const LIST_AGAIN: Duration = Duration::from_secs(5);
 
-/// A task for this node, with what it takes to run it.
+/// A task assigned to this node, with everything needed to run it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Assignment {
+    /// The task record written by the leader.
     pub task: Task,
+    /// The service's name, used in the container's name and labels.
     pub service_name: String,
-    /// The spec of the task's revision; `None` until that record has arrived: the task waits for it.
+    /// The spec of the task's revision. `None` until that record has been replicated, and the task
+    /// waits until then.
     pub spec: Option<Arc<ServiceSpec>>,
-    /// X-Registry-Auth for its pull.
+    /// The `X-Registry-Auth` header for pulling the image.
     pub auth: Option<String>,
-    /// The service publishes ports through the mesh now, whatever the task's own revision says.
+    /// Whether the service currently publishes ports through the routing mesh. The task's own
+    /// revision may differ.
     pub ingress: bool,
-    /// Its secrets and configs.
+    /// The secrets and configs to provide to the container.
     pub files: Vec<PlannedFile>,
+    /// The networks to attach the container to.
     pub networks: Vec<PlannedNetwork>,
-    /// What this node last recorded about it; read when the task is first assigned in this life of the agent.
+    /// The status that this node last stored. It is read only when the task is first assigned in
+    /// this generation of the agent.
     pub recorded: Option<TaskStatus>,
 }
 
+/// An action or report that the caller of [`Worker::poll_output`] must handle.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Output {
+    /// Run an engine operation and pass the result to [`Worker::handle_engine`].
     Engine {
+        /// The id that the result must carry.
         op: OpId,
+        /// The operation to run.
         what: EngineOp,
     },
+    /// Store and replicate a task's new status.
     Status(TaskStatus),
-    /// Nobody is to route new connections to it; answer with [`Worker::handle_withdrawn`].
+    /// Stop routing new connections to the task on all nodes, then call
+    /// [`Worker::handle_deregistered`].
     Withdraw(TaskId),
-    /// Answer with [`Worker::handle_drained`] once no connection through this node is open. Unless it is withdrawn
-    /// `everywhere`, some node may still lead new ones to it.
+    /// Call [`Worker::handle_drained`] once no connection to the task is open through this node.
     AwaitDrained {
+        /// The task that is being stopped.
         task: TaskId,
+        /// Whether all nodes confirmed the deregistration. If not, some may still route new
+        /// connections to the task.
         everywhere: bool,
     },
+    /// The engine's state or description has changed.
     EngineState {
+        /// Whether the engine is reachable.
         state: EngineState,
+        /// The engine's latest description, if it has ever been reached.
         info: Option<EngineInfo>,
     },
 }
 
+/// Sans-IO state machine that runs this node's tasks.
 pub struct Worker {
     node: ThisNode,
     engine: EngineState,
     info: Option<EngineInfo>,
-    /// The engine's containers are known as of after it was last reached.
+    /// Whether a container listing has arrived since the engine last became reachable.
     seen: bool,
     observations: u64,
     containers: BTreeMap<TaskId, BTreeMap<u32, ObservedContainer>>,
     tasks: BTreeMap<TaskId, Machine>,
-    /// Those of them that may run at most once.
+    /// The ids of the at-most-once tasks in `tasks`.
     once: BTreeSet<TaskId>,
     pieces: Pieces,
-    /// The listing in flight and when it counts as lost.
+    /// The listing in flight, and its deadline.
     list: Option<(OpId, Mono)>,
     list_not_before: Mono,
-    /// When a listing that is wanted may be asked for.
+    /// The time at which a needed but rate-limited listing may be requested.
     list_wake: Option<Mono>,
-    /// This node is no member any more: see [`Worker::abandon`].
+    /// Whether this node has left the cluster. See [`Worker::remove_all_tasks`].
     abandoned: bool,
-    /// When the first task wants to be looked at, once somebody has asked; asked again after every event.
+    /// Cache of the earliest task timer. The outer `None` means that it must be recomputed. Every
+    /// event clears it.
     wake: Cell<Option<Option<Mono>>>,
-    /// A task or container may be otherwise than when [`Worker::wishes`] was last asked.
+    /// Whether a task or container may have changed since the last call to
+    /// [`Worker::permit_requests`].
     has_moved: bool,
     out: Outbox,
 }
 
-/// What the tasks write to.
+/// The output queue shared by all tasks.
 #[derive(Debug)]
 struct Outbox {
     next_op: u64,
@@ -129,15 +159,16 @@ impl Outbox {
     }
 }
 
-/// What a task sees while it decides.
+/// The worker state that a task's state machine can access during one step.
 struct World<'a> {
     now: Now,
-    /// The engine answers and its containers are known.
+    /// Whether the engine is reachable and its containers have been listed.
     ready: bool,
     observations: u64,
-    /// What this task takes over from has ended for the holder, and its container here is still being stopped.
+    /// Whether the task that this one replaces is still being stopped on this node. The leader may
+    /// already consider it ended.
     predecessor_stops: bool,
-    /// This task's containers by attempt.
+    /// This task's containers, by attempt number.
     containers: &'a BTreeMap<u32, ObservedContainer>,
     node: &'a ThisNode,
     pieces: &'a mut Pieces,
@@ -147,7 +178,8 @@ struct World<'a> {
 static NO_CONTAINERS: BTreeMap<u32, ObservedContainer> = BTreeMap::new();
 
 impl Worker {
-    /// `op_base` is the first operation id of this life; those of earlier lives must lie below it.
+    /// Creates a worker with no tasks. `first_op_id` must be greater than every operation id used
+    /// by earlier generations of the agent.
     pub fn new(owner: Owner, hostname: String, op_base: u64, now: Mono) -> Self {
         Self {
             node: ThisNode { owner, hostname, os: String::new(), arch: String::new() },
@@ -169,40 +201,44 @@ impl Worker {
         }
     }
 
-    // What it knows.
+    // ---- Queries
 
-    /// What this node says of a task; `None` while it has nothing to say, and of forgotten tasks.
+    /// Returns the task's last published status. Returns `None` if there is none yet or the task
+    /// was removed.
     pub fn status(&self, task: TaskId) -> Option<&TaskStatus> {
         self.tasks.get(&task)?.said()
     }
 
+    /// Returns the last published status of every task.
     pub fn statuses(&self) -> impl Iterator<Item = &TaskStatus> {
         self.tasks.values().filter_map(Machine::said)
     }
 
-    /// The container of the task's current attempt, as last observed.
+    /// Returns the container of the task's current attempt, as last observed.
     pub fn observed(&self, task: TaskId) -> Option<&ObservedContainer> {
         self.tasks.get(&task)?.current(self.containers.get(&task)?)
     }
 
-    /// Where this machine reaches the containers of current attempts, as last observed.
+    /// Returns the locally reachable IP address of each task's current container, as last observed.
     pub fn addresses(&self) -> BTreeMap<TaskId, IpAddr> {
         let address = |task: &TaskId| Some((*task, self.observed(*task)?.address?));
         self.tasks.keys().filter_map(address).collect()
     }
 
+    /// Returns whether the engine is reachable.
     pub fn engine_state(&self) -> &EngineState {
         &self.engine
     }
 
-    /// Tasks that are not known here and have containers of ours. They are left alone until somebody forgets them.
+    /// Returns the unknown tasks that have containers on this node. The containers are left alone
+    /// until [`Worker::remove_task`] is called.
     pub fn strays(&self) -> Vec<TaskId> {
         self.containers.keys().filter(|task| !self.tasks.contains_key(task)).copied().collect()
     }
 
-    // What happens.
+    // ---- Inputs
 
-    /// A task that is new here, or changed: its desired state raised, its spec arrived. Idempotent.
+    /// Adds a task, or updates it when its desired state advances or its spec arrives. Idempotent.
     pub fn assign(&mut self, assignment: Assignment, now: Now) {
         let task = assignment.task.id;
         if assignment.task.node != Some(self.node.owner.node) || self.abandoned {
@@ -221,15 +257,20 @@ impl Worker {
         self.settle_list(now);
     }
 
-    /// No task is assigned or being stopped. What an engine that has not been seen holds is not known yet; one that
-    /// is out of reach is not waited for.
+    /// Returns whether no task is assigned or being stopped.
+    ///
+    /// After [`Worker::remove_all_tasks`], the containers must also have been listed, unless the
+    /// engine is unreachable.
     pub fn is_idle(&self) -> bool {
         let unseen = self.abandoned && !self.seen && !matches!(self.engine, EngineState::Unreachable(_));
         self.tasks.is_empty() && !unseen
     }
 
-    /// Nobody will look after this node's containers any more: every one of them, also those whose tasks are not
-    /// known here and those that turn up later, is stopped and removed, and no new one is taken on.
+    /// Stops and removes all of the cluster's containers on this node and ignores further
+    /// assignments.
+    ///
+    /// This includes containers of unknown tasks and containers that appear later. Call it when the
+    /// node leaves the cluster.
     pub fn abandon(&mut self, now: Now) {
         self.abandoned = true;
         let all: BTreeSet<TaskId> = self.tasks.keys().chain(self.containers.keys()).copied().collect();
@@ -238,7 +279,8 @@ impl Worker {
         }
     }
 
-    /// The task is gone from the records: stop and remove whatever of it is here. Says nothing of it any more.
+    /// Stops and removes the containers of a task whose record was deleted. No further status is
+    /// published for it.
     pub fn forget(&mut self, task: TaskId, now: Now) {
         let node = self.node.owner.node;
         self.tasks.entry(task).or_insert_with(|| Machine::ghost(task, node, now)).forget();
@@ -246,12 +288,13 @@ impl Worker {
         self.settle_list(now);
     }
 
-    /// What was last answered of all tasks together holds no more.
+    /// Invalidates the results that are cached across all tasks.
     fn note_move(&mut self) {
         self.wake.set(None);
         self.has_moved = true;
     }
 
+    /// Handles an operation result, a container listing or a change in the engine's reachability.
     pub fn handle_engine(&mut self, event: EngineEvent, now: Now) {
         self.note_move();
         match event {
@@ -263,18 +306,20 @@ impl Worker {
         self.settle_list(now);
     }
 
-    /// Every live node has stopped routing new connections to it; open ones get `grace` at most.
+    /// Handles confirmation that no live node routes new connections to the task. Open connections
+    /// get at most `grace` to finish.
     pub fn handle_withdrawn(&mut self, task: TaskId, grace: Duration, now: Now) {
         self.advance(task, now, |machine, world| machine.withdrawn(grace, world));
         self.settle_list(now);
     }
 
-    /// No open connection through this node remains.
+    /// Handles confirmation that no connection to the task is open through this node.
     pub fn handle_drained(&mut self, task: TaskId, now: Now) {
         self.advance(task, now, Machine::drained);
         self.settle_list(now);
     }
 
+    /// Processes all timers that are due at `now`.
     pub fn handle_deadline(&mut self, now: Now) {
         if self.list.is_some_and(|(_, deadline)| deadline <= now.mono) {
             self.list_failed(now);
@@ -287,7 +332,7 @@ impl Worker {
         self.settle_list(now);
     }
 
-    /// When [`Worker::handle_deadline`] wants to be called next.
+    /// Returns the time at which [`Worker::handle_deadline`] must be called next.
     pub fn deadline(&self) -> Option<Mono> {
         let wake = self.wake.get().unwrap_or_else(|| self.tasks.values().filter_map(Machine::wake).min());
         self.wake.set(Some(wake));
@@ -295,18 +340,19 @@ impl Worker {
         sooner(wake, sooner(list, self.list_wake))
     }
 
+    /// Returns the next queued output. Call it after every input until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.out.queue.pop_front()
     }
 
-    // How the engine is followed.
+    // ---- Engine events
 
-    /// For which task an operation is under way.
+    /// Returns the task that is waiting for this operation.
     pub fn task_of(&self, op: OpId) -> Option<TaskId> {
         self.tasks.iter().find(|(_, machine)| machine.awaits(op)).map(|(task, _)| *task)
     }
 
-    /// Its answer means something.
+    /// Returns whether the worker is still waiting for this operation's result.
     pub fn awaits(&self, op: OpId) -> bool {
         self.list.is_some_and(|(list, _)| list == op) || self.tasks.values().any(|machine| machine.awaits(op))
     }
@@ -319,7 +365,7 @@ impl Worker {
             }
             return;
         }
-        // An answer that nobody awaits any more (timed out, let go, of a time before an outage) says nothing.
+        // Ignore results of operations that timed out, were abandoned or predate an engine outage.
         let Some(task) = self.tasks.iter().find(|(_, m)| m.awaits(op)).map(|(task, _)| *task) else { return };
         self.advance(task, now, |machine, world| machine.answered(result, world));
     }
@@ -389,7 +435,8 @@ impl Worker {
         self.list_not_before = now.mono + LIST_AGAIN;
     }
 
-    /// Asks for a listing if someone needs one: a task that lost a reply, or everybody, when none came by itself.
+    /// Requests a container listing if a task needs one, or if none has arrived since the engine
+    /// became reachable.
     fn settle_list(&mut self, now: Now) {
         self.list_wake = None;
         let wanted = !self.seen || self.out.list_wanted || self.tasks.values().any(Machine::needs_look);
@@ -405,6 +452,8 @@ impl Worker {
         self.list_not_before = now.mono + LIST_EVERY;
     }
 
+    /// Applies `input` to a task's state machine, advances it, and drops it once it is fully
+    /// removed.
     fn advance(&mut self, task: TaskId, now: Now, input: impl FnOnce(&mut Machine, &mut World<'_>)) {
         self.note_move();
         let predecessor = self.tasks.get(&task).and_then(Machine::replaces).and_then(|old| self.tasks.get(&old));

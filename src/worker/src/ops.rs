@@ -1,5 +1,7 @@
-//! A task's engine operation in flight, and what its answer, or the lack of one, means. A reply that is lost
-//! never decides anything: the task looks at the next observation and does again what was not done.
+//! A task's in-flight engine operation and the handling of its result.
+//!
+//! A lost response never decides the outcome. The task waits for the next container listing and
+//! repeats the operation if it had no effect.
 
 use super::World;
 use super::task::{Machine, Step};
@@ -9,13 +11,14 @@ use peer_model::task::Desired;
 use peer_model::time::Mono;
 use std::time::Duration;
 
-/// A container that could not be removed is tried again after this.
+/// Delay before a failed container removal is retried.
 const REMOVE_AGAIN: Duration = Duration::from_secs(10);
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A probe that ended early is repeated after this.
+/// Delay before a failed readiness probe is retried.
 const PROBE_AGAIN: Duration = Duration::from_millis(100);
 const MAX_PAUSE: Duration = Duration::from_secs(30);
 
+/// The type of an engine operation. `Remove` carries the container's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Kind {
     Pull,
@@ -26,17 +29,21 @@ pub(super) enum Kind {
     Remove(String),
 }
 
+/// An engine operation whose result has not arrived yet.
 #[derive(Debug)]
 pub(super) struct Flight {
+    /// The id that the result will carry.
     pub op: OpId,
+    /// The type of the operation.
     pub kind: Kind,
+    /// The time at which the operation times out.
     pub deadline: Mono,
 }
 
 impl Machine {
     pub(super) fn issue(&mut self, kind: Kind, what: EngineOp, within: Duration, w: &mut World<'_>) {
-        debug_assert!(self.flight.is_none(), "one operation at a time");
-        // What is about to be done is said before it is done.
+        debug_assert!(self.flight.is_none(), "a task has at most one operation in flight");
+        // Publish the status before the operation that it announces.
         self.say(w);
         let op = w.out.engine(what);
         self.flight = Some(Flight { op, kind, deadline: w.now.mono + within });
@@ -46,14 +53,14 @@ impl Machine {
         self.flight.as_ref().is_some_and(|flight| flight.op == op)
     }
 
-    /// Awaits no longer what changes nothing by ending later.
+    /// Stops waiting for a pull or probe in flight. It is harmless if these finish later.
     pub(super) fn let_go(&mut self) {
         if self.flight.as_ref().is_some_and(|f| matches!(f.kind, Kind::Pull | Kind::Probe)) {
             self.flight = None;
         }
     }
 
-    /// The operation in flight has been answered, or counts as lost.
+    /// Handles the result or timeout of the operation in flight.
     pub(super) fn answered(&mut self, result: Result<(), OpError>, w: &mut World<'_>) {
         let Some(flight) = self.flight.take() else { return };
         self.last_done = Some(w.now.mono);
@@ -105,7 +112,7 @@ impl Machine {
                 self.reject(&why, w);
             }
             (Kind::Probe, OpError::Refused(_) | OpError::TimedOut(_)) => {
-                // It may have exited: that is said only after a look.
+                // The container may have exited. Wait for a listing before reporting anything.
                 self.look = Some(w.observations);
                 self.pause = Some(w.now.mono + PROBE_AGAIN);
             }
@@ -113,7 +120,8 @@ impl Machine {
         }
     }
 
-    /// What the engine did is unknown, or it could not do what it must: look, wait a little, try again.
+    /// Handles an operation whose outcome is unknown or that must eventually succeed: waits for a
+    /// listing, backs off and retries.
     fn stumble(&mut self, kind: &Kind, error: &OpError, w: &mut World<'_>) {
         if is_planted(Bug::DuplicateAfterLostReply) && *kind == Kind::Start {
             self.status.attempt += 1;
@@ -134,9 +142,12 @@ impl Machine {
         }
     }
 
-    // Containers that are in the way.
+    // ---- Removal of stale containers
 
-    /// Those of other attempts than the current one. The last that ended stays for its logs until another one has, or the task goes.
+    /// Queues the containers of other attempts for removal.
+    ///
+    /// The most recent exited container is kept for its logs, until a later one exits or the task
+    /// is removed.
     pub(super) fn collect_litter(&mut self, w: &World<'_>) {
         if self.step == Step::Look || is_planted(Bug::DuplicateAfterLostReply) {
             return;
@@ -152,7 +163,8 @@ impl Machine {
         }
     }
 
-    /// Sends the removal of one, if there is one and it may be sent.
+    /// Starts removing one queued container, if one is due and no operation is blocked. Returns
+    /// `true` if it did.
     pub(super) fn sweep(&mut self, w: &mut World<'_>) -> bool {
         if !self.can_issue(w) {
             return false;

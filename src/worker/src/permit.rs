@@ -1,7 +1,12 @@
-//! Tasks that may run at most once (`stop-after-disconnect`). Such a task is started only with the lease holder's leave, which is good
-//! for so long after the node *asked*, by its own clock that runs on in suspend. While it runs the leave is asked for again and again;
-//! when it runs out the task is stopped at once, since another may take its slot soon. A container that outlives its agent goes on with
-//! what was left of its leave when the agent is back, but is not started on it.
+//! The worker's side of fencing for at-most-once tasks (`stop-after-disconnect`).
+//!
+//! Such a task starts only with a permit from the leader. The permit's lifetime counts from the
+//! moment the node *sent the request*, on a local clock that keeps running during suspend. The node
+//! renews the permit while the task runs. If the permit expires, the task is stopped immediately,
+//! because another task may soon take its slot.
+//!
+//! After an agent restart, a running container continues under the rest of its stored permit. A
+//! stored permit never starts a container.
 
 use super::task::{Machine, Step};
 use super::{NO_CONTAINERS, Worker, World};
@@ -13,28 +18,33 @@ use peer_model::wire::message::Wish;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const WAITS: &str = "waits for leave to run: at most one may run at a time";
+const WAITS: &str = "waiting for a permit from the leader: at most one task may run at a time";
 
 impl Worker {
-    /// The shortest time that one of this node's tasks goes on without contact; `None` if all go on for ever.
+    /// Returns the shortest `stop-after-disconnect` timeout among this node's tasks, or `None` if
+    /// no task has one.
     pub fn disconnect(&self) -> Option<Duration> {
         self.once.iter().filter_map(|task| self.tasks.get(task)?.disconnect()).min()
     }
 
-    /// [`Worker::wishes`] may be others than the last ones. (Leave that runs out is an event of its task.)
+    /// Returns whether [`Worker::permit_requests`] may differ from its last result. A permit's
+    /// expiry counts as a change, because it fires the task's timer.
     pub fn may_wish_otherwise(&self) -> bool {
         self.has_moved
     }
 
-    /// What this node is to tell the lease holder of its tasks: all that may run at this moment, and all that are to. What isn't told as
-    /// held has given its leave back.
+    /// Returns the permit requests to send to the leader, for every task that may be running or is
+    /// waiting to start.
+    ///
+    /// A task that is not reported as holding a permit releases it.
     pub fn wishes(&mut self, now: Mono) -> Vec<Wish> {
         self.has_moved = false;
         let mut wishes = Vec::new();
         for (task, machine) in &mut self.tasks {
             wishes.extend(machine.wish(self.containers.get(task).unwrap_or(&NO_CONTAINERS), now));
         }
-        // Their records may have been lost here, or not have come yet.
+        // Include running containers of unknown tasks. Their records may have been lost or may not
+        // have arrived yet.
         let runs = |c: &ObservedContainer| matches!(c.state, ContainerState::Running { .. });
         let unknown =
             self.containers.iter().filter(|(task, all)| !self.tasks.contains_key(task) && all.values().any(runs));
@@ -42,7 +52,7 @@ impl Worker {
         wishes
     }
 
-    /// The holder has given leave on a question of that instant.
+    /// Handles a permit that the leader granted for a request sent at `requested_at`.
     pub fn permit(&mut self, task: TaskId, asked: Mono, now: Now) {
         let Some(machine) = self.tasks.get_mut(&task) else { return };
         let Some(disconnect) = machine.disconnect() else { return };
@@ -51,12 +61,13 @@ impl Worker {
         self.settle_list(now);
     }
 
-    /// Until when each task has leave.
+    /// Returns the expiry time of each task's permit.
     pub fn permits(&self) -> BTreeMap<TaskId, Mono> {
         self.once.iter().filter_map(|task| Some((*task, self.tasks.get(task)?.permit?))).collect()
     }
 
-    /// What an earlier life of the agent was given, if it was on this start of the machine.
+    /// Restores a permit from an earlier generation of the agent. The machine must not have
+    /// rebooted since it was granted.
     pub fn remember_permit(&mut self, task: TaskId, until: Mono, now: Now) {
         let Some(machine) = self.tasks.get_mut(&task) else { return };
         machine.permit = machine.disconnect().filter(|disconnect| until <= now.mono + *disconnect).map(|_| until);
@@ -69,7 +80,7 @@ impl Machine {
     }
 
     fn wish(&mut self, containers: &BTreeMap<u32, ObservedContainer>, now: Mono) -> Option<Wish> {
-        // Of one whose spec isn't here nobody can tell.
+        // A task whose spec is missing is reported too, because it may be an at-most-once task.
         if self.spec().is_some() && self.disconnect().is_none() {
             return None;
         }
@@ -86,7 +97,8 @@ impl Machine {
         (holds || wants).then_some(Wish { task: self.id, holds, valid: valid && holds })
     }
 
-    /// Another may take its slot from now on.
+    /// Returns whether the task may be running without a valid permit. Another task may then take
+    /// its slot.
     pub(super) fn is_cut_off(&self, w: &World<'_>) -> bool {
         let runs = match self.step {
             Step::Starting { .. } | Step::Probe { .. } | Step::Serve | Step::Withdraw { .. } | Step::Drain { .. } => {
@@ -98,6 +110,8 @@ impl Machine {
         runs && self.disconnect().is_some() && self.permit.is_none_or(|until| until <= w.now.mono)
     }
 
+    /// Stops the task because its permit has expired. Skips any remaining deregistration and
+    /// draining.
     pub(super) fn cut_off(&mut self, w: &mut World<'_>) {
         if matches!(self.step, Step::Withdraw { .. } | Step::Drain { .. }) {
             self.step = Step::Stop;
@@ -108,7 +122,8 @@ impl Machine {
         self.run.cut_off = true;
     }
 
-    /// With less than half of it left a slow engine might start it when its leave has run out.
+    /// Returns whether the task may start. At least half of the permit's lifetime must remain, or a
+    /// slow engine could start the container after it expires.
     pub(super) fn may_start(&mut self, w: &World<'_>) -> bool {
         let Some(disconnect) = self.disconnect() else { return true };
         let may = self.permit.is_some_and(|until| until >= w.now.mono + disconnect / 2);

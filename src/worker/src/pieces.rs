@@ -1,7 +1,10 @@
-//! Generic resources whose pieces have names (`gpu=UUID1`): which of them each task of this node has. The lease holder only counts them.
+//! Allocation of named generic resources, such as `gpu=UUID1`, to this node's tasks.
 //!
-//! The law: no two tasks that may run have the same piece. One that waits for another to stop, to take over from it, is created with that
-//! one's pieces where no others are free. What a container has stands in a label of it, so that the next life of the agent knows.
+//! The leader only counts these resources. The worker chooses the names.
+//!
+//! Invariant: two tasks that may be running never share a name. A stop-first successor is created
+//! with its predecessor's names if no others are free. The names are stored in a container label,
+//! so that they survive an agent restart.
 
 use super::Worker;
 use super::task::{Machine, Step};
@@ -11,14 +14,19 @@ use peer_model::ids::TaskId;
 use peer_model::task::{Desired, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// The node's named resources and their allocation to tasks.
 #[derive(Debug, Default)]
 pub(super) struct Pieces {
+    /// All names that the node advertises, by kind.
     pub here: Names,
     given: BTreeMap<TaskId, Names>,
 }
 
 impl Pieces {
-    /// The task's own, of each kind that has names; the same ones until it has ended.
+    /// Allocates names to the task for each requested kind that has names. Fails if too few are
+    /// free.
+    ///
+    /// Repeated calls return the same names until they are released.
     pub fn take(&mut self, task: &Task, wanted: &Generic) -> Result<Names, String> {
         if let Some(given) = self.given.get(&task.id) {
             return Ok(given.clone());
@@ -36,7 +44,7 @@ impl Pieces {
             let names: Vec<String> = names.take(usize::try_from(*count).unwrap_or(usize::MAX)).cloned().collect();
             if (names.len() as u64) < *count {
                 return Err(format!(
-                    "{count} {kind} are reserved, and {} of {} are free on this node",
+                    "cannot allocate {count} {kind}: only {} of {} are free on this node",
                     names.len(),
                     all.len()
                 ));
@@ -47,13 +55,15 @@ impl Pieces {
         Ok(mine)
     }
 
+    /// Releases the task's names.
     pub fn give_back(&mut self, task: TaskId) {
         self.given.remove(&task);
     }
 }
 
 impl Worker {
-    /// What containers of an earlier life have, or of tasks that are not known here.
+    /// Restores allocations from container labels, for containers of an earlier agent generation or
+    /// of unknown tasks.
     pub(super) fn note_pieces(&mut self) {
         let tasks = &self.tasks;
         self.pieces.given.retain(|task, _| tasks.contains_key(task));
@@ -65,7 +75,8 @@ impl Worker {
 }
 
 impl Machine {
-    /// No container of it has any, and none is about to. What is to be started again keeps its own meanwhile.
+    /// Returns whether the task's names can be released: no container uses them or is about to. A
+    /// task that will restart keeps them.
     pub(super) fn has_no_pieces(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
         let restarts = self.step == Step::Over && self.desired() == Desired::Running && !self.status.is_given_up();
         matches!(self.step, Step::Pull | Step::Over | Step::Gone) && !restarts && !self.may_run_by(containers)
@@ -90,12 +101,16 @@ mod tests {
             names.map(|names| names["gpu"].join(" "))
         };
         assert_eq!(take(1, Desired::Running, None, 2).unwrap(), "a b");
-        assert_eq!(take(1, Desired::Running, None, 2).unwrap(), "a b", "it keeps them");
+        assert_eq!(take(1, Desired::Running, None, 2).unwrap(), "a b", "a repeated call returns the same names");
         assert_eq!(
             take(2, Desired::Running, Some(1), 2).unwrap_err(),
-            "2 gpu are reserved, and 1 of 3 are free on this node"
+            "cannot allocate 2 gpu: only 1 of 3 are free on this node"
         );
-        assert_eq!(take(3, Desired::Ready, Some(1), 2).unwrap(), "c a", "when it starts, the first has stopped");
+        assert_eq!(
+            take(3, Desired::Ready, Some(1), 2).unwrap(),
+            "c a",
+            "a stop-first successor may reuse its predecessor's names"
+        );
         pieces.give_back(TaskId::from_u128(1));
         let again = pieces.take(&task(4, Desired::Running, None), &[("gpu".to_owned(), 1)].into());
         assert_eq!(again.unwrap()["gpu"], ["b"]);

@@ -1,5 +1,6 @@
-//! What a task's container is to be: its name, labels, and the spec's text with Docker's placeholders filled in.
-//! Derived from the assignment alone, so that making the plan twice makes the same container.
+//! Builds a task's container configuration: name, labels, environment and expanded templates.
+//!
+//! The result is deterministic, so repeating a create operation produces the same container.
 
 use super::Assignment;
 use peer_model::container::*;
@@ -11,28 +12,33 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The node that makes plans.
+/// The attributes of the local node that are used in labels and templates.
 #[derive(Debug, Clone)]
 pub(super) struct ThisNode {
+    /// The cluster and node ids that mark a container as managed by this agent.
     pub owner: Owner,
+    /// The node's hostname.
     pub hostname: String,
-    /// Docker's names, empty until the engine was reached.
+    /// The operating system as Docker names it. Empty until the engine has been reached.
     pub os: String,
+    /// The architecture as Docker names it. Empty until the engine has been reached.
     pub arch: String,
 }
 
-/// `service.slot.task`, what users see as the task's name.
+/// Returns the task name that users see: `service.slot.task`.
 pub(super) fn task_name(service_name: &str, task: &Task) -> String {
     format!("{service_name}.{}.{}", slot_text(task.slot), task.id)
 }
 
-/// The task's name, and the attempt after the first: each attempt has a container of its own.
+/// Returns the container name for an attempt. Attempts after the first append their number to the
+/// task name.
 pub(super) fn container_name(service_name: &str, task: &Task, attempt: u32) -> String {
     let name = task_name(service_name, task);
     if attempt == 0 { name } else { format!("{name}.{attempt}") }
 }
 
-/// `pieces` are the named ones of its generic resources.
+/// Builds the container configuration for one attempt. `named_resources` are the names allocated to
+/// the task.
 pub(super) fn plan(
     order: &Assignment,
     spec: &ServiceSpec,
@@ -70,7 +76,10 @@ pub(super) fn plan(
     }
 }
 
-/// With what of each generic resource is its own, as Swarm tells it: names, or how many; ours win over the spec's.
+/// Returns the spec's environment plus one variable per reserved generic resource.
+///
+/// As in Swarm, the value is the allocated names or the count. These variables override those in
+/// the spec.
 fn env(spec: &ServiceSpec, context: &TemplateContext, pieces: &Names) -> Vec<String> {
     let told = |kind: &String, count: &u64| pieces.get(kind).map_or_else(|| count.to_string(), |names| names.join(","));
     let own: Vec<(String, String)> = spec
@@ -85,7 +94,7 @@ fn env(spec: &ServiceSpec, context: &TemplateContext, pieces: &Names) -> Vec<Str
     said.chain(own.iter().map(|(name, told)| format!("{name}={told}"))).collect()
 }
 
-/// As it was asked for, with the templates in its mounts filled in.
+/// Returns a copy of `spec` with the templates in its mounts expanded.
 fn task_spec(spec: &TaskSpec, context: &TemplateContext) -> TaskSpec {
     let mut spec = spec.clone();
     for mount in &mut spec.container.mounts {
@@ -93,7 +102,7 @@ fn task_spec(spec: &TaskSpec, context: &TemplateContext) -> TaskSpec {
         if let Some(source) = &mut mount.source {
             *source = fill(source, context);
         }
-        // Swarm's places for them among a volume's options.
+        // Swarm expands templates in these two volume options.
         for at in ["/Labels", "/DriverConfig/Options"] {
             let options = mount.options.get_mut("VolumeOptions").and_then(|options| options.pointer_mut(at));
             let texts = options.and_then(Value::as_object_mut).into_iter().flat_map(|map| map.values_mut());
@@ -107,7 +116,8 @@ fn task_spec(spec: &TaskSpec, context: &TemplateContext) -> TaskSpec {
     spec
 }
 
-/// Ours come last: a spec can't forge whose container it is.
+/// Returns the container's labels. System labels override the spec's, so a spec cannot forge the
+/// container's owner.
 fn labels(
     spec: &BTreeMap<String, String>,
     context: &TemplateContext,
@@ -144,8 +154,10 @@ fn slot_text(slot: Slot) -> String {
     }
 }
 
-/// Fills in the placeholders. What is no template was refused when the spec was parsed; should a newer version
-/// know more of them, the text goes through as it is.
+/// Expands the template placeholders in `text`.
+///
+/// Invalid templates are rejected when the spec is parsed. A template that only a newer version
+/// supports is returned unchanged.
 fn fill(text: &str, context: &TemplateContext) -> String {
     template::expand(text, context).unwrap_or_else(|_| text.to_owned())
 }

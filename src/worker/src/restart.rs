@@ -1,13 +1,16 @@
-//! When an attempt that ended is followed by another: the service's restart policy, kept by the node itself
-//! (DESIGN rule 2), with a backoff for a container that keeps dying young.
+//! The restart policy, with backoff for crash loops.
 //!
-//! The delay is the policy's for the first three quick ends in a row; from then on it doubles up to a minute
-//! (or stays the policy's where that is longer). An attempt that ran for ten seconds ends the row. An attempt
-//! that died with its engine is followed at once, unless it too is part of such a row.
+//! Each node applies the policy locally, so restarts need no leader (see ARCHITECTURE.md).
 //!
-//! `max_attempts` counts restarts, as in Swarm, but not those after the engine went away. Without a window the attempt's own number
-//! is the count, and so survives the agent (what to take off it is remembered of the last few attempts); with one, only restarts of
-//! this life of the agent are known.
+//! The policy's delay applies to the first three consecutive short runs. After that the delay
+//! doubles up to one minute, but is never shorter than the policy's delay. A run of ten seconds
+//! resets the backoff. An attempt that ended with its engine restarts immediately, unless the
+//! backoff is already active.
+//!
+//! As in Swarm, `max_attempts` counts restarts, but restarts after an engine outage are exempt.
+//! Without a window, the count is the attempt number, which survives an agent restart. The exempt
+//! restarts are then recovered from the last few attempts only. With a window, only restarts in the
+//! current generation of the agent count.
 
 use peer_model::spec::{RestartCondition, RestartPolicy};
 use peer_model::task::TaskPhase;
@@ -15,40 +18,45 @@ use peer_model::time::Mono;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// An attempt that ended sooner than this after its start ended quickly.
+/// An attempt that ends sooner than this after its start is a short run.
 const QUICK: Duration = Duration::from_secs(10);
-/// Quick ends in a row that still get the policy's own delay.
+/// Number of consecutive short runs before the backoff starts.
 const PATIENCE: u32 = 3;
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
-/// Restarts remembered for a policy with a window.
+/// Maximum number of restart times kept for a policy with a window.
 const MAX_REMEMBERED: usize = 4_096;
 
+/// The outcome of applying the restart policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     After(Duration),
     GiveUp,
 }
 
-/// How an attempt ended.
+/// The result of an ended attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Ended {
+    /// The attempt number, starting at 0.
     pub attempt: u32,
+    /// The attempt's terminal phase.
     pub phase: TaskPhase,
-    /// The engine or the agent was away when it happened: not the container's doing.
+    /// Whether the attempt ended during an engine or agent outage. It then does not count toward
+    /// `max_attempts`.
     pub blameless: bool,
 }
 
-/// What a node remembers of a task's restarts, in this life of the agent.
+/// A task's restart history in the current generation of the agent.
 #[derive(Debug, Default)]
 pub(super) struct History {
     restarts: VecDeque<Mono>,
-    /// Those that were the engine's doing: they use up nothing.
+    /// Number of restarts caused by outages. They do not count toward `max_attempts`.
     blameless: u32,
     quick_ends: u32,
 }
 
 impl History {
-    /// An attempt is over that began this long ago; `None`: before this life, so not quickly.
+    /// Records the end of an attempt. `run_time` is `None` for an adopted attempt, which never
+    /// counts as a short run.
     pub fn note_end(&mut self, ran: Option<Duration>) {
         match ran {
             Some(ran) if ran < QUICK => self.quick_ends = self.quick_ends.saturating_add(1),
@@ -56,11 +64,13 @@ impl History {
         }
     }
 
-    /// Restarts before this life that were the engine's or the machine's doing.
+    /// Records restarts from earlier generations of the agent that were caused by an engine or
+    /// machine outage.
     pub fn excuse(&mut self, restarts: usize) {
         self.blameless = self.blameless.saturating_add(u32::try_from(restarts).unwrap_or(u32::MAX));
     }
 
+    /// Records a restart. An `exempt` restart does not count toward `max_attempts`.
     pub fn note_restart(&mut self, blameless: bool, now: Mono) {
         if blameless {
             self.blameless = self.blameless.saturating_add(1);
@@ -72,6 +82,7 @@ impl History {
         }
     }
 
+    /// Decides whether to restart the task, and after what delay.
     pub fn verdict(&self, policy: &RestartPolicy, ended: Ended, now: Mono) -> Verdict {
         let allowed = match policy.condition {
             RestartCondition::None => false,
@@ -100,7 +111,7 @@ impl History {
         if self.quick_ends <= PATIENCE {
             return if blameless { Duration::ZERO } else { policy };
         }
-        // A policy without delay starts doubling from half a second.
+        // The base is at least half a second, so that a policy without a delay also backs off.
         let base = policy.max(Duration::from_millis(500));
         let doublings = (self.quick_ends - PATIENCE).min(16);
         base.saturating_mul(1 << doublings).min(MAX_BACKOFF).max(policy)

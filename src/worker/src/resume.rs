@@ -1,6 +1,9 @@
-//! Where a task starts in this life of the agent: from what was recorded about it and what the engine has.
-//! A container that runs is adopted, and one that should run and does not has failed. A record can be older
-//! than the containers (the agent died between an act and its record), never the other way round for long.
+//! Adoption of existing containers after an agent restart.
+//!
+//! A task's first step is derived from its stored status and the engine's containers. A running
+//! container is adopted. A task that should be running but has no running container has failed. The
+//! stored status can lag behind the containers, if the agent died between an operation and storing
+//! its result. It is never ahead of them for long.
 
 use super::World;
 use super::task::{Machine, Step};
@@ -8,7 +11,7 @@ use peer_model::container::*;
 use peer_model::task::{ENDED_AWAY, TaskPhase};
 
 impl Machine {
-    /// The engine's containers are known for the first time since this task is.
+    /// Chooses the task's first step, once the engine's containers have been listed.
     pub(super) fn resume(&mut self, w: &mut World<'_>) {
         self.history.excuse(self.status.past.iter().filter(|past| past.error.starts_with(ENDED_AWAY)).count());
         self.catch_up_with_containers(w);
@@ -23,13 +26,15 @@ impl Machine {
         self.run.adopted = ran || self.status.phase >= TaskPhase::Starting;
         self.run.may_run = ran;
         if !matches!(current, Some(ContainerState::Running { .. })) {
-            // What an earlier life was given is good for what it started, not for another start.
+            // A permit from an earlier generation covers a container that is already running, but
+            // not a new start.
             self.permit = None;
         }
         self.step = match (self.status.phase, current) {
             (phase, _) if phase >= TaskPhase::Complete => self.resume_over(w),
             (TaskPhase::Running, Some(ContainerState::Running { .. } | ContainerState::Exited { .. })) => Step::Serve,
-            // It was forgotten, and all that is known is that it runs.
+            // The task has no assignment, so the running container is the only available
+            // information.
             (_, Some(ContainerState::Running { .. })) if self.order.is_none() => Step::Serve,
             (_, _) if self.order.is_none() => Step::Over,
             (_, Some(ContainerState::Running { .. } | ContainerState::Exited { .. })) => {
@@ -43,13 +48,14 @@ impl Machine {
                 }
                 Step::Stop
             }
-            // The life that made it may have ended before it was done.
+            // The previous agent may have died before it finished setting up the container.
             (_, Some(ContainerState::Created)) => Step::Create,
             (_, None) => Step::Pull,
         };
     }
 
-    /// A container of a later attempt than the record tells of: the record of it was lost.
+    /// Advances the status if a container of a later attempt exists. That attempt's status was
+    /// lost.
     fn catch_up_with_containers(&mut self, w: &World<'_>) {
         let latest = w.containers.keys().next_back().copied().unwrap_or(0);
         if latest > self.status.attempt {
@@ -58,7 +64,7 @@ impl Machine {
     }
 
     fn resume_over(&mut self, w: &World<'_>) -> Step {
-        // The delay that was under way goes on by the wall clock, within what it can have been at most.
+        // Continue the pending restart delay by the wall clock, capped at the policy's delay.
         if let Some(at) = self.status.retry_at {
             let delay = self.spec().map_or(std::time::Duration::ZERO, |spec| spec.task.restart.delay);
             let left = at.since(w.now.wall).min(delay);

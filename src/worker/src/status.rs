@@ -1,5 +1,7 @@
-//! What a task's machine says of it: phases only rise, texts are bounded, and what was already said is not
-//! said again. Several changes of one call become one status.
+//! Updating and publishing a task's status.
+//!
+//! Phases only advance, texts have a bounded length, and an unchanged status is not published
+//! again. Several changes within one call are published as one status.
 
 use super::task::Machine;
 use super::{Output, World};
@@ -9,7 +11,7 @@ use peer_model::limits::MAX_ERROR_CHARS;
 use peer_model::task::TaskPhase;
 
 impl Machine {
-    /// Moves up to `phase`; does nothing if the attempt is there already, or further.
+    /// Advances the status to `phase`. Does nothing if the attempt has already reached it.
     pub(super) fn raise(&mut self, phase: TaskPhase, message: &str, w: &World<'_>) {
         if self.status.phase < phase {
             self.status.phase = phase;
@@ -31,7 +33,7 @@ impl Machine {
         }
     }
 
-    /// The container's id and process, once they are seen.
+    /// Copies the container's id and pid into the status, once they have been observed.
     pub(super) fn note_container(&mut self, w: &World<'_>) {
         let Some(container) = self.current(w.containers) else { return };
         let (id, pid) = (container.id.clone(), container.pid);
@@ -41,7 +43,8 @@ impl Machine {
         }
     }
 
-    /// The exit code of a container that we stopped, when it is seen only afterwards.
+    /// Copies the exit code into the status for a container that the worker stopped. It is observed
+    /// only after the stop.
     pub(super) fn note_exit_code(&mut self, w: &World<'_>) {
         let ours = matches!(self.status.phase, TaskPhase::Shutdown | TaskPhase::Failed);
         if !ours || self.status.exit_code.is_some() {
@@ -53,7 +56,7 @@ impl Machine {
         }
     }
 
-    /// Gives the status out if it says anything new.
+    /// Publishes the status if it has changed.
     pub(super) fn say(&mut self, w: &mut World<'_>) {
         let news = self.status.phase > TaskPhase::Assigned && self.said.as_ref() != Some(&self.status);
         if !news || self.forgotten {
@@ -61,7 +64,7 @@ impl Machine {
         }
         debug_assert!(
             self.said.as_ref().is_none_or(|old| invariants::status_moves_forward(old, &self.status)),
-            "a status went back: {:?} to {:?}",
+            "status moved backward: {:?} to {:?}",
             self.said,
             self.status
         );

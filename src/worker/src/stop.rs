@@ -1,5 +1,7 @@
-//! Stopping a task (DESIGN rule 6): routing is withdrawn, open connections may end, then SIGTERM; each wait has
-//! its bound. What never ran is only removed. And what follows the end of an attempt: another one, or cleaning up.
+//! Graceful shutdown of a task, and cleanup after an attempt has ended.
+//!
+//! The order is: deregister the task from routing, drain its open connections, then send SIGTERM
+//! (see ARCHITECTURE.md). Each wait has a timeout. A container that never started is only removed.
 
 use super::ops::Kind;
 use super::task::{Machine, Step};
@@ -13,11 +15,11 @@ use peer_model::time::Mono;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Beyond the grace, an engine may take this long to kill a container and say so.
+/// Extra time, beyond the stop grace period, for the engine to kill a container and respond.
 const STOP_SLACK: Duration = Duration::from_secs(30);
 
 impl Machine {
-    /// Desired is Shutdown or more, and the task is somewhere on its way up.
+    /// Begins stopping a starting or running task whose desired state is `Shutdown` or `Remove`.
     pub(super) fn turn_to_stop(&mut self, w: &mut World<'_>) -> bool {
         match self.step {
             Step::Look if w.ready => self.resume(w),
@@ -38,7 +40,7 @@ impl Machine {
                 self.step = Step::Withdraw { until: w.now.mono + WITHDRAW_TIMEOUT };
             }
             _ => {
-                // Not serving yet, or reached through no port of ours: nobody routes to it.
+                // The task is not serving yet or publishes no port, so no node routes to it.
                 self.let_go();
                 self.step = Step::Stop;
             }
@@ -48,7 +50,7 @@ impl Machine {
 
     fn is_published(&self) -> bool {
         let in_spec = self.spec().is_some_and(|s| s.ports.iter().any(|p| p.mode == PublishMode::Ingress));
-        // Of a task that was forgotten before it was known, nothing says that it is not.
+        // Without an assignment the ports are unknown, so assume that the task is published.
         in_spec || self.order.as_ref().is_none_or(|order| order.ingress)
     }
 
@@ -108,7 +110,8 @@ impl Machine {
         self.spec().map_or(DEFAULT_STOP_GRACE, |spec| spec.task.container.stop_grace())
     }
 
-    /// It does not run, as ordered. An exit on the way counts as that too.
+    /// Completes a requested stop. A container that exited by itself during the shutdown also
+    /// counts as shut down.
     fn finish_stop(&mut self, w: &World<'_>) {
         self.finish(TaskPhase::Shutdown, "", w);
         self.note_exit_code(w);
@@ -117,14 +120,19 @@ impl Machine {
         self.step = Step::Over;
     }
 
-    /// The attempt is over, or is to be, and its container still runs.
+    /// Returns whether the attempt is stopping or has ended while its container may still be
+    /// running.
     pub(super) fn is_being_stopped(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
         let ends = matches!(self.step, Step::Withdraw { .. } | Step::Drain { .. } | Step::Stop | Step::Over);
         ends && self.may_run_by(containers)
     }
 
-    /// What fails is said to have failed before it is stopped. Its successor would find its port taken, or its volume or GPU in use. One
-    /// that can't be stopped isn't waited for for ever, as the holder doesn't (`ServicePlan::has_stopped`).
+    /// Returns whether the start must wait because the replaced task is still being stopped on this
+    /// node.
+    ///
+    /// A failure is reported before the container is stopped, so the old container may still hold
+    /// its port, volume or GPU. The wait has a timeout, like the leader's (`has_stopped` in
+    /// `peer-orchestrator`).
     pub(super) fn waits_for_predecessor(&mut self, w: &World<'_>) -> bool {
         if !w.predecessor_stops {
             self.held_until = None;
@@ -134,7 +142,8 @@ impl Machine {
         *self.held_until.get_or_insert(w.now.mono + patience) > w.now.mono
     }
 
-    /// Runs, or may: it was started and has not been seen to end.
+    /// Returns whether the container may be running: it was started and has not been observed to
+    /// end.
     pub(super) fn may_be_running(&self, w: &World<'_>) -> bool {
         self.may_run_by(w.containers)
     }
@@ -148,6 +157,8 @@ impl Machine {
             }
     }
 
+    /// Handles an ended attempt: stops its container if necessary, then restarts the task or cleans
+    /// up.
     pub(super) fn over_round(&mut self, w: &mut World<'_>) -> bool {
         if self.may_be_running(w) {
             self.clear_retry_if_unwanted();
@@ -179,7 +190,8 @@ impl Machine {
         }
     }
 
-    /// An ended container stays for its logs until the task itself goes; one that never ran has none.
+    /// Returns whether the container should be removed. A container that ran is kept for its logs
+    /// until the task is removed.
     fn is_to_be_removed(&self) -> bool {
         match self.desired() {
             Desired::Remove => true,

@@ -1,6 +1,8 @@
-//! One task as a machine: explicit steps from assignment to the end of an attempt, and on to the next.
-//! Each call of [`Machine::advance`] compares what is wanted with what is known and takes as many steps as it can;
-//! the engine's answers (`ops.rs`), stopping (`stop.rs`) and starting from a record (`resume.rs`) stand beside it.
+//! The state machine of one task, from assignment through each attempt.
+//!
+//! Each call to [`TaskMachine::advance`] compares the desired state with the observed state and
+//! takes as many steps as possible. Related code is in `engine_ops.rs` (operation results),
+//! `stop.rs` (shutdown) and `adopt.rs` (agent restart).
 
 use super::ops::{Flight, Kind};
 use super::plan::{container_name, plan};
@@ -17,58 +19,57 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Starting may take the engine this long.
+/// Timeout of the engine's start operation.
 const OP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Creating may take longer, where a volume is filled first: it is asked for again after this, and the engine's driver then waits for
-/// the container that is still being made.
+/// Timeout of the create operation, which is slow if a volume must be populated. When the operation
+/// is repeated, the engine driver waits for the container that is still being created.
 const CREATE_AGAIN: Duration = Duration::from_secs(120);
-/// How much later than the engine's own bound an operation counts as lost.
+/// Extra time, beyond a probe's own timeout, before its response counts as lost.
 const PROBE_SLACK: Duration = Duration::from_secs(5);
-/// One probe lasts this long at most, so that a lost answer doesn't cost the attempt.
+/// Maximum duration of one probe, so that a lost response does not use up the attempt's start
+/// timeout.
 const PROBE_WITHIN: Duration = Duration::from_secs(20);
-/// What takes longer than this to accept connections says that it waits for it.
+/// Duration of the first probe. After it, the status shows that the task is waiting for its port.
 const FIRST_PROBE: Duration = Duration::from_secs(2);
-/// While a started container is not seen as it should be, a listing is asked for this often.
+/// Interval between listings while a started container has not been observed in the expected state.
 const NUDGE: Duration = Duration::from_secs(15);
-/// The first such listing.
+/// Delay before the first of those listings.
 const FIRST_NUDGE: Duration = Duration::from_secs(3);
-/// An observation this soon after an operation may have been taken before it: absence in it is not believed yet.
+/// A listing that arrives this soon after an operation may predate it. A container missing from it
+/// needs a second listing as confirmation.
 const SETTLED: Duration = Duration::from_secs(10);
-/// More steps than this are never taken at once; it only keeps a mistake from hanging the agent.
+/// Maximum number of steps per call. It only prevents a bug from hanging the agent.
 const MAX_ROUNDS: usize = 32;
 
+/// The state of a task's current attempt. Each `deadline` is the time at which that step times out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Assigned; what the engine has of it is not known yet.
+    /// Assigned, and waiting for the first container listing.
     Look,
+    /// Pulling the image.
     Pull,
+    /// Creating the container.
     Create,
-    /// Created; waits for desired Running.
+    /// Created, and waiting for the desired state `Running`.
     Hold,
+    /// Starting the container.
     Start,
-    /// Started; waits to be seen running, and healthy where it has a health check.
-    Starting {
-        until: Mono,
-        health: bool,
-    },
-    /// Runs; waits for its port to accept connections.
-    Probe {
-        until: Mono,
-        port: u16,
-    },
+    /// Started, and waiting to be observed running, and healthy if it has a health check.
+    Starting { until: Mono, health: bool },
+    /// Running, and waiting for its port to accept connections.
+    Probe { until: Mono, port: u16 },
+    /// Running and ready for traffic.
     Serve,
-    /// To be stopped: nobody is to route to it any more.
-    Withdraw {
-        until: Mono,
-    },
-    /// To be stopped: its open connections may end.
-    Drain {
-        until: Mono,
-    },
+    /// Stopping: waiting until no node routes new connections to the task.
+    Withdraw { until: Mono },
+    /// Stopping: waiting for open connections to finish.
+    Drain { until: Mono },
+    /// Stopping the container.
     Stop,
-    /// The attempt is over. Its container is stopped if it must be, another attempt follows by the policy.
+    /// The attempt has ended. Its container is stopped if necessary, and the restart policy
+    /// applies.
     Over,
-    /// Forgotten, and nothing of it is left.
+    /// The task and all its containers have been removed.
     Gone,
 }
 
@@ -78,72 +79,78 @@ impl Step {
     }
 }
 
-/// What this life of the agent knows of the current attempt.
+/// The state of the current attempt, as known to this generation of the agent.
 #[derive(Debug, Default)]
 pub(super) struct Run {
+    /// The image must be pulled before the container is created.
     pub must_pull: bool,
-    /// Its container may exist.
+    /// The container may exist.
     pub exists: bool,
-    /// It was made to the end: one that is seen before may lack its networks.
+    /// The create operation has completed. A container observed before that may lack its networks.
     pub made: bool,
-    /// It may have been started.
+    /// The container may have been started.
     pub may_run: bool,
-    /// It runs no more, whatever an older observation says.
+    /// The container is no longer running, even if a stale listing shows otherwise.
     pub stopped: bool,
-    /// It was stopped, and nothing has been observed since this.
+    /// The listing count at the time the container was stopped.
     pub stopped_in: Option<u64>,
-    /// Its container is removed, whatever an older observation says.
+    /// The container has been removed, even if a stale listing shows otherwise.
     pub removed: bool,
-    /// Began before this life of the agent.
+    /// The attempt began in an earlier generation of the agent.
     pub adopted: bool,
+    /// The time at which the start operation was sent.
     pub started: Option<Mono>,
-    /// Was missing from the last observation.
+    /// The container was missing from the last listing.
     pub missed: bool,
-    /// Ended while engine or agent was away.
+    /// The attempt ended during an engine or agent outage.
     pub blameless: bool,
-    /// Stopped for want of contact with the lease holder.
+    /// The attempt was stopped because its permit expired.
     pub cut_off: bool,
 }
 
+/// The state machine of one task.
 #[derive(Debug)]
 pub(super) struct Machine {
     pub(super) id: TaskId,
-    /// `None` for a task that was forgotten before it was known.
+    /// `None` for a task that was removed before this worker received its assignment.
     pub(super) order: Option<Assignment>,
     pub(super) forgotten: bool,
-    /// Assigned again after it was forgotten.
+    /// An assignment received after the task was removed. It is applied once the cleanup has
+    /// finished.
     pub(super) again: Option<Assignment>,
     pub(super) status: TaskStatus,
-    /// The status as last given out, or as it was recorded by an earlier life.
+    /// The last published status, or the status stored by an earlier generation of the agent.
     pub(super) said: Option<TaskStatus>,
     pub(super) step: Step,
     pub(super) flight: Option<Flight>,
-    /// Nothing is decided before an observation later than this one.
+    /// If set, the task waits until the listing count exceeds this value.
     pub(super) look: Option<u64>,
-    /// Nothing is tried again before this.
+    /// No operation is retried before this time.
     pub(super) pause: Option<Mono>,
-    /// Lost replies in a row, and the last of them in words.
+    /// Number of consecutive inconclusive operations. `last_error` describes the latest.
     pub(super) tries: u32,
     pub(super) trouble: String,
     pub(super) run: Run,
-    /// The engine, or this agent, was away since the last observation.
+    /// Whether the engine or this agent was down at some time since the last listing.
     pub(super) away: bool,
     pub(super) last_done: Option<Mono>,
     pub(super) history: History,
     pub(super) retry: Option<Mono>,
-    /// Containers to remove, and not before when.
+    /// Names of containers to remove, each with the earliest time to try.
     pub(super) litter: BTreeMap<String, Mono>,
-    /// Those that were removed since the last listing, which still has them.
+    /// Containers that have been removed but still appear in the last listing.
     pub(super) swept: BTreeSet<String>,
     pub(super) nudge: Mono,
-    /// Until when it waits for what it takes over from.
+    /// The deadline for waiting until the replaced task has stopped.
     pub(super) held_until: Option<Mono>,
-    /// Until when it may run, if it is one that needs leave for that.
+    /// The expiry time of the permit, for an at-most-once task.
     pub(super) permit: Option<Mono>,
     wake: Option<Mono>,
 }
 
 impl Machine {
+    /// Creates the state machine for a new assignment, starting from its stored status if there is
+    /// one.
     pub fn new(order: Assignment, node: NodeId, now: Now) -> Self {
         let id = order.task.id;
         let said = order.recorded.clone().filter(|recorded| recorded.task == id && recorded.node == node);
@@ -151,7 +158,8 @@ impl Machine {
         Self { status, said, order: Some(order), ..Self::ghost(id, node, now) }
     }
 
-    /// For a task of which only containers may be here.
+    /// Creates the state machine for a task that has no assignment but may have containers on this
+    /// node.
     pub fn ghost(id: TaskId, node: NodeId, now: Now) -> Self {
         Self {
             id,
@@ -180,46 +188,54 @@ impl Machine {
         }
     }
 
+    /// Applies an updated assignment.
     pub fn reassign(&mut self, new: Assignment) {
         if self.forgotten {
-            // A later holder's word against an earlier one's removal: once what was is cleared away, it starts afresh.
+            // A later leader has reassigned a task that an earlier leader removed. Finish the
+            // cleanup, then start again.
             self.again = Some(new);
             return;
         }
         let Some(order) = self.order.as_mut() else { return };
-        // Desired states only rise; an older record that comes late must not lower one.
+        // The desired state only advances. A delayed older record must not move it backward.
         let desired = order.task.desired.max(new.task.desired);
         let spec = new.spec.or_else(|| order.spec.take());
         let task = peer_model::task::Task { desired, ..new.task };
         *order = Assignment { task, spec, ..new };
     }
 
+    /// Marks the task for removal together with its containers.
     pub fn forget(&mut self) {
         self.forgotten = true;
         self.again = None;
     }
 
+    /// Returns the last published status, unless the task is marked for removal.
     pub fn said(&self) -> Option<&TaskStatus> {
         self.said.as_ref().filter(|_| !self.forgotten)
     }
 
+    /// Returns whether the cleanup has finished, so that the state machine can be dropped.
     pub fn is_gone(&self) -> bool {
         self.step == Step::Gone
     }
 
+    /// Returns whether the task is waiting for a new container listing.
     pub fn needs_look(&self) -> bool {
         self.look.is_some()
     }
 
+    /// Returns the task that this one replaces, if any.
     pub fn replaces(&self) -> Option<TaskId> {
         self.order.as_ref()?.task.replaces
     }
 
+    /// Returns the time at which [`Self::advance`] must be called next.
     pub fn wake(&self) -> Option<Mono> {
         self.wake
     }
 
-    /// The current attempt's container.
+    /// Returns the container of the current attempt.
     pub fn current<'c>(&self, containers: &'c BTreeMap<u32, ObservedContainer>) -> Option<&'c ObservedContainer> {
         containers.get(&self.status.attempt).filter(|_| !self.run.removed)
     }
@@ -245,23 +261,26 @@ impl Machine {
         seen.or_else(|| self.order.as_ref().map(derived))
     }
 
-    /// An operation may be sent.
+    /// Returns whether an engine operation may be sent.
     pub(super) fn can_issue(&self, w: &World<'_>) -> bool {
         w.ready && self.flight.is_none() && self.look.is_none()
     }
 
-    /// The next operation of the attempt itself may be sent.
+    /// Returns whether the attempt's next operation may be sent. Unlike cleanup, it also waits for
+    /// the backoff.
     pub(super) fn can_act(&self, w: &World<'_>) -> bool {
         self.can_issue(w) && self.pause.is_none()
     }
 
-    // What happens around it.
+    // ---- Engine events
 
+    /// Records that the engine has become unreachable.
     pub fn disconnected(&mut self) {
         self.away = true;
     }
 
-    /// The engine answers again. What was under way when it went is lost; an observation follows.
+    /// Resets the operation state after the engine has reconnected. Operations in flight are lost,
+    /// and a listing follows.
     pub fn reconnected(&mut self, now: Now) {
         self.flight = None;
         self.look = None;
@@ -273,7 +292,7 @@ impl Machine {
         }
     }
 
-    /// A new observation is in.
+    /// Handles a new container listing.
     pub fn observed(&mut self, w: &mut World<'_>) {
         if self.look.is_some_and(|at| w.observations > at) {
             self.look = None;
@@ -283,7 +302,8 @@ impl Machine {
         self.judge_absence(w);
     }
 
-    /// A container that should run and is missing is gone, unless the observation may be older than the container.
+    /// Treats a container that should be running as gone if it is missing from the listing, unless
+    /// the listing may be stale.
     fn judge_absence(&mut self, w: &mut World<'_>) {
         let expected = self.run.may_run && !self.run.stopped && !matches!(self.step, Step::Look | Step::Start);
         if !expected || self.current(w.containers).is_some() {
@@ -303,8 +323,10 @@ impl Machine {
         }
     }
 
-    // The steps.
+    // ---- Steps
 
+    /// Takes all steps that are currently possible, publishes the status and computes the next
+    /// timer.
     pub fn advance(&mut self, w: &mut World<'_>) {
         self.expire(w);
         for _ in 0..MAX_ROUNDS {
@@ -313,21 +335,22 @@ impl Machine {
             }
         }
         self.say(w);
-        // What happened while nobody looked has now been acted upon.
+        // Once the engine is ready, any changes during the outage have been handled.
         self.away &= !w.ready;
         self.wake = self.next_wake(w);
     }
 
     fn expire(&mut self, w: &mut World<'_>) {
         if self.flight.as_ref().is_some_and(|flight| flight.deadline <= w.now.mono) {
-            self.answered(Err(OpError::TimedOut("no answer from the engine".to_owned())), w);
+            self.answered(Err(OpError::TimedOut("no response from the engine".to_owned())), w);
         }
         if self.pause.is_some_and(|until| until <= w.now.mono) {
             self.pause = None;
         }
     }
 
-    /// Only what lies ahead: whatever was due could be done in this call, or waits for another event.
+    /// Returns the earliest future timer. Timers that are already due were handled in this call or
+    /// wait for another event.
     fn next_wake(&self, w: &World<'_>) -> Option<Mono> {
         let (step, nudge) = match self.step {
             Step::Starting { until, .. } => (Some(until), Some(self.nudge)),
@@ -339,7 +362,7 @@ impl Machine {
         times.into_iter().flatten().chain(self.litter.values().copied()).filter(|at| *at > w.now.mono).min()
     }
 
-    /// Takes one step; false if there is none to take now.
+    /// Takes one step. Returns `false` if no further step is possible now.
     fn round(&mut self, w: &mut World<'_>) -> bool {
         if self.is_cut_off(w) {
             self.cut_off(w);
@@ -437,7 +460,7 @@ impl Machine {
     }
 
     fn start_round(&mut self, w: &mut World<'_>) -> bool {
-        // The attempt before this one goes first: never two of one task.
+        // Remove earlier attempts first, so that two containers of one task never run together.
         if self.sweep(w) || !self.can_act(w) {
             return false;
         }
@@ -484,7 +507,7 @@ impl Machine {
                 self.step = Step::Starting { until: since + self.health_wait(), health: true };
             }
             _ if w.now.mono >= until => {
-                let wanted = if health { "healthy" } else { "seen running" };
+                let wanted = if health { "healthy" } else { "running" };
                 let within = if health { self.health_wait() } else { START_TIMEOUT };
                 self.end(TaskPhase::Failed, &format!("not {wanted} within {} s", within.as_secs()), w);
             }
@@ -507,7 +530,8 @@ impl Machine {
         self.spec().map_or(START_TIMEOUT, |spec| spec.health_wait().max(START_TIMEOUT))
     }
 
-    /// Runs and has no health check: a TCP port that it publishes must accept connections before it serves.
+    /// Starts the readiness probe for a container without a health check. Its first published TCP
+    /// port must accept a connection before it serves.
     fn enter_probe(&mut self, w: &mut World<'_>) {
         let spec = self.spec();
         let ports = spec.iter().flat_map(|spec| &spec.ports);
@@ -536,7 +560,7 @@ impl Machine {
         }
         if w.now.mono >= until {
             let why = format!(
-                "port {port} did not accept a connection within {} s (a health check with a start period gives it longer)",
+                "port {port} did not accept a connection within {} s (add a health check with a start period to allow more time)",
                 START_TIMEOUT.as_secs()
             );
             self.end(TaskPhase::Failed, &why, w);

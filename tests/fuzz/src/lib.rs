@@ -1,4 +1,5 @@
-//! What the targets share: a core whose disk and engine are this process, and frames, by which one input is many events.
+//! Shared harness of the fuzz targets: a core with an in-memory disk, and a framing that splits one
+//! input into many events.
 
 extern crate libfuzzer_sys;
 
@@ -15,16 +16,24 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// An in-memory key-value store that replaces the node's disk.
 pub type Disk = BTreeMap<Vec<u8>, Vec<u8>>;
 
+/// A core with an in-memory disk and a simulated clock. It has no container engine.
 pub struct Node {
+    /// The state machine under test.
     pub core: Core,
+    /// Everything that the core has persisted.
     pub disk: Disk,
+    /// The simulated monotonic time.
     pub now: Mono,
+    /// The encoded messages that the core has sent, with their recipients.
     pub sent: Vec<(NodeId, Vec<u8>)>,
+    /// The core's replies to API requests.
     pub replies: Vec<Reply>,
 }
 
+/// Returns the id of the test node with this number.
 pub fn id(number: u64) -> NodeId {
     NodeId::from_u128(u128::from(number))
 }
@@ -33,6 +42,7 @@ fn addr(number: u64) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, number as u8], 7373))
 }
 
+/// Returns the boot parameters of a test node. `first` is `None` for a restart.
 pub fn boot(number: u64, disk: Disk, first: Option<FirstBoot>) -> Boot {
     Boot {
         cluster: ClusterId::from_u128(7),
@@ -50,50 +60,52 @@ pub fn boot(number: u64, disk: Disk, first: Option<FirstBoot>) -> Boot {
 }
 
 impl Node {
-    /// The founder of a cluster.
+    /// Starts node 1 as the founder of a new cluster.
     pub fn founder() -> Self {
-        Self::first(1, None)
+        Self::first_boot(1, None)
     }
 
-    /// A node that joined at the founder.
+    /// Starts node 2 as a member that has joined through the founder.
     pub fn joined() -> Self {
         let founder = MemberEntry { node: id(1), addr: addr(1), bump: 1, incarnation: 0, state: MemberState::Alive };
-        Self::first(2, Some(vec![founder]))
+        Self::first_boot(2, Some(vec![founder]))
     }
 
-    fn first(number: u64, members: Option<Vec<MemberEntry>>) -> Self {
+    fn first_boot(number: u64, members: Option<Vec<MemberEntry>>) -> Self {
         let first = FirstBoot {
             members,
             join_secret: "secret".to_owned(),
             availability: Availability::Active,
             labels: BTreeMap::new(),
         };
-        // An own, empty disk: nothing on it can be malformed.
-        Self::start(boot(number, Disk::new(), Some(first))).expect("a first start")
+        // The disk is empty, so it cannot be malformed.
+        Self::start(boot(number, Disk::new(), Some(first))).expect("the first boot must succeed")
     }
 
-    /// None if what is on the disk is refused.
+    /// Boots a node. Returns `None` if the core rejects the disk contents.
     pub fn start(boot: Boot) -> Option<Self> {
         let (disk, now) = (boot.durable.clone(), Mono(1_000_000));
-        let core = Core::boot(boot, at(now)).ok()?;
+        let core = Core::boot(boot, clocks_at(now)).ok()?;
         let mut node = Self { core, disk, now, sent: Vec::new(), replies: Vec::new() };
         node.drain();
         Some(node)
     }
 
+    /// Passes an event to the core and applies the resulting effects.
     pub fn feed(&mut self, event: Event) {
-        self.core.handle(event, at(self.now));
+        self.core.handle(event, clocks_at(self.now));
         self.drain();
     }
 
-    pub fn ask(&mut self, request: Request) {
+    /// Submits an API request to the core.
+    pub fn request(&mut self, request: Request) {
         self.feed(Event::Request { id: RequestId(1), request });
     }
 
-    /// Time passes, and what is due on the way is done.
+    /// Advances the clock by `time` and wakes the core at each deadline in between.
     pub fn wait(&mut self, time: Duration) {
         let until = self.now + time;
-        // However close together the deadlines are, an input ends.
+        // Bound the loop so that the run ends even if the deadlines are very close together.
         for _ in 0..1_000 {
             match self.core.deadline() {
                 Some(next) if next <= until => self.now = self.now.max(next),
@@ -106,7 +118,7 @@ impl Node {
     }
 
     fn drain(&mut self) {
-        let mut written: Vec<PersistId> = Vec::new();
+        let mut persisted: Vec<PersistId> = Vec::new();
         loop {
             while let Some(effect) = self.core.poll_effect() {
                 match effect {
@@ -117,7 +129,7 @@ impl Node {
                                 None => drop(self.disk.remove(&key)),
                             }
                         }
-                        written.push(id);
+                        persisted.push(id);
                     }
                     Effect::Send { to, bytes, .. } => self.sent.push((to, bytes)),
                     Effect::Reply { reply, .. } => self.replies.push(reply),
@@ -125,31 +137,34 @@ impl Node {
                     _ => {}
                 }
             }
-            if written.is_empty() {
+            if persisted.is_empty() {
                 return;
             }
-            for id in written.drain(..) {
-                self.core.handle(Event::Persisted(id), at(self.now));
+            for id in persisted.drain(..) {
+                self.core.handle(Event::Persisted(id), clocks_at(self.now));
             }
         }
     }
 }
 
-/// The node has no engine that has told it of a container: nothing leads to a place of its own, and to others' machines only
-/// by their agents and the ports that are for that.
+/// Panics if `table` has a route that a malicious member could abuse.
+///
+/// The node has no engine and so no containers. Therefore no route may have a local destination. A
+/// remote backend may be reached only through its agent or through a port in the node port range.
 pub fn check_routes(table: &RouteTable) {
     assert!(table.local.is_empty() && table.deliveries.is_empty(), "{table:?}");
     for backend in table.ports.values().flat_map(|backends| backends.iter()) {
-        let Reach::Remote { delivery, .. } = backend.reach else { panic!("{backend:?} is not here") };
+        let Reach::Remote { delivery, .. } = backend.reach else { panic!("unexpected local backend: {backend:?}") };
         assert!(delivery.is_none_or(|port| DELIVERY_PORTS.contains(&port)), "{backend:?}");
     }
 }
 
-fn at(mono: Mono) -> Now {
+fn clocks_at(mono: Mono) -> Now {
     Now { mono, wall: Wall(1_700_000_000_000 + mono.0 / 1_000) }
 }
 
-/// Splits an input into frames of a tag and at most 64 KiB: two bytes of length before each. The rest is the last one.
+/// Splits an input into `(tag, body)` frames. Each frame has a tag byte, a little-endian `u16`
+/// length and the body. A length beyond the end of the input is truncated.
 pub fn frames(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         let [tag, low, high, rest @ ..] = data else { return None };
@@ -160,7 +175,8 @@ pub fn frames(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     })
 }
 
-pub fn frame(into: &mut Vec<u8>, tag: u8, body: &[u8]) {
+/// Appends a frame in the format that [`frames`] reads. Panics if `body` is 64 KiB or longer.
+pub fn push_frame(into: &mut Vec<u8>, tag: u8, body: &[u8]) {
     let length = u16::try_from(body.len()).expect("seeds are small");
     into.push(tag);
     into.extend(length.to_le_bytes());

@@ -1,4 +1,6 @@
-//! What engines take for the same containers without any orchestrator: the floor that both sides stand on.
+//! Baseline measurements: the same container operations, sent directly to the engines.
+//!
+//! The baseline is the lower bound for both orchestrators.
 
 use super::report::Report;
 use super::rows;
@@ -7,7 +9,7 @@ use crate::lab::Lab;
 use crate::lab::bench::{move_on_engines, remove_containers, start_on_engines};
 use anyhow::Result;
 
-/// Of those of the steps that start and stop containers and nothing else.
+/// Measures the baseline for each selected step that only starts and stops containers.
 pub fn measure(lab: &Lab, steps: &[&Step], image: &str, report: &mut Report) -> Result<()> {
     let is_wanted = |name: &str| steps.iter().any(|step| step.name == name);
     if is_wanted("create") {

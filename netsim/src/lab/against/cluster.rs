@@ -1,5 +1,6 @@
-//! A cluster as its users see it: through Docker's API at the sockets of its nodes, so that both sides' time is taken by
-//! the same code.
+//! Docker API client for a cluster under benchmark.
+//!
+//! Both orchestrators use this client, so the same code times both.
 
 use super::side::{MANAGERS, Orchestrator};
 use crate::lab::bench::containers_running;
@@ -11,55 +12,65 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// Between two looks at what is being timed, or a hundredth of the time that it has taken so far: a look costs the processors
-/// that what is timed needs, on both sides.
+/// Minimum polling interval. The interval grows to 1% of the elapsed time, because polling competes
+/// for CPU with the operation that is being timed.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
-/// Between two attempts at nodes that may never answer.
+/// Interval between write attempts on nodes that may never respond.
 const NEXT_ATTEMPT: Duration = Duration::from_millis(250);
-/// Each of the two requests of such an attempt takes no longer.
+/// Timeout for each of the two requests (read, then write) of a write attempt.
 const ATTEMPT: Duration = Duration::from_secs(20);
-/// Nothing here takes longer on a cluster that works.
+/// Timeout for any operation on a healthy cluster.
 pub const PATIENCE: Duration = Duration::from_secs(180);
 
+/// A formed cluster, accessed through the API socket of one node.
 pub struct Cluster<'l> {
+    /// The lab that hosts the nodes.
     pub lab: &'l Lab,
+    /// The orchestrator that manages the cluster.
     pub side: Orchestrator,
+    /// Cluster size. The members are nodes 1 to `nodes`.
     pub nodes: usize,
-    /// Who is asked: a manager, and not one that is broken.
+    /// The node that receives API requests. Must be a healthy manager.
     pub asked: usize,
     image: String,
 }
 
 impl<'l> Cluster<'l> {
+    /// Creates a client that sends its requests to node 1.
     pub fn new(lab: &'l Lab, side: Orchestrator, nodes: usize, image: &str) -> Self {
         Self { lab, side, nodes, asked: 1, image: image.to_owned() }
     }
 
-    /// The same cluster, asked elsewhere.
+    /// Returns a client for the same cluster that sends its requests to `node`.
     pub fn at(&self, node: usize) -> Self {
         Self { asked: node, ..Self::new(self.lab, self.side, self.nodes, &self.image) }
     }
 
-    /// What its services run.
+    /// Returns the image that the benchmark's services run.
     pub fn image(&self) -> &str {
         &self.image
     }
 
+    /// Sends a GET request and parses the JSON response.
     pub fn get(&self, path: &str) -> Result<Value> {
         json(&self.side.socket(self.lab, self.asked), "GET", path, None)
     }
 
+    /// Sends a POST request and parses the JSON response.
     pub fn post(&self, path: &str, body: &Value) -> Result<Value> {
         json(&self.side.socket(self.lab, self.asked), "POST", path, Some(body))
     }
 
-    /// How long it took until something was so. What can't be told yet isn't so yet.
+    /// Polls until `condition` holds and returns the time waited. An error from `condition` counts
+    /// as false. Fails after `timeout`.
     pub fn until(&self, what: &str, limit: Duration, is_so: impl FnMut(&Self) -> Result<bool>) -> Result<Duration> {
         let waited = self.until_or_never(limit, is_so)?;
-        waited.with_context(|| format!("{}: not so after {} s: {what}", self.side.name(), limit.as_secs()))
+        waited.with_context(|| {
+            format!("{}: timed out after {} s waiting until {what}", self.side.name(), limit.as_secs())
+        })
     }
 
-    /// Likewise; `None` if it never was within the limit.
+    /// Like [`Cluster::wait_until`], but returns `None` on timeout.
     pub fn until_or_never(
         &self,
         limit: Duration,
@@ -77,31 +88,32 @@ impl<'l> Cluster<'l> {
         }
     }
 
-    /// The nodes that are ready, by number.
+    /// Returns the numbers of the nodes that are ready.
     pub fn ready(&self) -> Result<Vec<usize>> {
         let nodes = self.get("/nodes")?;
         let ready = nodes.as_array().into_iter().flatten().filter(|node| node["Status"]["State"] == "ready");
         Ok(ready.filter_map(number).collect())
     }
 
-    /// Who leads, or holds the lease.
+    /// Returns the number of the leader.
     pub fn leader(&self) -> Result<usize> {
         let nodes = self.get("/nodes")?;
         let leader = nodes.as_array().into_iter().flatten().find(|node| node["ManagerStatus"]["Leader"] == true);
-        leader.and_then(number).context("nobody leads")
+        leader.and_then(number).context("the cluster has no leader")
     }
 
-    /// One of the workers that doesn't lead.
+    /// Returns the number of a worker that is not the leader.
     pub fn worker(&self) -> Result<usize> {
         let leader = self.leader()?;
         (MANAGERS + 1..=self.nodes).rev().find(|node| *node != leader).context("no worker")
     }
 
-    /// Another manager.
+    /// Returns all managers except `node`.
     pub fn managers_but(&self, node: usize) -> impl Iterator<Item = usize> + Clone {
         (1..=MANAGERS.min(self.nodes)).filter(move |manager| *manager != node)
     }
 
+    /// Returns the cluster's id for the node with this number.
     pub fn id(&self, node: usize) -> Result<String> {
         let nodes = self.get("/nodes")?;
         let ours = nodes.as_array().into_iter().flatten().find(|listed| number(listed) == Some(node));
@@ -109,6 +121,7 @@ impl<'l> Cluster<'l> {
         Ok(id.to_owned())
     }
 
+    /// Sets a node's availability to `active`, `pause` or `drain`.
     pub fn set_availability(&self, node: usize, availability: &str) -> Result<()> {
         let node = self.get(&format!("/nodes/{}", self.id(node)?))?;
         let mut spec = node["Spec"].clone();
@@ -117,7 +130,7 @@ impl<'l> Cluster<'l> {
         self.post(&format!("/nodes/{id}/update?version={}", node["Version"]["Index"]), &spec).map(drop)
     }
 
-    /// Creates a service and waits for it; how long both took.
+    /// Creates a service, waits until all replicas run, and returns the total time.
     pub fn create(&self, spec: &Value) -> Result<Duration> {
         let name = spec["Name"].as_str().context("a service without a name")?;
         let replicas = spec["Mode"]["Replicated"]["Replicas"].as_u64().context("a service without replicas")?;
@@ -127,18 +140,20 @@ impl<'l> Cluster<'l> {
         Ok(began.elapsed())
     }
 
+    /// Waits until exactly `replicas` tasks of the service run, and returns the time waited.
     pub fn until_running(&self, name: &str, replicas: usize) -> Result<Duration> {
         self.until(&format!("{replicas} replicas of {name} run"), PATIENCE, |cluster| {
             Ok(cluster.running(name)?.len() == replicas)
         })
     }
 
-    /// The ids of the nodes where tasks of a service run that are to run.
+    /// Returns the node id of each task of the service whose desired and actual states are both
+    /// running.
     pub fn running(&self, name: &str) -> Result<Vec<String>> {
         self.running_if(&json!({"service": {name: true}, "desired-state": {"running": true}}))
     }
 
-    /// Likewise, of those that are as its spec says.
+    /// Like [`Cluster::running`], but only for tasks that match the current spec.
     pub fn running_new(&self, name: &str) -> Result<Vec<String>> {
         let up_to_date = json!({"true": true});
         self.running_if(
@@ -153,18 +168,21 @@ impl<'l> Cluster<'l> {
         Ok(running.filter_map(|task| task["NodeID"].as_str().map(str::to_owned)).collect())
     }
 
-    /// How many of them run elsewhere than on these nodes.
+    /// Counts the service's running tasks that are not on any of `nodes`.
     pub fn running_off(&self, name: &str, nodes: &[String]) -> Result<usize> {
         Ok(self.running(name)?.iter().filter(|on| !nodes.contains(on)).count())
     }
 
-    /// Changes a service's spec: one request to read it, one to write.
+    /// Updates a service's spec with one read request and one write request.
     pub fn change(&self, name: &str, change: impl Fn(&mut Value)) -> Result<()> {
         change_at(&self.side.socket(self.lab, self.asked), PATIENCE, name, change)
     }
 
-    /// How long it takes until one of these nodes takes a change; `None` if none does. Asked in turns, by a new client each
-    /// time, because an attempt that was made too early may hang for long where a later one is taken at once.
+    /// Tries to scale a service until one of `nodes` accepts the write. Returns the time that took,
+    /// or `None` on timeout.
+    ///
+    /// Attempts rotate over the nodes, each on its own thread. An early attempt may hang for a long
+    /// time while a later one succeeds immediately.
     pub fn until_taken(
         &self,
         nodes: impl Iterator<Item = usize> + Clone,
@@ -176,10 +194,10 @@ impl<'l> Cluster<'l> {
         let (taken, first) = mpsc::channel();
         for node in nodes.cycle() {
             let (socket, name, taken) = (self.side.socket(self.lab, node), name.to_owned(), taken.clone());
-            // Those that still hang when one was taken end by themselves.
+            // Not joined: attempts that still hang after a success end when they time out.
             std::thread::spawn(move || {
                 if scale_at(&socket, &name, replicas).is_ok() {
-                    // Nobody listens any more once another one was taken.
+                    // The receiver is gone if another attempt succeeded first.
                     let _ = taken.send(began.elapsed());
                 }
             });
@@ -189,9 +207,10 @@ impl<'l> Cluster<'l> {
                 Err(_) => {}
             }
         }
-        bail!("nobody to ask")
+        bail!("no node to send the write to")
     }
 
+    /// Scales a service, waits until `replicas` tasks run, and returns the total time.
     pub fn scale(&self, name: &str, replicas: usize) -> Result<Duration> {
         let began = Instant::now();
         scale_at(&self.side.socket(self.lab, self.asked), name, replicas)?;
@@ -199,7 +218,7 @@ impl<'l> Cluster<'l> {
         Ok(began.elapsed())
     }
 
-    /// Waits for a state of the service's update.
+    /// Waits until the service's update reaches `state`, and returns the time waited.
     pub fn until_update(&self, name: &str, state: &str) -> Result<Duration> {
         self.until(&format!("the update of {name} is {state}"), PATIENCE, |cluster| {
             let status = cluster.get(&format!("/services/{name}"))?["UpdateStatus"]["State"].take();
@@ -207,7 +226,7 @@ impl<'l> Cluster<'l> {
         })
     }
 
-    /// How long it takes until nothing of it is left on the engines.
+    /// Removes a service and returns the time until no container runs on any engine.
     pub fn remove(&self, name: &str) -> Result<Duration> {
         let began = Instant::now();
         let socket = self.side.socket(self.lab, self.asked);
@@ -216,7 +235,7 @@ impl<'l> Cluster<'l> {
         Ok(began.elapsed())
     }
 
-    /// Running ones, on all engines.
+    /// Waits until exactly `count` containers run across all engines, and returns the time waited.
     pub fn until_containers(&self, count: usize) -> Result<Duration> {
         self.until(&format!("{count} containers run"), PATIENCE, |cluster| {
             let mut running = 0;
@@ -227,13 +246,13 @@ impl<'l> Cluster<'l> {
         })
     }
 
-    /// The docker CLI at the cluster's socket; how long it took.
+    /// Runs the `docker` CLI against the cluster and returns its run time.
     pub fn docker(&self, args: &[&str]) -> Result<Duration> {
         let host = format!("unix://{}", self.side.socket(self.lab, self.asked).display());
         self.timed("docker", &["--host", &host], args)
     }
 
-    /// Its own CLI.
+    /// Runs the orchestrator's own CLI (`docker` or `peer`) and returns its run time.
     pub fn own_cli(&self, args: &[&str]) -> Result<Duration> {
         if self.side == Orchestrator::Swarm {
             return self.docker(args);
@@ -245,7 +264,7 @@ impl<'l> Cluster<'l> {
 
     fn timed(&self, program: &str, to: &[&str], args: &[&str]) -> Result<Duration> {
         let mut command = self.lab.marked(program);
-        // What the user who runs this has set up is not for these.
+        // Ignore the Docker configuration of the user who runs the benchmark.
         command.env("DOCKER_CONFIG", self.lab.config.dir.join("cli")).env_remove("DOCKER_CONTEXT");
         let began = Instant::now();
         let output = command.args(to).args(args).output().with_context(|| format!("starting {program}"))?;
@@ -255,7 +274,7 @@ impl<'l> Cluster<'l> {
         Ok(took)
     }
 
-    /// What its nodes have taken, if that is counted.
+    /// Returns the CPU seconds used by all nodes, or `None` without CPU accounting.
     pub fn cpu_s(&self) -> Option<f64> {
         (1..=self.nodes).map(|node| self.lab.cpu_s(node)).sum()
     }
@@ -273,7 +292,8 @@ fn scale_at(socket: &Path, name: &str, replicas: usize) -> Result<()> {
     change_at(socket, ATTEMPT, name, |spec| spec["Mode"]["Replicated"]["Replicas"] = json!(replicas))
 }
 
-/// Pulls the image on every node, so that no figure has a pull in it; its name with the digest, as the docker CLI sends it.
+/// Pulls the image on every node, so that no measurement includes a pull. Returns the image name
+/// pinned by digest, as the `docker` CLI sends it.
 pub fn preload(lab: &Lab, tag: &str) -> Result<String> {
     let name = image(tag);
     let mut pinned = String::new();
@@ -288,7 +308,7 @@ pub fn preload(lab: &Lab, tag: &str) -> Result<String> {
     Ok(pinned)
 }
 
-/// A service as both sides take it.
+/// Returns a minimal spec of a replicated service that both orchestrators accept.
 pub fn service(name: &str, image: &str, replicas: usize) -> Value {
     json!({
         "Name": name,
@@ -297,12 +317,12 @@ pub fn service(name: &str, image: &str, replicas: usize) -> Value {
     })
 }
 
-/// nodeN is N.
+/// Parses N from the hostname `nodeN` of a node object.
 fn number(node: &Value) -> Option<usize> {
     node["Description"]["Hostname"].as_str()?.strip_prefix("node")?.parse().ok()
 }
 
-/// For a query.
+/// Percent-encodes `text` for a query string.
 fn encoded(text: &str) -> String {
     let byte = |byte: u8| {
         if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") }

@@ -1,5 +1,7 @@
-//! Docker Swarm and peer on the same nodes, engines and images, in turns: `lab bench --against swarm`. Each round takes
-//! every figure of Swarm, then of peer; both are driven through Docker's API by the same code.
+//! Benchmark of peer against Docker Swarm: `lab bench --against swarm`.
+//!
+//! Both run on the same nodes, engines and images, and the same code drives them through the Docker
+//! API. Each round measures Swarm first and then peer.
 
 mod alone;
 mod cluster;
@@ -21,23 +23,28 @@ use std::path::PathBuf;
 use steps::Step;
 
 const NODES: usize = 5;
-/// Exits at once on SIGTERM.
+/// Tag of the test image that exits immediately on SIGTERM.
 const TAG: &str = "exit";
 
+/// Settings of the benchmark against Swarm.
 #[derive(Debug, Clone)]
 pub struct AgainstConfig {
+    /// The lab's directory.
     pub dir: PathBuf,
+    /// Path of the `peer` binary.
     pub peer: PathBuf,
+    /// How often each step is measured. At least 1.
     pub rounds: usize,
-    /// By name; empty: all.
+    /// Names of the steps to run. Empty means all steps.
     pub steps: Vec<String>,
-    /// Where `benchmarks.md` and `benchmarks.json` are written.
+    /// Directory that receives `benchmarks.md` and `benchmarks.json`.
     pub docs: PathBuf,
 }
 
-/// Says at the end what couldn't be measured; the rest is written all the same.
+/// Runs the benchmark and writes the results. If some steps fail, the other results are still
+/// written and the failures are returned as one error.
 pub fn run(config: &AgainstConfig) -> Result<()> {
-    ensure!(config.rounds > 0, "--rounds wants at least 1");
+    ensure!(config.rounds > 0, "--rounds must be at least 1");
     ensure!(config.docs.is_dir(), "--docs {}: no such directory", config.docs.display());
     let steps = chosen(&config.steps)?;
     let earlier = report::earlier(&config.docs)?;
@@ -53,7 +60,7 @@ pub fn run(config: &AgainstConfig) -> Result<()> {
             eprintln!("Round {round} of {}, {}:", config.rounds, side.name());
             go(&lab, side, &steps, &image, &mut report)?;
         }
-        // Each time: a run takes hours, and may be ended.
+        // Save after every round, because a full run takes hours and may be interrupted.
         let ours = before.zip(lab_cpu_s(&lab)).map(|(before, after)| after - before);
         let others = ours.map(|ours| ((busy.spent().unwrap_or(ours) - ours) / busy.elapsed_s()).max(0.0));
         let json = report.json(&earlier, about(config, others)?);
@@ -68,7 +75,7 @@ pub fn run(config: &AgainstConfig) -> Result<()> {
     Ok(())
 }
 
-/// For `--steps`.
+/// Returns the values that `--steps` accepts.
 pub fn step_names() -> impl Iterator<Item = &'static str> {
     steps::ALL.iter().map(|step| step.name)
 }
@@ -80,7 +87,8 @@ fn chosen(names: &[String]) -> Result<Vec<&'static Step>> {
     if names.is_empty() { Ok(steps::ALL.iter().collect()) } else { names.iter().map(step).collect() }
 }
 
-/// All steps on one side. A step that fails costs its own figures and the cluster, not the run.
+/// Runs all steps on one orchestrator. A failed step is recorded, and the next step gets a new
+/// cluster.
 fn go(lab: &Lab, side: Orchestrator, steps: &[&Step], image: &str, report: &mut Report) -> Result<()> {
     let mut cluster: Option<Cluster> = None;
     for step in steps {
@@ -103,6 +111,7 @@ fn go(lab: &Lab, side: Orchestrator, steps: &[&Step], image: &str, report: &mut 
     side::blank(lab)
 }
 
+/// Resets the nodes and forms a new cluster. Records the formation times of a full-size cluster.
 fn form<'l>(lab: &'l Lab, side: Orchestrator, nodes: usize, image: &str, report: &mut Report) -> Result<Cluster<'l>> {
     side::blank(lab)?;
     side.stand_by(lab)?;
@@ -114,6 +123,7 @@ fn form<'l>(lab: &'l Lab, side: Orchestrator, nodes: usize, image: &str, report:
     Ok(formed.cluster)
 }
 
+/// Prints a sample and adds it to the report.
 fn tell(report: &mut Report, side: Orchestrator, row: Row, figure: Option<f64>) {
     let told = figure.map_or("never".to_owned(), |figure| format!("{figure:.3} {}", row.unit));
     eprintln!("  {:<6} {:<90} {told}", side.name(), row.name);
@@ -124,7 +134,7 @@ fn lab_cpu_s(lab: &Lab) -> Option<f64> {
     (1..=lab.config.nodes).map(|node| lab.cpu_s(node)).sum()
 }
 
-/// Versions and machine.
+/// Collects the software versions and a description of the machine.
 fn about(config: &AgainstConfig, others: Option<f64>) -> Result<Value> {
     let told = |command: &str| -> Result<String> {
         let output = shell(command)?;
@@ -152,7 +162,7 @@ fn about(config: &AgainstConfig, others: Option<f64>) -> Result<Value> {
     }))
 }
 
-/// The section of the page.
+/// Renders the generated section of `benchmarks.md`.
 fn written(json: &Value, report: &Report) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     let list = |of: &Value| {

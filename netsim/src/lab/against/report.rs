@@ -1,4 +1,6 @@
-//! The figures of both sides as a table and as JSON. What a run didn't take stays as an earlier run left it.
+//! Benchmark results as JSON and as Markdown tables.
+//!
+//! A metric that the current run did not measure keeps its result from the previous run.
 
 use super::rows::{self, Row};
 use super::side::Orchestrator;
@@ -11,23 +13,27 @@ use std::path::Path;
 const BEGIN: &str = "<!-- lab bench --against swarm writes from here -->";
 const END: &str = "<!-- to here -->";
 
-/// What the rounds found of one row; `None`: not within the limit.
+/// The samples of one metric, one per round. `None` is a timeout.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Found {
-    /// The engines alone, where that says anything.
+    /// Samples of the engine-only baseline. Empty if the metric has no baseline.
     pub alone: Vec<f64>,
+    /// Samples of Docker Swarm.
     pub swarm: Vec<Option<f64>>,
+    /// Samples of peer.
     pub peer: Vec<Option<f64>>,
 }
 
+/// The samples and failures of one benchmark run.
 #[derive(Default)]
 pub struct Report {
     found: Vec<(Row, Found)>,
-    /// What couldn't be measured, and why.
+    /// One error message for each step that failed.
     pub failures: Vec<String>,
 }
 
 impl Report {
+    /// Records a sample of the engine-only baseline.
     pub fn add_alone(&mut self, row: Row, figure: f64) {
         self.of(row).alone.push(figure);
     }
@@ -40,6 +46,7 @@ impl Report {
         &mut self.found[at].1
     }
 
+    /// Records a sample of an orchestrator. `None` is a timeout.
     pub fn add(&mut self, side: Orchestrator, row: Row, figure: Option<f64>) {
         let found = self.of(row);
         match side {
@@ -48,7 +55,7 @@ impl Report {
         }
     }
 
-    /// This run's rows; for the others, those of an earlier one.
+    /// Builds the JSON report. Metrics that this run did not measure are copied from `previous`.
     pub fn json(&self, earlier: &Value, about: Value) -> Value {
         let ours = |row: &Row| self.found.iter().find(|(known, _)| known == row);
         let before = |row: &Row| earlier["rows"].as_array()?.iter().find(|old| old["name"] == row.name).cloned();
@@ -62,7 +69,7 @@ impl Report {
 
 fn row_json(row: Row, found: &Found) -> Value {
     let [swarm, peer] = [&found.swarm, &found.peer].map(|values| middle(values));
-    // Rounded: more digits than the clock has say nothing.
+    // More than three decimals would exceed the precision of the measurement.
     let round = |value: f64| (value * 1e3).round() / 1e3;
     let ratio = swarm.zip(peer).filter(|(swarm, _)| *swarm > 0.0).map(|(swarm, peer)| round(peer / swarm));
     let alone = (!found.alone.is_empty()).then(|| round(median(found.alone.iter().copied())));
@@ -80,26 +87,27 @@ fn row_json(row: Row, found: &Found) -> Value {
         "peer": peer.map(round),
         "engines_alone": alone,
         "ratio": ratio,
-        "aim": row.aim,
+        "goal": row.aim,
         "swarm_runs": side(&found.swarm),
         "peer_runs": side(&found.peer),
     })
 }
 
-/// The median, with what never was as the largest; `None` if that is the median, or there is nothing.
+/// Returns the median, counting a timeout as infinite. Returns `None` if the median is infinite or
+/// there are no samples.
 fn middle(values: &[Option<f64>]) -> Option<f64> {
     Some(median(values.iter().map(|value| value.unwrap_or(f64::INFINITY)))).filter(|median| median.is_finite())
 }
 
-/// In Markdown, of what [`Report::json`] made.
+/// Renders the output of [`Report::json`] as a Markdown table.
 pub fn table(report: &Value) -> String {
     let mut text = String::from(
-        "| what | engines alone | Swarm | peer | peer / Swarm | aim for peer |\n|---|---|---|---|---|---|\n",
+        "| metric | engines alone | Swarm | peer | peer / Swarm | goal for peer |\n|---|---|---|---|---|---|\n",
     );
     for row in report["rows"].as_array().into_iter().flatten() {
         let side = |side: &str| cell(&row[side], &row[format!("{side}_runs")], &row["unit"]);
         let ratio = row["ratio"].as_f64().map_or("-".to_owned(), ratio_text);
-        let aim = match (row["aim"].as_f64(), row["peer"].as_f64()) {
+        let aim = match (row["goal"].as_f64(), row["peer"].as_f64()) {
             (Some(aim), Some(peer)) => format!("{} {}", figure(aim), if peer <= aim { "reached" } else { "MISSED" }),
             (Some(aim), None) => figure(aim),
             (None, _) => String::new(),
@@ -114,14 +122,15 @@ pub fn table(report: &Value) -> String {
     text
 }
 
-/// For the README: what there are aims for, and the rows that those belong to ("- ...").
+/// Renders the short table for the README. It has the metrics with a goal, and the parent row of
+/// each such sub-row (a name that starts with `-`).
 pub fn in_short(report: &Value) -> String {
     let rows: Vec<&Value> = report["rows"].as_array().into_iter().flatten().collect();
     let name = |row: &Value| row["name"].as_str().unwrap_or_default().to_owned();
     let is_part = |row: &&&Value| name(row).starts_with('-');
     let mut text = String::from("| | Swarm | peer | peer / Swarm |\n|---|---|---|---|\n");
     for (at, row) in rows.iter().enumerate() {
-        let aimed = |row: &Value| !row["aim"].is_null();
+        let aimed = |row: &Value| !row["goal"].is_null();
         let has_parts =
             !name(row).starts_with('-') && rows[at + 1..].iter().take_while(is_part).any(|part| aimed(part));
         if aimed(row) || has_parts {
@@ -156,10 +165,10 @@ fn ratio_text(ratio: f64) -> String {
     if ratio < 0.005 { "<0.01".to_owned() } else { format!("{ratio:.2}") }
 }
 
-/// Three digits, as far as they tell anything.
+/// Formats a value with about three significant digits.
 fn figure(value: f64) -> String {
     match value.abs() {
-        // A count, mostly.
+        // Whole numbers are usually counts.
         _ if value.fract() == 0.0 => format!("{value:.0}"),
         v if v < 0.005 => "<0.01".to_owned(),
         v if v < 10.0 => format!("{value:.2}"),
@@ -168,7 +177,7 @@ fn figure(value: f64) -> String {
     }
 }
 
-/// Puts the section in its place in a page, or at the end of one that has none.
+/// Replaces the generated section of `document`, or appends the section if there is none.
 pub fn placed(page: &str, section: &str) -> String {
     let section = format!("{BEGIN}\n{}\n{END}", section.trim_end());
     match (page.find(BEGIN), page.find(END)) {
@@ -179,17 +188,18 @@ pub fn placed(page: &str, section: &str) -> String {
     }
 }
 
-/// What an earlier run has written, if any has.
+/// Loads the previous run's `benchmarks.json`. Returns `Null` if the file does not exist.
 pub fn earlier(docs: &Path) -> Result<Value> {
     let file = docs.join("benchmarks.json");
     if !file.exists() {
         return Ok(Value::Null);
     }
     let text = fs::read_to_string(&file).with_context(|| file.display().to_string())?;
-    serde_json::from_str(&text).with_context(|| format!("{} is damaged: delete it, or mend it", file.display()))
+    serde_json::from_str(&text).with_context(|| format!("{} is not valid JSON: fix it or delete it", file.display()))
 }
 
-/// `benchmarks.json`, the section in `benchmarks.md`, and the one of the README beside the directory, if it has one.
+/// Writes `benchmarks.json` and the generated section of `benchmarks.md`. Also updates the README
+/// in the parent directory, if it has the section markers.
 pub fn write(docs: &Path, report: &Value, section: &str) -> Result<()> {
     let (page, data) = (docs.join("benchmarks.md"), docs.join("benchmarks.json"));
     ensure!(docs.is_dir(), "--docs {}: no such directory", docs.display());
@@ -290,12 +300,16 @@ mod tests {
         let readme = fs::read_to_string(root.join("README.md")).unwrap();
         let report = earlier(&root.join("docs")).unwrap();
         assert!(readme.contains(BEGIN));
-        assert_eq!(placed(&readme, &in_short(&report)), readme, "lab bench --against swarm writes it");
+        assert_eq!(
+            placed(&readme, &in_short(&report)),
+            readme,
+            "the README's table differs from benchmarks.json; lab bench --against swarm writes both"
+        );
     }
 
     #[test]
     fn the_short_table_has_what_there_are_aims_for_and_what_it_belongs_to() {
-        let row = |name: &str, aim: Value| json!({"name": name, "unit": "s", "swarm": 2.0, "peer": 1.0, "ratio": 0.5, "aim": aim});
+        let row = |name: &str, aim: Value| json!({"name": name, "unit": "s", "swarm": 2.0, "peer": 1.0, "ratio": 0.5, "goal": aim});
         let rows = [
             row("a", json!(1)),
             row("b", json!(null)),
@@ -306,7 +320,7 @@ mod tests {
         let short = in_short(&json!({ "rows": rows }));
         let names: Vec<&str> = short.lines().skip(2).map(|line| line.split('|').nth(1).unwrap().trim()).collect();
         assert_eq!(names, ["a", "c", "- of c"]);
-        let failed = json!({"name": "d", "unit": "s", "peer": 1.0, "aim": 1, "swarm_runs": {"runs": 0}});
+        let failed = json!({"name": "d", "unit": "s", "peer": 1.0, "goal": 1, "swarm_runs": {"runs": 0}});
         assert!(in_short(&json!({ "rows": [failed] })).ends_with("| d | not measured | 1 s | - |\n"));
     }
 

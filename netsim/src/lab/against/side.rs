@@ -1,5 +1,7 @@
-//! The two orchestrators, driven alike: nodes that wait with an engine each (and peer's agent on standby), made a cluster by
-//! the same requests to a node's socket, and blank again afterwards.
+//! Cluster setup and reset for both orchestrators.
+//!
+//! Each node starts with an engine and, for peer, an agent on standby. The same API requests then
+//! form the cluster.
 
 use super::cluster::Cluster;
 use crate::lab::bench::containers;
@@ -12,20 +14,27 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = Duration::from_secs(120);
-/// A Swarm without its majority may take long to let a node go; then its state is deleted.
+/// Timeout for leaving a Swarm, which can be slow without a quorum. After the timeout, the engine
+/// is killed and its Swarm state is deleted.
 const LEAVE_PATIENCE: Duration = Duration::from_secs(10);
-/// The first so many nodes are managers; the others are workers. Peer's nodes are all alike.
+/// Number of Swarm managers: nodes 1 to `MANAGERS`. The others are workers. In peer, all nodes are
+/// equal.
 pub const MANAGERS: usize = 3;
 
+/// An orchestrator under benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Orchestrator {
+    /// Docker Swarm, built into the engine.
     Swarm,
+    /// This project's agent.
     Peer,
 }
 
 impl Orchestrator {
+    /// Both orchestrators, in the order in which they are measured.
     pub const BOTH: [Self; 2] = [Self::Swarm, Self::Peer];
 
+    /// Returns the name used in reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Swarm => "Swarm",
@@ -33,7 +42,7 @@ impl Orchestrator {
         }
     }
 
-    /// Where a node of it takes Docker's requests.
+    /// Returns the socket on which `node` serves this orchestrator's Docker API.
     pub fn socket(self, lab: &Lab, node: usize) -> PathBuf {
         match self {
             Self::Swarm => lab.engine_socket(node),
@@ -41,7 +50,7 @@ impl Orchestrator {
         }
     }
 
-    /// What the other nodes join.
+    /// Returns the port that joining nodes connect to.
     fn port(self) -> u16 {
         match self {
             Self::Swarm => 2377,
@@ -49,7 +58,7 @@ impl Orchestrator {
         }
     }
 
-    /// Each node is ready to be made a member.
+    /// Prepares every node to create or join a cluster.
     pub fn stand_by(self, lab: &Lab) -> Result<()> {
         match self {
             Self::Swarm => Ok(()),
@@ -57,7 +66,7 @@ impl Orchestrator {
         }
     }
 
-    /// Makes the first so many nodes a cluster, one join after the other.
+    /// Forms a cluster of nodes 1 to `nodes`. The nodes join sequentially.
     pub fn form<'l>(self, lab: &'l Lab, nodes: usize, image: &str) -> Result<Formed<'l>> {
         let cluster = Cluster::new(lab, self, nodes, image);
         let first = self.socket(lab, 1);
@@ -78,16 +87,19 @@ impl Orchestrator {
         }
         cluster.until("all nodes are ready", PATIENCE, |cluster| Ok(cluster.ready()?.len() == nodes))?;
         let ready = began.elapsed();
-        cluster.until("the leader's loss can be survived", PATIENCE, |c| Ok(self.deciders(c)? >= MANAGERS))?;
+        cluster
+            .until("the cluster can survive the loss of the leader", PATIENCE, |c| Ok(self.deciders(c)? >= MANAGERS))?;
         let settled = began.elapsed();
         if self == Self::Peer {
-            // Odd, and at most five: the lab's clusters have three or five nodes.
+            // The voter set has an odd size of at most five. These clusters have three or five
+            // nodes, so every node becomes a voter.
             cluster.until("all nodes vote", PATIENCE, |c| Ok(self.deciders(c)? == nodes))?;
         }
         Ok(Formed { ready, settled, cluster })
     }
 
-    /// How many decide who leads: Swarm's managers, and those who vote on peer's lease, which it admits one by one.
+    /// Counts the nodes that elect the leader: Swarm's reachable managers, or peer's voters, which
+    /// are added one at a time.
     fn deciders(self, cluster: &Cluster) -> Result<usize> {
         match self {
             Self::Swarm => {
@@ -100,15 +112,18 @@ impl Orchestrator {
     }
 }
 
+/// A new cluster and the time that it took to form.
 pub struct Formed<'l> {
+    /// Client for the cluster.
     pub cluster: Cluster<'l>,
-    /// How long it took until all nodes were ready.
+    /// Time until all nodes were ready.
     pub ready: Duration,
-    /// And until the one that leads could be lost.
+    /// Time until the cluster could survive the loss of its leader.
     pub settled: Duration,
 }
 
-/// Whatever happened: every node is plugged, has an engine that runs and belongs to nobody, and no container.
+/// Resets every node from any state: the link is up, the engine runs, and there is no cluster
+/// membership and no container.
 pub fn blank(lab: &Lab) -> Result<()> {
     lab.heal()?;
     let clear = |node| blank_node(lab, node).with_context(|| format!("clearing node {node}"));
@@ -124,7 +139,7 @@ fn blank_node(lab: &Lab, node: usize) -> Result<()> {
     }
     let at = lab.node_dir(node).display().to_string();
     sh(&format!("rm -rf {at}/peer {at}/peer.sock"))?;
-    // There is one only if an agent has left it.
+    // Ignore failure: the table exists only if an agent left it behind.
     sh_ok(&format!("ip netns exec {} nft delete table ip peer", namespace(node)));
     if lab.engine_runs(node) {
         let engine = lab.engine_socket(node);
@@ -137,7 +152,7 @@ fn blank_node(lab: &Lab, node: usize) -> Result<()> {
         sh(&format!("rm -rf {at}/data/swarm"))?;
         lab.start_engine(node)?;
     }
-    // Those of a Swarm that was left may be going by themselves.
+    // Ignore failed deletions: the engine may already be removing the Swarm's containers.
     wait_until(&format!("node {node} has no containers"), PATIENCE, || {
         let Ok(left) = containers(lab, node) else { return false };
         for container in &left {

@@ -1,4 +1,4 @@
-//! The cluster's users: a bounded load of new connections to published ports of every node.
+//! Clients that send rate-limited requests to the published ports, each on a new connection.
 
 use super::story::{locked, wall_ms};
 use crate::lab::address;
@@ -11,27 +11,35 @@ use std::thread;
 use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Between two requests to one node.
+/// Pause between two requests to the same node.
 const EVERY: Duration = Duration::from_millis(100);
 const MAX_KEPT: usize = 20_000;
 
+/// One failed client request.
 #[derive(Debug, Clone)]
 pub struct Failure {
+    /// Start time in Unix milliseconds.
     pub began: u64,
+    /// End time in Unix milliseconds.
     pub ended: u64,
+    /// The node that the request was sent to.
     pub node: usize,
+    /// The published port.
     pub port: u16,
+    /// The error message.
     pub why: String,
 }
 
+/// Results of all clients.
 #[derive(Default)]
 pub struct Clients {
+    /// Number of successful requests.
     pub answered: AtomicU64,
     failures: Mutex<Vec<Failure>>,
 }
 
 impl Clients {
-    /// One user of one node, until told to end.
+    /// Sends requests to one node, cycling through `services`, until `stop` is set.
     pub fn run(&self, node: usize, services: &[(&str, u16)], end: &AtomicBool) {
         for (service, port) in services.iter().cycle() {
             if end.load(Ordering::Relaxed) {
@@ -52,18 +60,20 @@ impl Clients {
         }
     }
 
+    /// Returns the number of recorded failures, at most `MAX_RECORDED_FAILURES`.
     pub fn failed(&self) -> usize {
         locked(&self.failures).len()
     }
 
-    /// Of requests that lay within one of these spans from beginning to end.
+    /// Returns the failed requests that both started and ended within one of `spans`.
     pub fn failed_within(&self, spans: &[Range<u64>]) -> Vec<Failure> {
         let within = |f: &&Failure| spans.iter().any(|s| s.contains(&f.began) && s.contains(&f.ended));
         locked(&self.failures).iter().filter(within).cloned().collect()
     }
 }
 
-/// As by somebody outside; any greeter of this service will do.
+/// Sends one request from outside the cluster. Succeeds on a complete response from any replica of
+/// `service`.
 pub fn request(node: usize, port: u16, service: &str) -> Result<(), String> {
     let told = |error: std::io::Error| error.to_string();
     let ip: IpAddr = address(node).parse().map_err(|_| "no address".to_owned())?;
@@ -74,5 +84,5 @@ pub fn request(node: usize, port: u16, service: &str) -> Result<(), String> {
     stream.read_to_end(&mut answer).map_err(told)?;
     let answer = String::from_utf8_lossy(&answer);
     let whole = answer.contains("Hello from greeter ") && answer.ends_with(&format!(" of {service}\n"));
-    if whole { Ok(()) } else { Err(format!("answered {answer:?}")) }
+    if whole { Ok(()) } else { Err(format!("unexpected response {answer:?}")) }
 }

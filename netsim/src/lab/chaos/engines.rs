@@ -1,5 +1,7 @@
-//! What each engine really runs, asked again and again: P5 and P2 at every look, and in the end what is wanted and
-//! nothing else.
+//! Monitor of the containers that actually run on the engines.
+//!
+//! Every poll checks P2 and P5. The convergence check uses the same listing to verify that exactly
+//! the desired tasks run.
 
 use super::story::Story;
 use crate::lab::{Lab, http};
@@ -10,29 +12,31 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-/// Ours, and running: {"label":["peer.task"]}.
+/// API path that lists peer's running containers. The filter is `{"label":["peer.task"]}`.
 pub const LIST_RUNNING: &str = "/containers/json?filters=%7B%22label%22%3A%5B%22peer.task%22%5D%7D";
 const LOOK_EVERY: Duration = Duration::from_millis(1_000);
 
-/// The tasks whose containers run there, one entry a container.
+/// Returns the task id of each of peer's running containers on a node.
 pub fn running(lab: &Lab, node: usize) -> Result<Vec<TaskId>> {
     let list = http::json(&lab.engine_socket(node), "GET", LIST_RUNNING, None)?;
     let list = list.as_array().context("no list of containers")?;
     list.iter()
         .map(|c| {
-            let label = c["Labels"]["peer.task"].as_str().context("a container without its task")?;
+            let label = c["Labels"]["peer.task"].as_str().context("a container has no peer.task label")?;
             Ok(label.parse()?)
         })
         .collect()
 }
 
+/// Polls all engines and reports any task that has more than one running container.
 #[derive(Default)]
 pub struct Watch {
+    /// Number of completed polls.
     pub looks: AtomicU64,
 }
 
 impl Watch {
-    /// Until told to end; engines that don't answer are passed over.
+    /// Polls until `stop` is set. Skips engines that do not respond.
     pub fn run(&self, lab: &Lab, story: &Story, end: &AtomicBool) {
         while !end.load(Ordering::Relaxed) {
             let all: Vec<(usize, TaskId)> = (1..=lab.config.nodes)

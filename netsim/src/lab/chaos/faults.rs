@@ -1,4 +1,7 @@
-//! Carries out a storm's plan. What a fault took is given back at its end, by the same thread, whatever happened meanwhile.
+//! Executor of fault plans.
+//!
+//! Each fault runs on its own thread. That thread always reverts the fault, even if injecting it
+//! failed.
 
 use super::plan::{Fault, Planned, Target};
 use super::story::{Story, locked};
@@ -10,7 +13,7 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Instant;
 
-/// What is under way on each node.
+/// Injects faults and tracks which nodes they currently affect.
 pub struct Field<'a> {
     lab: &'a Lab,
     story: &'a Story,
@@ -19,27 +22,31 @@ pub struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
+    /// Creates an injector with no active faults.
     pub fn new(lab: &'a Lab, story: &'a Story) -> Self {
         let none = || Mutex::new(vec![false; lab.config.nodes + 1]);
         Self { lab, story, taken: none(), silent: none() }
     }
 
-    /// Nodes whose agents can be asked.
+    /// Returns the nodes whose agents can receive requests.
     pub fn answering(&self) -> Vec<usize> {
         let silent = locked(&self.silent);
         (1..=self.lab.config.nodes).filter(|n| !silent[*n]).collect()
     }
 
-    /// Nobody is to ask its agent, until [`Field::unsilence`].
+    /// Excludes a node from [`FaultInjector::available_nodes`] until
+    /// [`FaultInjector::mark_available`] is called.
     pub fn silence(&self, node: usize) {
         locked(&self.silent)[node] = true;
     }
 
+    /// Reverts [`FaultInjector::mark_unavailable`].
     pub fn unsilence(&self, node: usize) {
         locked(&self.silent)[node] = false;
     }
 
-    /// Returns when all is given back. How many faults there were.
+    /// Runs the plan and blocks until every fault is reverted. Returns the number of faults
+    /// injected.
     pub fn storm(&self, plan: &[Planned]) -> usize {
         let began = Instant::now();
         thread::scope(|scope| {
@@ -52,6 +59,8 @@ impl<'a> Field<'a> {
         })
     }
 
+    /// Injects one fault, waits, and reverts it. Returns false if the injection failed or was
+    /// skipped, because the target already has a fault or there is no leader.
     fn fault(&self, planned: &Planned) -> bool {
         let node = match planned.fault.target() {
             Some(Target::Node(node)) => Some(*node),
@@ -74,13 +83,13 @@ impl<'a> Field<'a> {
         self.story.say(&who, &format!("{what}, for {:.1} s", planned.lasts.as_secs_f64()));
         let begun = self.begin(what, node.unwrap_or(0));
         if let Err(error) = &begun {
-            self.story.say(&who, &format!("(not done: {error:#})"));
+            self.story.say(&who, &format!("(injection failed: {error:#})"));
         }
         thread::sleep(planned.lasts);
         match self.end(what, node.unwrap_or(0)) {
             Ok(()) if matches!(what, Fault::KillContainer(_)) => {}
-            Ok(()) => self.story.say(&who, &format!("over: {what}")),
-            // A node that doesn't come up from its own disk has lost something.
+            Ok(()) => self.story.say(&who, &format!("reverted: {what}")),
+            // A node that cannot restart from its own disk has lost data.
             Err(error) => self.story.broken(&Breach::of("boot", format!("{who}: after {what}: {error:#}"))),
         }
         if let Some(node) = node {
@@ -120,12 +129,12 @@ impl<'a> Field<'a> {
     fn kill_container(&self, node: usize) -> Result<()> {
         let socket = self.lab.engine_socket(node);
         let list = http::json(&socket, "GET", super::engines::LIST_RUNNING, None)?;
-        let first = list.as_array().and_then(|all| all.first()).context("none runs there")?;
+        let first = list.as_array().and_then(|all| all.first()).context("no container runs on this node")?;
         let id = first["Id"].as_str().context("a container without an id")?;
         http::ask(&socket, "POST", &format!("/containers/{id}/kill"), None).map(drop)
     }
 
-    /// In the eyes of any node that answers.
+    /// Returns the leader, as reported by the first available node that has one.
     pub fn holder(&self) -> Option<usize> {
         let number = |node: &Value| node["Description"]["Hostname"].as_str()?.strip_prefix("node")?.parse().ok();
         let leads = |node: &&Value| node["ManagerStatus"]["Leader"].as_bool() == Some(true);
@@ -136,7 +145,7 @@ impl<'a> Field<'a> {
     }
 }
 
-/// Who isn't heard by whom.
+/// Returns the `(sender, receiver)` pairs whose packets the fault drops.
 fn pairs(fault: &Fault) -> Box<dyn Iterator<Item = (usize, usize)> + '_> {
     match fault {
         Fault::Cut { from, to, both } => Box::new([(*from, *to)].into_iter().chain(both.then_some((*to, *from)))),

@@ -1,6 +1,9 @@
-//! Chaos on real agents, engines and connections: a storm that is drawn from a seed breaks nodes while operators and users
-//! work, then everything is healed and must settle, and what the agents wrote down is held against the laws of the
-//! simulator. Before and between the storms lie calms: planned changes under load, in which no request may fail.
+//! Chaos testing on real agents, engines and connections: `lab chaos`.
+//!
+//! Each round has two phases. In the fault-free phase, operators make planned changes under load,
+//! and no request may fail. In the fault phase, faults generated from a seed hit the nodes while
+//! operators and clients keep working. All faults are then healed and the cluster must converge. At
+//! the end, the agents' traces are checked against the simulator's invariants.
 
 mod clients;
 mod engines;
@@ -28,34 +31,41 @@ use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// One calm and one storm take at most this long together.
+/// Maximum duration of one round: a fault-free phase plus a fault phase.
 const ROUND: Duration = Duration::from_secs(180);
 const CALM: Range<Duration> = Duration::from_secs(12)..Duration::from_secs(45);
-/// Planned changes on the healed cluster, at the very end.
+/// Duration of the final phase of planned changes on the healed cluster.
 const LAST_CALM: Duration = Duration::from_secs(12);
 
+/// Settings of a chaos run.
 #[derive(Debug, Clone)]
 pub struct ChaosConfig {
+    /// The lab's directory.
     pub dir: PathBuf,
+    /// Path of the `peer` binary.
     pub peer: PathBuf,
+    /// Cluster size, from 3 to 9.
     pub nodes: usize,
-    /// Of calms and storms; coming up and settling come on top.
+    /// Total duration of the rounds, excluding startup and convergence.
     pub lasts: Duration,
+    /// Seed for the fault plan and the operators' commands.
     pub seed: u64,
-    /// Where traces and logs are copied if a law was broken or an engine hung.
+    /// Directory that receives traces and logs if the run fails or an engine hangs.
     pub out: Option<PathBuf>,
 }
 
-/// What a run found.
+/// Result of a chaos run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
+    /// One message per invariant violation. Empty if the run passed.
     pub breaches: Vec<String>,
+    /// Statistics of the run, as printed at its end.
     pub summary: String,
 }
 
-/// Prints what happens as it happens.
+/// Runs a chaos test in a new lab and prints events as they occur.
 pub fn run(config: &ChaosConfig) -> Result<Verdict> {
-    ensure!((3..=9).contains(&config.nodes), "--nodes {}: want 3 to 9", config.nodes);
+    ensure!((3..=9).contains(&config.nodes), "--nodes {}: must be 3 to 9", config.nodes);
     println!("Chaos with seed {} for {} s on {} nodes ...", config.seed, config.lasts.as_secs(), config.nodes);
     let peer = Some(config.peer.clone());
     let agents = Agents { traced: true, ..Agents::default() };
@@ -87,7 +97,7 @@ fn judged(config: &ChaosConfig, trial: &mut Trial<'_>) -> Result<Verdict> {
     Ok(Verdict { breaches, summary })
 }
 
-/// How many faults there were.
+/// Runs all rounds and returns the number of faults injected.
 fn rounds(config: &ChaosConfig, trial: &mut Trial<'_>) -> Result<usize> {
     let count = config.lasts.as_millis().div_ceil(ROUND.as_millis()).max(1) as u32;
     let round = config.lasts / count;
@@ -99,7 +109,7 @@ fn rounds(config: &ChaosConfig, trial: &mut Trial<'_>) -> Result<usize> {
         trial.calm(&mut words, calm);
         let storm = round.saturating_sub(calm);
         let plan = plan::draw(&mut faults, config.nodes, storm);
-        trial.story.say("all", &format!("a storm of {} s begins", storm.as_secs()));
+        trial.story.say("all", &format!("fault phase of {} s starts", storm.as_secs()));
         happened += trial.busy(&mut words, true, |trial| trial.field.storm(&plan));
         trial.settle()?;
     }
@@ -108,7 +118,7 @@ fn rounds(config: &ChaosConfig, trial: &mut Trial<'_>) -> Result<usize> {
     Ok(happened)
 }
 
-/// The agents when they had settled first, and last: the largest of each.
+/// Describes the peak resource use across all agents at the first and the last convergence.
 fn growth(sizes: &[Vec<AgentSize>]) -> String {
     let largest = |sizes: &Vec<AgentSize>| {
         let most = |of: fn(&AgentSize) -> u64| sizes.iter().map(of).max().unwrap_or_default();
@@ -116,13 +126,17 @@ fn growth(sizes: &[Vec<AgentSize>]) -> String {
         AgentSize { resident_mib, open_files, disk_kib: most(|s| s.disk_kib) }
     };
     match sizes {
-        [first, .., last] => format!("; agents took at most {} at first, {} in the end", largest(first), largest(last)),
+        [first, .., last] => format!("; largest agent: {} at the start, {} at the end", largest(first), largest(last)),
         _ => String::new(),
     }
 }
 
 fn hung(engines: usize) -> String {
-    if engines == 0 { String::new() } else { format!("; {engines} engines hung by themselves and were started anew") }
+    if engines == 0 {
+        String::new()
+    } else {
+        format!("; {engines} engines hung without an injected fault and were restarted")
+    }
 }
 
 fn summary(config: &ChaosConfig, trial: &Trial<'_>, replay: &Replay, faults: usize, whole: bool) -> String {
@@ -130,9 +144,7 @@ fn summary(config: &ChaosConfig, trial: &Trial<'_>, replay: &Replay, faults: usi
     let slowest = trial.settled.iter().max().map_or(0.0, Duration::as_secs_f64);
     let count = |n: &std::sync::atomic::AtomicU64| n.load(Ordering::Relaxed);
     format!(
-        "seed {}: {} faults in {} s; operators: {} acknowledged, {} pending, {} refused; users: {} requests answered, {} \
-         failed in storms; {} terms; {} looks at the engines; {} planned stops judged; {} acknowledged writes; settled after \
-         at most {slowest:.1} s{}{}\n{}",
+        "seed {}: {} faults in {} s; operators: {} acknowledged, {} pending, {} rejected; clients: {} requests succeeded, {} failed during faults; {} terms; {} engine polls; {} planned stops checked; {} acknowledged writes; converged within {slowest:.1} s{}{}\n{}",
         config.seed,
         faults,
         config.lasts.as_secs(),
@@ -147,6 +159,6 @@ fn summary(config: &ChaosConfig, trial: &Trial<'_>, replay: &Replay, faults: usi
         replay.acknowledged(),
         growth(&trial.sizes),
         hung(trial.hung.len()),
-        if whole { "NOTHING WAS LOST" } else { "LAWS WERE BROKEN" }
+        if whole { "ALL INVARIANTS HELD" } else { "INVARIANTS WERE VIOLATED" }
     )
 }

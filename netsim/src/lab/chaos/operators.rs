@@ -1,5 +1,6 @@
-//! Operators at work: each command goes to some node that can be asked, as a person's would, and what was promised in the
-//! answer is kept.
+//! Simulated operators that run random `peer` commands through random available nodes.
+//!
+//! The outcomes are recorded, so that the final check can verify that no accepted write was lost.
 
 use super::faults::Field;
 use super::story::{Story, locked};
@@ -11,38 +12,47 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A command that takes longer is given up.
+/// A command is killed after this many seconds.
 const COMMAND_SECS: u64 = 30;
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-/// Of a command, in the story.
+/// Number of a command's arguments that appear in the event log.
 const WORDS_TOLD: usize = 8;
 
-/// What is there all the time, with its port: clients rely on it.
+/// Name and published port of the services that always exist. Clients send their requests to these.
 pub const SERVICES: [(&str, u16); 2] = [("steady", 9_000), ("web", 9_001)];
-/// Comes and goes in storms.
+/// A service that operators create and remove during fault phases.
 const EXTRA: (&str, u16) = ("extra", 9_002);
 const MAX_REPLICAS: u64 = 5;
 
+/// Generates operator commands and records their outcomes.
 #[derive(Default)]
 pub struct Operators {
+    /// Number of acknowledged commands.
     pub accepted: AtomicU64,
+    /// Number of commands that were accepted as pending.
     pub pending: AtomicU64,
+    /// Number of commands that failed.
     pub refused: AtomicU64,
-    /// Services of no replicas, created only to see whether they are kept: those that were acknowledged, and those that were taken as
-    /// pending, which are on their taker's disk.
+    /// Names of zero-replica services that exist only to detect lost writes. Includes acknowledged
+    /// writes and pending ones, which are on the disk of the node that received them.
     pub notes: Mutex<BTreeSet<String>>,
     counter: AtomicU64,
     drained: Mutex<BTreeSet<usize>>,
 }
 
+/// The outcome of an operator's command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
+    /// The write was acknowledged.
     Accepted,
-    /// With a warning that no majority has it.
+    /// The command succeeded, with a warning that the write has not reached a quorum.
     Pending,
+    /// The command failed or timed out.
     Refused,
 }
 
+/// Returns the `peer` arguments that create a three-replica service with this update and rollback
+/// `order`.
 pub fn create(name: &str, port: u16, order: &str) -> Vec<String> {
     let publish = format!("{port}:5000");
     let (image, env) = (image("1"), format!("SERVICE={name}"));
@@ -75,7 +85,8 @@ pub fn create(name: &str, port: u16, order: &str) -> Vec<String> {
 }
 
 impl Operators {
-    /// Commands until told to end, at moments and through nodes drawn from the seed.
+    /// Runs commands until `stop` is set. `rng` selects the commands, times and nodes. With
+    /// `disruptive`, the commands are not limited to planned changes.
     pub fn run(&self, lab: &Lab, story: &Story, field: &Field<'_>, rng: &mut Rng, storm: bool, end: &AtomicBool) {
         loop {
             let (low, high) = if storm { (300, 3_000) } else { (800, 3_000) };
@@ -96,6 +107,7 @@ impl Operators {
         }
     }
 
+    /// Runs one command on `node`, then counts and logs its outcome.
     pub fn ask(&self, lab: &Lab, story: &Story, node: usize, args: &[String]) -> Answer {
         let words: Vec<&str> = args.iter().map(String::as_str).collect();
         let output = lab.peer_within(node, COMMAND_SECS, &words);
@@ -113,18 +125,18 @@ impl Operators {
         let (count, word) = match answer {
             Answer::Accepted => (&self.accepted, "ok"),
             Answer::Pending => (&self.pending, "pending"),
-            Answer::Refused => (&self.refused, "refused"),
+            Answer::Refused => (&self.refused, "rejected"),
         };
         count.fetch_add(1, Ordering::Relaxed);
         let why = said.lines().next().filter(|_| answer != Answer::Accepted).unwrap_or_default();
         let plain = |w: &&str| !matches!(*w, "-d" | "-q");
         let words = words.into_iter().filter(plain).map(|w| w.rsplit('/').next().unwrap_or(w));
         let short: Vec<&str> = words.take(WORDS_TOLD).collect();
-        story.say("operator", format!("by n{node}: {}: {word} {why}", short.join(" ")).trim_end());
+        story.say("operator", format!("via n{node}: {}: {word} {why}", short.join(" ")).trim_end());
         answer
     }
 
-    /// Changes that no user may notice.
+    /// Returns a random planned change, which must not cause a client request to fail.
     fn planned(&self, rng: &mut Rng, nodes: usize) -> Vec<String> {
         let (name, _) = SERVICES[rng.index(SERVICES.len())];
         let update = |more: &[&str]| line(&[&["service", "update", "-d", "-q"], more, &[name]].concat());
@@ -138,7 +150,7 @@ impl Operators {
         }
     }
 
-    /// Anything.
+    /// Returns any random command, including ones that may disrupt clients.
     fn wild(&self, rng: &mut Rng, nodes: usize) -> Vec<String> {
         match rng.below(100) {
             0..=39 => self.planned(rng, nodes),
@@ -163,7 +175,7 @@ impl Operators {
                 drained.insert(node);
                 (node, if rng.permille(800) { "drain" } else { "pause" })
             }
-            // Others come back sooner than they go.
+            // Nodes are reactivated more often than they are drained.
             _ => {
                 let back = drained.pop_first().unwrap_or(node);
                 (back, "active")
@@ -172,7 +184,8 @@ impl Operators {
         line(&["node", "update", "--availability", wanted.1, &format!("node{}", wanted.0)])
     }
 
-    /// What a storm left behind is put right: everything may run everywhere, and can.
+    /// Returns the commands that restore a state that can converge: all nodes are active, and the
+    /// permanent services use a working image.
     pub fn put_right(&self, nodes: usize) -> Vec<Vec<String>> {
         locked(&self.drained).clear();
         let active = |n| line(&["node", "update", "--availability", "active", &format!("node{n}")]);

@@ -1,49 +1,60 @@
-//! What a storm does to the nodes, drawn from the seed before it begins.
+//! Fault plans for chaos runs. A plan is generated from the seed before its fault phase starts.
 
 use crate::sim::rng::Rng;
 use std::fmt;
 use std::time::Duration;
 
+/// The node that a fault affects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// From 1.
+    /// A node by number, starting at 1.
     Node(usize),
-    /// Whoever holds the lease when the time comes.
+    /// The node that is the leader when the fault starts.
     Holder,
 }
 
+/// A fault that is injected and later reverted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL, and started again at the end.
+    /// Sends SIGKILL to the agent and restarts it later.
     KillAgent(Target),
-    /// SIGTERM likewise.
+    /// Sends SIGTERM to the agent and restarts it later.
     StopAgent(Target),
-    /// SIGSTOP, and SIGCONT at the end.
+    /// Sends SIGSTOP to the agent and SIGCONT later.
     PauseAgent(Target),
+    /// Takes the node's link down.
     Unplug(Target),
-    /// Nothing passes from the first to the second; nor back, if `both`. Neither is told.
+    /// Silently drops the packets from one node to another.
     Cut {
+        /// The sending node.
         from: usize,
+        /// The receiving node.
         to: usize,
+        /// True if packets in the opposite direction are dropped too.
         both: bool,
     },
-    /// Two groups that hear nothing of each other.
+    /// Drops all packets between two groups of nodes.
     Halves(Vec<usize>, Vec<usize>),
+    /// Cuts the node's power.
     PowerOff(Target),
-    /// The engine with all its containers.
+    /// Kills the engine and all of its containers.
     KillEngine(Target),
-    /// One container of the cluster, whichever comes first.
+    /// Kills the first task container that the node's engine lists.
     KillContainer(Target),
 }
 
+/// A fault and its schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Planned {
+    /// Start time, relative to the start of the fault phase.
     pub at: Duration,
+    /// Time until the fault is reverted.
     pub lasts: Duration,
+    /// The fault to inject.
     pub fault: Fault,
 }
 
-/// The last ones end at the end of the storm.
+/// Generates a plan, sorted by start time. Every fault ends within `phase`.
 pub fn draw(rng: &mut Rng, nodes: usize, storm: Duration) -> Vec<Planned> {
     let storm = storm.as_millis() as u64;
     let mut plan = Vec::new();
@@ -86,7 +97,8 @@ fn fault(rng: &mut Rng, nodes: usize) -> Fault {
 }
 
 impl Fault {
-    /// Whom it takes to itself: no two of these at a time on one node.
+    /// Returns the node that the fault occupies, if any. A node has at most one such fault at a
+    /// time.
     pub fn target(&self) -> Option<&Target> {
         match self {
             Self::KillAgent(t)
@@ -100,7 +112,7 @@ impl Fault {
         }
     }
 
-    /// Its agent answers nobody meanwhile.
+    /// Returns true if the target's agent cannot respond during the fault.
     pub fn silences(&self) -> bool {
         matches!(self, Self::KillAgent(_) | Self::StopAgent(_) | Self::PauseAgent(_) | Self::PowerOff(_))
     }
@@ -112,10 +124,10 @@ impl fmt::Display for Fault {
             Self::KillAgent(_) => f.write_str("agent killed (SIGKILL)"),
             Self::StopAgent(_) => f.write_str("agent stopped (SIGTERM)"),
             Self::PauseAgent(_) => f.write_str("agent paused (SIGSTOP)"),
-            Self::Unplug(_) => f.write_str("cable pulled"),
-            Self::Cut { from, to, both: true } => write!(f, "n{from} and n{to} cut from each other"),
-            Self::Cut { from, to, both: false } => write!(f, "n{to} hears n{from} no more"),
-            Self::Halves(left, right) => write!(f, "{left:?} and {right:?} cut from each other"),
+            Self::Unplug(_) => f.write_str("link down"),
+            Self::Cut { from, to, both: true } => write!(f, "partition between n{from} and n{to}"),
+            Self::Cut { from, to, both: false } => write!(f, "packets from n{from} to n{to} dropped"),
+            Self::Halves(left, right) => write!(f, "partition between {left:?} and {right:?}"),
             Self::PowerOff(_) => f.write_str("power cut"),
             Self::KillEngine(_) => f.write_str("engine killed with its containers"),
             Self::KillContainer(_) => f.write_str("a container killed"),

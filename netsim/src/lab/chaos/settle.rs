@@ -1,5 +1,7 @@
-//! After the faults all must come to rest within a bound: somebody holds the lease, everybody sees everybody, replicas
-//! are equal, what is wanted runs and nothing else does; and then nothing moves.
+//! Convergence check that runs after the faults are healed.
+//!
+//! Within a time limit, there must be one leader, every node must see every node as ready, all
+//! stores must be equal, and exactly the desired tasks must run. After that, no record may change.
 
 use super::engines;
 use super::story::wall_ms;
@@ -14,12 +16,13 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// As in the simulator.
+/// The same limit as in the simulator.
 const LIMIT: Duration = Duration::from_secs(240);
 const QUIET: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// How long it took until nothing was out of order any more.
+/// Waits until the cluster has been converged and unchanged for `QUIET_PERIOD`. Returns the time
+/// until that period began.
 pub fn settle(lab: &Lab, traces: &mut [Trace]) -> Result<Duration> {
     let began = Instant::now();
     let mut rest_since = began;
@@ -37,14 +40,14 @@ pub fn settle(lab: &Lab, traces: &mut [Trace]) -> Result<Duration> {
             return Ok(rest_since - began);
         }
         if now - began >= LIMIT {
-            let (law, why) = pending.unwrap_or(("P7", "records never come to rest".to_owned()));
-            bail!("{law}: not settled {} s after the faults: {why}", LIMIT.as_secs());
+            let (law, why) = pending.unwrap_or(("P7", "records keep changing".to_owned()));
+            bail!("{law}: not converged {} s after the faults: {why}", LIMIT.as_secs());
         }
         thread::sleep(LOOK_EVERY);
     }
 }
 
-/// What is not yet as it must be, with the law.
+/// Returns the invariant id and a description of the first condition that is not met yet.
 fn pending(lab: &Lab, traces: &[Trace]) -> Option<(&'static str, String)> {
     let now = wall_ms();
     let holders = traces.iter().filter(|t| t.seat.holds.is_some_and(|h| h.until_wall > now)).count();
@@ -80,23 +83,26 @@ fn pending_services(lab: &Lab, traces: &[Trace], seat: &Seat) -> Option<(&'stati
         let wants = match spec_of(effective) {
             Some(Ok(spec)) => spec,
             Some(Err(error)) => return Some(("U4", format!("service {name}: {error}"))),
-            None => return Some(("P6", format!("nobody knows what service {name} is to run"))),
+            None => return Some(("P6", format!("the desired spec of service {name} is missing"))),
         };
         let replicas = match wants.mode {
             Mode::Replicated(replicas) => replicas as usize,
             Mode::Global => traces.len(),
-            // The chaos runs none.
+            // Chaos runs create no jobs.
             Mode::ReplicatedJob { .. } | Mode::GlobalJob => continue,
         };
         let tasks = || seat.tasks().filter(|t| t.service == service.id && t.desired.is_live());
         let is_old = |t: &&Task| !matches!(spec_of(t.revision), Some(Ok(has)) if !wants.needs_replacement(&has));
         if let Some(old) = tasks().find(is_old) {
-            return Some(("U4", format!("service {name}: {:?} runs what is to be replaced", old.id)));
+            return Some(("U4", format!("service {name}: {:?} runs an outdated spec", old.id)));
         }
         let live: Vec<TaskId> = tasks().map(|t| t.id).collect();
         let running = live.iter().filter(|t| seat.says_running(**t)).count();
         if running != replicas || live.len() != replicas {
-            return Some(("P6", format!("service {name}: {running} of {replicas} run, {} are wanted", live.len())));
+            return Some((
+                "P6",
+                format!("service {name}: {running} of {replicas} replicas run, {} tasks are live", live.len()),
+            ));
         }
         wanted.extend(live);
     }
@@ -104,7 +110,10 @@ fn pending_services(lab: &Lab, traces: &[Trace], seat: &Seat) -> Option<(&'stati
     for n in 1..=lab.config.nodes {
         for task in engines::running(lab, n).unwrap_or_default() {
             if seat.task(task).and_then(|t| t.node) != traces.get(n - 1)?.seat.id || !wanted.contains(&task) {
-                return Some(("P6", format!("n{n} runs a container of {task:?}, which nobody wants there")));
+                return Some((
+                    "P6",
+                    format!("n{n} runs a container of {task:?}, which is not a live task of that node"),
+                ));
             }
             if !found.insert(task) {
                 return Some(("P5", format!("n{n} runs a second container of {task:?}")));
@@ -112,5 +121,5 @@ fn pending_services(lab: &Lab, traces: &[Trace], seat: &Seat) -> Option<(&'stati
         }
     }
     let lost = wanted.difference(&found).next()?;
-    Some(("P6", format!("no engine runs {lost:?}, which its node says is running")))
+    Some(("P6", format!("no engine runs {lost:?}, but its node reports it as running")))
 }

@@ -1,5 +1,7 @@
-//! A lab on trial: users, operators and a look at every engine through whatever is done to it, and in the end what the
-//! agents wrote down, held against the laws.
+//! Test harness for chaos runs and fault scenarios.
+//!
+//! It runs clients, operators and the engine monitor while faults are injected. At the end, it
+//! checks the agents' traces against the invariants.
 
 use super::clients::{self, Clients};
 use super::engines::{self, Watch};
@@ -24,40 +26,53 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
+/// Timeout for any condition that a scenario waits for.
 pub const PATIENCE: Duration = Duration::from_secs(90);
-/// Who only slept a tenth of a second and wakes so much later was on a machine that stood still, as virtual ones do.
+/// If a 100 ms sleep takes longer than this, the whole machine was stalled. This happens on virtual
+/// machines.
 const STOOD_STILL_MS: u64 = 2_000;
-/// Lines of an agent's log that go with a failure.
+/// Number of lines of an agent's log to include in an error.
 const LAST_WORDS: usize = 5;
-/// Somebody else's, which must be there in the end.
+/// Name of a container that peer does not manage. It must still exist at the end.
 const BYSTANDER: &str = "bystander";
 
+/// The workload, observers and results of one test run.
 pub struct Trial<'a> {
+    /// The lab under test.
     pub lab: &'a Lab,
+    /// The event log, which also collects violations.
     pub story: &'a Story,
+    /// Injects faults and tracks unavailable nodes.
     pub field: Field<'a>,
+    /// Runs operator commands.
     pub operators: Operators,
+    /// Results of client requests. Empty during [`Harness::with_load`].
     pub clients: Clients,
+    /// Monitors the engines. Empty during [`Harness::with_load`].
     pub watch: Watch,
+    /// Duration of each successful convergence.
     pub settled: Vec<Duration>,
-    /// What each node's agent took whenever all had come to rest.
+    /// Resource use of every agent after each convergence.
     pub sizes: Vec<Vec<AgentSize>>,
-    /// Nodes whose ports users ask.
+    /// Nodes that clients send requests to.
     pub asked: Vec<usize>,
-    /// When nothing was broken, nor in the wake of what was: planned changes alone.
+    /// Periods with only planned changes and no effects of earlier faults, in Unix milliseconds.
     calm: Vec<Range<u64>>,
-    /// When something was done that no user may notice either, though not every law holds for it.
+    /// Further periods in which no request may fail. The other invariants of fault-free periods do
+    /// not apply to them.
     spared: Vec<Range<u64>>,
-    /// When the whole machine stood still: what failed then is nobody's fault.
+    /// Periods in which the whole machine was stalled. Requests that overlap them may fail.
     stalls: Vec<Range<u64>>,
-    /// Nodes (from 1) whose disks were put back.
+    /// Nodes (numbered from 1) whose disks were restored from a snapshot.
     put_back: BTreeSet<usize>,
     traces: Vec<Trace>,
-    /// Engines (from 1) that came to a standstill by themselves, and what they were doing.
+    /// Nodes (numbered from 1) whose engines hung without an injected fault, with the path of each
+    /// stack dump.
     pub hung: Vec<(usize, PathBuf)>,
 }
 
 impl<'a> Trial<'a> {
+    /// Creates a harness for a lab whose agents write traces.
     pub fn new(lab: &'a Lab, story: &'a Story) -> Self {
         Self {
             lab,
@@ -78,7 +93,8 @@ impl<'a> Trial<'a> {
         }
     }
 
-    /// Services that answer everywhere, and somebody else's container on every engine.
+    /// Creates the permanent services and waits until they respond on every node. Also starts an
+    /// unmanaged container on every engine.
     pub fn prepare(&self) -> Result<()> {
         let (lab, nodes) = (self.lab, self.lab.config.nodes);
         self.until_ready()?;
@@ -94,7 +110,7 @@ impl<'a> Trial<'a> {
         for node in 1..=nodes {
             for (name, port) in SERVICES {
                 let answers = || clients::request(node, port, name).is_ok();
-                wait_until(&format!("n{node} answers on port {port}"), PATIENCE, answers)?;
+                wait_until(&format!("n{node} responds on port {port}"), PATIENCE, answers)?;
             }
         }
         let running = |name: &str| {
@@ -104,7 +120,8 @@ impl<'a> Trial<'a> {
         wait_until("all replicas run", PATIENCE, || SERVICES.iter().all(|(name, _)| running(name)))
     }
 
-    /// Every node sees every node ready. If not, the error has what each sees and said last.
+    /// Waits until every node sees every node as ready. On timeout, the error includes each node's
+    /// log tail and node list.
     pub fn until_ready(&self) -> Result<()> {
         let nodes = self.lab.config.nodes;
         let table = |n| self.lab.peer_within(n, 10, &["node", "ls"]);
@@ -121,22 +138,22 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// The end of a node's log.
+    /// Returns the last lines of an agent's log.
     pub fn last_words(&self, node: usize) -> String {
         let log = fs::read_to_string(self.lab.log_file(node)).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         let last = lines[lines.len().saturating_sub(LAST_WORDS)..].join("\n");
-        format!("n{node}: {}", if last.is_empty() { "ended without a word" } else { &last })
+        format!("n{node}: {}", if last.is_empty() { "(empty log)" } else { &last })
     }
 
-    /// That many of the others are down in a node's eyes.
+    /// Waits until `node` sees exactly `count` nodes as down.
     pub fn until_down(&self, node: usize, count: usize) -> Result<()> {
         wait_until(&format!("n{node} sees {count} others down"), PATIENCE, || {
             self.lab.peer_ok(node, &["node", "ls"]).is_ok_and(|table| table.matches(" Down ").count() == count)
         })
     }
 
-    /// A new node votes only after a while; until then the electorate is smaller than the cluster.
+    /// Waits until `node` reports `count` voters. A new node becomes a voter only after a delay.
     pub fn until_voters(&self, node: usize, count: usize) -> Result<()> {
         wait_until(&format!("{count} nodes vote"), PATIENCE, || {
             let status = http::json(&self.lab.socket(node), "GET", "/peer/status", None);
@@ -144,20 +161,21 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// The tasks whose containers a node's engine runs.
+    /// Returns the tasks whose containers run on a node's engine.
     pub fn running(&self, node: usize) -> Result<BTreeSet<TaskId>> {
         Ok(engines::running(self.lab, node)?.into_iter().collect())
     }
 
-    /// How many seconds the clock is ahead by which a node's agent wrote its last word.
+    /// Returns how many seconds the agent's wall clock is ahead, based on its latest trace entry.
     pub fn clock_of(&mut self, node: usize) -> Result<i64> {
         let trace = self.traces.get_mut(node - 1).with_context(|| format!("there is no n{node}"))?;
         trace.read_on()?;
-        let last = trace.looks.last().with_context(|| format!("n{node} has written nothing"))?;
+        let last = trace.looks.last().with_context(|| format!("the trace of n{node} is empty"))?;
         Ok((last.wall.0 as i64 - wall_ms() as i64) / 1_000)
     }
 
-    /// Users ask and engines are looked at for as long as this takes.
+    /// Runs `action` while the clients, the engine monitor and the stall detector run in the
+    /// background.
     pub fn watched<T>(&mut self, act: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let (lab, story, end) = (self.lab, self.story, AtomicBool::new(false));
         let (watch, clients) = (std::mem::take(&mut self.watch), std::mem::take(&mut self.clients));
@@ -178,15 +196,16 @@ impl<'a> Trial<'a> {
         done
     }
 
-    /// Planned changes for so long, of which no user may notice anything.
+    /// Makes planned changes for `duration`. No client request may fail during that time.
     pub fn calm(&mut self, rng: &mut Rng, lasts: Duration) {
-        self.story.say("all", &format!("a calm of {} s begins", lasts.as_secs()));
+        self.story.say("all", &format!("fault-free phase of {} s starts", lasts.as_secs()));
         let began = wall_ms();
         self.busy(rng, false, |_| thread::sleep(lasts));
         self.calm.push(began..wall_ms());
     }
 
-    /// Operators work for as long as this takes: as they do all day, or in a storm, which is to say anything.
+    /// Runs `action` while operators run commands in the background: any command if `disruptive`,
+    /// and otherwise only planned changes.
     pub fn busy<T>(&self, rng: &mut Rng, storm: bool, during: impl FnOnce(&Self) -> T) -> T {
         let end = AtomicBool::new(false);
         thread::scope(|scope| {
@@ -197,7 +216,7 @@ impl<'a> Trial<'a> {
         })
     }
 
-    /// No user may notice anything of this.
+    /// Runs `action` and records that no client request may fail during it.
     pub fn spared<T>(&mut self, act: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let began = wall_ms();
         let done = act(self);
@@ -205,15 +224,17 @@ impl<'a> Trial<'a> {
         done
     }
 
-    /// The disk of this node (from 1) was put back: it can't know all that it promised.
+    /// Records that the disk of `node` (numbered from 1) was restored from a snapshot. The checker
+    /// then allows for promises that the node has lost.
     pub fn put_back(&mut self, node: usize) {
         self.put_back.insert(node);
     }
 
-    /// Undoes what is left of faults, and waits for all to come to rest.
+    /// Heals the network, restores a working configuration and waits for convergence. Failure to
+    /// converge is recorded as a violation.
     pub fn settle(&mut self) -> Result<()> {
         self.lab.heal()?;
-        self.story.say("all", "healed; what was left behind is put right");
+        self.story.say("all", "faults healed; restoring node availability and service specs");
         for args in self.operators.put_right(self.lab.config.nodes) {
             wait_until(&format!("{args:?} is acknowledged"), PATIENCE, || {
                 self.operators.ask(self.lab, self.story, 1, &args) == Answer::Accepted
@@ -225,7 +246,7 @@ impl<'a> Trial<'a> {
         }
         match settled {
             Ok(took) => {
-                self.story.say("all", &format!("settled after {:.1} s", took.as_secs_f64()));
+                self.story.say("all", &format!("converged after {:.1} s", took.as_secs_f64()));
                 self.settled.push(took);
                 let sizes: Vec<AgentSize> =
                     (1..=self.lab.config.nodes).map(|node| self.lab.agent_size(node)).collect::<Result<_>>()?;
@@ -233,19 +254,19 @@ impl<'a> Trial<'a> {
                 self.story.say("all", &told.collect::<Vec<_>>().join("\n"));
                 self.sizes.push(sizes);
             }
-            Err(error) => self.story.broken(&Breach::of("settle", format!("{error:#}"))),
+            Err(error) => self.story.broken(&Breach::of("convergence", format!("{error:#}"))),
         }
         Ok(())
     }
 
-    /// An engine may come to a standstill by itself, which is a fault like those that were drawn. What it was doing tells
-    /// whether it was asked for something that it can't bear.
+    /// Restarts engines that hung on their own, and returns true if there were any. Such a hang
+    /// counts as one more fault, not as a violation. The saved stack dump shows whether one of the
+    /// agent's requests caused it.
     fn restart_hung_engines(&mut self) -> Result<bool> {
         let before = self.hung.len();
         for node in 1..=self.lab.config.nodes {
             let Some(stacks) = self.lab.engine_stacks(node)? else { continue };
-            self.story
-                .say(&format!("n{node}"), "its engine hangs by itself; what it was doing is kept, and it starts anew");
+            self.story.say(&format!("n{node}"), "engine is hung; saved its stack dump and restarting it");
             self.hung.push((node, stacks));
             self.lab.kill_engine(node)?;
             self.lab.start_engine(node)?;
@@ -253,7 +274,8 @@ impl<'a> Trial<'a> {
         Ok(self.hung.len() > before)
     }
 
-    /// All that can be said in the end; what was broken is in the story.
+    /// Runs the final checks and records violations in the event log. Returns the replay of all
+    /// traces.
     pub fn judge(&mut self) -> Result<Replay> {
         for trace in &mut self.traces {
             trace.read_on()?;
@@ -269,7 +291,7 @@ impl<'a> Trial<'a> {
         }
         for f in self.failed_for_nothing().iter().take(10) {
             let text =
-                format!("a request of n{} for port {} failed though nothing was broken: {}", f.node, f.port, f.why);
+                format!("a request to n{} on port {} failed although no fault was active: {}", f.node, f.port, f.why);
             self.story.broken(&Breach::of("E1", format!("{text} (at {} ms)", f.began % 10_000_000)));
         }
         self.judge_notes()?;
@@ -277,45 +299,50 @@ impl<'a> Trial<'a> {
         Ok(replay)
     }
 
+    /// Returns the requests that failed when no failure was allowed.
     fn failed_for_nothing(&self) -> Vec<clients::Failure> {
         let mut failed = self.clients.failed_within(&[&self.calm[..], &self.spared].concat());
         failed.retain(|f| !self.stalls.iter().any(|stall| f.began < stall.end && stall.start < f.ended));
         failed
     }
 
-    /// Requests that failed while something was broken.
+    /// Counts the requests that failed during a fault or a machine stall.
     pub fn failed_in_storms(&self) -> usize {
         self.clients.failed() - self.failed_for_nothing().len()
     }
 
-    /// When the first calm began, in milliseconds of the wall clock.
+    /// Returns the start of the first fault-free phase in Unix milliseconds, or 0 if there was
+    /// none.
     pub fn began(&self) -> u64 {
         self.calm.first().map_or(0, |calm| calm.start)
     }
 
-    /// S3 as an operator sees it.
+    /// Checks S3 through the CLI: every node lists every marker service that was accepted.
     fn judge_notes(&self) -> Result<()> {
         for node in 1..=self.lab.config.nodes {
             let table = self.lab.peer_ok(node, &["service", "ls", "--format", "{{.Name}}"])?;
             let lost = |note: &&String| !table.lines().any(|name| name == note.as_str());
             for note in locked(&self.operators.notes).iter().filter(lost) {
-                self.story.broken(&Breach::of("S3", format!("n{node} has no {note}, which was taken")));
+                self.story.broken(&Breach::of(
+                    "S3",
+                    format!("n{node} is missing service {note}, whose creation was accepted"),
+                ));
             }
         }
         Ok(())
     }
 
-    /// No container is touched that isn't ours.
+    /// Checks that the agents did not remove the unmanaged containers.
     fn judge_bystanders(&self) {
         for node in 1..=self.lab.config.nodes {
             let path = format!("/containers/{BYSTANDER}/json");
             if let Err(error) = http::json(&self.lab.engine_socket(node), "GET", &path, None) {
-                self.story.broken(&Breach::of("bystander", format!("n{node}: {error:#}")));
+                self.story.broken(&Breach::of("unmanaged container", format!("n{node}: {error:#}")));
             }
         }
     }
 
-    /// Copies the traces and logs of agents and engines.
+    /// Copies the traces, logs and stack dumps of all nodes to `out`.
     pub fn keep(&self, out: &Path) -> Result<()> {
         fs::create_dir_all(out)?;
         let lab = self.lab;
@@ -329,13 +356,14 @@ impl<'a> Trial<'a> {
     }
 }
 
+/// Records the periods in which the whole machine was stalled, until `stop` is set.
 fn notice_stalls(stalls: &Mutex<Vec<Range<u64>>>, story: &Story, end: &AtomicBool) {
     let mut last = wall_ms();
     while !end.load(Ordering::Relaxed) {
         thread::sleep(Duration::from_millis(100));
         let now = wall_ms();
         if now.saturating_sub(last) > STOOD_STILL_MS {
-            story.say("all", &format!("the machine stood still for {:.1} s", (now - last) as f64 / 1e3));
+            story.say("all", &format!("the machine stalled for {:.1} s", (now - last) as f64 / 1e3));
             locked(stalls).push(last..now);
         }
         last = now;

@@ -1,4 +1,4 @@
-//! What is done to agents: killed, upgraded, put back, and new ones for those that left.
+//! Fault scenarios for agents: kills, upgrades, disk rollback, and repeated leaving and joining.
 
 use crate::lab::chaos::{PATIENCE, Trial};
 use crate::lab::wait_until;
@@ -8,11 +8,13 @@ use anyhow::{Context, Result, ensure};
 use std::thread;
 use std::time::Duration;
 
-/// Between two kills, at most: some come while an agent still starts.
+/// Maximum delay between two kills. It is short, so that some kills hit an agent during startup.
 const KILL_WITHIN_MS: u64 = 1_000;
-/// After so many of them all agents must be back: who is stuck is found before the next kill frees it.
+/// After this many kills, all agents must become ready. This detects a stuck agent before another
+/// kill restarts it.
 const KILLS_IN_A_ROW: usize = 5;
 
+/// Kills and restarts random agents `times` times while operators run commands.
 pub fn kills(trial: &mut Trial<'_>, rng: &mut Rng, times: usize) -> Result<String> {
     let mut words = Rng::of(rng.draw(), "operators");
     let nodes = trial.lab.config.nodes;
@@ -24,7 +26,8 @@ pub fn kills(trial: &mut Trial<'_>, rng: &mut Rng, times: usize) -> Result<Strin
             }
             thread::sleep(Duration::from_millis(rng.between(0, KILL_WITHIN_MS)));
             let node = 1 + rng.index(nodes);
-            // An agent that isn't there to be killed didn't come up from its own disk.
+            // The kill fails if the agent is not running, which means that it could not restart
+            // from its disk.
             trial.lab.kill_agent(node).with_context(|| trial.last_words(node))?;
             trial.lab.spawn_agent(node)?;
             killed[node - 1] += 1;
@@ -33,9 +36,10 @@ pub fn kills(trial: &mut Trial<'_>, rng: &mut Rng, times: usize) -> Result<Strin
     });
     let killed = killed?;
     trial.until_ready()?;
-    Ok(format!("{times} kills, by node {killed:?}"))
+    Ok(format!("{times} kills, per node {killed:?}"))
 }
 
+/// Upgrades the agents one at a time. No task may restart and no request may fail.
 pub fn upgrade(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
     let nodes = trial.lab.config.nodes;
     trial.spared(|trial| {
@@ -56,11 +60,12 @@ pub fn upgrade(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
         }
         Ok(())
     })?;
-    Ok(format!("{nodes} agents upgraded one after the other, with changes between"))
+    Ok(format!("{nodes} agents upgraded one at a time, with changes in between"))
 }
 
+/// Restores the disks of the leader and of one other node from old snapshots.
 pub fn rewind(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
-    let holder = trial.field.holder().context("nobody holds the lease")?;
+    let holder = trial.field.holder().context("the cluster has no leader")?;
     let other = 1 + (holder - 1 + rng.between(1, trial.lab.config.nodes as u64 - 1) as usize) % trial.lab.config.nodes;
     let busy = Duration::from_secs(15);
     for node in [holder, other] {
@@ -71,14 +76,15 @@ pub fn rewind(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
         trial.lab.kill_agent(node)?;
         trial.lab.rewind_disk(node)?;
         trial.put_back(node);
-        trial.story.say(&format!("n{node}"), &format!("its disk is as it was {} s ago", busy.as_secs()));
+        trial.story.say(&format!("n{node}"), &format!("disk restored from a snapshot taken {} s ago", busy.as_secs()));
         trial.lab.start_agent(node, None)?;
         trial.busy(rng, true, |_| thread::sleep(busy / 3));
         trial.until_ready()?;
     }
-    Ok(format!("the disks of n{holder}, the lease holder, and of n{other} put back by {} s of changes", busy.as_secs()))
+    Ok(format!("disks of n{holder} (the leader) and n{other} rolled back by {} s of changes", busy.as_secs()))
 }
 
+/// Makes the last node leave and join as a new node `times` times. No request may fail.
 pub fn joins(trial: &mut Trial<'_>, rng: &mut Rng, times: usize) -> Result<String> {
     let node = trial.lab.config.nodes;
     let token = trial.lab.peer_ok(1, &["token", "-q"])?;
@@ -88,12 +94,12 @@ pub fn joins(trial: &mut Trial<'_>, rng: &mut Rng, times: usize) -> Result<Strin
     trial.spared(|trial| {
         trial.busy(&mut words, false, |trial| {
             for time in 1..=times {
-                trial.lab.peer_ok(node, &["leave"]).with_context(|| format!("leaving for the {time}th time"))?;
-                wait_until("who left ends", PATIENCE, || !trial.lab.agent_runs(node))?;
+                trial.lab.peer_ok(node, &["leave"]).with_context(|| format!("leave number {time}"))?;
+                wait_until("the agent exits after leaving", PATIENCE, || !trial.lab.agent_runs(node))?;
                 trial.lab.wipe_disk(node)?;
                 trial.lab.start_agent(node, Some(token.trim()))?;
                 if time % 20 == 0 {
-                    trial.story.say(&format!("n{node}"), &format!("joined for the {time}th time"));
+                    trial.story.say(&format!("n{node}"), &format!("joined {time} times"));
                 }
             }
             Ok(())
@@ -102,7 +108,7 @@ pub fn joins(trial: &mut Trial<'_>, rng: &mut Rng, times: usize) -> Result<Strin
     trial.field.unsilence(node);
     trial.until_ready()?;
     let listed = trial.lab.peer_ok(1, &["node", "ls", "-q"])?.lines().count();
-    ensure!(listed == node, "{listed} nodes are listed, and {node} are members");
+    ensure!(listed == node, "{listed} nodes are listed, but the cluster has {node} members");
     let after = trial.lab.agent_size(1)?;
-    Ok(format!("{times} times left and joined; n1's agent: {before}, then {after}"))
+    Ok(format!("left and joined {times} times; n1's agent: {before} before, {after} after"))
 }

@@ -1,6 +1,8 @@
-//! What breaks a cluster, one thing after the other and each to its end: every scenario has a lab of its own, with users at
-//! work, and ends as the chaos does: all comes to rest, planned changes cost nobody a request, and what the agents wrote
-//! down is held against the laws.
+//! Named fault scenarios: `lab faults`.
+//!
+//! Each scenario runs in its own lab, under client load. It ends like a chaos run: the cluster must
+//! converge, planned changes must fail no request, and the agents' traces must satisfy the
+//! invariants.
 
 mod agents;
 mod machine;
@@ -17,62 +19,73 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Planned changes on the healed cluster, at the end of each scenario.
+/// Duration of the planned changes on the healed cluster at the end of each scenario.
 const LAST_CALM: Duration = Duration::from_secs(10);
 
+/// A fault scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Scenario {
-    /// Agents get SIGKILL at random instants of a busy time, also while they start
+    /// Kill agents with SIGKILL at random times under load, including during startup
     Kills,
-    /// Agents are upgraded one after the other from --old, under load
+    /// Upgrade the agents from --old, one at a time, under load
     Upgrade,
-    /// The lease holder's clock is set an hour ahead and back, and another node's an hour back and ahead
+    /// Set the leader's clock one hour ahead and another node's clock one hour behind, then reset
+    /// them
     Clock,
-    /// The disk under an agent's data is full, then free again
+    /// Fill an agent's disk, then free it
     DiskFull,
-    /// An engine hangs, loses its socket, and is killed with all its containers
+    /// Pause one engine, remove another's socket, and kill a third with its containers
     Engine,
-    /// An agent's data directory is put back to an earlier copy
+    /// Restore an agent's data directory from an old snapshot
     Rewind,
-    /// Packets are lost between all nodes, and some nodes hear others no more who hear them
+    /// Drop a share of all packets between nodes, then create one-way partitions
     Loss,
-    /// A node joins and leaves for good, again and again
+    /// Make a node leave and join as a new node repeatedly
     Joins,
-    /// Two of three nodes are without power: a change is taken, and carried out when they return
+    /// Power off two of three nodes; a pending change must be applied when they return
     Quorum,
-    /// Two of five nodes are cut off: they go on serving, and all is one again after the cut
+    /// Partition two of five nodes; both sides must keep serving and merge afterwards
     Minority,
 }
 
+/// Settings for the fault scenarios.
 #[derive(Debug, Clone)]
 pub struct FaultsConfig {
+    /// The lab's directory.
     pub dir: PathBuf,
+    /// Path of the `peer` binary.
     pub peer: PathBuf,
+    /// Seed for the affected nodes, the timing and the operators' commands.
     pub seed: u64,
-    /// Kills, and nodes that join and leave.
+    /// Repetitions in [`Scenario::Kills`] and [`Scenario::Joins`].
     pub times: usize,
-    /// What agents are upgraded from.
+    /// Path of the binary to upgrade from. Required for [`Scenario::Upgrade`].
     pub old: Option<PathBuf>,
-    /// Where the agents' traces and logs are copied if a law was broken.
+    /// Directory that receives traces and logs if a scenario fails.
     pub out: Option<PathBuf>,
 }
 
-/// What came of one scenario.
+/// Result of one scenario.
 #[derive(Debug, Clone)]
 pub struct Row {
+    /// The scenario that was run.
     pub scenario: Scenario,
+    /// One-line description of the injected faults.
     pub happened: String,
-    /// Requests of users: answered, and failed while something was broken.
+    /// Number of successful client requests.
     pub answered: u64,
+    /// Number of client requests that failed during a fault.
     pub failed: usize,
-    /// Commands of operators: acknowledged, pending, refused.
+    /// Numbers of acknowledged, pending and rejected operator commands.
     pub commands: [u64; 3],
-    /// Until nothing was out of order any more.
+    /// The longest time that the cluster needed to converge.
     pub settled: Duration,
+    /// One message per invariant violation. Empty if the scenario passed.
     pub breaches: Vec<String>,
 }
 
 impl Scenario {
+    /// Returns the scenario's name on the command line.
     pub fn name(self) -> String {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
@@ -85,7 +98,7 @@ impl Scenario {
         }
     }
 
-    /// Says what happened.
+    /// Injects the scenario's faults and returns a description of them.
     fn play(self, trial: &mut Trial<'_>, rng: &mut Rng, config: &FaultsConfig) -> Result<String> {
         match self {
             Self::Kills => agents::kills(trial, rng, config.times),
@@ -102,13 +115,13 @@ impl Scenario {
     }
 }
 
-/// Prints what happens as it happens, and the table.
+/// Runs the scenarios in order. Prints events as they occur and a results table at the end.
 pub fn run(config: &FaultsConfig, scenarios: &[Scenario]) -> Result<Vec<Row>> {
     let upgrades = scenarios.contains(&Scenario::Upgrade);
-    ensure!(!upgrades || config.old.is_some(), "upgrade wants --old, the binary that agents are upgraded from");
+    ensure!(!upgrades || config.old.is_some(), "upgrade requires --old, the binary to upgrade from");
     let rows = scenarios.iter().map(|scenario| {
         println!("{} with seed {} ...", scenario.name(), config.seed);
-        suffer(config, *scenario).with_context(|| format!("the scenario {}", scenario.name()))
+        suffer(config, *scenario).with_context(|| format!("scenario {}", scenario.name()))
     });
     let rows: Vec<Row> = rows.collect::<Result<_>>()?;
     println!("\n{}", table(&rows, config.seed));
@@ -138,15 +151,15 @@ fn suffer(config: &FaultsConfig, scenario: Scenario) -> Result<Row> {
 fn judged(config: &FaultsConfig, scenario: Scenario, trial: &mut Trial<'_>) -> Result<Row> {
     let mut rng = Rng::of(config.seed, &scenario.name());
     if scenario == Scenario::Joins {
-        // Who leaves has no ports any more.
+        // The last node keeps leaving the cluster, so clients must not use its ports.
         trial.asked.pop();
     }
     trial.prepare()?;
     let happened = trial.watched(|trial| {
         let happened = scenario.play(trial, &mut rng, config).unwrap_or_else(|error| {
-            // The others are still worth playing.
-            trial.story.broken(&Breach::of("story", format!("{error:#}")));
-            "broken off".to_owned()
+            // Record the error and continue, so that the remaining checks and scenarios still run.
+            trial.story.broken(&Breach::of("scenario", format!("{error:#}")));
+            "aborted".to_owned()
         });
         trial.settle()?;
         trial.calm(&mut rng, LAST_CALM);
@@ -165,16 +178,15 @@ fn judged(config: &FaultsConfig, scenario: Scenario, trial: &mut Trial<'_>) -> R
         settled: trial.settled.iter().max().copied().unwrap_or_default(),
         breaches: trial.story.breaches(),
     };
-    let broken = if row.breaches.is_empty() { "no law broken" } else { "LAWS WERE BROKEN" };
+    let broken = if row.breaches.is_empty() { "all invariants held" } else { "INVARIANTS WERE VIOLATED" };
     println!("{}: {}; {broken}", scenario.name(), row.happened);
     Ok(row)
 }
 
-/// As it stands in docs/netsim.md.
+/// Renders the results as a Markdown table.
 pub fn table(rows: &[Row], seed: u64) -> String {
     let mut table = format!(
-        "| scenario (seed {seed}) | what happened | requests answered / failed meanwhile | commands acknowledged / pending / \
-         refused | settled after | laws broken |\n|---|---|---|---|---|---|\n"
+        "| scenario (seed {seed}) | description | requests succeeded / failed during faults | commands acknowledged / pending / rejected | converged after | violations |\n|---|---|---|---|---|---|\n"
     );
     for row in rows {
         table += &line(row);
@@ -226,6 +238,6 @@ mod tests {
         let (dir, peer) = (PathBuf::from("/tmp/never"), PathBuf::from("/bin/true"));
         let config = FaultsConfig { dir, peer, seed: 1, times: 1, old: None, out: None };
         let error = run(&config, &[Scenario::Kills, Scenario::Upgrade]).unwrap_err().to_string();
-        assert!(error.starts_with("upgrade wants --old"), "{error}");
+        assert!(error.starts_with("upgrade requires --old"), "{error}");
     }
 }

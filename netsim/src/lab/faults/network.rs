@@ -1,4 +1,4 @@
-//! What is done to the network, and to so many nodes at once that it comes to the same.
+//! Fault scenarios for the network: packet loss, partitions and loss of quorum.
 
 use crate::lab::chaos::{Answer, LIST_RUNNING, PATIENCE, SERVICES, Trial, request};
 use crate::lab::{http, image, wait_until};
@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
-/// Of a hundred packets, one way.
+/// Packet loss rates to test, in percent per direction.
 const LOST: [u32; 2] = [5, 20];
 const WHILE: Duration = Duration::from_secs(12);
 const ONE_WAY: usize = 4;
 
+/// Drops a share of all packets between nodes, then creates several one-way partitions.
 pub fn loss(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
     let (lab, nodes) = (trial.lab, trial.lab.config.nodes);
     for percent in LOST {
@@ -25,49 +26,54 @@ pub fn loss(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
         let from = 1 + rng.index(nodes);
         let to = 1 + (from + rng.index(nodes - 1)) % nodes;
         lab.deafen(to, from)?;
-        trial.story.say("net", &format!("n{to} hears n{from} no more"));
+        trial.story.say("net", &format!("packets from n{from} to n{to} are dropped"));
         trial.busy(rng, true, |_| thread::sleep(WHILE / 2));
         lab.undeafen(to, from)?;
     }
     let [some, many] = LOST;
-    Ok(format!("{some} % and {many} % of all packets lost for {} s each, and {ONE_WAY} one-way cuts", WHILE.as_secs()))
+    Ok(format!("{some} % and {many} % packet loss for {} s each, and {ONE_WAY} one-way partitions", WHILE.as_secs()))
 }
 
+/// Powers off two of three nodes. The survivor must keep serving, restart a crashed container, and
+/// accept a change as pending. The change must be applied when the quorum returns.
 pub fn quorum(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
     let (lab, left) = (trial.lab, 1 + rng.index(3));
     trial.until_voters(left, 3)?;
     let gone: Vec<usize> = (1..=3).filter(|node| *node != left).collect();
-    // At once: were the second to go later, the first two would have made the third node's vote enough by itself.
+    // Take both links down first. If one node failed later, the two remaining nodes could shrink
+    // the voter set until the survivor alone is a quorum.
     gone.iter().try_for_each(|node| lab.set_link(*node, false))?;
     gone.iter().try_for_each(|node| lab.power_off(*node))?;
     gone.iter().for_each(|node| trial.field.silence(*node));
     trial.story.say("all", &format!("n{} and n{} are without power", gone[0], gone[1]));
     trial.until_down(left, 2)?;
-    // It may have held the lease, and decides on until that ends.
-    wait_until("nobody holds the lease", PATIENCE, || {
-        http::json(&lab.socket(left), "GET", "/peer/status", None).is_ok_and(|status| status["Holder"].is_null())
+    // If the survivor was the leader, it keeps scheduling until its lease expires.
+    wait_until("the cluster has no leader", PATIENCE, || {
+        http::json(&lab.socket(left), "GET", "/peer/status", None).is_ok_and(|status| status["Leader"].is_null())
     })?;
     serves(&[left])?;
     let (name, _) = SERVICES[0];
     let update = ["service", "update", "-d", "-q", "--image", &image("2"), name].map(str::to_owned);
     let answer = trial.operators.ask(lab, trial.story, left, &update);
-    ensure!(answer == Answer::Pending, "n{left} alone answered {answer:?} to a change");
+    ensure!(answer == Answer::Pending, "n{left} has no quorum, so the change should be pending, but was {answer:?}");
     mends_a_crash(trial, left)?;
     gone.iter().try_for_each(|node| lab.power_on(*node))?;
     gone.iter().for_each(|node| trial.field.unsilence(*node));
     trial.story.say("all", "power is back");
-    wait_until("what was pending is carried out", PATIENCE, || {
+    wait_until("the pending change is applied", PATIENCE, || {
         let format = ["service", "ps", "--filter", "desired-state=running", "--format", "{{.Image}} {{.CurrentState}}"];
         let tasks = lab.peer_ok(left, &[&format[..], &[name]].concat()).unwrap_or_default();
         let runs = |line: &&str| line.contains("greeter:2") && line.contains(" Running");
         tasks.lines().count() == 3 && tasks.lines().filter(runs).count() == 3
     })?;
-    Ok("two of three nodes without power: the third served, mended a crash and took an update, which was carried out later".to_owned())
+    Ok("two of three nodes powered off: the third kept serving, restarted a crashed container and accepted an update that was applied later".to_owned())
 }
 
+/// Partitions two of five nodes from the rest. Both sides must keep serving and accept a change,
+/// and both changes must survive the merge.
 pub fn minority(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
     let (lab, first) = (trial.lab, rng.index(5));
-    // A replica on each node, so that each side can serve.
+    // Put a replica on every node, so that both sides can serve requests.
     let everywhere = SERVICES.map(|(name, _)| format!("{name}=5"));
     lab.peer_ok(1, &["service", "scale", &everywhere[0], &everywhere[1]])?;
     let mut minority: Vec<usize> = [0, 1].map(|n| 1 + (first + n) % 5).into();
@@ -75,13 +81,13 @@ pub fn minority(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
     let majority: Vec<usize> = (1..=5).filter(|node| !minority.contains(node)).collect();
     let mut pairs = minority.iter().flat_map(|a| majority.iter().map(move |b| (*a, *b)));
     pairs.try_for_each(|(a, b)| lab.cut(a, b))?;
-    trial.story.say("net", &format!("{minority:?} and {majority:?} are cut from each other"));
+    trial.story.say("net", &format!("partition between {minority:?} and {majority:?}"));
     let (few, many) = (minority[0], majority[0]);
     minority.iter().try_for_each(|node| trial.until_down(*node, 3))?;
     majority.iter().try_for_each(|node| trial.until_down(*node, 2))?;
     serves(&minority)?;
     serves(&majority)?;
-    // Both sides go on, and nobody fails any more.
+    // Each side has now detected the partition, so no further request may fail.
     trial.spared(|_| {
         thread::sleep(Duration::from_secs(5));
         Ok(())
@@ -91,32 +97,35 @@ pub fn minority(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
     };
     let asked = |node, name| trial.operators.ask(lab, trial.story, node, &note(name));
     let answers = (asked(few, "of-the-few"), asked(many, "of-the-many"));
-    ensure!(answers == (Answer::Pending, Answer::Accepted), "the two sides answered {answers:?}");
+    ensure!(
+        answers == (Answer::Pending, Answer::Accepted),
+        "expected a pending write on the minority side and an accepted one on the majority side, got {answers:?}"
+    );
     mends_a_crash(trial, few)?;
     lab.heal()?;
-    trial.story.say("net", "the cut is over");
+    trial.story.say("net", "partition healed");
     trial.until_ready()?;
-    wait_until("both sides' changes are everywhere", PATIENCE, || {
+    wait_until("every node has the changes of both sides", PATIENCE, || {
         (1..=5).all(|node| {
             let listed = lab.peer_ok(node, &["service", "ls", "--format", "{{.Name}}"]).unwrap_or_default();
             ["of-the-few", "of-the-many"].iter().all(|name| listed.lines().any(|line| line == *name))
         })
     })?;
     Ok(format!(
-        "n{} and n{} cut off from three: both sides served and took a change, and were merged",
+        "n{} and n{} partitioned from three nodes: both sides kept serving and accepted a change, then merged",
         minority[0], minority[1]
     ))
 }
 
-/// Each of these nodes answers its users on every port.
+/// Waits until each of `nodes` serves every permanent service.
 fn serves(nodes: &[usize]) -> Result<()> {
     for (node, (name, port)) in nodes.iter().flat_map(|node| SERVICES.map(|service| (*node, service))) {
-        wait_until(&format!("n{node} answers for {name}"), PATIENCE, || request(node, port, name).is_ok())?;
+        wait_until(&format!("n{node} serves {name}"), PATIENCE, || request(node, port, name).is_ok())?;
     }
     Ok(())
 }
 
-/// A container dies, and the node starts another in its place by nobody else's leave.
+/// Kills a container and waits until its node replaces it, which must not depend on other nodes.
 fn mends_a_crash(trial: &Trial<'_>, node: usize) -> Result<()> {
     let socket = trial.lab.engine_socket(node);
     let running = || -> Result<BTreeSet<String>> {
@@ -125,9 +134,9 @@ fn mends_a_crash(trial: &Trial<'_>, node: usize) -> Result<()> {
         Ok(ids.filter_map(|container| container["Id"].as_str().map(str::to_owned)).collect())
     };
     let before = running()?;
-    let victim = before.first().with_context(|| format!("n{node} runs nothing"))?;
+    let victim = before.first().with_context(|| format!("n{node} runs no container"))?;
     http::ask(&socket, "POST", &format!("/containers/{victim}/kill"), None)?;
-    trial.story.say(&format!("n{node}"), "one of its containers is killed");
+    trial.story.say(&format!("n{node}"), "one container killed");
     wait_until(&format!("n{node} starts another container"), PATIENCE, || {
         running().is_ok_and(|now| now.len() == before.len() && !now.contains(victim))
     })

@@ -1,4 +1,4 @@
-//! One client: a request, its answer, and the next one.
+//! One load client, which sends HTTP requests sequentially and classifies failures.
 
 use super::{Kind, MAX_TOLD, Mode, Shared};
 use std::io::{self, ErrorKind, Read, Write};
@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// After a request that failed, so that a port nobody listens on isn't asked a hundred thousand times.
+/// Minimum pause after a failed request, so that a closed port does not cause a busy loop.
 const PAUSE: Duration = Duration::from_millis(5);
 const MAX_ANSWER_BYTES: usize = 1024 * 1024;
 
@@ -21,6 +21,7 @@ impl Failed {
     }
 }
 
+/// Sends requests to `target` and records their results until the load is stopped.
 pub fn run(shared: &Shared, target: SocketAddr) {
     let mut kept: Option<TcpStream> = None;
     while !shared.end.load(Ordering::Relaxed) {
@@ -59,7 +60,7 @@ pub fn run(shared: &Shared, target: SocketAddr) {
     }
 }
 
-/// Nobody has ended it since the last answer.
+/// Returns true if the server has neither closed the connection nor sent unexpected data.
 pub fn is_open(stream: &TcpStream) -> bool {
     let looked = stream.set_nonblocking(true).and_then(|()| stream.peek(&mut [0]));
     let is_open = matches!(looked, Err(error) if error.kind() == ErrorKind::WouldBlock);
@@ -98,7 +99,8 @@ fn connect(target: SocketAddr, patience: Duration) -> Result<TcpStream, Failed> 
     Ok(stream)
 }
 
-/// The head with its end, and the body: to its length, or to the end of the connection where none is told.
+/// Reads one response and returns its head, including the blank line, and its body. Without
+/// `Content-Length`, the body ends when the connection closes.
 fn answer(stream: &mut TcpStream, deadline: Instant) -> Result<(String, Vec<u8>), Failed> {
     let mut bytes = Vec::new();
     let mut expected: Option<(usize, Option<usize>)> = None;
@@ -118,12 +120,14 @@ fn answer(stream: &mut TcpStream, deadline: Instant) -> Result<(String, Vec<u8>)
         };
         match (count, expected) {
             (0, Some((_, None))) => break,
-            (0, _) if bytes.is_empty() => return Err(Failed::new(Kind::Reset, "ended without an answer")),
-            (0, _) => return Err(Failed::new(Kind::Truncated, format!("ended after {} bytes", bytes.len()))),
+            (0, _) if bytes.is_empty() => return Err(Failed::new(Kind::Reset, "connection closed without a response")),
+            (0, _) => {
+                return Err(Failed::new(Kind::Truncated, format!("connection closed after {} bytes", bytes.len())));
+            }
             (count, _) => bytes.extend(buffer.get(..count).unwrap_or_default()),
         }
         if bytes.len() > MAX_ANSWER_BYTES {
-            return Err(Failed::new(Kind::Wrong, "an endless answer"));
+            return Err(Failed::new(Kind::Wrong, "response too large"));
         }
         if expected.is_none()
             && let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n")
@@ -146,7 +150,7 @@ fn read(stream: &mut TcpStream, buffer: &mut [u8], deadline: Instant) -> io::Res
         }
         stream.set_read_timeout(Some(left))?;
         match stream.read(buffer) {
-            // A signal to this process, as when it is stopped and goes on, is no failure of the server's.
+            // A signal to this process, such as SIGSTOP and SIGCONT, is not a server failure.
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
             read => return read,
         }
@@ -155,18 +159,18 @@ fn read(stream: &mut TcpStream, buffer: &mut [u8], deadline: Instant) -> io::Res
 
 fn kind_of(error: &io::Error) -> Kind {
     match error.kind() {
-        // What a socket's timeout is called depends on the system.
+        // The error kind of a socket timeout depends on the operating system.
         ErrorKind::WouldBlock | ErrorKind::TimedOut => Kind::TimedOut,
         _ => Kind::Reset,
     }
 }
 
-/// A connection to keep.
+/// Opens a connection for use with [`round_trip`].
 pub fn open(target: SocketAddr, patience: Duration) -> io::Result<TcpStream> {
     connect(target, patience).map_err(|failed| io::Error::other(failed.why))
 }
 
-/// One request on it.
+/// Sends one keep-alive request and reads the response.
 pub fn exchange(stream: &mut TcpStream, patience: Duration) -> io::Result<()> {
     stream.write_all(b"GET / HTTP/1.1\r\nHost: lab\r\n\r\n")?;
     answer(stream, Instant::now() + patience).map(drop).map_err(|failed| io::Error::other(failed.why))

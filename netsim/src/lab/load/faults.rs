@@ -1,4 +1,6 @@
-//! What breaks unannounced, under load: how many requests fail, and until how long after it broke such are begun.
+//! Unplanned faults under load: `lab mesh-faults`.
+//!
+//! It measures how many requests fail, and for how long after the fault new requests still fail.
 
 use super::stories::{Loads, SERVICE, StoryConfig, create, is_userspace, until_ready, until_replicas};
 use super::{Mode, Report, header};
@@ -7,28 +9,32 @@ use crate::lab::http::{ask, json};
 use anyhow::{Context, Result};
 use std::time::{Duration, Instant};
 
-/// A load goes on for this long before something breaks...
+/// How long the load runs before the fault.
 const BEFORE: Duration = Duration::from_secs(1);
-/// ... and after it: a node that is cut off is seen down after about 3 s.
+/// How long the load runs after the fault. Detecting an unreachable node takes about 3 s.
 const AFTER: Duration = Duration::from_secs(12);
-/// Where it breaks.
+/// The node that receives the fault.
 const NODE: usize = 2;
 
+/// A fault to inject under load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Fault {
-    /// A replica's process gets SIGKILL
+    /// Kill a replica with SIGKILL
     Replica,
-    /// A node's cable is pulled; the others are asked
+    /// Take a node's link down; requests go to the other nodes
     Node,
-    /// An agent gets SIGKILL; on HTTP-aware ports and in userspace the others are asked
+    /// Kill an agent with SIGKILL; HTTP-aware and userspace ports are tested only on the other
+    /// nodes
     Agent,
 }
 
 impl Fault {
+    /// All faults, in the default order.
     pub const ALL: [Self; 3] = [Self::Replica, Self::Node, Self::Agent];
 
-    /// No request that is begun so long after it should fail. An HTTP-aware port spares what is begun before that, too.
-    /// Where its agent carries a node's connections, those end with it.
+    /// Returns the time after the fault from which new requests must succeed. HTTP-aware ports also
+    /// save earlier requests by retrying them. If the agent proxies a node's connections, they fail
+    /// when the agent dies.
     fn aim(self, by_kernel: bool) -> Duration {
         match self {
             Self::Replica => Duration::from_millis(500),
@@ -38,30 +44,36 @@ impl Fault {
     }
 }
 
-/// What came of one port and mode.
+/// Result of one fault for one port and mode.
 pub struct Row {
+    /// The injected fault.
     pub fault: Fault,
+    /// The port's protocol: `tcp` or `http`.
     pub port: &'static str,
+    /// How the clients used connections.
     pub mode: Mode,
+    /// Request counts and latencies.
     pub report: Report,
+    /// True if the mesh used the kernel data plane.
     pub by_kernel: bool,
-    /// How long after the fault the last request was begun that failed.
+    /// Time from the fault to the start of the last failed request, if any request failed.
     pub in_vain: Option<Duration>,
 }
 
 impl Row {
+    /// Returns true if requests stopped failing within the fault's recovery goal.
     pub fn is_reached(&self) -> bool {
         self.in_vain.is_none_or(|last| last < self.fault.aim(self.by_kernel))
     }
 }
 
-/// Breaks one thing after the other on a lab that has agents, and mends it each time.
+/// Injects the faults one at a time and reverts each. The lab must have agents.
 pub fn run(lab: &Lab, faults: &[Fault], config: &StoryConfig) -> Result<Vec<Row>> {
     create(lab, config)?;
-    println!("{:<9}{:<6}{:<11}{}{:>15}  aim", "fault", "port", "mode", header(), "in vain until");
+    println!("{:<9}{:<6}{:<11}{}{:>15}  goal", "fault", "port", "mode", header(), "last failure");
     let mut rows = Vec::new();
     for fault in faults {
-        for row in suffer(lab, *fault, config).with_context(|| format!("the fault {fault:?}"))? {
+        for row in suffer(lab, *fault, config).with_context(|| format!("fault {fault:?}"))? {
             let in_vain = row.in_vain.map_or("-".to_owned(), |last| format!("{} ms", last.as_millis()));
             let aim = format!(
                 "<= {} ms {}",
@@ -115,7 +127,8 @@ fn strike(lab: &Lab, fault: Fault) -> Result<()> {
     }
 }
 
-/// As it was before, with a replica where it breaks next.
+/// Reverts the fault and redistributes the replicas, so that the target node has one for the next
+/// fault.
 fn mend(lab: &Lab, fault: Fault) -> Result<()> {
     match fault {
         Fault::Replica => {}

@@ -1,5 +1,7 @@
-//! Load on published ports, as many clients would make it, which tells apart how requests fail: for showing that none
-//! does while services change, and how many do when something breaks.
+//! HTTP load generator for published ports, which classifies failed requests.
+//!
+//! The lab uses it to verify that planned changes fail no request, and to count the failures that
+//! faults cause.
 
 mod client;
 pub mod faults;
@@ -14,34 +16,37 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Failures of which a report has the words.
+/// Maximum number of failure messages in a report.
 const MAX_TOLD: usize = 20;
 
+/// How a client uses connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Mode {
-    /// A connection a request, as `ab` makes them.
+    /// A new connection for each request, like `ab`.
     New,
-    /// Requests one after the other on a connection that is kept, as `wrk` makes them.
+    /// Sequential requests on one keep-alive connection, like `wrk`.
     KeepAlive,
-    /// A connection a request, each of which takes the server 1.5 s.
+    /// A new connection for each request; the server takes 1.5 s to respond.
     Slow,
 }
 
-/// How a request failed.
+/// The way in which a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// No connection.
+    /// The connection could not be established.
     Connect,
-    /// The connection ended, and nothing of an answer had come.
+    /// The connection closed before any byte of the response arrived.
     Reset,
-    /// It ended in the middle of the answer.
+    /// The connection closed in the middle of the response.
     Truncated,
+    /// Connecting or reading the response exceeded the timeout.
     TimedOut,
-    /// An answer, but not the server's.
+    /// The response had an unexpected status or body.
     Wrong,
 }
 
 impl Kind {
+    /// All kinds, in the order of the report's columns.
     pub const ALL: [Self; 5] = [Self::Connect, Self::Reset, Self::Truncated, Self::TimedOut, Self::Wrong];
 
     fn word(self) -> &'static str {
@@ -55,23 +60,24 @@ impl Kind {
     }
 }
 
-/// What a load is made of.
+/// Settings of a load.
 #[derive(Debug, Clone)]
 pub struct LoadConfig {
-    /// Each gets as many clients.
+    /// Addresses to send requests to.
     pub targets: Vec<SocketAddr>,
+    /// How the clients use connections.
     pub mode: Mode,
-    /// At once, at each target.
+    /// Concurrent clients per target.
     pub clients: usize,
-    /// A request takes no longer.
+    /// Timeout for connecting, and again for the response.
     pub patience: Duration,
-    /// A client rests this long after each answer, so that the load isn't what the machine is short of.
+    /// Pause after each response, so that the clients do not use all of the machine's CPU.
     pub rest: Duration,
-    /// What every answer begins with.
+    /// Text that every response body must start with.
     pub expect: String,
 }
 
-/// Clients at work.
+/// A running load, with one thread per client.
 pub struct Load {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<()>>,
@@ -81,33 +87,37 @@ pub struct Load {
 struct Shared {
     config: LoadConfig,
     began: Instant,
-    /// Requests that have ended, one way or the other.
+    /// Number of completed requests, including failed ones.
     made: AtomicU64,
     end: AtomicBool,
     report: Mutex<Report>,
 }
 
-/// What came of a load.
+/// Results of a load.
 #[derive(Debug, Clone, Default)]
 pub struct Report {
+    /// Number of successful requests.
     pub answered: u64,
+    /// Number of failed requests of each kind.
     pub failed: BTreeMap<Kind, u64>,
-    /// The first ones, with when and where.
+    /// Messages for the first failures, with time and target.
     pub told: Vec<String>,
-    /// Kept connections that the other side ended between two requests, which is its right.
+    /// Keep-alive connections that the server closed between two requests. This is not a failure.
     pub ended: u64,
-    /// Of answers, in microseconds, sorted.
+    /// Latencies of successful requests in microseconds, sorted.
     pub latencies_us: Vec<u32>,
+    /// How long the load ran.
     pub lasted: Duration,
-    /// When requests that failed ended, after the beginning: the first and the last.
+    /// End times of the first and the last failed request, relative to the start of the load.
     pub failing: Option<(Duration, Duration)>,
-    /// When the last request was begun that failed, after the beginning.
+    /// Start time of the last failed request, relative to the start of the load.
     pub last_in_vain: Option<Duration>,
 }
 
 impl Load {
+    /// Starts the clients. Fails if there is no target or no client.
     pub fn start(config: LoadConfig) -> Result<Self> {
-        ensure!(!config.targets.is_empty() && config.clients > 0, "a load wants a target and a client");
+        ensure!(!config.targets.is_empty() && config.clients > 0, "a load needs at least one target and one client");
         let began = Instant::now();
         let (targets, count) = (config.targets.clone(), config.clients);
         let shared = Arc::new(Shared {
@@ -125,11 +135,12 @@ impl Load {
         Ok(Self { shared, clients, began })
     }
 
+    /// Returns the number of completed requests, including failed ones.
     pub fn made(&self) -> u64 {
         self.shared.made.load(Ordering::Relaxed)
     }
 
-    /// Lets every client end its request.
+    /// Waits for every client to finish its current request, and returns the results.
     pub fn end(self) -> Report {
         self.shared.end.store(true, Ordering::Relaxed);
         let lasted = self.began.elapsed();
@@ -152,15 +163,17 @@ impl Shared {
 }
 
 impl Report {
+    /// Returns the number of failed requests.
     pub fn failures(&self) -> u64 {
         self.failed.values().sum()
     }
 
+    /// Returns the total number of requests.
     pub fn requests(&self) -> u64 {
         self.answered + self.failures()
     }
 
-    /// Those of another load, of the same kind, after this one.
+    /// Appends the results of a load that ran after this one with the same settings.
     fn add(&mut self, other: Self) {
         self.answered += other.answered;
         for (kind, count) in other.failed {
@@ -180,14 +193,14 @@ impl Report {
         self.lasted += other.lasted;
     }
 
-    /// Milliseconds within which so many of a hundred answers came.
+    /// Returns a latency percentile in milliseconds, or 0 if no request succeeded.
     pub fn percentile_ms(&self, percent: usize) -> f64 {
         let at = (self.latencies_us.len() * percent / 100).min(self.latencies_us.len().saturating_sub(1));
         self.latencies_us.get(at).map_or(0.0, |us| f64::from(*us) / 1e3)
     }
 }
 
-/// One line of a table, under [`HEADER`].
+/// Formats the report as one table row. The columns match [`header`].
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let per_second = self.requests() as f64 / self.lasted.as_secs_f64().max(f64::EPSILON);
@@ -200,7 +213,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Above lines of reports.
+/// Returns the table header for formatted reports.
 pub fn header() -> String {
     let kinds: String = Kind::ALL.iter().map(|kind| format!("{:>11}", kind.word())).collect();
     format!("{:>9}{:>8}{kinds}{:>10}{:>9}{:>9}{:>9}", "requests", "failed", "failing", "req/s", "p50 ms", "p99 ms")
@@ -212,7 +225,7 @@ mod tests {
     use std::io::{Read, Write};
     use std::net::{TcpListener, TcpStream};
 
-    /// What a server does with the n-th request.
+    /// Handles the n-th request. Returns false to close the connection.
     type Habit = fn(usize, &mut TcpStream) -> bool;
 
     fn served(habit: Habit) -> SocketAddr {
@@ -279,7 +292,8 @@ mod tests {
     #[test]
     fn a_kept_connection_that_ends_between_two_requests_is_no_failure() {
         let habit: Habit = |number, stream| stream.write_all(GOOD).is_ok() && number % 3 != 0;
-        // One that ends just as the next request is on its way is one: the count tells them apart.
+        // If the server closes just as the next request is sent, that counts as a reset. So check
+        // the sum of both counts.
         let report = after(served(habit), Mode::KeepAlive, 30);
         assert!(report.answered >= 20 && report.ended + report.failures() >= 8, "{report:?}");
         assert!(report.failed.keys().all(|kind| *kind == Kind::Reset), "{report:?}");

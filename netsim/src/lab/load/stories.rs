@@ -1,5 +1,7 @@
-//! What operators do all day, under load at every node, on a layer 4 and on an HTTP-aware port of one service at once: no
-//! request may fail. Which failures a plain port can't prevent is said in [`Story::excuses`], and nothing else is excused.
+//! Zero-downtime scenarios: routine operations under load (`lab scenarios`).
+//!
+//! Clients send requests to a layer 4 port and an HTTP-aware port of one service, on every node. No
+//! request may fail, except in the cases listed in `LoadScenario::allows_failures`.
 
 use super::{Load, LoadConfig, Mode, Report, header};
 use crate::lab::http::json;
@@ -9,79 +11,88 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 pub(super) const SERVICE: &str = "web";
-/// Layer 4, and HTTP-aware.
+/// The published ports and their protocols: layer 4 and HTTP-aware.
 pub const PORTS: [(u16, &str); 2] = [(9_000, "tcp"), (9_001, "http")];
 const PATIENCE: Duration = Duration::from_secs(120);
-/// A request takes at most this long, a slow one's 1.5 s counted in.
+/// Timeout for one request, including the 1.5 s that a slow request takes.
 const REQUEST_PATIENCE: Duration = Duration::from_secs(10);
-/// A load goes on for this long before anything happens, and after everything has.
+/// How long the load runs before and after the operation.
 const MARGIN: Duration = Duration::from_secs(1);
 
+/// A routine operation to run under load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum Story {
-    /// 2 replicas, then 10, then 3
+    /// Scale from 2 replicas to 10, then to 3
     Scale,
-    /// A rolling update of 5, the old one of each first
+    /// Rolling update of 5 replicas in stop-first order
     StopFirst,
-    /// Likewise, the new one first
+    /// Rolling update of 5 replicas in start-first order
     StartFirst,
-    /// Each node is drained and comes back, one after the other
+    /// Drain and reactivate each node in turn
     Drain,
-    /// Each agent is stopped gracefully and started again
+    /// Gracefully stop and restart each agent in turn
     Restart,
-    /// The agent that holds the lease is stopped gracefully, and started when another one has it
+    /// Gracefully stop the leader's agent, and restart it once another node is the leader
     Lease,
 }
 
 impl Story {
+    /// All scenarios, in the default order.
     pub const ALL: [Self; 6] =
         [Self::Scale, Self::StopFirst, Self::StartFirst, Self::Drain, Self::Restart, Self::Lease];
 
-    /// Failures that can't be prevented there.
+    /// Returns true if failures are unavoidable for this port, mode and image.
     fn excuses(self, http: bool, mode: Mode, dies_at_once: bool) -> bool {
-        // Nobody in between sees where one request ends and the next begins: a connection that is kept busy is cut when
-        // its time is up, be it by a server that doesn't end it at a boundary or by an agent that stops.
+        // A layer 4 proxy cannot see request boundaries. A busy keep-alive connection is therefore
+        // cut if the server exits without closing it between requests, or if the agent stops.
         let cut_here = dies_at_once || matches!(self, Self::Restart | Self::Lease);
         !http && mode == Mode::KeepAlive && cut_here
     }
 }
 
+/// Settings of the load during a scenario.
 #[derive(Debug, Clone)]
 pub struct StoryConfig {
-    /// The image's tag: `1` finishes requests on SIGTERM, `exit` dies at once.
+    /// Image tag: `1` finishes requests on SIGTERM, and `exit` exits immediately.
     pub tag: String,
-    /// Clients of each mode at each port of each node.
+    /// Clients per mode, port and node.
     pub clients: usize,
-    /// Of each client after each answer.
+    /// Pause of each client after each response.
     pub rest: Duration,
-    /// The load goes on until so many requests were made...
+    /// The load stops after this many requests, once the operation is complete.
     pub requests: u64,
-    /// ... or so long.
+    /// The load stops after this time even if `requests` is not reached.
     pub at_most: Duration,
 }
 
-/// What came of one port and mode.
+/// Result of one scenario for one port and mode.
 pub struct Row {
+    /// The scenario that was run.
     pub story: Story,
+    /// The port's protocol: `tcp` or `http`.
     pub port: &'static str,
+    /// How the clients used connections.
     pub mode: Mode,
+    /// Request counts and latencies.
     pub report: Report,
+    /// True if failures are unavoidable in this combination.
     pub excused: bool,
 }
 
 impl Row {
+    /// Returns true if requests failed although no failure was allowed.
     pub fn is_broken(&self) -> bool {
         self.report.failures() > 0 && !self.excused
     }
 }
 
-/// Runs the stories, one after the other, on a lab that has agents.
+/// Runs the scenarios in order and prints a results table. The lab must have agents.
 pub fn run(lab: &Lab, stories: &[Story], config: &StoryConfig) -> Result<Vec<Row>> {
     create(lab, config)?;
-    println!("{:<12}{:<6}{:<11}{}", "story", "port", "mode", header());
+    println!("{:<12}{:<6}{:<11}{}", "scenario", "port", "mode", header());
     let mut rows = Vec::new();
     for story in stories {
-        let told = tell(lab, *story, config).with_context(|| format!("the story {story:?}"))?;
+        let told = tell(lab, *story, config).with_context(|| format!("scenario {story:?}"))?;
         for row in &told {
             let excused =
                 if row.excused && row.report.failures() > 0 { "  (can't be prevented on this port)" } else { "" };
@@ -119,7 +130,7 @@ pub(super) fn create(lab: &Lab, config: &StoryConfig) -> Result<()> {
                 probe.end().failures() == 0
             })
         };
-        wait_until(&format!("node {node} answers on port {port}"), PATIENCE, answers)?;
+        wait_until(&format!("node {node} responds on port {port}"), PATIENCE, answers)?;
     }
     Ok(())
 }
@@ -132,11 +143,11 @@ fn target(node: usize, port: u16) -> Result<SocketAddr> {
     Ok(SocketAddr::new(address(node).parse()?, port))
 }
 
-/// A load for each port and mode.
+/// One running load for each port and mode.
 pub(super) struct Loads(Vec<(&'static str, Mode, Load)>);
 
 impl Loads {
-    /// `nodes`: those that are asked, by the port's protocol.
+    /// Starts the loads. `nodes` returns the target nodes for a port's protocol.
     pub(super) fn start<'n>(nodes: impl Fn(&str) -> &'n [usize], config: &StoryConfig) -> Result<Self> {
         let mut loads = Vec::new();
         for (port, protocol) in PORTS {
@@ -171,7 +182,8 @@ fn tell(lab: &Lab, story: Story, config: &StoryConfig) -> Result<Vec<Row>> {
     };
     let began = Instant::now();
     match story {
-        // While its agent is away a node's ports are shut, but those that its kernel carries: of them the others are asked.
+        // While an agent is stopped, only the ports that the kernel forwards stay open on its node.
+        // Test the other ports on the other nodes only.
         Story::Restart | Story::Lease => {
             let by_kernel = !is_userspace(lab)?;
             let stopped = if story == Story::Lease { vec![holder(lab)?] } else { nodes.clone() };
@@ -203,6 +215,7 @@ fn tell(lab: &Lab, story: Story, config: &StoryConfig) -> Result<Vec<Row>> {
     Ok(reports.into_iter().map(row).collect())
 }
 
+/// Keeps the load running until it reaches the request count or the time limit.
 fn go_on(loads: &Loads, requests: u64, began: Instant, at_most: Duration) {
     std::thread::sleep(MARGIN);
     while loads.made() < requests && began.elapsed() < at_most {
@@ -233,7 +246,7 @@ fn act(lab: &Lab, story: Story, loads: &Loads, config: &StoryConfig, began: Inst
         Story::StopFirst | Story::StartFirst => loop {
             lab.peer_ok(2, &["service", "update", "--force", SERVICE])?;
             until_replicas(lab, 1, 5)?;
-            // As many as the load takes.
+            // Repeat the update until the load is complete.
             if loads.made() >= config.requests || began.elapsed() >= config.at_most {
                 return Ok(());
             }
@@ -242,26 +255,26 @@ fn act(lab: &Lab, story: Story, loads: &Loads, config: &StoryConfig, began: Inst
             for node in 1..=lab.config.nodes {
                 let (from, name) = (node % lab.config.nodes + 1, format!("node{node}"));
                 lab.peer_ok(from, &["node", "update", "--availability", "drain", &name])?;
-                wait_until(&format!("{name} runs nothing, and the others five"), PATIENCE, || {
+                wait_until(&format!("{name} runs no replica and the other nodes run five"), PATIENCE, || {
                     running(lab, from).is_ok_and(|on| on.len() == 5 && !on.contains(&name))
                 })?;
                 lab.peer_ok(from, &["node", "update", "--availability", "active", &name])?;
             }
-            // Some go back to those that are empty now.
+            // Move some replicas back to the nodes that are now empty.
             lab.peer_ok(1, &["service", "update", "--force", SERVICE])?;
             until_replicas(lab, 1, 5)
         }
-        // Told node by node, above.
+        // `run_scenario` handles these, one node at a time.
         Story::Restart | Story::Lease => Ok(()),
     }
 }
 
-/// Stops a node's agent gracefully, and starts it when another one holds the lease.
+/// Stops a node's agent gracefully, and restarts it once another node is the leader.
 fn restart(lab: &Lab, node: usize) -> Result<()> {
     lab.stop_agent(node)?;
     let other = node % lab.config.nodes + 1;
     let name = format!("node{node}");
-    wait_until("another agent holds the lease", PATIENCE, || {
+    wait_until("another node is the leader", PATIENCE, || {
         leader(lab, other).is_ok_and(|leader| !leader.is_empty() && leader != name)
     })?;
     lab.start_agent(node, None)?;
@@ -269,7 +282,7 @@ fn restart(lab: &Lab, node: usize) -> Result<()> {
     until_replicas(lab, node, 5)
 }
 
-/// As the agent of the asked node sees them.
+/// Waits until `api_node` sees all nodes as ready.
 pub(in crate::lab) fn until_ready(lab: &Lab, asked: usize) -> Result<()> {
     let ready = || {
         let listed = lab.peer_ok(asked, &["node", "ls"]);
@@ -285,14 +298,14 @@ fn leader(lab: &Lab, asked: usize) -> Result<String> {
 
 fn holder(lab: &Lab) -> Result<usize> {
     let leader = leader(lab, 1)?;
-    leader.strip_prefix("node").and_then(|number| number.parse().ok()).context("nobody holds the lease")
+    leader.strip_prefix("node").and_then(|number| number.parse().ok()).context("the cluster has no leader")
 }
 
 pub(in crate::lab) fn is_userspace(lab: &Lab) -> Result<bool> {
-    Ok(json(&lab.socket(1), "GET", "/peer/mesh", None)?["Plane"] == "userspace")
+    Ok(json(&lab.socket(1), "GET", "/peer/mesh", None)?["DataPlane"] == "userspace")
 }
 
-/// The nodes of the tasks that run and are to run.
+/// Returns the hostname of each task whose desired and actual states are both running.
 fn running(lab: &Lab, asked: usize) -> Result<Vec<String>> {
     let format = "{{.Node}} {{.DesiredState}} {{.CurrentState}}";
     let table = lab.peer_ok(asked, &["service", "ps", "--no-trunc", "--format", format, SERVICE])?;
@@ -308,8 +321,8 @@ pub(super) fn until_replicas(lab: &Lab, asked: usize, count: usize) -> Result<()
     wait_until(&format!("{count} replicas run"), PATIENCE, run)
 }
 
-/// Holds so many idle connections through one node's layer 4 port, each of which has carried a request, and tells by how
-/// much its agent has grown, in KiB.
+/// Opens `count` connections through one node's layer 4 port, sends one request on each, and leaves
+/// them idle. Returns the agent's resident memory in KiB before and after.
 pub fn idle(lab: &Lab, node: usize, port: u16, count: usize) -> Result<(u64, u64)> {
     let target = target(node, port)?;
     let pid = lab.agent_pid(node)?;

@@ -1,5 +1,8 @@
-//! L1 never two holders at one true instant; L2 terms only rise; L3 a voter's grants never overlap, nor does it promise
-//! backwards; L4 no promise leaves before it is durable; L5, as far as it is safety: in calm the lease is not lost.
+//! Lease checks.
+//!
+//! - L1 to L3: see [`crate::invariants::lease`].
+//! - L4: a voter sends a promise only after it is on disk.
+//! - L5 (safety part): the leader does not lose the lease during a fault-free period.
 
 use super::World;
 use crate::sim::trace::Mark;
@@ -20,9 +23,10 @@ impl World {
         self.trace.mark(self.now, || Mark::Holds(n, held.map(|term| term.round)));
         let Some(term) = held else { return };
         if before.is_none() {
-            self.probes.hit("a node came to hold the lease");
+            self.probes.hit("a node acquired the lease");
         }
-        // Whoever believes it still, by its own clock at this instant, stopped or not.
+        // Include every node whose lease is valid by its own clock at this instant, even a paused
+        // node.
         let others: Vec<(usize, Term)> =
             self.live().filter_map(|(o, core)| Some((o, core.held(self.nodes[o].clock.now(self.now).mono)?))).collect();
         let breach = self.check.holders.begins(n, term, others);
@@ -33,7 +37,7 @@ impl World {
         let node = &self.nodes[n];
         let Some(core) = node.core.as_ref() else { return };
         let grant = core.granted(node.clock.now(self.now).mono);
-        // By the voter's own clock, a hair early.
+        // Convert the expiry from the voter's clock to true time, with a 10 µs margin for rounding.
         let grant = grant.map(|(ballot, until)| (ballot, node.clock.when(until).saturating_sub(10)));
         let breach = self.check.grants[n].see(n, node.life, self.now, grant, core.promised());
         self.judge(breach);
@@ -45,16 +49,18 @@ impl World {
         self.judge(breach);
         let promised = self.nodes[n].disk.image().lease().map(|durable| durable.promised);
         if promised.is_none_or(|promised| promised < ballot) {
-            self.violate("L4", || format!("n{n} promises {} while its disk says {promised:?}", ballot.round));
+            self.violate("L4", || {
+                format!("n{n} sent a promise for round {}, but its disk has {promised:?}", ballot.round)
+            });
         }
     }
 
-    /// Its holder says that it no longer has the lease.
+    /// Checks L5 when node `n` reports that it lost the lease.
     pub(in crate::sim) fn check_lost(&mut self, n: usize) {
         let node = &self.nodes[n];
         let stops = node.back_at.is_some() || node.gone || node.core.as_ref().is_none_or(|c| c.is_removed(node.id));
         if self.is_calm() && !stops {
-            self.violate("L5", || format!("n{n} lost the lease, and nothing was broken lately"));
+            self.violate("L5", || format!("n{n} lost the lease during a fault-free period"));
         }
     }
 }

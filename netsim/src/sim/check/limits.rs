@@ -1,4 +1,7 @@
-//! Across all areas: every queue and table stays within its bound, and nothing is asked or answered twice.
+//! Checks of size limits and duplicates.
+//!
+//! - `limit`: every queue, table and message stays within its bound.
+//! - `once`: a core never reuses an operation id and never replies twice to a request.
 
 use super::World;
 use peer_core::Core;
@@ -7,15 +10,16 @@ use peer_model::container::OpId;
 use peer_model::limits::{MAX_GOSSIP_PACKET_BYTES, MAX_MESSAGE_BYTES, MAX_REVISIONS};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a message adds around a packet of membership.
+/// Size of the message envelope around a gossip packet.
 const ENVELOPE_BYTES: usize = 16;
 
-/// The most revisions of one service that are kept though no task was made of them.
+/// Returns the largest number of revisions that one service keeps and that no task uses.
 fn longest_history(core: &Core) -> usize {
     let store = core.store();
     let in_use: BTreeSet<_> = store.tasks().map(|task| task.revision).collect();
     let mut of_service: BTreeMap<_, usize> = BTreeMap::new();
-    // Those of an earlier service of its name go when its last tasks have.
+    // Skip the revisions of an earlier service with the same name. They are deleted with its last
+    // tasks.
     let is_own = |service, revision| store.service(service).is_none_or(|s| !s.is_of_earlier(revision));
     for (service, _) in store.all_revisions().filter(|(service, id)| is_own(*service, *id) && !in_use.contains(id)) {
         *of_service.entry(service).or_default() += 1;
@@ -27,7 +31,8 @@ impl World {
     pub(super) fn check_sizes(&mut self, n: usize) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let over = core.sizes().into_iter().find(|(_, size, most)| size > most);
-        // Only a holder clears away, and the others come to hold what it does (S1). What was added since its last plan comes on top.
+        // Check only the leader: it prunes revisions, and the other nodes converge to its state
+        // (S1). The factor of two allows for revisions added since its last plan.
         let most = 2 * MAX_REVISIONS;
         let decides = core.decides(self.nodes[n].clock.now(self.now).mono);
         let revisions = decides.then(|| longest_history(core)).filter(|count| *count > most);
@@ -39,27 +44,27 @@ impl World {
     pub(in crate::sim) fn check_size_sent(&mut self, n: usize, datagram: bool, bytes: usize) {
         let most = if datagram { MAX_GOSSIP_PACKET_BYTES + ENVELOPE_BYTES } else { MAX_MESSAGE_BYTES };
         if bytes > most {
-            self.violate("limit", || format!("n{n} sends {bytes} bytes at once, at most {most} are allowed"));
+            self.violate("limit", || format!("n{n} sent a message of {bytes} bytes, but the limit is {most}"));
         }
     }
 
-    /// The ids of a life's writes only rise, and no engine operation has another's.
+    /// Checks that the ids of disk writes increase within a generation.
     pub(in crate::sim) fn check_persist(&mut self, n: usize, id: PersistId) {
         let last = self.nodes[n].last_persist.replace(id);
         if last.is_some_and(|last| last >= id) {
-            self.violate("once", || format!("n{n} writes {id:?} after {last:?}"));
+            self.violate("once", || format!("n{n} issued disk write {id:?} after {last:?}"));
         }
     }
 
     pub(in crate::sim) fn check_op(&mut self, n: usize, op: OpId) {
         if !self.nodes[n].ops.insert(op) {
-            self.violate("once", || format!("n{n} asks its engine {op:?} again"));
+            self.violate("once", || format!("n{n} reused the engine operation id {op:?}"));
         }
     }
 
     pub(in crate::sim) fn check_answered(&mut self, n: usize, id: RequestId) {
         if !self.check.answered.insert(id) {
-            self.violate("once", || format!("n{n} answers {id:?} again"));
+            self.violate("once", || format!("n{n} replied twice to {id:?}"));
         }
     }
 }

@@ -1,5 +1,8 @@
-//! M1 to M3, M6: what each node holds of the lives of others. M5, as far as it is safety: in calm nobody who lives is
-//! taken for down.
+//! Membership checks.
+//!
+//! - M1 to M3: see [`crate::invariants::members`].
+//! - M5 (safety part): no running node is marked down during a fault-free period.
+//! - M6: an isolated node remembers the other members and keeps announcing itself to them.
 
 use super::World;
 use peer_core::Core;
@@ -7,16 +10,18 @@ use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use std::time::Duration;
 
-/// Longer than any announcement is put off.
+/// Upper bound on the delay between two announcements.
 const ANNOUNCED_WITHIN: Duration = Duration::from_secs(7);
 
 impl World {
-    /// `n` has just said that it sees `node` up, or down.
+    /// Checks M2 and M5 when node `n` reports `node` as up or down.
     pub(in crate::sim) fn check_seen(&mut self, n: usize, node: NodeId, up: bool) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
-        // A verdict was the life's that this event found; if it made the node renew itself, it is void.
+        // A "down" decision belongs to the generation that `n` had before this event. If the event
+        // made `n` rejoin, the decision no longer counts.
         let (own, was) = (core.bump(), self.nodes[n].seen_bump);
-        // What it says may be over within the same event.
+        // Read the current state, because the notice may have become outdated within the same
+        // event.
         let Some((bump, liveness)) = core.life(node) else { return };
         let lives = &mut self.check.lives[n];
         let mut breach = None;
@@ -29,19 +34,17 @@ impl World {
         self.judge_of(n, breach);
         if !up && self.is_calm() && self.has_lived(n) && self.index_of(node).is_some_and(|o| self.has_lived(o)) {
             let other = self.index_of(node);
-            self.violate("M5", || {
-                format!("n{n} takes n{other:?} for down, which lives, and nothing was broken lately")
-            });
+            self.violate("M5", || format!("n{n} marked the running node n{other:?} down during a fault-free period"));
         }
     }
 
-    /// It takes part, and has for a while.
+    /// Returns whether the node is running, is still a member, and is not shutting down.
     fn has_lived(&self, n: usize) -> bool {
         let node = &self.nodes[n];
         node.core.is_some() && !node.gone && node.back_at.is_none()
     }
 
-    /// One node's view of all others.
+    /// Checks M1, M3 and M6 for node `n`'s view of all other nodes.
     pub(super) fn check_lives(&mut self, n: usize) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let lives = &mut self.check.lives[n];
@@ -67,7 +70,7 @@ impl World {
         let now = self.nodes[n].clock.now(self.now).mono;
         let late = core.announces_at() > now + ANNOUNCED_WITHIN;
         if forgotten.is_some() || late {
-            self.violate("M6", || format!("n{n} is alone; forgotten: {forgotten:?}, announces too late: {late}"));
+            self.violate("M6", || format!("n{n} is isolated and cannot rejoin; forgotten member: {forgotten:?}, next announcement too late: {late}"));
         }
     }
 }

@@ -1,12 +1,15 @@
-//! E1: no request meets a replica that was stopped on purpose: before its SIGTERM no data plane leads to it any more.
-//! E4: no port is emptied while a replica behind it serves and can be reached.
+//! Routing mesh checks.
+//!
+//! - E1: a planned stop fails no request. Every node stops routing to a task before the task gets
+//!   SIGTERM.
+//! - E4: a port never loses all its backends while one of them is serving and reachable.
 
 use super::World;
 use crate::sim::world::SECOND;
 use peer_model::task::{Task, TaskPhase};
 use peer_routing::{Backend, RouteTable};
 
-/// Whoever has just started, or was cut off a moment ago, may not know yet what there is.
+/// Time that a node gets after its start to learn the cluster state, before E4 applies to it.
 const BEARINGS_US: u64 = 15 * SECOND;
 
 impl World {
@@ -23,14 +26,16 @@ impl World {
         }
     }
 
-    /// The data plane of `n` is about to follow this table.
+    /// Checks E4 before node `n` applies the route table `next`.
     pub(in crate::sim) fn check_not_emptied(&mut self, n: usize, next: &RouteTable) {
         let before = &self.nodes[n].mesh.table.ports;
         let emptied = before.iter().filter(|(port, _)| next.ports.get(port).is_some_and(|b| b.is_empty()));
         let lost = emptied.flat_map(|(port, backends)| backends.iter().map(move |b| (port.1, b)));
         let lost = lost.filter(|(_, b)| self.is_good_backend(n, b)).map(|(port, b)| (port, b.task)).next();
         if let Some((port, task)) = lost {
-            self.violate("E4", || format!("n{n} empties port {port}, and {task:?} serves and can be reached"));
+            self.violate("E4", || {
+                format!("n{n} removed all backends of port {port}, but {task:?} is serving and reachable")
+            });
         }
     }
 
@@ -41,7 +46,7 @@ impl World {
             node.core.is_some() && node.paused_until <= self.now && self.now >= node.started_at + BEARINGS_US
         };
         let there = settled(n) && settled(o) && !self.net.is_cut_any(n, o) && self.now >= self.shaken_until;
-        // Whoever was removed is turned away by all others.
+        // All other nodes reject connections from a removed node.
         let known = self.nodes[n].core.as_ref().is_some_and(|core| {
             !core.is_removed(backend.node)
                 && !core.is_removed(self.nodes[n].id)
@@ -51,15 +56,15 @@ impl World {
         there && known && self.nodes[o].engine.running(backend.task).any(|c| c.serves(self.now))
     }
 
-    /// A user's request failed.
+    /// Checks E1 for a client request that failed.
     pub(in crate::sim) fn check_request(&mut self, node: usize, port: u16, came: u64, why: &str, trouble: &[String]) {
         self.trace.say_more(self.now, Some(node), || format!("request to port {port} failed: {why}; {trouble:?}"));
-        // A port whose service has no good replica has nobody to answer.
+        // It is not a violation if the port had no backend to try.
         let calm_then = came >= self.disturbed_until && self.is_calm();
         if !calm_then || why == "no replica answered" && trouble.is_empty() {
             return;
         }
         let trouble = trouble.join("; ");
-        self.violate("E1", || format!("a request that n{node} took for port {port} failed: {why}; {trouble}"));
+        self.violate("E1", || format!("a client request to port {port} on n{node} failed: {why}; {trouble}"));
     }
 }

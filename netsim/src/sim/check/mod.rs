@@ -1,6 +1,9 @@
-//! What must be true, compared with what the cores believe and do. One file an area; the ids are those of
-//! docs/netsim.md. A check speaks by [`World::violate`]; the first word ends the run. What the lab's chaos judges by, too,
-//! stands in [`crate::law`].
+//! Invariant checks of the simulator. They compare the state and the effects of the cores with the
+//! ground truth.
+//!
+//! Each file covers one area and lists its invariant ids. A check calls
+//! [`World::report_violation`], and the first violation ends the run. The checkers that the lab
+//! also uses are in [`crate::invariants`].
 
 mod disk;
 mod lease;
@@ -29,19 +32,23 @@ use peer_model::wire::message::Digest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+/// A violation and the time at which it occurred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// The law that was broken.
+    /// Id of the violated invariant.
     pub id: &'static str,
+    /// True time in microseconds.
     pub at: u64,
+    /// Human-readable description of what happened.
     pub text: String,
 }
 
-/// The last removal of each key.
+/// The stamp of the latest deletion of each key.
 #[derive(Debug, Default)]
 struct Tombstones {
     of_all: BTreeMap<Key, Stamp>,
-    /// By nodes whose writes the others refuse: for themselves alone.
+    /// Deletions that the other nodes reject because the author's clock was far ahead. Only the
+    /// author has them.
     refused: BTreeMap<(NodeId, Key), Stamp>,
 }
 
@@ -55,67 +62,73 @@ impl Tombstones {
         *last = stamp.max(*last);
     }
 
-    /// As far as `node` can know of it.
+    /// Returns the latest deletion of `key` that `node` can have received.
     fn last(&self, key: &Key, node: NodeId) -> Option<Stamp> {
         let own = if self.refused.is_empty() { None } else { self.refused.get(&(node, key.clone())) };
         self.of_all.get(key).max(own).copied()
     }
 }
 
-/// What the checks remember between two looks.
+/// The state that the checks keep between events. Per-node vectors are indexed by node number.
 #[derive(Debug)]
 pub struct Checks {
-    /// What each node's disk must hold.
+    /// The expected contents of each node's disk.
     pub disks: Vec<disk::Ledger>,
+    /// The most recent leader.
     pub holders: Holders,
     pub(in crate::sim) grants: Vec<Grants>,
     pub(in crate::sim) lives: Vec<Lives>,
-    /// The latest life of every node, as membership numbers them.
+    /// The latest membership generation that each node had when its process ended.
     pub(in crate::sim) bumps: BTreeMap<NodeId, u64>,
-    /// The version of each key that a node was last seen to have, in this life and on its disk.
+    /// The latest version of each key in each node's memory, during its current generation.
     versions: Vec<Versions>,
+    /// The latest version of each key on each node's disk.
     pub(in crate::sim) durable: Vec<Versions>,
-    /// What [`Core::changes`] said when a node's records were last looked at.
+    /// The value of [`Core::changes`] when each node's records were last checked.
     looked: Vec<Option<u64>>,
-    /// And what they were, by key.
+    /// Each node's records at that check, sorted by key.
     records: Vec<Vec<Arc<Record>>>,
-    /// Up to which of each author's numbers a node's claims were looked at.
+    /// Each node's version vector when it was last checked.
     claims: Vec<Digest>,
-    /// Every write: its key, its stamp, and whether it is final.
+    /// Every write by author and sequence number: its key, its stamp, and whether it is a node
+    /// removal.
     written: BTreeMap<(NodeId, u64), (Key, Stamp, bool)>,
     tombstones: Tombstones,
-    /// What each task's own node last said of it, and didn't lose with its process.
+    /// The latest status that each task's node wrote, excluding writes lost in a crash.
     said: BTreeMap<TaskId, TaskStatus>,
     /// Every version of every rollout.
     rollouts: BTreeMap<ServiceId, Vec<(Stamp, Rollout)>>,
-    /// Where each task was first given to.
+    /// The node to which each task was first assigned.
     homes: BTreeMap<TaskId, NodeId>,
     decisions: u64,
     answered: BTreeSet<RequestId>,
     next_look: u64,
-    /// How much longer settling may take, for what is tried in vain.
+    /// Extra time allowed for convergence, because a rollout is trying a broken image.
     pub trials_us: u64,
-    /// Acknowledged to an operator without a warning.
+    /// Writes that were acknowledged to an operator as committed.
     pub ledger: Vec<(Key, Hlc)>,
-    /// And what was taken as pending, by whom.
+    /// Writes that were accepted as pending, each with the accepting node.
     pub kept: Vec<(NodeId, (Key, Hlc))>,
     budgets: Budgets,
-    /// Nodes that stay down in the second phase.
+    /// Nodes that stay down during the convergence phase.
     pub left_dead: BTreeSet<NodeId>,
     quiet_since: Option<u64>,
     quiet_mark: Vec<(u64, u64)>,
-    /// The versions in which the records of all were last found alike.
+    /// Each node's generation and change counter when the cluster was last found converged.
     alike: Vec<(u32, u64)>,
     rest_since: u64,
-    /// All that anybody held ten to twenty seconds ago, and more lately.
+    /// The merged version vector of all nodes, sampled 10 to 20 seconds ago.
     digest_before: Digest,
+    /// The most recent sample of the merged version vector.
     digest_now: Digest,
+    /// Why the cluster had not converged at the last check that found a problem.
     pub reason: String,
-    /// How many seconds after the faults each law was last seen unmet.
+    /// For each invariant, the last time it did not hold yet, in seconds after the faults ended.
     pub pending: BTreeMap<&'static str, u64>,
 }
 
 impl Checks {
+    /// Creates the state for a cluster of `nodes` nodes.
     pub fn new(nodes: usize) -> Self {
         Self {
             disks: (0..nodes).map(|_| disk::Ledger::default()).collect(),
@@ -152,14 +165,14 @@ impl Checks {
         }
     }
 
-    /// Another machine has come in a node's place.
+    /// Resets a node's history after a new machine has replaced it.
     pub(in crate::sim) fn is_another(&mut self, node: usize) {
         self.grants[node] = Grants::default();
         self.lives[node].clear();
         self.durable[node].clear();
     }
 
-    /// The disk of a node came back older than it was, or empty.
+    /// Resets a node's disk history after its disk was restored from a snapshot or emptied.
     pub(in crate::sim) fn disk_was_lost(&mut self, node: usize) {
         self.grants[node].disk_was_lost();
         self.durable[node].clear();
@@ -167,6 +180,7 @@ impl Checks {
 }
 
 impl World {
+    /// Records a violation, which ends the run. Only the first violation is kept.
     pub fn violate(&mut self, id: &'static str, text: impl FnOnce() -> String) {
         if self.violation.is_none() {
             let violation = Violation { id, at: self.now, text: text() };
@@ -198,9 +212,9 @@ impl World {
         }
     }
 
-    /// One node after the other is looked at whole.
+    /// Runs the expensive checks on one node per call, in round-robin order.
     pub(super) fn check_each_second(&mut self) {
-        // Where figures are taken the laws are not judged.
+        // Scale benchmarks skip these checks.
         if self.gauge.is_some() {
             return;
         }
@@ -214,7 +228,7 @@ impl World {
         self.forget_undisrupted();
     }
 
-    /// The process of `n` is about to end, or to start: what it had in memory alone is gone.
+    /// Forgets the in-memory history of node `n`, whose process is about to end.
     pub(in crate::sim) fn check_ending(&mut self, n: usize) {
         let bump = self.nodes[n].core.as_ref().map_or(0, Core::bump);
         let latest = self.check.bumps.entry(self.nodes[n].id).or_default();

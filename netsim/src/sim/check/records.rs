@@ -1,7 +1,12 @@
-//! S2 and S4: per key a node's version never goes back, its digest claims nothing that it lacks, and nothing that was
-//! removed returns by itself. S3: what was acknowledged to an operator is on the disks of a majority then, and there at
-//! the end, or something later. S5: a disk, and the life that starts from it, never goes back behind what was durable. S6:
-//! hybrid time is bounded.
+//! Store checks.
+//!
+//! - S2: the version of a key on a node never decreases, and a node's version vector covers only
+//!   writes that it has.
+//! - S3: an acknowledged write is on the disks of a majority of the voters. At the end, every node
+//!   has it or a later write.
+//! - S4: a deleted record never reappears.
+//! - S5: a disk never loses a durable write, and a restarted agent loads everything on its disk.
+//! - S6: hybrid logical clock (HLC) timestamps are bounded.
 
 use super::World;
 use crate::law::Breach;
@@ -16,11 +21,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// More than any run counts hybrid time up without its clock: a step a write, sixteen milliseconds a life.
+/// Upper bound on how far the HLC advances in one run without the wall clock. It adds one tick per
+/// write and 16 ms per restart.
 const COUNTED: Duration = Duration::from_secs(60);
 
 impl World {
-    /// Looks at one node.
+    /// Checks S2, S4 and S6 for the records in node `n`'s memory.
     pub(super) fn check_versions(&mut self, n: usize) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         if self.check.looked[n] == Some(core.changes()) {
@@ -61,25 +67,29 @@ impl World {
         self.check_claims(n);
     }
 
-    /// Which tombstones are old enough for this node's own clock.
+    /// Returns a predicate that tests whether a tombstone is old enough to collect, by the highest
+    /// time that node `n`'s clock has shown.
     fn may_collect(&self, n: usize) -> impl Fn(Stamp) -> bool + use<> {
         let now = self.nodes[n].clock.latest_wall(self.now);
         let retention = self.timing().tombstone_retention;
         move |stamp| now.since(stamp.hlc.wall()) >= retention
     }
 
-    /// No hybrid time that this node may take from elsewhere is later than this; what it counts up from there comes on top.
+    /// Returns the latest timestamp that node `n` may store: the most it may accept from a peer,
+    /// plus its own HLC increments.
     fn furthest(&self, n: usize) -> Wall {
         let latest = self.nodes[n].clock.latest_wall(self.now).0;
         Wall(latest + (MAX_CLOCK_DRIFT + COUNTED).as_millis() as u64)
     }
 
-    /// Of each author the node holds all that its digest says, or what came after it.
+    /// Checks S2: node `n` has every write that its version vector covers, or a later version of
+    /// the same key.
     fn check_claims(&mut self, n: usize) {
         if self.nodes[n].lost_disk {
             return;
         }
-        // What a disk forgot its node may say again, otherwise.
+        // Skip authors whose disk was rolled back. They may reuse a sequence number for a different
+        // write.
         let forgot: BTreeSet<NodeId> = self.nodes.iter().filter(|node| node.lost_disk).map(|node| node.id).collect();
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let upto = &mut self.check.claims[n];
@@ -99,21 +109,22 @@ impl World {
                 if !gone && held.is_none_or(|held| held < (*lasting, *stamp)) {
                     let held = held.map(|(_, stamp)| stamp);
                     wrong = Some(format!(
-                        "n{n} claims all of {log:?} up to {number}, and has {held:?} of {key:?}, not {stamp:?} as in {seq}"
+                        "the version vector of n{n} covers {log:?} up to {number}, but n{n} has {held:?} of {key:?} instead of {stamp:?} from write {seq}"
                     ));
                 }
             }
         }
         if overruled {
-            self.probes.hit("a later term overruled an earlier one's later word");
+            self.probes.hit("a write from a later term overrode a newer write from an earlier term");
         }
         if let Some(text) = wrong {
             self.violate("S2", || text);
         }
     }
 
-    /// Whether the others refuse what a node wrote while its clock was days ahead. One that wrote nothing then has hybrid
-    /// time as good as anybody's once its clock is right again.
+    /// Returns whether the other nodes reject this stamp because its author's clock was days ahead.
+    /// If the author wrote nothing during the jump, its stamps are valid again once its clock is
+    /// corrected.
     fn is_refused(&self, stamp: Stamp) -> bool {
         let is_off = |n: usize| self.nodes[n].is_refused;
         let others = (0..self.nodes.len()).filter(|n| !is_off(*n)).map(|n| self.nodes[n].clock.latest_wall(self.now).0);
@@ -122,7 +133,7 @@ impl World {
             && others.max().is_some_and(|latest| stamp.hlc.wall().0 > latest + half)
     }
 
-    /// A record of a node's own that is new.
+    /// Records a new write by a node, and checks P3 if it is a task status.
     pub(super) fn note_written(&mut self, record: &Record) {
         let lasting = version(record.value.as_ref(), record.stamp).0;
         let entry = (record.key.clone(), record.stamp, lasting);
@@ -132,7 +143,8 @@ impl World {
             self.check.tombstones.note(record.key.clone(), record.stamp, is_refused);
         }
         if let (Key::TaskStatus(task), None) = (&record.key, &record.value) {
-            // Cleared away; its node may insist on its word, and then begins anew.
+            // The status was deleted. The task's node may publish it again, which starts a new
+            // history.
             self.check.said.remove(task);
         }
         if let Some(Value::TaskStatus(status)) = &record.value {
@@ -143,8 +155,10 @@ impl World {
         }
     }
 
-    /// What its disk holds is not older than what it held before: on a running node, at a process's end, and at the
-    /// next start. Only what was written since the last look is looked at, unless the disk is another than it was.
+    /// Checks S5: no record on node `n`'s disk is older than at the previous check.
+    ///
+    /// Runs periodically, when the process ends, and when it starts. Checks only the keys written
+    /// since the previous call, unless the disk's contents were replaced.
     pub(in crate::sim) fn check_disk(&mut self, n: usize) {
         if self.gauge.is_some() {
             return;
@@ -173,10 +187,11 @@ impl World {
                 }
             }
         }
-        self.judge_of(n, wrong.map(|Breach { text, .. }| Breach::of("S5", format!("on its disk: {text}"))));
+        self.judge_of(n, wrong.map(|Breach { text, .. }| Breach::of("S5", format!("on disk: {text}"))));
     }
 
-    /// Its process ended: what it said and didn't write down was never heard.
+    /// Resets the task statuses of node `n` to those on its disk after its process ended. The node
+    /// never sent a status that it had not persisted.
     pub(in crate::sim) fn forget_unsaid(&mut self, n: usize) {
         let id = self.nodes[n].id;
         self.check.said.retain(|_, status| status.node != id);
@@ -187,7 +202,7 @@ impl World {
         }
     }
 
-    /// A life has started from its disk.
+    /// Checks S5 after a start: the core has loaded every record on its disk.
     pub(in crate::sim) fn check_booted(&mut self, n: usize) {
         self.check_disk(n);
         let Some(core) = self.nodes[n].core.as_ref() else { return };
@@ -196,10 +211,12 @@ impl World {
             held.is_none_or(|held| held < version(r.value.as_ref(), r.stamp))
         });
         if let Some(record) = forgot {
-            self.violate("S5", || format!("n{n} starts without {:?}, which its disk has", record.key));
+            self.violate("S5", || format!("n{n} started without {:?}, which is on its disk", record.key));
         }
     }
 
+    /// Checks S3 for a write that node `n` acknowledged: a majority of the voters must have it on
+    /// disk.
     pub(in crate::sim) fn promised(&mut self, n: usize, key: Key, index: Hlc) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let electorate = core.electorate();
@@ -209,29 +226,31 @@ impl World {
             self.nodes[o].lost_disk || covers(held.map(|r| version(r.value.as_ref(), r.stamp)), index)
         };
         let holders: Vec<_> = electorate.voters.iter().copied().filter(has).collect();
-        // While it alone votes its own word is enough; when its clock was days ahead the others have refused that, and another
-        // machine takes its place (docs/operations.md, "A clock is wrong by days").
+        // A sole voter commits writes on its own. If its clock was days ahead, the other nodes
+        // reject those writes and the machine is replaced, so the writes are lost.
         let is_refused = |voter: &NodeId| self.index_of(*voter).is_none_or(|o| self.nodes[o].is_refused);
         let is_lost = electorate.voters.iter().all(is_refused);
         if !electorate.is_majority(&holders) {
             let (has, of) = (holders.len(), electorate.voters.len());
-            self.violate("S3", || format!("n{n} acknowledges {key:?}, which {has} of {of} voters have on their disks"));
+            self.violate("S3", || format!("n{n} acknowledged {key:?}, but only {has} of {of} voters have it on disk"));
         }
         if !is_lost {
             self.check.ledger.push((key, index));
         }
     }
 
-    /// Taken without a majority: it is on the disk of who took it, and reaches the others when that can.
+    /// Checks S3 for a write accepted without a quorum. It must be on the accepting node's disk,
+    /// from where it replicates later.
     pub(in crate::sim) fn kept(&mut self, n: usize, key: Key, index: Hlc) {
         let held = self.nodes[n].disk.image().record(&key);
         if !covers(held.map(|r| version(r.value.as_ref(), r.stamp)), index) {
-            self.violate("S3", || format!("n{n} has taken {key:?} as pending, which isn't on its disk"));
+            self.violate("S3", || format!("n{n} accepted {key:?} as pending, but it is not on its disk"));
         }
         self.check.kept.push((self.nodes[n].id, (key, index)));
     }
 
-    /// Who took it is still there, disk and all, and is believed.
+    /// Returns the pending writes that must survive: the accepting node is running, has its
+    /// original disk, and its writes are not rejected.
     fn still_kept(&self) -> impl Iterator<Item = &(Key, Hlc)> {
         let is_there = |id: &NodeId| {
             let node = self.index_of(*id).map(|n| &self.nodes[n]).filter(|node| node.id == *id);
@@ -240,7 +259,8 @@ impl World {
         self.check.kept.iter().filter(move |(id, _)| is_there(id)).map(|(_, kept)| kept)
     }
 
-    /// Something acknowledged that some node of the core no longer has, nor anything later.
+    /// Describes an acknowledged write for which a running node has neither that version nor a
+    /// later one.
     pub(super) fn lost_write(&self) -> Option<String> {
         for (n, core) in self.live() {
             for (key, index) in self.check.ledger.iter().chain(self.still_kept()) {

@@ -1,5 +1,4 @@
-//! U1 and D2: what is stopped on purpose never exceeds the service's budget, whoever leads. U2: with start-first the
-//! last serving task of a slot is stopped only for one that serves.
+//! Disruption budget checks (U1, U2, D2). See [`crate::invariants::rollout`].
 
 use super::World;
 use crate::law::rollout::is_replaced;
@@ -7,7 +6,7 @@ use peer_model::ids::{ServiceId, TaskId};
 use peer_model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
 
 impl World {
-    /// A serving container is about to get its SIGTERM.
+    /// Checks E1, U1, U2 and D2 just before node `n` stops the container `name`.
     pub(in crate::sim) fn check_stop(&mut self, n: usize, name: &str) {
         let now = self.now;
         let Some(container) = self.nodes[n].engine.containers.get(name) else { return };
@@ -18,10 +17,10 @@ impl World {
         self.trace.say(now, Some(n), || {
             let (slot, why) = (task.slot, &task.message);
             let phase = core.store().status(id).map_or("-", |s| s.phase.as_str());
-            format!("stops {id:?} of {slot:?} ({phase}, serving: {serving}): {why}")
+            format!("stopping {id:?} of {slot:?} ({phase}, serving: {serving}): {why}")
         });
         if task.message == "another task has its slot" {
-            self.probes.hit("a duplicate was trimmed");
+            self.probes.hit("a duplicate task in a slot was stopped");
         }
         if !task.desired.is_live() && !is_replaced(&task) {
             self.check.budgets.dropped(&task);
@@ -31,7 +30,8 @@ impl World {
             return;
         }
         let replaced = is_replaced(&task) && core.store().service(task.service).is_some();
-        // That it ran when the order was given is enough, if it died before the order came.
+        // It is enough that the replacement was running when the leader ordered the stop, even if
+        // it has exited since.
         let ran = |s: &TaskStatus| matches!(s.phase, TaskPhase::Running | TaskPhase::Complete) || s.ever_failed();
         let seen = |t: &Task| {
             let status = core.store().status(t.id);
@@ -40,7 +40,8 @@ impl World {
             let served = t.replaces == Some(id) && status.is_some_and(ended);
             t.id != id && t.service == task.service && t.slot == task.slot && (serves || served)
         };
-        // Without a health check what has just been started passes for serving, and may have died since it was believed.
+        // Without a health check, a task counts as serving as soon as it starts. It may have exited
+        // after the leader saw that.
         let seen = core.store().tasks().any(seen);
         self.check_withdrawn(n, &task);
         if !replaced {
@@ -49,7 +50,7 @@ impl World {
         self.learn_budget(n, task.service);
         if seen || self.is_served(task.service, task.slot, id) {
             if self.check.budgets.starts_first_in_a_drain_alone(&task) {
-                self.probes.hit("a drain started first what an update stops first");
+                self.probes.hit("a drain used start-first for a service that updates stop-first");
             }
             return;
         }
@@ -63,7 +64,8 @@ impl World {
         }
     }
 
-    /// The holder `n` has just written this task.
+    /// Exempts `task`, which the leader `n` has just written, from the budget if it is a cancelled
+    /// replacement.
     pub(super) fn note_called_off(&mut self, n: usize, task: &Task) {
         let (Some(core), Some(old)) = (self.nodes[n].core.as_ref(), task.replaces) else { return };
         let runs = |id| core.store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
@@ -73,7 +75,7 @@ impl World {
         }
     }
 
-    /// Some container of this slot serves, beside that of `except`.
+    /// Returns whether a container of this slot is serving, ignoring the task `except`.
     fn is_served(&self, service: ServiceId, slot: Slot, except: TaskId) -> bool {
         self.nodes.iter().any(|node| {
             node.engine.containers.values().any(|c| {
@@ -95,9 +97,13 @@ impl World {
         self.check.budgets = budgets;
     }
 
-    /// Served again, or its replacement says that it runs, or it failed, or the slot is wanted no more, or has lost the node of its
-    /// replacement and waits for another (seed 501038 of calm). Without a health check what
-    /// dies a moment after its start passes for serving until it has said so (seed 33496 of calm at 600 s).
+    /// Returns whether a slot no longer counts against the disruption budget. That is the case if:
+    ///
+    /// - the slot is served again or is no longer desired;
+    /// - its replacement has failed, or has lost its node and waits for another (seed 501038,
+    ///   profile calm);
+    /// - its replacement reports `running`. Without a health check, a task that exits right after
+    ///   its start counts as serving until it reports the exit (seed 33496, profile calm, 600 s).
     fn is_over(&self, service: ServiceId, slot: Slot) -> bool {
         self.is_served(service, slot, TaskId::from_u128(0))
             || self.live().any(|(_, core)| {

@@ -1,6 +1,12 @@
-//! The second phase: after the faults everything must come to rest within a bound, and what doesn't has a reason that is
-//! told. L5 one holder; M4, M5 members seen as they are; S1 equal records; P7 then nothing moves any more; S3 nothing
-//! acknowledged is lost. What services, drains and routes come to stands in `wanted`.
+//! Convergence checks. After the faults end, these conditions must hold within a time limit:
+//!
+//! - L5: the cluster has a leader.
+//! - M4, M5: every node sees stopped nodes as down and running nodes as alive.
+//! - S1: all nodes have the same records.
+//! - P7: after that, no record or container changes.
+//! - S3: no acknowledged write is lost.
+//!
+//! The conditions for services, drains and routes are in `desired_state`.
 
 use super::World;
 use crate::sim::engine::Kind;
@@ -15,7 +21,7 @@ use peer_model::wire::message::Digest;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// What is old enough is collected within this: nodes look for it now and then.
+/// A node collects an expired tombstone within this time, because collection runs periodically.
 const TIDIED: Duration = Duration::from_secs(20);
 
 impl World {
@@ -23,7 +29,8 @@ impl World {
         let since_heal = self.now.saturating_sub(self.plan.secs * 1_000_000);
         self.note_digests();
         let pending = self.pending();
-        // What they took is not to be made up for once they are over.
+        // Keep the maximum, so that the extra time still applies after the failing rollout has
+        // ended.
         self.check.trials_us = self.check.trials_us.max(self.trials_us());
         match pending {
             Some(reason) => {
@@ -32,7 +39,7 @@ impl World {
                 self.check.pending.insert(id, since_heal / 1_000_000);
                 if since_heal > SETTLE_US && since_heal > SETTLE_US + self.check.trials_us {
                     self.violate(id, || {
-                        format!("not settled {} s after the faults: {}", since_heal / 1_000_000, reason.1)
+                        format!("not converged {} s after the faults ended: {}", since_heal / 1_000_000, reason.1)
                     });
                 }
                 self.check.reason = reason.1;
@@ -44,12 +51,14 @@ impl World {
         }
     }
 
-    /// Another one as soon as a record has changed anywhere.
+    /// Returns each node's generation and change counter. The result changes whenever a record
+    /// changes on any node.
     fn versions_of_all(&self) -> Vec<(u32, u64)> {
         self.nodes.iter().map(|n| (n.life, n.core.as_ref().map_or(0, Core::changes))).collect()
     }
 
-    /// Everything is as it should be: now nothing may move.
+    /// Checks that the converged cluster stays unchanged (P7), and ends the run once it has for
+    /// long enough.
     fn look_whether_quiet(&mut self) {
         let mark: Vec<(u64, u64)> = self
             .nodes
@@ -62,7 +71,7 @@ impl World {
         if moved && !self.has_restless() {
             self.check.rest_since = self.now;
             if self.now - began > SETTLE_US {
-                self.violate("P7", || "records or containers never come to rest".to_owned());
+                self.violate("P7", || "records or containers keep changing after convergence".to_owned());
             }
             return;
         }
@@ -75,7 +84,8 @@ impl World {
         }
     }
 
-    /// Some service's containers keep failing, and are rightly tried again.
+    /// Returns whether a service uses a broken image, so that its tasks are expected to restart
+    /// forever.
     fn has_restless(&self) -> bool {
         let fails =
             |spec: &ServiceSpec| matches!(Kind::of(&spec.task.container.image), Kind::Bad | Kind::Sick | Kind::Missing);
@@ -83,12 +93,14 @@ impl World {
             let mut tasks = core.store().tasks().filter(|t| t.desired.is_live());
             tasks.any(|t| core.parsed(t.revision).is_some_and(|spec| fails(spec)))
         };
-        // By now all hold the same services, whose views take long to make.
+        // Check one node only: all nodes have the same services by now, and service views are
+        // expensive to build.
         let wants = |core: &Core| core.services().iter().any(|service| fails(&service.spec));
         self.live().any(|(_, core)| runs(core)) || self.live().next().is_some_and(|(_, core)| wants(core))
     }
 
-    /// What is not yet as it must be, with the law.
+    /// Returns the first convergence condition that does not hold yet, as an invariant id and a
+    /// description.
     pub(in crate::sim) fn pending(&self) -> Option<(&'static str, String)> {
         if let Some(n) = (0..self.nodes.len()).find(|n| !self.nodes[*n].gone && self.nodes[*n].core.is_none()) {
             return Some(("boot", format!("n{n} is not up")));
@@ -101,15 +113,15 @@ impl World {
             for view in &nodes {
                 let other = self.index_of(view.id);
                 if ids.contains(&view.id) && view.liveness != Liveness::Alive {
-                    return Some(("M5", format!("n{n} sees n{other:?} {:?}", view.liveness)));
+                    return Some(("M5", format!("n{n} sees the running node n{other:?} as {:?}", view.liveness)));
                 }
                 if !ids.contains(&view.id) && view.liveness < Liveness::Away {
-                    return Some(("M4", format!("n{n} sees n{other:?} {:?}, which is gone", view.liveness)));
+                    return Some(("M4", format!("n{n} sees the stopped node n{other:?} as {:?}", view.liveness)));
                 }
             }
             let seen: BTreeSet<NodeId> = nodes.iter().map(|v| v.id).collect();
             if let Some(missing) = ids.iter().find(|id| !seen.contains(id)) {
-                return Some(("M5", format!("n{n} doesn't know {}", self.name(*missing))));
+                return Some(("M5", format!("{} is missing from the member list of n{n}", self.name(*missing))));
             }
         }
         if let Some(apart) = self.apart(&live) {
@@ -119,15 +131,15 @@ impl World {
         self.pending_services(core).or_else(|| self.pending_drains(core)).or_else(|| self.pending_routes(core))
     }
 
-    /// What each node goes by when it votes.
+    /// Describes the voting state of each node, to explain why there is no leader.
     fn why_no_holder(&self, live: &[(usize, &Core)]) -> String {
-        let mut text = "nobody holds the lease".to_owned();
+        let mut text = "the cluster has no leader".to_owned();
         for (n, core) in live {
             let electorate = core.electorate();
             let voters: Vec<_> = electorate.voters.iter().map(|id| self.name(*id)).collect();
-            let doubt = if core.is_in_doubt() { ", in doubt" } else { "" };
+            let doubt = if core.is_in_doubt() { ", recovering" } else { "" };
             text += &format!(
-                "; n{n} goes by [{}] of {:?}, promised {}{doubt}",
+                "; n{n} uses voters [{}] of {:?}, promised round {}{doubt}",
                 voters.join(", "),
                 electorate.id,
                 core.promised().round
@@ -136,11 +148,11 @@ impl World {
         text
     }
 
-    /// Where replicas differ. While something is rightly tried again and again, what was written lately may be on its
-    /// way; what is older may not.
+    /// Describes a difference between the replicas (S1). While a failing service keeps producing
+    /// writes, recent writes may still be in transit, so only older ones are compared.
     fn apart(&self, live: &[(usize, &Core)]) -> Option<String> {
         let (first, core) = live.first()?;
-        // A log of which nothing is left is in nobody's digest.
+        // A log with no remaining records is in no node's version vector.
         let union = self.held_by_anybody();
         let waning = if live.iter().all(|(_, other)| other.store().digest() == core.store().digest()) {
             BTreeSet::new()
@@ -157,7 +169,7 @@ impl World {
             if let Some((log, number)) = lacks {
                 let (author, life) = (self.name(log.author), log.life);
                 let has = held.get(log).copied().unwrap_or(0);
-                let text = format!("n{n} has {has} of the {number} writes of {author} in its life {life:x}");
+                let text = format!("n{n} has {has} of the {number} writes of {author} in generation {life:x}");
                 return Some(text + &self.left_of(live, **log, has));
             }
             if were_alike && core.store().digest() == held || self.has_restless() {
@@ -169,7 +181,7 @@ impl World {
             if judged(core.store().digest()) != judged(held) {
                 return Some(format!("n{first} and n{n} have different digests"));
             }
-            // One may have collected a tombstone that the other still keeps.
+            // One node may have collected a tombstone that the other still has.
             let one_lacks = |a: &Core, b: &Core| {
                 a.store().records().any(|r| match b.store().record(&r.key) {
                     Some(held) => held != r,
@@ -183,7 +195,8 @@ impl World {
         None
     }
 
-    /// What is left above this number of the log, and with whom.
+    /// Describes which nodes still have records of `log` with a sequence number greater than
+    /// `above`.
     fn left_of(&self, live: &[(usize, &Core)], log: Log, above: u32) -> String {
         let mut text = String::new();
         for (n, core) in live {
@@ -197,9 +210,11 @@ impl World {
         text
     }
 
-    /// Logs of which only tombstones are left, of an age that not all clocks agree on: those that run ahead, or once did
-    /// before they were set back (seed 20148 of swarm at 600 s), have collected them, those that are behind will. The clocks of the
-    /// dead count too: who joined after one had collected, and read the log from it, never gets them.
+    /// Returns the logs that contain only tombstones on whose expiry the clocks disagree.
+    ///
+    /// A node whose clock is ahead, or was ahead earlier (seed 20148, profile swarm, 600 s), has
+    /// already collected them. The other nodes will do so later. The clocks of stopped nodes count
+    /// too: a new node that copied the log from such a node never receives the tombstones.
     fn waning(&self, live: &[(usize, &Core)]) -> BTreeSet<Log> {
         let retention = self.timing().tombstone_retention;
         let wall = |n: usize| self.nodes[n].clock.now(self.now).wall;
@@ -219,7 +234,8 @@ impl World {
         &disputed - &alive
     }
 
-    /// Every ten seconds: all that anybody holds now must soon be everybody's.
+    /// Samples the merged version vector every ten seconds. Every node must catch up with a sample
+    /// before the next one.
     fn note_digests(&mut self) {
         if !(self.now / 1_000_000).is_multiple_of(10) {
             return;

@@ -1,7 +1,13 @@
-//! P1 only the holder of a term decides under it; P2 a task stays on its node; P3 what is said of it moves forward; P4, D1,
-//! E2 assignments are possible in their author's own eyes; P5 one container a task, and none of a task that nobody knows;
-//! P8 one a slot, where a service may run at most once;
-//! P7 planning twice changes nothing; U3 a release that is paused doesn't spread, and a rollout's account is kept.
+//! Task and scheduling checks.
+//!
+//! - P1: only the leader of a term writes decisions in that term.
+//! - P2: a task stays on its node.
+//! - P3: a task's status only moves forward.
+//! - P4, D1, E2: every assignment is valid according to the state of the leader that made it.
+//! - P5: a task has at most one container, and a node creates no container for an unknown task.
+//! - P7: planning twice changes nothing.
+//! - P8: a slot of an at-most-once service has at most one running container.
+//! - U3: a paused update creates no new tasks, and a rollout's state only moves forward.
 
 use super::World;
 use crate::law::rollout::moves_forward_from_some;
@@ -16,13 +22,14 @@ use peer_model::record::{Key, Record, Term, Value};
 use peer_model::spec;
 use peer_model::task::{Desired, Slot, Task};
 
-/// Of the moments at which a holder has just decided, every so many are planned for again.
+/// P7 is checked once per this many events in which the leader wrote a task.
 const SECOND_THOUGHTS_AT: u64 = 4;
-/// From the moment at which an agent can act again: it finds what runs, and an engine takes its time to stop it.
+/// Time that an agent gets after a fault to find its containers and stop them, before P8 applies to
+/// it again.
 const ABLE_AGAIN_US: u64 = 12 * SECOND;
 
 impl World {
-    /// A container of this task has just been started.
+    /// Checks P2, P5 and P8 after node `n` started a container of `task`.
     pub(in crate::sim) fn check_started(&mut self, n: usize, task: TaskId) {
         let nodes = self.nodes.iter().enumerate();
         let places = nodes.flat_map(|(o, node)| node.engine.running(task).map(move |_| o));
@@ -31,8 +38,8 @@ impl World {
         self.check_slot(n, task);
     }
 
-    /// One that may run at most once. Who can't stop a container (it is dead itself, stands still, or its engine does) is excused,
-    /// and for a moment after that.
+    /// Checks P8 if the task is at-most-once. Ignores containers on a node that cannot stop them
+    /// because its agent, engine or disk is down or stalled, or was until recently.
     fn check_slot(&mut self, n: usize, task: TaskId) {
         let slot_of = |c: &Container| {
             let once = c.is_running() && c.plan.spec.container.stop_after_disconnect.is_some();
@@ -69,17 +76,20 @@ impl World {
         let task = plan.task;
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         match core.store().task(task) {
-            // It may be removed by now: what was decided before waits for the disk, and is undone next.
+            // The task may have been deleted while this operation waited for a disk write. The node
+            // removes the container next.
             None if self.check.tombstones.last(&Key::Task(task), self.nodes[n].id).is_some() => {}
-            None => self.violate("P5", || format!("n{n} creates a container of {task:?}, of which it has no record")),
+            None => self.violate("P5", || format!("n{n} created a container for {task:?} without a task record")),
             Some(known) if known.node != Some(self.nodes[n].id) => {
-                self.violate("P2", || format!("n{n} creates a container of task {task:?}, which is another node's"));
+                self.violate("P2", || {
+                    format!("n{n} created a container for task {task:?}, which is not assigned to it")
+                });
             }
             Some(_) => {}
         }
     }
 
-    /// What `n` has written in this very event, judged by what it knows itself.
+    /// Checks the records that node `n` wrote during this event against that node's own state.
     pub(super) fn check_written(&mut self, n: usize, held_before: Option<Term>) {
         let node = &self.nodes[n];
         let Some(core) = node.core.as_ref() else { return };
@@ -108,7 +118,9 @@ impl World {
             decided |= matches!(record.key, Key::Task(_));
             if !self.nodes[n].lost_disk && !terms.contains(&Some(record.stamp.term)) {
                 let (key, term) = (&record.key, record.stamp.term.round);
-                self.violate("P1", || format!("n{n} decides {key:?} under term {term} without holding it: {terms:?}"));
+                self.violate("P1", || {
+                    format!("n{n} wrote {key:?} in term {term}, which it does not lead; its terms: {terms:?}")
+                });
             }
             match &record.value {
                 Some(Value::Task(task)) => {
@@ -124,7 +136,7 @@ impl World {
                     });
                     known.push((record.stamp, rollout.clone()));
                     if another {
-                        self.probes.hit("a rollout was continued by another holder");
+                        self.probes.hit("another leader continued a rollout");
                     }
                     self.judge_of(n, breach);
                 }
@@ -142,11 +154,13 @@ impl World {
         let Some(core) = node.core.as_ref() else { return };
         let changes = core.second_thoughts(node.clock.now(self.now));
         if let Some(first) = changes.first() {
-            self.violate("P7", || format!("n{n} planned, and would now change {} things: {first}", changes.len()));
+            self.violate("P7", || {
+                format!("planning again on n{n} would make {} more changes, starting with: {first}", changes.len())
+            });
         }
     }
 
-    /// Which version of each rollout `n` had before the next event.
+    /// Records node `n`'s version of each rollout, as the baseline for its next event.
     pub(super) fn note_rollouts(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let Some(core) = node.core.as_ref() else { return };
@@ -160,7 +174,7 @@ impl World {
     fn check_decided(&mut self, n: usize, task: &Task) {
         let Some(place) = task.node.filter(|_| task.desired.is_live()) else {
             if task.node.is_none() && task.desired.is_live() {
-                self.probes.hit("a task had no node for a while");
+                self.probes.hit("a task was waiting for a node");
             }
             return;
         };
@@ -168,7 +182,9 @@ impl World {
             Some(home) if *home == place => return,
             Some(home) => {
                 let home = self.index_of(*home);
-                self.violate("P2", || format!("n{n} gives {:?} to {place:?}, which was given to n{home:?}", task.id));
+                self.violate("P2", || {
+                    format!("n{n} assigned {:?} to {place:?}, but it was already assigned to n{home:?}", task.id)
+                });
                 return;
             }
             None => drop(self.check.homes.insert(task.id, place)),
@@ -179,14 +195,15 @@ impl World {
         let current = core.store().service(task.service).map(|s| s.current);
         let spec = |revision| spec::parse(&core.store().revision(task.service, revision)?.spec_json).ok();
         if spreads_a_paused_release(task, rollout, current, spec) {
-            wrong = wrong.or(Some(("U3", format!("{:?} is made of a release that is paused", task.id))));
+            wrong =
+                wrong.or(Some(("U3", format!("{:?} was created from a revision whose rollout is paused", task.id))));
         }
         let replaced = task.replaces.and_then(|old| core.store().task(old));
         if goes_back_a_release(task, replaced, rollout, current) {
-            wrong = wrong.or(Some(("U3", format!("{:?} goes back to the old release without a rollback", task.id))));
+            wrong = wrong.or(Some(("U3", format!("{:?} returns to the old revision without a rollback", task.id))));
         }
         if task.replaces.is_some() && task.desired == Desired::Running {
-            self.probes.hit("a replacement started first");
+            self.probes.hit("a replacement used start-first");
         }
         if let Some((law, text)) = wrong {
             self.violate(law, || format!("n{n}: {text}"));
@@ -194,27 +211,29 @@ impl World {
     }
 }
 
-/// Why this place is impossible, by what the author knows.
+/// Returns the invariant id and a message if assigning `task` to `target` is invalid according to
+/// the leader's own state.
 fn misplaced(core: &Core, task: &Task, place: NodeId) -> Option<(&'static str, String)> {
     let id = task.id;
     let views = core.nodes();
     let Some(view) = views.iter().find(|v| v.id == place) else {
-        return Some(("P4", format!("{id:?} goes to a node that is no member")));
+        return Some(("P4", format!("{id:?} was assigned to a node that is not a member")));
     };
     if view.liveness > Liveness::Suspect {
-        return Some(("P4", format!("{id:?} goes to a node that is {:?}", view.liveness)));
+        return Some(("P4", format!("{id:?} was assigned to a node that is {:?}", view.liveness)));
     }
     if view.policy.availability != Availability::Active && matches!(task.slot, Slot::Replica(_)) {
-        return Some(("D1", format!("{id:?} goes to a node that is {:?}", view.policy.availability)));
+        return Some(("D1", format!("{id:?} was assigned to a node that is {:?}", view.policy.availability)));
     }
     let spec = core.parsed(task.revision)?;
     let hostname = view.fact.as_ref().map_or("", |fact| fact.hostname.as_str());
     if let Some(unmet) = crate::law::tasks::unmet_constraint(spec, hostname) {
-        return Some(("P4", format!("{id:?} goes to {hostname}, against {unmet}")));
+        return Some(("P4", format!("{id:?} was assigned to {hostname}, which violates {unmet}")));
     }
     let mut taken = Taken::default();
     let there = core.store().tasks().filter(|t| t.node == Some(place));
-    // What makes room for a task that waits for it has its place no longer.
+    // A task's reservation does not count if its replacement is waiting on the same node to take it
+    // over.
     let waits = |old: TaskId| {
         core.store().tasks().any(|t| t.replaces == Some(old) && t.node == Some(place) && t.desired == Desired::Ready)
     };
@@ -225,10 +244,11 @@ fn misplaced(core: &Core, task: &Task, place: NodeId) -> Option<(&'static str, S
         }
     }
     let (cpus, memory) = view.fact.as_ref().map_or((0, 0), |fact| (fact.nano_cpus, fact.memory_bytes));
-    // Two holders may have filled it too far between them: that is not this decision's.
+    // Two leaders may have overcommitted the node earlier. This assignment is not the cause of
+    // that.
     if taken.breach(cpus, memory).is_some() {
         return None;
     }
     taken.add(spec);
-    taken.breach(cpus, memory).map(|(law, text)| (law, format!("{id:?} goes to {hostname}: {text}")))
+    taken.breach(cpus, memory).map(|(law, text)| (law, format!("{id:?} was assigned to {hostname}: {text}")))
 }

@@ -1,6 +1,10 @@
-//! The second phase, as users see it: P6 what is wanted runs, and nothing else; U4 no rollout hangs; what waits says why;
-//! D3 a drained node ends empty where there is room elsewhere; E3 every data plane leads to what serves, and to nothing
-//! else.
+//! Desired-state conditions that must hold after the faults end.
+//!
+//! - P6: the desired tasks are running, and no others.
+//! - U4: no rollout is stuck.
+//! - `reason`: every unscheduled task has a message that explains why.
+//! - D3: a drained node is empty if its tasks can run elsewhere.
+//! - E3: every node routes to exactly the serving tasks.
 
 use super::World;
 use crate::sim::engine::Kind;
@@ -14,7 +18,8 @@ use peer_model::spec::{Mode, Protocol, PublishMode, ServiceSpec};
 use peer_model::task::{Slot, Task};
 use std::collections::BTreeSet;
 
-/// A start may take a minute, and what it replaces some seconds to stop.
+/// Time allowed for one failing attempt in one slot: up to a minute to start, plus time to stop the
+/// old task.
 const TRIAL_US: u64 = 80 * SECOND;
 
 impl World {
@@ -28,7 +33,7 @@ impl World {
         let eligible = nodes.iter().filter(|v| takes(&v.id)).count();
         let mut wanted: BTreeSet<TaskId> = BTreeSet::new();
         if let Some(lost) = core.store().services().find(|s| core.service(s.id).is_none()) {
-            return Some(("P6", format!("nobody knows what service {} is to run", lost.name)));
+            return Some(("P6", format!("the spec of service {} is missing", lost.name)));
         }
         for service in core.services() {
             let name = &service.service.name;
@@ -36,7 +41,7 @@ impl World {
             let said = || self.told_of(core, service.service.id);
             let tasks: Vec<_> =
                 core.store().tasks().filter(|t| t.service == service.service.id && t.desired.is_live()).collect();
-            // What needs a certain place may have to wait for it, and says so.
+            // A task with placement requirements may stay unscheduled, but it must have a reason.
             let unplaced = tasks.iter().filter(|t| t.node.is_none()).count();
             let waits = unplaced > 0 && !fits_anywhere(&service.spec);
             if let Some(rollout) = service.rollout.as_ref().filter(|r| r.state.is_active() && !waits) {
@@ -65,7 +70,7 @@ impl World {
                     }
                 }
                 Mode::Global => eligible,
-                // The plans have none yet.
+                // Plans do not generate jobs yet.
                 Mode::ReplicatedJob { .. } | Mode::GlobalJob => continue,
             };
             let expected = match service.spec.mode {
@@ -75,13 +80,13 @@ impl World {
                 _ => serving.min(expected),
             };
             let paused = service.rollout.as_ref().filter(|r| r.state.is_paused());
-            // While an update is paused, what it has broken runs again as before.
+            // While an update is paused, its failed tasks are replaced with the previous revision.
             let before = paused.filter(|r| r.state == RolloutState::Paused).and_then(|r| core.parsed(r.from?));
             let good = match paused {
                 Some(_) => before.is_some_and(|spec| is_good(&spec.task.container.image) && fits_anywhere(spec)),
                 None => good,
             };
-            // What was accepted is carried out, but where a node takes nothing new.
+            // Every task must have the current spec, except on a node that accepts no new tasks.
             let is_old = |t: &&&Task| {
                 let stays = eligible == 0 || matches!(t.slot, Slot::Node(node) if !takes(&node));
                 !stays && core.parsed(t.revision).is_none_or(|has| service.spec.needs_replacement(has))
@@ -91,10 +96,13 @@ impl World {
                 && !waits
                 && let Some(old) = tasks.iter().find(is_old)
             {
-                return Some(("U4", format!("service {name}: {:?} runs what is to be replaced: {:?}", old.id, said())));
+                return Some(("U4", format!("service {name}: {:?} still runs an outdated spec: {:?}", old.id, said())));
             }
             if good && serving != expected && (serving < expected || matches!(service.spec.mode, Mode::Replicated(_))) {
-                return Some(("P6", format!("service {name}: {serving} of {expected} serve: {:?}", said())));
+                return Some((
+                    "P6",
+                    format!("service {name}: {serving} of {expected} tasks are serving: {:?}", said()),
+                ));
             }
         }
         for (n, node) in self.nodes.iter().enumerate().filter(|(_, node)| !node.gone) {
@@ -103,14 +111,15 @@ impl World {
             {
                 return Some((
                     "P6",
-                    format!("n{n} runs a container of task {:?}, which nobody wants", orphan.plan.task),
+                    format!("n{n} runs a container of task {:?}, which is not desired", orphan.plan.task),
                 ));
             }
         }
         None
     }
 
-    /// How much longer what is settled may take because something is tried that never works: a slot takes as long as a start may.
+    /// Returns the extra convergence time for active rollouts of broken images, which may need one
+    /// full attempt per slot.
     pub(super) fn trials_us(&self) -> u64 {
         let Some(core) = self.holder().and_then(|n| self.nodes[n].core.as_ref()) else { return 0 };
         if !core.store().rollouts().any(|r| r.state.is_active()) {
@@ -142,7 +151,7 @@ impl World {
             let attempt = status.map_or(0, |s| s.attempt);
             let counts = if t.in_rollout { ", in the rollout" } else { "" };
             format!(
-                "{id:?} {slot:?} of {image} ({rev:x}, for {old:?}{counts}) on {at:?}: {wants}, {phase} (attempt {attempt}) {why}"
+                "{id:?} {slot:?} of {image} (revision {rev:x}, replaces {old:?}{counts}) on {at:?}: desired {wants}, actual {phase} (attempt {attempt}) {why}"
             )
         };
         tasks.map(told).collect()
@@ -153,7 +162,7 @@ impl World {
         containers.any(|c| c.plan.task == task && c.serves(self.now))
     }
 
-    /// A drained node that still runs a replica which could run elsewhere.
+    /// Describes a replica that is still on a drained node although it could run elsewhere (D3).
     pub(super) fn pending_drains(&self, core: &Core) -> Option<(&'static str, String)> {
         let nodes = core.nodes();
         let is = |id: &NodeId, availability: Availability| {
@@ -162,7 +171,7 @@ impl World {
         if !nodes.iter().any(|v| is(&v.id, Availability::Active)) {
             return None;
         }
-        // What needs a certain place, or can't be made to run, stays where it is.
+        // A task may stay if it has placement requirements, a broken image or a paused rollout.
         let moves = |s: &ServiceView| {
             let good = is_good(&s.spec.task.container.image);
             fits_anywhere(&s.spec) && good && s.rollout.as_ref().is_none_or(|r| !r.state.is_paused())
@@ -183,11 +192,11 @@ impl World {
         ))
     }
 
-    /// A data plane that leads elsewhere than to what serves.
+    /// Describes a route table whose backends differ from the serving tasks (E3).
     pub(super) fn pending_routes(&self, core: &Core) -> Option<(&'static str, String)> {
         for service in core.services() {
             let of_service = || core.store().tasks().filter(|t| t.service == service.service.id && t.desired.is_live());
-            // Of what comes and goes the tables are always a little behind.
+            // Skip services whose tasks keep failing, because route tables always lag behind them.
             let image = |t: &Task| core.parsed(t.revision).is_some_and(|s| is_good(&s.task.container.image));
             if !of_service().all(image) {
                 continue;
@@ -204,7 +213,9 @@ impl World {
                         let (name, port) = (&service.service.name, port.published);
                         return Some((
                             "E3",
-                            format!("n{n} leads port {port} of {name} to {leads:?}, and {serving:?} serve"),
+                            format!(
+                                "n{n} routes port {port} of {name} to {leads:?}, but the serving tasks are {serving:?}"
+                            ),
                         ));
                     }
                 }
@@ -214,7 +225,8 @@ impl World {
     }
 }
 
-/// Any active node will do.
+/// Returns whether the service has no reservations, constraints or host ports, so that any active
+/// node can run it.
 fn fits_anywhere(spec: &ServiceSpec) -> bool {
     spec.task.resources.reserve_nano_cpus == 0
         && spec.task.resources.reserve_memory == 0

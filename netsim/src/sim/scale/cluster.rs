@@ -1,4 +1,4 @@
-//! A cluster of one size and what is measured on it, one row after the other on the same world: real cores, all at once.
+//! The scale measurements. They run one after another on the same simulated cluster of real cores.
 
 use crate::sim::plan::{Change, Op, Plan, PlannedOp, SpecKnobs, Weather};
 use crate::sim::rng::Rng;
@@ -9,15 +9,17 @@ use peer_model::record::{Key, Record};
 use peer_model::wire::codec;
 use std::collections::BTreeSet;
 
-/// A crash that somebody hasn't seen by then counts as this long.
+/// Timeout of a measurement. An event that a node has not seen by then is recorded with this
+/// duration.
 const UNSEEN_US: u64 = 30 * SECOND;
 
+/// A simulated cluster for benchmarks.
 pub struct Cluster {
     world: World,
     rng: Rng,
 }
 
-/// In order.
+/// Measured durations in microseconds, sorted in ascending order.
 #[derive(Debug, Clone, Default)]
 pub struct Times(Vec<u64>);
 
@@ -27,18 +29,21 @@ impl Times {
         Self(all)
     }
 
-    /// In seconds.
+    /// Returns the quantile `share` (0.0 to 1.0) in seconds, or 0 if there are no samples.
     pub fn at(&self, share: f64) -> f64 {
         let last = self.0.len().saturating_sub(1);
         self.0.get((last as f64 * share).round() as usize).map_or(0.0, |us| *us as f64 / 1e6)
     }
 }
 
+/// The traffic of an idle cluster, per node and second.
 #[derive(Debug, Clone, Default)]
 pub struct Rest {
+    /// Bytes sent.
     pub bytes: f64,
+    /// Messages sent.
     pub messages: f64,
-    /// Of the bytes, those of membership, of records and of the lease.
+    /// Bytes sent for membership, for record replication and for the lease, in that order.
     pub parts: [f64; 3],
 }
 
@@ -61,11 +66,13 @@ fn plan(nodes: usize, seed: u64) -> Plan {
 }
 
 impl Cluster {
-    /// One founder; all others start at one instant a second later, and this returns when all see all: after how long
-    /// they did, and after how long all held the records of all.
+    /// Starts one founding node, and all other nodes together one second later.
+    ///
+    /// Returns the cluster, the seconds until every node saw all others alive, and the seconds
+    /// until every node had the records of all nodes.
     pub fn join(nodes: usize, seed: u64) -> (Self, f64, f64) {
         let mut world = World::measured(plan(nodes, seed), SECOND);
-        // Figures are taken here, the laws of calm times are judged by the sweeps.
+        // Disable the checks that apply only to fault-free periods. Sweeps cover those.
         world.disturbed_until = u64::MAX;
         let mut cluster = Self { world, rng: Rng::of(seed, "scale") };
         cluster.run(SECOND + 1);
@@ -76,7 +83,8 @@ impl Cluster {
         (cluster, since(met), since(told))
     }
 
-    /// Likewise, until three of them vote: two have taken that on.
+    /// Starts a cluster as [`Cluster::join`] does. Returns the seconds until two nodes use a voter
+    /// set with at least three members.
     pub fn comes_of_age(nodes: usize, seed: u64) -> f64 {
         let mut world = World::measured(plan(nodes, seed), SECOND);
         world.disturbed_until = u64::MAX;
@@ -91,12 +99,13 @@ impl Cluster {
         self.world.nodes.len()
     }
 
+    /// Advances the simulation by `us` microseconds.
     pub fn run(&mut self, us: u64) {
         let end = self.world.now + us;
         self.world.run_to(end);
     }
 
-    /// The first look at which it is true, or the end of patience.
+    /// Runs until `done` returns true or the timeout expires, and returns the true time.
     fn until(&mut self, patience: u64, look: u64, done: impl Fn(&Self) -> bool) -> u64 {
         let end = self.world.now + patience;
         while self.world.now < end && !done(self) {
@@ -115,12 +124,14 @@ impl Cluster {
         self.world.live().all(|(_, core)| core.store().nodes().len() >= everyone)
     }
 
+    /// Sets the packet loss rate of all links.
     pub fn lose(&mut self, permille: u32) {
         self.world.net.loss_permille = permille;
     }
 
-    // ---- the rows
+    // One measurement per table row.
 
+    /// Measures the traffic for `secs` seconds without operator requests.
     pub fn at_rest(&mut self, secs: u64) -> Rest {
         let before = self.world.net.traffic;
         self.run(secs * SECOND);
@@ -131,7 +142,8 @@ impl Cluster {
         Rest { bytes: parts.iter().sum(), messages, parts }
     }
 
-    /// What the records of one core take, about: what hangs on a record is as long as it is encoded.
+    /// Estimates the memory used by one core's records. Uses a record's encoded length as the size
+    /// of its heap data.
     pub fn record_bytes(&self) -> u64 {
         let records = self.world.live().next().into_iter().flat_map(|(_, core)| core.store().records());
         let bytes = |record: &Record| size_of::<Record>() + codec::encode(record).len();
@@ -144,7 +156,7 @@ impl Cluster {
         self.world.operate(number);
     }
 
-    /// From an operator's write on some node until each holds it.
+    /// Measures the time from an operator's write on a random node until each node has it.
     pub fn spread_of_updates(&mut self, updates: usize) -> Times {
         let name = "scale".to_owned();
         let spec = SpecKnobs::plain(3, 8_080);
@@ -167,8 +179,8 @@ impl Cluster {
         Times::new(took)
     }
 
-    /// Power cuts of single nodes, without a word from the network: from each to the moment at which each of the others
-    /// has the node for down. Besides, how many nodes were taken for down that were not.
+    /// Powers off random nodes one at a time. Returns the times until each other node marked the
+    /// crashed node down, and the number of times a healthy node was marked down.
     pub fn detection(&mut self, crashes: usize) -> (Times, usize) {
         let (mut took, mut wrong) = (Vec::new(), 0);
         for _ in 0..crashes {
@@ -202,20 +214,23 @@ impl Cluster {
         (Times::new(took), wrong)
     }
 
-    /// Nobody is down: how many were taken for it since the last look.
+    /// Returns and resets the number of "node down" notices. They are false positives if all nodes
+    /// were running.
     fn false_downs(&mut self) -> usize {
         self.world.gauge.as_mut().map_or(0, |g| std::mem::take(&mut g.downs).len())
     }
 
+    /// Runs for `secs` seconds without crashes, and returns how often a node was marked down.
     pub fn peace(&mut self, secs: u64) -> usize {
         self.false_downs();
         self.run(secs * SECOND);
         self.false_downs()
     }
 
-    /// Single nodes stand still, one after the other. How many of the stalls made anybody take the node for down, how many
-    /// others were blamed, and how long after the stall's end all saw all.
-    pub fn stalls(&mut self, stalls: usize, length_ms: u64) -> (usize, usize, Times) {
+    /// Pauses random nodes one at a time. Returns the number of pauses in which the node was marked
+    /// down, the number of times another node was marked down, and the times from the end of each
+    /// pause until every node saw all others alive.
+    pub fn measure_stalls(&mut self, stalls: usize, length_ms: u64) -> (usize, usize, Times) {
         let (mut seen, mut wrong, mut back) = (0, self.false_downs(), Vec::new());
         for _ in 0..stalls {
             let node = self.rng.index(self.size());
@@ -232,7 +247,8 @@ impl Cluster {
         (seen, wrong, Times::new(back))
     }
 
-    /// From the end of a cut between halves until all see all.
+    /// Splits the cluster into two halves for `cut_secs`. Returns the seconds from the end of the
+    /// partition until every node sees all others alive.
     pub fn heal_of_halves(&mut self, cut_secs: u64) -> f64 {
         let half = self.size() / 2;
         let pairs: Vec<(usize, usize)> = (0..half).flat_map(|a| (half..self.size()).map(move |b| (a, b))).collect();
@@ -252,8 +268,8 @@ impl Cluster {
         (healed - start) as f64 / 1e6
     }
 
-    /// The holder's machine loses its power: until another holds the lease, has read what a majority of the voters
-    /// holds, and may decide.
+    /// Powers off the leader repeatedly. Returns the times until a new leader has the lease, has
+    /// caught up with a majority of the voters, and can make decisions.
     pub fn new_holders(&mut self, crashes: usize) -> Times {
         let mut took = Vec::new();
         for _ in 0..crashes {
@@ -281,6 +297,7 @@ impl Cluster {
             .map(|l| l.0)
     }
 
+    /// Returns the violation that stopped the simulation, if any.
     pub fn violation(&self) -> Option<String> {
         self.world.violation.as_ref().map(|v| format!("{}: {}", v.id, v.text))
     }

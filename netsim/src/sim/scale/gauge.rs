@@ -1,5 +1,6 @@
-//! What a world notes down for the figures: who took whom for down and when, when a version of a key reached each node,
-//! and what travelled, by the kind of message.
+//! Measurements for the scale benchmarks: "node down" notices, write propagation times and traffic
+//! by message kind. Also deduplicates records and disk values, so that large clusters fit in
+//! memory.
 
 use crate::sim::disk::Blob;
 use crate::sim::world::World;
@@ -12,37 +13,44 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
 
+/// The measurements collected during a benchmark.
 #[derive(Debug, Default)]
 pub struct Gauge {
-    /// When, by whom, about whom.
+    /// "Node down" notices: the true time, the index of the reporting node, and the node marked
+    /// down.
     pub downs: Vec<(u64, usize, NodeId)>,
     watched: Option<(Key, Hlc)>,
-    /// When each node came to hold it.
+    /// The true time at which each node received the watched version.
     pub reached: Vec<Option<u64>>,
-    /// The disks of a thousand nodes hold the same records: one copy is enough, and the figure of memory is the cores'.
+    /// Interned disk keys and values. The simulated disks share one copy, so that the measured
+    /// memory is mostly that of the cores.
     blobs: BTreeSet<Blob>,
-    /// How many there were after those that no disk holds any more were last let go.
+    /// Number of blobs that remained after unused ones were last dropped.
     blobs_kept: usize,
 }
 
-/// What a message is about.
+/// The subsystem that a message belongs to. Used as an index into [`Traffic`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum About {
+    /// Membership gossip.
     Members,
+    /// Record replication, and every other message.
     Records,
+    /// The lease protocol.
     Lease,
 }
 
-/// Messages and bytes of membership, of records, and of the lease.
+/// Message and byte counts for each [`MessageKind`].
 pub type Traffic = [(u64, u64); 3];
 
+/// Adds one encoded message to the counts.
 pub fn count(traffic: &mut Traffic, bytes: &[u8]) {
     let (messages, total) = &mut traffic[about(bytes) as usize];
     *messages += 1;
     *total += bytes.len() as u64;
 }
 
-/// By the variant of the message, which stands behind the format and the version.
+/// Classifies an encoded message by its variant tag, which follows the format and version bytes.
 fn about(bytes: &[u8]) -> About {
     static TAGS: OnceLock<Vec<(u8, About)>> = OnceLock::new();
     let tags = TAGS.get_or_init(|| {
@@ -63,14 +71,14 @@ fn about(bytes: &[u8]) -> About {
     found.map_or(About::Records, |(_, about)| *about)
 }
 
-/// Above this it isn't shared.
+/// Blobs of this size or larger are not interned.
 const BIG_BLOB: usize = 4_096;
 
-/// Records that all cores of this thread hold alike, by their place.
+/// Interned records of all cores on this thread, by log and sequence number.
 #[derive(Default)]
 struct Kept {
     records: BTreeMap<(Log, u32), Arc<Record>>,
-    /// How many there were after those that no core holds any more were last let go.
+    /// Number of records that remained after unused ones were last dropped.
     after: usize,
 }
 
@@ -78,7 +86,8 @@ thread_local! {
     static KEPT: RefCell<Kept> = RefCell::default();
 }
 
-/// One copy of a record, whichever cores hold it. A function and not a field, for cores know nothing of each other.
+/// Returns a shared copy of `record`. This is a free function with thread-local state because cores
+/// share no objects.
 pub fn keep_once(record: Record) -> Arc<Record> {
     KEPT.with_borrow_mut(|kept| {
         if kept.records.len() > 2 * kept.after + 10_000 {
@@ -97,6 +106,7 @@ pub fn keep_once(record: Record) -> Arc<Record> {
 }
 
 impl Gauge {
+    /// Returns a shared copy of a disk key or value.
     pub fn blob(&mut self, bytes: Vec<u8>) -> Blob {
         if let Some(known) = self.blobs.get(bytes.as_slice()) {
             return known.clone();
@@ -126,7 +136,7 @@ impl World {
         }
     }
 
-    /// From now on it is noted when each node holds this version or a later one.
+    /// Starts recording when each node has this version of `key` or a later one.
     pub(super) fn watch(&mut self, key: Key, version: Hlc) {
         if let Some(gauge) = &mut self.gauge {
             gauge.reached.clear();
@@ -157,7 +167,7 @@ mod tests {
         };
         let (one, two) = (keep_once(record(1)), keep_once(record(1)));
         assert!(Arc::ptr_eq(&one, &two));
-        // A disk that was put back gave the number again.
+        // After a disk rollback, a different record can have the same sequence number.
         assert_eq!(*keep_once(record(2)), record(2));
         assert_eq!(*one, record(1));
     }

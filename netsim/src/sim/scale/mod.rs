@@ -1,4 +1,5 @@
-//! The project's figures of scale: the same world with many nodes. One command prints the table.
+//! Scale benchmarks (`netsim scale`). They run the simulator with many nodes and print a table of
+//! results.
 
 pub mod cluster;
 pub(in crate::sim) mod gauge;
@@ -10,27 +11,33 @@ use serde::Serialize;
 use std::fmt::Write as _;
 use std::str::FromStr;
 
-/// Which rows to measure, and how long.
+/// Selects the rows to measure and the number of samples.
 #[derive(Debug, Clone)]
 pub struct Options {
+    /// Seed for all random choices.
     pub seed: u64,
-    /// Empty for all.
+    /// Names from [`ROWS`]. Empty selects all rows.
     pub rows: Vec<String>,
-    /// Node-hours of peace for each loss.
+    /// Node-hours to simulate for the `false-positives` row, at each loss rate.
     pub hours: f64,
+    /// Number of crashes for the `detect` row, and of pauses for the `stalls` row.
     pub crashes: usize,
+    /// Number of leader crashes for the `failover` row.
     pub holders: usize,
-    /// In permille.
+    /// Packet loss rates in permille.
     pub losses: Vec<u32>,
 }
 
-pub const ROWS: &[&str] = &["rest", "update", "detect", "peace", "stalls", "halves", "holder", "place"];
+/// The names of all rows.
+pub const ROWS: &[&str] =
+    &["idle", "update", "detect", "false-positives", "stalls", "partition", "failover", "schedule"];
 
-/// A cluster to measure: `1000`, or with the rows that are wanted of it alone, `3000:rest+update`.
+/// A cluster size to measure, written as `1000`, or with its own rows as `3000:idle+update`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Size {
+    /// Number of nodes.
     pub nodes: usize,
-    /// Empty for those of the [`Options`].
+    /// Rows for this size. Empty selects the rows in [`Options`].
     pub rows: Vec<String>,
 }
 
@@ -41,32 +48,38 @@ impl FromStr for Size {
         let (nodes, rows) = text.split_once(':').unwrap_or((text, ""));
         let count = nodes.parse().ok().filter(|count| (1..=MAX_NODES).contains(count));
         let nodes = count.ok_or_else(|| {
-            format!("{nodes:?} is no number of nodes from 1 to {MAX_NODES}: want 1000, or 3000:rest+update")
+            format!("{nodes:?} is not a node count from 1 to {MAX_NODES}; examples: 1000, 3000:idle+update")
         })?;
         let rows = rows.split('+').filter(|row| !row.is_empty()).map(str::to_owned).collect();
         Ok(Self { nodes, rows })
     }
 }
 
+/// One cell of the result table.
 #[derive(Debug, Clone, Serialize)]
 pub struct Figure {
+    /// The row's label.
     pub row: String,
+    /// The cluster size, which selects the column.
     pub nodes: usize,
+    /// The formatted result.
     pub text: String,
 }
 
-/// Many tasks on a cluster of this size: fifty a node.
+/// Measures the scheduling of 50 tasks per node. `cpu` returns the CPU seconds used by this
+/// process. Returns `None` if a core fails to boot.
 pub fn place(nodes: usize, cpu: fn() -> f64) -> Option<Figure> {
     let tasks = nodes * 50;
     let placing = placing::place(nodes, tasks, cpu)?;
     let text = format!(
-        "{} on {} nodes in {:.0} ms simulated, {:.2} CPU-s of the holder; a plan over them {:.0} ms",
+        "{} tasks on {} nodes in {:.0} ms simulated, {:.2} CPU-s on the leader; planning again takes {:.0} ms",
         placing.placed, placing.nodes_used, placing.took_ms, placing.cpu_secs, placing.replan_ms
     );
-    Some(Figure { row: "fifty tasks a node placed".to_owned(), nodes, text })
+    Some(Figure { row: "schedule 50 tasks per node".to_owned(), nodes, text })
 }
 
-/// One size of cluster, row by row.
+/// Measures the selected rows, except `schedule`, for one cluster size. Calls `on_result` after
+/// each one.
 pub fn measure(nodes: usize, options: &Options, tell: &mut dyn FnMut(&Figure)) -> Vec<Figure> {
     let mut figures = Vec::new();
     let mut note = |row: &str, text: String| {
@@ -77,53 +90,53 @@ pub fn measure(nodes: usize, options: &Options, tell: &mut dyn FnMut(&Figure)) -
     let wants = |row: &str| options.rows.is_empty() || options.rows.iter().any(|r| r == row);
     let memory = resident_bytes();
     let (mut cluster, met, told) = Cluster::join(nodes, options.seed);
-    note("join of all at once: all see all", format!("{met:.1} s"));
-    note("join of all at once: all hold all records", format!("{told:.1} s"));
+    note("simultaneous join: membership complete", format!("{met:.1} s"));
+    note("simultaneous join: records replicated", format!("{told:.1} s"));
     cluster.run(20_000_000);
-    if wants("rest") {
-        note("at rest, bytes a node and second", rest(&cluster.at_rest(20)));
+    if wants("idle") {
+        note("idle traffic, bytes per node and second", format_idle_traffic(&cluster.at_rest(20)));
     }
-    // The cores share what they hold alike; each would have it for itself.
+    // The simulated cores share equal records. A real node has its own copy, so add its size.
     let shared = cluster.record_bytes();
     let own = resident_bytes().saturating_sub(memory) / nodes as u64;
     let mib = |bytes: u64| bytes as f64 / 1_048_576.0;
     let text = format!("{:.2} MiB, of which records about {:.2}", mib(own + shared), mib(shared));
-    note("memory a node, simulated disk included", text);
+    note("memory per node, including the simulated disk", text);
     if wants("update") {
         let times = cluster.spread_of_updates(5);
-        note("update's record on every node, p50 / p99 / last", three(&times));
+        note("update reaches each node, p50 / p99 / max", three(&times));
     }
-    if wants("halves") {
-        note("halves cut for 30 s: all see all after", format!("{:.1} s", cluster.heal_of_halves(30)));
+    if wants("partition") {
+        note("recovery after a 30 s partition into halves", format!("{:.1} s", cluster.heal_of_halves(30)));
     }
     for permille in &options.losses {
         cluster.lose(*permille);
         let percent = f64::from(*permille) / 10.0;
         if wants("detect") {
             let (times, wrong) = cluster.detection(options.crashes);
-            note(&format!("crash seen at {percent} % loss, p50 / p99 / last"), three(&times));
+            note(&format!("crash detection at {percent} % loss, p50 / p99 / max"), three(&times));
             if wrong > 0 {
-                note(&format!("besides, wrongly seen down at {percent} % loss"), wrong.to_string());
+                note(&format!("false positives during crash detection at {percent} % loss"), wrong.to_string());
             }
         }
-        if wants("peace") {
+        if wants("false-positives") {
             let secs = (options.hours * 3_600.0 / nodes as f64).ceil() as u64;
             let wrong = cluster.peace(secs);
             let hours = secs as f64 * nodes as f64 / 3_600.0;
-            note(&format!("wrongly seen down at {percent} % loss"), format!("{wrong} in {hours:.0} node-hours"));
+            note(&format!("false positives at {percent} % loss"), format!("{wrong} in {hours:.0} node-hours"));
         }
     }
     cluster.lose(0);
     if wants("stalls") {
         for length in [1_000, 1_800, 5_000] {
-            let (seen, wrong, back) = cluster.stalls(options.crashes, length);
+            let (seen, wrong, back) = cluster.measure_stalls(options.crashes, length);
             let text = format!("{seen} of {} ({wrong} others); {}", options.crashes, three(&back));
-            note(&format!("seen down for a stall of {:.1} s; back after it", length as f64 / 1e3), text);
+            note(&format!("marked down during a {:.1} s pause; recovery p50 / p99 / max", length as f64 / 1e3), text);
         }
     }
-    if wants("holder") {
+    if wants("failover") {
         let times = cluster.new_holders(options.holders);
-        note("new holder acts after a crash, p50 / p99 / last", three(&times));
+        note("leader failover after a crash, p50 / p99 / max", three(&times));
     }
     if let Some(broken) = cluster.violation() {
         note("VIOLATION", broken);
@@ -139,7 +152,7 @@ fn three(times: &Times) -> String {
     format!("{p50:.2} / {p99:.2} / {last:.2} s")
 }
 
-fn rest(rest: &Rest) -> String {
+fn format_idle_traffic(rest: &Rest) -> String {
     let [members, records, lease] = rest.parts;
     format!(
         "{:.0} in {:.1} messages (members {members:.0}, records {records:.0}, lease {lease:.0})",
@@ -147,7 +160,7 @@ fn rest(rest: &Rest) -> String {
     )
 }
 
-/// Rows by sizes, as Markdown.
+/// Formats the results as a Markdown table with one column per cluster size.
 pub fn table(figures: &[Figure]) -> String {
     let mut sizes: Vec<usize> = figures.iter().map(|f| f.nodes).collect();
     sizes.dedup();
@@ -174,7 +187,7 @@ pub fn table(figures: &[Figure]) -> String {
     text
 }
 
-/// Of this process.
+/// Returns the resident memory of this process, or 0 if it cannot be read.
 fn resident_bytes() -> u64 {
     let Ok(file) = std::fs::File::open("/proc/self/statm") else { return 0 };
     let Ok(text) = std::io::read_to_string(file) else { return 0 };

@@ -1,6 +1,8 @@
-//! The lease holder's own time for many tasks: one real core that leads alone, told of a thousand nodes by their own
-//! words (each boots, meets its engine and shows its records), and then asked for services with tens of thousands of
-//! replicas. A thousand replicas of all that in one process would not fit; what the holder does is the same.
+//! Scheduler benchmark: the leader's CPU time for tens of thousands of tasks.
+//!
+//! One real core is the leader. Every other node boots only long enough to send its records. A full
+//! simulation with this many tasks would not fit in one process, and the leader does the same work
+//! either way.
 
 use super::super::spec;
 use crate::sim::plan::SpecKnobs;
@@ -18,13 +20,17 @@ use std::sync::Arc;
 
 const MS: u64 = 1_000;
 
+/// The result of the scheduler benchmark.
 pub struct Placing {
+    /// Number of tasks assigned to a node.
     pub placed: usize,
+    /// Number of nodes that received a task.
     pub nodes_used: usize,
-    /// Simulated, from the first operator's write to the last assignment.
+    /// Simulated time from the first operator request to the last assignment.
     pub took_ms: f64,
+    /// CPU time that the leader used in that period.
     pub cpu_secs: f64,
-    /// One more plan over all that is placed.
+    /// CPU time for one more planning pass after all tasks are assigned.
     pub replan_ms: f64,
 }
 
@@ -84,7 +90,7 @@ impl Holder {
         self.carry_out();
     }
 
-    /// The disk takes no time, and what is sent is not answered.
+    /// Executes the core's effects. Disk writes complete immediately, and messages are dropped.
     fn carry_out(&mut self) {
         while let Some(effect) = self.core.poll_effect() {
             if let Effect::Persist { id, .. } = effect {
@@ -107,14 +113,15 @@ impl Holder {
     }
 }
 
-/// Some service with this many replicas.
+/// Returns a request that creates service number `n` with this many replicas.
 fn create(n: usize, replicas: u64) -> Event {
     let knobs = SpecKnobs::plain(replicas, 0);
     let spec_json = spec::spec_json(&format!("s{n}"), &knobs);
     Event::Request { id: RequestId(n as u64), request: Request::CreateService { spec_json, auth: None } }
 }
 
-/// `tasks` in ten services on `nodes`; `cpu` says how many CPU seconds this process has used. `None` if a core can't boot.
+/// Schedules `tasks` tasks of ten services on `nodes` nodes. `cpu` returns the CPU seconds used by
+/// this process. Returns `None` if a core fails to boot.
 pub fn place(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<Placing> {
     let mut holder = Holder { core: Core::boot(boot(0, None), at(0)).ok()?, now: 0 };
     holder.carry_out();
@@ -124,7 +131,8 @@ pub fn place(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<Placing> {
         let mut other =
             Holder { core: Core::boot(boot(n, Some(vec![entry(0)])), at(holder.now)).ok()?, now: holder.now };
         other.carry_out();
-        // Twice, as it would push them itself: none of its numbers may be missing.
+        // Push the records before and after the engine event, as a real node would, so that no
+        // sequence number is missing.
         holder.hear_records(&other, id(n));
         other.feed(Event::Engine(EngineEvent::Reachable(engine())));
         holder.hear_records(&other, id(n));
@@ -139,13 +147,14 @@ pub fn place(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<Placing> {
         holder.feed(create(n, (tasks / services) as u64));
     }
     let placed = |holder: &Holder| holder.core.store().tasks().filter(|t| t.node.is_some()).count();
-    // Nobody answers the holder's probes: what is measured must be over before it minds.
+    // No node responds to the leader's probes, so the measurement must end before the leader
+    // suspects them.
     while placed(&holder) < tasks / services * services && holder.now < start + 400 * MS {
         let next = holder.now + MS;
         holder.wake_until(next);
     }
     let (end, after) = (holder.now, cpu());
-    // A node's engine comes back: one change, one plan.
+    // Trigger exactly one more planning pass with a small change.
     holder.now += 300 * MS;
     holder.feed(Event::Wake);
     let replan = cpu();

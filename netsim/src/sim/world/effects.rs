@@ -1,4 +1,5 @@
-//! What a core asks for: each effect goes past the checks that concern it, and to the fake that carries it out.
+//! Executes the effects of a core. Each effect passes the relevant checks and then goes to a
+//! simulated driver.
 
 use super::*;
 
@@ -25,7 +26,7 @@ impl World {
             }
             Effect::Notice(notice) => self.noticed(n, notice),
             Effect::Stopped => {
-                self.trace.say(self.now, Some(n), || "has stopped".to_owned());
+                self.trace.say(self.now, Some(n), || "stopped".to_owned());
                 if self.nodes[n].told_removed {
                     self.nodes[n].gone = true;
                 }
@@ -59,7 +60,7 @@ impl World {
             Some(gauge) => writes.into_iter().map(|(k, v)| (gauge.blob(k), v.map(|v| gauge.blob(v)))).collect(),
             None => writes.into_iter().map(|(k, v)| (k.into(), v.map(Into::into))).collect(),
         };
-        // What comes after one that failed never gets to the disk.
+        // After a failed write, later writes do not reach the disk until the core retries.
         if again || !disk.has_gap {
             if self.gauge.is_none() {
                 self.check.disks[n].issue(id, &writes);
@@ -67,11 +68,11 @@ impl World {
             disk.issue(id, writes);
         }
         disk.has_gap = disk.full_until > now || disk.has_gap && !again;
-        // What arrives while a write is under way ends with it or after it.
+        // Writes complete in order.
         let at = (now + 50 + self.disk_rng.around(mean) + slow).max(disk.busy_until);
         disk.busy_until = at;
         if disk.has_gap {
-            self.probes.hit("disk full");
+            self.probes.hit("a disk was full");
             self.push_at(at, Ev::WriteFailed { node: n, life, id });
         } else {
             self.push_at(at, Ev::Written { node: n, life, id });
@@ -81,13 +82,13 @@ impl World {
     fn noticed(&mut self, n: usize, notice: Notice) {
         if self.trace.on {
             let text = match &notice {
-                Notice::NodeUp(node) => format!("sees {} up", self.name(*node)),
-                Notice::NodeDown(node) => format!("sees {} DOWN", self.name(*node)),
-                Notice::LeaseAcquired { term } => format!("HOLDS the lease, term {term}"),
+                Notice::NodeUp(node) => format!("marks {} up", self.name(*node)),
+                Notice::NodeDown(node) => format!("marks {} DOWN", self.name(*node)),
+                Notice::LeaseAcquired { term } => format!("ACQUIRED the lease, term {term}"),
                 Notice::LeaseLost { term } => format!("lost the lease, term {term}"),
                 Notice::ElectorateChanged { voters } => {
                     let voters: Vec<usize> = voters.iter().filter_map(|v| self.index_of(*v)).collect();
-                    format!("electorate {voters:?}")
+                    format!("voter set {voters:?}")
                 }
                 Notice::TaskStatus { task, phase, error } => {
                     let core = self.nodes[n].core.as_ref();
@@ -98,8 +99,8 @@ impl World {
                     format!("task {task:?}{of} {phase} {error}")
                 }
                 Notice::RolloutState { state, message, .. } => format!("rollout {state}: {message}"),
-                Notice::Removed => "is removed".to_owned(),
-                Notice::Warning(text) => format!("warns: {text}"),
+                Notice::Removed => "was removed from the cluster".to_owned(),
+                Notice::Warning(text) => format!("warning: {text}"),
             };
             self.trace.say(self.now, Some(n), || text);
         }
@@ -109,24 +110,24 @@ impl World {
         match notice {
             Notice::Removed => self.nodes[n].told_removed = true,
             Notice::LeaseLost { .. } => {
-                self.probes.hit("a holder lost its lease");
+                self.probes.hit("a leader lost its lease");
                 self.probe_drains(n);
                 self.check_lost(n);
             }
             Notice::NodeUp(node) => self.check_seen(n, node, true),
             Notice::NodeDown(node) => {
-                self.probes.hit("a node was seen down");
+                self.probes.hit("a node was marked down");
                 self.check_seen(n, node, false);
             }
             Notice::RolloutState { state: "paused", .. } => self.probes.hit("an update paused"),
             Notice::RolloutState { state: "rollback_started", message, .. } => {
                 let by_itself = message.contains("due to failure");
-                self.probes.hit(if by_itself { "a rollback began by itself" } else { "an operator rolled back" });
+                self.probes.hit(if by_itself { "a rollback started automatically" } else { "an operator rolled back" });
             }
             Notice::ElectorateChanged { voters } => self.probe_electorate(voters),
             Notice::RolloutState { state: "rollback_completed", .. } => self.probes.hit("a rollback completed"),
             Notice::RolloutState { state: "completed", .. } => self.probes.hit("an update completed"),
-            Notice::Warning(text) if text.contains("disk was put back") => self.probes.hit(crate::sim::probes::REWOUND),
+            Notice::Warning(text) if text.contains("disk was restored") => self.probes.hit(crate::sim::probes::REWOUND),
             _ => {}
         }
     }
@@ -134,20 +135,20 @@ impl World {
     fn probe_electorate(&mut self, voters: Vec<NodeId>) {
         let before = std::mem::replace(&mut self.voters, voters);
         if before.len() > self.voters.len() || before.iter().any(|v| !self.voters.contains(v)) {
-            self.probes.hit("a voter was dropped");
+            self.probes.hit("a voter was removed from the voter set");
         }
         if !before.is_empty() && before != self.voters {
-            self.probes.hit("the electorate changed");
+            self.probes.hit("the voter set changed");
         }
     }
 
-    /// The holder has just lost its lease: was it in the middle of a drain?
+    /// Hits a coverage probe if node `n`, which has just lost its lease, was draining a node.
     fn probe_drains(&mut self, n: usize) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let drained: Vec<NodeId> =
             core.nodes().iter().filter(|v| v.policy.availability == Availability::Drain).map(|v| v.id).collect();
         if core.store().tasks().any(|t| t.desired.is_live() && t.node.is_some_and(|n| drained.contains(&n))) {
-            self.probes.hit("a drain was interrupted by the loss of the lease");
+            self.probes.hit("the leader lost its lease during a drain");
         }
     }
 }

@@ -1,8 +1,10 @@
-//! The lives of a node's agent: each begins from what the disk holds, and its end takes all that was in memory alone.
+//! Starts and stops agents. An agent starts from the contents of its disk, and loses its memory
+//! when it stops.
 
 use super::*;
 
 impl World {
+    /// Schedules the start of node `n`'s agent in one millisecond.
     pub fn start_soon(&mut self, n: usize) {
         self.push_in(MS, Ev::Start { node: n });
     }
@@ -42,17 +44,17 @@ impl World {
         self.mesh_reset(n);
         match Core::boot(boot, now) {
             Ok(core) => self.nodes[n].core = Some(core),
-            Err(error) => return self.violate("boot", || format!("n{n} can't start from its own disk: {error}")),
+            Err(error) => return self.violate("boot", || format!("n{n} failed to start from its own disk: {error}")),
         }
         let life = self.nodes[n].life;
-        self.trace.say(self.now, Some(n), || format!("starts (life {life})"));
+        self.trace.say(self.now, Some(n), || format!("started (generation {life})"));
         self.trace.mark(self.now, || Mark::Lives(n, true));
         self.check_booted(n);
         self.engine_attach(n);
         self.after(n);
     }
 
-    /// What a life of the node starts from.
+    /// Returns the configuration with which node `n`'s core boots.
     pub fn boot(&mut self, n: usize, durable: BTreeMap<Vec<u8>, Vec<u8>>, first: Option<FirstBoot>) -> Boot {
         Boot {
             cluster: self.cluster,
@@ -69,7 +71,8 @@ impl World {
         }
     }
 
-    /// The founder's, or from the answer of a member that can be reached.
+    /// Returns the first-boot settings. Node 0 founds the cluster, and every other machine joins
+    /// through a reachable member. Returns `None` if there is no such member yet.
     fn first_boot(&self, n: usize) -> Option<FirstBoot> {
         let new = |members, join_secret: &str| FirstBoot {
             members,
@@ -85,7 +88,8 @@ impl World {
         ready.map(|core| new(Some(core.member_table()), ""))
     }
 
-    /// Its process ends.
+    /// Ends node `n`'s process. With `power_loss`, the machine reboots and its containers are
+    /// killed too.
     pub fn end(&mut self, n: usize, goodbye: bool, power: bool) {
         self.check_ending(n);
         if self.nodes[n].core.take().is_none() {
@@ -110,10 +114,11 @@ impl World {
         }
     }
 
-    /// Its certificate is refused: it stops its containers, and then ends.
+    /// Notifies node `n` that node `by` rejected its certificate. Node `n` then stops its
+    /// containers and exits.
     pub fn told_of_removal(&mut self, n: usize, by: usize) {
-        self.trace.say(self.now, Some(n), || format!("is told by n{by} that it was removed"));
-        self.probes.hit("a removed node heard of it by a refused connection");
+        self.trace.say(self.now, Some(n), || format!("n{by} rejected the connection: this node was removed"));
+        self.probes.hit("a removed node had its connection rejected");
         let by = self.nodes[by].id;
         self.feed(n, Event::TurnedAway { by });
     }

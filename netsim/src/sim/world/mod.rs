@@ -1,6 +1,8 @@
-//! The loop: an agenda of events on true time, and N real cores that are handed theirs with the time of their own clocks.
-//! Everything follows from the plan. What a core asks for is carried out by `net`, `disk`, `engine` and `mesh`; what it
-//! believes is compared with what is true in `check`.
+//! The simulator's event loop.
+//!
+//! Events are ordered by true time. Each core receives its events with the time of its own clocks.
+//! The `net`, `disk`, `engine` and `mesh` modules execute its effects, and `check` compares its
+//! state with the ground truth.
 
 mod effects;
 mod life;
@@ -30,179 +32,277 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// One millisecond in microseconds.
 pub const MS: u64 = 1_000;
+/// One second in microseconds.
 pub const SECOND: u64 = 1_000_000;
 
-/// After the faults a cluster must have settled within this.
+/// The cluster must converge within this time after the faults end.
 pub const SETTLE_US: u64 = 240 * SECOND;
-/// And then nothing may change for this long.
+/// After it has converged, the cluster must stay unchanged for this long.
 pub const QUIET_US: u64 = 25 * SECOND;
-/// More events of one node within one second than any cluster of ours needs: it spins.
+/// A node that handles more events than this in one second is in a busy loop (violation `storm`).
 const STORM: u32 = 60_000;
 
+/// A scheduled event. Nodes are given by index. An event with a `generation` is dropped if the
+/// agent has restarted since.
 #[derive(Debug)]
 pub enum Ev {
+    /// Starts a node's agent.
     Start {
+        /// The affected node.
         node: usize,
     },
+    /// A core's timer expires.
     Wake {
+        /// The affected node.
         node: usize,
+        /// The agent's generation when the event was scheduled.
         life: u32,
     },
+    /// A message arrives.
     Deliver {
+        /// The sender.
         from: usize,
+        /// The receiver.
         to: usize,
+        /// The generation of the receiver to which the message was sent.
         life: u32,
+        /// The encoded message.
         bytes: Vec<u8>,
     },
+    /// A handshake attempt completes.
     Dialed {
+        /// The dialing node.
         from: usize,
+        /// The dialed node.
         to: usize,
+        /// The link's epoch. The event is dropped if the link has been reset since.
         epoch: u32,
+        /// True time of the first attempt.
         began: u64,
     },
+    /// A link times out.
     LinkDead {
+        /// The node that detects the timeout.
         from: usize,
+        /// The peer.
         to: usize,
+        /// The link's epoch. The event is dropped if the link has been reset since.
         epoch: u32,
     },
+    /// A disk write becomes durable.
     Written {
+        /// The affected node.
         node: usize,
+        /// The agent's generation when the event was scheduled.
         life: u32,
+        /// The write's id.
         id: PersistId,
     },
+    /// A disk write fails.
     WriteFailed {
+        /// The affected node.
         node: usize,
+        /// The agent's generation when the event was scheduled.
         life: u32,
+        /// The write's id.
         id: PersistId,
     },
+    /// An event of a node's engine.
     Engine {
+        /// The affected node.
         node: usize,
+        /// The event.
         ev: EngineEv,
     },
+    /// An engine outage ends.
     EngineBack {
+        /// The affected node.
         node: usize,
     },
+    /// An event of a node's data plane.
     Mesh {
+        /// The affected node.
         node: usize,
+        /// The agent's generation when the event was scheduled.
         life: u32,
+        /// The event.
         ev: MeshEv,
     },
+    /// A client starts a new request.
     Client,
+    /// The client request with this id tries the next backend.
     ClientTry(u64),
+    /// A client request reaches a backend.
     ClientArrive {
+        /// The request's id.
         id: u64,
+        /// The backend's task.
         task: TaskId,
+        /// The backend's node.
         at: NodeId,
+        /// The container port.
         port: u16,
     },
+    /// A backend finishes a client request.
     ClientDone {
+        /// The request's id.
         id: u64,
+        /// The backend's task.
         task: TaskId,
     },
+    /// Runs the planned operation with this index.
     Op(usize),
-    /// The very same request once more.
+    /// Sends the request of the planned operation with this index again.
     Again(usize),
+    /// Starts the planned fault with this index.
     Fault(usize),
-    /// What a fault changed is put back.
+    /// Ends the planned fault with this index.
     End(usize),
+    /// Runs the periodic checks, once per second.
     Tick,
 }
 
+/// A simulated machine and its agent. All times are true time in microseconds.
 pub struct Node {
+    /// The node's id. It changes when the machine is replaced.
     pub id: NodeId,
+    /// The agent's core. `None` while the process is not running.
     pub core: Option<Core>,
-    /// Counts the agent's lives; 0 before the first.
+    /// Number of times the simulator has started the agent. This is separate from the generation in
+    /// the membership protocol.
     pub life: u32,
+    /// When the agent last started.
     pub started_at: u64,
+    /// The machine's clocks.
     pub clock: Clock,
+    /// The machine's disk.
     pub disk: Disk,
+    /// The machine's Docker Engine.
     pub engine: Engine,
+    /// When the latest engine outage ends.
     pub engine_back_at: u64,
+    /// The node's data plane.
     pub mesh: Mesh,
+    /// The nodes whose connections this node rejects.
     pub banned: BTreeSet<NodeId>,
-    /// What its very first life is started with.
+    /// The settings for the agent's first boot on this machine.
     pub first: Option<FirstBoot>,
+    /// The process is frozen until this time.
     pub paused_until: u64,
+    /// The process is slow until this time.
     pub slow_until: u64,
+    /// Processing time of each event while the process is slow.
     pub slow_cost: u64,
     busy_until: u64,
-    /// When what it couldn't take is tried again. What comes later queues behind that, also if its pause has grown longer since.
+    /// When the deferred events are retried. Later events queue behind them, even if the pause has
+    /// been extended since.
     queued_until: u64,
     wake_at: u64,
-    /// Removed from the cluster, or left for good.
+    /// Whether the node takes no part: it has not joined yet, was removed, or stays down
+    /// permanently.
     pub gone: bool,
     told_removed: bool,
-    /// When it is started again after a graceful stop.
+    /// When the agent starts again after a graceful stop.
     pub back_at: Option<u64>,
+    /// When the process ended. `None` while it is running.
     pub down_since: Option<u64>,
+    /// The term in which the node held the lease after its last event.
     pub held: Option<Term>,
+    /// The value of [`Core::changes`] after the last event.
     pub seen_changes: u64,
-    /// Which life of it membership knew after the last event.
+    /// The node's own membership generation after the last event.
     pub seen_bump: u64,
-    /// Up to which of its own numbers its writes were looked at.
+    /// The sequence number up to which the node's own writes have been checked.
     pub seen_own: u64,
-    /// The version of each rollout that it had after the last event.
+    /// The node's version of each rollout after the last event.
     pub rollouts: BTreeMap<ServiceId, Stamp>,
+    /// The id of the latest disk write in this generation.
     pub last_persist: Option<PersistId>,
-    /// The engine operations of this life.
+    /// The ids of the engine operations in this generation.
     pub ops: BTreeSet<OpId>,
-    /// By how much its wall clock is off while it is off by days.
+    /// The offset of an active large clock jump, or 0.
     pub leapt_ms: i64,
-    /// It was days ahead: others refuse what it writes, until another machine takes its place.
+    /// Whether other nodes reject this node's writes because its clock was days ahead. Replacing
+    /// the machine resets it.
     pub is_refused: bool,
-    /// Its disk was put back to an earlier state, or lost.
+    /// Whether the node's disk has ever been restored from a snapshot.
     pub lost_disk: bool,
-    /// Its next life begins from a disk that was put back.
+    /// Whether the next start is the first one from a restored disk.
     pub put_back: bool,
-    /// When its disk last took a write for nothing.
+    /// When a disk write last failed.
     pub refused_at: u64,
     events_this_second: u32,
 }
 
+/// The complete state of a simulation.
 pub struct World {
+    /// True time in microseconds since the start of the run.
     pub now: u64,
+    /// The plan being run.
     pub plan: Plan,
+    /// The cluster's id.
     pub cluster: ClusterId,
     agenda: Agenda<Ev>,
+    /// All machines, including those that join later.
     pub nodes: Vec<Node>,
+    /// The index of each node by its id.
     pub by_id: BTreeMap<NodeId, usize>,
-    /// Whose machine was lost, and is another by now.
+    /// The former ids of machines that were replaced.
     pub replaced: Vec<NodeId>,
+    /// The network.
     pub net: Net,
+    /// Random stream for ids, boots, clock errors and route table delays.
     pub rng: Rng,
+    /// Random stream for disk latencies and crashes.
     pub disk_rng: Rng,
+    /// Random stream for client requests.
     pub clients_rng: Rng,
+    /// The clients of the published ports.
     pub clients: Clients,
+    /// Operator requests that have no reply yet.
     pub asked: BTreeMap<RequestId, Asked>,
+    /// The most recently used operator request id.
     pub next_request: u64,
-    /// What may be asked once more, by the operation's number.
+    /// Requests that will be sent again, by operation index.
     pub repeats: BTreeMap<usize, (Request, Key)>,
-    /// Which nodes each cut that is under way lies between.
+    /// The blocked (sender, receiver) pairs of each active partition, by fault index.
     pub cuts: BTreeMap<usize, Vec<(usize, usize)>>,
+    /// The state of the invariant checks.
     pub check: Checks,
+    /// The coverage probes reached so far.
     pub probes: Probes,
+    /// The event log.
     pub trace: Trace,
+    /// The running hash of the run.
     pub hash: Hash,
+    /// Number of events processed.
     pub events: u64,
+    /// Whether the fault phase has ended.
     pub healed: bool,
-    /// When the cluster had settled after the faults.
+    /// When the cluster converged after the faults.
     pub settled: Option<u64>,
-    /// True time at which the last disturbance ended, or will.
+    /// When the recovery period of the latest fault ends. The cluster counts as fault-free
+    /// afterwards.
     pub disturbed_until: u64,
-    /// The electorate as it was last told of.
+    /// The most recently reported voter set.
     pub(in crate::sim) voters: Vec<NodeId>,
-    /// Likewise, of those that keep nodes from hearing each other.
+    /// Like `disturbed_until`, but only for faults that disrupt communication.
     pub shaken_until: u64,
+    /// Whether the run has finished.
     pub done: bool,
-    /// In place of the cores: what they would have been told. See [`super::rig`].
+    /// If set, events for the cores are collected here instead of being delivered. See
+    /// [`super::conformance`].
     pub tap: Option<Vec<(usize, Event)>>,
+    /// The first violation, which ends the run.
     pub violation: Option<Violation>,
-    /// Only when figures are taken.
+    /// Set only for scale benchmarks.
     pub(super) gauge: Option<Gauge>,
 }
 
 impl World {
+    /// Creates the simulation for a plan. The nodes start one after another.
     pub fn new(plan: Plan) -> Self {
         let gap = if plan.nodes <= 10 { 250 * MS } else { 10 * MS };
         let mut world = Self::made(plan);
@@ -213,7 +313,8 @@ impl World {
         world
     }
 
-    /// A world to take figures of: all but the founder start together, at `after`.
+    /// Creates a simulation for benchmarks. All nodes except the founder start together at the time
+    /// `after`.
     pub(super) fn measured(plan: Plan, after: u64) -> Self {
         let mut world = Self::made(plan);
         for node in 0..world.nodes.len() {
@@ -251,7 +352,7 @@ impl World {
                     busy_until: 0,
                     queued_until: 0,
                     wake_at: u64::MAX,
-                    // Those that join later are not there yet.
+                    // Nodes that join later take no part yet.
                     gone: n >= plan.nodes,
                     told_removed: false,
                     back_at: None,
@@ -318,33 +419,38 @@ impl World {
         self.push_at(SECOND, Ev::Tick);
     }
 
+    /// Schedules an event at the true time `at`, or now if that has passed.
     pub fn push_at(&mut self, at: u64, ev: Ev) {
         self.push_in(at.saturating_sub(self.now), ev);
     }
 
+    /// Schedules an event `after` microseconds from now.
     pub fn push_in(&mut self, after: u64, ev: Ev) {
         self.agenda.put(self.now, after, ev);
     }
 
-    /// What a node has said and nobody has heard yet, nobody will: the machine in its place may not be taken for the author.
+    /// Drops the in-flight messages of a replaced machine, so that they are not attributed to its
+    /// replacement.
     pub fn forget_in_flight(&mut self, sender: usize) {
         self.agenda.cancel(|ev| matches!(*ev, Ev::Deliver { from, .. } if from == sender));
     }
 
+    /// Returns the index of the node with this id, or `None` if its machine was replaced.
     pub fn index_of(&self, node: NodeId) -> Option<usize> {
         self.by_id.get(&node).copied()
     }
 
-    /// For people.
+    /// Returns a node's name for log messages, such as `n3`.
     pub fn name(&self, node: NodeId) -> String {
-        self.index_of(node).map_or_else(|| "a machine that was lost".to_owned(), |n| format!("n{n}"))
+        self.index_of(node).map_or_else(|| "a replaced machine".to_owned(), |n| format!("n{n}"))
     }
 
+    /// Processes events until the run finishes or an invariant is violated.
     pub fn run(&mut self) {
         while !self.done && self.violation.is_none() && self.advance() {}
     }
 
-    /// One event; false if there is none left.
+    /// Processes one event. Returns false if there is none.
     pub fn advance(&mut self) -> bool {
         self.advance_until(u64::MAX)
     }
@@ -356,13 +462,14 @@ impl World {
         true
     }
 
-    /// All that happens up to this instant.
+    /// Processes all events up to the true time `end`, unless a violation occurs first.
     pub(super) fn run_to(&mut self, end: u64) {
         while self.violation.is_none() && self.advance_until(end) {}
         self.now = end;
     }
 
-    /// Whose process it takes to handle this.
+    /// Returns the node whose process handles this event. The event is deferred while that process
+    /// is paused or busy.
     fn process_of(ev: &Ev) -> Option<usize> {
         match ev {
             Ev::Wake { node, .. } | Ev::Written { node, .. } | Ev::WriteFailed { node, .. } => Some(*node),
@@ -472,7 +579,7 @@ impl World {
     fn schedule_wake(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let Some(at) = node.core.as_ref().and_then(Core::deadline) else { return };
-        // A timer is never sharper than this.
+        // Timers have a minimum delay of 100 µs.
         let at = node.clock.when(at).max(self.now + 100);
         if at < node.wake_at {
             node.wake_at = at;
@@ -481,6 +588,8 @@ impl World {
         }
     }
 
+    /// Passes an event to node `n`'s core, executes the resulting effects and runs the checks. Does
+    /// nothing if the agent is not running.
     pub fn feed(&mut self, n: usize, event: Event) {
         if let Some(tap) = &mut self.tap {
             return tap.push((n, event));
@@ -503,19 +612,19 @@ impl World {
         self.gauge_after(n);
     }
 
-    /// The clocks of the protocols in this run.
+    /// Returns the protocol timing for this run.
     pub fn timing(&self) -> Timing {
         let retention = self.plan.weather.retention_s.map(Duration::from_secs);
         let default = Timing::default();
         Timing { tombstone_retention: retention.unwrap_or(default.tombstone_retention), ..default }
     }
 
-    /// Members that take part at this instant.
+    /// Returns the index and the core of each member whose agent is running.
     pub fn live(&self) -> impl Iterator<Item = (usize, &Core)> {
         self.nodes.iter().enumerate().filter(|(_, n)| !n.gone).filter_map(|(i, n)| Some((i, n.core.as_ref()?)))
     }
 
-    /// The node that holds the lease by its own clock now.
+    /// Returns the node that currently holds the lease according to its own clock.
     pub fn holder(&self) -> Option<usize> {
         self.live().find(|(n, core)| core.held(self.nodes[*n].clock.now(self.now).mono).is_some()).map(|(n, _)| n)
     }

@@ -1,11 +1,14 @@
-//! `/peer/certs`: who may use the API over TCP. A certificate carries its client's name and a generation; what is
-//! replicated is the generation that is wanted of a name, which a revocation raises, and the one that was last issued.
+//! Handlers for `/peer/certs`: client certificates for the TCP API.
+//!
+//! A certificate contains the client's name and a generation number. For each name, the cluster
+//! replicates the minimum valid generation and the last issued generation. A revocation raises the
+//! minimum.
 
 use crate::Api;
 use crate::incoming::{self, Call};
 use crate::reply::{self, Answer, Failure};
 use axum::http::StatusCode;
-use peer_core::face::{Accepted, Refused, Request as Ask};
+use peer_core::face::{Accepted, Refused, Request as CoreRequest};
 use peer_core::view::ObjectView;
 use peer_identity::ClientName;
 use peer_model::object::ObjectKind;
@@ -15,7 +18,7 @@ use std::collections::BTreeMap;
 
 const GENERATION: &str = "generation";
 const ISSUED: &str = "issued";
-/// Changes of one name at one moment on several nodes.
+/// Attempts per write. A write fails if another node changes the same client concurrently.
 const ATTEMPTS: usize = 4;
 
 #[derive(Deserialize)]
@@ -24,7 +27,7 @@ struct Wanted {
     name: String,
 }
 
-/// The clients that certificates were issued to, by name.
+/// Lists the known clients, sorted by name.
 pub async fn list(api: &Api) -> Answer {
     let mut all = api.backend.objects(ObjectKind::Client).await?;
     all.sort_by(|a, b| a.object.name.cmp(&b.object.name));
@@ -39,7 +42,8 @@ pub async fn list(api: &Api) -> Answer {
     reply::ok(&all.iter().map(shown).collect::<Vec<_>>())
 }
 
-/// The name is written down, so that a misspelt one can be told when it is revoked.
+/// Issues a certificate. The name is recorded so that a later revocation can detect a misspelt
+/// name.
 pub async fn issue(api: &Api, call: &Call) -> Answer {
     let name = fit(&incoming::json::<Wanted>(&call.body)?.name)?;
     let (generation, warnings) = change(api, &name, |found| {
@@ -49,12 +53,12 @@ pub async fn issue(api: &Api, call: &Call) -> Answer {
     })
     .await?;
     let (cert, key) = (api.extra.client_cert)(&name, generation).map_err(Failure::unavailable)?;
-    tracing::info!(client = name, "a certificate for a client of the API was issued");
+    tracing::info!(client = name, "issued an API client certificate");
     reply::ok(&json!({ "Name": name, "CA": &*api.extra.ca, "Cert": cert, "Key": key, "Warnings": warnings }))
 }
 
-/// All certificates of this name that there are now end; later ones don't. `force`: also of a name that nobody wrote down,
-/// as agents didn't before they kept a list.
+/// Revokes all existing certificates of a client. Certificates issued later are valid. With
+/// `force`, also accepts a name that was never recorded, because older agents did not record names.
 pub async fn revoke(api: &Api, name: &str, call: &Call) -> Answer {
     let (name, force) = (fit(name)?, call.query.flag("force"));
     let (_, warnings) = change(api, &name, |found| match found {
@@ -65,18 +69,19 @@ pub async fn revoke(api: &Api, name: &str, call: &Call) -> Answer {
         }
     })
     .await?;
-    tracing::info!(client = name, "the certificates of a client of the API were revoked");
+    tracing::info!(client = name, "revoked the certificates of an API client");
     reply::ok(&json!({ "Warnings": warnings }))
 }
 
 struct Change {
     generation: u64,
     issued: Option<u64>,
-    /// Else it stands so already.
+    /// False if the stored record already has these values.
     write: bool,
 }
 
-/// The generation that is wanted now, and what there is to say of the write.
+/// Applies `compute` to a client's record and retries on conflicts. Returns the minimum valid
+/// generation and the write's warnings.
 async fn change(
     api: &Api,
     name: &str,
@@ -93,7 +98,7 @@ async fn change(
             result => return Ok((change.generation, result?.warnings)),
         }
     }
-    Err(Failure::unavailable("too many changes of one client at once: try again"))
+    Err(Failure::unavailable("too many concurrent changes to this client: try again"))
 }
 
 async fn put(api: &Api, name: &str, found: Option<ObjectView>, change: &Change) -> Result<Accepted, Refused> {
@@ -103,8 +108,8 @@ async fn put(api: &Api, name: &str, found: Option<ObjectView>, change: &Change) 
     let spec_json = json!({ "Name": name, "Labels": labels }).to_string();
     api.backend
         .request(match found {
-            None => Ask::CreateObject { kind, spec_json, data: Vec::new() },
-            Some(view) => Ask::UpdateObject { kind, id: view.object.id, version: Some(view.index), spec_json },
+            None => CoreRequest::CreateObject { kind, spec_json, data: Vec::new() },
+            Some(view) => CoreRequest::UpdateObject { kind, id: view.object.id, version: Some(view.index), spec_json },
         })
         .await
 }
@@ -114,7 +119,7 @@ fn fit(name: &str) -> Result<String, Failure> {
         return Ok(name.to_owned());
     }
     Err(Failure::invalid(format!(
-        "Name: {name:?} is no client's name: want lower case letters, digits and -, 40 at most"
+        "Name: {name:?} is not a valid client name: use at most 40 lowercase letters, digits and hyphens"
     )))
 }
 
@@ -123,17 +128,18 @@ async fn find(api: &Api, name: &str) -> Result<Option<ObjectView>, Failure> {
     Ok(all.into_iter().find(|view| view.object.name == name))
 }
 
-/// What can't be read counts as revoked for good.
+/// Returns the minimum valid generation. An unreadable value revokes all certificates permanently.
 fn generation(view: &ObjectView) -> u64 {
     view.object.labels.get(GENERATION).and_then(|text| text.parse().ok()).unwrap_or(u64::MAX - 1)
 }
 
-/// `None`: there was nothing but a revocation, as far as is known.
+/// Returns the last issued generation, or `None` if only a revocation is recorded.
 fn issued(view: &ObjectView) -> Option<u64> {
     view.object.labels.get(ISSUED)?.parse().ok()
 }
 
-/// Whether a client that has proven its name may ask for anything.
+/// Checks that the certificate of an authenticated client has not been revoked. Returns 403 if it
+/// has.
 pub async fn check(api: &Api, client: &ClientName) -> Result<(), Failure> {
     let wanted = find(api, &client.name).await?.map_or(0, |view| generation(&view));
     if client.generation >= wanted {
@@ -141,6 +147,9 @@ pub async fn check(api: &Api, client: &ClientName) -> Result<(), Failure> {
     }
     Err(Failure::new(
         StatusCode::FORBIDDEN,
-        format!("the certificate of client {} was revoked; `peer cert issue --client {0}` makes another", client.name),
+        format!(
+            "the certificate of client {} was revoked; issue a new one with `peer cert issue --client {0}`",
+            client.name
+        ),
     ))
 }

@@ -1,5 +1,7 @@
-//! `/events`: the cluster's events and those of the node's engine, as one stream. The cluster's flow while the engine is
-//! away, and the engine's come back when it does. What is asked of the engine alone passes untouched.
+//! Handler for `/events`: merges cluster events and local engine events into one stream.
+//!
+//! Cluster events continue while the engine is unreachable, and the engine stream reconnects
+//! automatically. A request whose filters match only engine events is forwarded unmodified.
 
 use super::logs::time;
 use crate::events::{Batch, ClusterEvent, Listener};
@@ -20,17 +22,17 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-/// Lines that wait for the client.
+/// Capacity of the channel to the client.
 const WAITING_LINES: usize = 64;
-/// One event of the engine: a container's with all its labels.
+/// Maximum size of one engine event. A container event includes all of the container's labels.
 const MAX_LINE_BYTES: usize = 1024 * 1024;
-/// An engine that went away is asked again after this.
+/// Delay before reconnecting to the engine.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// An engine that answers begins its stream at once; one that hangs must not hold up the cluster's events.
+/// Timeout for the engine's response headers. A hung engine must not delay cluster events.
 const BEGINS_WITHIN: Duration = Duration::from_secs(1);
-/// How long after `until` the engine's last events are waited for.
+/// How long to wait for the engine's remaining events after `until`.
 const LINGER: Duration = Duration::from_secs(1);
-/// Docker's filters.
+/// The filter keys that Docker accepts.
 const KNOWN: &[&str] = &[
     "config",
     "container",
@@ -47,14 +49,16 @@ const KNOWN: &[&str] = &[
     "type",
     "volume",
 ];
-/// What only an engine's events can match.
+/// Filter keys that only engine events can match.
 const ENGINES: &[&str] = &["container", "daemon", "image", "plugin", "volume"];
-/// The types that only the cluster's events have.
+/// Event types that only the cluster produces.
 const OURS: &[Kind] =
     &[Kind::Node, Kind::Service, Kind::Task, Kind::Rollout, Kind::Lease, Kind::Secret, Kind::Config, Kind::Client];
 
+/// Handles `GET /events`.
 pub async fn stream(api: &Arc<Api>, request: Request) -> Answer {
-    // An engine says nothing to a filter that it doesn't know, and waits for ever.
+    // Validate the filters here. The engine accepts an unknown filter and then never sends an
+    // event.
     let wanted = Wanted::read(&Query::of(request.uri())?)?;
     if let Some(engine) = api.engine.as_ref().filter(|_| !wanted.of_cluster()) {
         return engine.pass(request).await;
@@ -69,7 +73,7 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> Answer {
     let engine = match rest {
         Some((engine, request)) => match timeout(BEGINS_WITHIN, engine.pass(request)).await {
             Ok(Ok(response)) if response.status() == StatusCode::OK => Engine::Flows(Lines::of(response)),
-            // Too old a version, or a filter that this engine doesn't know.
+            // The API version is too old, or this engine rejects a filter.
             Ok(Ok(response)) if response.status().is_client_error() => return Ok(response),
             _ => Engine::away(),
         },
@@ -87,16 +91,17 @@ pub async fn stream(api: &Arc<Api>, request: Request) -> Answer {
     Ok(response)
 }
 
-/// Where a stream of events begins.
+/// The initial state of an event stream.
 struct Begun<'a> {
-    /// Lines of what happened before, of cluster and engine in one order.
+    /// Past cluster and engine events, one per line, ordered by time.
     past: String,
     listener: Listener,
-    /// The engine, if it is to tell more, and how it is asked for that.
+    /// The engine and the request for its later events, if any are needed.
     rest: Option<(&'a crate::engine::Engine, Request)>,
 }
 
-/// The engine is asked twice: only what ends can be put in order.
+/// Collects past events. The engine gets separate requests for past and live events, because only a
+/// finite list can be sorted.
 async fn look_back<'a>(
     api: &Api,
     engine: Option<&'a crate::engine::Engine>,
@@ -109,7 +114,8 @@ async fn look_back<'a>(
         Some(engine) => before(engine, asking(path, wanted, since, Some(now))?).await,
         None => None,
     };
-    // Where it didn't say, it is asked for all of it: better out of order than lost.
+    // If the first request failed, request all events in the live stream. Unordered events are
+    // better than lost ones.
     let from = if said.is_some() { now + 1 } else { since };
     let engine = engine.filter(|_| said.is_none() || wanted.until.is_none_or(|until| until > now));
     let mut past = said.unwrap_or_default();
@@ -127,7 +133,8 @@ async fn look_back<'a>(
     Ok(Begun { past, listener, rest: engine.map(|engine| (engine, request)) })
 }
 
-/// The engine's events of this time (in nanoseconds).
+/// Builds the request for the engine's events from `since` to `until`, in nanoseconds since the
+/// Unix epoch.
 fn asking(path: &str, wanted: &Wanted, since: u64, until: Option<u64>) -> Result<Request, Failure> {
     let time = |nano: u64| format!("{}.{:09}", nano / 1_000_000_000, nano % 1_000_000_000);
     let until = until.map(|until| wanted.until.map_or(until, |last| last.min(until)));
@@ -142,7 +149,8 @@ fn asking(path: &str, wanted: &Wanted, since: u64, until: Option<u64>) -> Result
     request.map_err(|error| Failure::invalid(error.to_string()))
 }
 
-/// What the engine answers, each line with its time; nothing unless it comes to an end.
+/// Returns the engine's events with their timestamps, or `None` if the response fails or does not
+/// end in time.
 async fn before(engine: &crate::engine::Engine, request: Request) -> Option<Vec<(u64, String)>> {
     let all = engine.whole(request, LINGER).await.ok()?;
     Some(String::from_utf8_lossy(&all).lines().map(|line| dated(line.to_owned())).collect())
@@ -153,11 +161,11 @@ fn dated(line: String) -> (u64, String) {
     (event.get("timeNano").and_then(serde_json::Value::as_u64).unwrap_or_default(), line)
 }
 
-/// What the client asked for.
+/// The parameters of an `/events` request.
 struct Wanted {
     filters: Filters,
     filters_text: String,
-    /// Nanoseconds. Without it, and without `until`, from now on.
+    /// Nanoseconds since the Unix epoch. Without `since` and `until`, the stream starts now.
     since: Option<u64>,
     until: Option<u64>,
 }
@@ -219,11 +227,11 @@ impl Wanted {
 }
 
 enum Engine {
-    /// There is none, or nothing is wanted of it.
+    /// The node has no engine, or the filters exclude engine events.
     None,
     Flows(Lines),
     Away {
-        /// Milliseconds of the wall clock.
+        /// When the connection was lost, in milliseconds since the Unix epoch.
         since: u64,
         ask_at: Instant,
     },
@@ -235,7 +243,7 @@ impl Engine {
     }
 }
 
-/// The engine's events, line by line.
+/// Splits the engine's event stream at line boundaries.
 struct Lines {
     body: BodyDataStream,
     begun: Vec<u8>,
@@ -246,7 +254,7 @@ impl Lines {
         Self { body: response.into_body().into_data_stream(), begun: Vec::new() }
     }
 
-    /// Whole lines, one or more; nothing at the end, however it came.
+    /// Returns one or more complete lines, or `None` when the stream ends or fails.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             let chunk = self.body.next().await?.ok()?;
@@ -271,7 +279,7 @@ struct Pump {
     lines: mpsc::Sender<Bytes>,
 }
 
-/// What came next.
+/// The next input of the forwarding loop.
 enum Next {
     Cluster(Batch),
     Engine(Option<Bytes>),
@@ -302,7 +310,7 @@ impl Pump {
                 Next::Engine(None) if open => self.engine = Engine::away(),
                 Next::AskAgain => self.ask_again().await,
                 Next::Until if open => {
-                    // What has come in since the last look.
+                    // Send the events that arrived since the last batch.
                     let rest = listener.take();
                     if !self.tell(&rest).await || !matches!(self.engine, Engine::Flows(_)) {
                         return;
@@ -338,7 +346,8 @@ impl Pump {
         }
     }
 
-    /// False when nobody reads any more.
+    /// Sends the matching events of a batch. Returns false if the client disconnected or the agent
+    /// is stopping.
     async fn tell(&mut self, batch: &Batch) -> bool {
         let mut text = String::new();
         for message in batch.messages(|event| self.wanted.takes(event)) {
@@ -355,7 +364,8 @@ impl Pump {
         }
     }
 
-    /// For what it has had to say since it went: those moments are lost only if it forgot them itself.
+    /// Reconnects to the engine and requests the events since the disconnect. Events are lost only
+    /// if the engine no longer has them.
     async fn ask_again(&mut self) {
         let (Some(engine), Engine::Away { since, .. }) = (&self.api.engine, &self.engine) else { return };
         let since = *since;
@@ -364,7 +374,7 @@ impl Pump {
                 Ok(Ok(response)) if response.status() == StatusCode::OK => Engine::Flows(Lines::of(response)),
                 _ => Engine::Away { since, ask_at: Instant::now() + ASK_AGAIN },
             },
-            // It was a request before: it is one again.
+            // Not expected: the same path and filters already formed a valid request.
             Err(_) => Engine::None,
         };
     }

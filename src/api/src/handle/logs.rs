@@ -1,5 +1,7 @@
-//! `/services/ID/logs` and `/tasks/ID/logs`: lines of all the tasks, wherever they ran, in Docker's multiplexed stream.
-//! A node that can't be asked is named in a line of its own; the rest comes as if it were not there.
+//! Handlers for `/services/ID/logs` and `/tasks/ID/logs`.
+//!
+//! Log lines from all nodes are merged into Docker's multiplexed stream. An unreachable node
+//! produces one error line and does not affect the other nodes' lines.
 
 use crate::backend::{Backend, Snapshot, Want};
 use crate::incoming::{Call, Query};
@@ -21,13 +23,13 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How often a follower looks for new tasks and for nodes that are back.
+/// How often a `follow` request checks for new tasks and recovered nodes.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
-/// A node that failed to answer is asked again after this.
+/// Delay before retrying a node that failed.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
-/// Frames that wait for the client.
+/// Capacity of the channels toward the client.
 const WAITING_FRAMES: usize = 64;
-/// From here on the stream's type says what it is.
+/// The first API version that has a separate content type for multiplexed streams.
 const NAMED_STREAMS: ApiVersion = ApiVersion { major: 1, minor: 42 };
 
 #[derive(Clone, Copy)]
@@ -45,6 +47,7 @@ impl Of {
     }
 }
 
+/// Handles `GET /services/ID/logs`.
 pub async fn of_service(api: &Api, text: &str, call: &Call) -> Answer {
     let snapshot = api.backend.snapshot(Want::ALL).await?;
     let service = lookup::service(&snapshot, text)?;
@@ -52,6 +55,7 @@ pub async fn of_service(api: &Api, text: &str, call: &Call) -> Answer {
     answer(api, Of::Service(service.service.id), snapshot.clone(), tty, call)
 }
 
+/// Handles `GET /tasks/ID/logs`.
 pub async fn of_task(api: &Api, text: &str, call: &Call) -> Answer {
     let snapshot = api.backend.snapshot(Want::ALL).await?;
     let found = {
@@ -86,14 +90,14 @@ fn answer(api: &Api, of: Of, snapshot: Snapshot, tty: bool, call: &Call) -> Answ
     Ok(response)
 }
 
-/// What the client asked for.
+/// The parameters of a logs request.
 #[derive(Debug, Clone)]
 struct Wanted {
-    /// Without its tasks.
+    /// Template for the per-node requests. Its task list is empty.
     ask: LogAsk,
     timestamps: bool,
     details: bool,
-    /// A terminal's output has no frames.
+    /// The container has a TTY, so the output is not framed.
     tty: bool,
 }
 
@@ -108,7 +112,7 @@ impl Wanted {
             until_ns: time(query, "until")?,
             tail: match query.text("tail") {
                 None | Some("all") => None,
-                // As Docker reads it: what is no number means all.
+                // As in Docker, any value that is not a number means all lines.
                 Some(text) => text.parse().ok(),
             },
         };
@@ -119,14 +123,17 @@ impl Wanted {
     }
 }
 
-/// "1136073600.000000001"; 0 where there is none.
+/// Parses a timestamp parameter such as "1136073600.000000001" into nanoseconds. Returns 0 if it is
+/// absent.
 pub(super) fn time(query: &Query, key: &str) -> Result<u64, Failure> {
     let Some(text) = query.text(key) else { return Ok(0) };
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let nanos = format!("{fraction:0<9.9}");
     let parsed = seconds.parse::<u64>().ok().zip(nanos.parse::<u64>().ok());
     let total = parsed.and_then(|(seconds, nanos)| seconds.checked_mul(1_000_000_000)?.checked_add(nanos));
-    total.ok_or_else(|| Failure::invalid(format!("invalid {key} {text:?}: want seconds since 1970, as 1136073600.5")))
+    total.ok_or_else(|| {
+        Failure::invalid(format!("invalid {key} {text:?}: expected a Unix timestamp such as 1136073600.5"))
+    })
 }
 
 struct Reader {
@@ -135,26 +142,27 @@ struct Reader {
     backend: Arc<dyn Backend>,
     source: Arc<dyn LogSource>,
     nodes: BTreeMap<NodeId, Asked>,
-    /// Those that were asked for, by node.
+    /// The tasks whose logs were already requested, with their node and service.
     tasks: BTreeMap<TaskId, (NodeId, ServiceId)>,
 }
 
-/// How it stands with one node.
+/// The state of the log streams from one node.
 #[derive(Default)]
 struct Asked {
-    /// The time of its last line.
+    /// Timestamp of the latest line, in nanoseconds. 0 before the first line.
     heard_ns: u64,
-    /// What was last told of it.
+    /// The last error reported to the client.
     trouble: String,
-    /// It failed, and is asked again after this, once.
+    /// When to retry after a failure.
     again_at: Option<Instant>,
-    /// Somebody still reads there.
+    /// Has strong references while a stream from this node is open.
     open: Weak<()>,
 }
 
 impl Reader {
     async fn run(mut self, snapshot: Snapshot, frames: mpsc::Sender<Vec<u8>>, stop: CancellationToken) {
-        // Its reader takes no new stream while its own reader is slow: to wait for room here would be to wait for ourselves.
+        // This channel is unbounded to avoid a deadlock: `merge` accepts no new stream while it
+        // waits for this task to read.
         let (more, later) = mpsc::unbounded_channel();
         let (out, mut items) = mpsc::channel(WAITING_FRAMES);
         let first = self.open(&snapshot, true);
@@ -195,7 +203,8 @@ impl Reader {
         }
     }
 
-    /// `None` when there is nothing left to follow.
+    /// Opens streams for new tasks and recovered nodes. Returns `None` if the service or task is
+    /// gone, or the agent has stopped.
     async fn look(&mut self) -> Option<Vec<LogStream>> {
         let snapshot = self.backend.snapshot(Want::ALL).await.ok()?;
         let there = match self.of {
@@ -205,12 +214,13 @@ impl Reader {
         there.then(|| self.open(&snapshot, false))
     }
 
-    /// Asks for the tasks that were not asked for yet, and again where a node that failed may answer now.
+    /// Opens streams for the tasks that were not requested yet, and retries failed nodes that are
+    /// alive.
     fn open(&mut self, snapshot: &Snapshot, first: bool) -> Vec<LogStream> {
         let mut wanted: BTreeMap<NodeId, (LogAsk, bool)> = BTreeMap::new();
         let of = self.of;
         for view in snapshot.tasks.iter().filter(|view| of.takes(view)) {
-            // Without a node it has said nothing yet.
+            // An unassigned task has no logs.
             let Some(node) = view.task.node else { continue };
             let asked = self.nodes.entry(node).or_default();
             let again = asked.again_at.is_some_and(|at| at <= Instant::now())
@@ -232,7 +242,8 @@ impl Reader {
             if again && asked.heard_ns > 0 {
                 ask.since_ns = ask.since_ns.max(asked.heard_ns + 1);
             }
-            // The last so many lines are those of before the question: of what begins later, or goes on, all are wanted.
+            // `tail` applies only to lines from before the request. New tasks and resumed streams
+            // return all lines.
             if !first && (!again || asked.heard_ns > 0) {
                 ask.tail = None;
             }
@@ -256,15 +267,15 @@ impl Reader {
             None => {
                 let (out, stream) = mpsc::channel(1);
                 if let Some(task) = ask.tasks.first() {
-                    // The channel has room for one.
-                    let _ = out.try_send(LogItem::Trouble { task: *task, why: "it is down".to_owned() });
+                    // This cannot fail: the new channel has capacity for one item.
+                    let _ = out.try_send(LogItem::Trouble { task: *task, why: "the node is down".to_owned() });
                 }
                 stream
             }
         }
     }
 
-    /// Nothing for what was said before.
+    /// Encodes an item for the client. Returns `None` for a repeated error or an unknown task.
     fn frame(&mut self, item: LogItem) -> Option<Vec<u8>> {
         let (task, stderr, at_ns, text) = match item {
             LogItem::Line(line) => (line.task, line.stderr, line.at_ns, line.text),
@@ -290,7 +301,7 @@ impl Reader {
             message.extend_from_slice(rfc3339_nanos(at_ns).as_bytes());
             message.push(b' ');
         }
-        // A terminal's output is shown as it comes: nobody would take them off again.
+        // The client prints TTY output as it is and would not strip the details.
         if self.wanted.details && !self.wanted.tty {
             let details = format!(
                 "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
@@ -301,7 +312,7 @@ impl Reader {
         if self.wanted.tty {
             return Some(message);
         }
-        // Of a line that fits in memory.
+        // A line is far smaller than 4 GiB.
         let length = u32::try_from(message.len()).unwrap_or(u32::MAX).to_be_bytes();
         let mut frame = vec![if stderr { 2 } else { 1 }, 0, 0, 0];
         frame.extend_from_slice(&length);
@@ -310,7 +321,7 @@ impl Reader {
     }
 }
 
-/// The same stream; `open` is held until it ends.
+/// Forwards `stream` and holds `open` until the stream ends.
 fn marked(mut stream: LogStream, open: Arc<()>) -> LogStream {
     let (out, marked) = mpsc::channel(WAITING_FRAMES);
     tokio::spawn(async move {
@@ -329,7 +340,7 @@ fn marked(mut stream: LogStream, open: Arc<()>) -> LogStream {
     marked
 }
 
-/// With nine digits always, as Docker writes it.
+/// Formats a timestamp with exactly nine fractional digits, as Docker does.
 fn rfc3339_nanos(at_ns: u64) -> String {
     let at = jiff::Timestamp::from_nanosecond(i128::from(at_ns)).unwrap_or_default();
     format!("{at:.9}")

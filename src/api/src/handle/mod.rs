@@ -1,4 +1,5 @@
-//! The handlers: parse, ask the agent, render. One file for each kind of thing.
+//! HTTP handlers, one module per resource. Each handler parses the request, calls the agent and
+//! renders the result.
 
 pub mod cert;
 pub mod events;

@@ -1,5 +1,8 @@
-//! `/networks`: the cluster's own (driver `overlay`, scope `swarm`) are answered here, the others are the engine's.
-//! A bridge that stands for one of the cluster's on this node shows as that one only.
+//! Handlers for `/networks`.
+//!
+//! The agent handles cluster networks (driver `overlay`, scope `swarm`) and forwards all other
+//! requests to the engine. On each node, a local bridge implements a cluster network. Lists show
+//! the cluster network and hide its bridge.
 
 use crate::backend::Want;
 use crate::engine::Engine;
@@ -13,7 +16,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::Response;
-use peer_core::face::Request as Ask;
+use peer_core::face::Request as CoreRequest;
 use peer_core::view::{NodeView, ObjectView};
 use peer_engine::docker::networks::{MTU, Used};
 use peer_model::container::LABEL_NETWORK;
@@ -23,12 +26,13 @@ use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-/// Of the engine's containers, all with their labels and ports.
+/// Maximum size of the engine's container list, which includes all labels and ports.
 const MAX_CONTAINERS_BYTES: usize = 64 * 1024 * 1024;
 const FILTERS: &[&str] = &["dangling", "driver", "id", "label", "name", "scope", "type"];
-/// What every engine has, and nothing of the cluster may be called.
+/// Docker's predefined network names. A cluster network cannot use them.
 const PREDEFINED: &[&str] = &["bridge", "default", "docker_gwbridge", "host", "ingress", "none"];
 
+/// Handles or forwards a request under `/networks`.
 pub async fn route(api: &Api, segments: &[&str], request: Request) -> Answer {
     let method = request.method().clone();
     match (method.as_str(), segments) {
@@ -38,7 +42,10 @@ pub async fn route(api: &Api, segments: &[&str], request: Request) -> Answer {
         ("DELETE", ["networks", text]) => match find(api, text).await? {
             Some(view) => {
                 let id = view.object.id;
-                api.backend.request(Ask::RemoveObject { kind: ObjectKind::Network, id }).await.map_err(in_use)?;
+                api.backend
+                    .request(CoreRequest::RemoveObject { kind: ObjectKind::Network, id })
+                    .await
+                    .map_err(in_use)?;
                 if let Some(bridges) = &api.extra.bridges {
                     bridges.tidy(&view.object.name).await;
                 }
@@ -48,7 +55,8 @@ pub async fn route(api: &Api, segments: &[&str], request: Request) -> Answer {
         },
         ("POST", ["networks", text, "connect"]) => {
             let (parts, body) = request.into_parts();
-            // Others wait meanwhile, but not for the client.
+            // Read the body before `ensure_bridges`, so that a slow client does not block other
+            // users of the bridges.
             let call = Call::read(Request::from_parts(parts.clone(), body)).await?;
             let name = name(&networks(api).await?, text);
             let _kept = attach(api, BTreeSet::from([&*name])).await?;
@@ -62,13 +70,14 @@ pub async fn route(api: &Api, segments: &[&str], request: Request) -> Answer {
     }
 }
 
-/// What the engine knows it by: the ids of the cluster's networks are ours, those of their bridges its own.
+/// Converts a cluster network's id to its name. The engine gives the bridge a different id but the
+/// same name.
 fn name(all: &[ObjectView], text: &str) -> String {
     let named = all.iter().find(|view| view.object.id.to_string() == text);
     named.map_or(text, |view| &view.object.name).to_owned()
 }
 
-/// The request with another name in its path.
+/// Replaces `reference` with `name` in the request path.
 fn called(mut request: Request, text: &str, name: &str) -> Request {
     if text != name
         && let Ok(uri) = request.uri().to_string().replacen(text, name, 1).parse()
@@ -78,7 +87,7 @@ fn called(mut request: Request, text: &str, name: &str) -> Request {
     request
 }
 
-/// The engine's status for a network that can't go yet.
+/// Maps a "network is in use" error to 403, as the engine does.
 fn in_use(refused: peer_core::face::Refused) -> Failure {
     match refused {
         peer_core::face::Refused::Invalid(why) => Failure::new(StatusCode::FORBIDDEN, why),
@@ -115,7 +124,8 @@ async fn find(api: &Api, text: &str) -> Result<Option<ObjectView>, Failure> {
     }
 }
 
-/// It has one of exactly this name, which goes before the beginning of another's id.
+/// Returns whether the engine has a network with exactly this name. Such a name takes priority over
+/// an id prefix.
 async fn is_the_engines(api: &Api, text: &str) -> bool {
     let Some(engine) = &api.engine else { return false };
     let theirs = engine.json::<Value>(&format!("/networks/{text}")).await;
@@ -146,7 +156,7 @@ async fn list(api: &Api, request: Request) -> Answer {
     reply::ok(&shown)
 }
 
-/// As the engine filters its own: names and ids by any part of them.
+/// Applies the filters as the engine does: names and ids match by substring.
 fn matches(filters: &Filters, view: &ObjectView) -> bool {
     let id = view.object.id.to_string();
     filters.contains("name", &view.object.name)
@@ -169,7 +179,7 @@ async fn inspect(api: &Api, segments: &[&str], text: &str, request: Request) -> 
     if scope == Some("swarm") {
         let more = match text {
             HOST_NETWORK => return reply::ok(&host_network()),
-            "bridge" | "none" => ": services on a node's bridge or on none are not supported; host is",
+            "bridge" | "none" => ": services cannot use the bridge or none network; the host network is supported",
             _ => "",
         };
         return Err(Failure::not_found(format!("network {text} not found{more}")));
@@ -177,12 +187,12 @@ async fn inspect(api: &Api, segments: &[&str], text: &str, request: Request) -> 
     pass(api, segments, request).await
 }
 
-/// A container made by hand (`docker run --network front`): the engine makes it, once this node has the cluster's networks that it
-/// asks for.
+/// Handles the creation of a standalone container (`docker run --network front`). Creates the
+/// bridges for the cluster networks that it uses, then forwards the request.
 pub async fn create_container(api: &Api, engine: &Engine, request: Request) -> Answer {
     let (parts, body) = request.into_parts();
     let call = Call::read(Request::from_parts(parts.clone(), body)).await?;
-    // The engine says what is wrong with one that can't be read.
+    // Let the engine report an invalid body.
     let Some(mut asked) = Fields::parse(&call.body) else {
         return engine.pass(Request::from_parts(parts, Body::from(call.body))).await;
     };
@@ -215,8 +225,8 @@ pub async fn create_container(api: &Api, engine: &Engine, request: Request) -> A
     engine.pass(request).await
 }
 
-/// The engine's containers, on the cluster's networks by the ids that those have here: Compose compares them, and makes anew what is
-/// on another than it thinks.
+/// Forwards a container list or inspect request and replaces bridge ids with cluster network ids.
+/// Compose compares these ids and recreates a container if they differ.
 pub async fn containers(api: &Api, engine: &Engine, request: Request) -> Answer {
     let all = networks(api).await?;
     let response = engine.pass(request).await?;
@@ -226,7 +236,7 @@ pub async fn containers(api: &Api, engine: &Engine, request: Request) -> Answer 
     let (mut parts, body) = response.into_parts();
     let bytes = axum::body::to_bytes(body, MAX_CONTAINERS_BYTES).await;
     let bytes =
-        bytes.map_err(|error| Failure::unavailable(format!("the Docker Engine's answer broke off: {error}")))?;
+        bytes.map_err(|error| Failure::unavailable(format!("cannot read the Docker Engine's response: {error}")))?;
     let name = |container: &mut Fields| {
         container.within("NetworkSettings", |settings| {
             settings.within("Networks", |networks| {
@@ -246,14 +256,14 @@ pub async fn containers(api: &Api, engine: &Engine, request: Request) -> Answer 
             serde_json::to_vec(&one)
         }),
     };
-    // Both would no longer be true.
+    // The body has changed, so these headers are no longer valid.
     parts.headers.remove(header::CONTENT_LENGTH);
     parts.headers.remove(header::TRANSFER_ENCODING);
     Ok(Response::from_parts(parts, named.map_or(Body::from(bytes), Body::from)))
 }
 
-/// Makes the bridges that stand here for those of these networks that are the cluster's. They stay while the caller holds
-/// what this returns.
+/// Creates local bridges for the cluster networks among `names`. The bridges are not removed while
+/// the caller holds the returned guard.
 async fn attach(api: &Api, names: BTreeSet<&str>) -> Result<Option<Used>, Failure> {
     let Some(bridges) = api.extra.bridges.as_ref().filter(|_| !names.is_empty()) else { return Ok(None) };
     let mut wanted = Vec::new();
@@ -270,24 +280,28 @@ async fn attach(api: &Api, names: BTreeSet<&str>) -> Result<Option<Used>, Failur
         return Ok(None);
     }
     let kept = bridges.ensure(&wanted).await;
-    kept.map(Some).map_err(|error| Failure::unavailable(format!("the cluster's network can't be made here: {error}")))
+    kept.map(Some)
+        .map_err(|error| Failure::unavailable(format!("cannot create the cluster network on this node: {error}")))
 }
 
-/// What would only fail once a task needs the network; and what is left out of it.
+/// Rejects settings that would otherwise fail only when a task uses the network. Returns warnings
+/// for ignored options.
 fn check(spec: &Value, nodes: &[NodeView]) -> Result<Vec<String>, Failure> {
     let driver = spec.pointer("/IPAM/Driver").and_then(Value::as_str).unwrap_or_default();
     if !["", "default"].contains(&driver) {
-        return Err(Failure::unsupported(format!("IPAM.Driver: {driver:?}: only the engine's own is supported")));
+        return Err(Failure::unsupported(format!("IPAM.Driver: {driver:?}: only the default driver is supported")));
     }
     let subnets = spec.pointer("/IPAM/Config").and_then(Value::as_array).into_iter().flatten();
     for subnet in subnets.filter_map(|config| config.get("Subnet")?.as_str()).filter(|subnet| !subnet.is_empty()) {
         if subnet.split_once('/').is_none_or(|(base, _)| !base.parse().is_ok_and(|base| is_within(base, subnet))) {
-            return Err(Failure::invalid(format!("invalid subnet {subnet}: want ADDRESS/BITS, as 10.9.0.0/24")));
+            return Err(Failure::invalid(format!(
+                "invalid subnet {subnet}: expected ADDRESS/BITS, such as 10.9.0.0/24"
+            )));
         }
         let mut addresses = nodes.iter().filter_map(|node| Some(node.fact.as_ref()?.addr.ip()));
         if let Some(node) = addresses.find(|at| is_within(*at, subnet)) {
-            let why = "a bridge there would cut the nodes off from each other; take another subnet";
-            return Err(Failure::invalid(format!("subnet {subnet} has node {node} in it: {why}")));
+            let why = "a bridge with this subnet would disconnect the nodes from each other; choose another subnet";
+            return Err(Failure::invalid(format!("subnet {subnet} contains the node address {node}: {why}")));
         }
     }
     let options = spec.get("Options").and_then(Value::as_object).into_iter().flat_map(|options| options.keys());
@@ -296,20 +310,20 @@ fn check(spec: &Value, nodes: &[NodeView]) -> Result<Vec<String>, Failure> {
 
 async fn create(api: &Api, segments: &[&str], request: Request) -> Answer {
     let (parts, body) = request.into_parts();
-    // The engine checks what is its own.
+    // The API version is not checked here. The engine checks it for forwarded requests.
     let call = Call::read(Request::from_parts(parts.clone(), body)).await?;
     let spec: Value = incoming::json(&call.body)?;
     let text = |key: &str| spec.get(key).and_then(Value::as_str).unwrap_or_default();
     if text("Driver") != "overlay" && text("Scope") != "swarm" {
         if networks(api).await?.iter().any(|view| view.object.name == text("Name")) {
-            let why = format!("network with name {} already exists: it is the cluster's", text("Name"));
+            let why = format!("network with name {} already exists: it is a cluster network", text("Name"));
             return Err(Failure::new(StatusCode::CONFLICT, why));
         }
         return pass(api, segments, Request::from_parts(parts, Body::from(call.body))).await;
     }
     if text("Driver") != "overlay" {
         return Err(Failure::unsupported(format!(
-            "Driver: {:?} networks of the whole cluster are not supported: want overlay",
+            "Driver: {:?} is not supported for cluster networks: use overlay",
             text("Driver")
         )));
     }
@@ -326,7 +340,7 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> Answer {
         return Err(Failure::new(StatusCode::FORBIDDEN, why));
     }
     let ignored = check(&spec, &api.backend.snapshot(Want::NODES).await?.nodes)?;
-    let ask = Ask::CreateObject { kind: ObjectKind::Network, spec_json: call.json_object()?, data: Vec::new() };
+    let ask = CoreRequest::CreateObject { kind: ObjectKind::Network, spec_json: call.json_object()?, data: Vec::new() };
     let accepted = api.backend.request(ask).await?;
     let mut warning = accepted.warnings;
     warning.extend(ignored);
@@ -340,7 +354,7 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> Answer {
     Ok(reply::json(StatusCode::CREATED, &Created { id: accepted.id, warning: warning.join("; ") }))
 }
 
-/// A service's spec with the networks that it names by their ids, as Docker's daemon stores them.
+/// Replaces network names in a service spec with network ids, as the Docker daemon does.
 pub async fn by_id(api: &Api, spec_json: String) -> Result<String, Failure> {
     let Some(mut spec) = Fields::parse(&spec_json) else { return Ok(spec_json) };
     let listed = spec.object("TaskTemplate").and_then(|task| task.get("Networks").map(str::to_owned));
@@ -353,7 +367,7 @@ pub async fn by_id(api: &Api, spec_json: String) -> Result<String, Failure> {
     let all = networks(api).await?;
     for network in &mut wanted {
         let target: Option<String> = network.get("Target").and_then(|text| serde_json::from_str(text).ok());
-        // One that isn't there is refused, by its name, when the spec is taken.
+        // An unknown name is left as it is. The core rejects it when it validates the spec.
         if let Some(view) = target.and_then(|name| all.iter().find(|view| view.object.name == name)) {
             network.set("Target", &view.object.id.to_string());
         }

@@ -1,20 +1,21 @@
-//! `/nodes`.
+//! Handlers for `/nodes`.
 
 use crate::backend::Want;
 use crate::filters::Filters;
 use crate::incoming::{self, Call};
 use crate::reply::{self, Answer, Failure};
 use crate::{Api, lookup, render};
-use peer_core::face::Request as Ask;
+use peer_core::face::Request as CoreRequest;
 use peer_model::node::Availability;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 
+/// Handles `GET /nodes`.
 pub async fn list(api: &Api, call: &Call) -> Answer {
     let filters = Filters::of(&call.query, FILTERS)?;
-    // Each node is both.
+    // Every node is both a manager and a worker, so a valid role filter matches all nodes.
     filters.check("role", &["manager", "worker"])?;
     filters.check("membership", &["accepted", "pending"])?;
     let snapshot = api.backend.snapshot(Want::NODES).await?;
@@ -30,12 +31,13 @@ pub async fn list(api: &Api, call: &Call) -> Answer {
     reply::ok(&shown.map(|node| render::node::node(node, &api.extra.ca)).collect::<Vec<_>>())
 }
 
+/// Handles `GET /nodes/ID`.
 pub async fn inspect(api: &Api, node: &str) -> Answer {
     let snapshot = api.backend.snapshot(Want::NODES).await?;
     reply::ok(&render::node::node(lookup::node(&snapshot, node)?, &api.extra.ca))
 }
 
-/// Docker's NodeSpec.
+/// Docker's `NodeSpec`: the body of a node update.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct NodeSpec {
@@ -48,6 +50,7 @@ struct NodeSpec {
     availability: String,
 }
 
+/// Handles `POST /nodes/ID/update`. Only availability and labels can change.
 pub async fn update(api: &Api, node: &str, call: &Call) -> Answer {
     let query = &call.query;
     let spec: NodeSpec = incoming::json(&call.body)?;
@@ -72,7 +75,7 @@ pub async fn update(api: &Api, node: &str, call: &Call) -> Answer {
     let availability: Availability = spec.availability.parse().map_err(Failure::invalid)?;
     let accepted = api
         .backend
-        .request(Ask::UpdateNode {
+        .request(CoreRequest::UpdateNode {
             id: node.id,
             version: Some(query.version("node", node.index)?),
             availability: Some(availability),
@@ -82,9 +85,10 @@ pub async fn update(api: &Api, node: &str, call: &Call) -> Answer {
     reply::updated(&accepted)
 }
 
+/// Handles `DELETE /nodes/ID`.
 pub async fn remove(api: &Api, node: &str, call: &Call) -> Answer {
     let force = call.query.flag("force");
     let snapshot = api.backend.snapshot(Want::NODES).await?;
     let id = lookup::node(&snapshot, node)?.id;
-    reply::updated(&api.backend.request(Ask::RemoveNode { id, force }).await?)
+    reply::updated(&api.backend.request(CoreRequest::RemoveNode { id, force }).await?)
 }

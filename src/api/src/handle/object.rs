@@ -1,4 +1,5 @@
-//! `/secrets` and `/configs`, which differ in one thing: a secret's content is sealed before it leaves here.
+//! Handlers for `/secrets` and `/configs`. The two differ only in that a secret's content is
+//! encrypted before it reaches the core.
 
 use crate::backend::Want;
 use crate::filters::Filters;
@@ -12,7 +13,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_core::face::Request as Ask;
+use peer_core::face::Request as CoreRequest;
 use peer_core::view::{ObjectView, ServiceView};
 use peer_model::ids::ObjectId;
 use peer_model::object::{Object, ObjectKind, heading, template_driver};
@@ -22,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
 
+/// Handles a request under `/secrets` or `/configs`. `path` excludes that first segment.
 pub async fn route(api: &Api, kind: ObjectKind, method: &str, path: &[&str], call: &Call) -> Answer {
     match (method, path) {
         ("GET", []) => list(api, kind, call).await,
@@ -45,6 +47,7 @@ async fn list(api: &Api, kind: ObjectKind, call: &Call) -> Answer {
     reply::ok(&all.iter().filter(matches).map(object).collect::<Vec<_>>())
 }
 
+/// Looks up an object by id, name or id prefix.
 pub async fn find(api: &Api, kind: ObjectKind, text: &str) -> Result<ObjectView, Failure> {
     among(&api.backend.objects(kind).await?, kind, text).cloned()
 }
@@ -56,11 +59,11 @@ fn among<'a>(all: &'a [ObjectView], kind: ObjectKind, text: &str) -> Result<&'a 
 async fn create(api: &Api, kind: ObjectKind, call: &Call) -> Answer {
     let (spec, data) = read(kind, call)?;
     let data = sealed(api, kind, &spec, data.unwrap_or_default()).await?;
-    let accepted = api.backend.request(Ask::CreateObject { kind, spec_json: spec, data }).await?;
+    let accepted = api.backend.request(CoreRequest::CreateObject { kind, spec_json: spec, data }).await?;
     reply::created(&accepted)
 }
 
-/// The content as it may become a record.
+/// Validates the content and returns it in its stored form. A secret's content is encrypted.
 async fn sealed(api: &Api, kind: ObjectKind, spec: &str, data: Vec<u8>) -> Result<Vec<u8>, Failure> {
     if data.is_empty() || data.len() > kind.max_bytes() {
         let (what, most) = (kind.as_str(), kind.max_bytes());
@@ -73,29 +76,29 @@ async fn sealed(api: &Api, kind: ObjectKind, spec: &str, data: Vec<u8>) -> Resul
     let cluster = api.backend.snapshot(Want::CLUSTER).await?.cluster.id;
     let name = heading(spec).map_err(Failure::invalid)?.name;
     let sealed = api.extra.vault.seal(ObjectId::of_name(cluster, kind, &name), &data);
-    sealed.map_err(|error| Failure::unavailable(format!("the secret can't be sealed: {error}")))
+    sealed.map_err(|error| Failure::unavailable(format!("cannot encrypt the secret: {error}")))
 }
 
-/// Mistakes in a template are told now, and not when a task is made of it.
+/// Validates a template now, so that errors do not first appear when a task starts.
 fn check_template(spec: &str, data: &[u8]) -> Result<(), Failure> {
     let Some(driver) = template_driver(spec) else { return Ok(()) };
     if driver != "golang" {
-        return Err(Failure::unsupported(format!("Templating: the driver {driver:?} is not supported: want golang")));
+        return Err(Failure::unsupported(format!("Templating: the driver {driver:?} is not supported: use golang")));
     }
     let text = std::str::from_utf8(data).map_err(|_| Failure::invalid("Data: a template must be text (UTF-8)"))?;
     template::check_content(text).map_err(|why| Failure::invalid(format!("Data: {why}")))
 }
 
-/// Of which secret or config this one is a later version.
+/// Label on a later version of a secret or config. Its value is the name of the first version.
 const VERSION_OF: &str = "com.peer.version-of";
 
-/// New content under a name of its own, to which every service that uses an older version is moved; Docker's API has no
-/// such thing. The older versions stay for as long as somebody may roll back to them.
+/// Stores new content as a new version with its own name, and updates the services that use an
+/// older version. Older versions remain available for rollbacks. Docker's API has no equivalent.
 pub async fn renew(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answer {
     let (said, data) = read(kind, call)?;
     let mut said = Fields::parse(&said).unwrap_or_default();
     let all = api.backend.objects(kind).await?;
-    // The first version may have been removed, and only the later ones be there.
+    // The first version may have been removed while later versions still exist.
     let is_later = |view: &&ObjectView| view.object.labels.get(VERSION_OF).is_some_and(|of| of == text);
     let view = match (among(&all, kind, text), all.iter().filter(is_later).max_by_key(|v| v.object.created)) {
         (Err(failure), Some(newest)) if failure.status == StatusCode::NOT_FOUND => newest,
@@ -106,7 +109,7 @@ pub async fn renew(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answ
         Some(of) => *of == first,
         None => object.name == first,
     };
-    // `peer stack deploy` moves its services itself, together with all else that it changes.
+    // `peer stack deploy` updates the services itself, together with its other changes.
     let moves = call.query.text("move") != Some("false");
     let old: BTreeSet<ObjectId> =
         all.iter().filter(|_| moves).filter(|v| is_of(&v.object)).map(|v| v.object.id).collect();
@@ -114,7 +117,7 @@ pub async fn renew(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answ
     let uses = |view: &ServiceView, wanted: &dyn Fn(ObjectId) -> bool| {
         view.spec.task.container.files.iter().any(|file| file.kind == kind && wanted(file.object))
     };
-    // The same content again is no new version, unless somebody still has an older one.
+    // Unchanged content creates no new version, unless a service still uses an older version.
     if let (Some(newest), Some(data)) =
         (all.iter().filter(|v| is_of(&v.object)).max_by_key(|v| v.object.created), &data)
         && said.get("Labels").is_none()
@@ -128,12 +131,13 @@ pub async fn renew(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answ
         return reply::ok(&json!({ "ID": id, "Name": name, "Services": [], "Warnings": [], "Unchanged": true }));
     }
     let taken = |name: &str| all.iter().any(|view| view.object.name == name);
-    // After all that are there: the one with the highest number is taken for the newest, also when older ones have been removed.
+    // Use a number above all existing ones. The highest number must identify the newest version,
+    // even after older versions were removed.
     let number = |object: &Object| object.name.strip_prefix(&first)?.strip_prefix(".v")?.parse::<u32>().ok();
     let last = all.iter().filter(|v| is_of(&v.object)).filter_map(|v| number(&v.object)).max().unwrap_or(1);
     let later = |number| format!("{first}.v{number}");
     let name = (u64::from(last) + 1..).map(later).find(|name| !taken(name)).unwrap_or_default();
-    // Labels that are said take the place of those of the version before.
+    // Labels in the request replace the labels of the previous version.
     let mut spec = Fields::parse(&view.object.spec_json).unwrap_or_default();
     let said_labels: Option<BTreeMap<String, String>> =
         said.get("Labels").and_then(|text| serde_json::from_str(text).ok());
@@ -141,13 +145,13 @@ pub async fn renew(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answ
     labels.insert(VERSION_OF.to_owned(), first);
     spec.set("Name", &name);
     spec.set("Labels", &labels);
-    // Kept where nothing is said of it; `null` is said, too.
+    // Keep the previous value if the request omits the field. An explicit `null` clears it.
     if let Some(templating) = said.take("Templating") {
         spec.set_text("Templating", &templating);
     }
     let spec_json = serde_json::to_string(&spec).map_err(|error| Failure::invalid(error.to_string()))?;
     let data = sealed(api, kind, &spec_json, data.unwrap_or_default()).await?;
-    let accepted = api.backend.request(Ask::RenewObject { kind, old, spec_json, data }).await?;
+    let accepted = api.backend.request(CoreRequest::RenewObject { kind, old, spec_json, data }).await?;
     let services = api.backend.snapshot(Want::SERVICES).await?.services;
     let services: Vec<Value> = services
         .iter()
@@ -157,14 +161,16 @@ pub async fn renew(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answ
     reply::ok(&json!({ "ID": accepted.id, "Name": name, "Services": services, "Warnings": accepted.warnings }))
 }
 
-/// Whether this is its content; a secret's can't be read back.
+/// Reports whether the request's content equals the stored content. Clients need this because they
+/// cannot read a secret back.
 pub async fn compare(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answer {
     let (_, data) = read(kind, call)?;
     let view = find(api, kind, text).await?;
     reply::ok(&json!({ "Same": is_its_content(api, &view, &data.unwrap_or_default())? }))
 }
 
-/// Docker allows only the labels to change; clients send the content along, or not.
+/// Updates the labels, which is the only change that Docker allows. The request may repeat the
+/// unchanged content.
 async fn update(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answer {
     let (spec_json, data) = read(kind, call)?;
     let view = find(api, kind, text).await?;
@@ -177,11 +183,12 @@ async fn update(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answer 
     if !same {
         let (what, name) = (kind.as_str(), &view.object.name);
         return Err(Failure::invalid(format!(
-            "only updates to Labels are allowed: {what} {name} keeps its content; make one of another name, and let \
-             the services that use it refer to that"
+            "only updates to Labels are allowed: the content of {what} {name} cannot change; create one with another name and update the services to use it"
         )));
     }
-    reply::updated(&api.backend.request(Ask::UpdateObject { kind, id: view.object.id, version, spec_json }).await?)
+    reply::updated(
+        &api.backend.request(CoreRequest::UpdateObject { kind, id: view.object.id, version, spec_json }).await?,
+    )
 }
 
 fn is_its_content(api: &Api, view: &ObjectView, data: &[u8]) -> Result<bool, Failure> {
@@ -196,20 +203,21 @@ fn is_its_content(api: &Api, view: &ObjectView, data: &[u8]) -> Result<bool, Fai
 
 async fn remove(api: &Api, kind: ObjectKind, text: &str) -> Answer {
     let id = find(api, kind, text).await?.object.id;
-    api.backend.request(Ask::RemoveObject { kind, id }).await?;
+    api.backend.request(CoreRequest::RemoveObject { kind, id }).await?;
     Ok(no_content())
 }
 
+/// Returns an empty 204 response.
 pub fn no_content() -> Response {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
     response
 }
 
-/// The spec without its content, and the content.
+/// Splits the request body into the spec without `Data` and the decoded `Data`.
 fn read(kind: ObjectKind, call: &Call) -> Result<(String, Option<Vec<u8>>), Failure> {
     let text = call.json_object()?;
-    let mut spec = Fields::parse(&text).ok_or_else(|| Failure::invalid("invalid JSON: want an object"))?;
+    let mut spec = Fields::parse(&text).ok_or_else(|| Failure::invalid("invalid JSON: expected an object"))?;
     if spec.get("Driver").is_some_and(|text| text != "{}") {
         return Err(Failure::unsupported(format!("Driver: drivers of {}s are not supported", kind.as_str())));
     }
@@ -217,7 +225,7 @@ fn read(kind: ObjectKind, call: &Call) -> Result<(String, Option<Vec<u8>>), Fail
         None => None,
         Some(text) => {
             let base64: String =
-                serde_json::from_str(&text).map_err(|_| Failure::invalid("Data: want base64 in a string"))?;
+                serde_json::from_str(&text).map_err(|_| Failure::invalid("Data: expected a base64 string"))?;
             Some(STANDARD.decode(base64).map_err(|error| Failure::invalid(format!("Data: not base64: {error}")))?)
         }
     };

@@ -1,4 +1,4 @@
-//! `/peer`: what Docker has no path for.
+//! Handlers for `/peer`: operations that Docker's API does not have.
 
 use crate::backend::Want;
 use crate::incoming::Call;
@@ -6,22 +6,25 @@ use crate::render::spec::spec;
 use crate::reply::{self, Answer, Failure};
 use crate::{Api, lookup, render};
 use peer_core::chronicle::change_id;
-use peer_core::face::{Accepted, Request as Ask};
+use peer_core::face::{Accepted, Request as CoreRequest};
 use peer_core::view::RevisionView;
 use peer_model::record::RevisionId;
 use serde::Serialize;
 use serde_json::json;
 
+/// Handles `GET /peer/status`.
 pub async fn status(api: &Api) -> Answer {
     let snapshot = api.backend.snapshot(Want::ALL).await?;
     reply::ok(&render::cluster::status(&snapshot, &api.agent_version, &api.extra.carried_by))
 }
 
+/// Handles `GET /peer/token`: returns the join token.
 pub async fn token(api: &Api) -> Answer {
     let snapshot = api.backend.snapshot(Want::CLUSTER).await?;
     reply::ok(&json!({ "Token": (api.extra.token)(&snapshot.cluster.join_secret) }))
 }
 
+/// Handles `POST /peer/token/rotate`: returns the new join token.
 pub async fn rotate_token(api: &Api) -> Answer {
     let accepted = rotate(api).await?;
     let snapshot = api.backend.snapshot(Want::CLUSTER).await?;
@@ -31,11 +34,12 @@ pub async fn rotate_token(api: &Api) -> Answer {
     }))
 }
 
+/// Replaces the cluster's join secret, which invalidates the old join token.
 pub async fn rotate(api: &Api) -> Result<Accepted, Failure> {
-    Ok(api.backend.request(Ask::RotateToken { secret: (api.extra.new_secret)() }).await?)
+    Ok(api.backend.request(CoreRequest::RotateToken { secret: (api.extra.new_secret)() }).await?)
 }
 
-/// Published ports on this node, as its data plane really has them.
+/// Handles `GET /peer/mesh`: returns the published ports as this node's data plane reports them.
 pub async fn mesh(api: &Api) -> Answer {
     let snapshot = api.backend.snapshot(Want::ALL).await?;
     reply::ok(&render::mesh::mesh(&api.extra.mesh.view(), &snapshot))
@@ -48,21 +52,21 @@ struct Revision {
     current: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     rolled_back_from: bool,
-    /// A way back that is known to run.
+    /// The revision is known to run, so it is a safe rollback target.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     fallback: bool,
-    /// What the current one was made of.
+    /// The current revision replaced this one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     replaced: bool,
-    /// Under which name logs and events speak of it.
+    /// The id of this change in logs and events.
     change: String,
-    /// The node that took the change.
+    /// The node that accepted the change.
     author: String,
     created_at: String,
     spec: render::fields::Fields,
 }
 
-/// The kept revisions, oldest first.
+/// Returns the retained revisions of a service, oldest first.
 pub async fn history(api: &Api, service: &str) -> Answer {
     let snapshot = api.backend.snapshot(Want::SERVICES).await?;
     let id = lookup::service(&snapshot, service)?.service.id;
@@ -80,7 +84,8 @@ pub async fn history(api: &Api, service: &str) -> Answer {
     reply::ok(&api.backend.revisions(id).await?.iter().map(shown).collect::<Vec<_>>())
 }
 
-/// `?to=N`, a number from the history, or the name of a change; without it the revision before the current one.
+/// Rolls a service back. `?to=` is a revision number or a change id; the default is the previous
+/// revision.
 pub async fn rollback(api: &Api, service: &str, call: &Call) -> Answer {
     let query = &call.query;
     let snapshot = api.backend.snapshot(Want::SERVICES).await?;
@@ -91,7 +96,7 @@ pub async fn rollback(api: &Api, service: &str, call: &Call) -> Answer {
         None => None,
     };
     let version = query.optional_version("service", view.index)?;
-    reply::updated(&api.backend.request(Ask::RollbackService { id, version, to }).await?)
+    reply::updated(&api.backend.request(CoreRequest::RollbackService { id, version, to }).await?)
 }
 
 fn numbered(revisions: &[RevisionView], service: &str, text: &str) -> Result<RevisionId, Failure> {
@@ -107,7 +112,7 @@ fn numbered(revisions: &[RevisionView], service: &str, text: &str) -> Result<Rev
         ref several => {
             let changes: Vec<String> = several.iter().map(|view| change(view)).collect();
             Err(Failure::invalid(format!(
-                "service {service} has {} revisions {text}, made on different nodes at the same time: ask for one by its change, {}",
+                "service {service} has {} revisions numbered {text}, created concurrently on different nodes: select one by its change id, {}",
                 several.len(),
                 changes.join(" or ")
             )))
@@ -115,22 +120,25 @@ fn numbered(revisions: &[RevisionView], service: &str, text: &str) -> Result<Rev
     }
 }
 
+/// Handles `GET /peer/dashboard`: returns the dashboard link, including its token.
 pub fn dashboard(api: &Api) -> Answer {
     match &api.extra.page {
         Some(link) => reply::ok(&json!({ "Link": link })),
         None => Err(Failure::not_found(
-            "this node serves no page: start it with --dashboard IP:PORT (its log says why, if you did)",
+            "this node serves no dashboard: start it with --dashboard IP:PORT, or check its log if you already did",
         )),
     }
 }
 
-/// Forms a new electorate from the live nodes. The client has shown what that means, from the status.
+/// Forms a new voter set from the live nodes. The client is responsible for warning the operator
+/// first.
 pub async fn recover(api: &Api) -> Answer {
-    reply::updated(&api.backend.request(Ask::Recover).await?)
+    reply::updated(&api.backend.request(CoreRequest::Recover).await?)
 }
 
+/// Handles `POST /peer/stop`: stops the agent.
 pub async fn stop(api: &Api) -> Answer {
-    reply::updated(&api.backend.request(Ask::Stop).await?)
+    reply::updated(&api.backend.request(CoreRequest::Stop).await?)
 }
 
 #[cfg(test)]

@@ -1,21 +1,22 @@
-//! `/swarm`: what a Docker client may ask of a swarm as a whole. What it would change is done with `peer` instead,
-//! and the answers say how.
+//! Handlers for `/swarm`. If an operation is unsupported, the error names the `peer` command to use
+//! instead.
 
 use crate::backend::Want;
 use crate::incoming::{self, Call};
 use crate::reply::{self, Answer, Failure};
 use crate::standby::{SETTINGS, TASK_HISTORY};
 use crate::{Api, handle::peer, render};
-use peer_core::face::{Refused, Request as Ask};
+use peer_core::face::{Refused, Request as CoreRequest};
 use serde_json::{Value, json};
 
+/// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> Answer {
     let snapshot = api.backend.snapshot(Want::CLUSTER).await?;
     let token = (api.extra.token)(&snapshot.cluster.join_secret);
     reply::ok(&render::cluster::cluster(&snapshot, Some(token), &api.extra.ca))
 }
 
-/// Of a swarm's settings the join token and the length of the task history can be changed.
+/// Handles `POST /swarm/update`. Only the join token and the task history limit can change.
 pub async fn update(api: &Api, call: &Call) -> Answer {
     let query = &call.query;
     if query.flag("rotateWorkerToken") || query.flag("rotateManagerToken") {
@@ -23,11 +24,10 @@ pub async fn update(api: &Api, call: &Call) -> Answer {
     }
     if asks_for_another_ca(call) {
         return Err(Failure::unsupported(
-            "the CA can't be rotated, and nothing was changed: every member's certificate, every join token and the key \
-             that secrets are sealed with hang on it, and no staged change of all of them is built. Whom it was lost to \
-             can be shut out without: `docker swarm join-token --rotate worker` ends the old token, `peer node rm --force \
-             NODE` a node's certificate, `peer cert revoke NAME` a client's. If the CA's key itself was read by somebody, \
-             make a new cluster",
+            "the CA can't be rotated, and nothing was changed: all node certificates, all join tokens and the \
+                 encryption key for secrets depend on it, and staged rotation is not implemented. To revoke access, use \
+                 `docker swarm join-token --rotate worker` for the join token, `peer node rm --force NODE` for a node, \
+                 or `peer cert revoke NAME` for a client. If the CA key itself has leaked, create a new cluster",
         ));
     }
     let spec: Value = incoming::json(&call.body)?;
@@ -36,18 +36,17 @@ pub async fn update(api: &Api, call: &Call) -> Answer {
     let other = SETTINGS.into_iter().chain([("/EncryptionConfig/AutoLockManagers", "--autolock")]);
     if let Some((_, flag)) = other.into_iter().find(|(pointer, _)| differs(pointer)) {
         return Err(Failure::unsupported(format!(
-            "{flag}: no counterpart in a peer cluster, and nothing was changed; `--task-history-limit` can be, and the join \
-             token (`docker swarm join-token --rotate worker`)"
+            "{flag}: not supported in a peer cluster, and nothing was changed; you can change only `--task-history-limit` and the join token (`docker swarm join-token --rotate worker`)"
         )));
     }
     let limit = spec.pointer(TASK_HISTORY).or(ours.pointer(TASK_HISTORY)).unwrap_or(&Value::Null);
     let Some(limit) = limit.as_u64().and_then(|limit| usize::try_from(limit).ok()) else {
-        return Err(Failure::invalid(format!("--task-history-limit: want a number of tasks from 0 on, not {limit}")));
+        return Err(Failure::invalid(format!("--task-history-limit: expected a non-negative integer, got {limit}")));
     };
-    reply::updated(&api.backend.request(Ask::KeepHistory { tasks: limit.saturating_sub(1) }).await?)
+    reply::updated(&api.backend.request(CoreRequest::KeepHistory { tasks: limit.saturating_sub(1) }).await?)
 }
 
-/// What `docker swarm ca --rotate` sends: the swarm's spec with a number raised, or with another certificate.
+/// Detects `docker swarm ca --rotate`, which sends a non-zero `ForceRotate` or a new certificate.
 fn asks_for_another_ca(call: &Call) -> bool {
     let spec: Value = serde_json::from_str(&call.body).unwrap_or_default();
     let ca = &spec["CAConfig"];
@@ -55,6 +54,7 @@ fn asks_for_another_ca(call: &Call) -> bool {
         || ["SigningCACert", "SigningCAKey"].iter().any(|key| ca[*key].as_str().is_some_and(|pem| !pem.is_empty()))
 }
 
+/// Rejects `swarm init` and `swarm join` on a node that is already a member.
 pub async fn already_there(api: &Api) -> Answer {
     let cluster = api.backend.snapshot(Want::CLUSTER).await?.cluster.id;
     Err(Failure::unavailable(format!(
@@ -63,8 +63,9 @@ pub async fn already_there(api: &Api) -> Answer {
     )))
 }
 
-/// With force at once, as in Docker: the node's tasks start elsewhere only then. Unlike Swarm's, the node is also
-/// forgotten: it needs no `docker node rm`.
+/// Handles `POST /swarm/leave`, which requires `force`. The node leaves immediately, as in Docker,
+/// and its tasks are rescheduled afterwards. Unlike in Swarm, the node is also removed, so `docker
+/// node rm` is not needed.
 pub async fn leave(api: &Api, call: &Call) -> Answer {
     if !call.query.flag("force") {
         return Err(Failure::unavailable(
@@ -73,18 +74,20 @@ pub async fn leave(api: &Api, call: &Call) -> Answer {
         ));
     }
     let id = api.backend.snapshot(Want::CLUSTER).await?.cluster.node;
-    match api.backend.request(Ask::RemoveNode { id, force: true }).await {
+    match api.backend.request(CoreRequest::RemoveNode { id, force: true }).await {
         Ok(accepted) => reply::updated(&accepted),
-        // It was quicker to end than to answer: whoever asks now gets nothing.
+        // The agent shut down before it replied, so the node has left.
         Err(Refused::Unavailable(_)) if api.backend.snapshot(Want::CLUSTER).await.is_err() => reply::ok(&json!({})),
         Err(refused) => Err(refused.into()),
     }
 }
 
+/// Handles `GET /swarm/unlockkey`. The key is always empty because autolock is not supported.
 pub fn unlock_key() -> Answer {
     reply::ok(&json!({ "UnlockKey": "" }))
 }
 
+/// Handles `POST /swarm/unlock`, which is not supported.
 pub fn unlock() -> Answer {
     Err(Failure::unsupported("a peer cluster has no lock"))
 }

@@ -1,4 +1,7 @@
-//! `_ping`, `version` and `info`: the local engine's answers with our part put in, or our own where there is no engine.
+//! Handlers for `/_ping`, `/version` and `/info`.
+//!
+//! Each handler adds the agent's fields to the local engine's response. Without an engine, the
+//! agent builds the whole response.
 
 use crate::backend::{Snapshot, Want};
 use crate::engine::Engine;
@@ -9,8 +12,8 @@ use axum::http::HeaderValue;
 use axum::response::Response;
 use serde_json::{Map, Value, json};
 
-/// Every command of the docker CLI begins with this one, and speaks the version that it says.
-/// `swarm` says whether the node is in one.
+/// Handles `/_ping`, which the docker CLI uses to negotiate the API version. `swarm` is the value
+/// of the `Swarm` header, which reports cluster membership.
 pub async fn ping(engine: Option<&Engine>, swarm: &'static str) -> Answer {
     let mut response = Response::new(Body::from("OK"));
     let headers = response.headers_mut();
@@ -34,7 +37,8 @@ pub async fn ping(engine: Option<&Engine>, swarm: &'static str) -> Answer {
     Ok(response)
 }
 
-/// `api` is asked once the engine has answered.
+/// Handles `GET /version`. `api` is called after the engine has responded, because its result
+/// depends on the engine's version.
 pub async fn version(engine: Option<&Engine>, agent_version: &str, api: impl Fn() -> ApiVersion) -> Answer {
     let engine = match engine {
         Some(engine) => engine.json("/version").await.ok(),
@@ -86,7 +90,7 @@ fn own_version(agent_version: &str) -> Value {
     })
 }
 
-/// Docker's name of this machine's architecture in a version.
+/// Returns this machine's architecture under its Go name, which Docker uses in `/version`.
 fn go_arch() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -95,6 +99,7 @@ fn go_arch() -> &'static str {
     }
 }
 
+/// Handles `GET /info`.
 pub async fn info(api: &Api) -> Answer {
     let snapshot = api.backend.snapshot(Want::NODES).await?;
     let mut info = match &api.engine {
@@ -109,6 +114,7 @@ pub async fn info(api: &Api) -> Answer {
     reply::ok(&info)
 }
 
+/// Adds a warning to `info` that the engine is unreachable.
 pub fn warn_of_engine(info: &mut Map<String, Value>, why: &str) {
     let warning = format!("WARNING: this node's Docker Engine is unreachable: {why}");
     info.insert("Warnings".to_owned(), json!([warning]));
@@ -126,7 +132,7 @@ fn members_info(snapshot: &Snapshot, agent_version: &str) -> Map<String, Value> 
     info
 }
 
-/// As much as the docker CLI needs to print something sensible.
+/// Builds `/info` without an engine. It has only the fields that the docker CLI needs.
 pub fn own_info(hostname: &str, agent_version: &str) -> Map<String, Value> {
     let system = rustix::system::uname();
     let info = json!({
@@ -177,7 +183,7 @@ fn operating_system() -> String {
     pretty_name(&text).unwrap_or("Linux").to_owned()
 }
 
-/// From the text of os-release(5).
+/// Extracts `PRETTY_NAME` from the contents of os-release(5).
 fn pretty_name(text: &str) -> Option<&str> {
     let value = text.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="))?;
     Some(value.trim().trim_matches('"')).filter(|name| !name.is_empty())

@@ -1,4 +1,4 @@
-//! `/tasks`.
+//! Handlers for `/tasks`.
 
 use crate::backend::{Snapshot, Want};
 use crate::filters::Filters;
@@ -13,7 +13,7 @@ use peer_model::task::{Desired, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
-/// Swarm's names of states, as far as a desired one can be.
+/// Swarm's task states, which are the valid values of the `desired-state` filter.
 const DESIRED: &[&str] = &[
     "new",
     "pending",
@@ -31,6 +31,7 @@ const DESIRED: &[&str] = &[
     "orphaned",
 ];
 
+/// Handles `GET /tasks`.
 pub async fn list(api: &Api, call: &Call) -> Answer {
     let filters = Filters::of(&call.query, FILTERS)?;
     filters.check("desired-state", DESIRED)?;
@@ -60,13 +61,15 @@ pub async fn list(api: &Api, call: &Call) -> Answer {
     reply::ok(&shown)
 }
 
-/// Of a global service on a node that isn't to run it any more: docker's CLI would wait for it.
+/// Returns whether this is a global service's task on a node that should no longer run it. The
+/// docker CLI must not wait for it.
 fn was_let_go(view: &TaskView) -> bool {
     matches!(view.task.slot, Slot::Node(_)) && !view.task.desired.is_live()
 }
 
-/// Those without a place, of tasks that serve what they should and are only to leave a drained node: while no other takes
-/// them they go on there, and docker's CLI would wait for the successors.
+/// Returns the unassigned replacements of up-to-date tasks that still run on a drained node. The
+/// old task keeps serving until another node is available, so the docker CLI must not wait for the
+/// replacement.
 fn successors_in_vain(snapshot: &Snapshot) -> BTreeSet<TaskId> {
     let drained = snapshot.nodes.iter().filter(|node| node.policy.availability == Availability::Drain);
     let drained: BTreeSet<NodeId> = drained.map(|node| node.id).collect();
@@ -82,13 +85,13 @@ fn successors_in_vain(snapshot: &Snapshot) -> BTreeSet<TaskId> {
     in_vain.map(|task| task.id).collect()
 }
 
-/// On its way out, and of a service that was removed before another of this name, and so of this id, was made: with that
-/// its revisions went.
+/// Returns whether the task belongs to a removed service that was recreated with the same name, and
+/// therefore the same id. Such a task is being removed, and its revision no longer exists.
 fn is_of_an_earlier_life(view: &TaskView) -> bool {
     view.task.desired == Desired::Remove && view.spec_json.is_none()
 }
 
-/// Names must be looked up in the other lists.
+/// Returns the lists that are needed to evaluate the filters.
 fn wanted(filters: &Filters) -> Want {
     let nodes = ["node", "_up-to-date"].iter().any(|filter| filters.values(filter).is_some());
     Want { tasks: true, services: filters.values("service").is_some(), nodes }
@@ -100,7 +103,8 @@ fn matches(filters: &Filters, row: &Row<'_>) -> bool {
         && (filters.values("name").is_none() || filters.begins("name", &row.name()))
 }
 
-/// The services asked for. A whole id need not be one that exists: a removed service's tasks live on for a while.
+/// Resolves the `service` filter. A full id need not exist, because the tasks of a removed service
+/// remain for a while.
 fn services(filters: &Filters, snapshot: &Snapshot) -> Result<Option<BTreeSet<ServiceId>>, Failure> {
     let Some(values) = filters.values("service") else { return Ok(None) };
     let resolve = |text: &String| match lookup::service(snapshot, text) {
@@ -119,6 +123,7 @@ fn nodes(filters: &Filters, snapshot: &Snapshot) -> Result<Option<BTreeSet<NodeI
     values.iter().map(resolve).collect::<Result<_, _>>().map(Some)
 }
 
+/// Handles `GET /tasks/ID`.
 pub async fn inspect(api: &Api, text: &str) -> Answer {
     let snapshot = api.backend.snapshot(Want { tasks: true, ..Want::CLUSTER }).await?;
     let rows: Vec<Row<'_>> = snapshot.tasks.iter().flat_map(rows).collect();

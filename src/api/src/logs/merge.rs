@@ -1,5 +1,7 @@
-//! Streams that are each in the order of time, as one. Nobody says when a followed stream has told all of its past,
-//! so one that keeps silent for a moment is no longer waited for until it speaks again.
+//! Merges time-ordered log streams into one.
+//!
+//! A followed stream does not signal when its backlog is complete. The merge therefore stops
+//! waiting for a stream after a short idle time, until that stream produces another item.
 
 use super::{LogItem, LogStream};
 use std::future::poll_fn;
@@ -8,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
-/// For a stream's first word: its node may have to be dialled.
+/// How long to wait for a stream's first item. Its node may have to be dialled first.
 const FIRST_WORD: Duration = Duration::from_secs(3);
 const SILENCE: Duration = Duration::from_millis(200);
 
@@ -16,7 +18,7 @@ struct Source {
     stream: LogStream,
     head: Option<LogItem>,
     spoken: bool,
-    /// Silent for so long that the others don't wait for it.
+    /// The stream has timed out, so the merge does not wait for it.
     quiet: bool,
     ended: bool,
 }
@@ -64,12 +66,13 @@ impl Source {
 fn at(item: &LogItem) -> u64 {
     match item {
         LogItem::Line(line) => line.at_ns,
-        // As soon as it is known.
+        // Errors sort first, so they are reported immediately.
         LogItem::Trouble { .. } => 0,
     }
 }
 
-/// Until all have ended and `more` is closed, or nobody listens any more.
+/// Merges `sources`, and the streams later received on `new_streams`, into `out`. Returns when all
+/// streams have ended and `new_streams` is closed, or when `out` is closed.
 pub async fn merge(sources: Vec<LogStream>, mut more: mpsc::UnboundedReceiver<LogStream>, out: mpsc::Sender<LogItem>) {
     let mut sources: Vec<Source> = sources.into_iter().map(Source::new).collect();
     let mut open = true;
@@ -108,7 +111,7 @@ pub async fn merge(sources: Vec<LogStream>, mut more: mpsc::UnboundedReceiver<Lo
 
 async fn any_news(sources: &mut [Source]) {
     poll_fn(|context| {
-        // All of them, so that each knows whom to wake.
+        // Poll every source, so that each one registers the waker.
         let news = sources.iter_mut().filter_map(|source| source.poll(context).then_some(())).count();
         if news > 0 { Poll::Ready(()) } else { Poll::Pending }
     })
@@ -165,7 +168,7 @@ mod tests {
             assert_eq!(next(&mut merged).await, Some(time));
         }
         assert!(began.elapsed() <= FIRST_WORD + SILENCE, "{:?}", began.elapsed());
-        // And is heard as soon as it speaks.
+        // The idle stream is merged again as soon as it produces a line.
         silent.send(line(1)).await.unwrap();
         assert_eq!(next(&mut merged).await, Some(1));
     }
@@ -189,6 +192,6 @@ mod tests {
         let (first, stream) = mpsc::channel(8);
         let (_more, merged) = started(vec![stream]);
         drop(merged);
-        tokio::time::timeout(Duration::from_secs(5), first.closed()).await.expect("the source is let go");
+        tokio::time::timeout(Duration::from_secs(5), first.closed()).await.expect("the source is closed");
     }
 }

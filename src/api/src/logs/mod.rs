@@ -1,8 +1,11 @@
-//! What containers said, of any task on any node, as one stream in the order of time. [`node`] reads this machine's
-//! engine, [`remote`] asks another node over a QUIC stream, [`merge`] puts streams together. A node that can't be
-//! asked costs its own lines and one line that says so, nothing else.
+//! Container logs of any task on any node, as one time-ordered stream.
 //!
-//! Who may see what is no question here: whoever reaches the API, and every member, may read every task's log.
+//! [`local`] reads from the local engine, [`remote`] requests logs from another node over a QUIC
+//! stream, and [`merge`] combines streams. An unreachable node produces one error item and does not
+//! affect other nodes' lines.
+//!
+//! This module does no authorization. Every API client and every member can read the logs of every
+//! task.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -23,23 +26,26 @@ use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
-/// Lines on their way; beyond it the engine waits for the reader.
+/// Capacity of a log channel. When it is full, reading from the engine pauses.
 const WAITING_LINES: usize = 64;
-/// Of one line; the rest of a longer one is left out.
+/// Lines sent to another node are truncated to this size.
 const MAX_LINE_BYTES: usize = 256 * 1024;
-/// Readers from other nodes at once.
+/// Maximum number of concurrent log requests from other nodes.
 const MAX_SERVED: usize = 128;
-/// Tasks asked for at once.
+/// Maximum number of tasks in one request.
 const MAX_TASKS: usize = 50_000;
 
+/// A time-ordered stream of log items.
 pub type LogStream = mpsc::Receiver<LogItem>;
 
-/// Where the API gets logs from.
+/// A provider of task logs for the API and the dashboard.
 pub trait LogSource: Send + Sync + 'static {
-    /// Lines in the order of time; ends when there is no more to come. Dropping it ends the reading.
+    /// Opens a time-ordered stream from `node` at `addr`. The stream ends after the last line.
+    /// Dropping it cancels the read.
     fn open(&self, node: NodeId, addr: SocketAddr, ask: LogAsk) -> LogStream;
 }
 
+/// Reads logs from the local engine and from other nodes, and serves other nodes' log requests.
 #[derive(Clone)]
 pub struct Logs {
     engine: AnyEngine,
@@ -50,11 +56,14 @@ pub struct Logs {
 }
 
 impl Logs {
+    /// Creates the log service for the node in `owner`. Remote streams end when `stop` is
+    /// cancelled.
     pub fn new(engine: AnyEngine, owner: Owner, net: Net, stop: CancellationToken) -> Self {
         Self { engine, owner, net, served: Arc::new(Semaphore::new(MAX_SERVED)), stop }
     }
 
-    /// Another node asks; the stream's first byte, [`KIND`], has been read.
+    /// Serves a log request from another node. The caller has already read the first byte,
+    /// [`STREAM_KIND`].
     pub async fn serve(&self, send: quinn::SendStream, recv: quinn::RecvStream) {
         let Ok(_place) = self.served.try_acquire() else { return };
         tokio::select! {
@@ -76,7 +85,7 @@ impl LogSource for Logs {
         let (out, stream) = mpsc::channel(WAITING_LINES);
         let (net, stop) = (self.net.clone(), self.stop.clone());
         tokio::spawn(stop.run_until_cancelled_owned(async move {
-            remote::ask(&net, node, addr, ask, out).await;
+            remote::fetch(&net, node, addr, ask, out).await;
         }));
         stream
     }

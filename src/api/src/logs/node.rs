@@ -1,4 +1,4 @@
-//! What this machine's engine has of the tasks: the log of each of their containers, one attempt after the other.
+//! Reads task logs from the local engine, one container (attempt) after another.
 
 use super::{LogAsk, LogItem, LogStream, WAITING_LINES, merge};
 use peer_engine::{AnyEngine, Engine};
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// How often a followed task is looked at for another attempt.
+/// How often a `follow` request checks for new attempts.
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
 pub(super) fn open(engine: AnyEngine, owner: Owner, ask: LogAsk) -> LogStream {
@@ -31,7 +31,7 @@ pub(super) fn open(engine: AnyEngine, owner: Owner, ask: LogAsk) -> LogStream {
     merged
 }
 
-/// What the engine has; the same look serves all tasks that are asked for together.
+/// The latest container list from the engine. All tasks of one request share it.
 #[derive(Clone)]
 enum Seen {
     NotYet,
@@ -39,7 +39,7 @@ enum Seen {
     Trouble(String),
 }
 
-/// As long as somebody reads, or once.
+/// Lists the containers once or, with `follow`, repeatedly until all readers are gone.
 async fn look(engine: AnyEngine, owner: Owner, follow: bool, found: watch::Sender<Seen>) {
     let mut has_seen = false;
     loop {
@@ -48,7 +48,7 @@ async fn look(engine: AnyEngine, owner: Owner, follow: bool, found: watch::Sende
                 has_seen = true;
                 found.send(Seen::Containers(containers.into()))
             }
-            // It may be back with the next look.
+            // The engine may recover before the next poll.
             Err(_) if has_seen => Ok(()),
             Err(error) => return drop(found.send(Seen::Trouble(error.to_string()))),
         };
@@ -71,13 +71,13 @@ async fn read(
     out: mpsc::Sender<LogItem>,
 ) {
     let mut read = BTreeSet::new();
-    // Whose log broke off, and when.
+    // Containers whose log stream failed, with the time of the failure.
     let mut broken: BTreeMap<String, u64> = BTreeMap::new();
     loop {
         tokio::select! {
             () = out.closed() => return,
             changed = seen.changed() => if changed.is_err() {
-                return; // It was the only look.
+                return; // Polling has ended.
             }
         }
         let found = seen.borrow_and_update().clone();
@@ -85,13 +85,14 @@ async fn read(
             Seen::NotYet => continue,
             Seen::Containers(containers) => containers,
             Seen::Trouble(error) => {
-                let why = format!("its container's log can't be read: {error}");
-                // Whoever asked may have gone.
+                let why = format!("cannot read the container's log: {error}");
+                // The client may have disconnected.
                 let _ = out.send(LogItem::Trouble { task, why }).await;
                 return;
             }
         };
-        // One that hasn't been started has said nothing, and its engine wouldn't wait for it: it is looked at again.
+        // Skip containers that have not started. They have no logs and the engine would end the
+        // stream immediately. A later poll picks them up.
         let is_new =
             |c: &&ObservedContainer| c.task == task && c.state != ContainerState::Created && !read.contains(&c.name);
         let mut mine: Vec<ObservedContainer> = containers.iter().filter(is_new).cloned().collect();
@@ -100,7 +101,7 @@ async fn read(
             let since = broken.remove(&container.name);
             let again = since.map(|at| LogAsk { since_ns: at.max(ask.since_ns), tail: None, ..ask.clone() });
             if let Err(error) = engine.container_logs(owner, &container, again.as_ref().unwrap_or(&ask), &out).await {
-                let why = format!("the log of container {} can't be read: {error}", container.name);
+                let why = format!("cannot read the log of container {}: {error}", container.name);
                 let _ = out.send(LogItem::Trouble { task, why }).await;
                 if !matches!(error, OpError::Refused(_)) {
                     broken.insert(container.name, wall().0.saturating_mul(1_000_000));
@@ -109,7 +110,7 @@ async fn read(
             }
             read.insert(container.name);
         }
-        // Of what begins later all is news.
+        // `tail` does not apply to containers that start later.
         ask.tail = None;
     }
 }

@@ -1,6 +1,8 @@
-//! Logs from another node: one QUIC stream a question. It opens with [`KIND`], a length and the question; what comes
-//! back are lines, each with a length before it, closed by an empty one. Lengths are held against bounds before
-//! anything is read.
+//! Protocol for reading logs from another node, with one QUIC stream per request.
+//!
+//! The client sends [`STREAM_KIND`] and a length-prefixed request. The server sends length-prefixed
+//! items and ends with an empty one. Each length is checked against a limit before the data is
+//! read.
 
 use super::{LogAsk, LogItem, Logs, MAX_LINE_BYTES, MAX_TASKS};
 use peer_model::ids::NodeId;
@@ -13,14 +15,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// The first byte of such a stream; a tunnel of the mesh begins with another.
+/// The first byte of a log stream. It distinguishes the stream from mesh tunnels and other stream
+/// types.
 pub const KIND: u8 = 2;
 const MAX_ASK_BYTES: usize = 1024 + MAX_TASKS * 16;
 const MAX_ITEM_BYTES: usize = MAX_LINE_BYTES + 1024;
-/// The question must arrive within this.
+/// Timeout for receiving the request.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn ask(net: &Net, node: NodeId, addr: SocketAddr, ask: LogAsk, out: mpsc::Sender<LogItem>) {
+pub(super) async fn fetch(net: &Net, node: NodeId, addr: SocketAddr, ask: LogAsk, out: mpsc::Sender<LogItem>) {
     let Some(task) = ask.tasks.first().copied() else { return };
     let why = tokio::select! {
         () = out.closed() => return,
@@ -29,7 +32,7 @@ pub(super) async fn ask(net: &Net, node: NodeId, addr: SocketAddr, ask: LogAsk, 
             Err(error) => error.to_string(),
         },
     };
-    // Whoever asked may have gone.
+    // The client may have disconnected.
     let _ = out.send(LogItem::Trouble { task, why }).await;
 }
 
@@ -46,7 +49,7 @@ async fn exchange(
     loop {
         let bytes = match read(&mut recv, MAX_ITEM_BYTES).await {
             Ok(bytes) => bytes,
-            Err(error) => return Err(io::Error::other(format!("the connection to it broke: {error}"))),
+            Err(error) => return Err(io::Error::other(format!("the connection to the node failed: {error}"))),
         };
         if bytes.is_empty() {
             return Ok(());
@@ -65,7 +68,7 @@ pub(super) async fn serve(logs: &Logs, mut send: quinn::SendStream, mut recv: qu
         return;
     }
     let mut stream = logs.here(ask);
-    // Ends when the asker has let go of the stream, and else never while we have not finished it.
+    // Until this side finishes the stream, this future completes only if the client drops it.
     let let_go = send.stopped();
     tokio::pin!(let_go);
     loop {
@@ -78,7 +81,7 @@ pub(super) async fn serve(logs: &Logs, mut send: quinn::SendStream, mut recv: qu
             break;
         }
     }
-    // Fails only if it was reset, and then nobody reads it.
+    // This fails only if the stream was reset, and then the client is gone.
     let _ = send.finish();
 }
 

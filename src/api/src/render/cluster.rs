@@ -1,4 +1,4 @@
-//! The cluster as Docker shows a swarm (`/swarm` and the `Swarm` part of `/info`), and as we show it (`/peer/status`).
+//! Cluster JSON for `/swarm`, the `Swarm` section of `/info`, and `/peer/status`.
 
 use super::Version;
 use super::node::{liveness, state};
@@ -10,9 +10,10 @@ use peer_model::task::TaskPhase;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// Our certificates live as long as Swarm's: 90 days.
+/// Node certificates are valid for 90 days, as in Swarm.
 const CERTIFICATE_LIFE_NS: u64 = 90 * 24 * 3600 * 1_000_000_000;
 
+/// Docker's `Swarm` object, which `/info` includes without the join tokens.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Cluster {
@@ -39,8 +40,9 @@ struct JoinTokens {
     manager: String,
 }
 
-/// `token`: only where the client asked for the swarm itself. There is one for both roles, as all nodes are equal.
-/// `trust_root`: the cluster's certificate, as PEM; `docker swarm ca` shows it.
+/// Renders the cluster. `trust_root` is the CA certificate as PEM.
+///
+/// Pass `token` only for `/swarm`. Both roles share one token because all nodes are equal.
 pub fn cluster(snapshot: &Snapshot, token: Option<String>, trust_root: &str) -> Cluster {
     let cluster = &snapshot.cluster;
     Cluster {
@@ -58,7 +60,8 @@ pub fn cluster(snapshot: &Snapshot, token: Option<String>, trust_root: &str) -> 
     }
 }
 
-/// The docker CLI prints all of these without asking whether they are there.
+/// Returns Docker's `SwarmSpec`. The docker CLI prints all of these fields without checking that
+/// they exist.
 pub fn spec(task_history: usize) -> Value {
     json!({
         "Name": "default",
@@ -73,6 +76,7 @@ pub fn spec(task_history: usize) -> Value {
     })
 }
 
+/// The `Swarm` section of `/info`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Swarm {
@@ -96,6 +100,7 @@ struct RemoteManager {
     addr: String,
 }
 
+/// Renders the `Swarm` section of `/info`. `trust_root` is the CA certificate as PEM.
 pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> Swarm {
     let this = snapshot.this_node().and_then(|node| node.fact.as_ref());
     let remote = |node: &NodeView| {
@@ -115,20 +120,20 @@ pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> Swarm {
     }
 }
 
-/// What an operator must know before anything else.
+/// Returns the problems that need an operator's attention, most serious first.
 fn troubles(snapshot: &Snapshot) -> Vec<String> {
     let mut troubles = Vec::new();
     if !snapshot.cluster.has_quorum {
         let missing = snapshot.nodes.iter().filter(|node| node.is_voter && node.liveness >= Liveness::Away);
         let missing: Vec<&str> = missing.filter_map(|node| Some(node.fact.as_ref()?.hostname.as_str())).collect();
         troubles.push(format!(
-            "no majority of the voters is alive (missing: {}): running containers stay, nothing is placed anew; \
-             if they are lost for good: `peer cluster recover`",
+            "no majority of the voters is alive (missing: {}): running containers continue, but no new tasks are \
+                 scheduled; if the voters are permanently lost, run `peer cluster recover`",
             missing.join(", ")
         ));
     }
     if let Some(why) = &snapshot.cluster.disk_trouble {
-        troubles.push(format!("this node's disk refuses writes: {why}"));
+        troubles.push(format!("this node cannot write to its disk: {why}"));
     }
     for node in &snapshot.nodes {
         let Some(fact) = node.fact.as_ref().filter(|_| node.liveness != Liveness::Down) else { continue };
@@ -139,7 +144,7 @@ fn troubles(snapshot: &Snapshot) -> Vec<String> {
     troubles
 }
 
-/// `/peer/status`.
+/// The response of `/peer/status`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Status<'a> {
@@ -155,15 +160,15 @@ pub struct Status<'a> {
     voters: Vec<Named<'a>>,
     nodes: NodeCounts,
     services: usize,
-    /// All that is kept, so with those that have ended.
+    /// The number of stored tasks, including those that have ended.
     tasks: usize,
     tasks_here: usize,
     tasks_running: usize,
     tasks_running_here: usize,
     tasks_ended: usize,
-    /// Of those that haven't ended, as far as anybody knows.
+    /// Tasks on down nodes whose last known state is not terminal.
     tasks_on_down_nodes: usize,
-    /// Services, and what else was changed, whose last write no majority is known to hold, with how it stands.
+    /// Changes that a majority of the voters has not acknowledged yet.
     pending: Vec<Pending<'a>>,
     records: usize,
     refused_records: u64,
@@ -194,7 +199,7 @@ struct Holder<'a> {
 struct NodeCounts {
     total: usize,
     ready: usize,
-    /// Stopped on purpose, and expected back.
+    /// Nodes that shut down gracefully and are expected to return.
     away: usize,
     down: usize,
 }
@@ -204,12 +209,13 @@ struct NodeCounts {
 struct Pending<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     service: Option<&'a str>,
-    /// Of anything else: "secret key".
+    /// Names the changed object if it is not a service, for example "secret key".
     #[serde(skip_serializing_if = "Option::is_none")]
     change: Option<&'a str>,
     why: &'a str,
 }
 
+/// Renders `/peer/status`. `mesh` is a description of the data plane.
 pub fn status<'a>(snapshot: &'a Snapshot, agent_version: &'a str, mesh: &'a str) -> Status<'a> {
     let cluster = &snapshot.cluster;
     let counted = |wanted: &str| snapshot.nodes.iter().filter(|node| state(node) == wanted).count();
@@ -252,7 +258,7 @@ pub fn status<'a>(snapshot: &'a Snapshot, agent_version: &'a str, mesh: &'a str)
     }
 }
 
-/// One that never began has no status, but may be wanted no more.
+/// Returns whether a task has ended. A task without a status has ended if it should no longer run.
 fn has_ended(view: &TaskView) -> bool {
     view.status.as_ref().map_or(!view.task.desired.is_live(), |status| status.phase > TaskPhase::Running)
 }
@@ -282,7 +288,7 @@ mod tests {
         assert_eq!((&swarm["LocalNodeState"], &swarm["ControlAvailable"]), (&json!("active"), &json!(true)));
         assert_eq!(swarm["NodeAddr"], "10.0.0.1");
         assert_eq!(swarm["RemoteManagers"][0]["Addr"], "10.0.0.1:7717");
-        assert_eq!(swarm["Cluster"].get("JoinTokens"), None, "anybody who may run `docker info` sees it");
+        assert_eq!(swarm["Cluster"].get("JoinTokens"), None, "`docker info` must not reveal the join tokens");
         assert_eq!(swarm["Cluster"]["Spec"]["Orchestration"]["TaskHistoryRetentionLimit"], 5);
         let cluster = serde_json::to_value(cluster(&snapshot, Some("PEERTKN".to_owned()), "PEM")).unwrap();
         assert_eq!(cluster["JoinTokens"], json!({ "Worker": "PEERTKN", "Manager": "PEERTKN" }));
@@ -309,13 +315,13 @@ mod tests {
         snapshot.services[0].pending = Some("held by 1 of 3 nodes".to_owned());
         snapshot.pending = vec![("node web3".to_owned(), "held by 1 of 3 nodes".to_owned())];
         let status = serde_json::to_value(status(&snapshot, "0.1.0", "in userspace")).unwrap();
-        assert!(status["Troubles"][0].as_str().unwrap().contains("peer cluster recover"));
-        assert_eq!(status["Troubles"][1], "published port 7373 can't be opened on node2: address in use");
+        assert!(status["Warnings"][0].as_str().unwrap().contains("peer cluster recover"));
+        assert_eq!(status["Warnings"][1], "published port 7373 can't be opened on node2: address in use");
         assert_eq!(
             status["Pending"],
-            json!([{ "Service": "web", "Why": "held by 1 of 3 nodes" }, { "Change": "node web3", "Why": "held by 1 of 3 nodes" }])
+            json!([{ "Service": "web", "Reason": "held by 1 of 3 nodes" }, { "Change": "node web3", "Reason": "held by 1 of 3 nodes" }])
         );
-        assert_eq!(status["Holder"]["Hostname"], "node1");
-        assert_eq!(status["Holder"]["Term"], 7);
+        assert_eq!(status["Leader"]["Hostname"], "node1");
+        assert_eq!(status["Leader"]["Term"], 7);
     }
 }

@@ -1,5 +1,5 @@
-//! A JSON object whose values stay as they were written: what we don't know or don't touch goes back to the letter,
-//! numbers, order and all.
+//! JSON object that preserves its values verbatim. Unmodified fields keep their order and their
+//! exact text.
 
 use serde::de::{MapAccess, Visitor};
 use serde::ser::SerializeMap;
@@ -7,24 +7,28 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use std::fmt;
 
+/// The fields of a JSON object in their original order, with unparsed values.
 #[derive(Debug, Clone, Default)]
 pub struct Fields(Vec<(String, Box<RawValue>)>);
 
 impl Fields {
-    /// `None` if the text isn't a JSON object.
+    /// Parses a JSON object. Returns `None` for any other input.
     pub fn parse(text: &str) -> Option<Self> {
         serde_json::from_str(text).ok()
     }
 
-    /// The value's text; `None` where there is none or it is null, which mean the same to Docker.
+    /// Returns the JSON text of a field, or `None` if it is absent or null. Docker treats both the
+    /// same.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.0.iter().find(|(name, _)| name == key).map(|(_, raw)| raw.get()).filter(|text| *text != "null")
     }
 
+    /// Returns a field as an object, or `None` if it is not one.
     pub fn object(&self, key: &str) -> Option<Self> {
         self.get(key).and_then(Self::parse)
     }
 
+    /// Sets a field. Does nothing if `value` cannot be serialized.
     pub fn set(&mut self, key: &str, value: &impl Serialize) {
         let Ok(raw) = serde_json::value::to_raw_value(value) else {
             return;
@@ -35,34 +39,35 @@ impl Fields {
         }
     }
 
-    /// Sets it to a value that was read as it is here.
+    /// Sets a field to the given JSON text. Does nothing if the text is invalid.
     pub fn set_text(&mut self, key: &str, text: &str) {
         if let Ok(raw) = RawValue::from_string(text.to_owned()) {
             self.set(key, &raw);
         }
     }
 
-    /// Takes it out; its text, if it was there.
+    /// Removes a field and returns its JSON text.
     pub fn take(&mut self, key: &str) -> Option<String> {
         let at = self.0.iter().position(|(name, _)| name == key)?;
         Some(self.0.remove(at).1.get().to_owned())
     }
 
-    /// Sets it where there is none.
+    /// Sets a field if it is absent or null.
     pub fn default(&mut self, key: &str, value: &impl Serialize) {
         if self.get(key).is_none() {
             self.set(key, value);
         }
     }
 
-    /// Sets it where there is none, or an empty text.
+    /// Sets a field if it is absent, null or an empty string.
     pub fn fill(&mut self, key: &str, text: &str) {
         if self.get(key).is_none_or(|said| said == "\"\"") {
             self.set(key, &text);
         }
     }
 
-    /// Changes each object of the list under `key`; what is no such list is left as it is.
+    /// Applies `change` to each object in the array at `key`. Does nothing unless the field is an
+    /// array of objects.
     pub fn each(&mut self, key: &str, change: impl FnMut(&mut Self)) {
         if let Some(mut all) = self.get(key).and_then(|text| serde_json::from_str::<Vec<Self>>(text).ok()) {
             all.iter_mut().for_each(change);
@@ -70,7 +75,7 @@ impl Fields {
         }
     }
 
-    /// Changes the object under `key`; one that isn't there or is no object is left as it is.
+    /// Applies `change` to the object at `key`. Does nothing unless the field is an object.
     pub fn within(&mut self, key: &str, change: impl FnOnce(&mut Self)) {
         if let Some(mut object) = self.object(key) {
             change(&mut object);
@@ -121,7 +126,7 @@ mod tests {
         fields.default("n", &7);
         fields.default("z", &7);
         fields.within("a", |a| a.set("new", &true));
-        fields.within("missing", |_| panic!("nothing there"));
+        fields.within("missing", |_| panic!("must not be called for a missing key"));
         assert_eq!(
             serde_json::to_string(&fields).unwrap(),
             r#"{"z":1.10,"a":{"Big":18446744073709551615,"u":"\u00e9","new":true},"n":7}"#

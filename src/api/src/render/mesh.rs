@@ -1,4 +1,5 @@
-//! `GET /peer/mesh`: the data plane's view of this node, with the names of services, tasks and nodes.
+//! JSON for `GET /peer/mesh`: the state of the local data plane, with service, task and node names
+//! added.
 
 use crate::Snapshot;
 use peer_core::view::{ServiceView, TaskView};
@@ -6,10 +7,11 @@ use peer_mesh::{PortView, ReplicaState, ReplicaView, View};
 use peer_model::task::Slot;
 use serde::Serialize;
 
+/// The response of `GET /peer/mesh`.
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Mesh {
-    /// Which data plane it is.
+    /// The name of the data plane in use.
     plane: &'static str,
     ports: Vec<Port>,
 }
@@ -20,10 +22,10 @@ struct Port {
     port: u16,
     protocol: &'static str,
     options: String,
-    /// `kernel` or `userspace`: the kernel counts what is open and nothing else.
+    /// `kernel` or `userspace`. The kernel path counts only open connections.
     path: &'static str,
     service: String,
-    /// Why it isn't open on this node; nothing if it is.
+    /// Why the port could not be opened on this node. Empty if it is open.
     blocked: String,
     connections: u64,
     open: u64,
@@ -51,6 +53,7 @@ struct Replica {
     failures: u64,
 }
 
+/// Renders the data plane's state, using `snapshot` to resolve names.
 pub fn mesh(view: &View, seen: &Snapshot) -> Mesh {
     Mesh { plane: view.plane, ports: view.ports.iter().map(|of| port(of, seen)).collect() }
 }

@@ -1,5 +1,7 @@
-//! Views of the core as Docker's JSON. Pure functions: a view goes in, a value that serialises comes out; the order
-//! and the names of the fields are Docker's (recorded from a real swarm), what is ours alone begins with `Peer`.
+//! Pure functions that convert the core's views to Docker's JSON types.
+//!
+//! Field names and order match responses recorded from a real swarm. Extension fields start with
+//! `Peer`.
 
 pub mod cluster;
 pub mod fields;

@@ -1,4 +1,4 @@
-//! Docker's Node object. Every node is a "manager" here, and the lease holder is the "leader".
+//! Docker's `Node` object. Every node is reported as a manager.
 
 use super::Version;
 use peer_core::view::NodeView;
@@ -7,6 +7,7 @@ use peer_model::node::{EngineState, Liveness, NodeFact};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
+/// Docker's `Node`, with an added `PeerStatus`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Node<'a> {
@@ -41,7 +42,7 @@ struct Description<'a> {
     tls_info: TlsInfo<'a>,
 }
 
-/// The docker CLI compares it with the cluster's.
+/// The docker CLI compares this with the cluster's `TLSInfo`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct TlsInfo<'a> {
@@ -115,7 +116,7 @@ struct ManagerStatus {
     addr: String,
 }
 
-/// What Docker has no field for.
+/// Node state for which Docker has no field.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct PeerStatus<'a> {
@@ -127,7 +128,7 @@ struct PeerStatus<'a> {
     blocked_ports: BTreeMap<u16, &'a str>,
 }
 
-/// `trust_root`: the cluster's certificate, as PEM.
+/// Renders a node. `trust_root` is the CA certificate as PEM.
 pub fn node<'a>(view: &'a NodeView, trust_root: &'a str) -> Node<'a> {
     let fact = view.fact.as_ref();
     let joined = fact.map(|fact| fact.joined).unwrap_or_default();
@@ -175,7 +176,7 @@ fn description<'a>(fact: Option<&'a NodeFact>, trust_root: &'a str) -> Descripti
     }
 }
 
-/// Each piece that has a name, and of the other kinds how many there are.
+/// Returns one entry for each named resource, and a count for each other resource kind.
 fn generic_resources(labels: &BTreeMap<String, String>) -> Vec<GenericResource> {
     let names = labels.get(generic::NAMES).map(|text| generic::parse_names(text)).unwrap_or_default();
     let counted = generic::of_node(labels).into_iter().filter(|(kind, _)| !names.contains_key(kind));
@@ -192,6 +193,7 @@ fn generic_resources(labels: &BTreeMap<String, String>) -> Vec<GenericResource> 
     named.chain(counted).collect()
 }
 
+/// Returns the API name of a liveness state.
 pub fn liveness(liveness: Liveness) -> &'static str {
     match liveness {
         Liveness::Alive => "alive",
@@ -201,7 +203,8 @@ pub fn liveness(liveness: Liveness) -> &'static str {
     }
 }
 
-/// Docker's states are `ready`, `down`, `disconnected` and `unknown`; the docker CLI counts tasks on all but `down`.
+/// Returns Docker's node state: `ready`, `down`, `disconnected` or `unknown`. The docker CLI counts
+/// tasks on all nodes that are not `down`.
 pub fn state(view: &NodeView) -> &'static str {
     match (view.liveness, view.fact.as_ref().map(|fact| &fact.engine)) {
         (Liveness::Down, _) => "down",
@@ -216,14 +219,16 @@ fn status(view: &NodeView) -> Status {
     match view.liveness {
         Liveness::Alive => {}
         Liveness::Suspect => notes.push("suspect: missed a probe".to_owned()),
-        Liveness::Away => notes.push("stopped on purpose and expected back: keeps its tasks for now".to_owned()),
+        Liveness::Away => {
+            notes.push("stopped gracefully and expected to return: its tasks stay assigned for now".to_owned())
+        }
         Liveness::Down => notes.push("down: doesn't answer".to_owned()),
     }
     match view.fact.as_ref().map(|fact| &fact.engine) {
         Some(EngineState::Ready) => {}
-        Some(EngineState::Unknown) => notes.push("its engine has not answered yet".to_owned()),
+        Some(EngineState::Unknown) => notes.push("its engine has not responded yet".to_owned()),
         Some(EngineState::Unreachable(why)) => notes.push(format!("engine unreachable: {why}")),
-        None => notes.push("nothing heard from it yet".to_owned()),
+        None => notes.push("no description received from this node yet".to_owned()),
     }
     let blocked = view.fact.iter().flat_map(|fact| &fact.blocked_ports);
     notes.extend(blocked.map(|(port, why)| format!("port {port} can't be opened here: {why}")));
@@ -273,7 +278,7 @@ mod tests {
         view.liveness = Liveness::Down;
         assert_eq!(shown(&view)["Status"]["State"], "down");
         assert_eq!(shown(&view)["ManagerStatus"]["Reachability"], "unreachable");
-        // Its agent was stopped: it is neither ready nor reachable, and not down yet.
+        // The agent was stopped: the node is not ready or reachable, but not down yet.
         view.liveness = Liveness::Away;
         assert_eq!(shown(&view)["Status"]["State"], "disconnected");
         assert_eq!(shown(&view)["ManagerStatus"]["Reachability"], "unreachable");

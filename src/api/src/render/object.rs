@@ -1,4 +1,4 @@
-//! Secrets, configs and networks as Docker's clients know them.
+//! Docker's `Secret`, `Config` and `NetworkResource` objects.
 
 use super::Version;
 use super::fields::Fields;
@@ -10,7 +10,7 @@ use peer_model::spec::HOST_NETWORK;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// A secret or a config. Nobody reads a secret's content back.
+/// A secret or a config.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Object {
@@ -22,6 +22,7 @@ pub struct Object {
     spec: Fields,
 }
 
+/// Renders a secret or a config. A secret's content is never included.
 pub fn object(view: &ObjectView) -> Object {
     let mut spec = Fields::parse(&view.object.spec_json).unwrap_or_default();
     spec.default("Labels", &serde_json::Map::new());
@@ -37,8 +38,8 @@ pub fn object(view: &ObjectView) -> Object {
     }
 }
 
-/// Docker's NetworkResource. To clients it is the overlay that they asked for; what stands for it on each node is a
-/// matter of the engine there.
+/// Renders Docker's `NetworkResource`. Clients see an overlay network, although each node
+/// implements it with a local bridge.
 pub fn network(view: &ObjectView) -> Fields {
     let spec = Fields::parse(&view.object.spec_json).unwrap_or_default();
     let mut network: Fields = Default::default();
@@ -72,7 +73,7 @@ pub fn network(view: &ObjectView) -> Fields {
     network
 }
 
-/// The node's own network, as Swarm has it among its own: every node has one, and nobody makes it.
+/// Renders the predefined `host` network, which Swarm also reports with scope `swarm`.
 pub fn host_network() -> Value {
     json!({
         "Name": HOST_NETWORK, "Id": HOST_NETWORK, "Created": "0001-01-01T00:00:00Z", "Scope": "swarm", "Driver": "host",
@@ -109,7 +110,7 @@ mod tests {
         assert_eq!((&network["Scope"], &network["Driver"]), (&json!("swarm"), &json!("overlay")));
         assert_eq!((&network["Attachable"], &network["Labels"]), (&json!(true), &json!({ "a": "b" })));
         assert_eq!((&network["IPAM"]["Driver"], &network["Options"]), (&json!("default"), &json!({})));
-        // Those of the recorded answer.
+        // These fields appear in a response recorded from Swarm.
         for key in
             ["Name", "Id", "Created", "EnableIPv6", "Internal", "Ingress", "ConfigFrom", "ConfigOnly", "Containers"]
         {

@@ -1,4 +1,4 @@
-//! Docker's Service object.
+//! Docker's `Service` object.
 
 use super::fields::Fields;
 use super::{Port, Version, spec};
@@ -7,6 +7,7 @@ use peer_model::rollout::RolloutState;
 use peer_model::spec::PublishedPort;
 use serde::Serialize;
 
+/// Docker's `Service`, with extension fields.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Service<'a> {
@@ -25,10 +26,10 @@ pub struct Service<'a> {
     service_status: Option<ServiceStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     job_status: Option<JobStatus>,
-    /// Set while no majority is known to hold the last write: ours.
+    /// Extension: set until a majority of the voters has acknowledged the last write.
     #[serde(skip_serializing_if = "Option::is_none")]
     peer_pending: Option<&'a str>,
-    /// What to say of each port that leads to another service: ours.
+    /// Extension: one message for each published port that routes to another service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     peer_contested: Vec<&'a str>,
 }
@@ -59,7 +60,7 @@ struct ServiceStatus {
     completed_tasks: u32,
 }
 
-/// A job's present run. Clients compare its number with that of each task.
+/// The current run of a job. Clients compare its iteration with each task's iteration.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct JobStatus {
@@ -67,7 +68,7 @@ struct JobStatus {
     last_execution: String,
 }
 
-/// `with_status`: the numbers of tasks too; `insert_defaults`: see [`spec::spec`].
+/// Renders a service. `with_status` adds task counts. For `insert_defaults`, see [`spec::spec`].
 pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> Service<'_> {
     let shown = spec::spec(&view.spec_json, insert_defaults);
     Service {
@@ -93,27 +94,27 @@ pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> 
     }
 }
 
-/// There are no virtual addresses: a published port answers on every node instead.
+/// Renders the endpoint. It has no virtual IPs; every node serves the published ports instead.
 fn endpoint<'a>(spec: &Fields, ports: &'a [PublishedPort]) -> Endpoint<'a> {
     Endpoint { spec: spec.object("EndpointSpec").unwrap_or_default(), ports: ports.iter().map(Port::from).collect() }
 }
 
-/// The rollout of the spec that stands. One that belongs to an earlier spec must not show: the docker CLI takes a
-/// `completed` that it sees for the end of the update it has just sent.
+/// Returns the status of the current spec's rollout. An earlier rollout must be hidden, because the
+/// docker CLI would treat its `completed` state as the end of the update that it just sent.
 fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
     if let Some(why) = view.pending.as_deref().filter(|_| view.awaits_majority) {
-        // Whoever waits for it, as the docker CLI does, would wait for as long as the majority is away.
+        // Report "paused". Otherwise the docker CLI would wait until the quorum returns.
         let state = shown_state(RolloutState::Paused, view.service.rolled_back);
         return Some(UpdateStatus {
             state: state.as_str(),
             started_at: view.service.updated.rfc3339(),
             completed_at: None,
-            message: format!("{why}; carried out when a majority of the voters is back"),
+            message: format!("{why}; it will be applied when a majority of the voters is reachable"),
         });
     }
     let rollout = view.rollout.as_ref().filter(|rollout| rollout.to == view.service.current)?;
     if rollout.from.is_none() && !rollout.state.is_paused() {
-        // The first tasks of a new service are no update.
+        // The initial deployment of a service is not an update.
         return None;
     }
     let state = shown_state(rollout.state, view.service.rolled_back);
@@ -125,7 +126,7 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
     })
 }
 
-/// An operator's rollback shows as one, as Docker's does.
+/// Maps the state to its rollback equivalent after a manual rollback, as Docker does.
 fn shown_state(state: RolloutState, rolled_back: bool) -> RolloutState {
     match state {
         RolloutState::Updating if rolled_back => RolloutState::RollbackStarted,
@@ -135,7 +136,7 @@ fn shown_state(state: RolloutState, rolled_back: bool) -> RolloutState {
     }
 }
 
-/// Swarm's words.
+/// Returns Swarm's message for a rollout state.
 fn said(state: RolloutState) -> &'static str {
     match state {
         RolloutState::Updating => "update in progress",
@@ -173,17 +174,17 @@ mod tests {
             })
         );
         assert_eq!(service["ServiceStatus"], json!({ "RunningTasks": 5, "DesiredTasks": 5, "CompletedTasks": 0 }));
-        for absent in ["PreviousSpec", "UpdateStatus", "PeerPending", "PeerContested"] {
+        for absent in ["PreviousSpec", "UpdateStatus", "PeerPending", "PeerPortConflicts"] {
             assert_eq!(service.get(absent), None);
         }
     }
 
-    /// The docker CLI waited for ever, and printed ten lines a second.
+    /// Regression test: the docker CLI waited forever and printed ten lines per second.
     #[test]
     fn a_change_that_no_majority_can_carry_out_shows_as_paused() {
         let mut view = views::service("web", 2);
         view.pending = Some("pending: held by 1 of 3 nodes".to_owned());
-        assert_eq!(shown(&view).get("UpdateStatus"), None, "the voters may answer any moment");
+        assert_eq!(shown(&view).get("UpdateStatus"), None, "the voters may still respond");
         view.awaits_majority = true;
         let status = &shown(&view)["UpdateStatus"];
         assert_eq!(status["State"], "paused");

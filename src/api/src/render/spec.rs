@@ -1,15 +1,17 @@
-//! Docker's ServiceSpec as a client gets it back: as its author sent it, with the few things filled in that Docker
-//! always fills in, and on `insertDefaults` with the defaults that a reader should see (Swarm's
-//! api/defaults/service.go).
+//! Docker's `ServiceSpec` as it is returned to clients.
+//!
+//! The submitted spec is preserved, and the fields that Docker always sets are added.
+//! `insertDefaults` also adds the defaults from Swarm's api/defaults/service.go.
 
 use super::fields::Fields;
 use serde::Serialize;
 use serde_json::json;
 
-/// Nanoseconds, as Docker writes durations.
+/// One second in nanoseconds, Docker's unit for durations.
 const SECOND: u64 = 1_000_000_000;
 
-/// The spec from its stored text. Text that is no object shows as an empty one: it was checked when it was taken.
+/// Renders a stored spec. `insert_defaults` adds Swarm's default values. Specs are validated on
+/// write, so invalid text is simply treated as an empty object.
 pub fn spec(text: &str, insert_defaults: bool) -> Fields {
     let mut spec = Fields::parse(text).unwrap_or_default();
     normalise(&mut spec);
@@ -19,21 +21,23 @@ pub fn spec(text: &str, insert_defaults: bool) -> Fields {
     spec
 }
 
-/// The `TaskTemplate` of a spec; a task without its `ContainerSpec` breaks the docker CLI's tables.
+/// Returns the `TaskTemplate` of a spec. It always has a `ContainerSpec`, because the docker CLI's
+/// tables fail without one.
 pub fn task_template(text: Option<&str>, image: &str) -> Fields {
     let mut template = text.and_then(Fields::parse).and_then(|spec| spec.object("TaskTemplate")).unwrap_or_default();
     template.default("ContainerSpec", &json!({ "Image": image }));
     template
 }
 
-/// The docker CLI sends no number for one replica, and stops with "no replica count" when it gets none back; where a job has
-/// none it panics.
+/// Adds the fields that Docker always returns. For example, the docker CLI omits the replica count
+/// when it is 1, but fails with "no replica count" if the response omits it. For a job, it panics.
 fn normalise(spec: &mut Fields) {
     let no_labels = serde_json::Map::new();
     spec.default("Labels", &no_labels);
     spec.default("TaskTemplate", &no_labels);
     spec.default("Mode", &json!({ "Replicated": { "Replicas": 1 } }));
-    // `docker stack deploy` leaves out what Swarm's own records can't, and clients compare and print it.
+    // `docker stack deploy` omits these fields. Swarm always returns them, and clients compare and
+    // print them.
     spec.within("EndpointSpec", |endpoint| {
         endpoint.each("Ports", |port| {
             port.fill("Protocol", "tcp");
@@ -76,7 +80,7 @@ struct RestartDefaults {
     max_attempts: u64,
 }
 
-/// Fills in what an operator would otherwise have to know by heart.
+/// Adds the default values for `insertDefaults`.
 fn defaults(spec: &mut Fields) {
     const UPDATE: UpdateDefaults = UpdateDefaults {
         parallelism: 1,
@@ -118,7 +122,7 @@ mod tests {
         serde_json::to_value(spec(text, insert_defaults)).unwrap()
     }
 
-    /// What the docker CLI sent for `service create --name glob IMAGE` (recorded).
+    /// Recorded from the docker CLI for `service create --name glob IMAGE`.
     const SENT: &str = r#"{"Name":"glob","Labels":{},"TaskTemplate":{"ContainerSpec":{"Image":"greeter:1","Init":false,"DNSConfig":{}},"Resources":{"Limits":{},"Reservations":{}},"ForceUpdate":0},"Mode":{"Replicated":{}},"EndpointSpec":{"Mode":"vip"}}"#;
 
     #[test]
@@ -149,7 +153,8 @@ mod tests {
         assert_eq!(value(SENT, false).get("UpdateConfig"), None);
     }
 
-    /// `docker stack deploy` sent them so, and `service inspect --pretty` showed no order.
+    /// Regression test: `docker stack deploy` left these fields empty, and `service inspect
+    /// --pretty` showed no update order.
     #[test]
     fn what_a_client_leaves_empty_is_told_as_it_is_taken() {
         let text = r#"{"EndpointSpec":{"Ports":[{"TargetPort":80,"PublishedPort":80},{"TargetPort":53,"Protocol":"udp","PublishMode":"host"}]},"UpdateConfig":{"Parallelism":2,"Order":""}}"#;

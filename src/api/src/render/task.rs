@@ -1,6 +1,8 @@
-//! Docker's Task objects. A node restarts a crashed task by itself, so one of our tasks has attempts; Docker knows
-//! only tasks. So the attempts before the last become rows of their own, with ids derived from the task's, and
-//! `service ps` draws them below it.
+//! Docker's `Task` objects.
+//!
+//! A node restarts a crashed task locally, so one task can have several attempts. Docker has no
+//! attempts. Each past attempt is therefore reported as a separate task with a derived id, and
+//! `service ps` lists it below the current one.
 
 use super::fields::Fields;
 use super::{Port, Version, spec};
@@ -15,7 +17,9 @@ use std::collections::BTreeMap;
 /// One row of `service ps`.
 #[derive(Debug, Clone)]
 pub struct Row<'a> {
+    /// The task's id, or a derived id for a past attempt.
     pub id: TaskId,
+    /// The task that this row belongs to.
     pub view: &'a TaskView,
     created: Wall,
     attempt: Attempt<'a>,
@@ -27,8 +31,10 @@ enum Attempt<'a> {
     Past(&'a PastAttempt),
 }
 
-/// The task as it is now, then its past attempts, newest first. Each was made when the one before it ended, and later
-/// than that one even if a clock went back: clients order a slot's rows by this time.
+/// Returns the current attempt followed by the past attempts, newest first.
+///
+/// An attempt's creation time is the end time of the previous attempt. The times strictly increase
+/// even if a clock went backwards, because clients sort a slot's rows by them.
 pub fn rows(view: &TaskView) -> Vec<Row<'_>> {
     let past = view.status.as_ref().map_or(&[] as &[PastAttempt], |status| &status.past);
     let mut created = view.task.created;
@@ -43,7 +49,7 @@ pub fn rows(view: &TaskView) -> Vec<Row<'_>> {
     rows
 }
 
-/// FNV-1a over the task's id and the attempt's number.
+/// Derives the id of a past attempt: FNV-1a over the task id and the attempt number.
 fn past_id(task: TaskId, attempt: u32) -> TaskId {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
@@ -53,6 +59,7 @@ fn past_id(task: TaskId, attempt: u32) -> TaskId {
 }
 
 impl Row<'_> {
+    /// Returns Docker's `DesiredState` for this row.
     pub fn desired(&self) -> &'static str {
         match self.attempt {
             Attempt::Last if self.view.task.desired.is_live() && is_of_job(self.view) => "complete",
@@ -61,7 +68,8 @@ impl Row<'_> {
         }
     }
 
-    /// Swarm's name of a task: `web.1.<id>`, or with the node in the slot's place where there are no numbers.
+    /// Returns Swarm's task name: `web.1.<id>`. For a global service, the node id replaces the slot
+    /// number.
     pub fn name(&self) -> String {
         match self.view.task.slot {
             Slot::Replica(slot) => format!("{}.{slot}.{}", self.view.service_name, self.id),
@@ -74,6 +82,7 @@ fn is_of_job(view: &TaskView) -> bool {
     view.spec.as_ref().is_some_and(|spec| spec.mode.is_job())
 }
 
+/// Docker's `Task`, with one extension field.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Task<'a> {
@@ -92,10 +101,10 @@ pub struct Task<'a> {
     node_id: Option<String>,
     status: Status<'a>,
     desired_state: &'static str,
-    /// Which run of a job it belongs to.
+    /// The run of the job that the task belongs to.
     #[serde(skip_serializing_if = "Option::is_none")]
     job_iteration: Option<Version>,
-    /// Nothing of it will run any more: its restart policy is used up. Ours.
+    /// Extension: the restart policy allows no further attempts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     peer_given_up: bool,
 }
@@ -109,7 +118,7 @@ struct Status<'a> {
     message: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     err: &'a str,
-    /// Always there: the Swarm visualizer breaks without.
+    /// Always present, because the Swarm visualizer fails without it.
     container_status: ContainerStatus<'a>,
     port_status: PortStatus<'a>,
 }
@@ -131,7 +140,7 @@ struct PortStatus<'a> {
     ports: Vec<Port<'a>>,
 }
 
-/// The task templates of the revisions met so far: thousands of tasks share a few.
+/// Cache of rendered task templates by revision. Thousands of tasks share a few templates.
 #[derive(Default)]
 pub struct Templates(BTreeMap<(ServiceId, RevisionId), Fields>);
 
@@ -143,6 +152,7 @@ impl Templates {
     }
 }
 
+/// Renders one row as a Docker task.
 pub fn task<'a>(row: &Row<'a>, templates: &mut Templates) -> Task<'a> {
     let task = &row.view.task;
     let status = status(row);
@@ -196,16 +206,17 @@ fn status<'a>(row: &Row<'a>) -> Seen<'a> {
                 timestamp: status.since.rfc3339(),
                 state: status.phase.as_str(),
                 message: match (&*status.message, &*view.task.message) {
-                    // Why it was told to stop says more than that it did.
+                    // The reason for the shutdown is more useful than the generic message.
                     ("", why) if status.phase == TaskPhase::Shutdown && !why.is_empty() => why,
                     ("", _) => spoken(status.phase),
                     (message, _) => message,
                 },
-                // What it was before its node fell silent is told by the state: why that may be so no more stands here.
+                // The state is the last one that the node reported. If the node is unreachable,
+                // `Err` explains that the state may be stale.
                 err: match &view.out_of_sight {
                     Some(why) => why,
-                    // "waiting for port 80": the docker CLI shows no messages but in its column for errors.
-                    // That it is starting its state says.
+                    // The docker CLI shows only `Err`, so put messages such as "waiting for port
+                    // 80" there. The generic "starting" message would only repeat the state.
                     None if status.phase == TaskPhase::Starting
                         && status.error.is_empty()
                         && status.message != spoken(TaskPhase::Starting) =>
@@ -226,7 +237,8 @@ fn status<'a>(row: &Row<'a>) -> Seen<'a> {
     }
 }
 
-/// No node has said anything of it: it waits for one, or was only just given to one.
+/// Returns the status of a task that no node has reported on, because it is unassigned or was just
+/// assigned.
 fn unseen(view: &TaskView) -> Seen<'_> {
     let task = &view.task;
     let phase = if task.node.is_some() { TaskPhase::Assigned } else { TaskPhase::Pending };
@@ -236,7 +248,7 @@ fn unseen(view: &TaskView) -> Seen<'_> {
             timestamp: task.created.rfc3339(),
             state: phase.as_str(),
             message: spoken(phase),
-            // "no suitable node (...)": the docker CLI shows it in its column for errors.
+            // The docker CLI shows "no suitable node (...)" in its error column.
             err: if task.node.is_none() { &task.message } else { view.out_of_sight.as_deref().unwrap_or_default() },
             container_status: ContainerStatus { container_id: "", pid: 0, exit_code: 0 },
             port_status: PortStatus { ports: Vec::new() },
@@ -249,7 +261,7 @@ fn host_ports(view: &TaskView, phase: TaskPhase) -> Vec<Port<'_>> {
     spec.map(|spec| spec.host_ports().map(Port::from).collect()).unwrap_or_default()
 }
 
-/// Swarm's words for a phase that came without any.
+/// Returns Swarm's default status message for a phase.
 fn spoken(phase: TaskPhase) -> &'static str {
     match phase {
         TaskPhase::Pending => "pending task scheduling",
@@ -311,7 +323,7 @@ mod tests {
             exit_code: Some(3),
             container_id: None,
         };
-        // The second attempt ended, by a clock that went back, before the first.
+        // The clock went backwards, so the second attempt appears to end before the first.
         status.past = vec![failed(0, view.task.created.0 + 500), failed(1, view.task.created.0 - 500)];
         status.attempt = 2;
         let rows = shown(&view);

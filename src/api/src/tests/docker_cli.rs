@@ -1,4 +1,5 @@
-//! The unmodified docker CLI against the API; skipped where there is no docker CLI.
+//! Tests that run the unmodified docker CLI against the API. They are skipped if the CLI is not
+//! installed.
 
 use super::Server;
 use std::process::Output;
@@ -13,12 +14,12 @@ impl Server {
         command.arg("--host").arg(host).args(args.split(' ')).output().await.unwrap()
     }
 
-    /// A file where the CLI runs.
+    /// Writes a file to the CLI's working directory.
     fn file(&self, name: &str, content: &str) {
         std::fs::write(self.dir.path().join(name), content).unwrap();
     }
 
-    /// Its standard output; it must succeed.
+    /// Runs a command that must succeed and returns its stdout.
     async fn run(&self, args: &str) -> String {
         let output = self.docker(args).await;
         let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -27,7 +28,7 @@ impl Server {
         stdout.into_owned()
     }
 
-    /// Its standard error; it must fail.
+    /// Runs a command that must fail and returns its stderr.
     async fn refused(&self, args: &str) -> String {
         let output = self.docker(args).await;
         assert!(!output.status.success(), "docker {args} should fail: {}", String::from_utf8_lossy(&output.stdout));
@@ -45,7 +46,7 @@ async fn start() -> Option<Server> {
     }
 }
 
-/// The fields of the table's row that begins with `first` or has it in it.
+/// Returns the fields of the first table row that contains the word `cell`.
 fn row<'a>(table: &'a str, with: &str) -> Vec<&'a str> {
     let line = table.lines().find(|line| line.split_whitespace().any(|word| word == with));
     line.unwrap_or_else(|| panic!("no {with} in\n{table}")).split_whitespace().collect()
@@ -78,14 +79,14 @@ async fn docker_service() {
     let services = server.run("service ls").await;
     assert_eq!(row(&services, "web")[1..], ["web", "replicated", "2/2", "greeter:1", "*:30000->5000/tcp"]);
 
-    // With its own progress display, which must see the tasks run.
+    // Without `-d`, the CLI shows progress and waits until the tasks run.
     let created = server.run("service create --name api --replicas 3 --update-monitor 100ms greeter:1").await;
     assert!(created.contains("verify: Service") && created.contains("converged"), "{created}");
     assert_eq!(row(&server.run("service ls").await, "api")[2..4], ["replicated", "3/3"]);
     assert!(server.refused("service create -d --name api greeter:1").await.contains("already exists"));
 
     let one = server.run("service create --name single --update-monitor 100ms greeter:1").await;
-    assert!(one.contains("1/1"), "no number of replicas means one: {one}");
+    assert!(one.contains("1/1"), "the replica count defaults to 1: {one}");
 
     let updated = server.run("service update --image greeter:2 api").await;
     assert!(updated.contains("converged"), "{updated}");
@@ -166,7 +167,7 @@ async fn docker_secret_and_config() {
     assert!(server.run("config inspect --pretty token").await.contains("not-a-secret"));
     assert!(!server.run("secret inspect token").await.contains("Data"));
     {
-        // What would become a record is sealed.
+        // The stored content is encrypted.
         let objects = server.agent.objects.lock().unwrap();
         let secret = objects.iter().find(|view| view.object.kind == ObjectKind::Secret).unwrap();
         assert_eq!(secret.object.id, ObjectId::of_name(super::views::CLUSTER, ObjectKind::Secret, "token"));
@@ -200,7 +201,7 @@ async fn docker_network() {
     assert!(server.refused("network create -d overlay host").await.contains("predefined"));
     assert!(server.refused("network create -d overlay --ingress other").await.contains("no ingress network"));
     let local = server.refused("network create other").await;
-    assert!(local.contains("Docker Engine"), "a local one is the engine's: {local}");
+    assert!(local.contains("Docker Engine"), "a local network needs the engine: {local}");
     server.run("service create -d --name user --network front greeter:1").await;
     assert!(server.run("service inspect user").await.contains(&format!(r#""Target": "{}""#, id.trim())));
     assert!(server.refused("network rm front").await.contains("in use"));
@@ -210,7 +211,7 @@ async fn docker_network() {
     server.stop().await;
 }
 
-/// The file of the recorded conversation, in spirit.
+/// A stack file similar to the one used for the recorded Swarm session.
 const STACK: &str = r"
 services:
   web:
@@ -248,7 +249,7 @@ async fn docker_stack() {
     let network = server.run("network inspect --format {{.Id}} st_front").await;
     assert!(spec.contains(&format!(r#""Target": "{}""#, network.trim())), "by id: {spec}");
 
-    // The same file again changes nothing and is taken, and so is a new label; another content is not.
+    // Redeploying with a new label succeeds. Redeploying with different content fails.
     server.file("compose.yml", &STACK.replace("{file: ./motd}", "{file: ./motd, labels: {v: '2'}}"));
     assert!(server.run(deploy).await.contains("Updating service st_web"));
     assert_eq!(server.run("config inspect --format {{.Spec.Labels.v}} st_motd").await.trim(), "2");
@@ -271,7 +272,7 @@ async fn docker_service_logs() {
     let Some(server) = start().await else { return };
     let output = server.docker("service logs --timestamps web").await;
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "a missing node fails nothing: {stderr}");
+    assert!(output.status.success(), "an unreachable node must not fail the command: {stderr}");
     assert!(stdout.starts_with("2023-11-14T22:13:20.000000000Z web.1."), "{stdout}");
     assert!(stdout.contains("@node1") && stdout.contains("| line 0"), "{stdout}");
     let missing = stderr.lines().find(|line| line.contains("@node2")).unwrap_or_else(|| panic!("{stderr}"));

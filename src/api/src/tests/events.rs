@@ -1,4 +1,4 @@
-//! `/events` with an engine that comes and goes: a socket and a few lines stand in for Docker.
+//! Tests of `/events` with a fake engine that disconnects and returns.
 
 use super::Server;
 use crate::events::Events;
@@ -12,7 +12,8 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 
-/// Says the n-th time what n containers did, cut in two in the middle of a line, and hangs up when told to.
+/// Starts a fake engine. The n-th connection gets one event for container `c<n>`, split into two
+/// chunks, and closes on a `hang_up` signal.
 async fn engine(dir: &Path, mut hang_up: mpsc::Receiver<()>) -> (PathBuf, mpsc::Receiver<String>) {
     let path = dir.join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -63,7 +64,7 @@ impl Client {
         tokio::time::timeout(Duration::from_secs(20), self.0.next_line()).await.expect("a line in 20 s").unwrap()
     }
 
-    /// The id of what the next event happened to; nothing at the stream's end.
+    /// Returns the actor id of the next event, or `None` at the end of the stream.
     async fn next(&mut self) -> Option<String> {
         loop {
             let line = self.line().await?;
@@ -86,14 +87,17 @@ async fn the_clusters_events_and_the_engines_are_one_stream_and_either_survives_
     let (path, mut requests) = engine(dir.path(), told).await;
     let server = Server::start(Some(path)).await;
     let mut client = Client::open(&server, "/v1.41/events?filters=%7B%22label%22%3A%5B%5D%7D").await;
-    assert_eq!(client.next().await.unwrap(), "c1", "whole, though it came in two");
-    assert!(requests.recv().await.unwrap().starts_with("GET /v1.41/events?filters="), "as the client said it");
+    assert_eq!(client.next().await.unwrap(), "c1", "the two chunks are reassembled");
+    assert!(
+        requests.recv().await.unwrap().starts_with("GET /v1.41/events?filters="),
+        "the request is forwarded unmodified"
+    );
     happened(&server.events, "s1");
     assert_eq!(client.next().await.unwrap(), "s1");
     hang_up.send(()).await.unwrap();
     happened(&server.events, "s2");
-    assert_eq!(client.next().await.unwrap(), "s2", "the engine is away");
-    assert_eq!(client.next().await.unwrap(), "c2", "and it is back");
+    assert_eq!(client.next().await.unwrap(), "s2", "cluster events continue without the engine");
+    assert_eq!(client.next().await.unwrap(), "c2", "the engine stream reconnects");
     let again = requests.recv().await.unwrap();
     assert!(again.contains("since=") && again.contains("filters=%7B%22label"), "{again}");
     server.stop().await;
@@ -105,7 +109,7 @@ async fn what_was_kept_is_told_and_ends_where_it_was_asked_to() {
     for id in ["s1", "s2", "s3"] {
         happened(&server.events, id);
     }
-    // One nanosecond apart, since the clock said the same.
+    // Events with the same clock reading get timestamps one nanosecond apart.
     let mut client = Client::open(&server, "/events?since=5.000000001&until=5.000000002").await;
     assert_eq!(client.next().await.unwrap(), "s2");
     assert_eq!(client.next().await.unwrap(), "s3");
@@ -115,7 +119,7 @@ async fn what_was_kept_is_told_and_ends_where_it_was_asked_to() {
     server.stop().await;
 }
 
-/// Of what has been, and of what comes.
+/// Covers both past and live events.
 #[tokio::test]
 async fn past_events_of_both_come_in_the_order_of_their_times() {
     let dir = tempfile::tempdir().unwrap();
@@ -142,7 +146,7 @@ async fn past_events_of_both_come_in_the_order_of_their_times() {
     for id in ["c4999999999", "s1", "s2", "c5000000002", "c9000000000"] {
         assert_eq!(client.next().await.unwrap(), id);
     }
-    // What ends in the past is asked for once, and over.
+    // A range that ends in the past returns its events and closes the stream.
     let asked = engine.await.unwrap();
     let mut client = Client::open(&server, "/events?since=4&until=6").await;
     assert_eq!((client.next().await.unwrap(), client.next().await.unwrap()), ("s1".to_owned(), "s2".to_owned()));
@@ -156,7 +160,7 @@ async fn past_events_of_both_come_in_the_order_of_their_times() {
 #[tokio::test]
 async fn an_engine_that_is_gone_takes_no_event_of_the_cluster_with_it() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(dir.path().join("nobody.sock"))).await;
+    let server = Server::start(Some(dir.path().join("missing.sock"))).await;
     let mut client = Client::open(&server, "/events").await;
     happened(&server.events, "s1");
     assert_eq!(client.next().await.unwrap(), "s1");

@@ -1,4 +1,4 @@
-//! A made-up agent: does at once, and in memory, what a cluster would do for a command.
+//! Fake agent that applies each request immediately, in memory.
 
 use super::views;
 use crate::backend::{Backend, Snapshot, Want};
@@ -15,9 +15,9 @@ use std::sync::{Arc, Mutex};
 pub struct Fake {
     pub state: Mutex<Snapshot>,
     pub objects: Mutex<Vec<ObjectView>>,
-    /// What was asked, in order.
+    /// The requests received, in order.
     pub asked: Mutex<Vec<Request>>,
-    /// What the next request gets instead of being done.
+    /// If set, the next request gets this reply and is not applied.
     pub next: Mutex<Option<Reply>>,
 }
 
@@ -27,7 +27,7 @@ impl Fake {
     }
 
     pub fn last(&self) -> Request {
-        self.asked.lock().unwrap().last().cloned().expect("a request came through")
+        self.asked.lock().unwrap().last().cloned().expect("the agent received a request")
     }
 
     fn apply(&self, request: Request) -> Reply {
@@ -130,7 +130,7 @@ fn named(spec_json: &str) -> String {
     value(spec_json)["Name"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Makes this the service's spec.
+/// Sets the service's spec.
 fn take(view: &mut ServiceView, spec_json: String) {
     let value = value(&spec_json);
     let replicas = value["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(1);
@@ -167,7 +167,7 @@ fn change(state: &mut Snapshot, id: ServiceId, version: Option<Hlc>, how: impl F
     Ok(Accepted { id: id.to_string(), index, warnings: Vec::new() })
 }
 
-/// All its tasks run at once.
+/// Replaces the service's tasks with running ones.
 fn settle(state: &mut Snapshot, view: &ServiceView) {
     state.tasks.retain(|task| task.task.service != view.service.id);
     let seed = u8::try_from(state.tasks.len()).unwrap() * 7 + 1;
@@ -180,7 +180,7 @@ fn settle(state: &mut Snapshot, view: &ServiceView) {
 impl Backend for Fake {
     fn snapshot(&self, want: Want) -> BoxFuture<'_, Result<Snapshot, Refused>> {
         let mut snapshot = self.state.lock().unwrap().clone();
-        // What a handler didn't ask for it must not rely on.
+        // Clear the lists that were not requested, so that a handler cannot rely on them.
         if !want.services {
             snapshot.services.clear();
         }

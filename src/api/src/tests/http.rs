@@ -1,10 +1,10 @@
-//! Requests as any HTTP client sends them.
+//! Tests that send plain HTTP requests to the API.
 
 use super::{Server, views};
 use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use peer_core::face::{Accepted, Refused, Request as Ask};
+use peer_core::face::{Accepted, Refused, Request as CoreRequest};
 use peer_core::view::NodeView;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_API_BODY_BYTES;
@@ -28,7 +28,7 @@ impl Answer {
     }
 
     pub fn message(&self) -> String {
-        assert_eq!(self.headers["content-type"], "application/json", "or the docker CLI prints the raw JSON");
+        assert_eq!(self.headers["content-type"], "application/json", "otherwise the docker CLI prints the raw JSON");
         self.json()["message"].as_str().expect("a message").to_owned()
     }
 }
@@ -62,7 +62,7 @@ async fn the_mesh_is_told_with_the_names_of_what_it_carries() {
     let server = Server::start(None).await;
     let told = server.get("/peer/mesh").await.json();
     let port = &told["Ports"][0];
-    assert_eq!((told["Plane"].as_str(), port["Service"].as_str()), (Some("userspace"), Some("web")));
+    assert_eq!((told["DataPlane"].as_str(), port["Service"].as_str()), (Some("userspace"), Some("web")));
     assert_eq!((port["Port"].as_u64(), port["Options"].as_str()), (Some(30000), Some("prefer=local")));
     let shown = |n: usize| {
         let replica = &port["Replicas"][n];
@@ -113,7 +113,8 @@ async fn the_status_of_services_comes_only_when_asked_for() {
     server.stop().await;
 }
 
-/// Else `docker service scale` waits for ever while all nodes are drained, though as many tasks run as it asked for.
+/// Otherwise `docker service scale` waits forever while all nodes are drained, although the
+/// requested number of tasks is running.
 #[tokio::test]
 async fn nobody_waits_for_what_goes_on_on_a_drained_node_for_want_of_another() {
     let server = Server::start(None).await;
@@ -132,7 +133,7 @@ async fn nobody_waits_for_what_goes_on_on_a_drained_node_for_want_of_another() {
         let tasks = answer.json().as_array().unwrap().clone();
         tasks.iter().map(|task| task["ID"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
-    assert_eq!(ids().await.len(), 4, "it is to move for another reason");
+    assert_eq!(ids().await.len(), 4, "the replacement is listed while the node is not drained");
     let drain = |node: &mut NodeView| node.policy.availability = Availability::Drain;
     server.agent.state.lock().unwrap().nodes.iter_mut().for_each(drain);
     let left = ids().await;
@@ -175,7 +176,7 @@ async fn a_new_service_goes_to_the_agent_to_the_letter() {
     assert_eq!(answer.status, StatusCode::CREATED);
     let id = views::service("new", 1).service.id.to_string();
     assert_eq!(answer.json(), json!({ "ID": id, "Warnings": null }));
-    let asked = Ask::CreateService { spec_json: text.to_owned(), auth: Some("e30=".to_owned()) };
+    let asked = CoreRequest::CreateService { spec_json: text.to_owned(), auth: Some("e30=".to_owned()) };
     assert_eq!(server.agent.last(), asked);
     server.stop().await;
 }
@@ -199,7 +200,8 @@ async fn what_cannot_be_read_never_reaches_the_agent() {
     server.stop().await;
 }
 
-/// The docker CLI said "broken pipe" when a refusal came before its body had been read.
+/// Regression test: the docker CLI reported "broken pipe" when an error arrived before it had sent
+/// the body.
 #[tokio::test]
 async fn a_body_is_read_even_where_it_says_nothing() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -209,7 +211,7 @@ async fn a_body_is_read_even_where_it_says_nothing() {
         let head = format!("POST {path} HTTP/1.1\r\nHost: docker\r\nConnection: close\r\nContent-Length: 4\r\n\r\n");
         client.write_all(head.as_bytes()).await.unwrap();
         let early = tokio::time::timeout(std::time::Duration::from_millis(50), client.read_u8()).await;
-        assert!(early.is_err(), "{path} was answered before its body came");
+        assert!(early.is_err(), "{path} responded before the body was sent");
         client.write_all(b"{  }").await.unwrap();
         let mut answer = String::new();
         client.read_to_string(&mut answer).await.unwrap();
@@ -227,7 +229,7 @@ async fn an_update_names_the_version_it_read() {
     let answer = server.call("POST", &path, spec.clone()).await;
     assert_eq!((answer.status, answer.json()), (StatusCode::OK, json!({ "Warnings": null })));
     let id = view.service.id;
-    let asked = Ask::UpdateService { id, version: Some(view.index), spec_json: spec.clone(), auth: None };
+    let asked = CoreRequest::UpdateService { id, version: Some(view.index), spec_json: spec.clone(), auth: None };
     assert_eq!(server.agent.last(), asked);
 
     let stale = server.call("POST", &path, spec).await;
@@ -236,7 +238,7 @@ async fn an_update_names_the_version_it_read() {
 
     let index = view.index.0 + 1;
     server.call("POST", &format!("/services/web/update?rollback=previous&version={index}"), "{}").await;
-    assert_eq!(server.agent.last(), Ask::RollbackService { id, version: Some(Hlc(index)), to: None });
+    assert_eq!(server.agent.last(), CoreRequest::RollbackService { id, version: Some(Hlc(index)), to: None });
     let odd = server.call("POST", &format!("/services/web/update?rollback=next&version={index}"), "{}").await;
     assert_eq!(odd.message(), "unrecognized rollback option next");
     server.stop().await;
@@ -272,7 +274,9 @@ async fn a_node_is_drained_labelled_and_removed_but_never_demoted() {
     let path = format!("/v1.41/nodes/node2/update?version={}", index.0);
     let drain = r#"{"Labels":{"zone":"a"},"Role":"manager","Availability":"drain"}"#;
     assert_eq!(server.call("POST", &path, drain).await.status, StatusCode::OK);
-    let Ask::UpdateNode { id, version, availability, labels } = server.agent.last() else { panic!("an update") };
+    let CoreRequest::UpdateNode { id, version, availability, labels } = server.agent.last() else {
+        panic!("an update")
+    };
     assert_eq!((id, version, availability), (views::node_id(2), Some(index), Some(Availability::Drain)));
     assert_eq!(labels.unwrap()["zone"], "a");
 
@@ -315,15 +319,15 @@ async fn a_swarms_own_commands_say_what_to_do_instead() {
     assert_eq!(leave.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(leave.message().contains("peer leave"));
     assert_eq!(server.call("POST", "/swarm/leave?force=1", Body::empty()).await.status, StatusCode::OK);
-    assert_eq!(server.agent.last(), Ask::RemoveNode { id: views::node_id(1), force: true });
+    assert_eq!(server.agent.last(), CoreRequest::RemoveNode { id: views::node_id(1), force: true });
     let rotate = "/swarm/update?rotateWorkerToken=true&rotateManagerToken=false&version=1";
     assert_eq!(server.call("POST", rotate, "{}").await.status, StatusCode::OK);
-    assert_eq!(server.agent.last(), Ask::RotateToken { secret: "fresh".to_owned() });
+    assert_eq!(server.agent.last(), CoreRequest::RotateToken { secret: "fresh".to_owned() });
     assert_eq!(server.get("/swarm").await.json()["JoinTokens"]["Manager"], "PEERTKN-1-fresh");
     let mut spec = server.get("/swarm").await.json()["Spec"].clone();
     spec["Orchestration"]["TaskHistoryRetentionLimit"] = 3.into();
     assert_eq!(server.call("POST", "/swarm/update?version=1", spec.to_string()).await.status, StatusCode::OK);
-    assert_eq!(server.agent.last(), Ask::KeepHistory { tasks: 2 });
+    assert_eq!(server.agent.last(), CoreRequest::KeepHistory { tasks: 2 });
     assert_eq!(server.get("/swarm").await.json()["Spec"], spec);
     spec["Dispatcher"]["HeartbeatPeriod"] = 7.into();
     let refused = server.call("POST", "/swarm/update?version=1", spec.to_string()).await;
@@ -349,7 +353,10 @@ async fn our_own_paths() {
 
     assert_eq!(server.call("POST", "/peer/services/web/rollback?to=1", Body::empty()).await.status, StatusCode::OK);
     let id = views::service("web", 2).service.id;
-    assert_eq!(server.agent.last(), Ask::RollbackService { id, version: None, to: Some(views::revision_id(1)) });
+    assert_eq!(
+        server.agent.last(),
+        CoreRequest::RollbackService { id, version: None, to: Some(views::revision_id(1)) }
+    );
     let none = server.call("POST", "/peer/services/web/rollback?to=9", Body::empty()).await;
     assert_eq!(none.message(), "service web has no revision 9 (kept: 1, 2)");
     let change = history.json()[0]["Change"].as_str().unwrap().to_owned();
@@ -357,9 +364,9 @@ async fn our_own_paths() {
     assert_eq!(server.call("POST", &by_change, Body::empty()).await.status, StatusCode::OK);
 
     server.call("POST", "/peer/recover", Body::empty()).await;
-    assert_eq!(server.agent.last(), Ask::Recover);
+    assert_eq!(server.agent.last(), CoreRequest::Recover);
     server.call("POST", "/peer/stop", Body::empty()).await;
-    assert_eq!(server.agent.last(), Ask::Stop);
+    assert_eq!(server.agent.last(), CoreRequest::Stop);
     assert_eq!(server.get("/peer/nonsense").await.status, StatusCode::NOT_FOUND);
     server.stop().await;
 }

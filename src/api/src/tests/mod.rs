@@ -1,4 +1,4 @@
-//! The whole API over a real unix socket, with a made-up agent behind it.
+//! Tests of the whole API over a real unix socket, with a fake agent.
 
 mod docker_cli;
 mod events;
@@ -27,7 +27,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Each task says its number, every other one on stderr, at a time of its own; the second node can't be asked.
+/// Fake log source. Each task logs one numbered line, alternating between stdout and stderr. Node 2
+/// is unreachable.
 struct Said;
 
 impl LogSource for Said {
@@ -47,7 +48,7 @@ impl LogSource for Said {
     }
 }
 
-/// Carries the first service's port, with one replica and one that leaves.
+/// Fake data plane that serves the first service's port with one routable and one draining replica.
 struct Plane;
 
 impl DataPlane for Plane {
@@ -79,7 +80,7 @@ impl DataPlane for Plane {
     }
 }
 
-/// An API on a socket of its own.
+/// An API server on a temporary socket.
 struct Server {
     api: Arc<Api>,
     dir: tempfile::TempDir,
@@ -122,14 +123,16 @@ impl Server {
         self.dir.path().join("peer.sock")
     }
 
-    /// Until somebody answers.
+    /// Waits until the socket accepts connections.
     async fn reachable(&self) {
         let answering = async {
             while tokio::net::UnixStream::connect(self.socket()).await.is_err() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(5), answering).await.expect("the API's socket answers within 5 s");
+        tokio::time::timeout(Duration::from_secs(5), answering)
+            .await
+            .expect("the API socket accepts connections within 5 s");
     }
 
     async fn stop(self) {

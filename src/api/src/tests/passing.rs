@@ -1,4 +1,4 @@
-//! What isn't ours goes to the engine: an engine made up of a socket and a few lines stands in for Docker.
+//! Tests of request forwarding, with a fake Docker Engine.
 
 use super::Server;
 use super::http::send;
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
-/// Answers each connection by what the first line of its request asks for.
+/// Starts a fake engine that chooses its response by the request line.
 async fn engine(dir: &Path) -> PathBuf {
     let path = dir.join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
@@ -30,7 +30,7 @@ async fn engine(dir: &Path) -> PathBuf {
 async fn answer(mut stream: UnixStream) {
     let head = read_head(&mut stream).await;
     let line = head.lines().next().unwrap_or_default().to_owned();
-    // (The network's id, wherever it stands.)
+    // `NETWORK` in a body is replaced with the id of the network `front`.
     let json = |body: &str| {
         let body = &body.replace("NETWORK", &front().to_string());
         format!(
@@ -63,7 +63,7 @@ async fn answer(mut stream: UnixStream) {
     }
 }
 
-/// Says back in capitals what comes, and goodbye at its end.
+/// Echoes the input in upper case, and sends "bye" when the input ends.
 async fn echo(mut stream: UnixStream) {
     let mut buffer = [0; 1024];
     loop {
@@ -135,7 +135,7 @@ async fn networks_are_the_engines_and_the_clusters_each_once() {
     let listed = server.get("/v1.41/networks?filters={}").await.json();
     let names: Vec<_> = listed.as_array().unwrap().iter().map(|n| (&n["Name"], &n["Scope"])).collect();
     assert_eq!(names, [(&json!("front"), &json!("swarm")), (&json!("bridge"), &json!("local"))]);
-    // One of the engine's own, and whatever is asked of it, goes through.
+    // Requests for the engine's local networks are forwarded.
     for path in ["/v1.41/networks/bridge", "/v1.41/networks/front?scope=local"] {
         assert_eq!(server.get(path).await.headers["x-seen"], format!("GET {path} HTTP/1.1"));
     }
@@ -144,7 +144,7 @@ async fn networks_are_the_engines_and_the_clusters_each_once() {
     server.stop().await;
 }
 
-/// `docker run --network front` on a node where no task of that network runs.
+/// Simulates `docker run --network front` on a node that runs no task on that network.
 #[tokio::test]
 async fn a_container_made_by_hand_finds_the_clusters_network_if_it_may() {
     let dir = tempfile::tempdir().unwrap();
@@ -163,7 +163,10 @@ async fn a_container_made_by_hand_finds_the_clusters_network_if_it_may() {
     for (body, why) in [
         (r#"{"Name":"a","Driver":"overlay","IPAM":{"Config":[{"Subnet":"300.1.1.1/24"}]}}"#, "invalid subnet"),
         (r#"{"Name":"a","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.0.0.0"}]}}"#, "invalid subnet"),
-        (r#"{"Name":"a","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.0.0.0/16"}]}}"#, "has node"),
+        (
+            r#"{"Name":"a","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.0.0.0/16"}]}}"#,
+            "contains the node address",
+        ),
         (r#"{"Name":"a","Driver":"overlay","IPAM":{"Driver":"foo"}}"#, "IPAM.Driver"),
     ] {
         assert!(post("/v1.41/networks/create", body).await.message().contains(why), "{why}");
@@ -176,11 +179,11 @@ async fn a_container_made_by_hand_finds_the_clusters_network_if_it_may() {
 #[tokio::test]
 async fn an_engine_that_is_gone_takes_only_its_own_paths_with_it() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(dir.path().join("nobody.sock"))).await;
+    let server = Server::start(Some(dir.path().join("missing.sock"))).await;
     assert_eq!(server.get("/_ping").await.headers["api-version"], "1.50");
     let images = server.get("/images/json").await;
     assert_eq!(images.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(images.message().contains("doesn't answer"));
+    assert!(images.message().contains("is not responding"));
     let info = server.get("/info").await.json();
     assert!(info["Warnings"][0].as_str().unwrap().contains("unreachable"));
     assert_eq!(info["Swarm"]["ControlAvailable"], true);
@@ -227,7 +230,7 @@ async fn a_terminal_ends_when_its_clients_certificate_is_revoked() {
     let mut echoed = [0; 5];
     client.read_exact(&mut echoed).await.unwrap();
     assert_eq!(&echoed, b"HELLO");
-    assert!(!serving.is_finished(), "what was upgraded is still watched over");
+    assert!(!serving.is_finished(), "the upgraded connection is still monitored");
 
     let revoked = server.call("POST", "/peer/certs/ann/revoke?force=1", Body::empty()).await;
     assert_eq!(revoked.status, StatusCode::OK, "{}", revoked.message());
@@ -238,7 +241,7 @@ async fn a_terminal_ends_when_its_clients_certificate_is_revoked() {
     server.stop().await;
 }
 
-/// The connection's place is given back when the last of what it was upgraded to has ended, and not before.
+/// The connection slot must be held until the last upgraded stream ends.
 #[tokio::test]
 async fn a_connection_that_was_upgraded_is_over_when_the_terminal_is() {
     let dir = tempfile::tempdir().unwrap();
@@ -255,6 +258,6 @@ async fn a_connection_that_was_upgraded_is_over_when_the_terminal_is() {
     client.shutdown().await.unwrap();
     tokio::time::timeout(Duration::from_secs(10), client.read_to_end(&mut all)).await.unwrap().unwrap();
     assert!(all.ends_with(b"bye"), "{}", String::from_utf8_lossy(&all));
-    tokio::time::timeout(Duration::from_secs(10), serving).await.expect("it is over").unwrap();
+    tokio::time::timeout(Duration::from_secs(10), serving).await.expect("the connection ends").unwrap();
     server.stop().await;
 }

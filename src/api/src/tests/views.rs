@@ -1,4 +1,4 @@
-//! Views made by hand.
+//! Test fixtures for the core's view types.
 
 use crate::backend::Snapshot;
 use peer_core::view::{ClusterView, NodeView, ObjectView, RevisionView, ServiceView, Since, TaskView};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub const NOW: Wall = Wall(1_780_000_000_000);
 pub const CLUSTER: ClusterId = ClusterId::from_u128(42);
 
-/// Spread over the whole range, so that short ids differ.
+/// Puts `n` in the high bits, so that shortened ids differ.
 pub fn node_id(n: u8) -> NodeId {
     NodeId::from_u128(u128::from(n) << 120)
 }
@@ -162,7 +162,7 @@ pub fn revisions(view: &ServiceView) -> Vec<RevisionView> {
     vec![revision(1, "greeter:1"), revision(2, "greeter:2")]
 }
 
-/// A task of the service that runs.
+/// Returns a running task of `service`.
 pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView {
     let id = TaskId::from_u128(u128::from(id) << 119 | u128::from(slot));
     let mut status = TaskStatus::new(id, node, NOW);
@@ -193,7 +193,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
     }
 }
 
-/// Three nodes, two services, three tasks.
+/// Returns a cluster with three nodes, two services and three tasks.
 pub fn snapshot() -> Snapshot {
     let (web, db) = (service("web", 2), service("db", 1));
     let tasks = vec![task(&web, 1, 10, node_id(1)), task(&web, 2, 20, node_id(2)), task(&db, 1, 30, node_id(3))];

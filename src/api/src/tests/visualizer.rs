@@ -1,5 +1,7 @@
-//! What dockersamples' docker-swarm-visualizer asks for every second, and every field that it reads of the answers
-//! (its server.js and src/data-provider.js): paths without a version, whole lists without filters.
+//! Compatibility test for dockersamples/docker-swarm-visualizer.
+//!
+//! The visualizer polls unversioned, unfiltered list endpoints every second. This test checks every
+//! field that its server.js and src/data-provider.js read.
 
 use super::{Server, views};
 use axum::http::StatusCode;
@@ -13,7 +15,7 @@ fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
 #[tokio::test]
 async fn the_swarm_visualizer_finds_every_field_that_it_reads() {
     let server = Server::start(None).await;
-    // One that has no container yet: reading on beneath a missing ContainerStatus stopped the visualizer.
+    // Add a task without a container. A missing `ContainerStatus` used to crash the visualizer.
     {
         let mut state = server.agent.state.lock().unwrap();
         let mut waiting = views::task(&state.services[0].clone(), 9, 77, views::node_id(1));
@@ -26,7 +28,7 @@ async fn the_swarm_visualizer_finds_every_field_that_it_reads() {
         let answer = server.get(path).await;
         assert_eq!(answer.status, StatusCode::OK, "{path}");
         assert!(answer.headers["content-type"].to_str().unwrap().starts_with("application/json"));
-        answer.json().as_array().unwrap_or_else(|| panic!("{path} is no list")).clone()
+        answer.json().as_array().unwrap_or_else(|| panic!("{path} is not a list")).clone()
     };
     let (nodes, services, tasks) = (list("/nodes").await, list("/services").await, list("/tasks").await);
     assert!(!nodes.is_empty() && !services.is_empty() && tasks.len() > 1);
@@ -39,7 +41,7 @@ async fn the_swarm_visualizer_finds_every_field_that_it_reads() {
         text(node, "/Description/Platform/OS");
         assert!(node.pointer("/Description/Resources/MemoryBytes").is_some_and(Value::is_u64));
         assert!(node.pointer("/Spec/Labels").is_some_and(Value::is_object));
-        // It draws what it knows by these words.
+        // The visualizer recognizes only these values.
         assert!(["manager", "worker"].contains(&text(node, "/Spec/Role")));
         assert!(["ready", "down", "disconnected", "unknown"].contains(&text(node, "/Status/State")));
     }
@@ -52,10 +54,13 @@ async fn the_swarm_visualizer_finds_every_field_that_it_reads() {
         }
         text(task, "/Status/ContainerStatus/ContainerID");
         assert!(text(task, "/UpdatedAt").parse::<jiff::Timestamp>().is_ok());
-        assert!(services.iter().any(|service| service["ID"] == task["ServiceID"]), "each is some service's");
-        // (Without a node it isn't drawn.)
+        assert!(
+            services.iter().any(|service| service["ID"] == task["ServiceID"]),
+            "every task belongs to a listed service"
+        );
+        // The visualizer does not draw unassigned tasks.
         if let Some(node) = task.get("NodeID") {
-            assert!(nodes.iter().any(|known| known["ID"] == *node), "each is on some node");
+            assert!(nodes.iter().any(|known| known["ID"] == *node), "every assigned task is on a listed node");
         }
     }
     server.stop().await;

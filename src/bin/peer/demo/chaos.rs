@@ -1,5 +1,7 @@
-//! `peer demo --chaos`: nodes die and freeze at random, so that a visitor sees the cluster recover. Bounded: fewer than half
-//! of the nodes are away at any moment, each comes back by itself, and the first one, which serves the page, is spared.
+//! `peer demo --chaos`: kills and freezes random nodes to show how the cluster recovers.
+//!
+//! Fewer than half of the nodes are unavailable at any time, and each one returns automatically.
+//! The first node is never affected, because it serves the dashboard.
 
 use super::node::Node;
 use super::tour::{kill, signal};
@@ -8,43 +10,48 @@ use rustix::process::Signal;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A frozen process is taken for dead by the others after some two seconds, and finds its way back when it thaws.
+/// How long a node stays frozen. The others mark it down after about 2 s, and it rejoins when it
+/// resumes.
 const FROZEN: Duration = Duration::from_secs(6);
 
+/// Schedule of random faults.
 pub struct Chaos {
-    /// Nodes that may be away at once.
+    /// Maximum number of nodes that may be unavailable at the same time.
     most: usize,
     gap: Duration,
     strike_at: Instant,
-    /// Which one is frozen, its process then, and until when.
+    /// The frozen node's index, its process id, and the time at which it resumes.
     frozen: Option<(usize, u32, Instant)>,
 }
 
 impl Chaos {
+    /// Prints a notice and schedules the first fault. Faults are one to three times `pace` apart,
+    /// and at least 500 ms.
     pub fn new(nodes: usize, pace: Duration) -> anyhow::Result<Self> {
-        say!(
-            "\nFrom now on nodes die and freeze at random, fewer than half of them at once; node1, which serves the page, is spared."
+        outln!(
+            "\nNodes are now killed and frozen at random, always fewer than half at once. node1 serves the dashboard and is not affected."
         )?;
         let gap = pace.max(Duration::from_millis(500));
         Ok(Self { most: nodes.saturating_sub(1) / 2, gap, strike_at: Instant::now() + gap, frozen: None })
     }
 
-    /// When it has something to do.
+    /// Returns the time at which [`Self::tick`] must be called next.
     pub fn next(&self) -> Instant {
         self.frozen.map_or(self.strike_at, |(_, _, thaws)| thaws.min(self.strike_at))
     }
 
-    /// `away`: those that are on their way back already.
+    /// Resumes the frozen node and injects the next fault, if they are due. `killed` lists the
+    /// nodes that are waiting for a restart.
     pub fn strike(&mut self, nodes: &[Node], away: &[usize]) -> anyhow::Result<()> {
         let now = Instant::now();
         if let Some((index, pid, thaws)) = self.frozen
             && thaws <= now
         {
             self.frozen = None;
-            // It may have been killed by somebody else meanwhile.
+            // The user may have killed the process in the meantime.
             let same = nodes.get(index).and_then(Node::pid) == Some(pid);
             if same && signal(pid, Signal::CONT).is_ok() {
-                say!("\nchaos: {} thaws.", name(nodes, index))?;
+                outln!("\nchaos: {} resumes.", name(nodes, index))?;
             }
         }
         if self.strike_at > now {
@@ -69,12 +76,12 @@ impl Chaos {
             return Ok(());
         };
         if frozen.is_none() && (drawn >> 60) & 1 == 1 {
-            say!("\nchaos: {} freezes for {FROZEN:?} (kill -STOP {pid}).", name(nodes, index))?;
+            outln!("\nchaos: {} is frozen for {FROZEN:?} (kill -STOP {pid}).", name(nodes, index))?;
             self.frozen = Some((index, pid, now + FROZEN));
-            // A process that has just ended can't be frozen, and is told of elsewhere.
+            // This fails if the process has just exited. The supervisor loop reports that.
             let _ = signal(pid, Signal::STOP);
         } else {
-            say!("\nchaos: {} dies (kill -9 {pid}).", name(nodes, index))?;
+            outln!("\nchaos: {} is killed (kill -9 {pid}).", name(nodes, index))?;
             let _ = kill(pid);
         }
         Ok(())

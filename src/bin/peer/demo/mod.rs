@@ -1,9 +1,12 @@
-//! `peer demo`: a whole cluster on this machine for a first look, over the local Docker Engine where one can be used,
-//! else over the engine built into the binary. Each node is a real agent in a process of its own, so that it can be
-//! killed for real; the demo starts it again. It uses the commands that it shows, and leaves nothing behind.
+//! `peer demo`: runs a complete cluster on the local machine.
+//!
+//! The demo uses the local Docker Engine if possible, and the built-in simulated engine otherwise.
+//! Each node is a real agent in its own process, so the user can kill it; the demo then restarts
+//! it. The demo runs the same commands that it prints, and cleans up when it exits.
 
-/// `println!`, but no panic where nobody reads any more (`peer demo | head -3`): an error that ends the demo, which cleans up.
-macro_rules! say {
+/// Like `println!`, but returns an error instead of panicking if stdout is closed (`peer demo |
+/// head -3`). The demo can then clean up.
+macro_rules! outln {
     ($($text:tt)*) => { $crate::demo::print(&format!($($text)*)) };
 }
 
@@ -31,37 +34,40 @@ const MAX_PACE_S: u16 = 600;
 const EXAMPLES: &str = "\
 Examples:
   peer demo
-  peer demo --tour                        tells the whole story by itself
-  peer demo --chaos --nodes 5             kills and freezes nodes at random
+  peer demo --tour                        run a guided tour
+  peer demo --chaos --nodes 5             kill and freeze nodes at random
   peer demo --nodes 7 --port 9100
-  peer demo --engine demo                 without Docker, even if it is there
+  peer demo --engine demo                 do not use Docker, even if it is available
   peer demo --engine unix:///run/user/1000/docker.sock";
 
-/// Run a whole cluster on this machine, and see what it can do
+/// Run a demo cluster on this machine
 ///
-/// It starts several agents, deploys greeters on a published port and says what to try next. Ctrl-C ends it and cleans up.
+/// Starts several agents, deploys a sample service (greeters) on a published port and suggests
+/// commands to try. Press Ctrl-C to stop the demo and clean up.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct DemoArgs {
-    /// How many nodes
+    /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = |text: &str| number(text, 1..=MAX_NODES))]
     nodes: u16,
-    /// The port on which every node answers for the greeters
+    /// Published port of the sample service
     #[arg(long, value_name = "PORT", default_value_t = 9000, value_parser = |text: &str| number(text, 1..=u16::MAX))]
     port: u16,
-    /// What runs the greeters: the Docker Engine behind a socket, the built-in engine (demo), or auto: Docker if it can
+    /// Container engine: a Docker Engine socket, demo (simulated containers), or auto (Docker if
+    /// available)
     #[arg(long, value_name = "auto|demo|unix:///PATH", default_value = "auto")]
     engine: Engine,
-    /// Serve node1's page here, or no page at all [default: 127.0.0.1:7373, or a free port; the others' are on ports of their own]
+    /// Address of node1's dashboard, or none to disable all dashboards; other nodes use free ports
+    /// [default: 127.0.0.1:7373, or a free port]
     #[arg(long, value_name = "IP[:PORT]|none")]
     dashboard: Option<String>,
-    /// Play the story by itself, with a line on each step: scale, update, a bad update, drain, a crash
+    /// Run a guided tour: scaling, an update, a failed update, a drain and a node crash
     #[arg(long)]
     tour: bool,
-    /// Kill and freeze nodes at random, never so many that a majority is gone, and say so each time (3 nodes or more)
+    /// Kill and freeze random nodes while keeping a majority alive (requires 3 or more nodes)
     #[arg(long, conflicts_with = "tour")]
     chaos: bool,
-    /// Seconds between steps of the tour; between faults about twice as many
+    /// Seconds between tour steps; faults are about twice as far apart
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = |text: &str| number(text, 0..=MAX_PACE_S))]
     pace: u16,
 }
@@ -74,7 +80,7 @@ enum Engine {
 }
 
 fn number(text: &str, range: RangeInclusive<u16>) -> Result<u16, String> {
-    let wanted = || format!("want a whole number from {} to {}", range.start(), range.end());
+    let wanted = || format!("expected an integer from {} to {}", range.start(), range.end());
     text.parse().ok().filter(|number| range.contains(number)).ok_or_else(wanted)
 }
 
@@ -83,7 +89,8 @@ impl DemoArgs {
         Duration::from_secs(self.pace.into())
     }
 
-    /// How long a killed node stays away: enough to watch the others take over.
+    /// Returns how long a killed node stays down. This is long enough to watch the other nodes take
+    /// over.
     fn away(&self) -> Duration {
         self.pace() * 3 + Duration::from_secs(5)
     }
@@ -97,7 +104,7 @@ impl FromStr for Engine {
             "auto" => Ok(Self::Auto),
             "demo" => Ok(Self::BuiltIn),
             path if path.starts_with('/') => Ok(Self::Docker(PathBuf::from(path))),
-            _ => Err("want auto, demo, or the socket of a Docker Engine as unix:///var/run/docker.sock".to_owned()),
+            _ => Err("expected auto, demo, or a Docker Engine socket such as unix:///var/run/docker.sock".to_owned()),
         }
     }
 }
@@ -106,9 +113,10 @@ fn print(line: &str) -> Result<(), CliError> {
     Console::of_process().line(line)
 }
 
+/// Runs `peer demo` until it fails or receives a shutdown signal.
 pub fn run(args: &DemoArgs) -> Result<(), CliError> {
     log_to_stderr(&LogArgs::default(), "error");
-    // Before anything is begun.
+    // Validate the flag before starting anything.
     args.dashboard.as_deref().map(dashboard).transpose()?;
     runtime()?.block_on(until_told_to_end(args)).map_err(failed)
 }
@@ -121,19 +129,19 @@ async fn until_told_to_end(args: &DemoArgs) -> anyhow::Result<()> {
         () = ending.come() => Ok(()),
     };
     if stage.is_set() {
-        // Also where nobody reads that.
-        let _ = say!("\nStopping, and cleaning up.");
+        // Clean up even if stdout is closed.
+        let _ = outln!("\nStopping and cleaning up.");
     }
-    let left = if stage.uses_docker() { ": containers may be left" } else { "" };
+    let left = if stage.uses_docker() { ": some containers may remain" } else { "" };
     let cleared = tokio::select! {
         cleared = stage.clear() => cleared,
-        // Whoever asks twice wants out, and is told what may be left.
+        // A second signal aborts the cleanup.
         () = ending.come() => Err(anyhow::anyhow!("interrupted while cleaning up{left}")),
     };
     played.and(cleared)
 }
 
-/// Ctrl-C, SIGTERM, or the terminal's end.
+/// Listeners for SIGINT (Ctrl-C), SIGTERM and SIGHUP (terminal closed).
 struct Ending([Signal; 3]);
 
 impl Ending {
@@ -153,30 +161,31 @@ impl Ending {
 
 const GREETER_EXAMPLES: &str = "\
 Examples:
-  peer greeter 1                          greets on port 5000 until SIGTERM
+  peer greeter 1                          serve on port 5000 until SIGTERM
   PORT=8000 GREETING=Moin peer greeter 2";
 
-/// The server that the demo's containers run
+/// Run the HTTP server of the demo's containers
 #[derive(Debug, Args)]
 #[command(after_help = GREETER_EXAMPLES)]
 pub struct GreeterArgs {
-    /// Which one
+    /// Variant to run
     #[arg(value_name = "1|2|bad|sick")]
     which: Greeter,
-    /// What the health check of the sick one runs: it fails
+    /// Run the health check instead of the server; it fails for the sick variant
     #[arg(long)]
     check: bool,
 }
 
+/// Runs the hidden command `peer greeter`.
 pub fn greet(args: &GreeterArgs) -> Result<(), CliError> {
     if args.check && args.which == Greeter::Sick {
-        return Err(CliError::new("the sick greeter is never well"));
+        return Err(CliError::new("the sick greeter always fails its health check"));
     }
     if args.check {
         return Ok(());
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| CliError::new(format!("can't start: {error}")))?;
+    let runtime = runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
     match runtime.block_on(greeter::run(args.which)).map_err(failed)? {
         0 => Ok(()),
         _ => Err(CliError::silent()),
@@ -190,7 +199,7 @@ mod tests {
     #[test]
     fn a_number_out_of_range_is_told_the_range() {
         for bad in ["x", "0", "51", "-1", ""] {
-            assert_eq!(number(bad, 1..=MAX_NODES), Err("want a whole number from 1 to 50".to_owned()), "{bad}");
+            assert_eq!(number(bad, 1..=MAX_NODES), Err("expected an integer from 1 to 50".to_owned()), "{bad}");
         }
         assert_eq!(number("50", 1..=MAX_NODES), Ok(50));
     }

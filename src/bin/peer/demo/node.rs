@@ -1,4 +1,4 @@
-//! One node of the demo: an agent in a process of its own, started as anybody would start it.
+//! A demo node: an agent that runs as a `peer start` child process.
 
 use anyhow::{Context, bail};
 use peer_cli::client::Client;
@@ -15,34 +15,40 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// For an agent to answer.
+/// How long to wait for a started agent to respond.
 const UP_LIMIT: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
-/// Of an agent's log, when it failed.
+/// Number of log lines to show when an agent fails to start.
 const LOG_LINES: usize = 10;
 
-/// What became of a node's process.
+/// Notification that a node's process has exited.
 pub struct Ended {
+    /// Zero-based index of the node.
     pub index: usize,
+    /// Exit status of the process.
     pub status: ExitStatus,
 }
 
 impl Ended {
+    /// Returns true if a signal terminated the process.
     pub fn was_killed(&self) -> bool {
         self.status.signal().is_some()
     }
 }
 
+/// Configuration of a demo node, and its process once it has been started.
 pub struct Node {
     index: usize,
+    /// Hostname, such as `node1`.
     pub name: String,
+    /// The loopback address on which the node listens and publishes ports.
     pub ip: IpAddr,
     listen: SocketAddr,
     dir: PathBuf,
     engine: String,
-    /// What `--dashboard` is to say.
+    /// Value of `--dashboard`.
     page: Option<String>,
-    /// In the demo's own directory, so that an agent that ends doesn't take it along.
+    /// Log file. It is outside the node's data directory, which the agent may delete when it exits.
     log: PathBuf,
     ended: mpsc::UnboundedSender<Ended>,
     process: Option<Process>,
@@ -50,13 +56,16 @@ pub struct Node {
 
 struct Process {
     pid: u32,
-    /// Its end tells the agent that the demo has gone, however it went.
+    /// The agent's stdin. The pipe closes when the demo exits for any reason, which stops the
+    /// agent.
     _life_line: Option<ChildStdin>,
     kill: CancellationToken,
     over: JoinHandle<()>,
 }
 
 impl Node {
+    /// Configures node `index` under the demo directory `dir`, without starting it. Process exits
+    /// are reported on `exits`.
     pub fn new(
         index: usize,
         dir: &Path,
@@ -71,24 +80,29 @@ impl Node {
         Ok(Self { index, name, ip, listen, dir, engine: engine.to_owned(), page, log, ended, process: None })
     }
 
+    /// Returns the path of the agent's API socket.
     pub fn socket(&self) -> PathBuf {
         self.dir.join("peer.sock")
     }
 
+    /// Returns a client for the agent's API.
     pub fn client(&self) -> Client {
         Client::new(self.socket())
     }
 
-    /// Of its process, if that lives: numbers of others' processes are nobody's to kill.
+    /// Returns the process id while the agent runs. After it exits, the id may belong to an
+    /// unrelated process.
     pub fn pid(&self) -> Option<u32> {
         self.process.as_ref().filter(|process| !process.over.is_finished()).map(|process| process.pid)
     }
 
+    /// Returns the address that other nodes pass to `--join`.
     pub fn join_addr(&self) -> String {
         self.listen.to_string()
     }
 
-    /// Its first start, alone or into the cluster at `join`; returns when it answers.
+    /// Starts the agent and waits until it responds. `join` is the host and token of the cluster to
+    /// join.
     pub async fn start(&mut self, join: Option<(&str, &str)>) -> anyhow::Result<()> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(std::env::current_exe()?);
@@ -104,14 +118,14 @@ impl Node {
         if let Some((host, token)) = join {
             command.args(["--join", host]).env("PEER_TOKEN", token);
         }
-        // A group of its own: Ctrl-C is for the demo alone.
+        // Use a separate process group, so that Ctrl-C reaches only the demo process.
         command.process_group(0).stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
         let child = command.spawn().context("starting an agent")?;
         self.process = Some(Process::watch(child, self.index, self.ended.clone())?);
         self.answers().await.with_context(|| self.name.clone())
     }
 
-    /// After it was killed: it knows from its directory who it is.
+    /// Restarts a killed agent. It loads its identity from its data directory.
     pub async fn start_again(&mut self) -> anyhow::Result<()> {
         self.start(None).await
     }
@@ -124,18 +138,18 @@ impl Node {
                 let log = std::fs::read_to_string(&self.log).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
                 let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-                bail!("the agent {}:\n{tail}", if over { "ended" } else { "doesn't answer" });
+                bail!("the agent {}:\n{tail}", if over { "exited" } else { "is not responding" });
             }
             sleep(LOOK_AGAIN).await;
         }
         Ok(())
     }
 
-    /// Ends it at once: everything of it is about to be removed.
+    /// Kills the agent. No graceful shutdown is needed, because its state is about to be deleted.
     pub async fn end(&mut self) {
         if let Some(process) = self.process.take() {
             process.kill.cancel();
-            // It has no way to fail.
+            // The monitor task cannot fail.
             let _ = process.over.await;
         }
     }
@@ -143,7 +157,7 @@ impl Node {
 
 impl Process {
     fn watch(mut child: Child, index: usize, ended: mpsc::UnboundedSender<Ended>) -> anyhow::Result<Self> {
-        let pid = child.id().context("the agent ended at once")?;
+        let pid = child.id().context("the agent exited immediately")?;
         let life_line = child.stdin.take();
         let kill = CancellationToken::new();
         let told = kill.clone();
@@ -151,11 +165,11 @@ impl Process {
             tokio::select! {
                 status = child.wait() => {
                     if let Ok(status) = status {
-                        // Nobody listens any more while the demo is being taken down.
+                        // The receiver may be gone while the demo shuts down.
                         let _ = ended.send(Ended { index, status });
                     }
                 }
-                // An agent that has ended meanwhile needs no killing.
+                // Killing fails only if the agent has already exited.
                 () = told.cancelled() => drop(child.kill().await),
             }
         });

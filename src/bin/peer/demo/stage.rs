@@ -1,4 +1,4 @@
-//! What the demo sets up, watches and takes away again.
+//! Setup, supervision and teardown of the demo cluster.
 
 use super::chaos::Chaos;
 use super::node::{Ended, Node};
@@ -21,16 +21,18 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
-/// For all nodes to see each other, with their engines.
+/// How long to wait for all nodes to be ready.
 const FORMED_LIMIT: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
+/// Name of the sample service.
 pub const SERVICE: &str = "greeters";
 const REPLICAS: &str = "3";
 
+/// The demo's nodes and the resources that must be cleaned up with them.
 pub struct Stage {
     dir: tempfile_dir::Dir,
     port: u16,
-    /// A killed node stays away for this long.
+    /// How long a killed node stays down.
     away: Duration,
     docker: Option<Docker>,
     nodes: Vec<Node>,
@@ -45,28 +47,33 @@ struct Docker {
 }
 
 impl Stage {
+    /// Creates the temporary directory. `port` is the published port of the sample service.
     pub fn new(port: u16, away: Duration) -> anyhow::Result<Self> {
         let (report, ended) = mpsc::unbounded_channel();
         let dir = tempfile_dir::Dir::new()?;
         Ok(Self { dir, port, away, docker: None, nodes: Vec::new(), cluster: None, ended, report })
     }
 
-    /// There is something to take away.
+    /// Returns true if nodes or Docker resources have been created.
     pub fn is_set(&self) -> bool {
         self.docker.is_some() || !self.nodes.is_empty()
     }
 
-    /// Its containers outlive it unless they are cleared away.
+    /// Returns true if the demo uses Docker, where containers remain unless they are cleaned up.
     pub fn uses_docker(&self) -> bool {
         self.docker.is_some()
     }
 
-    /// Ends only by a failure.
+    /// Starts the cluster, deploys the sample service and supervises the nodes. Returns only on
+    /// failure.
     pub async fn play(&mut self, args: &DemoArgs) -> anyhow::Result<()> {
         ports_are_free(args)?;
-        ensure!(!args.chaos || args.nodes >= 3, "--chaos takes 3 nodes or more: with fewer, one of them is a majority");
+        ensure!(
+            !args.chaos || args.nodes >= 3,
+            "--chaos requires 3 nodes or more: a smaller cluster cannot lose a node and keep a majority"
+        );
         self.choose_engine(&args.engine).await?;
-        say!("Starting {} agents on this machine ...", args.nodes)?;
+        outln!("Starting {} agents on this machine ...", args.nodes)?;
         self.start_nodes(args).await?;
         self.deploy().await?;
         self.explain(args).await?;
@@ -81,7 +88,7 @@ impl Stage {
 
     async fn choose_engine(&mut self, choice: &Engine) -> anyhow::Result<()> {
         match choice {
-            Engine::BuiltIn => say!("Using the engine built into peer: its containers are only played.")?,
+            Engine::BuiltIn => outln!("Using the built-in demo engine: containers are simulated.")?,
             Engine::Docker(socket) => {
                 answers(socket).await?;
                 self.use_docker(socket).await.with_context(|| format!("--engine {}", socket.display()))?;
@@ -89,10 +96,10 @@ impl Stage {
             Engine::Auto => {
                 let socket = usual_socket();
                 if let Err(error) = self.use_docker(&socket).await {
-                    say!("Using the engine built into peer: its containers are only played.")?;
-                    say!("(Docker at {} can't be used: {error:#})", socket.display())?;
+                    outln!("Using the built-in demo engine: containers are simulated.")?;
+                    outln!("(Docker at {} can't be used: {error:#})", socket.display())?;
                     if let Err(error) = self.clear_docker().await {
-                        say!("(And something of the demo may be left there: {error:#})")?;
+                        outln!("(Cleanup failed, so demo resources may remain in Docker: {error:#})")?;
                         self.docker = None;
                     }
                 }
@@ -103,8 +110,8 @@ impl Stage {
 
     async fn use_docker(&mut self, socket: &Path) -> anyhow::Result<()> {
         let engine = DemoDocker::find(socket).await?;
-        say!("Using the Docker Engine at {}: giving it the greeter's images ...", socket.display())?;
-        // Kept from here on, because whatever happens now there may be something to clean up.
+        outln!("Using the Docker Engine at {}: loading the greeter images ...", socket.display())?;
+        // Store the engine first, so that a failed preparation is cleaned up too.
         let docker = self.docker.insert(Docker { socket: socket.to_owned(), engine });
         docker.engine.prepare().await
     }
@@ -116,14 +123,15 @@ impl Stage {
             None => "demo".to_owned(),
         };
         for index in 0..count {
-            // Each shows the whole cluster, and the first one's is named; the others' are there when that node is killed.
+            // Only the first node's dashboard URL is printed. The other dashboards stay available
+            // if that node is killed.
             let page = match args.dashboard.as_deref() {
                 said if index == 0 || said == Some("none") => said.map(str::to_owned),
                 _ => Some(free_tcp_addr(address(index + 1))?.to_string()),
             };
             self.nodes.push(Node::new(index, self.dir.path(), &engine, page, self.report.clone())?);
         }
-        let Some((first, others)) = self.nodes.split_first_mut() else { bail!("a demo without nodes") };
+        let Some((first, others)) = self.nodes.split_first_mut() else { bail!("the demo has no nodes") };
         first.start(None).await?;
         let client = first.client();
         self.cluster = Some(text(&client.get("/swarm").await.map_err(said)?, "/ID").to_owned());
@@ -138,58 +146,64 @@ impl Stage {
             if ready == count {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "{ready} of {count} nodes are ready after {FORMED_LIMIT:?}");
+            ensure!(Instant::now() < deadline, "only {ready} of {count} nodes are ready after {FORMED_LIMIT:?}");
             sleep(LOOK_AGAIN).await;
         }
     }
 
-    /// With the command that the user would type.
+    /// Deploys the sample service by printing and running a `peer service create` command.
     async fn deploy(&self) -> anyhow::Result<()> {
         let ports = format!("{}:5000", self.port);
         let image = self.image("1");
         let mut args = vec!["service", "create", "--name", SERVICE, "--replicas", REPLICAS, "--publish", &ports];
         args.extend(["--update-order", "start-first", "--update-monitor", "1s", "--no-resolve-image"]);
         if self.docker.is_some() {
-            // The built-in greeters know where they run; a container knows what it is told.
+            // A real container can only report its node through its hostname. Simulated greeters do
+            // not need this.
             args.extend(["--hostname", "{{.Service.Name}}-{{.Task.Slot}}-{{.Node.Hostname}}"]);
         }
         args.push(&image);
         let shown: Vec<String> = args.iter().map(|arg| quoted(arg)).collect();
-        say!("\n$ peer {}", shown.join(" "))?;
+        outln!("\n$ peer {}", shown.join(" "))?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(&args).env("PEER_HOST", self.host()?).kill_on_drop(true);
-        ensure!(command.status().await?.success(), "the greeters did not come up");
+        ensure!(command.status().await?.success(), "the greeters service failed to start");
         Ok(())
     }
 
+    /// Returns the first node's socket in the form used by `PEER_HOST`.
     pub fn host(&self) -> anyhow::Result<String> {
         Ok(format!("unix://{}", self.nodes.first().context("no node")?.socket().display()))
     }
 
+    /// Returns a client for the first node.
     pub fn client(&self) -> anyhow::Result<Client> {
         Ok(self.nodes.first().context("no node")?.client())
     }
 
+    /// Returns the name of the greeter image with the given tag, for the engine in use.
     pub fn image(&self, tag: &str) -> String {
         let repository = if self.docker.is_some() { image::REPOSITORY } else { "demo/greeter" };
         format!("{repository}:{tag}")
     }
 
+    /// Returns the published port of the sample service.
     pub fn port(&self) -> u16 {
         self.port
     }
 
+    /// Returns how long a killed node stays down.
     pub fn away(&self) -> Duration {
         self.away
     }
 
-    /// The first node and the last: name and address.
+    /// Returns the name and address of the first and the last node.
     pub fn ends(&self) -> anyhow::Result<[(String, IpAddr); 2]> {
         let (first, last) = self.nodes.first().zip(self.nodes.last()).context("no node")?;
         Ok([first, last].map(|node| (node.name.clone(), node.ip)))
     }
 
-    /// The second one, if there is one.
+    /// Returns the name of the node that the tour kills: the second node, if there is one.
     pub fn victim(&self) -> Option<String> {
         self.nodes.get(1).map(|victim| victim.name.clone())
     }
@@ -198,46 +212,50 @@ impl Stage {
         let (first, last) = self.nodes.first().zip(self.nodes.last()).context("no node")?;
         let (host, port) = (self.host()?, self.port);
         let path = missing_path()?.map(|dir| format!("PATH=\"{}:$PATH\" ", dir.display())).unwrap_or_default();
-        say!("\nA cluster of {} identical nodes is up; any of them takes any command.", self.nodes.len())?;
+        outln!("\nA cluster of {} identical nodes is running. Any node accepts any command.", self.nodes.len())?;
         if args.dashboard.as_deref() != Some("none") {
             let page = first.client().get("/peer/dashboard").await.map_err(said)?;
-            say!("Its page, for a browser on this machine:\n\n  {}\n", text(&page, "/Link"))?;
+            outln!("Open the dashboard in a browser on this machine:\n\n  {}\n", text(&page, "/Link"))?;
             if args.tour {
-                say!("Open it: everything that happens now is seen there.")?;
+                outln!("The dashboard shows each step of the tour as it happens.")?;
             }
         }
         if args.tour {
             return Ok(());
         }
         let away = self.away;
-        say!("In another terminal:\n")?;
-        say!("  export {path}PEER_HOST={host}\n")?;
-        say!("  peer node ls")?;
-        say!("  peer service ps {SERVICE}")?;
-        say!("  curl http://{}:{port}/             # every node answers for all replicas", first.ip)?;
-        say!("  curl http://{}:{port}/", last.ip)?;
-        say!("  peer service scale {SERVICE}=5\n")?;
-        say!("An update fails no request. In a third terminal, watch:\n")?;
-        say!("  while curl -sS http://{}:{port}/; do sleep 0.1; done\n", first.ip)?;
-        say!("and meanwhile:\n")?;
-        say!("  peer service update --no-resolve-image --image {} {SERVICE}", self.image("2"))?;
-        say!("  peer service update --no-resolve-image --image {} {SERVICE}   # pauses", self.image("bad"))?;
-        say!("  peer service ps {SERVICE}              # says why")?;
-        say!("  peer service rollback {SERVICE}")?;
-        say!("  peer node update --availability drain {}", last.name)?;
-        say!("  peer node update --availability active {}\n", last.name)?;
+        outln!("In another terminal:\n")?;
+        outln!("  export {path}PEER_HOST={host}\n")?;
+        outln!("  peer node ls")?;
+        outln!("  peer service ps {SERVICE}")?;
+        outln!("  curl http://{}:{port}/             # every node routes to all replicas", first.ip)?;
+        outln!("  curl http://{}:{port}/", last.ip)?;
+        outln!("  peer service scale {SERVICE}=5\n")?;
+        outln!("Updates do not drop requests. To see this, run in a third terminal:\n")?;
+        outln!("  while curl -sS http://{}:{port}/; do sleep 0.1; done\n", first.ip)?;
+        outln!("While that runs, try:\n")?;
+        outln!("  peer service update --no-resolve-image --image {} {SERVICE}", self.image("2"))?;
+        outln!("  peer service update --no-resolve-image --image {} {SERVICE}   # pauses", self.image("bad"))?;
+        outln!("  peer service ps {SERVICE}              # shows the reason")?;
+        outln!("  peer service rollback {SERVICE}")?;
+        outln!("  peer node update --availability drain {}", last.name)?;
+        outln!("  peer node update --availability active {}\n", last.name)?;
         if let [_, victim, ..] = &self.nodes[..] {
-            let pid = victim.pid().context("the node has ended")?;
-            say!("Kill {}; its greeters run elsewhere within seconds, and it returns after {away:?}:\n", victim.name)?;
-            say!("  kill -9 {pid}\n")?;
+            let pid = victim.pid().context("the node has exited")?;
+            outln!(
+                "Kill {}. Its tasks move to other nodes within seconds, and it restarts after {away:?}:\n",
+                victim.name
+            )?;
+            outln!("  kill -9 {pid}\n")?;
         }
-        say!("Docker's own CLI works too:\n")?;
-        say!("  docker -H {host} service ls\n")?;
-        say!("Ctrl-C ends the demo and cleans up.")?;
+        outln!("Docker's own CLI works too:\n")?;
+        outln!("  docker -H {host} service ls\n")?;
+        outln!("Ctrl-C ends the demo and cleans up.")?;
         Ok(())
     }
 
-    /// Starts again what was killed. A node that ended by itself (removed, left, stopped) stays away.
+    /// Restarts killed nodes and drives the tour or the fault injection. A node that exits normally
+    /// (removed, left or stopped) is not restarted.
     async fn watch(
         &mut self,
         mut tour: Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>,
@@ -252,15 +270,15 @@ impl Stage {
                 Some(ended) = self.ended.recv() => {
                     let name = &self.nodes[ended.index].name;
                     if ended.was_killed() {
-                        say!("\n{name} was killed; it returns after {:?}.", self.away)?;
+                        outln!("\n{name} was killed and will restart in {:?}.", self.away)?;
                         away.push_back((Instant::now() + self.away, ended.index));
                     } else {
-                        say!("\n{name} has ended.")?;
+                        outln!("\n{name} has exited.")?;
                     }
                 }
                 Some(()) = kills.recv() => {
                     if let Some(pid) = self.nodes.get(1).and_then(Node::pid) {
-                        say!("\n$ kill -9 {pid}")?;
+                        outln!("\n$ kill -9 {pid}")?;
                         kill(pid)?;
                     }
                 }
@@ -286,14 +304,15 @@ impl Stage {
     async fn bring_back(&mut self, index: usize) -> anyhow::Result<()> {
         let node = &mut self.nodes[index];
         match node.start_again().await {
-            Ok(()) => say!("{} is back, as process {}.", node.name, node.pid().unwrap_or_default())?,
-            // It may have been removed from the cluster meanwhile; the others go on.
-            Err(error) => say!("{} can't come back: {error:#}", node.name)?,
+            Ok(()) => outln!("{} is back, as process {}.", node.name, node.pid().unwrap_or_default())?,
+            // The node may have been removed from the cluster in the meantime. The demo continues
+            // without it.
+            Err(error) => outln!("{} failed to restart: {error:#}", node.name)?,
         }
         Ok(())
     }
 
-    /// Whatever was set up goes.
+    /// Kills all nodes and removes the demo's Docker resources.
     pub async fn clear(&mut self) -> anyhow::Result<()> {
         for node in &mut self.nodes {
             node.end().await;
@@ -311,27 +330,28 @@ impl Stage {
     }
 }
 
-/// What DOCKER_HOST says if it is a socket, else Docker's own.
+/// Returns the path in `DOCKER_HOST` if that is a unix socket, otherwise Docker's default socket.
 fn usual_socket() -> PathBuf {
     let said = std::env::var("DOCKER_HOST").ok();
     said.as_deref().and_then(|host| host.strip_prefix("unix://")).unwrap_or(DOCKER_SOCKET).into()
 }
 
-/// Better now than by a service that is up and a port that isn't.
+/// Checks that the published port is free on every node address. Otherwise the service would start
+/// but be unreachable.
 fn ports_are_free(args: &DemoArgs) -> anyhow::Result<()> {
     for number in 1..=usize::from(args.nodes) {
         let ip = address(number);
         if let Err(error) = TcpListener::bind((ip, args.port)) {
             bail!(StartError {
-                why: format!("--port {}: can't be opened on {ip}: {error}", args.port),
-                hint: "is another demo running, or something else on that port? choose another one, as: --port 9100",
+                why: format!("--port {}: cannot listen on {ip}: {error}", args.port),
+                hint: "another demo or program may be using this port; choose another one, such as --port 9100",
             });
         }
     }
     Ok(())
 }
 
-/// Where `peer` is, if a shell wouldn't find this one.
+/// Returns the directory of this executable if `peer` in `PATH` does not resolve to it.
 fn missing_path() -> anyhow::Result<Option<PathBuf>> {
     let own = std::env::current_exe()?;
     let dirs = std::env::var_os("PATH").unwrap_or_default();

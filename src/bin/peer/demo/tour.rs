@@ -1,4 +1,4 @@
-//! `peer demo --tour`: the story told by itself, with the commands that anybody would type and a line on each.
+//! `peer demo --tour`: a scripted tour that explains and runs ordinary `peer` commands.
 
 use super::stage::{SERVICE, Stage};
 use anyhow::{Context, ensure};
@@ -16,28 +16,31 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-/// A greeting that takes longer has failed.
+/// A request that takes longer than this counts as failed.
 const GREETING_LIMIT: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const BETWEEN_GREETINGS: Duration = Duration::from_millis(20);
 
-/// All that the story needs of the stage, so that the stage can watch its nodes meanwhile.
+/// The tour's inputs. They are copied from the cluster, so that it can supervise its nodes while
+/// the tour runs.
 pub struct Tour {
     host: String,
     client: Client,
     pace: Duration,
     images: [String; 2],
-    /// The last node, to be drained.
+    /// Name of the last node, which the tour drains.
     last: String,
-    /// To be killed, by the stage, which knows its process.
+    /// Name of the node to kill. The cluster owns the process and kills it on request.
     victim: Option<String>,
     kills: mpsc::UnboundedSender<()>,
     away: Duration,
-    /// Where the greeters answer, whatever becomes of the victim and the drained one.
+    /// Address of the sample service on the first node, which is never killed.
     greeters: SocketAddr,
 }
 
 impl Tour {
+    /// Creates a tour of the cluster. A message on `kill_requests` makes the cluster kill the
+    /// victim node.
     pub fn of(stage: &Stage, pace: Duration, kills: mpsc::UnboundedSender<()>) -> anyhow::Result<Self> {
         let [first, last] = stage.ends()?;
         Ok(Self {
@@ -53,46 +56,50 @@ impl Tour {
         })
     }
 
+    /// Runs all steps. Fails if a step has an unexpected result.
     pub async fn play(self) -> anyhow::Result<()> {
         self.say("The tour begins.").await?;
-        self.say("Three greeters run, one a slot, spread over the nodes. First: two more of them.").await?;
+        self.say("Three replicas are spread over the nodes. First, scale to five.").await?;
         self.peer(&["service", "scale", &format!("{SERVICE}=5")]).await?;
-        self.say("An update to version 2, one slot after the other, the new greeter before the old one goes. Somebody asks all the while:").await?;
+        self.say("Update to version 2, one replica at a time. Each new task starts before the old one stops. A client sends requests throughout:").await?;
         let load = Load::start(self.greeters);
         self.update(&self.images[0]).await?;
         let (asked, failed) = load.end().await;
-        say!("{asked} greetings were asked for meanwhile; {failed} failed.")?;
+        outln!("{asked} requests were sent during the update; {failed} failed.")?;
         self.say(
-            "An update to a version that crashes. It stops at the first failure, and the others go on as they are:",
+            "Update to a version that crashes. The update pauses at the first failure, and the other replicas keep running:",
         )
         .await?;
-        ensure!(self.update(&self.images[1]).await.is_err(), "the bad version was taken for a good one");
+        ensure!(self.update(&self.images[1]).await.is_err(), "the update to the bad version unexpectedly succeeded");
         self.peer(&["service", "ps", SERVICE]).await?;
-        self.say("Back to where it was:").await?;
+        self.say("Roll back to the previous version:").await?;
         self.peer(&["service", "rollback", SERVICE]).await?;
-        self.say(&format!("{} is to be serviced: its greeters move away first.", self.last)).await?;
+        self.say(&format!("Drain {} for maintenance. Its tasks move to other nodes.", self.last)).await?;
         self.peer(&["node", "update", "--availability", "drain", &self.last]).await?;
         self.rest().await;
-        self.say("And it is back at work. (Nothing moves back by itself: what runs is left alone.)").await?;
+        self.say("Make the node active again. Running tasks do not move back automatically.").await?;
         self.peer(&["node", "update", "--availability", "active", &self.last]).await?;
         if let Some(name) = &self.victim {
             let away = self.away;
             self.say(&format!(
-                "Now {name} dies without a word; its greeters run elsewhere within seconds. It returns after {away:?}."
+                "Now {name} crashes. Its tasks move to other nodes within seconds, and it restarts after {away:?}."
             ))
             .await?;
-            self.kills.send(()).context("the stage has gone")?;
+            self.kills.send(()).context("the demo cluster has stopped")?;
             self.down(name).await?;
             self.rest().await;
             self.peer(&["node", "ls"]).await?;
             sleep(away).await;
         }
         self.peer(&["service", "ls"]).await?;
-        say!("\nThat was the tour. The cluster goes on: try it yourself. Ctrl-C ends the demo and cleans up.")?;
+        outln!(
+            "\nThe tour is complete. The cluster keeps running, so you can try it yourself. Ctrl-C ends the demo and cleans up."
+        )?;
         Ok(())
     }
 
-    /// Until the others take the node for dead, so that what is shown next shows it; or until it returns, if they are slow.
+    /// Waits until the node is marked down, so that the next output shows it. Stops waiting when
+    /// the node is due to restart.
     async fn down(&self, name: &str) -> anyhow::Result<()> {
         let deadline = Instant::now() + self.away;
         loop {
@@ -111,7 +118,7 @@ impl Tour {
 
     async fn say(&self, text: &str) -> anyhow::Result<()> {
         self.rest().await;
-        say!("\n# {text}")?;
+        outln!("\n# {text}")?;
         self.rest().await;
         Ok(())
     }
@@ -121,7 +128,7 @@ impl Tour {
     }
 
     async fn peer(&self, args: &[&str]) -> anyhow::Result<()> {
-        say!("\n$ peer {}", args.join(" "))?;
+        outln!("\n$ peer {}", args.join(" "))?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(args).env("PEER_HOST", &self.host).stdin(Stdio::null()).kill_on_drop(true);
         ensure!(command.status().await?.success(), "peer {} failed", args.join(" "));
@@ -129,16 +136,18 @@ impl Tour {
     }
 }
 
+/// Sends SIGKILL to a process.
 pub fn kill(pid: u32) -> anyhow::Result<()> {
     signal(pid, rustix::process::Signal::KILL)
 }
 
+/// Sends a signal to a process.
 pub fn signal(pid: u32, signal: rustix::process::Signal) -> anyhow::Result<()> {
-    let pid = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw).context("no process has this number")?;
+    let pid = i32::try_from(pid).ok().and_then(rustix::process::Pid::from_raw).context("invalid process id")?;
     Ok(rustix::process::kill_process(pid, signal)?)
 }
 
-/// Somebody who asks for a greeting again and again, each time over a connection of its own.
+/// Sends requests to the sample service in a loop, each over a new connection.
 struct Load {
     over: Arc<AtomicBool>,
     counts: Arc<[AtomicU64; 2]>,
@@ -160,10 +169,10 @@ impl Load {
         Self { over, counts, asking }
     }
 
-    /// How many were asked for, and how many failed.
+    /// Stops sending. Returns the total number of requests and the number that failed.
     async fn end(self) -> (u64, u64) {
         self.over.store(true, Ordering::Relaxed);
-        // It has no way to fail.
+        // The task cannot fail.
         let _ = self.asking.await;
         (self.counts[0].load(Ordering::Relaxed), self.counts[1].load(Ordering::Relaxed))
     }

@@ -1,4 +1,5 @@
-//! Why an agent didn't start, in the words of who started it: the flag that it hangs on, and what to do about it.
+//! Conversion of agent startup errors into CLI errors that name the relevant flag and suggest a
+//! fix.
 
 use super::{CliError, SHOW_TOKEN};
 use peer_agent::StartError;
@@ -6,7 +7,7 @@ use peer_identity::DataDirError;
 use peer_transport::{JoinError, NetError};
 use std::io::ErrorKind;
 
-/// The whole chain of causes in one line.
+/// Formats the error and all its causes on one line, and adds a hint for known causes.
 pub fn failed(error: anyhow::Error) -> CliError {
     let failed = CliError::new(format!("{error:#}"));
     if let Some(error) = error.downcast_ref::<StartError>() {
@@ -14,31 +15,31 @@ pub fn failed(error: anyhow::Error) -> CliError {
     }
     if let Some(DataDirError::Io { .. }) = error.downcast_ref() {
         return CliError::new(format!("--data-dir: {error:#}"))
-            .hint("want a directory that this user can write: --data-dir DIR (or run it as root)");
+            .hint("choose a directory that this user can write to with --data-dir DIR, or run as root");
     }
     if let Some(DataDirError::InUse { .. }) = error.downcast_ref() {
         return CliError::new(format!("--data-dir: {error:#}"))
-            .hint("a second agent beside it: another --data-dir, --socket and --listen-addr");
+            .hint("to run a second agent, give it its own --data-dir, --socket and --listen-addr");
     }
     if let Some(NetError::Listen { error: why, .. }) = error.downcast_ref() {
         return match why.kind() {
-            ErrorKind::AddrInUse => failed.hint("another agent may run here already; beside it: --listen-addr IP:PORT, with its own --data-dir and --socket"),
-            ErrorKind::AddrNotAvailable => failed.hint("want an address of this machine: --listen-addr IP[:PORT]"),
+            ErrorKind::AddrInUse => failed.hint("another agent may already be running; to run a second one, give it its own --listen-addr IP:PORT, --data-dir and --socket"),
+            ErrorKind::AddrNotAvailable => failed.hint("specify an address of this machine: --listen-addr IP[:PORT]"),
             _ => failed,
         };
     }
     match error.downcast_ref::<JoinError>() {
         Some(JoinError::Unreachable { .. }) => {
-            failed.hint("want a node whose agent is up, and a way for UDP to it: look there with peer status")
+            failed.hint("check that the agent on that node is running (run peer status there) and reachable over UDP")
         }
         Some(JoinError::Unknown { .. }) => {
-            failed.hint("want the name or address of one of the cluster's nodes: --join HOST[:PORT]")
+            failed.hint("specify the hostname or address of a cluster node: --join HOST[:PORT]")
         }
         Some(JoinError::OtherCluster { .. }) => failed.hint(SHOW_TOKEN),
-        // The one that was meant may have been replaced: peer token --rotate.
+        // The token may have been replaced by `peer token --rotate`.
         Some(JoinError::Refused { why, .. }) if why.contains("token") => failed.hint(SHOW_TOKEN),
         Some(_) => failed,
-        None if is_taken(&error) => failed.hint("something else listens there: want another port"),
+        None if is_taken(&error) => failed.hint("the port is already in use: choose another port"),
         None => failed,
     }
 }
@@ -65,13 +66,13 @@ mod tests {
         let errors: [(anyhow::Error, &str, Option<&str>); 9] = [
             (listen(ErrorKind::AddrInUse), "can't listen on 10.0.0.1:7373", Some("--listen-addr")),
             (listen(ErrorKind::AddrNotAvailable), "can't listen on 10.0.0.1:7373", Some("--listen-addr")),
-            (join(JoinError::Unreachable { addr, why: "silence".to_owned() }), "--join n1: no answer", Some("UDP")),
+            (join(JoinError::Unreachable { addr, why: "timed out".to_owned() }), "--join n1: no answer", Some("UDP")),
             (join(JoinError::OtherCluster { addr }), "--join n1: 10.0.0.1:7373: the cluster's CA", Some("peer token")),
             (taken, "--dashboard 10.0.0.1:80: ", Some("another port")),
             (in_use.into(), "--data-dir: /d is in use by another agent (pid 7)", Some("--listen-addr")),
             (join(unknown), "--join n1: no such host: n1: no", Some("--join HOST")),
             (refused("wrong token"), "--join n1: refused by", Some("peer token")),
-            (refused("there is a twin already"), "--join n1: refused by", None),
+            (refused("duplicate node id"), "--join n1: refused by", None),
         ];
         for (error, message, hint) in errors {
             let error = failed(error);

@@ -1,5 +1,6 @@
-//! `peer start`: what was typed, made into the agent's configuration, every value checked before
-//! anything is touched.
+//! `peer start`: converts the flags into the agent's configuration and runs the agent.
+//!
+//! All flags are validated before anything is changed on the machine.
 
 mod failed;
 #[cfg(test)]
@@ -24,84 +25,95 @@ use std::process::Command;
 
 const DEFAULT_PORT: u16 = 7373;
 const TOKEN_VARIABLE: &str = "PEER_TOKEN";
-const SHOW_TOKEN: &str = "show it on any node of the cluster with: peer token";
+const SHOW_TOKEN: &str = "get the token by running this on any cluster node: peer token";
 
 const START_EXAMPLES: &str = "\
 Examples:
-  peer start                                            the first node of a new cluster
-  peer start --join 10.0.0.1 --token-file token         a further node
+  peer start                                            create a new cluster
+  peer start --join 10.0.0.1 --token-file token         join an existing cluster
   peer start --standby                                  wait for docker swarm init or join
   peer start --advertise-addr 192.168.1.5 --label zone=east
   peer start --engine demo --data-dir /tmp/p1 --socket /tmp/p1.sock";
 
-/// Run the agent of this machine
+/// Run the agent on this machine
 ///
-/// Without --join it founds a cluster, with --standby it waits for one. A node that is in one already remembers that, and how it was started: after the
-/// first time `peer start` alone will do.
+/// The first start creates a cluster, joins one (--join) or waits for one (--standby). The node
+/// saves its membership and its options, so later starts only need `peer start`.
 #[derive(Debug, Default, Args)]
 #[command(after_help = START_EXAMPLES)]
 pub struct StartArgs {
-    /// Join the cluster of this node
+    /// Join the cluster through the node at this address
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Option<String>,
-    /// The cluster's join token, from `peer token` on any of its nodes [env: PEER_TOKEN]
+    /// Join token, shown by `peer token` on any cluster node [env: PEER_TOKEN]
     #[arg(long, value_name = "TOKEN", conflicts_with = "token_file")]
     token: Option<String>,
-    /// Read the token from a file
+    /// Read the join token from a file
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// Without a cluster: answer as a Docker Engine outside a swarm until `docker swarm init` or `docker swarm join`
+    /// Do not create a cluster; act as a standalone Docker Engine until `docker swarm init` or
+    /// `docker swarm join`
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "true|false")]
     standby: Option<bool>,
-    /// The address under which the other nodes reach this one (default: the one of the default route)
+    /// Address advertised to other nodes (default: the address of the default route)
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
     advertise_addr: Option<String>,
-    /// Listen here for the other nodes (UDP) [default: 0.0.0.0:7373]
+    /// Listen address for traffic from other nodes (UDP) [default: 0.0.0.0:7373]
     #[arg(long, value_name = "IP|INTERFACE[:PORT]")]
     listen_addr: Option<String>,
-    /// Open published ports on this address of the node [default: 0.0.0.0]
+    /// Address on which published ports are opened [default: 0.0.0.0]
     #[arg(long, value_name = "IP")]
     publish_addr: Option<String>,
-    /// What carries connections to published ports: the kernel's nftables, this process, or the first of these that can [default: auto]
+    /// Data plane for published ports: kernel (nftables), userspace (proxy in the agent), or auto
+    /// (kernel if available) [default: auto]
     #[arg(long, value_name = "auto|kernel|userspace")]
     mesh: Option<String>,
-    /// How they get to other nodes: plainly where both nodes' kernels carry them, always encrypted, or plainly wherever both nodes say tcp [default: auto]
+    /// Transport for mesh traffic between nodes: auto (unencrypted if both nodes use the kernel
+    /// data plane), quic (always encrypted), or tcp (unencrypted if both nodes select tcp)
+    /// [default: auto]
     #[arg(long, value_name = "auto|quic|tcp")]
     mesh_transport: Option<String>,
-    /// Where the node keeps its identity and its copy of the cluster's state [default: /var/lib/peer, or ~/.local/share/peer]
+    /// Directory for the node's identity and its copy of the cluster state [default: /var/lib/peer,
+    /// or ~/.local/share/peer]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// What runs the containers: Docker's socket [default: unix:///var/run/docker.sock], or demo, which plays them
+    /// Container engine: a Docker Engine socket, or demo to simulate containers [default:
+    /// unix:///var/run/docker.sock]
     #[arg(long, value_name = "unix:///PATH|demo")]
     engine: Option<String>,
-    /// The socket that commands and Docker's clients use [default: /run/peer/peer.sock, or $XDG_RUNTIME_DIR/peer.sock]
+    /// API socket for peer commands and Docker clients [default: /run/peer/peer.sock, or
+    /// $XDG_RUNTIME_DIR/peer.sock]
     #[arg(long, value_name = "PATH")]
     socket: Option<String>,
-    /// The node's name (default: the machine's)
+    /// Node name (default: the machine's hostname)
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
-    /// Label the node, at its first start
+    /// Add a node label (first start only)
     #[arg(long, value_name = "KEY=VALUE")]
     label: Vec<String>,
-    /// The node's availability, at its first start [default: active]
+    /// Availability of the node (first start only) [default: active]
     #[arg(long, value_name = "active|pause|drain")]
     availability: Option<String>,
-    /// Serve the cluster page and the metrics here, or nowhere [default: 127.0.0.1:7373, or a free port]
+    /// Listen address for the dashboard and metrics, or none to disable them [default:
+    /// 127.0.0.1:7373, or a free port]
     #[arg(long, value_name = "IP[:PORT]|none")]
     dashboard: Option<String>,
     #[command(flatten)]
     log: LogArgs,
-    /// Open the API over TCP to clients with a certificate of `peer cert issue`, or to nobody [default: none; port: 2376]
+    /// Serve the API over TCP to clients with a certificate from `peer cert issue` [default: none;
+    /// port: 2376]
     #[arg(long, value_name = "tcp://IP[:PORT]|none")]
     api: Option<String>,
-    /// Stop, as by SIGTERM, when standard input ends: for who starts an agent and may die before it
+    /// Shut down gracefully when standard input is closed, so that the agent exits with its parent
+    /// process
     #[arg(long, hide = true)]
     until_eof: bool,
-    /// Write down here what the agent believes, promises and does, for `netsim lab chaos` to judge
+    /// Write a trace of the agent's state and actions to this file, for `netsim lab chaos` to check
     #[arg(long, hide = true, value_name = "FILE")]
     trace_file: Option<PathBuf>,
 }
 
+/// Runs `peer start`. Returns when the agent stops.
 pub fn start(args: StartArgs) -> Result<(), CliError> {
     let options = args.options(&Surroundings::of_process())?;
     if let Some(token) = &args.token {
@@ -126,8 +138,10 @@ pub fn start(args: StartArgs) -> Result<(), CliError> {
     over(ended.map_err(failed)?)
 }
 
-/// Everybody on the machine may read a process's arguments, and this one lives long; its environment is for its user alone. So
-/// the process starts over, the same one, with the token moved from there to here.
+/// Re-executes this process with the token in the environment instead of in the arguments.
+///
+/// Any local user can read the arguments of a process, and the agent runs for a long time. Only the
+/// same user can read its environment.
 fn take_out_of_sight(token: &str) {
     let mut all = std::env::args_os();
     let name = all.next().unwrap_or_default();
@@ -135,51 +149,53 @@ fn take_out_of_sight(token: &str) {
     while let Some(arg) = all.next() {
         let text = arg.to_string_lossy();
         if text == "--token" {
-            // Its value.
+            // Skip the flag's value.
             all.next();
         } else if !text.starts_with("--token=") {
             kept.push(arg);
         }
     }
     let error = match std::env::current_exe() {
-        // Returns only if it fails.
+        // `exec` returns only on failure.
         Ok(exe) => Command::new(exe).arg0(name).args(kept).env(TOKEN_VARIABLE, token).exec(),
         Err(error) => error,
     };
     eprintln!(
-        "warning: the token stays among this process's arguments, which others on this machine can read: {error}"
+        "warning: cannot remove the token from the process arguments, where other users on this machine can read it: {error}"
     );
 }
 
 fn over(ended: Ended) -> Result<(), CliError> {
     match ended {
         Ended::Stopped => Ok(()),
-        // Nor is there anything to complain of.
+        // The user requested this, so there is no message. The exit code still prevents a restart.
         Ended::Left => Err(CliError::removed("")),
-        // The unit file must not start such a node over and over: it knows it by the exit code.
+        // The systemd unit does not restart the agent after this exit code.
         Ended::Removed => Err(CliError::removed(
-            "this node was removed from the cluster; to use it again, start it with --join and a fresh --data-dir",
+            "this node was removed from the cluster; to rejoin, start it with --join and an empty --data-dir",
         )),
     }
 }
 
-/// On a thread of its own, which nobody waits for: a read can't be called off.
+/// Completes when stdin is closed. It reads on a detached thread, because a blocking read cannot be
+/// cancelled.
 async fn stdin_ends() {
     let (ended, told) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
-        // Whatever it was that ended it.
+        // A read error also counts as the end of input.
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
         let _ = ended.send(());
     });
     let _ = told.await;
 }
 
+/// Creates a multi-threaded Tokio runtime.
 pub fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.map_err(|error| CliError::new(format!("can't start: {error}")))
+    runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))
 }
 
-/// What the defaults depend on.
+/// Defaults that depend on the user and the environment. Tests substitute their own.
 struct Surroundings {
     data_dir: PathBuf,
     token: Option<String>,
@@ -197,7 +213,8 @@ impl Surroundings {
 }
 
 impl StartArgs {
-    /// What was said, checked; what wasn't comes from the last start.
+    /// Validates the flags. Options that are not given stay `None` and later take their value from
+    /// the previous start.
     fn options(&self, around: &Surroundings) -> Result<StartOptions, CliError> {
         let data_dir = self.data_dir.clone().unwrap_or_else(|| around.data_dir.clone());
         let data_dir = absolute("--data-dir", &data_dir)?;
@@ -233,34 +250,39 @@ impl StartArgs {
         let Some(host) = self.join.as_deref() else {
             return match (&self.token, &self.token_file) {
                 (None, None) => Ok(None),
-                _ => Err(CliError::misuse("--token without --join: whose cluster is it?")
-                    .hint("name one of its nodes: peer start --join HOST --token TOKEN")),
+                _ => Err(CliError::misuse("--token requires --join")
+                    .hint("specify a node of the cluster: peer start --join HOST --token TOKEN")),
             };
         };
         check_host(host)?;
         match self.token(around)? {
             Some(token) => Ok(Some(Join { host: host.to_owned(), token })),
-            // A member needs no token any more: it may have been taken away after the first start.
+            // A member no longer needs the token, which may have been deleted after the first
+            // start.
             None if is_member(data_dir) => Ok(None),
             None => Err(match &self.token_file {
                 Some(file) => CliError::misuse(format!("--token-file {}: no such file", file.display())),
-                None => CliError::misuse("--join needs the cluster's token: --token, --token-file or PEER_TOKEN"),
+                None => CliError::misuse("--join requires a join token: use --token, --token-file or PEER_TOKEN"),
             }
             .hint(SHOW_TOKEN)),
         }
     }
 
-    /// A unit file says `--join` at every start. Without the token nobody can tell whether it means the cluster
-    /// that the node is in.
+    /// Returns a warning if `--join` is ignored because the node is already a member and has no
+    /// token.
+    ///
+    /// A systemd unit passes `--join` on every start. Without the token, the agent cannot check
+    /// that it refers to the node's current cluster.
     fn passed_over(&self, options: &StartOptions) -> Option<String> {
         let host = self.join.as_ref().filter(|_| options.join.is_none())?;
         Some(format!(
-            "--join {host} is passed over, for {} holds a member of a cluster; to join another one: --data-dir DIR, with a fresh DIR",
+            "--join {host} is ignored because {} already belongs to a cluster member; to join another cluster, use an empty --data-dir",
             options.data_dir.display()
         ))
     }
 
-    /// The one that was said; none if nothing was, or the file isn't there.
+    /// Returns the validated join token, or `None` if none was given or the token file does not
+    /// exist.
     fn token(&self, around: &Surroundings) -> Result<Option<String>, CliError> {
         let (flag, text) = match (&self.token, &self.token_file, &around.token) {
             (Some(token), _, _) => ("--token", token.clone()),
@@ -273,17 +295,17 @@ impl StartArgs {
             (None, None, None) => return Ok(None),
         };
         let token = text.trim();
-        // The token itself stays out of messages and logs.
+        // The token is a secret and must not appear in messages or logs.
         match Token::parse(token) {
             Ok(_) => Ok(Some(token.to_owned())),
-            // The hint would lead to the same token.
+            // No hint here: `peer token` would show the same unsupported token.
             Err(error @ BadToken::Version(_)) => Err(CliError::misuse(format!("{flag}: {error}"))),
             Err(error) => Err(CliError::misuse(format!("{flag}: {error}")).hint(SHOW_TOKEN)),
         }
     }
 }
 
-/// Whether a node has been started in this directory before.
+/// Returns true if the data directory already contains a node identity.
 fn is_member(data_dir: &Path) -> bool {
     data_dir.join("identity.json").exists()
 }
@@ -301,12 +323,12 @@ fn absolute(flag: &str, path: &Path) -> Result<PathBuf, CliError> {
 
 fn socket_path(text: &str) -> Result<PathBuf, CliError> {
     if text.contains("://") {
-        return socket_of("--socket", text).map_err(|_| wrong("--socket", text, "want the path of a unix socket"));
+        return socket_of("--socket", text).map_err(|_| wrong("--socket", text, "expected the path of a unix socket"));
     }
     absolute("--socket", Path::new(text))
 }
 
-/// The kernel's bound on the path of a unix socket.
+/// The kernel's limit on the length of a unix socket path, in bytes.
 const MAX_SOCKET_PATH: usize = 107;
 
 fn check_socket(socket: &Path) -> Result<(), CliError> {
@@ -316,23 +338,24 @@ fn check_socket(socket: &Path) -> Result<(), CliError> {
     Err(wrong(
         "--socket",
         &socket.display().to_string(),
-        &format!("longer than the {MAX_SOCKET_PATH} bytes that the system allows"),
+        &format!("the path exceeds the system limit of {MAX_SOCKET_PATH} bytes"),
     ))
 }
 
 fn ip(flag: &str, text: &str) -> Result<IpAddr, CliError> {
-    text.trim_start_matches('[').trim_end_matches(']').parse().map_err(|_| wrong(flag, text, "want an IP address"))
+    text.trim_start_matches('[').trim_end_matches(']').parse().map_err(|_| wrong(flag, text, "expected an IP address"))
 }
 
-/// IP or interface, with or without a port, or :PORT.
+/// Parses `IP[:PORT]`, `INTERFACE[:PORT]` or `:PORT`. The port defaults to `port`.
 fn address(flag: &str, text: &str, port: u16) -> Result<SocketAddr, CliError> {
     said_address(flag, text).map(|(ip, said)| SocketAddr::new(ip, said.unwrap_or(port)))
 }
 
-/// Likewise, with the port that was said, if one was.
+/// Like [`parse_address`], but returns `None` if the port is omitted.
 fn said_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
     if let Some(port) = text.strip_prefix(':').filter(|_| text.parse::<IpAddr>().is_err()) {
-        let port: u16 = port.parse().ok().filter(|port| *port > 0).ok_or_else(|| wrong(flag, text, "want IP:PORT"))?;
+        let port: u16 =
+            port.parse().ok().filter(|port| *port > 0).ok_or_else(|| wrong(flag, text, "expected IP:PORT"))?;
         return Ok((Ipv4Addr::UNSPECIFIED.into(), Some(port)));
     }
     match ip_and_port(text).map_err(|why| wrong(flag, text, &why))? {
@@ -341,6 +364,7 @@ fn said_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), CliErro
     }
 }
 
+/// Parses the value of `--dashboard`.
 pub(super) fn dashboard(text: &str) -> Result<Dashboard, CliError> {
     if text == "none" {
         return Ok(Dashboard::None);
@@ -353,7 +377,7 @@ fn mesh(text: &str) -> Result<MeshChoice, CliError> {
         "auto" => Ok(MeshChoice::Auto),
         "kernel" => Ok(MeshChoice::Kernel),
         "userspace" => Ok(MeshChoice::Userspace),
-        _ => Err(wrong("--mesh", text, "want auto, kernel or userspace")),
+        _ => Err(wrong("--mesh", text, "expected auto, kernel or userspace")),
     }
 }
 
@@ -362,7 +386,7 @@ fn mesh_transport(text: &str) -> Result<MeshTransport, CliError> {
         "auto" => Ok(MeshTransport::Auto),
         "quic" => Ok(MeshTransport::Quic),
         "tcp" => Ok(MeshTransport::Tcp),
-        _ => Err(wrong("--mesh-transport", text, "want auto, quic or tcp")),
+        _ => Err(wrong("--mesh-transport", text, "expected auto, quic or tcp")),
     }
 }
 
@@ -370,24 +394,25 @@ fn api(text: &str) -> Result<Option<SocketAddr>, CliError> {
     match text.strip_prefix("tcp://") {
         Some(text) => address("--api", text, 2376).map(Some),
         None if text == "none" => Ok(None),
-        None => Err(wrong("--api", text, "want tcp://IP[:PORT], or none")),
+        None => Err(wrong("--api", text, "expected tcp://IP[:PORT], or none")),
     }
 }
 
-/// Without a port that of the listening socket is meant.
+/// Parses `--advertise-addr`. Without a port, the agent advertises the port that it listens on.
 fn advertise(text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
     let (ip, port) = said_address("--advertise-addr", text)?;
     if ip.is_unspecified() || ip.is_multicast() {
         return Err(wrong(
             "--advertise-addr",
             text,
-            "others can't reach a node there: want an address of this machine",
+            "other nodes cannot reach this address: expected a unicast address of this machine",
         ));
     }
     Ok((ip, port))
 }
 
-/// HOST, HOST:PORT, IP, [IPv6]:PORT; names are looked up by the agent.
+/// Checks the syntax of `HOST`, `HOST:PORT`, `IP` or `[IPv6]:PORT`. The agent resolves hostnames
+/// later.
 fn check_host(text: &str) -> Result<(), CliError> {
     let bad = |why: &str| Err(wrong("--join", text, why));
     if text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok_and(|address| address.port() > 0) {
@@ -395,10 +420,10 @@ fn check_host(text: &str) -> Result<(), CliError> {
     }
     let (host, port) = text.split_once(':').unwrap_or((text, "1"));
     match () {
-        () if text.contains("://") => bad("want HOST or HOST:PORT, without a scheme"),
-        () if host.is_empty() => bad("want HOST or HOST:PORT"),
+        () if text.contains("://") => bad("expected HOST or HOST:PORT, without a scheme"),
+        () if host.is_empty() => bad("expected HOST or HOST:PORT"),
         () if !port.parse::<u16>().is_ok_and(|port| port > 0) => bad("the port must be a number from 1 to 65535"),
-        () if !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) => bad("not the name of a host"),
+        () if !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) => bad("invalid hostname"),
         () => Ok(()),
     }
 }
@@ -410,7 +435,7 @@ fn engine(text: &str) -> Result<EngineChoice, CliError> {
         _ => Err(wrong(
             "--engine",
             text,
-            "want the socket of a Docker Engine on this machine, as unix:///var/run/docker.sock, or demo",
+            "expected demo or the socket of a local Docker Engine, such as unix:///var/run/docker.sock",
         )),
     }
 }
@@ -421,5 +446,5 @@ fn hostname(text: &str) -> Result<String, CliError> {
     if fits && !text.starts_with(['-', '.']) {
         return Ok(text.to_owned());
     }
-    Err(wrong("--hostname", text, "want letters, digits, - . and _, 253 at most"))
+    Err(wrong("--hostname", text, "expected at most 253 letters, digits, hyphens, dots and underscores"))
 }

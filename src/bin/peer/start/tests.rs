@@ -1,3 +1,4 @@
+//! Tests of the flag validation of `peer start`.
 use super::*;
 use clap::Parser;
 
@@ -9,7 +10,7 @@ struct Only {
 
 const TOKEN: &str = "PEERTKN-1-00000000000000000000000000000000000000000000000000-0000000000000000000000000";
 
-/// With the token in its place.
+/// Replaces the placeholder `TOKEN` with a well-formed token.
 fn with_token(line: &str) -> String {
     line.replace("TOKEN", TOKEN)
 }
@@ -69,7 +70,7 @@ fn everything_can_be_said() {
 fn a_node_that_was_removed_is_told_apart() {
     assert_eq!(over(Ended::Removed).unwrap_err().code(), 3);
     let left = over(Ended::Left).unwrap_err();
-    assert_eq!((left.code(), left.message()), (3, ""), "a unit file must not start it again");
+    assert_eq!((left.code(), left.message()), (3, ""), "the exit code must prevent a restart by systemd");
     assert!(over(Ended::Stopped).is_ok());
     assert_eq!(failed(anyhow::anyhow!("disk full")).code(), 1);
 }
@@ -105,7 +106,7 @@ fn one_error_names_the_flag() {
         let error = options(line).unwrap_err();
         assert!(error.message().starts_with(flag), "{line}: {error}");
         assert_eq!(error.code(), 2, "{line}");
-        assert!(!error.message().contains("hunter2"), "a token is a secret");
+        assert!(!error.message().contains("hunter2"), "errors must not contain the token");
     }
 }
 
@@ -118,13 +119,10 @@ fn the_token_may_come_from_a_file_or_the_environment() {
     assert_eq!(options(&line).unwrap().join.unwrap().token, TOKEN);
     let around = Surroundings { token: Some(TOKEN.to_owned()), ..around() };
     assert_eq!(options_in(&around, "--join host").unwrap().join.unwrap().token, TOKEN);
-    assert!(
-        options_in(&around, "").unwrap().join.is_none(),
-        "a token that lies about in the environment is no mistake"
-    );
+    assert!(options_in(&around, "").unwrap().join.is_none(), "PEER_TOKEN without --join is not an error");
 }
 
-/// A unit file says `--join` at every start; but what is no token at all is a mistake, whoever says it.
+/// A systemd unit passes `--join` on every start. A malformed token is still an error.
 #[test]
 fn a_member_starts_again_without_its_token_and_says_what_it_passes_over() {
     let dir = tempfile::tempdir().unwrap();
@@ -140,10 +138,14 @@ fn a_member_starts_again_without_its_token_and_says_what_it_passes_over() {
     for line in [line(""), with_file(&none)] {
         let args = args(&line);
         let passed_over = args.passed_over(&args.options(&around()).unwrap()).unwrap();
-        assert!(passed_over.contains("--join host is passed over"), "{passed_over}");
+        assert!(passed_over.contains("--join host is ignored"), "{passed_over}");
     }
     let args = args(&with_token(&line("--token TOKEN")));
-    assert_eq!(args.passed_over(&args.options(&around()).unwrap()), None, "whose token it is, the agent looks at");
+    assert_eq!(
+        args.passed_over(&args.options(&around()).unwrap()),
+        None,
+        "with a token, the agent checks the cluster itself"
+    );
     for bad in [line("--token hunter2"), line("--token SWMTKN-1-a-b"), with_file(&cut)] {
         assert_eq!(options(&bad).unwrap_err().code(), 2, "{bad}");
     }

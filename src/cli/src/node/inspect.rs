@@ -1,4 +1,4 @@
-//! `peer node inspect`: the agent's JSON to the letter, or as docker lays it out for people.
+//! `peer node inspect`: prints the agent's JSON unchanged, or in Docker's `--pretty` layout.
 
 use super::{missing, path};
 use crate::client::Client;
@@ -18,21 +18,22 @@ Examples:
   peer node inspect --pretty node4
   peer node inspect --format '{{.Status.Addr}}' node4";
 
-/// Show everything about nodes
+/// Display detailed information on one or more nodes
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Inspect {
-    /// By host name or id, or `self`; this one if none is named
+    /// Hostname or ID of a node, or `self` (default: this node)
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
-    /// For people, not for programs
+    /// Print the information in a human-friendly format
     #[arg(long, conflicts_with = "format")]
     pretty: bool,
-    /// json, or a template as '{{.Status.Addr}}'
+    /// Output format: json, or a Go template (e.g. '{{.Status.Addr}}')
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
 }
 
+/// Runs `peer node inspect`. Missing nodes are reported after the others are printed.
 pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let myself = ["self".to_owned()];
     let asked = if args.nodes.is_empty() { &myself[..] } else { &args.nodes };
@@ -68,12 +69,12 @@ fn pretty(node: &Value, _now: Timestamp) -> String {
     page.join("\n") + "\n"
 }
 
-fn labels(page: &mut Vec<String>, title: &str, labels: &[(&str, &str)]) {
-    if !labels.is_empty() {
+fn labels(page: &mut Vec<String>, title: &str, entries: &[(&str, &str)]) {
+    if !entries.is_empty() {
         page.push(title.to_owned());
     }
     page.extend(
-        labels
+        entries
             .iter()
             .map(|(key, value)| if value.is_empty() { format!(" - {key}") } else { format!(" - {key}={value}") }),
     );

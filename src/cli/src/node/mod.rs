@@ -1,4 +1,4 @@
-//! `peer node`: the machines of the cluster.
+//! `peer node`: commands that list, inspect, update and remove nodes.
 
 mod inspect;
 
@@ -14,29 +14,36 @@ use super::tasks;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
+/// Maximum number of attempts for an update that conflicts with concurrent writes.
 const ATTEMPTS: usize = 4;
 
 /// Manage nodes
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
+    /// List nodes in the cluster
     Ls(Ls),
+    /// List tasks on one or more nodes
     Ps(Ps),
+    /// Display detailed information on one or more nodes
     Inspect(inspect::Inspect),
+    /// Update a node's availability or labels
     Update(Update),
+    /// Remove one or more nodes from the cluster permanently
     Rm(Rm),
-    /// There are no managers: every node takes every command
+    /// Not supported: there are no managers, and every node accepts all commands
     #[command(hide = true)]
     Promote(Managers),
-    /// Likewise
+    /// Not supported: there are no managers, and every node accepts all commands
     #[command(hide = true)]
     Demote(Managers),
 }
 
 const MANAGERS_EXAMPLES: &str = "\
 Examples:
-  peer node ls                            MANAGER STATUS tells which node schedules now";
+  peer node ls                            the MANAGER STATUS column shows the current leader";
 
-/// What Docker's users type.
+/// Arguments of `promote` and `demote`. They are accepted only so that the error can explain why
+/// these commands are not supported.
 #[derive(Debug, Args)]
 #[command(after_help = MANAGERS_EXAMPLES)]
 pub struct Managers {
@@ -50,7 +57,7 @@ Examples:
   peer node ls --filter node.label=zone=east
   peer node ls --format '{{.Hostname}} {{.Status}}'";
 
-/// List nodes
+/// List nodes in the cluster
 #[derive(Debug, Args)]
 #[command(visible_alias = "list", after_help = LS_EXAMPLES)]
 pub struct Ls {
@@ -60,14 +67,14 @@ pub struct Ls {
 
 const PS_EXAMPLES: &str = "\
 Examples:
-  peer node ps                            the tasks on this node
+  peer node ps                            list the tasks on this node
   peer node ps --filter desired-state=running node2 node3";
 
-/// List the tasks on nodes
+/// List tasks on one or more nodes
 #[derive(Debug, Args)]
 #[command(after_help = PS_EXAMPLES)]
 pub struct Ps {
-    /// By host name or id; this one if none is named
+    /// Hostname or ID of a node (default: this node)
     #[arg(value_name = "NODE")]
     nodes: Vec<String>,
     #[command(flatten)]
@@ -76,43 +83,46 @@ pub struct Ps {
 
 const UPDATE_EXAMPLES: &str = "\
 Examples:
-  peer node update --availability drain node4      move its tasks away
+  peer node update --availability drain node4      move its tasks to other nodes
   peer node update --availability active node4
   peer node update --label-add zone=east --label-rm old node4";
 
-/// Change a node's availability or labels
+/// Update a node's availability or labels
 #[derive(Debug, Args)]
 #[command(after_help = UPDATE_EXAMPLES)]
 pub struct Update {
+    /// Hostname or ID of the node
     #[arg(value_name = "NODE")]
     node: String,
-    /// active, pause (no new tasks) or drain (no tasks)
+    /// Availability of the node: active, pause (no new tasks) or drain (no tasks)
     #[arg(long, value_name = "active|pause|drain", value_parser = ["active", "pause", "drain"], hide_possible_values = true)]
     availability: Option<String>,
-    /// Label the node
+    /// Add or update a node label
     #[arg(long, value_name = "KEY=VALUE", value_parser = super::service::pair)]
     label_add: Vec<(String, String)>,
-    /// Take a label off
+    /// Remove a node label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
 }
 
 const RM_EXAMPLES: &str = "\
 Examples:
-  peer node rm node5                      forget a node that is down
-  peer node rm --force node5              shut out one that lives";
+  peer node rm node5                      remove a node that is down
+  peer node rm --force node5              remove a node that is still running";
 
-/// Forget nodes for good
+/// Remove one or more nodes from the cluster permanently
 #[derive(Debug, Args)]
 #[command(visible_alias = "remove", after_help = RM_EXAMPLES)]
 pub struct Rm {
+    /// Hostname or ID of a node
     #[arg(value_name = "NODE", required = true)]
     nodes: Vec<String>,
-    /// Even if it is alive
+    /// Remove the node even if it is still running
     #[arg(short, long)]
     force: bool,
 }
 
+/// Runs a `peer node` command.
 pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         NodeCommand::Ls(args) => ls(&args, client, console).await,
@@ -120,8 +130,8 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
         NodeCommand::Inspect(args) => inspect::inspect(&args, client, console).await,
         NodeCommand::Update(args) => {
             if args.is_empty() {
-                return Err(CliError::misuse(format!("node update {}: no flag says what to change", args.node)).hint(
-                    "want --availability active|pause|drain, --label-add KEY=VALUE or --label-rm KEY (more than one is fine)",
+                return Err(CliError::misuse(format!("node update {}: no changes specified", args.node)).hint(
+                    "use one or more of --availability active|pause|drain, --label-add KEY=VALUE and --label-rm KEY",
                 ));
             }
             let held = update(&args.node, |spec| args.edit(spec), client, console).await?;
@@ -137,8 +147,8 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
         }
         NodeCommand::Rm(args) => remove(&args, client, console).await,
         NodeCommand::Promote(_) | NodeCommand::Demote(_) => {
-            Err(CliError::misuse("there are no managers to promote or demote: every node takes every command")
-                .hint("which one schedules now is in MANAGER STATUS of: peer node ls"))
+            Err(CliError::misuse("there are no managers to promote or demote: every node accepts all commands")
+                .hint("to find the current leader, see the MANAGER STATUS column of: peer node ls"))
         }
     }
 }
@@ -147,17 +157,18 @@ fn after_a_drain(node: &str, is_down: bool, nodes: &[Value]) -> String {
     let takes_tasks =
         |node: &Value| text(node, "/Spec/Availability") == "active" && text(node, "/Status/State") == "ready";
     match nodes.iter().any(takes_tasks) {
-        true if is_down => format!("{node} is down: what ran there is replaced elsewhere, as after any loss"),
+        true if is_down => format!("{node} is down: its tasks are replaced on other nodes, as after any node failure"),
         false if is_down => {
-            format!("{node} is down, and no node takes what ran there until one is ready and active (peer node ls)")
+            format!("{node} is down, and its tasks can't be replaced until another node is ready and active (see: peer node ls)")
         }
         true => {
-            format!("Its tasks move away now, as each service's update policy says; watch them: peer node ps {node}")
+            format!("Moving the node's tasks according to each service's update policy; check progress with: peer node ps {node}")
         }
-        false => "No other node takes tasks: its own go on until one is ready and active (peer node ls)".to_owned(),
+        false => "No other node can run tasks: this node keeps its tasks until another node is ready and active (see: peer node ls)".to_owned(),
     }
 }
 
+/// Returns the API path of a node, given its hostname or id, or `self`.
 pub fn path(node: &str) -> String {
     format!("/nodes/{}", escaped(node))
 }
@@ -176,7 +187,8 @@ async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), Cli
     list::show(&args.list, &HEADER, rows, console)
 }
 
-/// Our agent says it with each node; a Docker daemon only in its `/info`.
+/// Returns the id of the node that serves the API. A peer agent marks it in the node list. A Docker
+/// daemon reports it only in `/info`.
 async fn own_id(nodes: &[&Value], client: &Client) -> Answer<String> {
     if nodes.iter().any(|node| is_there(node, "/PeerStatus/Self")) {
         let me = nodes.iter().find(|node| flag(node, "/PeerStatus/Self"));
@@ -242,15 +254,18 @@ impl Update {
         }
         for key in &self.label_rm {
             if labels.remove(key).is_none() {
-                return Err(CliError::new(format!("{}: there is no label {key} to remove", self.node)));
+                return Err(CliError::new(format!("can't remove label {key}: node {} has no such label", self.node)));
             }
         }
         Ok(())
     }
 }
 
-/// Reads the node's spec, edits it and writes it back, again if somebody else wrote in between.
-/// True if no majority has the change yet, which has been said.
+/// Reads the node's spec, applies `edit` and writes it back. Retries if another client updated the
+/// node in between.
+///
+/// Returns true if the write is pending because it has not reached a quorum. A warning has then
+/// been printed.
 pub async fn update(
     node: &str,
     edit: impl Fn(&mut super::json::Object) -> Result<(), CliError>,
@@ -361,16 +376,16 @@ mod tests {
         };
         run(NodeCommand::Update(args), &agent.client(), &mut console).await.unwrap();
         assert_eq!(out.text(), "node4\n");
-        assert!(err.text().starts_with("No other node takes tasks"), "{}", err.text());
+        assert!(err.text().starts_with("No other node can run tasks"), "{}", err.text());
         assert_eq!(agent.asked().len(), 6);
     }
 
     #[test]
     fn who_drains_a_dead_node_is_not_told_to_watch() {
         let ready = [json!({ "Spec": { "Availability": "active" }, "Status": { "State": "ready" } })];
-        assert!(after_a_drain("two", false, &ready).starts_with("Its tasks move away now"));
-        assert!(after_a_drain("two", true, &ready).contains("is replaced elsewhere"));
-        assert!(after_a_drain("two", true, &[]).contains("no node takes what ran there"));
+        assert!(after_a_drain("two", false, &ready).starts_with("Moving the node's tasks"));
+        assert!(after_a_drain("two", true, &ready).contains("are replaced on other nodes"));
+        assert!(after_a_drain("two", true, &[]).contains("can't be replaced"));
     }
 
     #[tokio::test]
@@ -379,7 +394,7 @@ mod tests {
         let (mut console, out, _) = console(false);
         let args = Update { node: "node4".to_owned(), availability: None, label_add: Vec::new(), label_rm: Vec::new() };
         let error = run(NodeCommand::Update(args), &agent.client(), &mut console).await.unwrap_err();
-        assert_eq!((error.code(), error.message()), (2, "node update node4: no flag says what to change"));
+        assert_eq!((error.code(), error.message()), (2, "node update node4: no changes specified"));
         for flag in ["--availability", "--label-add", "--label-rm"] {
             assert!(error.hint_text().unwrap().contains(flag), "{flag}");
         }

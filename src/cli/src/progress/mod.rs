@@ -1,8 +1,11 @@
-//! Waits until a service has converged, and shows how far it is, as the docker CLI does: so many tasks out of so many,
-//! then the monitor period during which none may fail. A pause or a rollback of the update is a failure.
+//! Waits for a service to converge and displays the progress, like the docker CLI.
 //!
-//! Levels are polled, not events: an agent that restarts meanwhile costs nothing but the polls it missed. Lines are kept to
-//! 80 columns where their words are ours: what a terminal has no room for is cut off.
+//! The display first counts the running tasks. It then counts down the monitor period, during which
+//! no task may fail. The wait fails if the update is paused or rolled back.
+//!
+//! The CLI polls the current state instead of subscribing to events, so an agent restart only costs
+//! a few polls. Keep our own progress lines within 80 columns, because the terminal cuts off longer
+//! lines.
 
 mod screen;
 mod tally;
@@ -19,35 +22,43 @@ use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tally::{Course, MAX_ERROR_CHARS, Tally};
 
+/// Default time between two polls.
 pub const POLL: Duration = Duration::from_millis(150);
-/// An agent that is being restarted is back by then.
+/// How long the agent may be unreachable before the wait fails. This is long enough for an agent
+/// restart.
 const PATIENCE: Duration = Duration::from_secs(20);
 const HINT: &str = "hint";
-const WAY_OUT: &str = "way out";
-/// After so many looks (half a minute) a rollback that gets nowhere is as good as troubled, though no task says why.
+const WAY_OUT: &str = "to recover";
+/// A rollback that has not converged after this many polls (about 30 s) counts as stalled, even if
+/// no task reports an error.
 const SLOW: usize = 200;
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
+/// A service to wait for, and how to wait for it.
 pub struct Wait<'a> {
+    /// The service's id.
     pub id: &'a str,
-    /// As the user named the service.
+    /// The name or id that the user gave, for use in messages.
     pub shown: &'a str,
+    /// The operation that the command started.
     pub doing: Doing,
+    /// The timeout and output options.
     pub limits: Limits,
+    /// Time between two polls.
     pub poll: Duration,
 }
 
-/// What bounds a wait.
+/// Timeout and output options of a wait.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Nothing of it is shown.
+    /// Suppresses the progress output.
     pub quiet: bool,
-    /// Then it ends with an error.
+    /// The wait fails at this time. `None` means no timeout.
     until: Option<Instant>,
 }
 
 impl Limits {
-    /// The time counts from now.
+    /// Creates the options. The timeout starts now.
     pub fn new(quiet: bool, timeout: Option<Nanos>) -> Self {
         Self { quiet, until: timeout.and_then(|Nanos(nanos)| Instant::now().checked_add(Duration::from_nanos(nanos))) }
     }
@@ -57,15 +68,22 @@ impl Limits {
     }
 }
 
+/// The operation whose result is awaited. It determines whether a rollback counts as a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Doing {
+    /// The service was created or updated. A rollback is a failure.
     Deploying,
-    /// On purpose: here a rollback is no failure.
+    /// The user requested a rollback, so a rollback is not a failure.
     RollingBack,
-    /// It was as it should be. What became of an update before that is no failure, either.
+    /// The service already had the desired spec. A rollback of an earlier update is not a failure.
     Nothing,
 }
 
+/// Waits until the service has converged.
+///
+/// Fails if the update is paused or rolled back, a job fails, the service is removed, the agent
+/// stays unreachable, the timeout expires or the user presses Ctrl-C. The cluster continues the
+/// operation regardless.
 pub async fn wait(wait: &Wait<'_>, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut follow = Follow::new(wait, Screen::new(wait.limits.quiet), client);
     let interrupted = tokio::select! {
@@ -77,7 +95,8 @@ pub async fn wait(wait: &Wait<'_>, client: &Client, console: &mut Console) -> Re
     Err(interrupted)
 }
 
-/// Several at once, with one line each; all are waited for, and what failed comes in one error.
+/// Waits for several services, with one progress line each. Waits for all of them even if some
+/// fail, and combines the failures into one error.
 pub async fn wait_all(waits: &[Wait<'_>], client: &Client, console: &mut Console) -> Result<(), CliError> {
     let following = follow_all(waits, client, console);
     let interrupted = tokio::select! {
@@ -102,7 +121,8 @@ async fn follow_all(waits: &[Wait<'_>], client: &Client, console: &mut Console) 
             };
             screen.set(follow.wait.shown, &line, None);
         }
-        // One of them: a line that changed with each look would be written each time.
+        // Show the hint for the first stalled service only. Setting it for each service would
+        // change the line, and so print it again, on every poll.
         if let Some((follow, _)) = all.iter().find(|(follow, _)| follow.troubled) {
             screen.set(HINT, &leave_safely(follow.wait.shown), None);
         }
@@ -112,35 +132,37 @@ async fn follow_all(waits: &[Wait<'_>], client: &Client, console: &mut Console) 
     one_error(all.into_iter().filter_map(|(_, ended)| ended?.err()).collect())
 }
 
+/// The state of the wait for one service.
 struct Follow<'a> {
     wait: &'a Wait<'a>,
     client: &'a Client,
     screen: Screen,
-    /// Since when as many run as should, by our clock.
+    /// The local time since which all desired tasks have been running.
     converged: Option<Instant>,
     looks: usize,
-    /// It may not converge by itself: who waits has been told what else there is to do.
+    /// True once the service appears unable to converge by itself. The hints have then been
+    /// displayed.
     troubled: bool,
-    /// What a task that doesn't run says, at the last look.
+    /// The error of a task that was not running at the last poll.
     why: Option<String>,
-    /// Why the update is being rolled back.
+    /// The reason for an automatic rollback, if one was observed.
     rolled_back: Option<String>,
     heard: Instant,
-    /// What of its published ports can't be opened, and where.
+    /// One warning for each published port and node on which the port cannot be opened.
     blocked: Vec<String>,
 }
 
 fn leave_safely(shown: &str) -> String {
-    format!("Ctrl-C ends only the wait; the reasons: peer service ps --no-trunc {shown}")
+    format!("Ctrl-C only stops waiting; details: peer service ps --no-trunc {shown}")
 }
 
-/// What one look at the service led to.
+/// The result of a successful poll.
 enum Look {
     GoOn,
     Converged,
 }
 
-/// Why it can't be waited for any longer, or only now can't be asked.
+/// The error of a poll. An API error may be temporary. A fatal error always ends the wait.
 enum Trouble {
     Api(ApiError),
     Final(CliError),
@@ -175,19 +197,21 @@ impl<'a> Follow<'a> {
         }
     }
 
-    /// How far it is, and what may keep it there, on one line.
+    /// Returns the progress and the current task error, if any, on one line.
     fn summary(&self) -> String {
         let parts = [Some(self.screen.summary()), self.why.clone()].into_iter().flatten();
         parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
     }
 
     fn too_late(&self) -> CliError {
-        let mut told = format!("service {} has not converged in time", self.wait.shown);
+        let mut told = format!("timed out waiting for service {} to converge", self.wait.shown);
         if !self.summary().is_empty() {
             told.push_str(&format!(": {}", self.summary()));
         }
-        CliError::new(told)
-            .hint(format!("the cluster goes on with it; the reasons: peer service ps --no-trunc {}", self.wait.shown))
+        CliError::new(told).hint(format!(
+            "the operation continues in the background; see task errors with: peer service ps --no-trunc {}",
+            self.wait.shown
+        ))
     }
 
     async fn run(&mut self, console: &mut Console) -> Result<(), CliError> {
@@ -199,18 +223,24 @@ impl<'a> Follow<'a> {
         }
     }
 
-    /// One look; how it ended, if it did.
+    /// Polls once. Returns the result of the wait, or `None` if the wait continues.
     async fn step(&mut self, console: &mut Console) -> Option<Result<(), CliError>> {
         match self.look(console).await {
             Ok(Look::Converged) => return Some(self.end(console)),
             Ok(Look::GoOn) => self.heard = Instant::now(),
             Err(Trouble::Api(ApiError::Unreachable { .. })) if self.heard.elapsed() < PATIENCE => {}
             Err(Trouble::Api(error @ ApiError::Unreachable { .. })) => {
-                let hint = format!("the cluster goes on with it; look again with: peer service ps {}", self.wait.shown);
+                let hint = format!(
+                    "the operation continues in the background; check progress with: peer service ps {}",
+                    self.wait.shown
+                );
                 return Some(Err(CliError::from(error).hint(hint)));
             }
             Err(Trouble::Api(error)) if error.is_not_found() => {
-                return Some(Err(CliError::new(format!("service {} was removed meanwhile", self.wait.shown))));
+                return Some(Err(CliError::new(format!(
+                    "service {} was removed before it converged",
+                    self.wait.shown
+                ))));
             }
             Err(Trouble::Api(error)) => return Some(Err(error.into())),
             Err(Trouble::Final(error)) => return Some(Err(error)),
@@ -228,7 +258,8 @@ impl<'a> Follow<'a> {
         let rolling_back = state.starts_with("rollback");
         let tally = Tally::of(&service, &tasks, &nodes);
         if self.wait.doing == Doing::RollingBack && state.is_empty() && !tally.is_job() {
-            // Until it has begun, nobody has judged whether what runs may stay where it is: it would count as done.
+            // Until the rollback starts, the leader has not checked whether the running tasks may
+            // stay on their nodes. They would wrongly count as done.
             self.screen.set(OVERALL, "waiting for the rollback to begin", None);
             self.screen.draw(console)?;
             return Ok(Look::GoOn);
@@ -247,12 +278,12 @@ impl<'a> Follow<'a> {
         if let Some(why) = tally.failure() {
             self.screen.draw(console)?;
             let hint = format!(
-                "see what failed with: peer service ps --no-trunc {}; again with: peer service update --force {0}",
+                "see task errors with: peer service ps --no-trunc {}; run the job again with: peer service update --force {0}",
                 self.wait.shown
             );
             return Err(CliError::new(format!("job failed: {why}")).hint(hint).into());
         }
-        // What has ended needs no watching.
+        // A finished job needs no monitor period.
         let monitor = if tally.is_job() { Duration::ZERO } else { monitor(&service, rolling_back) };
         let completed = matches!(state, "completed" | "rollback_completed") && covers(&service, &tally, console.now());
         let verdict = self.verify(&tally, monitor, completed, console);
@@ -265,33 +296,33 @@ impl<'a> Follow<'a> {
         self.wait.doing == Doing::RollingBack && self.looks >= SLOW && !tally.converged()
     }
 
-    /// How many of its tasks serve, of whichever version.
+    /// Returns the number of running tasks of the service, across all revisions.
     async fn serving(&self) -> Result<Option<u64>, ApiError> {
         let filters = json!({ "id": { self.wait.id: true } }).to_string();
         let found = self.client.get(&with_query("/services", &[("status", "true"), ("filters", &filters)])).await?;
         Ok(items(&found).first().map(|service| number(service, "/ServiceStatus/RunningTasks")))
     }
 
-    /// The command that leads out of what may not succeed: to the revision that still serves, where that can be told. A
-    /// rollback without a number may lead to one that can't run either.
+    /// Returns the command that recovers from a failing rollout: a rollback to the revision that is
+    /// still serving, if known. A rollback without `--to` could select a revision that also fails.
     async fn way_out(&self, rolling_back: bool) -> Option<String> {
         let shown = self.wait.shown;
         let history = self.client.get(&format!("/peer/services/{}/history", escaped(self.wait.id))).await;
-        // It is only a hint: without the history there is the other one.
+        // Ignore errors: without the history, the hint is only less specific.
         let history = history.unwrap_or_default();
         match items(&history).iter().find(|revision| flag(revision, "/Fallback")) {
             Some(revision) => Some(format!("peer service rollback --to {} {shown}", number(revision, "/Number"))),
             None if rolling_back => {
-                Some(format!("peer service rollback --to N {shown}, N of: peer service history {shown}"))
+                Some(format!("peer service rollback --to N {shown} (find N with: peer service history {shown})"))
             }
             None => None,
         }
     }
 
-    /// What the task that the message ends with died of.
+    /// Returns " (error)" for the task whose id ends `message`, or "" if no error is available.
     async fn reason_of(&self, message: &str) -> String {
         let Some((_, task)) = message.rsplit_once(" task ") else { return String::new() };
-        // It is only an addition: a task that has been forgotten meanwhile has none.
+        // Ignore errors: the detail is optional, and the task may have been deleted.
         let task = self.client.get(&format!("/tasks/{}", escaped(task))).await.unwrap_or_default();
         match text(&task, "/Status/Err") {
             "" => String::new(),
@@ -299,7 +330,8 @@ impl<'a> Follow<'a> {
         }
     }
 
-    /// What the agent says of the update: a pause ends the wait, a rollback that nobody asked for will have failed.
+    /// Checks the update state. Fails if the update or rollback is paused. Records an automatic
+    /// rollback, so that the wait fails once the service has converged.
     async fn judge(&mut self, state: &str, message: &str) -> Result<(), CliError> {
         let shown = self.wait.shown;
         match state {
@@ -307,17 +339,19 @@ impl<'a> Follow<'a> {
                 let way = self.way_out(false).await.unwrap_or_else(|| format!("peer service rollback {shown}"));
                 let why = self.reason_of(message).await;
                 Err(CliError::new(format!("service update paused: {message}{why}"))
-                    .hint(format!("see why with: peer service ps --no-trunc {shown}; go back with: {way}")))
+                    .hint(format!("see task errors with: peer service ps --no-trunc {shown}; roll back with: {way}")))
             }
             "rollback_paused" => {
                 let way = self.way_out(true).await.unwrap_or_default();
                 let why = self.reason_of(message).await;
-                Err(CliError::new(format!("service rollback paused: {message}{why}"))
-                    .hint(format!("see why with: peer service ps --no-trunc {shown}; go elsewhere with: {way}")))
+                Err(CliError::new(format!("service rollback paused: {message}{why}")).hint(format!(
+                    "see task errors with: peer service ps --no-trunc {shown}; try another revision with: {way}"
+                )))
             }
             "rollback_started" | "rollback_completed" if self.wait.doing == Doing::Deploying => {
                 if self.rolled_back.is_none() {
-                    // A rollback may be over before we look; then the message tells its end and not its reason.
+                    // The rollback may finish between two polls. The message then reports its
+                    // completion instead of its cause.
                     let started = state == "rollback_started" && !message.is_empty();
                     let why = if started { message } else { "update rolled back due to failure of new tasks" };
                     self.screen.set("rollback", why, None);
@@ -333,11 +367,13 @@ impl<'a> Follow<'a> {
         }
     }
 
-    /// Counts the monitor period from when the last task began to run. `completed`: the agent has counted it already.
+    /// Counts down the monitor period, which starts when the last task starts running. `completed`
+    /// means that the leader has already observed the full period.
     fn verify(&mut self, tally: &Tally, monitor: Duration, completed: bool, console: &Console) -> Look {
         if !tally.converged() {
             if self.converged.take().is_some() {
-                // Or more is to be replaced, or a node was lost: that is no failure of a task.
+                // The count also drops when more tasks are replaced or a node is lost. Those are
+                // not task failures.
                 let why =
                     if tally.has_failure() { "Detected task failure" } else { "Waiting for the rest of the tasks" };
                 self.screen.set("verify", why, None);
@@ -345,7 +381,8 @@ impl<'a> Follow<'a> {
             return Look::GoOn;
         }
         let since = *self.converged.get_or_insert_with(Instant::now);
-        // Tasks that ran before we came need not be watched for as long.
+        // If the tasks were already running at the first poll, that time counts towards the monitor
+        // period.
         let before = if self.looks == 1 { tally.running_for(console.now()) } else { Duration::ZERO };
         if let Some(earlier) = Instant::now().checked_sub(before).filter(|earlier| *earlier < since) {
             self.converged = Some(earlier);
@@ -368,18 +405,20 @@ impl<'a> Follow<'a> {
         match &self.rolled_back {
             None => Ok(()),
             Some(why) => Err(CliError::new(format!("service update rolled back: {why}"))
-                .hint(format!("see what failed with: peer service ps --no-trunc {}", self.wait.shown))),
+                .hint(format!("see task errors with: peer service ps --no-trunc {}", self.wait.shown))),
         }
     }
 }
 
-/// The agent's verdict is on the tasks that ran when it gave it: one that began later has its monitor period before it.
+/// Returns true if all running tasks started before the update completed. A task that started later
+/// has not passed its monitor period yet.
 fn covers(service: &Value, tally: &Tally, now: jiff::Timestamp) -> bool {
     let since = go::age(text(service, "/UpdateStatus/CompletedAt"), now);
     since.is_none_or(|since| tally.running_for(now) >= since)
 }
 
-/// The service runs all the same: the ports answer elsewhere.
+/// Returns a warning for each published port that a live node cannot open. This is not an error,
+/// because other nodes can still serve the port.
 fn blocked(service: &Value, nodes: &Value) -> Vec<String> {
     let ports = service.pointer("/Endpoint/Ports").map(items).unwrap_or_default();
     let ports: Vec<String> = ports.iter().map(|port| number(port, "/PublishedPort").to_string()).collect();
@@ -401,7 +440,7 @@ fn monitor(service: &Value, rolling_back: bool) -> Duration {
     service.pointer(config).and_then(Value::as_u64).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
-/// How long before `now` a task began to run.
+/// Returns how long a running task has been running.
 fn ran_for(task: &Value, now: jiff::Timestamp) -> Duration {
     go::age(text(task, "/Status/Timestamp"), now).unwrap_or_default()
 }

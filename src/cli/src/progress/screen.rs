@@ -1,4 +1,5 @@
-//! The lines of progress: drawn over and over on a terminal, elsewhere written once each time one changes.
+//! Progress display. On a terminal, the lines are redrawn in place. Otherwise each line is printed
+//! whenever it changes.
 
 use crate::console::Console;
 use crate::error::CliError;
@@ -6,13 +7,14 @@ use crate::error::CliError;
 const NO_WRAP: &str = "\x1b[?7l";
 const WRAP: &str = "\x1b[?7h";
 const BAR_WIDTH: u64 = 50;
-/// The line that sums up.
+/// Id of the line that shows the overall progress.
 pub const OVERALL: &str = "overall progress";
 
+/// An ordered set of progress lines. Each line has an id, which is printed as its prefix.
 pub struct Screen {
     quiet: bool,
     lines: Vec<Line>,
-    /// How many lines stand on the terminal already.
+    /// Number of lines already drawn on the terminal.
     drawn: usize,
 }
 
@@ -24,18 +26,19 @@ struct Line {
 }
 
 impl Screen {
+    /// Creates an empty display. A `quiet` display tracks lines but prints nothing.
     pub fn new(quiet: bool) -> Self {
         Self { quiet, lines: Vec::new(), drawn: 0 }
     }
 
-    /// Keeps a place for a line that has nothing to say yet.
+    /// Adds an empty line if `id` is new, which fixes the line's position.
     pub fn reserve(&mut self, id: &str) {
         if !self.lines.iter().any(|line| line.id == id) {
             self.lines.push(Line { id: id.to_owned(), text: String::new(), bar: None, changed: false });
         }
     }
 
-    /// `bar`: so much out of so much.
+    /// Sets a line's text. `bar` is an optional progress bar, as (done, total).
     pub fn set(&mut self, id: &str, text: &str, bar: Option<(u64, u64)>) {
         self.reserve(id);
         if let Some(line) = self.lines.iter_mut().find(|line| line.id == id && (line.text != text || line.bar != bar)) {
@@ -43,13 +46,15 @@ impl Screen {
         }
     }
 
-    /// All of it in one line, for who shows several: the overall line, and what else is told beside the tasks.
+    /// Joins the overall, verify and rollback lines into one, for commands that wait for several
+    /// services.
     pub fn summary(&self) -> String {
         let told = |line: &&Line| matches!(line.id.as_str(), OVERALL | "verify" | "rollback");
         let texts = self.lines.iter().filter(told).map(|line| line.text.trim_end()).filter(|text| !text.is_empty());
         texts.collect::<Vec<_>>().join("; ")
     }
 
+    /// Prints the changes since the last call.
     pub fn draw(&mut self, console: &mut Console) -> Result<(), CliError> {
         if self.quiet || !self.lines.iter().any(|line| line.changed) {
             return Ok(());
@@ -59,7 +64,8 @@ impl Screen {
             if self.drawn > 0 {
                 out.push_str(&format!("\x1b[{}A", self.drawn));
             }
-            // What is wider than the terminal is cut off there: a second row would be missed by the way back up.
+            // Disable line wrapping. A wrapped line takes two rows, so the next redraw would not
+            // move the cursor up far enough.
             out.push_str(NO_WRAP);
             self.lines.iter().for_each(|line| out.push_str(&format!("\r\x1b[2K{}\n", line.in_full())));
             out.push_str(WRAP);

@@ -1,9 +1,9 @@
-//! A fake agent plays the course of an update, one poll after the other.
+//! Progress tests against a fake agent that returns a scripted state for each poll.
 
 use super::*;
 use crate::testing::{Asked, FakeAgent, console};
 
-/// What the agent shows at one poll: the update's state and message, and the state of each task.
+/// The agent's state at one poll: the update's state and message, and each task's state.
 #[derive(Clone)]
 struct Scene {
     update: Option<(&'static str, &'static str)>,
@@ -11,9 +11,9 @@ struct Scene {
     monitor_ms: u64,
     global: bool,
     completed_at: &'static str,
-    /// The revision that still serves.
+    /// The revision that is still serving, or 0 for none.
     fallback: u64,
-    /// Why those that don't run do not.
+    /// The error of the tasks that are not running.
     error: &'static str,
 }
 
@@ -65,7 +65,8 @@ impl Scene {
     }
 }
 
-/// Plays the scenes, the last one for ever; a scene begins when the service is asked for.
+/// Starts an agent that advances to the next state on each request for the service. It repeats the
+/// last state forever.
 fn play(scenes: Vec<Scene>) -> FakeAgent {
     let mut asked = 0;
     FakeAgent::start(move |request: Asked| {
@@ -78,7 +79,8 @@ fn play(scenes: Vec<Scene>) -> FakeAgent {
             r#"/services?status=true&filters={"id":{"abc":true}}"# => {
                 (200, json!([{ "ID": "abc", "ServiceStatus": { "RunningTasks": 2, "DesiredTasks": 2 } }]))
             }
-            // The one before the last is no way out, either.
+            // Only `Fallback` marks a safe rollback target. Being the previous revision is not
+            // enough.
             "/peer/services/abc/history" => {
                 let revision = |number: u64| json!({ "Number": number, "Current": number == 2, "Fallback": number == scene.fallback });
                 (200, (1..=3).map(revision).collect())
@@ -155,7 +157,8 @@ async fn what_ran_before_need_not_be_watched_again() {
     assert!(out.text().ends_with("verify: Service abc converged\n"));
 }
 
-/// What has never run isn't given up by the cluster: a pipeline would wait for ever.
+/// The cluster never abandons a task that has not started yet. Without a timeout, a pipeline would
+/// wait forever.
 #[tokio::test]
 async fn a_wait_that_takes_too_long_ends_and_says_what_stood_in_the_way() {
     let agent = play(vec![scene(&["running", "rejected"]).troubled("No such image: web:9")]);
@@ -166,12 +169,12 @@ async fn a_wait_that_takes_too_long_ends_and_says_what_stood_in_the_way() {
         super::wait(&wait, &agent.client(), &mut console).await.unwrap_err(),
         super::wait_all(&[wait], &agent.client(), &mut console).await.unwrap_err(),
     ] {
-        let why = "service web has not converged in time: 1 out of 2 tasks; 2/2: No such image: web:9";
+        let why = "timed out waiting for service web to converge: 1 out of 2 tasks; 2/2: No such image: web:9";
         assert_eq!((error.message(), error.code()), (why, 1));
-        let hint = "the cluster goes on with it; the reasons: peer service ps --no-trunc web";
+        let hint = "the operation continues in the background; see task errors with: peer service ps --no-trunc web";
         assert_eq!(error.hint_text(), Some(hint));
     }
-    assert_eq!(out.text(), "", "it was quiet");
+    assert_eq!(out.text(), "", "quiet mode must print nothing");
 }
 
 #[tokio::test]
@@ -189,11 +192,11 @@ async fn a_paused_update_is_a_failure() {
     assert_eq!(error.code(), 1);
     assert_eq!(
         error.hint_text(),
-        Some("see why with: peer service ps --no-trunc web; go back with: peer service rollback web")
+        Some("see task errors with: peer service ps --no-trunc web; roll back with: peer service rollback web")
     );
 }
 
-/// Two revisions that can't run, one after the other: a plain rollback leads from the second to the first.
+/// After two broken revisions in a row, a plain rollback only goes from the second to the first.
 #[tokio::test]
 async fn the_way_out_leads_to_what_still_serves() {
     let known = |scene: Scene| Scene { fallback: 1, ..scene };
@@ -215,17 +218,17 @@ async fn the_way_out_leads_to_what_still_serves() {
     let (hint, _) = ended(watched(scenes().into_iter().map(known).collect(), Doing::RollingBack).await);
     assert_eq!(
         hint,
-        "see why with: peer service ps --no-trunc web; go elsewhere with: peer service rollback --to 1 web"
+        "see task errors with: peer service ps --no-trunc web; try another revision with: peer service rollback --to 1 web"
     );
-    // Where it can't be told, the number is the user's to choose.
+    // If no revision is known to be serving, the user has to choose one.
     let (hint, _) = ended(watched(scenes(), Doing::RollingBack).await);
-    assert!(hint.ends_with("peer service rollback --to N web, N of: peer service history web"), "{hint}");
+    assert!(hint.ends_with("peer service rollback --to N web (find N with: peer service history web)"), "{hint}");
     let paused = vec![known(scene(&["failed"]).with("paused", "update paused"))];
     let (result, _) = watched(paused, Doing::Deploying).await;
-    assert!(result.unwrap_err().hint_text().unwrap().ends_with("go back with: peer service rollback --to 1 web"));
+    assert!(result.unwrap_err().hint_text().unwrap().ends_with("roll back with: peer service rollback --to 1 web"));
 }
 
-/// A task that never gets healthy says nothing for minutes.
+/// A task that never becomes healthy reports no error for minutes.
 #[tokio::test]
 async fn a_rollback_that_gets_nowhere_names_the_way_out_while_it_waits() {
     let waiting = Scene { fallback: 1, ..scene(&["starting"]).with("rollback_started", "manually requested rollback") };
@@ -233,12 +236,12 @@ async fn a_rollback_that_gets_nowhere_names_the_way_out_while_it_waits() {
     scenes.push(scene(&["failed"]).with("rollback_paused", "rollback paused"));
     let (result, out) = watched(scenes, Doing::RollingBack).await;
     assert_eq!(result.unwrap_err().code(), 1);
-    let told = "hint: Ctrl-C ends only the wait; the reasons: peer service ps --no-trunc web\n\
-                way out: peer service rollback --to 1 web\n";
+    let told = "hint: Ctrl-C only stops waiting; details: peer service ps --no-trunc web\n\
+                to recover: peer service rollback --to 1 web\n";
     assert!(out.contains(told), "{out}");
 }
 
-/// Before the holder has begun with it, what runs looks as if it had been gone back to already.
+/// Before the leader starts the rollback, the running tasks can look already rolled back.
 #[tokio::test]
 async fn a_rollback_is_not_counted_before_it_has_begun() {
     let scenes = vec![
@@ -253,7 +256,7 @@ async fn a_rollback_is_not_counted_before_it_has_begun() {
         overall,
         [
             "waiting for the rollback to begin",
-            "rolling back update: 1 out of 2 tasks are back, 2 of 2 serve",
+            "rolling back update: 1 out of 2 tasks done, 2 of 2 serving",
             "rolling back update: 2 out of 2 tasks",
         ]
     );
@@ -269,7 +272,7 @@ async fn an_update_tells_new_tasks_from_those_that_serve_and_takes_no_rest_for_a
     ];
     let (result, out) = watched(scenes, Doing::Deploying).await;
     assert_eq!(result, Ok(()));
-    let told = "overall progress: 1 out of 2 tasks run the new version, 2 of 2 serve\n";
+    let told = "overall progress: 1 out of 2 tasks updated, 2 of 2 serving\n";
     assert!(out.contains(told) && out.contains("verify: Waiting for the rest of the tasks\n"), "{out}");
     assert!(out.lines().all(|line| line.len() <= 80), "{out}");
 }
@@ -288,8 +291,8 @@ async fn an_update_that_was_rolled_back_is_a_failure_once_the_old_runs_again() {
     let error = result.unwrap_err();
     assert_eq!((error.message(), error.code()), (format!("service update rolled back: {why}").as_str(), 1));
     assert!(out.contains(&format!("rollback: {why}\n")), "{out}");
-    assert!(out.contains("overall progress: rolling back update: 1 out of 2 tasks are back, 2 of 2 serve\n"), "{out}");
-    // The same course is what somebody wanted who asked for a rollback.
+    assert!(out.contains("overall progress: rolling back update: 1 out of 2 tasks done, 2 of 2 serving\n"), "{out}");
+    // The same states are a success if the user requested the rollback.
     let (result, out) = watched(scenes(), Doing::RollingBack).await;
     assert_eq!(result, Ok(()));
     assert!(out.contains("rollback: manually requested rollback\n"), "{out}");
@@ -301,14 +304,15 @@ async fn the_agents_own_verdict_spares_the_wait() {
     assert_eq!(watched(scenes, Doing::Deploying).await.0, Ok(()));
 }
 
-/// A rollback after a paused update was "converged" in 0.1 s, with its task only about to run.
+/// Regression test: a rollback after a paused update was reported as converged after 0.1 s, when
+/// its task had only just started.
 #[tokio::test]
 async fn the_agents_verdict_does_not_cover_what_began_to_run_after_it() {
     let completed = |at: &'static str| Scene {
         completed_at: at,
         ..scene(&["running", "running"]).monitor(30).with("rollback_completed", "rollback completed")
     };
-    // The tasks run since 20:35:30.
+    // The tasks have been running since 20:35:30.
     let (result, out) = watched(vec![completed("2026-11-22T20:35:29Z")], Doing::RollingBack).await;
     assert_eq!(result, Ok(()));
     assert!(out.contains("verify: Waiting 1 seconds to verify"), "{out}");
@@ -349,7 +353,7 @@ async fn a_service_that_vanishes_ends_the_wait() {
         poll: Duration::from_millis(1),
     };
     let error = super::wait(&wait, &agent.client(), &mut console).await.unwrap_err();
-    assert_eq!(error.message(), "service web was removed meanwhile");
+    assert_eq!(error.message(), "service web was removed before it converged");
 }
 
 #[test]
@@ -369,7 +373,7 @@ fn the_task_that_lags_counts_and_dead_nodes_dont() {
     assert!(!tally.converged());
 }
 
-/// A wait for a global service never ended while one of its nodes was drained.
+/// Regression test: the wait for a global service never ended while one node was drained.
 #[test]
 fn of_a_global_service_only_the_nodes_count_that_are_to_run_it() {
     let service = json!({ "Spec": { "Mode": { "Global": {} } } });
@@ -381,10 +385,11 @@ fn of_a_global_service_only_the_nodes_count_that_are_to_run_it() {
     assert!(Tally::of(&service, &tasks, &nodes).converged());
     let tasks = json!([task("a", "running", "running"), task("c", "running", "starting")]);
     assert!(!Tally::of(&service, &tasks, &nodes).converged());
-    assert!(!Tally::of(&service, &json!([]), &nodes).converged(), "none was made yet");
+    assert!(!Tally::of(&service, &json!([]), &nodes).converged(), "no task has been created yet");
 }
 
-/// What the agent shows of a job at one poll: the state of each task, and whether it has given up.
+/// Starts an agent that reports a job. Each poll lists every task's state and whether the task will
+/// not be restarted.
 fn job_played(polls: Vec<Vec<(&'static str, bool)>>) -> FakeAgent {
     let mut asked = 0;
     FakeAgent::start(move |request: Asked| {
@@ -395,7 +400,7 @@ fn job_played(polls: Vec<Vec<(&'static str, bool)>>) -> FakeAgent {
         }
         let tasks = polls.get(asked - 1).or(polls.last()).unwrap();
         let task = |(n, (state, given_up)): (usize, &(&str, bool))| {
-            json!({ "ID": format!("t{n}"), "Slot": n, "NodeID": "gone", "DesiredState": "complete", "PeerGivenUp": given_up,
+            json!({ "ID": format!("t{n}"), "Slot": n, "NodeID": "gone", "DesiredState": "complete", "PeerRestartsExhausted": given_up,
                 "Status": { "State": state, "Err": if *given_up && *state == "failed" { "task: non-zero exit (3)" } else { "" } } })
         };
         match request.path.split('?').next().unwrap() {
@@ -427,10 +432,11 @@ async fn a_job_that_can_not_end_with_success_fails_once_the_rest_has_ended() {
     ]);
     let (result, _) = followed(&agent, Doing::Deploying).await;
     let error = result.unwrap_err().to_string();
-    assert!(error.contains("job failed: 1 out of 3 tasks failed for good: task: non-zero exit (3)"), "{error}");
+    assert!(error.contains("job failed: 1 out of 3 tasks failed permanently: task: non-zero exit (3)"), "{error}");
 }
 
-/// An image that nobody has, a constraint that no node meets: it may never end, and that isn't an error.
+/// With a missing image or an unsatisfiable constraint the wait may never end, but that is not an
+/// error.
 #[tokio::test]
 async fn who_waits_for_what_may_never_come_is_told_that_nothing_is_lost_by_leaving() {
     let mut polls = 0;

@@ -1,5 +1,5 @@
-//! What a revision changed, in the few words that fit into a column: the flags by which it was said, and where they say
-//! all, the values.
+//! One-line summary of what a revision changed, for `service history`. Each change is named after
+//! its flag. Replica counts and constraints also show their values.
 
 use super::flags::word;
 use super::image::familiar;
@@ -11,24 +11,25 @@ use std::collections::BTreeMap;
 const IMAGE: &str = "/TaskTemplate/ContainerSpec/Image";
 const CONSTRAINTS: &str = "/TaskTemplate/Placement/Constraints";
 
-/// `image, replicas 3->5, constraint +node.labels.zone==east`; "nothing" where it is the same once more.
+/// Returns a summary such as `image, replicas 3->5, constraint +node.labels.zone==east`, or "none"
+/// if the specs are equivalent.
 pub fn in_words(old: &Value, new: &Value) -> String {
     let mut words: Vec<String> = Vec::new();
-    // Both have networks by their ids.
+    // Both specs refer to networks by id, so no names are needed.
     for found in differences(old, new, &BTreeMap::new()) {
         let told = told(&found, old, new);
         if !words.contains(&told) {
             words.push(told);
         }
     }
-    if words.is_empty() { "nothing".to_owned() } else { words.join(", ") }
+    if words.is_empty() { "none".to_owned() } else { words.join(", ") }
 }
 
 fn told(found: &Difference, old: &Value, new: &Value) -> String {
-    // A port's options, which docker's spec has no place for.
+    // Port options are stored in labels, because Docker's spec has no field for them.
     let word = if found.path.starts_with("Labels.peer.port.") { "publish".to_owned() } else { word(&found.path) };
     match word.as_str() {
-        "image" if familiar(text(old, IMAGE)) == familiar(text(new, IMAGE)) => "image's digest".to_owned(),
+        "image" if familiar(text(old, IMAGE)) == familiar(text(new, IMAGE)) => "image digest".to_owned(),
         "replicas" | "max-concurrent" => {
             let count = |value: &Option<String>| value.clone().unwrap_or_else(|| "1".to_owned());
             format!("{word} {}->{}", count(&found.old), count(&found.new))
@@ -67,7 +68,7 @@ mod tests {
         let container = "/TaskTemplate/ContainerSpec";
         for (pointer, value, want) in [
             ("/TaskTemplate/ContainerSpec/Image", json!("web:2"), "image"),
-            ("/TaskTemplate/ContainerSpec/Image", json!("web:1@sha256:9"), "image's digest"),
+            ("/TaskTemplate/ContainerSpec/Image", json!("web:1@sha256:9"), "image digest"),
             ("/Mode/Replicated/Replicas", json!(5), "replicas 3->5"),
             ("/Mode/Replicated/Replicas", json!(0), "replicas 3->0"),
             (
@@ -89,7 +90,7 @@ mod tests {
             ("/EndpointSpec/Ports", json!([{ "TargetPort": 80, "PublishedPort": 81 }]), "publish"),
             ("/UpdateConfig", json!({ "Parallelism": 2, "Order": "start-first" }), "update-order, update-parallelism"),
             ("/TaskTemplate/ContainerSpec/Isolation", json!("x"), "isolation"),
-            ("/Name", json!("web"), "nothing"),
+            ("/Name", json!("web"), "none"),
         ] {
             assert_eq!(changed(pointer, value), want, "{pointer}");
         }

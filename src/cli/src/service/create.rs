@@ -1,4 +1,4 @@
-//! `peer service create`: flags to Docker's ServiceSpec, as the docker CLI writes it.
+//! `peer service create`: converts flags to the same `ServiceSpec` that the docker CLI sends.
 
 use super::mounts::Mount;
 use super::ports::Ports;
@@ -24,79 +24,84 @@ Examples:
   peer service create -d --name api --health-cmd 'curl -f localhost' \\
       --update-order start-first --update-failure-action rollback acme/api:3";
 
-/// Create a service and wait until its tasks run
+/// Create a service and wait until its tasks are running
 #[derive(Debug, Args)]
 #[command(override_usage = "peer service create [OPTIONS] IMAGE [COMMAND] [ARG...]", after_help = EXAMPLES)]
 pub struct Create {
-    /// Name of the service; one is made up without it
+    /// Service name (generated if omitted)
     #[arg(long)]
     name: Option<String>,
-    /// replicated (a number of tasks), global (one on each node), replicated-job or global-job (run to their end)
+    /// Service mode: replicated, global (one task per node), replicated-job or global-job (run to
+    /// completion)
     #[arg(long, value_name = "MODE", value_parser = ["replicated", "global", "replicated-job", "global-job"], hide_possible_values = true, default_value = "replicated")]
     mode: String,
-    /// Open a port on every node, as 80:8080[/udp] or published=80,target=8080,mode=host. The mesh's options go with
-    /// it: protocol=http|h2c, sticky=source, prefer=local, proxy-protocol=v1|v2
+    /// Publish a port on every node (e.g. 80:8080[/udp] or published=80,target=8080,mode=host). The
+    /// long form also accepts routing mesh options: protocol=http|h2c, sticky=source, prefer=local,
+    /// proxy-protocol=v1|v2
     #[arg(short, long, value_name = "PORT")]
     publish: Vec<Ports>,
-    /// Set a variable in the containers, as KEY=VALUE, or KEY for its value here
+    /// Set an environment variable (KEY alone copies the value from the current environment)
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = values::env)]
     env: Vec<String>,
-    /// Read variables from a file
+    /// Read environment variables from a file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Label the service
+    /// Add a service label
     #[arg(short, long, value_name = "KEY=VALUE", value_parser = values::pair)]
     label: Vec<(String, String)>,
-    /// Label the containers
+    /// Add a container label
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::pair)]
     container_label: Vec<(String, String)>,
-    /// As type=bind|volume|tmpfs,source=…,target=…[,readonly][,…]
+    /// Attach a filesystem mount (type=bind|volume|tmpfs,source=…,target=…[,readonly][,…])
     #[arg(long, value_name = "MOUNT")]
     mount: Vec<Mount>,
-    /// Only nodes where this holds, as node.labels.zone==east
+    /// Add a placement constraint (e.g. node.labels.zone==east)
     #[arg(long, value_name = "EXPRESSION", value_parser = values::constraint, help_heading = "Resources and placement")]
     constraint: Vec<String>,
-    /// So many of a resource of the node's own, as gpu=2
+    /// Reserve a user-defined resource (e.g. gpu=2)
     #[arg(long, value_name = "KIND=NUMBER", value_parser = values::generic, help_heading = "Resources and placement")]
     generic_resource: Vec<(String, u64)>,
-    /// Spread over the values of an attribute, as spread=node.labels.zone
+    /// Add a placement preference (e.g. spread=node.labels.zone)
     #[arg(long, value_name = "PREFERENCE", value_parser = values::spread, help_heading = "Resources and placement")]
     placement_pref: Vec<String>,
-    /// A name server
+    /// Set a custom DNS server
     #[arg(long, value_name = "IP", value_parser = values::ip)]
     dns: Vec<String>,
-    /// A domain to search names in
+    /// Set a custom DNS search domain
     #[arg(long, value_name = "DOMAIN")]
     dns_search: Vec<String>,
-    /// An option of the resolver
+    /// Set a DNS option
     #[arg(long, value_name = "OPTION")]
     dns_option: Vec<String>,
-    /// A line for the containers' hosts file, as db:10.0.0.9
+    /// Add a custom host-to-IP mapping (e.g. db:10.0.0.9)
     #[arg(long, value_name = "HOST:IP", value_parser = values::host)]
     pub host: Vec<String>,
-    /// A parameter of the kernel, as net.core.somaxconn=1024
+    /// Set a sysctl option (e.g. net.core.somaxconn=1024)
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::full_pair)]
     sysctl: Vec<(String, String)>,
-    /// A limit, as nofile=1024:2048
+    /// Set a ulimit (e.g. nofile=1024:2048)
     #[arg(long, value_name = "LIMIT")]
     ulimit: Vec<Ulimit>,
-    /// A device of the node, as /dev/ttyUSB0[:IN-CONTAINER[:PERMISSIONS]]
+    /// Add a host device to the containers (HOST-PATH[:CONTAINER-PATH[:PERMISSIONS]])
     #[arg(long, value_name = "DEVICE")]
     device: Vec<Device>,
-    /// A further group of the container's user
+    /// Add a supplementary user group to the containers
     #[arg(long, value_name = "GROUP")]
     group: Vec<String>,
+    /// The secrets, configs and networks that the service uses.
     #[command(flatten)]
     pub refs: Refs,
+    /// The flags shared with `service update`.
     #[command(flatten)]
     pub settings: Settings,
-    /// The image, and what replaces its CMD
+    /// Image to run, optionally followed by a command that overrides the image's CMD
     #[arg(value_name = "IMAGE [COMMAND] [ARG...]", required = true, num_args = 1.., trailing_var_arg = true)]
     image: Vec<String>,
 }
 
 impl Create {
-    /// The spec; the image as it was typed.
+    /// Builds the spec from the flags. The image, secrets, configs and networks are not resolved
+    /// yet. Fails if flags conflict or an env file cannot be read.
     pub fn spec(&self) -> Result<Object, CliError> {
         let mut spec = Object::new();
         put_text(&mut spec, "Name", self.name.as_deref().unwrap_or_default());
@@ -105,7 +110,8 @@ impl Create {
             "global" => json!({ "Global": {} }),
             "global-job" => json!({ "GlobalJob": {} }),
             "replicated-job" => {
-                // Both are always said: clients don't know the defaults. All at once, if nothing else is asked for.
+                // Always send both fields, because other clients do not apply defaults. Without
+                // `--max-concurrent`, all tasks run at once.
                 let all = self.settings.replicas.unwrap_or(1);
                 json!({ "ReplicatedJob": { "MaxConcurrent": all, "TotalCompletions": all } })
             }
@@ -147,9 +153,9 @@ impl Create {
     }
 
     fn container(&self, container: &mut Object) -> Result<(), CliError> {
-        let (image, args) = self.image.split_first().ok_or_else(|| CliError::misuse("an image is needed"))?;
+        let (image, args) = self.image.split_first().ok_or_else(|| CliError::misuse("an image is required"))?;
         if image.is_empty() {
-            return Err(CliError::misuse("the image's name is empty"));
+            return Err(CliError::misuse("the image name is empty"));
         }
         put(container, "Image", image.as_str());
         put_texts(container, "Args", args.to_vec());
@@ -158,7 +164,7 @@ impl Create {
         for file in &self.env_file {
             env.extend(values::env_file(file).map_err(|why| {
                 CliError::new(why)
-                    .hint("want a file with a KEY=VALUE on each line; single variables are set with --env")
+                    .hint("expected a file with one KEY=VALUE per line; use --env to set a single variable")
             })?);
         }
         env.extend(self.env.iter().cloned());

@@ -1,6 +1,7 @@
-//! The comma separated fields of docker's long flags, with quotes as in CSV, and the words of a command line.
+//! Parsers for compound flag values: comma-separated fields and shell-style words.
 
-/// `a=1,"b=2,3"` are two fields.
+/// Splits comma-separated fields with CSV quoting, so `a=1,"b=2,3"` is two fields. Fails if a quote
+/// is not closed.
 pub fn fields(text: &str) -> Result<Vec<String>, String> {
     let mut fields = Vec::new();
     let mut field = String::new();
@@ -15,13 +16,13 @@ pub fn fields(text: &str) -> Result<Vec<String>, String> {
         }
     }
     if quoted {
-        return Err(format!("a quote in {text:?} is not closed"));
+        return Err(format!("unclosed quote in {text:?}"));
     }
     fields.push(field);
     Ok(fields)
 }
 
-/// Words as a shell splits them, without its variables: `--args "sh -c 'echo hi'"`.
+/// A command line split by shell rules, without variable expansion: `--args "sh -c 'echo hi'"`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Words(pub Vec<String>);
 
@@ -32,7 +33,7 @@ impl std::str::FromStr for Words {
         let mut words = Vec::new();
         let mut word: Option<String> = None;
         let mut chars = text.chars();
-        let open = || format!("a quote in {text:?} is not closed");
+        let open = || format!("unclosed quote in {text:?}");
         while let Some(c) = chars.next() {
             match c {
                 c if c.is_whitespace() => words.extend(word.take()),

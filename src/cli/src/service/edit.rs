@@ -1,5 +1,5 @@
-//! `peer service update`: edits of the spec that the service has now. What no flag names stays as it is, fields that
-//! we don't know included.
+//! `peer service update`: applies flags to the service's current spec. Fields that no flag affects
+//! are preserved, including unknown fields.
 
 use super::csv::Words;
 use super::mounts::{self, Mount};
@@ -20,139 +20,144 @@ Examples:
   peer service update --publish-add 443:8443 --publish-rm 8080 web
   peer service update --update-order start-first --update-failure-action rollback web
   peer service update --force web                 replace every task
-  peer service update --rollback web              as: peer service rollback web";
+  peer service update --rollback web              same as: peer service rollback web";
 
-/// Change a service and wait until the change is rolled out
+/// Update a service and wait until the rollout is complete
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Update {
-    /// The service, by name or id
+    /// Name or ID of the service
     #[arg(value_name = "SERVICE")]
     pub service: String,
-    /// Run another image
+    /// Service image
     #[arg(long, value_name = "IMAGE")]
     pub image: Option<String>,
-    /// Instead of the image's CMD
+    /// Override the default CMD of the image
     #[arg(long, value_name = "WORDS")]
     args: Option<Words>,
-    /// Replace every task even if nothing changes
+    /// Replace all tasks even if the spec is unchanged
     #[arg(long)]
     force: bool,
-    /// Go back to the spec before this one
+    /// Roll back to the previous spec
     #[arg(long)]
     pub rollback: bool,
+    /// The flags shared with `service create`.
     #[command(flatten)]
     pub settings: Settings,
     #[command(flatten)]
     lists: Lists,
+    /// Changes to the secrets, configs and networks that the service uses.
     #[command(flatten)]
     pub refs: RefEdits,
 }
 
 #[derive(Debug, Default, Args)]
-#[command(next_help_heading = "Lists, entry by entry")]
+#[command(next_help_heading = "Add or remove list entries")]
 struct Lists {
-    /// Set a variable, as KEY=VALUE, or KEY for its value here
+    /// Add or update an environment variable (KEY alone copies the value from the current
+    /// environment)
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::env)]
     env_add: Vec<String>,
-    /// Unset a variable
+    /// Remove an environment variable
     #[arg(long, value_name = "KEY")]
     env_rm: Vec<String>,
-    /// Label the service
+    /// Add or update a service label
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::pair)]
     label_add: Vec<(String, String)>,
-    /// Take a label off
+    /// Remove a service label by its key
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Label the containers
+    /// Add or update a container label
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::pair)]
     container_label_add: Vec<(String, String)>,
-    /// Take a label off the containers
+    /// Remove a container label by its key
     #[arg(long, value_name = "KEY")]
     container_label_rm: Vec<String>,
-    /// Mount something, or something else at that target
+    /// Add a mount, or replace the mount with the same target
     #[arg(long, value_name = "MOUNT")]
     mount_add: Vec<Mount>,
-    /// Unmount what is at that target
+    /// Remove a mount by its target path
     #[arg(long, value_name = "TARGET")]
     mount_rm: Vec<String>,
-    /// Open a port, as 80:8080[/udp] or published=80,target=8080,mode=host,protocol=http; one that is open gets the
-    /// options that are given, or none
+    /// Add or update a published port (e.g. 80:8080[/udp] or
+    /// published=80,target=8080,mode=host,protocol=http). Replaces all routing mesh options of an
+    /// existing port
     #[arg(long, value_name = "PORT")]
     publish_add: Vec<Ports>,
-    /// Close a port, by its target port
+    /// Remove a published port by its target port
     #[arg(long, value_name = "TARGET-PORT")]
     publish_rm: Vec<Ports>,
-    /// Only nodes where this holds
+    /// Add a placement constraint
     #[arg(long, value_name = "EXPRESSION", value_parser = values::constraint)]
     constraint_add: Vec<String>,
-    /// No longer only those
+    /// Remove a placement constraint
     #[arg(long, value_name = "EXPRESSION")]
     constraint_rm: Vec<String>,
-    /// Reserve so many of a resource of the node's own, as gpu=2
+    /// Add or update a reservation of a user-defined resource (e.g. gpu=2)
     #[arg(long, value_name = "KIND=NUMBER", value_parser = values::generic)]
     generic_resource_add: Vec<(String, u64)>,
-    /// No longer reserve any of a kind
+    /// Remove a reservation of a user-defined resource
     #[arg(long, value_name = "KIND")]
     generic_resource_rm: Vec<String>,
-    /// Spread over the values of an attribute
+    /// Add a placement preference
     #[arg(long, value_name = "PREFERENCE", value_parser = values::spread)]
     placement_pref_add: Vec<String>,
-    /// No longer spread over them
+    /// Remove a placement preference
     #[arg(long, value_name = "PREFERENCE", value_parser = values::spread)]
     placement_pref_rm: Vec<String>,
-    /// Add a name server
+    /// Add a custom DNS server
     #[arg(long, value_name = "IP", value_parser = values::ip)]
     dns_add: Vec<String>,
-    /// Remove a name server
+    /// Remove a custom DNS server
     #[arg(long, value_name = "IP")]
     dns_rm: Vec<String>,
-    /// Search names in this domain too
+    /// Add a custom DNS search domain
     #[arg(long, value_name = "DOMAIN")]
     dns_search_add: Vec<String>,
-    /// No longer search in it
+    /// Remove a DNS search domain
     #[arg(long, value_name = "DOMAIN")]
     dns_search_rm: Vec<String>,
-    /// Add an option of the resolver
+    /// Add a DNS option
     #[arg(long, value_name = "OPTION")]
     dns_option_add: Vec<String>,
-    /// Remove it
+    /// Remove a DNS option
     #[arg(long, value_name = "OPTION")]
     dns_option_rm: Vec<String>,
-    /// Add a line to the hosts file, as db:10.0.0.9
+    /// Add a custom host-to-IP mapping (e.g. db:10.0.0.9)
     #[arg(long, value_name = "HOST:IP", value_parser = values::host)]
     host_add: Vec<String>,
-    /// Remove the lines of a host
+    /// Remove the custom host-to-IP mappings of a host (HOST:IP removes only that mapping)
     #[arg(long, value_name = "HOST")]
     host_rm: Vec<String>,
-    /// Set a parameter of the kernel
+    /// Add or update a sysctl option
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::full_pair)]
     sysctl_add: Vec<(String, String)>,
-    /// No longer set it
+    /// Remove a sysctl option
     #[arg(long, value_name = "KEY")]
     sysctl_rm: Vec<String>,
-    /// Set a limit, as nofile=1024:2048
+    /// Add or update a ulimit (e.g. nofile=1024:2048)
     #[arg(long, value_name = "LIMIT")]
     ulimit_add: Vec<Ulimit>,
-    /// No longer set it
+    /// Remove a ulimit
     #[arg(long, value_name = "NAME")]
     ulimit_rm: Vec<String>,
-    /// Give the containers a device of the node, as /dev/ttyUSB0[:IN-CONTAINER[:PERMISSIONS]]
+    /// Add a host device to the containers (HOST-PATH[:CONTAINER-PATH[:PERMISSIONS]])
     #[arg(long, value_name = "DEVICE")]
     device_add: Vec<Device>,
-    /// Take it away, by its path on the node or in the container
+    /// Remove a device by its host path or container path
     #[arg(long, value_name = "PATH")]
     device_rm: Vec<String>,
-    /// Add a group to the container's user
+    /// Add a supplementary user group to the containers
     #[arg(long, value_name = "GROUP")]
     group_add: Vec<String>,
-    /// Remove it
+    /// Remove a supplementary user group from the containers
     #[arg(long, value_name = "GROUP")]
     group_rm: Vec<String>,
 }
 
 impl Update {
-    /// Edits `spec` in place.
+    /// Applies the flags to `spec`, except those for secrets, configs and networks. Fails if the
+    /// flags conflict with each other or with the service's mode.
     pub fn edit(&self, spec: &mut Object) -> Result<(), CliError> {
         self.lists.labels(spec);
         self.lists.devices(spec);
@@ -160,7 +165,7 @@ impl Update {
         let container = child(task, "ContainerSpec");
         if let Some(image) = &self.image {
             if image.is_empty() {
-                return Err(CliError::misuse("--image: the image's name is empty"));
+                return Err(CliError::misuse("--image: the image name is empty"));
             }
             put(container, "Image", image.as_str());
         }
@@ -178,7 +183,8 @@ impl Update {
         self.settings.apply(spec)
     }
 
-    /// `--publish-rm` takes the port in the container: what was probably meant where the published one was given.
+    /// Returns a hint for each `--publish-rm` that was given a published port instead of a target
+    /// port.
     pub fn targets_meant(&self, service: &Value) -> Vec<String> {
         let entries = service.pointer("/Spec/EndpointSpec/Ports").map(items).unwrap_or_default();
         let given = self.lists.publish_rm.iter().flat_map(|ports| &ports.0).filter(|port| port.published == 0);
@@ -187,7 +193,7 @@ impl Update {
             let published = |entry: &&Value| number(entry, "/PublishedPort") == u64::from(port.target);
             let target = number(entries.iter().find(published)?, "/TargetPort");
             Some(format!(
-                "hint: --publish-rm takes the port in the container: --publish-rm {target} for what is published on {}",
+                "hint: --publish-rm takes the target port: use --publish-rm {target} to remove published port {}",
                 port.target
             ))
         });
@@ -207,7 +213,7 @@ impl Lists {
             return;
         }
         let label = child(spec, "Labels").get(hardware::DEVICES).and_then(Value::as_str).unwrap_or_default();
-        // What can't be read was refused at the edge.
+        // No entry should fail to parse, because the API validated the label.
         let mut devices: Vec<Device> = label.split(',').filter_map(|entry| entry.trim().parse().ok()).collect();
         devices.retain(|device| {
             let gone = |path: &String| *path == device.host || *path == device.container;
@@ -244,7 +250,7 @@ impl Lists {
         Ok(())
     }
 
-    /// A variable that is set anew keeps its place.
+    /// Updates the environment. A variable that is overwritten keeps its position.
     fn environment(&self, container: &mut Object) {
         if self.env_add.is_empty() && self.env_rm.is_empty() {
             return;
@@ -281,7 +287,8 @@ impl Lists {
         Ok(())
     }
 
-    /// Entries are "IP host [alias...]"; they go by their host, and by their address if one is named.
+    /// Updates the hosts entries, which have the form "IP host [alias...]". `--host-rm` matches the
+    /// host, and also the address if one is given.
     fn hosts(&self, container: &mut Object) {
         if self.host_add.is_empty() && self.host_rm.is_empty() {
             return;
@@ -369,7 +376,7 @@ impl Lists {
     }
 }
 
-/// Docker's order, so that both command lines leave the same list.
+/// Returns the docker CLI's sort key for a port, so that both CLIs produce the same list.
 fn port_order(port: &Value) -> String {
     let [published, target] = ["/PublishedPort", "/TargetPort"].map(|at| number(port, at));
     format!("{published}:{target}/{}/{}", text(port, "/Protocol"), text(port, "/PublishMode"))
@@ -387,7 +394,8 @@ fn edit_optional_map(object: &mut Object, key: &str, add: &[(String, String)], r
     }
 }
 
-/// Sorted, so that the same edits in another order are no change.
+/// Adds and removes entries, then sorts the list so that the order of the flags does not affect the
+/// spec.
 fn edit_sorted(object: &mut Object, key: &str, add: &[String], rm: &[String]) {
     if add.is_empty() && rm.is_empty() {
         return;

@@ -1,18 +1,23 @@
-//! The agent names a field of Docker's JSON where something is wrong with it; whoever typed a flag is told the flag. What
-//! isn't known here stays as the agent says it.
+//! Mapping from spec field paths to command-line flags.
+//!
+//! The agent's errors and warnings name a field of Docker's JSON. This module replaces the field
+//! with the flag that sets it. Other messages are unchanged.
 
 use crate::client::ApiError;
 use crate::error::CliError;
 use serde_json::Value;
 
-/// By which command a spec was written: lists have other flags when they are edited.
+/// The command that wrote a spec. List fields have different flags in each command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum By {
+    /// `peer service create`.
     Create,
+    /// `peer service update`.
     Update,
 }
 
-/// A field, and its flag; `+`: with `-add` behind it in an update. Longer paths stand before those that they begin with.
+/// Field paths and their flags. A trailing `+` means that `service update` appends `-add` to the
+/// flag. The first match wins, so a path must come before its parent.
 const FLAGS: [(&str, &str); 75] = [
     ("Name", "--name"),
     ("Labels.peer.devices", "--device+"),
@@ -91,12 +96,13 @@ const FLAGS: [(&str, &str); 75] = [
     ("TaskTemplate.ContainerSpec.HealthCheck", "--health-cmd"),
 ];
 
-/// The flag, and what of the field is within what it stands for.
+/// Returns the flag for `field`, and the part of the path below the flag's own field.
 fn flag_of(field: &str) -> Option<(&'static str, &str)> {
     entry_of(&FLAGS, field)
 }
 
-/// What stands in a table of fields for the first that this one is, or is in; and the rest of it.
+/// Finds the first path in `table` that is `field` or one of its ancestors. Returns the table's
+/// value and the remainder of `field`.
 pub fn entry_of<'f>(table: &[(&str, &'static str)], field: &'f str) -> Option<(&'static str, &'f str)> {
     table.iter().find_map(|(path, entry)| {
         let rest = field.strip_prefix(path)?;
@@ -104,15 +110,18 @@ pub fn entry_of<'f>(table: &[(&str, &'static str)], field: &'f str) -> Option<(&
     })
 }
 
-/// The last name in the rest of a field: of "[0].TargetPort" it says something; which entry of the list it is, the words do.
+/// Returns the last field name in a path: "TargetPort" for "[0].TargetPort". The index is dropped,
+/// because the error text identifies the entry.
 pub fn part_of(rest: &str) -> Option<&str> {
     rest.rsplit(['.', ']']).find(|part| !part.is_empty() && !part.starts_with('['))
 }
 
-/// What a field is called by who knows the flags: "limit-memory"; of one without a flag its own name.
+/// Returns the name of the field's flag without leading dashes, for example "limit-memory". A field
+/// without a flag returns its own name in lower case.
 pub fn word(field: &str) -> String {
     match flag_of(field) {
-        // A flag of updates alone, with nothing in it that could be refused.
+        // `--force` is not in the table, because it exists only for updates and the agent never
+        // rejects its value.
         None if field == "TaskTemplate.ForceUpdate" => "force".to_owned(),
         Some(("the image", _)) => "image".to_owned(),
         Some((flag, _)) => flag.trim_start_matches("--").trim_end_matches('+').to_owned(),
@@ -120,7 +129,8 @@ pub fn word(field: &str) -> String {
     }
 }
 
-/// The agent's words with the flag in the place of the field, if it names one that has a flag.
+/// Replaces the field path at the start of `message` with its flag. Returns `None` if there is no
+/// such flag.
 fn in_flags(message: &str, by: By) -> Option<String> {
     let (field, why) = message.split_once(": ")?;
     let (flag, rest) = flag_of(field)?;
@@ -136,7 +146,10 @@ fn in_flags(message: &str, by: By) -> Option<String> {
     })
 }
 
-/// A flag that makes no sense is misused, whatever the cluster's state; one that only doesn't fit what is there now isn't.
+/// Converts an API error to an error that names the flag.
+///
+/// An invalid value is a usage error. A conflict with the cluster's current state, such as a port
+/// that is in use, is an ordinary failure.
 pub fn refused(error: ApiError, by: By) -> CliError {
     let ApiError::Refused { status: status @ (400 | 501), message } = &error else { return error.into() };
     match in_flags(message, by) {
@@ -148,7 +161,7 @@ pub fn refused(error: ApiError, by: By) -> CliError {
     }
 }
 
-/// The same for the warnings of an answer.
+/// Replaces field paths with flags in the warnings of a response.
 pub fn warned(mut answer: Value, by: By) -> Value {
     for warning in answer.get_mut("Warnings").and_then(Value::as_array_mut).into_iter().flatten() {
         if let Some(told) = warning.as_str().and_then(|text| in_flags(text, by)) {
@@ -158,7 +171,7 @@ pub fn warned(mut answer: Value, by: By) -> Value {
     answer
 }
 
-/// For the table of a Compose file's keys, which must know them all.
+/// Returns all field paths in the table. A test checks that the Compose key table covers them.
 #[cfg(test)]
 pub fn fields_with_flags() -> impl Iterator<Item = &'static str> {
     FLAGS.iter().map(|(path, _)| *path)
@@ -186,7 +199,8 @@ mod tests {
         };
         for (path, flag) in FLAGS.iter().filter(|(_, flag)| flag.starts_with("--")) {
             let bare = flag.trim_end_matches('+');
-            // A new service's command words are arguments; an old one has its name and its mode.
+            // `create` takes the command as positional arguments. `update` cannot change the name
+            // or the mode.
             assert!(*flag == "--args" || has("create", bare), "{path}: {bare}");
             let of_update = if flag.ends_with('+') { format!("{bare}-add") } else { bare.to_owned() };
             let only_new = ["--name", "--mode"].contains(flag);
@@ -195,7 +209,7 @@ mod tests {
         for (n, (path, _)) in FLAGS.iter().enumerate() {
             let hidden =
                 FLAGS[..n].iter().find(|(before, _)| path.strip_prefix(before).is_some_and(|r| r.starts_with('.')));
-            assert_eq!(hidden, None, "{path} is never found");
+            assert_eq!(hidden, None, "{path} is shadowed by an earlier entry");
         }
     }
 
@@ -205,14 +219,14 @@ mod tests {
             ("TaskTemplate.Placement.Constraints[0]: unknown", "--constraint: unknown", "--constraint-add: unknown"),
             ("TaskTemplate.ContainerSpec.Image: \"A\" is none", "the image: \"A\" is none", "--image: \"A\" is none"),
             (
-                "EndpointSpec.Ports[0].TargetPort: want 1",
-                "--publish: TargetPort: want 1",
-                "--publish-add: TargetPort: want 1",
+                "EndpointSpec.Ports[0].TargetPort: expected 1",
+                "--publish: TargetPort: expected 1",
+                "--publish-add: TargetPort: expected 1",
             ),
             (
-                "Name: \"a b\" is not a valid name: want letters",
-                "--name: \"a b\" is not a valid name: want letters",
-                "--name: \"a b\" is not a valid name: want letters",
+                "Name: \"a b\" is not a valid name: expected letters",
+                "--name: \"a b\" is not a valid name: expected letters",
+                "--name: \"a b\" is not a valid name: expected letters",
             ),
         ] {
             assert_eq!(in_flags(message, By::Create).as_deref(), Some(create));
@@ -229,7 +243,7 @@ mod tests {
     fn misuse_is_told_from_what_only_does_not_fit_now() {
         let refused =
             |status: u16, message: &str| refused(ApiError::Refused { status, message: message.to_owned() }, By::Create);
-        assert_eq!(refused(400, "EndpointSpec.Ports[0].Protocol: want tcp").code(), 2);
+        assert_eq!(refused(400, "EndpointSpec.Ports[0].Protocol: expected tcp").code(), 2);
         assert_eq!(refused(400, "EndpointSpec.Ports: port '80' is already in use by service 'web'").code(), 1);
         assert_eq!(refused(400, "something else: no").code(), 1);
         assert_eq!(refused(503, "Name: x").message(), "Name: x");

@@ -1,4 +1,4 @@
-//! `peer service history`: the revisions that a rollback can go back to.
+//! `peer service history`: lists the revisions that a service can be rolled back to.
 
 use super::changes;
 use super::image::familiar;
@@ -18,12 +18,13 @@ const EXAMPLES: &str = "\
 Examples:
   peer service history web
   peer service history --no-trunc web
-  peer service rollback --to 3 web        go back to one of them";
+  peer service rollback --to 3 web        roll back to a listed revision";
 
-/// List the kept revisions of a service, the newest first
+/// List the retained revisions of a service, newest first
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct History {
+    /// Name or ID of the service
     #[arg(value_name = "SERVICE")]
     service: String,
     #[command(flatten)]
@@ -32,19 +33,21 @@ pub struct History {
 
 const HEADER: [&str; 6] = ["REVISION", "IMAGE", "REPLICAS", "CREATED", "CHANGES", "NOTE"];
 const FIELDS: [&str; 6] = ["Revision", "Image", "Replicas", "Created", "Changes", "Note"];
-/// Two constraints are as many as fit beside the rest.
+/// Width of the CHANGES column, enough for two constraints.
 const MAX_CHANGES_CHARS: usize = 50;
 
+/// Runs `peer service history`.
 pub async fn history(args: &History, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.list.refuse_filters("revisions")?;
     let answer = client.get(&format!("/peer/services/{}/history", escaped(&args.service))).await?;
     let mut revisions: Vec<&Value> = items(&answer).iter().collect();
     revisions.sort_by_key(|revision| std::cmp::Reverse(number(revision, "/Number")));
     let rollout = match client.get(&path(&args.service)).await {
-        // The docker CLI is told of a pause, or it would wait for ever.
+        // The API reports a pending write as a paused update, so that the docker CLI does not wait
+        // forever. Show the real state.
         Ok(service) if pending(&service).is_some() => "pending",
         Ok(service) => in_words(text(&service, "/UpdateStatus/State")),
-        // Removed just now: its revisions are worth showing all the same.
+        // The service was removed after the first request. Show its revisions anyway.
         Err(error) if error.is_not_found() => "",
         Err(error) => return Err(error.into()),
     };
@@ -57,20 +60,21 @@ pub async fn history(args: &History, client: &Client, console: &mut Console) -> 
     list::show(&args.list, &HEADER, rows, console)
 }
 
-/// How the current revision came to be in force, where that is more than an update that ended well. (Of earlier rollouts
-/// the agent keeps nothing.)
+/// Returns the note on the current revision's rollout, or "" after a successful update. The agent
+/// keeps no state for earlier rollouts.
 fn in_words(state: &str) -> &'static str {
     match state {
         "updating" => "rolling out",
-        "paused" => "its update is paused",
-        "rollback_started" => "being rolled back to",
-        "rollback_paused" => "the rollback to it is paused",
-        "rollback_completed" => "rolled back to",
+        "paused" => "update paused",
+        "rollback_started" => "rollback in progress",
+        "rollback_paused" => "rollback paused",
+        "rollback_completed" => "restored by rollback",
         _ => "",
     }
 }
 
-/// `before`: the revision that it was made of, if that is kept, as far as anybody knows.
+/// Builds a revision's row. `base` is the revision that it was most likely derived from, if that
+/// one is retained.
 fn row(revision: &Value, before: Option<&Value>, rollout: &str, no_trunc: bool, now: Timestamp) -> Row {
     let number_text = number(revision, "/Number").to_string();
     let image = text(revision, "/Spec/TaskTemplate/ContainerSpec/Image");
@@ -84,8 +88,8 @@ fn row(revision: &Value, before: Option<&Value>, rollout: &str, no_trunc: bool, 
         None => "1".to_owned(),
     };
     let (current, rollout) = if flag(revision, "/Current") { ("current", rollout) } else { ("", "") };
-    let left = if flag(revision, "/RolledBackFrom") { "rolled back from" } else { "" };
-    let fallback = if flag(revision, "/Fallback") { "still serves" } else { "" };
+    let left = if flag(revision, "/RolledBackFrom") { "rolled back" } else { "" };
+    let fallback = if flag(revision, "/Fallback") { "still serving" } else { "" };
     let notes = [current, rollout, left, fallback, text(revision, "/Note")].into_iter().filter(|note| !note.is_empty());
     let note = notes.collect::<Vec<_>>().join(", ");
     let spec = |revision: &Value| revision.get("Spec").cloned().unwrap_or_default();
@@ -147,9 +151,9 @@ mod tests {
         assert_eq!(
             out.text(),
             "REVISION   IMAGE     REPLICAS   CREATED         CHANGES                              NOTE\n\
-             3          web:2     3          2 minutes ago   constraint +node.labels.zone==east   rolled back from\n\
-             2          web:2     3          2 minutes ago   image                                still serves\n\
-             1          web:1     3          2 minutes ago                                        current, rolled back to\n"
+             3          web:2     3          2 minutes ago   constraint +node.labels.zone==east   rolled back\n\
+             2          web:2     3          2 minutes ago   image                                still serving\n\
+             1          web:1     3          2 minutes ago                                        current, restored by rollback\n"
         );
     }
 }

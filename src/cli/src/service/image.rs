@@ -1,4 +1,4 @@
-//! Images: their tag, the digest that a registry has for it now, and the credentials for that registry.
+//! Image references: default tags, digest resolution and registry credentials.
 
 use crate::client::{Client, escaped};
 use crate::error::CliError;
@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const HUB: &str = "docker.io";
-/// Docker Hub's name in Docker's configuration.
+/// The key for Docker Hub in Docker's `config.json`.
 const HUB_KEY: &str = "https://index.docker.io/v1/";
-/// A registry that takes longer is as good as none.
+/// A registry that does not respond within this time is treated as unreachable.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// `docker login` writes padding; some helpers don't.
+/// Encoding of the `auth` field in `config.json`: base64 with padding, as `docker login` writes it.
 const AUTH: &GeneralPurpose = &STANDARD;
 
-/// Names the tag if none is named: `nginx` means `nginx:latest`.
+/// Appends `:latest` if the image has neither a tag nor a digest.
 pub fn tagged(image: &str) -> String {
     if image.contains('@') || has_tag(image) { image.to_owned() } else { format!("{image}:latest") }
 }
@@ -27,7 +27,8 @@ fn has_tag(image: &str) -> bool {
     name.contains(':')
 }
 
-/// What tables show: without the digest where there is a tag, without the host where it is Docker Hub.
+/// Returns the short form that tables show. It omits the Docker Hub prefix, and the digest if there
+/// is a tag.
 pub fn familiar(image: &str) -> String {
     let Some((name, digest)) = image.split_once('@') else { return short_host(image) };
     if has_tag(name) { short_host(name) } else { format!("{}@{digest}", short_host(name)) }
@@ -38,7 +39,8 @@ fn short_host(image: &str) -> String {
     rest.strip_prefix("library/").filter(|_| rest.len() < image.len()).unwrap_or(rest).to_owned()
 }
 
-/// The first component of a name is a host if it couldn't be part of a path.
+/// Returns the image's registry. The first component is a host if it is `localhost` or contains a
+/// dot or a colon. Otherwise the registry is Docker Hub.
 pub fn registry(image: &str) -> &str {
     match image.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
@@ -46,8 +48,9 @@ pub fn registry(image: &str) -> &str {
     }
 }
 
-/// Puts the digest that the registry has for the image's tag into the spec, and the platforms it is there for.
-/// `Err` is the warning that docker gives when there is no answer.
+/// Resolves the image's tag, and writes the digest and the supported platforms into `spec`.
+///
+/// If the lookup fails, the image is unchanged and `Err` contains the docker CLI's warning text.
 pub async fn pin(client: &Client, spec: &mut Object, auth: Option<&str>) -> Result<(), String> {
     let task = child(spec, "TaskTemplate");
     let image = text(&Value::Object(task.clone()), "/ContainerSpec/Image").to_owned();
@@ -67,12 +70,14 @@ pub async fn pin(client: &Client, spec: &mut Object, auth: Option<&str>) -> Resu
     Ok(())
 }
 
-/// A colon and an at sign may stand in a path, and proxies know them there.
+/// Percent-encodes a path segment, except for `:` and `@`. Both are valid in a path, and proxies
+/// expect them unescaped.
 fn path_part(part: &str) -> String {
     escaped(part).replace("%3A", ":").replace("%40", "@")
 }
 
-/// Variants of arm run on nodes that name themselves otherwise, so docker leaves it to the engine.
+/// Converts a registry platform to a placement platform. Like the docker CLI, it omits the
+/// architecture `arm`, because nodes report ARM variants under other names.
 fn platform(found: &Value) -> Value {
     let architecture = text(found, "/architecture");
     let mut platform = Object::new();
@@ -90,12 +95,16 @@ fn warning(image: &str) -> String {
     )
 }
 
-/// X-Registry-Auth for the image's registry from what `docker login` stored, if anything.
+/// Returns the `X-Registry-Auth` value for the image's registry, if `docker login` stored
+/// credentials for it.
+///
+/// Fails if `config.json` is unreadable or invalid, or if the credentials are in a credential
+/// store.
 pub fn stored_auth(image: &str) -> Result<Option<String>, CliError> {
     match std::fs::read_to_string(config_file()) {
         Ok(text) => auth_in(&text, registry(image)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(CliError::new(format!("{}: {error}", config_file().display()))),
+        Err(error) => Err(CliError::new(format!("can't read {}: {error}", config_file().display()))),
     }
 }
 
@@ -106,8 +115,9 @@ fn config_file() -> PathBuf {
 }
 
 fn auth_in(config: &str, registry: &str) -> Result<Option<String>, CliError> {
-    let broken =
-        |why: String| CliError::new(format!("docker's config.json: {why}")).hint("log in again with: docker login");
+    let broken = |why: String| {
+        CliError::new(format!("invalid Docker config.json: {why}")).hint("log in again with: docker login")
+    };
     let config: Value = serde_json::from_str(config).map_err(|error| broken(error.to_string()))?;
     let auths = config.get("auths").and_then(Value::as_object);
     let Some((key, entry)) = auths.into_iter().flatten().find(|(key, _)| host_of(key) == registry) else {
@@ -117,9 +127,9 @@ fn auth_in(config: &str, registry: &str) -> Result<Option<String>, CliError> {
     let encoded = text(entry, "/auth").trim_end_matches('\0');
     if !encoded.is_empty() {
         let decoded = AUTH.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-        let decoded = decoded.ok_or_else(|| broken(format!("the entry of {key} is not base64")))?;
+        let decoded = decoded.ok_or_else(|| broken(format!("the entry for {key} is not valid base64")))?;
         let (name, secret) =
-            decoded.split_once(':').ok_or_else(|| broken(format!("the entry of {key} has no user name")))?;
+            decoded.split_once(':').ok_or_else(|| broken(format!("the entry for {key} has no user name")))?;
         (user, password) = (name.to_owned(), secret.trim_end_matches('\0').to_owned());
     }
     let token = text(entry, "/identitytoken");
@@ -130,8 +140,8 @@ fn auth_in(config: &str, registry: &str) -> Result<Option<String>, CliError> {
         } else {
             format!("in the credential store {store:?}, which peer can't read")
         };
-        return Err(CliError::new(format!("the credentials of {key} are {why}"))
-            .hint("put them into docker's config.json itself: remove its credsStore and log in again"));
+        return Err(CliError::new(format!("the credentials for {key} are {why}"))
+            .hint("store them in Docker's config.json: remove the credsStore setting and run docker login again"));
     }
     let mut auth = Object::new();
     for (name, value) in

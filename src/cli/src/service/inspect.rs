@@ -1,4 +1,4 @@
-//! `peer service inspect`: the agent's JSON to the letter, or with `--pretty` as docker lays it out for people.
+//! `peer service inspect`: prints the agent's JSON unchanged, or in Docker's `--pretty` layout.
 
 use super::path;
 use super::ports::options_of;
@@ -20,20 +20,22 @@ Examples:
   peer service inspect --pretty web
   peer service inspect --format '{{.Spec.Mode.Replicated.Replicas}}' web";
 
-/// Show everything about services
+/// Display detailed information on one or more services
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Inspect {
+    /// Name or ID of a service
     #[arg(value_name = "SERVICE", required = true)]
     services: Vec<String>,
-    /// For people, not for programs
+    /// Print the information in a human-friendly format
     #[arg(long, conflicts_with = "format")]
     pretty: bool,
-    /// json, or a template as '{{.Spec.Name}}'
+    /// Output format: json, or a Go template (e.g. '{{.Spec.Name}}')
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
 }
 
+/// Runs `peer service inspect`. Missing services are reported after the others are printed.
 pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut found = Vec::new();
     let mut failed = Vec::new();
@@ -51,15 +53,20 @@ pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> 
     super::one_error(failed)
 }
 
-/// How `inspect` commands print what they found.
+/// Output format of the `inspect` commands.
 pub enum Shape<'a> {
+    /// One indented JSON array. This is the default.
     Json,
+    /// One JSON object per line.
     JsonLines,
+    /// A Go template, rendered for each object.
     Template(&'a str),
+    /// Human-readable text, produced from an object and the current time.
     Pretty(fn(&Value, Timestamp) -> String),
 }
 
 impl<'a> Shape<'a> {
+    /// Returns the format that a `--format` value selects.
     pub fn of(format: Option<&'a str>) -> Self {
         match format {
             None | Some("") => Shape::Json,
@@ -69,7 +76,8 @@ impl<'a> Shape<'a> {
     }
 }
 
-/// What a service may do without, and its JSON then leaves out: a template is told so, and not that there is no such field.
+/// Fields that a service's JSON may omit. They are set to null before rendering a template, so that
+/// they are not rejected as unknown.
 const OPTIONAL: [&str; 4] = ["PreviousSpec", "UpdateStatus", "JobStatus", "ServiceStatus"];
 
 fn whole(mut value: Value) -> Value {
@@ -81,7 +89,7 @@ fn whole(mut value: Value) -> Value {
     value
 }
 
-/// `found` are the agent's answers as they came.
+/// Prints objects in the given format. `bodies` are the agent's unparsed responses.
 pub fn show(found: &[String], shape: Shape<'_>, console: &mut Console) -> Result<(), CliError> {
     let values = found.iter().map(|text| serde_json::from_str::<Value>(text).unwrap_or(Value::Null));
     match shape {
@@ -98,7 +106,8 @@ pub fn show(found: &[String], shape: Shape<'_>, console: &mut Console) -> Result
     }
 }
 
-/// Writing to a String can't fail, so the results of `write!` are dropped here.
+/// Builder for `--pretty` output. It ignores the results of `write!`, because writing to a `String`
+/// cannot fail.
 struct Page(String);
 
 impl Page {
@@ -111,7 +120,7 @@ impl Page {
         let _ = writeln!(self.0, "{label}{value}");
     }
 
-    /// Only if there is something.
+    /// Writes the field unless `value` is empty.
     fn some(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
             self.field(label, value);
@@ -124,7 +133,7 @@ fn pretty(service: &Value, now: Timestamp) -> String {
     page.field("ID:\t\t", text(service, "/ID"));
     page.field("Name:\t\t", text(service, "/Spec/Name"));
     page.some("Pending:\t", pending(service).unwrap_or_default());
-    texts(service, "/PeerContested").iter().for_each(|why| page.field("Warning:\t", why));
+    texts(service, "/PeerPortConflicts").iter().for_each(|why| page.field("Warning:\t", why));
     map(&mut page, "Labels:", " ", "=", &pairs(service, "/Spec/Labels"));
     if is_there(service, "/Spec/Mode/Global") {
         page.line("Service Mode:\tGlobal");
@@ -211,7 +220,7 @@ fn placement(page: &mut Page, service: &Value) {
     }
 }
 
-/// `which`: Update or Rollback.
+/// Writes the update or rollback settings. `kind` is "Update" or "Rollback".
 fn pace(page: &mut Page, service: &Value, which: &str) {
     let Some(config) = service.pointer(&format!("/Spec/{which}Config")).filter(|config| config.is_object()) else {
         return;
@@ -322,7 +331,7 @@ fn resources(page: &mut Page, service: &Value) {
     }
 }
 
-/// A last blank where docker's template has one.
+/// Writes the published ports. The last line ends with a space, as in Docker's template.
 fn ports(page: &mut Page, service: &Value) {
     let ports = list(service, "/Endpoint/Ports");
     if ports.is_empty() {
@@ -346,7 +355,7 @@ fn health(page: &mut Page, service: &Value) {
         return;
     };
     let period = |key: &str| go::duration(number(check, key));
-    // Behind the ports docker's template has lost the line's end.
+    // Docker's template omits the newline after the ports. Here the newline is kept.
     if page.0.ends_with(" \n") {
         page.0.pop();
         page.0.push('\n');

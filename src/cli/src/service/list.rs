@@ -1,4 +1,4 @@
-//! `peer service ls`.
+//! `peer service ls`: lists services in the docker CLI's table format.
 
 use super::image::familiar;
 use super::ports::options_of;
@@ -28,11 +28,13 @@ pub struct Ls {
 const HEADER: [&str; 6] = ["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"];
 const FIELDS: [&str; 6] = ["ID", "Name", "Mode", "Replicas", "Image", "Ports"];
 
+/// Runs `peer service ls`.
 pub async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     show(&args.list, &[], client, console).await
 }
 
-/// `also`: filters beside those that were said.
+/// Prints the services that match both the user's filters and `extra_filters`. Pending writes and
+/// port conflicts are reported on stderr.
 pub async fn show(
     args: &ListArgs,
     also: &[(String, String)],
@@ -51,7 +53,7 @@ pub async fn show(
         if let Some(why) = pending(service) {
             console.note(&format!("note: {} is pending: {why}", text(service, "/Spec/Name")));
         }
-        for why in texts(service, "/PeerContested") {
+        for why in texts(service, "/PeerPortConflicts") {
             console.note(&format!("note: {why}"));
         }
     }
@@ -77,6 +79,7 @@ fn row(service: &Value, no_trunc: bool) -> Row {
     row
 }
 
+/// Returns the service's mode as the MODE column shows it.
 pub fn mode(service: &Value) -> &'static str {
     let modes = [
         ("Global", "global"),
@@ -110,7 +113,7 @@ fn replicas(service: &Value) -> String {
     shown
 }
 
-/// A run of ports, growing while both sides go on by one (or the target stays the same).
+/// A range of consecutive published ports. The target ports are either consecutive or all the same.
 struct Run {
     protocol: String,
     options: String,
@@ -136,7 +139,8 @@ impl Run {
     }
 }
 
-/// The mesh's ports, neighbours drawn together: `*:80-81->80-81/tcp`, with what they ask of the mesh.
+/// Formats the ingress ports with their routing mesh options. Consecutive ports are merged:
+/// `*:80-81->80-81/tcp`.
 fn ports(service: &Value) -> String {
     let port = |port: &Value| {
         (text(port, "/Protocol").to_owned(), number(port, "/PublishedPort"), number(port, "/TargetPort"))
@@ -196,7 +200,7 @@ mod tests {
     #[tokio::test]
     async fn a_port_that_leads_to_another_service_is_told() {
         let mut service = fixtures::service_greeters();
-        service["PeerContested"] = json!(["port 80/tcp leads to service a"]);
+        service["PeerPortConflicts"] = json!(["port 80/tcp leads to service a"]);
         let (_, err) = printed(json!([service]), &[]).await;
         assert_eq!(err, "note: port 80/tcp leads to service a\n");
     }

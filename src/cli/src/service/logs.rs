@@ -1,4 +1,5 @@
-//! `peer service logs`: the lines of a service's tasks, or of one task, from all nodes, as docker prints them.
+//! `peer service logs`: prints the logs of a service or task from all nodes, in the docker CLI's
+//! format.
 
 use super::path;
 use crate::client::{Client, escaped, with_query};
@@ -17,38 +18,39 @@ Examples:
   peer service logs -f --tail 20 web
   peer service logs --since 10m --timestamps web";
 
-/// Show what the tasks of a service have printed
+/// Fetch the logs of a service or task
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Logs {
-    /// A service, or a task, by name or id
+    /// Name or ID of a service or task
     #[arg(value_name = "SERVICE|TASK")]
     service: String,
-    /// Go on with what they print from now on
+    /// Follow log output
     #[arg(short, long)]
     follow: bool,
-    /// Only the last lines of each task
+    /// Number of lines to show from the end of each task's logs
     #[arg(short = 'n', long, value_name = "N|all", value_parser = tail, default_value = "all")]
     tail: String,
-    /// Only what is younger: 10m, or a time as 2026-11-22T20:26:09Z, or seconds since 1970
+    /// Show logs since a timestamp (e.g. 2026-11-22T20:26:09Z or Unix time) or relative time (e.g.
+    /// 10m)
     #[arg(long, value_name = "TIME", value_parser = since)]
     since: Option<Since>,
-    /// Put the time before each line
+    /// Show timestamps
     #[arg(short, long)]
     timestamps: bool,
-    /// Show the details that the log driver has
+    /// Show extra details provided by the log driver
     #[arg(long)]
     details: bool,
-    /// The lines alone
+    /// Do not prefix lines with the task and node
     #[arg(long)]
     raw: bool,
-    /// Don't shorten ids
+    /// Do not truncate IDs
     #[arg(long)]
     no_trunc: bool,
-    /// Show ids instead of names
+    /// Do not map IDs to names
     #[arg(long)]
     no_resolve: bool,
-    /// Don't show the tasks' ids
+    /// Do not include task IDs in the output
     #[arg(long)]
     no_task_ids: bool,
 }
@@ -60,6 +62,7 @@ fn tail(text: &str) -> Result<String, String> {
     }
 }
 
+/// Runs `peer service logs`.
 pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let of = find(&args.service, client).await?;
     let mut names = Names { nodes: BTreeMap::new(), tasks: BTreeMap::new() };
@@ -85,7 +88,7 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
     let mut frames = Frames::default();
     while let Some(bytes) = stream.next().await? {
         if !stream.is_framed() {
-            // Of a terminal: nothing says where a line begins.
+            // The output of a container with a TTY is not framed, so the lines cannot be prefixed.
             console.print(&String::from_utf8_lossy(&bytes))?;
             continue;
         }
@@ -99,21 +102,24 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
     Ok(())
 }
 
-/// "/services/ID", or "/tasks/ID" where no service is called so.
+/// Returns the API path of the service called `name`, or else of the task with that name or id.
 async fn find(name: &str, client: &Client) -> Result<String, CliError> {
     match client.get(&path(name)).await {
         Ok(found) => Ok(path(text(&found, "/ID"))),
-        Err(error) if error.is_not_found() => match client.get(&format!("/tasks/{}", escaped(name))).await {
-            Ok(found) => Ok(format!("/tasks/{}", escaped(text(&found, "/ID")))),
-            Err(error) if error.is_not_found() => Err(CliError::new(format!("no such task or service: {name}"))
-                .hint("see what there is with: peer service ls")),
-            Err(error) => Err(error.into()),
-        },
+        Err(error) if error.is_not_found() => {
+            match client.get(&format!("/tasks/{}", escaped(name))).await {
+                Ok(found) => Ok(format!("/tasks/{}", escaped(text(&found, "/ID")))),
+                Err(error) if error.is_not_found() => Err(CliError::new(format!("no such task or service: {name}"))
+                    .hint("list services with: peer service ls")),
+                Err(error) => Err(error.into()),
+            }
+        }
         Err(error) => Err(error.into()),
     }
 }
 
-/// Docker's frames: the stream's number, three zeros, the length, the text.
+/// Decoder for Docker's multiplexed stream. A frame consists of the stream number, three zero
+/// bytes, a 32-bit big-endian length and the payload.
 #[derive(Default)]
 struct Frames(Vec<u8>);
 
@@ -122,7 +128,7 @@ impl Frames {
         self.0.extend_from_slice(bytes);
     }
 
-    /// The next whole frame; true if it was said on stderr.
+    /// Removes the next complete frame and returns (is stderr, payload).
     fn take(&mut self) -> Option<(bool, Vec<u8>)> {
         let header: [u8; 8] = self.0.get(..8)?.try_into().ok()?;
         let [stream, _, _, _, a, b, c, d] = header;
@@ -135,12 +141,12 @@ impl Frames {
 
 struct Names {
     nodes: BTreeMap<String, String>,
-    /// What stands before a line, by the task's id.
+    /// Cached line prefixes by task id.
     tasks: BTreeMap<String, String>,
 }
 
 impl Names {
-    /// "[time ]web.1.5x2yxqyuz0ip@node1    | [details ]the line".
+    /// Formats a line as `[time ]web.1.5x2yxqyuz0ip@node1    | [details ]message`.
     async fn format(&mut self, line: &str, args: &Logs, client: &Client) -> String {
         let (time, line) = match line.split_once(' ') {
             Some((time, line)) if args.timestamps => (format!("{time} "), line),
@@ -162,7 +168,8 @@ impl Names {
     }
 
     async fn name(&self, id: &str, node: &str, args: &Logs, client: &Client) -> String {
-        // It may have gone since it said that: then its id must do.
+        // The task may have been deleted after it logged the line. The prefix then uses only its
+        // id.
         let task = client.get(&format!("/tasks/{}", escaped(id))).await.unwrap_or(Value::Null);
         let service = text(&task, "/ServiceID");
         let service = match client.get(&path(service)).await {

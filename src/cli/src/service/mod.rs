@@ -1,4 +1,5 @@
-//! `peer service`: its commands, and the writes among them. Reading and printing stand in modules of their own.
+//! `peer service`: command dispatch and the commands that modify services. Flag parsing and most
+//! read-only commands are in submodules.
 
 mod changes;
 mod create;
@@ -35,21 +36,32 @@ use flags::By;
 use serde_json::Value;
 use settings::{How, Waiting};
 
-/// Writes that find somebody else's write in between read again and try again this often.
+/// Maximum number of attempts for an update that conflicts with concurrent writes. Each attempt
+/// reads the service again.
 const ATTEMPTS: usize = 4;
 
 /// Manage services
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
+    /// Create a service and wait until its tasks are running
     Create(Box<create::Create>),
+    /// List services
     Ls(list::Ls),
+    /// List the tasks of one or more services
     Ps(Ps),
+    /// Display detailed information on one or more services
     Inspect(inspect::Inspect),
+    /// Update a service and wait until the rollout is complete
     Update(Box<edit::Update>),
+    /// Scale one or more replicated services
     Scale(Scale),
+    /// Roll back a service to an earlier revision
     Rollback(Rollback),
+    /// List the retained revisions of a service, newest first
     History(history::History),
+    /// Fetch the logs of a service or task
     Logs(logs::Logs),
+    /// Remove one or more services and their containers
     Rm(Rm),
 }
 
@@ -59,10 +71,11 @@ Examples:
   peer service ps --filter desired-state=running web db
   peer service ps --no-trunc --format '{{.Node}} {{.Error}}' web";
 
-/// List the tasks of services
+/// List the tasks of one or more services
 #[derive(Debug, Args)]
 #[command(after_help = PS_EXAMPLES)]
 pub struct Ps {
+    /// Name or ID of a service
     #[arg(value_name = "SERVICE", required = true)]
     services: Vec<String>,
     #[command(flatten)]
@@ -75,10 +88,11 @@ Examples:
   peer service scale web=5 worker=20
   peer service scale -d web=0";
 
-/// Change the number of tasks of replicated services
+/// Scale one or more replicated services
 #[derive(Debug, Args)]
 #[command(after_help = SCALE_EXAMPLES)]
 pub struct Scale {
+    /// Name or ID of a service, and the desired number of tasks
     #[arg(value_name = "SERVICE=N", required = true, value_parser = service_and_number)]
     services: Vec<(String, u64)>,
     #[command(flatten)]
@@ -86,24 +100,29 @@ pub struct Scale {
 }
 
 fn service_and_number(text: &str) -> Result<(String, u64), String> {
-    let (service, number) =
-        text.split_once('=').filter(|(service, _)| !service.is_empty()).ok_or("want SERVICE=N, as web=5")?;
-    let number = number.parse().map_err(|_| format!("{number:?} is no number of tasks: want SERVICE=N, as web=5"))?;
+    let (service, number) = text
+        .split_once('=')
+        .filter(|(service, _)| !service.is_empty())
+        .ok_or("expected SERVICE=N, for example web=5")?;
+    let number = number
+        .parse()
+        .map_err(|_| format!("{number:?} is not a valid number of tasks: expected SERVICE=N, for example web=5"))?;
     Ok((service.to_owned(), number))
 }
 
 const ROLLBACK_EXAMPLES: &str = "\
 Examples:
-  peer service rollback web               to the revision before the current one; once more takes that back
-  peer service rollback --to 3 web        to one that `peer service history web` shows";
+  peer service rollback web               roll back to the previous revision; run again to undo
+  peer service rollback --to 3 web        roll back to a revision from `peer service history web`";
 
-/// Go back to an earlier revision of a service
+/// Roll back a service to an earlier revision
 #[derive(Debug, Args)]
 #[command(after_help = ROLLBACK_EXAMPLES)]
 pub struct Rollback {
+    /// Name or ID of the service
     #[arg(value_name = "SERVICE")]
     service: String,
-    /// The revision's number
+    /// Revision number to roll back to (default: the previous revision)
     #[arg(long, value_name = "REVISION", value_parser = values::revision)]
     to: Option<String>,
     #[command(flatten)]
@@ -115,14 +134,16 @@ Examples:
   peer service rm web
   peer service rm web db cache";
 
-/// Remove services and their containers
+/// Remove one or more services and their containers
 #[derive(Debug, Args)]
 #[command(visible_alias = "remove", after_help = RM_EXAMPLES)]
 pub struct Rm {
+    /// Name or ID of a service
     #[arg(value_name = "SERVICE", required = true)]
     services: Vec<String>,
 }
 
+/// Runs a `peer service` command.
 pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         ServiceCommand::Create(args) => create(&args, client, console).await,
@@ -140,6 +161,7 @@ pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console
     }
 }
 
+/// Returns the API path of a service, given its name or id.
 pub fn path(service: &str) -> String {
     format!("/services/{}", escaped(service))
 }
@@ -155,17 +177,17 @@ async fn create(args: &create::Create, client: &Client, console: &mut Console) -
     let held = tell_warnings(&answer, console);
     let id = text(&answer, "/ID").to_owned();
     console.line(&id)?;
-    // One that was given no name has the agent's, which the answer doesn't tell.
+    // The response does not include a generated name, so use the id if no name was given.
     let shown = if name.is_empty() { &id } else { &name };
     wait(&id, shown, Doing::Deploying, args.settings.how.waiting, held, client, console).await
 }
 
-/// What looking for the image led to, besides its digest in the spec.
+/// The results of image resolution, apart from the digest that is written into the spec.
 #[derive(Default)]
 struct Resolved {
-    /// To send with the spec, if that was asked for.
+    /// Registry credentials to send with the spec. Set only with `--with-registry-auth`.
     auth: Option<String>,
-    /// For when the write has been taken.
+    /// Warnings to print once the write has been accepted.
     warnings: Vec<String>,
 }
 
@@ -175,7 +197,7 @@ impl Resolved {
     }
 }
 
-/// Names the tag and asks for the digest.
+/// Adds the default tag to the spec's image, loads the registry credentials and pins the digest.
 async fn resolve_image(spec: &mut Object, how: &How, client: &Client) -> Result<Resolved, CliError> {
     let container = child(child(spec, "TaskTemplate"), "ContainerSpec");
     let image = image::tagged(container.get("Image").and_then(Value::as_str).unwrap_or_default());
@@ -184,7 +206,7 @@ async fn resolve_image(spec: &mut Object, how: &How, client: &Client) -> Result<
     let stored = match image::stored_auth(&image) {
         Ok(auth) => auth,
         Err(error) if send => return Err(error),
-        // Only the digest wanted it, and that may be had without.
+        // The credentials are only needed for the digest lookup, which may succeed without them.
         Err(_) => None,
     };
     let mut warnings = Vec::new();
@@ -193,7 +215,7 @@ async fn resolve_image(spec: &mut Object, how: &How, client: &Client) -> Result<
     }
     if send && stored.is_none() {
         let host = image::registry(&image);
-        warnings.push(format!("warning: --with-registry-auth: docker's config.json has no credentials for {host}"));
+        warnings.push(format!("warning: --with-registry-auth: Docker's config.json has no credentials for {host}"));
     }
     Ok(Resolved { auth: stored.filter(|_| send), warnings })
 }
@@ -209,7 +231,7 @@ async fn update(args: &edit::Update, client: &Client, console: &mut Console) -> 
         }
         return roll_back(&args.service, None, args.settings.how.waiting, client, console).await;
     }
-    // The image is asked for once, even if the write has to be tried again.
+    // Resolve the image only once, even if the write is retried.
     let mut pinned: Option<Object> = None;
     let mut image = Resolved::default();
     for attempt in 1.. {
@@ -247,10 +269,7 @@ async fn update(args: &edit::Update, client: &Client, console: &mut Console) -> 
                 image.tell(console);
                 let held = tell_warnings(&flags::warned(answer, By::Update), console);
                 if unchanged && !is_held_up(&service) {
-                    console.note(&format!(
-                        "nothing to change: {} has what the flags ask for, and nothing that they take away",
-                        args.service
-                    ));
+                    console.note(&format!("nothing to change: {} already matches the given flags", args.service));
                     args.targets_meant(&service).iter().for_each(|meant| console.note(meant));
                     if !is_under_way(&service) {
                         return Ok(());
@@ -266,18 +285,19 @@ async fn update(args: &edit::Update, client: &Client, console: &mut Console) -> 
     Ok(())
 }
 
-/// What the flags ask for is being rolled out.
+/// Returns true if an update is being rolled out.
 fn is_under_way(service: &Value) -> bool {
     text(service, "/UpdateStatus/State") == "updating"
 }
 
-/// Its update has paused or was rolled back: the same spec once more is another try, and no revision like the one before.
+/// Returns true if the last update was paused or rolled back. Sending the same spec again then
+/// retries the update, so it is not a no-op.
 fn is_held_up(service: &Value) -> bool {
     let state = text(service, "/UpdateStatus/State");
     state == "paused" || state.starts_with("rollback")
 }
 
-/// What is empty is as good as not there.
+/// Compares two specs, treating null, empty objects and empty arrays as absent.
 fn same(a: &Object, b: &Object) -> bool {
     fn bare(object: &Object) -> Object {
         let bare = |value: &Value| match value {
@@ -307,7 +327,7 @@ fn copy_image(from: &Object, to: &mut Object) {
     }
 }
 
-/// The service, and its spec to be edited.
+/// Fetches a service. Returns it together with a copy of its spec for editing.
 async fn read(service: &str, client: &Client) -> Answer<(Value, Object)> {
     let found = client.get(&path(service)).await?;
     let spec = found.get("Spec").and_then(Value::as_object).cloned().unwrap_or_default();
@@ -334,7 +354,8 @@ async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(
     one_error(failed)
 }
 
-/// What there is to wait for: its id, and whether a majority is missing.
+/// Scales one service. Returns its id and whether the write is pending, or `None` if there is
+/// nothing to wait for.
 async fn scale_one(
     service: &str,
     replicas: u64,
@@ -354,15 +375,16 @@ async fn scale_one(
             Err(error) if error.is_out_of_sequence() && attempt < ATTEMPTS => attempt += 1,
             answer => {
                 let is_held = tell_warnings(&answer?, console);
-                // The number that it had is another try.
+                // Scaling to the current number retries a paused update. Any other number leaves it
+                // paused.
                 let is_paused = text(&found, "/UpdateStatus/State") == "paused"
                     && found.get("Spec").is_some_and(|old| *old != spec);
                 if is_paused {
                     console.note(&format!(
-                        "the update of {service} stays paused, and what runs is what served before it; to try it again: peer service update {service}"
+                        "the update of {service} stays paused and the previous revision keeps running; retry it with: peer service update {service}"
                     ));
                 }
-                // Without an update under way there is none whose end could be waited for.
+                // A paused update never completes, so do not wait for it.
                 return Ok((is_held || !is_paused).then_some((id, is_held)));
             }
         }
@@ -381,7 +403,7 @@ async fn roll_back(
     if to.is_none() && text(&found, "/UpdateStatus/State").starts_with("rollback") {
         let image = text(&found, "/PreviousSpec/TaskTemplate/ContainerSpec/Image");
         console.note(&format!(
-            "{service} was rolled back already: this takes it to {image} again; for another revision: peer service history {service}"
+            "{service} was already rolled back, so this rollback returns it to {image}; list other revisions with: peer service history {service}"
         ));
     }
     let version = index(&found);
@@ -389,13 +411,13 @@ async fn roll_back(
     parameters.extend(to.map(|to| ("to", to)));
     let path = with_query(&format!("/peer/services/{}/rollback", escaped(id)), &parameters);
     let answer = client.post(&path, None).await.map_err(|error| {
-        // What there is of services doesn't help with a revision that isn't there.
+        // If the revision is missing, the default hint to list services does not help.
         let of_revision = to.is_some() && error.is_not_found();
         let error = CliError::from(error);
         if error.hint_text().is_some() && !of_revision {
             error
         } else {
-            error.hint(format!("see the kept revisions with: peer service history {service}"))
+            error.hint(format!("list the available revisions with: peer service history {service}"))
         }
     })?;
     let held = tell_warnings(&answer, console);
@@ -417,7 +439,8 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
     one_error(failed)
 }
 
-/// One command, one error: the messages of all, the hint of the first.
+/// Combines errors into one that has all the messages and the first error's hint. Returns `Ok` if
+/// there are no errors.
 pub fn one_error(failed: Vec<CliError>) -> Result<(), CliError> {
     let mut failed = failed.into_iter();
     let Some(first) = failed.next() else { return Ok(()) };
@@ -432,14 +455,16 @@ pub fn one_error(failed: Vec<CliError>) -> Result<(), CliError> {
     Err(first.hint_text().into_iter().fold(all, |all, hint| all.hint(hint)))
 }
 
-/// Prints the warnings of an answer; true if the write is held back until a majority returns.
+/// Prints the warnings of a response. Returns true if the write is pending until a quorum is
+/// available.
 pub fn tell_warnings(answer: &Value, console: &mut Console) -> bool {
     let warnings = texts(answer, "/Warnings");
     warnings.iter().for_each(|warning| console.warn(warning));
     warnings.iter().any(|warning| warning.starts_with("pending:"))
 }
 
-/// `held`: no majority has the write yet. It will be carried out when one returns, which nobody should wait for here.
+/// Waits for the service to converge, unless `--detach` is set. If the write is pending, returns an
+/// error immediately, because it is only applied once a quorum is available.
 async fn wait(
     id: &str,
     shown: &str,
@@ -477,7 +502,7 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
     one_error(failed)
 }
 
-/// An answer that must be an object, for commands that print its parts.
+/// Fetches `path`. Fails if the response is not a JSON object.
 pub async fn object(client: &Client, path: &str) -> Result<Object, CliError> {
     into_object(client.get(path).await?)
 }

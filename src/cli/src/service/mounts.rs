@@ -1,14 +1,16 @@
-//! `--mount type=bind|volume|tmpfs,source=,target=,readonly,...` as Docker's Mount.
+//! Parser for `--mount type=bind|volume|tmpfs,source=,target=,readonly,...`.
 
 use super::csv;
 use crate::go::{Bytes, parse_bool};
 use crate::json::{Object, child, put, put_text, put_true};
 use serde_json::{Value, json};
 
+/// A mount in the JSON format of Docker's API.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Mount(pub Value);
 
 impl Mount {
+    /// Returns the mount's path inside the container.
     pub fn target(&self) -> &str {
         crate::json::text(&self.0, "/Target")
     }
@@ -25,7 +27,7 @@ impl std::str::FromStr for Mount {
                 Some((key, value)) => (key.trim().to_ascii_lowercase(), Some(value)),
                 None => (field.trim().to_ascii_lowercase(), None),
             };
-            let needed = || value.ok_or_else(|| format!("{key}: want {key}=VALUE"));
+            let needed = || value.ok_or_else(|| format!("{key}: expected {key}=VALUE"));
             match key.as_str() {
                 "type" => kind = needed()?.to_ascii_lowercase(),
                 "source" | "src" => needed()?.clone_into(&mut source),
@@ -47,9 +49,9 @@ fn truth(key: &str, value: Option<&str>) -> Result<bool, String> {
     value.map_or(Ok(true), |value| parse_bool(value).map_err(|why| format!("{key}: {why}")))
 }
 
-/// What only one type of mount has.
+/// Applies a field that is specific to one mount type. Fails if the field is unknown.
 fn option(mount: &mut Object, key: &str, value: Option<&str>) -> Result<(), String> {
-    let needed = || value.ok_or_else(|| format!("{key}: want {key}=VALUE"));
+    let needed = || value.ok_or_else(|| format!("{key}: expected {key}=VALUE"));
     let pair = || {
         let value = needed()?;
         Ok::<_, String>(value.split_once('=').unwrap_or((value, "")))
@@ -71,13 +73,13 @@ fn option(mount: &mut Object, key: &str, value: Option<&str>) -> Result<(), Stri
         }
         "tmpfs-size" => put(child(mount, "TmpfsOptions"), "SizeBytes", needed()?.parse::<Bytes>()?.0),
         "tmpfs-mode" => {
-            let mode =
-                u32::from_str_radix(needed()?, 8).map_err(|_| "tmpfs-mode: want an octal mode, as 1777".to_owned())?;
+            let mode = u32::from_str_radix(needed()?, 8)
+                .map_err(|_| "tmpfs-mode: expected an octal mode, for example 1777".to_owned())?;
             put(child(mount, "TmpfsOptions"), "Mode", mode);
         }
         _ => {
             return Err(format!(
-                "unknown field {key:?}: want type, source, target, readonly or another of docker's fields, as type=bind,source=/srv,target=/data"
+                "unknown field {key:?}: expected type, source, target, readonly or another Docker mount field, for example type=bind,source=/srv,target=/data"
             ));
         }
     }
@@ -89,29 +91,29 @@ fn check(kind: &str, source: &str, target: &str, mount: &Object) -> Result<(), S
         "bind" => "BindOptions",
         "volume" => "VolumeOptions",
         "tmpfs" => "TmpfsOptions",
-        _ => return Err(format!("invalid type {kind:?}: want bind, volume or tmpfs")),
+        _ => return Err(format!("invalid type {kind:?}: expected bind, volume or tmpfs")),
     };
     if let Some(other) =
         ["BindOptions", "VolumeOptions", "TmpfsOptions"].iter().find(|o| **o != own && mount.contains_key(**o))
     {
         let prefix = other.trim_end_matches("Options").to_ascii_lowercase();
-        return Err(format!("a {prefix}-* field doesn't fit type={kind}"));
+        return Err(format!("{prefix}-* fields can't be used with type={kind}"));
     }
-    // What a template yields is judged on the node.
+    // A path that contains a template is validated on the node, after expansion.
     let relative = |path: &str| !path.starts_with('/') && !path.contains("{{");
     match () {
-        () if target.is_empty() => Err("the field target is missing: it is the path inside the container".to_owned()),
+        () if target.is_empty() => Err("target is missing: expected the path inside the container".to_owned()),
         () if relative(target) => Err(format!("target {target:?} must be an absolute path")),
         () if kind == "bind" && source.is_empty() => Err("type=bind needs a source: the path on the node".to_owned()),
         () if kind == "bind" && relative(source) => {
-            Err(format!("source {source:?} of a bind must be an absolute path"))
+            Err(format!("source {source:?} of a bind mount must be an absolute path"))
         }
         () if kind == "tmpfs" && !source.is_empty() => Err("type=tmpfs takes no source".to_owned()),
         () => Ok(()),
     }
 }
 
-/// As `--mount-add` sorts them: by source, then by target.
+/// Sorts mounts by source and then by target, like Docker's `--mount-add`.
 pub fn sort(mounts: &mut [Value]) {
     let text = |mount: &Value, key: &str| mount.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
     mounts.sort_by_key(|mount| (text(mount, "Source"), text(mount, "Target")));
@@ -161,10 +163,10 @@ mod tests {
             ("source=data", "target is missing"),
             ("type=npipe,target=/x", "invalid type"),
             ("type=tmpfs,target=/x,volume-nocopy", "volume-*"),
-            ("target=/x,colour=red", "unknown field \"colour\": want type, source, target"),
-            ("garbage", "as type=bind,source=/srv,target=/data"),
+            ("target=/x,colour=red", "unknown field \"colour\": expected type, source, target"),
+            ("garbage", "for example type=bind,source=/srv,target=/data"),
             ("target=/x,readonly=perhaps", "readonly"),
-            ("target", "want target=VALUE"),
+            ("target", "expected target=VALUE"),
         ] {
             assert!(mount(bad).unwrap_err().contains(why), "{bad}: {:?}", mount(bad));
         }

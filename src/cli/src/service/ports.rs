@@ -1,25 +1,32 @@
-//! `--publish`: docker's short form (`9000:5000/udp`, `8080-8082:80-82`) and long form (`published=9000,target=5000`), which
-//! takes our mesh's options, too (`protocol=http,sticky=source`): they become a label of the service.
+//! Parser for `--publish`, in Docker's short form (`9000:5000/udp`, `8080-8082:80-82`) and long
+//! form (`published=9000,target=5000`).
+//!
+//! The long form also accepts routing mesh options (`protocol=http,sticky=source`). They are stored
+//! in a service label.
 
 use super::csv;
 use crate::json::{Object, child, number, put, put_nonzero, text};
 use peer_model::spec::PortOptions;
 use serde_json::Value;
 
+/// One published port.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Port {
+    /// The port inside the container.
     pub target: u16,
-    /// 0: any.
+    /// The port on the nodes. With 0, a free port is assigned.
     pub published: u16,
+    /// The transport protocol: "tcp", "udp" or "sctp".
     pub protocol: String,
+    /// The publish mode: "ingress" or "host".
     pub mode: String,
-    /// Whether the mode was said; for `--publish-rm`, where unsaid means either.
+    /// True if the flag specified the mode. Otherwise `--publish-rm` matches both modes.
     pub mode_given: bool,
-    /// What it asks of the mesh.
+    /// The port's routing mesh options.
     pub options: PortOptions,
 }
 
-/// One flag can name a range.
+/// The ports of one `--publish` flag, which may specify a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ports(pub Vec<Port>);
 
@@ -41,7 +48,7 @@ fn long(text: &str) -> Result<Port, String> {
     };
     let (mut options, mut target) = (Vec::new(), None);
     for field in csv::fields(text)? {
-        let (key, value) = field.split_once('=').ok_or_else(|| format!("{field:?}: want key=value"))?;
+        let (key, value) = field.split_once('=').ok_or_else(|| format!("{field:?}: expected KEY=VALUE"))?;
         let value = value.trim().to_ascii_lowercase();
         match key.trim().to_ascii_lowercase().as_str() {
             "target" => target = Some(number_of("target", &value, 1)?),
@@ -50,22 +57,22 @@ fn long(text: &str) -> Result<Port, String> {
             "protocol" => port.protocol = protocol(&value)?,
             key @ ("sticky" | "prefer" | "proxy-protocol") => options.push(format!("{key}={value}")),
             "mode" if ["ingress", "host"].contains(&value.as_str()) => (port.mode, port.mode_given) = (value, true),
-            "mode" => return Err(format!("invalid mode {value:?}: want ingress or host")),
+            "mode" => return Err(format!("invalid mode {value:?}: expected ingress or host")),
             other => {
                 return Err(format!(
-                    "unknown field {other:?}: want target, published, protocol, mode, sticky, prefer or proxy-protocol"
+                    "unknown field {other:?}: expected target, published, protocol, mode, sticky, prefer or proxy-protocol"
                 ));
             }
         }
     }
     port.options = PortOptions::parse(&options.join(","))?;
     if port.options != PortOptions::default() && port.mode == "host" {
-        return Err("a port in host mode is the container's own: the mesh's options have no effect on it".to_owned());
+        return Err("routing mesh options can't be used in host mode, because the port bypasses the mesh".to_owned());
     }
     if port.options.proxy_protocol.is_some() && port.protocol != "tcp" {
-        return Err(format!("proxy-protocol is for TCP ports, and this one has protocol={}", port.protocol));
+        return Err(format!("proxy-protocol requires a TCP port, but this port has protocol={}", port.protocol));
     }
-    port.target = target.ok_or("the field target is missing: it is the port inside the container")?;
+    port.target = target.ok_or("target is missing: expected the port inside the container")?;
     Ok(port)
 }
 
@@ -76,7 +83,11 @@ fn short(text: &str) -> Result<Vec<Port>, String> {
     let (published, target) = match parts.as_slice() {
         [target] => (None, range(target)?),
         [published, target] => (Some(*published).filter(|p| !p.is_empty()).map(range).transpose()?, range(target)?),
-        _ => return Err("an address to publish on is not supported: a published port answers on every node".to_owned()),
+        _ => {
+            return Err(
+                "publishing on a specific address is not supported: the port is published on every node".to_owned()
+            );
+        }
     };
     let port = |published, target| Port {
         target,
@@ -92,7 +103,7 @@ fn short(text: &str) -> Result<Vec<Port>, String> {
     match (published.clone().count(), target.clone().count()) {
         (a, b) if a == b => Ok(published.zip(target).map(|(published, target)| port(published, target)).collect()),
         (_, 1) => Ok(published.map(|published| port(published, *target.start())).collect()),
-        (a, b) => Err(format!("{a} published ports don't fit {b} target ports")),
+        (a, b) => Err(format!("the port ranges differ in size: {a} published ports and {b} target ports")),
     }
 }
 
@@ -101,27 +112,28 @@ fn protocol(text: &str) -> Result<String, String> {
         return Ok(text.to_owned());
     }
     Err(format!(
-        "invalid protocol {text:?}: want tcp, udp or sctp; http and h2c in the long form: protocol=http,published=80,target=5000"
+        "invalid protocol {text:?}: expected tcp, udp or sctp; for http or h2c, use the long form: protocol=http,published=80,target=5000"
     ))
 }
 
 fn number_of(what: &str, text: &str, least: u16) -> Result<u16, String> {
     let number = text.parse().ok().filter(|port| *port >= least);
-    number.ok_or_else(|| format!("invalid {what} port {text:?}: want a number from {least} to 65535"))
+    number.ok_or_else(|| format!("invalid {what} port {text:?}: expected a number from {least} to 65535"))
 }
 
 fn range(text: &str) -> Result<std::ops::RangeInclusive<u16>, String> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let wanted = |text: &str| format!("invalid port {text:?}: want a number from 1 to 65535");
+    let wanted = |text: &str| format!("invalid port {text:?}: expected a number from 1 to 65535");
     let number = |text: &str| text.parse().ok().filter(|port: &u16| *port > 0).ok_or_else(|| wanted(text));
     let (first, last) = (number(first)?, number(last)?);
     if first > last {
-        return Err(format!("invalid range {text:?}: it ends before it begins"));
+        return Err(format!("invalid range {text:?}: the first port is greater than the last"));
     }
     Ok(first..=last)
 }
 
 impl Port {
+    /// Returns the port as a `PortConfig` of Docker's API.
     pub fn json(&self) -> Value {
         let mut port = Object::new();
         put(&mut port, "Protocol", self.protocol.as_str());
@@ -131,12 +143,12 @@ impl Port {
         Value::Object(port)
     }
 
-    /// The label that its options stand in.
+    /// Returns the key of the service label that stores the port's options.
     pub fn label(&self) -> String {
         PortOptions::label(self.published, self.target)
     }
 
-    /// Puts its options among the service's labels; none are no label.
+    /// Stores the port's options in a service label, or removes the label if there are no options.
     pub fn put_options(&self, spec: &mut Object) {
         let options = self.options.to_string();
         if options.is_empty() {
@@ -146,8 +158,9 @@ impl Port {
         }
     }
 
-    /// Whether `--publish-rm` of this one means that entry of a spec: by target, protocol and, if said, mode; and by
-    /// the published port if one was said.
+    /// Returns true if this port, given to `--publish-rm`, matches a port entry of a spec. The
+    /// target and the protocol must match. The mode and the published port must match if they were
+    /// specified.
     pub fn removes(&self, entry: &Value) -> bool {
         let or = |text: &str, default: &str| if text.is_empty() { default.to_owned() } else { text.to_owned() };
         number(entry, "/TargetPort") == u64::from(self.target)
@@ -157,20 +170,21 @@ impl Port {
     }
 }
 
-/// Takes a label away, if it is there.
+/// Removes a port's options label, if present.
 pub fn drop_options(spec: &mut Object, label: &str) {
     if let Some(Value::Object(labels)) = spec.get_mut("Labels") {
         labels.remove(label);
     }
 }
 
-/// The label of an entry of a spec.
+/// Returns the key of the options label for a port entry of a spec.
 pub fn label_of(entry: &Value) -> String {
     let port = |at: &str| u16::try_from(number(entry, at)).unwrap_or_default();
     PortOptions::label(port("/PublishedPort"), port("/TargetPort"))
 }
 
-/// What a port that the agent tells of asks of the mesh: as its service's labels have it.
+/// Returns the routing mesh options of a published port, from the service's labels. For an
+/// automatically assigned port, the label is keyed by the target port.
 pub fn options_of(service: &Value, published: u64, target: u64) -> Option<String> {
     let label = |published: u64| {
         let (published, target) = (u16::try_from(published).ok()?, u16::try_from(target).ok()?);

@@ -1,5 +1,7 @@
-//! `--secret`, `--config` and `--network`: what a service refers to, by the names that a user knows. Docker's spec wants
-//! ids, so each is looked up before the spec is sent.
+//! The `--secret`, `--config` and `--network` flags.
+//!
+//! Users give names, but Docker's spec requires ids. Each name is therefore resolved before the
+//! spec is sent.
 
 use super::csv;
 use super::settings::edit_list;
@@ -11,7 +13,7 @@ use peer_model::spec::HOST_NETWORK;
 use serde_json::{Value, json};
 use std::str::FromStr;
 
-/// NAME, or source=NAME,target=…,uid=…,gid=…,mode=….
+/// The value of `--secret` or `--config`: `NAME`, or `source=NAME,target=…,uid=…,gid=…,mode=…`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileFlag {
     source: String,
@@ -36,19 +38,19 @@ impl FromStr for FileFlag {
             text.clone_into(&mut file.source);
         } else {
             for field in csv::fields(text)? {
-                let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: want {field}=VALUE"))?;
+                let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: expected {field}=VALUE"))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "source" | "src" => value.clone_into(&mut file.source),
                     "target" => value.clone_into(&mut file.target),
                     "uid" => value.clone_into(&mut file.uid),
                     "gid" => value.clone_into(&mut file.gid),
                     "mode" => file.mode = mode(value)?,
-                    _ => return Err(format!("unknown field {key:?}")),
+                    _ => return Err(format!("unknown field {key:?}: expected source, target, uid, gid or mode")),
                 }
             }
         }
         if file.source.is_empty() {
-            return Err("the field source is missing: want the name of one".to_owned());
+            return Err("source is missing: expected the name of a secret or config".to_owned());
         }
         if file.target.is_empty() {
             file.target.clone_from(&file.source);
@@ -57,17 +59,17 @@ impl FromStr for FileFlag {
     }
 }
 
-/// As Go reads a number: octal behind a 0.
+/// Parses a file mode like Go parses an integer: a leading 0 means octal.
 fn mode(text: &str) -> Result<u32, String> {
     let parsed = match text.strip_prefix("0o").or_else(|| text.strip_prefix('0')) {
         Some("") => Ok(0),
         Some(octal) => u32::from_str_radix(octal, 8),
         None => text.parse(),
     };
-    parsed.map_err(|_| format!("mode {text:?}: want a file's mode, as 0440"))
+    parsed.map_err(|_| format!("invalid mode {text:?}: expected a file mode, for example 0440"))
 }
 
-/// NAME, or name=NAME,alias=….
+/// The value of `--network`: `NAME`, or `name=NAME,alias=…`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkFlag {
     name: String,
@@ -83,65 +85,66 @@ impl FromStr for NetworkFlag {
             text.clone_into(&mut network.name);
         } else {
             for field in csv::fields(text)? {
-                let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: want {field}=VALUE"))?;
+                let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: expected {field}=VALUE"))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "name" => value.clone_into(&mut network.name),
                     "alias" => network.aliases.push(value.to_owned()),
-                    "driver-opt" => return Err("driver options of a network are not supported yet".to_owned()),
-                    _ => return Err(format!("unknown field {key:?}")),
+                    "driver-opt" => return Err("network driver options are not supported yet".to_owned()),
+                    _ => return Err(format!("unknown field {key:?}: expected name or alias")),
                 }
             }
         }
         if network.name.is_empty() {
-            return Err("the field name is missing: want the name of a network".to_owned());
+            return Err("name is missing: expected the name of a network".to_owned());
         }
         Ok(network)
     }
 }
 
-/// Of `service create`.
+/// The secret, config and network flags of `service create`.
 #[derive(Debug, Default, Args)]
 pub struct Refs {
-    /// Give the containers a secret, as NAME or source=NAME,target=…[,uid=…][,gid=…][,mode=…]
+    /// Expose a secret to the service (NAME or source=NAME,target=…[,uid=…][,gid=…][,mode=…])
     #[arg(long, value_name = "SECRET")]
     secret: Vec<FileFlag>,
-    /// Give them a config, likewise
+    /// Expose a config to the service (same syntax as --secret)
     #[arg(long, value_name = "CONFIG")]
     config: Vec<FileFlag>,
-    /// Put them on a network, as NAME or name=NAME[,alias=…]
+    /// Attach the service to a network (NAME or name=NAME[,alias=…])
     #[arg(long, value_name = "NETWORK")]
     network: Vec<NetworkFlag>,
     #[command(flatten)]
     unsupported: Unsupported,
 }
 
-/// Of `service update`.
+/// The secret, config and network flags of `service update`.
 #[derive(Debug, Default, Args)]
-#[command(next_help_heading = "Lists, entry by entry")]
+#[command(next_help_heading = "Add or remove list entries")]
 pub struct RefEdits {
-    /// Give the containers a secret, or give it another way
+    /// Add or update a secret
     #[arg(long, value_name = "SECRET")]
     secret_add: Vec<FileFlag>,
-    /// Take it away
+    /// Remove a secret
     #[arg(long, value_name = "SECRET")]
     secret_rm: Vec<String>,
-    /// Give the containers a config, or give it another way
+    /// Add or update a config
     #[arg(long, value_name = "CONFIG")]
     config_add: Vec<FileFlag>,
-    /// Take it away
+    /// Remove a config
     #[arg(long, value_name = "CONFIG")]
     config_rm: Vec<String>,
-    /// Put the containers on a network
+    /// Add a network
     #[arg(long, value_name = "NETWORK")]
     network_add: Vec<NetworkFlag>,
-    /// Take them off it
+    /// Remove a network
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
     #[command(flatten)]
     unsupported: Unsupported,
 }
 
-/// Taken with its default value; flags of docker's that never are stand in [`crate::refused`].
+/// Docker flags that are accepted only with their default value. Flags that are never accepted are
+/// listed in the `unsupported_flags` module.
 #[derive(Debug, Default, Args)]
 struct Unsupported {
     #[arg(long, hide = true, value_parser = windows)]
@@ -149,13 +152,13 @@ struct Unsupported {
 }
 
 fn windows(text: &str) -> Result<String, String> {
-    if text == "default" { Ok(text.to_owned()) } else { Err("this is for containers of Windows".to_owned()) }
+    if text == "default" { Ok(text.to_owned()) } else { Err("this flag only applies to Windows containers".to_owned()) }
 }
 
 #[derive(Clone, Copy)]
 struct Kind {
     noun: &'static str,
-    /// The list in the container's spec, and the keys of its entries.
+    /// The key of the list in `ContainerSpec`. `id_key` and `name_key` are keys of its entries.
     list: &'static str,
     id: &'static str,
     name: &'static str,
@@ -165,6 +168,8 @@ const SECRET: Kind = Kind { noun: "secret", list: "Secrets", id: "SecretID", nam
 const CONFIG: Kind = Kind { noun: "config", list: "Configs", id: "ConfigID", name: "ConfigName" };
 
 impl Refs {
+    /// Resolves the names and adds the references to `spec`. Fails if an object does not exist, or
+    /// if a network is local to one node.
     pub async fn apply(&self, spec: &mut Object, client: &Client) -> Result<(), CliError> {
         files(SECRET, &self.secret, &[], spec, client).await?;
         files(CONFIG, &self.config, &[], spec, client).await?;
@@ -173,6 +178,8 @@ impl Refs {
 }
 
 impl RefEdits {
+    /// Resolves the names and updates the references in `spec`. Fails if a network or an added
+    /// object does not exist, or if a network is local to one node.
     pub async fn apply(&self, spec: &mut Object, client: &Client) -> Result<(), CliError> {
         files(SECRET, &self.secret_add, &self.secret_rm, spec, client).await?;
         files(CONFIG, &self.config_add, &self.config_rm, spec, client).await?;
@@ -180,7 +187,8 @@ impl RefEdits {
     }
 }
 
-/// What is added takes the place of one of the same name at the same target.
+/// Adds and removes secret or config references. An added reference replaces one with the same name
+/// and target.
 async fn files(
     kind: Kind,
     add: &[FileFlag],
@@ -213,11 +221,11 @@ async fn files(
 async fn id_of(kind: Kind, name: &str, client: &Client) -> Result<String, CliError> {
     let filters = json!({ "name": { name: true } }).to_string();
     let found = client.get(&with_query(&format!("/{}s", kind.noun), &[("filters", &filters)])).await?;
-    // The filter takes what begins like it, too.
+    // The name filter also matches prefixes, so look for the exact name.
     let found = items(&found).iter().find(|object| text(object, "/Spec/Name") == name);
     found.map(|object| text(object, "/ID").to_owned()).ok_or_else(|| {
         CliError::new(format!("no such {}: {name}", kind.noun))
-            .hint(format!("make it with: peer {} create {name} FILE", kind.noun))
+            .hint(format!("create it with: peer {} create {name} FILE", kind.noun))
     })
 }
 
@@ -246,18 +254,18 @@ async fn networks(add: &[NetworkFlag], rm: &[String], spec: &mut Object, client:
 }
 
 async fn network_id(name: &str, client: &Client) -> Result<String, CliError> {
-    // The node's own has another id on every node, and one name.
+    // The host network has a different id on every node, so the spec uses its name.
     if name == HOST_NETWORK {
         return Ok(name.to_owned());
     }
     match client.get(&format!("/networks/{}", escaped(name))).await {
         Ok(found) if text(&found, "/Scope") == "local" => {
-            Err(CliError::new(format!("network {name} is of this node alone: a service needs one of the cluster"))
-                .hint("make one with: docker network create -d overlay NAME"))
+            Err(CliError::new(format!("network {name} is local to this node: a service needs a cluster-wide network"))
+                .hint("create one with: docker network create -d overlay NAME"))
         }
         Ok(found) => Ok(text(&found, "/Id").to_owned()),
         Err(error) if error.is_not_found() => Err(CliError::new(format!("no such network: {name}"))
-            .hint(format!("make it with: docker network create -d overlay {name}"))),
+            .hint(format!("create it with: docker network create -d overlay {name}"))),
         Err(error) => Err(error.into()),
     }
 }

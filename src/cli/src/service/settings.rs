@@ -1,5 +1,6 @@
-//! The flags that `service create` and `service update` share, and what they put into a spec. For both a flag that
-//! isn't given leaves the spec as it is, so creating is updating a bare spec.
+//! Flags shared by `service create` and `service update`, and how they change a spec.
+//!
+//! An omitted flag leaves the spec unchanged, so `create` applies the same code to an empty spec.
 
 use super::csv::Words;
 use super::values;
@@ -11,196 +12,203 @@ use peer_model::spec::{STOP_AFTER_DISCONNECT, hardware};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
+/// The flags shared by `service create` and `service update`.
 #[derive(Debug, Default, Args)]
 pub struct Settings {
-    /// Number of tasks; of a job, how many are to end with success
+    /// Number of tasks (for a job, the number of tasks that must complete)
     #[arg(long, value_name = "N", value_parser = values::count::<u64>)]
     pub replicas: Option<u64>,
-    /// Number of a job's tasks that run at a time (default: all)
+    /// Number of job tasks to run concurrently (default: all)
     #[arg(long, value_name = "N", value_parser = values::count::<u64>)]
     max_concurrent: Option<u64>,
-    /// User inside the container, as NAME|UID[:GROUP|GID]
+    /// Username or UID (NAME|UID[:GROUP|GID])
     #[arg(short, long)]
     user: Option<String>,
     /// Working directory inside the container
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
-    /// Host name of the container; may have {{.Task.Slot}} in it
+    /// Container hostname (may contain a template, e.g. {{.Task.Slot}})
     #[arg(long, value_name = "NAME")]
     hostname: Option<String>,
-    /// Instead of the image's ENTRYPOINT
+    /// Override the default ENTRYPOINT of the image
     #[arg(long, value_name = "WORDS")]
     entrypoint: Option<Words>,
-    /// Run a small init as the first process
+    /// Run an init process inside each container to forward signals and reap processes
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
     init: Option<bool>,
-    /// Mount the container's root file system read-only
+    /// Mount the container's root filesystem as read-only
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
     read_only: Option<bool>,
-    /// Allocate a pseudo-terminal
+    /// Allocate a pseudo-TTY
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
     tty: Option<bool>,
-    /// Signal that asks the container to stop
+    /// Signal to stop the container
     #[arg(long, value_name = "SIGNAL")]
     stop_signal: Option<String>,
-    /// From that signal to SIGKILL (default 10s)
+    /// Time to wait after the stop signal before killing the container (default 10s)
     #[arg(long, value_name = "DURATION")]
     stop_grace_period: Option<Nanos>,
-    /// Give the container a capability of the kernel
+    /// Add a Linux capability
     #[arg(long, value_name = "CAP", value_parser = values::capability)]
     cap_add: Vec<String>,
-    /// Take a capability away
+    /// Drop a Linux capability
     #[arg(long, value_name = "CAP", value_parser = values::capability)]
     cap_drop: Vec<String>,
-    /// Every capability and every device of the node, with none of the engine's guards
+    /// Give the containers all capabilities and host devices, and disable the engine's security
+    /// profiles
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
     privileged: Option<bool>,
-    /// Size of the container's /dev/shm, as 256m (0: the engine's default)
+    /// Size of /dev/shm (e.g. 256m; 0 for the engine's default)
     #[arg(long, value_name = "BYTES")]
     shm_size: Option<Bytes>,
-    /// GPUs of the node: all, a number, or device=ID[,ID...] (none: no longer)
+    /// GPUs to add to the containers: all, a number, or device=ID[,ID...] (none to remove)
     #[arg(long, value_name = "GPUS", value_parser = values::gpus)]
     gpus: Option<String>,
-    /// Run each task at most once: it stops itself after so long without contact to the cluster, as 30s, and no other takes its place
-    /// before that (none: no longer)
+    /// Run at most one instance of each task: stop a task after its node has been disconnected from
+    /// the cluster for this long, and do not replace it earlier (e.g. 30s; none to disable)
     #[arg(long, value_name = "DURATION", value_parser = values::disconnect)]
     stop_after_disconnect: Option<String>,
-    /// -1000 to 1000; the kernel kills the higher first when memory runs out
+    /// Tune the out-of-memory killer's preference (-1000 to 1000; higher scores are killed first)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(-1000..=1000))]
     oom_score_adj: Option<i64>,
-    /// Where the containers' output goes
+    /// Logging driver for the service
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
-    /// An option of the log driver
+    /// Set a logging driver option
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::pair)]
     log_opt: Vec<(String, String)>,
-    /// Nodes' way to the service: vip or dnsrr
+    /// Endpoint mode: vip or dnsrr
     #[arg(long, value_name = "MODE", value_parser = ["vip", "dnsrr"], hide = true)]
     endpoint_mode: Option<String>,
 
-    /// Command that says whether the container is well
+    /// Command to run to check health
     #[arg(long, value_name = "COMMAND", help_heading = "Health")]
     health_cmd: Option<String>,
-    /// Between two checks
+    /// Time between health checks
     #[arg(long, value_name = "DURATION", help_heading = "Health")]
     health_interval: Option<Nanos>,
-    /// A check may take this long
+    /// Maximum time to allow one check to run
     #[arg(long, value_name = "DURATION", help_heading = "Health")]
     health_timeout: Option<Nanos>,
-    /// Failures in a row that make it unhealthy
+    /// Consecutive failures needed to report unhealthy
     #[arg(long, value_name = "N", value_parser = values::count::<u32>, help_heading = "Health")]
     health_retries: Option<u32>,
-    /// Failures don't count for this long after the start
+    /// Start period during which failed checks are not counted
     #[arg(long, value_name = "DURATION", help_heading = "Health")]
     health_start_period: Option<Nanos>,
-    /// Between two checks during the start period
+    /// Time between health checks during the start period
     #[arg(long, value_name = "DURATION", help_heading = "Health")]
     health_start_interval: Option<Nanos>,
-    /// Ignore the image's HEALTHCHECK
+    /// Disable the image's HEALTHCHECK
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL", help_heading = "Health")]
     no_healthcheck: Option<bool>,
 
-    /// CPUs at most, as 0.5
+    /// Limit CPUs (e.g. 0.5)
     #[arg(long, value_name = "CPUS", help_heading = "Resources and placement")]
     limit_cpu: Option<NanoCpus>,
-    /// Memory at most, as 64m
+    /// Limit memory (e.g. 64m)
     #[arg(long, value_name = "BYTES", help_heading = "Resources and placement")]
     limit_memory: Option<Bytes>,
-    /// Processes at most (0: no limit)
+    /// Limit the number of processes (0 for unlimited)
     #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Resources and placement")]
     limit_pids: Option<u64>,
-    /// CPUs that a node must have free
+    /// Reserve CPUs for each task
     #[arg(long, value_name = "CPUS", help_heading = "Resources and placement")]
     reserve_cpu: Option<NanoCpus>,
-    /// Memory that a node must have free
+    /// Reserve memory for each task
     #[arg(long, value_name = "BYTES", help_heading = "Resources and placement")]
     reserve_memory: Option<Bytes>,
-    /// Tasks on one node at most (0: no limit)
+    /// Maximum number of tasks per node (0 for unlimited)
     #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Resources and placement")]
     replicas_max_per_node: Option<u64>,
 
-    /// When to start a stopped task anew (default any)
+    /// Restart a stopped task when this condition is met (default any)
     #[arg(long, value_name = "none|on-failure|any", value_parser = ["none", "on-failure", "any"], hide_possible_values = true, help_heading = "Restart")]
     restart_condition: Option<String>,
-    /// Wait before it (default 5s)
+    /// Delay between restart attempts (default 5s)
     #[arg(long, value_name = "DURATION", help_heading = "Restart")]
     restart_delay: Option<Nanos>,
-    /// Give up after this many (default 0: never)
+    /// Maximum number of restarts (default 0: unlimited)
     #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Restart")]
     restart_max_attempts: Option<u64>,
-    /// Older attempts don't count (default 0: all do)
+    /// Window in which restart attempts are counted (default 0: unlimited)
     #[arg(long, value_name = "DURATION", help_heading = "Restart")]
     restart_window: Option<Nanos>,
 
-    /// Tasks replaced at once (default 1; 0: all)
+    /// Maximum number of tasks updated simultaneously (default 1; 0 to update all at once)
     #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Updates")]
     update_parallelism: Option<u64>,
-    /// Wait after each task (default 0s)
+    /// Delay between task updates (default 0s)
     #[arg(long, value_name = "DURATION", help_heading = "Updates")]
     update_delay: Option<Nanos>,
-    /// Stop the old task first, or start the new one first (default stop-first)
+    /// Update order: stop the old task first, or start the new task first (default stop-first)
     #[arg(long, value_name = "stop-first|start-first", value_parser = ["stop-first", "start-first"], hide_possible_values = true, help_heading = "Updates")]
     update_order: Option<String>,
-    /// What to do when new tasks fail (default pause)
+    /// Action on update failure (default pause)
     #[arg(long, value_name = "pause|continue|rollback", value_parser = ["pause", "continue", "rollback"], hide_possible_values = true, help_heading = "Updates")]
     update_failure_action: Option<String>,
-    /// A new task that fails within this counts as failed (default 5s; 0: don't wait)
+    /// Duration to monitor each updated task for failure (default 5s; 0 to disable)
     #[arg(long, value_name = "DURATION", help_heading = "Updates")]
     update_monitor: Option<Nanos>,
-    /// Share of failed tasks to put up with (default 0)
+    /// Failure rate to tolerate during an update (default 0)
     #[arg(long, value_name = "RATIO", value_parser = values::ratio, help_heading = "Updates")]
     update_max_failure_ratio: Option<f64>,
 
-    /// As --update-parallelism, for a rollback
+    /// Maximum number of tasks rolled back simultaneously (default 1; 0 to roll back all at once)
     #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Rollbacks")]
     rollback_parallelism: Option<u64>,
-    /// As --update-delay
+    /// Delay between task rollbacks (default 0s)
     #[arg(long, value_name = "DURATION", help_heading = "Rollbacks")]
     rollback_delay: Option<Nanos>,
-    /// As --update-order
+    /// Rollback order: stop the old task first, or start the new task first (default stop-first)
     #[arg(long, value_name = "stop-first|start-first", value_parser = ["stop-first", "start-first"], hide_possible_values = true, help_heading = "Rollbacks")]
     rollback_order: Option<String>,
-    /// What to do when tasks fail in a rollback (default pause)
+    /// Action on rollback failure (default pause)
     #[arg(long, value_name = "pause|continue", value_parser = ["pause", "continue"], hide_possible_values = true, help_heading = "Rollbacks")]
     rollback_failure_action: Option<String>,
-    /// As --update-monitor
+    /// Duration to monitor each rolled-back task for failure (default 5s; 0 to disable)
     #[arg(long, value_name = "DURATION", help_heading = "Rollbacks")]
     rollback_monitor: Option<Nanos>,
-    /// As --update-max-failure-ratio
+    /// Failure rate to tolerate during a rollback (default 0)
     #[arg(long, value_name = "RATIO", value_parser = values::ratio, help_heading = "Rollbacks")]
     rollback_max_failure_ratio: Option<f64>,
 
+    /// The flags that are not stored in the spec.
     #[command(flatten)]
     pub how: How,
 }
 
-/// How the command goes about it; nothing of this is in the spec.
+/// Flags that control how the command runs. They are not stored in the spec.
 #[derive(Debug, Default, Args)]
 pub struct How {
-    /// Give the nodes the credentials that `docker login` stored here
+    /// Send the registry credentials stored by `docker login` to the nodes
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL", action = ArgAction::Set)]
     pub with_registry_auth: Option<bool>,
-    /// Don't ask the registry which digest the image's tag means now
+    /// Do not query the registry to resolve the image digest and supported platforms
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
     pub no_resolve_image: Option<bool>,
+    /// The flags that control the wait for convergence.
     #[command(flatten)]
     pub waiting: Waiting,
 }
 
+/// Flags that control how a command waits for the service to converge.
 #[derive(Debug, Default, Clone, Copy, Args)]
 pub struct Waiting {
-    /// Don't wait until the service has converged
+    /// Exit immediately instead of waiting for the service to converge
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
     pub detach: Option<bool>,
-    /// Don't show progress
+    /// Suppress progress output
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
     pub quiet: Option<bool>,
-    /// Stop waiting after so long, as 2m, with an error; the cluster goes on with it
+    /// Fail if the service has not converged after this time (e.g. 2m); the operation continues in
+    /// the background
     #[arg(long, value_name = "DURATION")]
     pub timeout: Option<Nanos>,
 }
 
-/// How many of a spec's mode there are to be; the error is a mode that has no number.
+/// Sets the number of replicas, or a job's total completions, in a spec's `Mode`. Fails for the
+/// global modes.
 pub fn set_replicas(mode: &mut Object, replicas: u64) -> Result<(), ()> {
     if mode.contains_key("Replicated") {
         put(child(mode, "Replicated"), "Replicas", replicas);
@@ -215,6 +223,8 @@ pub fn set_replicas(mode: &mut Object, replicas: u64) -> Result<(), ()> {
 const SECOND: u64 = 1_000_000_000;
 
 impl Settings {
+    /// Applies the flags to `spec`. Fails if the flags conflict with each other or with the
+    /// service's mode.
     pub fn apply(&self, spec: &mut Object) -> Result<(), CliError> {
         self.mode(spec)?;
         self.hardware(spec);
@@ -252,7 +262,7 @@ impl Settings {
         Ok(())
     }
 
-    /// What docker's spec has no place for stands in labels of the service.
+    /// Stores the settings for which Docker's spec has no field in service labels.
     fn hardware(&self, spec: &mut Object) {
         let labels = [
             (hardware::PRIVILEGED, self.privileged.map(|on| if on { "true".to_owned() } else { String::new() })),
@@ -305,8 +315,11 @@ impl Settings {
         self.health(container)
     }
 
-    /// As docker: what was dropped and is now added is as in the image again, and the other way round; ALL makes the
-    /// others needless; RESET empties the list; of one capability that is both added and dropped here the adding counts.
+    /// Updates the capability lists with the docker CLI's rules:
+    ///
+    /// - Adding a dropped capability, or dropping an added one, restores the default.
+    /// - `ALL` replaces all other entries of its list, and `RESET` clears the list.
+    /// - If one command both adds and drops a capability, the add wins.
     fn capabilities(&self, container: &mut Object) {
         const RESET: &str = "RESET";
         if self.cap_add.is_empty() && self.cap_drop.is_empty() {
@@ -414,11 +427,11 @@ impl Settings {
         }
     }
 
-    /// A driver comes with its options: those of the one before go.
+    /// Sets the log driver. The options of the previous driver are discarded.
     fn log(&self, task: &mut Object) -> Result<(), CliError> {
         match self.log_driver.as_deref() {
             None if self.log_opt.is_empty() => {}
-            None => return Err(CliError::misuse("--log-opt needs --log-driver")),
+            None => return Err(CliError::misuse("--log-opt requires --log-driver")),
             Some("") => drop(task.remove("LogDriver")),
             Some(driver) => {
                 let mut log = Object::new();
@@ -459,7 +472,7 @@ impl Settings {
     }
 }
 
-/// The `--update-*` or the `--rollback-*` flags.
+/// The values of either the `--update-*` or the `--rollback-*` flags.
 #[derive(PartialEq, Default)]
 struct Pace<'a> {
     parallelism: Option<u64>,
@@ -486,12 +499,13 @@ impl Pace<'_> {
         if let Some(delay) = self.delay {
             put_nonzero(config, "Delay", delay.0);
         }
-        // Unlike docker, which leaves a zero out and so gets five seconds: here zero means not to wait.
+        // Send zero explicitly, to disable monitoring. The docker CLI omits a zero and so gets the
+        // default of five seconds.
         if let Some(monitor) = self.monitor {
             put(config, "Monitor", monitor.0);
         }
         if let Some(ratio) = self.max_failure_ratio {
-            // Go writes whole numbers without a fraction.
+            // Go serializes whole numbers without a fraction.
             put(
                 config,
                 "MaxFailureRatio",
@@ -506,7 +520,7 @@ impl Pace<'_> {
     }
 }
 
-/// An empty value takes the label off.
+/// Sets a service label, or removes it if `value` is empty.
 pub fn put_label(spec: &mut Object, key: &str, value: &str) {
     let labels = child(spec, "Labels");
     match value {
@@ -515,7 +529,7 @@ pub fn put_label(spec: &mut Object, key: &str, value: &str) {
     }
 }
 
-/// Edits the list in `object`; an empty one is left out.
+/// Applies `edit` to the array under `key`. Removes the key if the array ends up empty.
 pub fn edit_list(object: &mut Object, key: &str, edit: impl FnOnce(&mut Vec<Value>)) {
     let mut list = match object.remove(key) {
         Some(Value::Array(list)) => list,

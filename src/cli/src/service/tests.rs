@@ -1,4 +1,5 @@
-//! Flags against the bodies that the docker CLI sent for them, and whole commands against a fake agent.
+//! Tests of `peer service`. Specs are compared with requests recorded from the docker CLI, and
+//! whole commands run against a fake agent.
 
 use super::*;
 use crate::fixtures;
@@ -39,7 +40,7 @@ fn edited(mut spec: Value, args: &[&str]) -> Result<Value, CliError> {
 const IMAGE: &str = "hub.example:5000/greeter-exit:1";
 const DIGEST: &str = "sha256:89bf70a62683777aabfb609f05f83103e0ec999a04dd4c6d596a1e8e77070ec8";
 
-/// What the registry adds to a spec.
+/// Adds the digest and the platforms, as image resolution does.
 fn pinned(mut spec: Value) -> Value {
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(format!("{IMAGE}@{DIGEST}"));
     spec["TaskTemplate"]["Placement"]["Platforms"] = json!([{ "Architecture": "amd64", "OS": "linux" }]);
@@ -74,7 +75,7 @@ fn a_wide_create_is_what_docker_sends() {
         --host db:10.0.0.9 --hostname h-{{.Task.Slot}} --user 0 --workdir / --no-healthcheck --endpoint-mode dnsrr";
     let args: Vec<&str> = line.split_whitespace().chain([IMAGE, "/greeter"]).collect();
     let mut want = fixtures::create_rich();
-    // Networks, secrets and configs are looked up first: see below.
+    // Networks, secrets and configs need a lookup and are tested separately.
     want["TaskTemplate"].as_object_mut().unwrap().remove("Networks");
     for gone in ["Secrets", "Configs"] {
         want["TaskTemplate"]["ContainerSpec"].as_object_mut().unwrap().remove(gone);
@@ -334,7 +335,7 @@ async fn scaling_what_has_paused_waits_for_no_update() {
     assert!(told.contains("the update of web stays paused"), "{told}");
     assert_eq!(agent.asked().len(), 2);
     let (_, _, told) = ran(&agent, &["scale", "-d", "web=1"]).await;
-    assert!(!told.contains("stays paused"), "the number that it had is another try: {told}");
+    assert!(!told.contains("stays paused"), "scaling to the current number retries the update: {told}");
 }
 
 #[tokio::test]
@@ -371,7 +372,7 @@ async fn rollbacks_name_their_revision() {
     assert_eq!(agent.asked().last().unwrap(), "POST /peer/services/abc/rollback?version=9");
     let error = ran(&agent, &["rollback", "-d", "--to", "7", "web"]).await.0.unwrap_err();
     assert_eq!(error.message(), "service web has no revision 7 (kept: 1, 2)");
-    assert_eq!(error.hint_text(), Some("see the kept revisions with: peer service history web"));
+    assert_eq!(error.hint_text(), Some("list the available revisions with: peer service history web"));
     let mixed = ran(&agent, &["update", "--rollback", "--force", "web"]).await.0.unwrap_err();
     assert_eq!(mixed.message(), "other flags may not be combined with --rollback");
 }
@@ -387,7 +388,7 @@ async fn the_others_are_removed_when_one_is_missing() {
     assert_eq!(result.unwrap_err().message(), "no such service: missing");
 }
 
-/// Knows the secret, config and network of the recorded spec.
+/// Starts an agent that has the secret, config and network of the recorded spec.
 fn keeper() -> FakeAgent {
     FakeAgent::start(|request| match request.path.as_str() {
         r#"/secrets?filters={"name":{"token":true}}"# => {
@@ -442,10 +443,10 @@ async fn secrets_configs_and_networks_are_named_and_sent_as_docker_sends_them() 
     ] {
         let error = referring(&args).await.unwrap_err();
         assert_eq!(error.message(), what);
-        assert!(error.hint_text().unwrap().starts_with("make it with: "), "{error:?}");
+        assert!(error.hint_text().unwrap().starts_with("create it with: "), "{error:?}");
     }
     let error = referring(&["--network", "mine"]).await.unwrap_err();
-    assert_eq!(error.message(), "network mine is of this node alone: a service needs one of the cluster");
+    assert_eq!(error.message(), "network mine is local to this node: a service needs a cluster-wide network");
 }
 
 #[tokio::test]
@@ -474,8 +475,8 @@ async fn what_a_service_refers_to_can_be_edited() {
 fn flags_of_docker_that_have_no_counterpart_are_refused_by_name() {
     for (args, says) in [
         (&["create", "--isolation", "hyperv", "x"][..], "Windows"),
-        (&["create", "--secret", "target=x", "x"], "the field source is missing"),
-        (&["create", "--config", "source=x,mode=rw", "x"], "as 0440"),
+        (&["create", "--secret", "target=x", "x"], "source is missing"),
+        (&["create", "--config", "source=x,mode=rw", "x"], "for example 0440"),
         (&["create", "--network", "name=x,driver-opt=a=b", "x"], "not supported yet"),
     ] {
         let error = refused(args);
@@ -538,14 +539,14 @@ async fn an_update_that_changes_nothing_says_only_that_and_sends_the_spec_as_it_
         other => panic!("{other:?}"),
     });
     for flags in [&[][..], &["--env-rm", "NOPE"], &["--publish-rm", "7"]] {
-        // Without -d, too: nothing is there to wait for.
+        // `-d` is not needed, because there is nothing to wait for.
         let (result, out, err) = ran(&agent, &[&["update"], flags, &["web"]].concat()).await;
         assert_eq!((result, out.as_str()), (Ok(()), ""));
         assert!(err.starts_with("nothing to change: ") && err.lines().count() == 1, "{flags:?}: {err}");
     }
     let (_, _, err) = ran(&agent, &["update", "--publish-rm", "9000", "open"]).await;
-    assert!(err.contains("--publish-rm 5000 for what is published on 9000"), "{err}");
-    // What has paused is tried again by the same spec.
+    assert!(err.contains("--publish-rm 5000 to remove published port 9000"), "{err}");
+    // Sending the same spec retries a paused update.
     let (result, out, err) = ran(&agent, &["update", "-d", "stuck"]).await;
     assert_eq!((result, out.as_str(), err.as_str()), (Ok(()), "stuck\n", ""));
     let (_, _, err) = ran(&agent, &["update", "-d", "--replicas-max-per-node", "2", "web"]).await;
@@ -573,11 +574,11 @@ fn what_docker_has_no_flag_for_stands_in_labels_and_what_it_has_in_its_spec() {
     let spec = edited(spec, &["--device-rm", "/dev/c", "--generic-resource-rm", "ssd"]).unwrap();
     assert_eq!((&spec["Labels"], reserved(&spec)), (&json!({ "a": "b" }), Value::Null));
     for (args, why) in [
-        (["create", "--device", "fuse", "x"], "want absolute paths"),
-        (["create", "--gpus", "some", "x"], "want all, a number"),
-        (["create", "--generic-resource", "gpu=UUID1", "x"], "want a whole number"),
-        (["create", "--shm-size", "much", "x"], "is no size"),
-        (["create", "--stop-after-disconnect", "5s", "x"], "want 10s to 1h"),
+        (["create", "--device", "fuse", "x"], "expected absolute paths"),
+        (["create", "--gpus", "some", "x"], "expected all, a number"),
+        (["create", "--generic-resource", "gpu=UUID1", "x"], "expected a whole number"),
+        (["create", "--shm-size", "much", "x"], "is not a size"),
+        (["create", "--stop-after-disconnect", "5s", "x"], "expected 10s to 1h"),
     ] {
         assert!(refused(&args).contains(why), "{args:?}: {}", refused(&args));
     }

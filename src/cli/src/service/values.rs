@@ -1,30 +1,33 @@
-//! The smaller values of service flags, each parsed into what Docker's JSON holds.
+//! Parsers for simple service flag values. Each returns the form that Docker's JSON uses, or a
+//! message for clap to print.
 
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
-/// `KEY=VALUE` or `KEY`, for labels and options.
+/// Parses `KEY=VALUE`, or `KEY` with an empty value. Used for labels and options.
 pub fn pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.trim().is_empty() {
-        return Err("want KEY=VALUE".to_owned());
+        return Err("expected KEY=VALUE".to_owned());
     }
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// A number of something.
+/// Parses a non-negative integer.
 pub fn count<N: std::str::FromStr>(text: &str) -> Result<N, String> {
-    text.parse().map_err(|_| "want a whole number, 0 or more".to_owned())
+    text.parse().map_err(|_| "expected a whole number, 0 or more".to_owned())
 }
 
-/// A revision's number, or the name of the change that made it, where two have the same number.
+/// Parses a revision number. Also accepts the id of the change that created the revision, because
+/// two revisions can have the same number.
 pub fn revision(text: &str) -> Result<String, String> {
     if text.contains('-') { Ok(text.to_owned()) } else { count::<u16>(text).map(|number| number.to_string()) }
 }
 
-/// What `--gpus` may be; nothing for none. Docker's users quote the list within the quotes of their shell.
+/// Validates `--gpus`, and returns "" for `none`. Surrounding double quotes are removed, because
+/// Docker requires them around a device list.
 pub fn gpus(text: &str) -> Result<String, String> {
     let text = text.trim_matches('"');
     if ["", "none"].contains(&text) {
@@ -33,7 +36,7 @@ pub fn gpus(text: &str) -> Result<String, String> {
     text.parse::<peer_model::spec::hardware::Gpus>().map(|_| text.to_owned())
 }
 
-/// What `--stop-after-disconnect` may be; nothing for none.
+/// Validates `--stop-after-disconnect`, and returns "" for `none`.
 pub fn disconnect(text: &str) -> Result<String, String> {
     if ["", "none"].contains(&text) {
         return Ok(String::new());
@@ -41,36 +44,38 @@ pub fn disconnect(text: &str) -> Result<String, String> {
     peer_model::spec::parse_disconnect(text).map(|_| text.to_owned())
 }
 
-/// `KIND=NUMBER`, as `gpu=2`.
+/// Parses a generic resource: `KIND=NUMBER`, for example `gpu=2`.
 pub fn generic(text: &str) -> Result<(String, u64), String> {
     let mut parsed = peer_model::generic::parse(text)?.into_iter();
     match (parsed.next(), parsed.next()) {
         (Some(one), None) => Ok(one),
-        _ => Err("want KIND=NUMBER, as gpu=2".to_owned()),
+        _ => Err("expected KIND=NUMBER, for example gpu=2".to_owned()),
     }
 }
 
-/// As Docker's spec has it.
+/// Converts a generic resource to Docker's JSON.
 pub fn generic_json((kind, value): &(String, u64)) -> Value {
     json!({ "DiscreteResourceSpec": { "Kind": kind, "Value": value } })
 }
 
-/// As [`pair`], where a value must be said.
+/// Like [`parse_pair`], but the `=` is required.
 pub fn full_pair(text: &str) -> Result<(String, String), String> {
-    pair(text).and_then(|pair| if text.contains('=') { Ok(pair) } else { Err("want KEY=VALUE".to_owned()) })
+    pair(text).and_then(|pair| if text.contains('=') { Ok(pair) } else { Err("expected KEY=VALUE".to_owned()) })
 }
 
-/// `KEY=VALUE`, or `KEY` for what this environment has.
+/// Parses `KEY=VALUE`. A `KEY` alone takes its value from the CLI's environment, if it is set
+/// there.
 pub fn env(text: &str) -> Result<String, String> {
     match text.split_once('=') {
-        Some(("", _)) => Err("want KEY=VALUE or KEY".to_owned()),
+        Some(("", _)) => Err("expected KEY=VALUE or KEY".to_owned()),
         Some(_) => Ok(text.to_owned()),
-        None if text.is_empty() => Err("want KEY=VALUE or KEY".to_owned()),
+        None if text.is_empty() => Err("expected KEY=VALUE or KEY".to_owned()),
         None => Ok(std::env::var(text).map_or_else(|_| text.to_owned(), |value| format!("{text}={value}"))),
     }
 }
 
-/// A file of `KEY=VALUE` lines; `#` begins a comment, a lone `KEY` takes the value of this environment.
+/// Reads a file of `KEY=VALUE` lines. Lines that start with `#` are comments. A `KEY` alone takes
+/// its value from the CLI's environment.
 pub fn env_file(path: &Path) -> Result<Vec<String>, String> {
     let at = path.display();
     let text = std::fs::read_to_string(path).map_err(|error| format!("--env-file {at}: {error}"))?;
@@ -84,55 +89,58 @@ pub fn env_file(path: &Path) -> Result<Vec<String>, String> {
         let bad = |why: &str| format!("--env-file {at}: line {}: {why}", number + 1);
         let name = line.split_once('=').map_or(line, |(name, _)| name);
         if name.trim_end().is_empty() {
-            return Err(bad("no name before the ="));
+            return Err(bad("the variable name is empty"));
         }
         if name.contains(char::is_whitespace) {
-            return Err(bad("white space in a name"));
+            return Err(bad("the variable name contains whitespace"));
         }
         match line.contains('=') {
             true => found.push(line.to_owned()),
-            // What isn't set here isn't set there.
+            // Skip a variable that is not set in the CLI's environment.
             false => found.extend(std::env::var(line).ok().map(|value| format!("{line}={value}"))),
         }
     }
     Ok(found)
 }
 
-/// Of one name only the last assignment counts, in the place of the last.
+/// Keeps only the last assignment of each variable, at its original position.
 pub fn last_of_each_name(all: Vec<String>) -> Vec<String> {
     let name = |env: &str| env.split_once('=').map_or(env, |(name, _)| name).to_owned();
     let last: BTreeMap<String, usize> = all.iter().enumerate().map(|(n, env)| (name(env), n)).collect();
     all.into_iter().enumerate().filter(|(n, env)| last.get(&name(env)) == Some(n)).map(|(_, env)| env).collect()
 }
 
-/// docker's `host:ip` as Swarm's `IP host`.
+/// Converts the flag syntax `host:ip` to Swarm's `IP host`.
 pub fn host(text: &str) -> Result<String, String> {
-    let (name, ip) = text.split_once([':', '=']).ok_or("want HOST:IP")?;
+    let (name, ip) = text.split_once([':', '=']).ok_or("expected HOST:IP")?;
     let bare = ip.trim_start_matches('[').trim_end_matches(']');
     if name.is_empty() || name.contains(char::is_whitespace) || bare.parse::<IpAddr>().is_err() {
-        return Err("want HOST:IP, as db:10.0.0.9".to_owned());
+        return Err("expected HOST:IP, for example db:10.0.0.9".to_owned());
     }
     Ok(format!("{bare} {name}"))
 }
 
+/// Parses an IP address and returns its canonical form.
 pub fn ip(text: &str) -> Result<String, String> {
-    text.trim().parse::<IpAddr>().map(|ip| ip.to_string()).map_err(|_| "want an IP address".to_owned())
+    text.trim().parse::<IpAddr>().map(|ip| ip.to_string()).map_err(|_| "expected an IP address".to_owned())
 }
 
-/// `CAP_NET_ADMIN` however it was written.
+/// Normalizes a capability name: `net_admin` becomes `CAP_NET_ADMIN`. `ALL` and `RESET` get no
+/// prefix.
 pub fn capability(text: &str) -> Result<String, String> {
     let upper = text.trim().to_ascii_uppercase();
     match upper.as_str() {
-        "" => Err("want a capability, as NET_ADMIN".to_owned()),
+        "" => Err("expected a capability, for example NET_ADMIN".to_owned()),
         "ALL" | "RESET" => Ok(upper),
         _ if upper.starts_with("CAP_") => Ok(upper),
         _ => Ok(format!("CAP_{upper}")),
     }
 }
 
-/// `nofile=1024:2048`.
+/// A ulimit such as `nofile=1024:2048`. A limit of -1 means unlimited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ulimit {
+    /// The resource name in lower case, for example `nofile`.
     pub name: String,
     soft: i64,
     hard: i64,
@@ -141,7 +149,7 @@ pub struct Ulimit {
 impl std::str::FromStr for Ulimit {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || "want NAME=SOFT[:HARD], as nofile=1024:2048".to_owned();
+        let bad = || "expected NAME=SOFT[:HARD], for example nofile=1024:2048".to_owned();
         let (name, limits) = text.split_once('=').ok_or_else(bad)?;
         let limit = |text: &str| if text == "unlimited" { Ok(-1) } else { text.parse::<i64>().map_err(|_| bad()) };
         let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
@@ -150,45 +158,48 @@ impl std::str::FromStr for Ulimit {
             return Err(bad());
         }
         if hard != -1 && (soft == -1 || soft > hard) {
-            return Err("the soft limit is above the hard one".to_owned());
+            return Err("the soft limit must not exceed the hard limit".to_owned());
         }
         Ok(Self { name: name.to_ascii_lowercase(), soft, hard })
     }
 }
 
 impl Ulimit {
+    /// Converts the ulimit to Docker's JSON.
     pub fn json(&self) -> Value {
         json!({ "Name": self.name, "Hard": self.hard, "Soft": self.soft })
     }
 }
 
-/// `node.labels.zone==east`: looked at here so that a typo is a usage error; the agent has the last word.
+/// Checks the syntax of a constraint such as `node.labels.zone==east`, so that a typo is a usage
+/// error. The agent does the full validation.
 pub fn constraint(text: &str) -> Result<String, String> {
     let parts = text.split_once("==").or_else(|| text.split_once("!="));
     match parts {
         Some((key, value)) if !key.trim().is_empty() && !value.trim().is_empty() => Ok(text.to_owned()),
-        _ => Err("want ATTRIBUTE==VALUE or ATTRIBUTE!=VALUE, as node.labels.zone==east".to_owned()),
+        _ => Err("expected ATTRIBUTE==VALUE or ATTRIBUTE!=VALUE, for example node.labels.zone==east".to_owned()),
     }
 }
 
-/// `spread=node.labels.zone`, kept as the attribute.
+/// Parses a placement preference such as `spread=node.labels.zone`, and returns the attribute.
 pub fn spread(text: &str) -> Result<String, String> {
     match text.split_once('=') {
         Some(("spread", attribute)) if !attribute.is_empty() => Ok(attribute.to_owned()),
         Some((strategy, _)) if strategy != "spread" => {
             Err(format!("unknown strategy {strategy:?}: only spread is supported"))
         }
-        _ => Err("want spread=ATTRIBUTE, as spread=node.labels.zone".to_owned()),
+        _ => Err("expected spread=ATTRIBUTE, for example spread=node.labels.zone".to_owned()),
     }
 }
 
+/// Returns Docker's JSON for a preference that spreads tasks over `attribute`.
 pub fn spread_json(attribute: &str) -> Value {
     json!({ "Spread": { "SpreadDescriptor": attribute } })
 }
 
-/// A share of failures, 0 to 1.
+/// Parses a failure ratio from 0 to 1.
 pub fn ratio(text: &str) -> Result<f64, String> {
-    let bad = || "want a share from 0 to 1, as 0.2".to_owned();
+    let bad = || "expected a ratio from 0 to 1, for example 0.2".to_owned();
     let ratio: f64 = text.parse().map_err(|_| bad())?;
     if (0.0..=1.0).contains(&ratio) { Ok(ratio) } else { Err(bad()) }
 }
@@ -216,7 +227,7 @@ mod tests {
         std::fs::write(&file, "\u{feff}# comment\n\nA=1\n  B=two words \nPEER_TEST_NOT_SET\n").unwrap();
         assert_eq!(env_file(&file).unwrap(), ["A=1", "B=two words "]);
         std::fs::write(&file, "A=1\nB C=2\n").unwrap();
-        assert!(env_file(&file).unwrap_err().ends_with("line 2: white space in a name"));
+        assert!(env_file(&file).unwrap_err().ends_with("line 2: the variable name contains whitespace"));
         assert!(env_file(&dir.path().join("none")).unwrap_err().contains("--env-file"));
     }
 

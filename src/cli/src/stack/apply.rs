@@ -1,4 +1,7 @@
-//! What a deploy writes: the networks, secrets and configs that aren't there, and then each service, only if it differs.
+//! The API writes of `peer stack deploy`.
+//!
+//! Missing networks, secrets and configs are created first. Each service is then created, or
+//! updated if it differs.
 
 use super::compose::{self, FileObject, IMAGE, Stack};
 use super::keys::{self, refused, refused_at, tell_once};
@@ -14,26 +17,34 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// Which deploy changed a service last; a rollback of the stack takes back what the newest one changed.
+/// Service label with the timestamp of the deploy that last changed it. A stack rollback reverts
+/// the services with the newest timestamp.
 pub const STAMP: &str = "com.peer.stack.deployed";
 const VERSION_OF: &str = "com.peer.version-of";
 
-/// The name that the file has for a secret or config, and the id and name that the cluster has now.
+/// Maps the name of each secret and config to the id and name of its current version.
 #[derive(Default)]
 pub struct Objects {
     secrets: BTreeMap<String, (String, String)>,
     configs: BTreeMap<String, (String, String)>,
 }
 
+/// The result of deploying one service.
 pub struct Deployed {
+    /// Service id.
     pub id: String,
+    /// Service name, including the stack prefix.
     pub name: String,
+    /// Service name in the Compose file.
     pub short: String,
-    /// No majority has it yet: nobody should wait for it.
+    /// True if the write is pending without a quorum. The command must not wait for this service.
     pub held: bool,
+    /// False if no write was needed.
     pub changed: bool,
 }
 
+/// Creates the stack's missing networks, and creates or updates its secrets and configs. Fails if
+/// an external one does not exist.
 pub async fn prepare(stack: &Stack, client: &Client, console: &mut Console) -> Result<Objects, CliError> {
     for network in &stack.networks {
         match client.get(&with_query(&format!("/networks/{}", escaped(&network.name)), &[("scope", "swarm")])).await {
@@ -46,7 +57,7 @@ pub async fn prepare(stack: &Stack, client: &Client, console: &mut Console) -> R
                 "network {:?} is declared as external, but could not be found",
                 network.name
             ))
-            .hint(format!("make it with: docker network create -d overlay {}", network.name)));
+            .hint(format!("create it with: docker network create -d overlay {}", network.name)));
         };
         console.line(&format!("Creating network {}", network.name))?;
         let answer = client.post("/networks/create", Some(create)).await;
@@ -66,7 +77,7 @@ pub async fn prepare(stack: &Stack, client: &Client, console: &mut Console) -> R
     Ok(objects)
 }
 
-/// The newest version of it as it is.
+/// Returns the latest version of a secret or config, if it exists. `noun` is "secret" or "config".
 pub async fn newest(noun: &str, name: &str, client: &Client) -> Result<Option<Value>, CliError> {
     let filters = json!({ "name": { name: true } }).to_string();
     let answer = client.get(&with_query(&format!("/{noun}s"), &[("filters", &filters)])).await?;
@@ -78,8 +89,10 @@ pub async fn newest(noun: &str, name: &str, client: &Client) -> Result<Option<Va
     Ok(items(&answer).iter().filter(is_it).max_by(by_name).cloned())
 }
 
-/// Made if it isn't there; with other content it gets a new version, which services are moved to one by one as they
-/// are deployed.
+/// Creates a secret or config if it is missing, or a new version if its content changed. Returns
+/// the id and name to use.
+///
+/// Services switch to a new version one by one, as they are deployed.
 async fn ensure(
     noun: &str,
     object: &FileObject,
@@ -93,7 +106,7 @@ async fn ensure(
         (None, Some(found)) => return Ok(known(found)),
         (None, None) => {
             return Err(CliError::new(format!("no such {noun}: {}", object.name))
-                .hint(format!("it is external: make it with: peer {noun} create {} FILE", object.name)));
+                .hint(format!("it is declared as external; create it with: peer {noun} create {} FILE", object.name)));
         }
         (Some(content), _) => (&content.labels, STANDARD.encode(&content.data), content.templating()),
     };
@@ -114,7 +127,8 @@ async fn ensure(
             tell_warnings(&answer, console);
             Ok((id, name))
         }
-        // Only the agent can tell whether a secret's content is the same.
+        // The agent rejects the update if the content changed. The client cannot read a secret to
+        // compare it.
         Err(ApiError::Refused { status: 400, message }) if message.starts_with("only updates to Labels") => {
             let renew = with_query(&format!("/peer/{noun}s/{}/renew", escaped(&id)), &[("move", "false")]);
             let content = json!({ "Labels": labels, "Data": data, "Templating": templating });
@@ -129,7 +143,8 @@ async fn ensure(
     }
 }
 
-/// The spec with the ids of secrets and configs in their places.
+/// Returns the service's spec with the ids and versioned names of its secrets and configs filled
+/// in.
 pub fn with_ids(service: &compose::Service, objects: &Objects) -> Object {
     let mut spec = service.spec.clone();
     let container = child(child(&mut spec, "TaskTemplate"), "ContainerSpec");
@@ -148,6 +163,7 @@ pub fn with_ids(service: &compose::Service, objects: &Objects) -> Object {
     spec
 }
 
+/// Creates the service, or updates `old` if needed. `stamp` identifies this deploy.
 pub async fn service(
     service: &compose::Service,
     old: Option<&Value>,
@@ -177,12 +193,12 @@ pub async fn service(
         return Ok(done(text(&answer, "/ID"), held, true));
     };
     let (id, old_spec) = (text(old, "/ID"), old.get("Spec").unwrap_or(&Value::Null));
-    // `service update --force` counts here; a deploy isn't one.
+    // Keep the counter of `service update --force`. Changing it would replace all tasks.
     let forced = old_spec.pointer("/TaskTemplate/ForceUpdate").cloned().unwrap_or(json!(0));
     put(child(&mut spec, "TaskTemplate"), "ForceUpdate", forced);
     let networks = diff::network_names(client).await?;
     let changed = !diff::changes(old_spec, &Value::Object(spec.clone()), &networks).is_empty();
-    // The same once more is another try.
+    // Deploying the same spec again retries a paused update.
     let has_paused = text(old, "/UpdateStatus/State").ends_with("paused");
     if !changed && !has_paused && auth.is_none() {
         console.line(&format!("Unchanged service {}", service.name))?;
@@ -203,7 +219,8 @@ pub async fn service(
     Ok(done(id, held, true))
 }
 
-/// The image's digest: of now, or as it was while the file names the same image.
+/// Pins the image to a digest according to `--resolve-image`. With `changed`, the old digest is
+/// kept while the file names the same image.
 async fn pin(
     spec: &mut Object,
     old: Option<&Value>,
@@ -224,7 +241,7 @@ async fn pin(
             put(container, "Image", tagged.as_str());
             let stored = image::stored_auth(&tagged).ok().flatten();
             if let Err(warning) = image::pin(client, spec, stored.as_deref()).await {
-                // Once an image, and not once a service.
+                // Warn once per image rather than once per service.
                 console.note_once(&warning);
             }
         }

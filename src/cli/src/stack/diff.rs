@@ -1,5 +1,6 @@
-//! `peer stack diff`: what the files say against what the cluster was told last. A deploy leaves alone what hasn't changed
-//! by the same comparison.
+//! `peer stack diff`: compares the Compose files with the specs stored in the cluster.
+//!
+//! A deploy uses the same comparison to skip unchanged services.
 
 use super::{Diff, apply, compose, existing};
 use crate::client::{ApiError, Client, escaped, no_such};
@@ -12,12 +13,13 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-/// Networks by id, so that a spec that names one and a spec that has its id are the same.
+/// Returns network names by id, so that a reference by name and a reference by id compare as equal.
 pub async fn network_names(client: &Client) -> Result<BTreeMap<String, String>, CliError> {
     let answer = client.get("/networks").await?;
     Ok(items(&answer).iter().map(|n| (text(n, "/Id").to_owned(), text(n, "/Name").to_owned())).collect())
 }
 
+/// Runs `peer stack diff`.
 pub async fn diff(args: &Diff, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let stack = args.files.load(console)?;
     let before = existing(&args.files.stack, client).await?;
@@ -32,7 +34,7 @@ pub async fn diff(args: &Diff, client: &Client, console: &mut Console) -> Result
         for object in objects {
             if differs(noun, object, client, &mut out).await? {
                 let users = users(noun, &object.name, &stack.services);
-                let _ = writeln!(out, "~ {noun} {}: other content{users}", object.name);
+                let _ = writeln!(out, "~ {noun} {}: content changed{users}", object.name);
             }
         }
     }
@@ -55,13 +57,13 @@ pub async fn diff(args: &Diff, client: &Client, console: &mut Console) -> Result
     }
     console.print(&out)?;
     if out.is_empty() {
-        // Not a result: what reads the lines finds none.
+        // Print to stderr, so that stdout is empty when nothing differs.
         console.note("no changes");
     }
     if args.exit_code && !out.is_empty() { Err(CliError::silent()) } else { Ok(()) }
 }
 
-/// Whose tasks are replaced for it.
+/// Returns a suffix that lists the services that use the secret or config, or an empty string.
 fn users(noun: &str, name: &str, services: &[compose::Service]) -> String {
     let (list, key) = if noun == "secret" { ("Secrets", "SecretName") } else { ("Configs", "ConfigName") };
     let has_it = |service: &&compose::Service| {
@@ -73,7 +75,10 @@ fn users(noun: &str, name: &str, services: &[compose::Service]) -> String {
     if names.is_empty() { String::new() } else { format!("; replaces the tasks of {}", names.join(", ")) }
 }
 
-/// A config's content can be compared here; a secret's only by the agent, and only by a write. What is new is told here.
+/// Returns true if an existing secret or config has different content. For a new one, appends a `+`
+/// line to `out` and returns false.
+///
+/// The agent compares secrets, because the API never returns their content.
 async fn differs(
     noun: &str,
     object: &compose::FileObject,
@@ -83,7 +88,7 @@ async fn differs(
     use base64::Engine;
     let found = apply::newest(noun, &object.name, client).await?;
     let Some(content) = &object.content else {
-        // One of somebody else's: a deploy would say the same.
+        // An external object must exist. A deploy would fail too.
         return found.map(|_| false).ok_or_else(|| no_such(noun, &object.name));
     };
     let Some(found) = found else {
@@ -108,7 +113,7 @@ async fn differs(
     Ok(!same)
 }
 
-/// Which version of a secret or config a service has says nothing to a reader of the files.
+/// Removes the ids and version suffixes of secrets and configs, which Compose files do not contain.
 fn without_versions(mut spec: Value) -> Value {
     for (list, id, name) in [("Secrets", "SecretID", "SecretName"), ("Configs", "ConfigID", "ConfigName")] {
         let entries = spec.pointer_mut(&format!("/TaskTemplate/ContainerSpec/{list}")).and_then(Value::as_array_mut);
@@ -125,7 +130,8 @@ fn without_versions(mut spec: Value) -> Value {
     spec
 }
 
-/// The files name a tag, the cluster has the digest that it had then.
+/// Copies the pinned image from `old` if both specs name the same tag, so that the digest is not
+/// reported as a change.
 fn without_digest(mut new: Value, old: &Value) -> Value {
     const IMAGE: &str = "/TaskTemplate/ContainerSpec/Image";
     let was = text(old, IMAGE).to_owned();
@@ -137,7 +143,7 @@ fn without_digest(mut new: Value, old: &Value) -> Value {
     new
 }
 
-/// One line for each value that differs.
+/// Returns one line for each value that differs between two service specs.
 pub fn changes(old: &Value, new: &Value, networks: &BTreeMap<String, String>) -> Vec<String> {
     let line = |found: Difference| match (found.old, found.new) {
         (old, None) => format!("{}: {} ->", found.path, old.unwrap_or_default()),

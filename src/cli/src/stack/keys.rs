@@ -1,5 +1,6 @@
-//! The agent names a field of Docker's JSON where something is wrong with a service; whoever wrote a Compose file is told the
-//! file's key, and whose it is. (`service::flags` does the same for flags.)
+//! Translation of the JSON paths in API errors and warnings to Compose keys.
+//!
+//! `service::error_paths` does the same for command-line flags.
 
 use crate::client::ApiError;
 use crate::console::Console;
@@ -9,8 +10,10 @@ use crate::service::{entry_of, part_of};
 use peer_model::spec::NETWORKS_ARE_LOCAL;
 use serde_json::Value;
 
-/// A field, and its key in a service; `[]`: the list is the file's own, so the number of an entry means something there, too.
-/// Longer paths stand before those that they begin with.
+/// Maps a `ServiceSpec` path to the key within a Compose service.
+///
+/// A `[]` suffix means that list indexes are the same in both, so the index is shown. A path must
+/// come before any path that is a prefix of it.
 const KEYS: [(&str, &str); 75] = [
     ("Name", ""),
     ("Labels.peer.devices", "devices"),
@@ -89,7 +92,7 @@ const KEYS: [(&str, &str); 75] = [
     ("EndpointSpec.Mode", "deploy.endpoint_mode"),
 ];
 
-/// The agent's words with the key in the place of the field, if it names one that has a key.
+/// Rewrites a `PATH: reason` message to use the Compose key. Returns `None` if the path has no key.
 fn in_keys(message: &str, service: &str) -> Option<String> {
     let (field, why) = message.split_once(": ")?;
     let (key, rest) = entry_of(&KEYS, field)?;
@@ -111,7 +114,7 @@ fn in_keys(message: &str, service: &str) -> Option<String> {
     })
 }
 
-/// A part of a port, a mount or a file as the long form of Compose has it.
+/// Returns the Compose long-syntax key for a field of a port, mount, secret or config.
 fn named(part: &str, within: &str) -> String {
     match part {
         "TargetPort" => "target".to_owned(),
@@ -122,7 +125,7 @@ fn named(part: &str, within: &str) -> String {
     }
 }
 
-/// What the agent refuses of a service.
+/// Converts an API error about a service, using Compose keys where possible.
 pub fn refused(error: ApiError, service: &str) -> CliError {
     let ApiError::Refused { status: 400 | 501, message } = &error else { return error.into() };
     match in_keys(message, service) {
@@ -131,7 +134,8 @@ pub fn refused(error: ApiError, service: &str) -> CliError {
     }
 }
 
-/// What it refuses of a network, a secret or a config; `place` is as `networks.front`.
+/// Converts an API error about a network, secret or config. `key_path` is its key, such as
+/// `networks.front`.
 pub fn refused_at(error: ApiError, place: &str) -> CliError {
     let ApiError::Refused { status: 400 | 501, message } = &error else { return error.into() };
     match message.strip_prefix("Driver: ") {
@@ -140,7 +144,8 @@ pub fn refused_at(error: ApiError, place: &str) -> CliError {
     }
 }
 
-/// Prints the warnings of an answer; true if the write is held back until a majority returns.
+/// Prints the warnings of a response with Compose keys. Returns true if the write is pending
+/// without a quorum.
 pub fn tell_warnings(answer: &Value, service: &str, console: &mut Console) -> bool {
     let warnings = texts(answer, "/Warnings");
     for warning in &warnings {
@@ -150,7 +155,8 @@ pub fn tell_warnings(answer: &Value, service: &str, console: &mut Console) -> bo
     warnings.iter().any(|warning| warning.starts_with("pending:"))
 }
 
-/// What holds for every network is said of each network, and of each service that is on one: once is enough.
+/// Prints a warning. The general notice about networks is printed only once, although the agent
+/// repeats it for every network and service.
 pub fn tell_once(warning: &str, console: &mut Console) {
     let Some(before) = warning.strip_suffix(NETWORKS_ARE_LOCAL) else { return console.warn(warning) };
     let said = before.strip_suffix("; ").unwrap_or_default();
@@ -179,7 +185,7 @@ mod tests {
             if *key == "image" {
                 service["image"] = json!("x");
             }
-            // JSON is YAML.
+            // JSON is valid YAML.
             std::fs::write(&file, json!({ "services": { "web": service } }).to_string()).unwrap();
             let files = [file.clone()];
             let source =
@@ -187,7 +193,7 @@ mod tests {
             load(&source).unwrap_or_else(|error| panic!("{key}: {error}"));
             let hidden =
                 KEYS[..n].iter().find(|(before, _)| path.strip_prefix(before).is_some_and(|r| r.starts_with('.')));
-            assert_eq!(hidden, None, "{path} is never found");
+            assert_eq!(hidden, None, "{path} is shadowed by an earlier entry");
         }
     }
 

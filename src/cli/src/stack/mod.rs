@@ -1,6 +1,8 @@
-//! `peer stack`: Compose files on the cluster. Names and labels are those of `docker stack`, so both tools see each
-//! other's stacks. It reads the files itself ([`compose`]), orders services by what they depend on, waits for them with
-//! one display, and goes back as a whole.
+//! `peer stack`: deploys Compose files to the cluster.
+//!
+//! Names and labels match `docker stack`, so each tool sees the other's stacks. The client parses
+//! the files ([`compose`]), deploys the services in dependency order and shows their combined
+//! progress. It can also roll back a whole deploy.
 
 mod apply;
 pub mod compose;
@@ -26,14 +28,15 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-/// Manage stacks: Compose files as services of the cluster
+/// Manage stacks of services defined in Compose files
 #[derive(Debug, Subcommand)]
 pub enum StackCommand {
-    /// Deploy a stack, or change one to what its files say now, and wait until its services have converged
+    /// Deploy a new stack or update an existing stack
     ///
-    /// Services start in the order of their depends_on, each after those that it depends on have converged. The exit code is 1
-    /// if a rollout pauses or rolls back, and with --timeout if it takes too long: a service that never ran has nothing to go back
-    /// to, so its tasks are tried for ever.
+    /// Each service is deployed after the services in its depends_on have converged. The command
+    /// waits for all services, and exits with 1 if a rollout pauses, rolls back or exceeds
+    /// --timeout. A new service has no version to roll back to, so its failing tasks are retried
+    /// indefinitely.
     #[command(
         override_usage = "peer stack deploy [OPTIONS] [-c FILE]... STACK",
         visible_alias = "up",
@@ -42,8 +45,9 @@ pub enum StackCommand {
     Deploy(Deploy),
     /// Show what a deploy would change
     ///
-    /// One line for each thing that would be made (+), changed (~) or removed (-); without any it says so on stderr. The exit
-    /// code is 0 either way, and with --exit-code 1 if anything differs; a file that makes no sense is 1, too, with an error.
+    /// Prints one line for each object that would be created (+), changed (~) or removed (-). If
+    /// nothing differs, prints "no changes" to stderr. Differences cause exit code 1 only with
+    /// --exit-code. An invalid file always causes exit code 1.
     #[command(
         override_usage = "peer stack diff [OPTIONS] [-c FILE]... STACK",
         after_help = "Examples:\n  peer stack diff -c compose.yml shop\n  peer stack diff --exit-code -c compose.yml shop     exit code 1 if anything differs"
@@ -52,39 +56,44 @@ pub enum StackCommand {
     /// List stacks
     #[command(visible_alias = "list", after_help = "Examples:\n  peer stack ls\n  peer stack ls --format '{{.Name}}'")]
     Ls(Ls),
-    /// List the tasks of a stack
+    /// List the tasks in a stack
     #[command(after_help = "Examples:\n  peer stack ps shop\n  peer stack ps --filter desired-state=running shop")]
     Ps(Ps),
-    /// List the services of a stack
+    /// List the services in a stack
     #[command(after_help = "Examples:\n  peer stack services shop\n  peer stack services -q shop")]
     Services(Services),
-    /// Go back to what the stack was before the last deploy that changed it
+    /// Revert the last deploy that changed a stack
     ///
-    /// Each service that this deploy changed goes back to its revision from before. Services that it added stay, and what --prune
-    /// removed doesn't come back. What has been taken back already is left as it is. In a pipeline, where the deploy that failed may have changed nothing:
-    /// peer stack deploy --rollback-on-failure
+    /// Each service changed by that deploy returns to its previous revision. Services that it added
+    /// are kept, services removed by --prune are not restored, and services that were already
+    /// rolled back are skipped. In a pipeline, use `peer stack deploy --rollback-on-failure`
+    /// instead: if the failed deploy changed nothing, this command would revert the deploy before
+    /// it.
     #[command(after_help = "Examples:\n  peer stack rollback shop\n  peer stack rollback -d shop")]
     Rollback(Rollback),
-    /// Remove stacks: their services, secrets, configs and networks; volumes stay
+    /// Remove one or more stacks with their services, secrets, configs and networks (volumes are
+    /// kept)
     #[command(visible_aliases = ["remove", "down"], after_help = "Examples:\n  peer stack rm shop\n  peer stack rm shop test")]
     Rm(Rm),
 }
 
+/// Arguments shared by `peer stack deploy` and `peer stack diff`.
 #[derive(Debug, Args)]
 pub struct Files {
-    /// A Compose file, or - for standard input; later ones lie over earlier ones [default: compose.yaml, compose.yml or docker-compose.yml]
+    /// Path to a Compose file, or - for standard input; later files override earlier ones [default:
+    /// compose.yaml, compose.yml or docker-compose.yml]
     #[arg(short = 'c', long = "compose-file", value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Deploy the services of this profile, too
+    /// Enable the services of a profile
     #[arg(long, value_name = "NAME")]
     profile: Vec<String>,
-    /// Read variables from here instead of the .env beside the first file
+    /// Read variables from this file instead of the .env next to the first Compose file
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Ask a registry for the digests of images
+    /// Query the registry to resolve image digests
     #[arg(long, value_enum, default_value_t = Resolve::Always, value_name = "WHEN")]
     resolve_image: Resolve,
-    /// Send the credentials for the images' registries along
+    /// Send registry authentication details to the agents
     #[arg(long)]
     with_registry_auth: bool,
     #[arg(value_name = "STACK", value_parser = stack_name)]
@@ -98,27 +107,29 @@ enum Resolve {
     Never,
 }
 
+/// Arguments of `peer stack deploy`.
 #[derive(Debug, Args)]
 pub struct Deploy {
     #[command(flatten)]
     files: Files,
-    /// Remove services that the files have no more
+    /// Remove services that are no longer in the Compose files
     #[arg(long)]
     prune: bool,
-    /// Don't wait until the services have converged
+    /// Exit immediately instead of waiting for the services to converge
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = false)]
     detach: bool,
-    /// Wait, but don't show it
+    /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
-    /// Fail if it takes longer, as 10m; the cluster goes on with it
+    /// Fail after waiting this long, such as 10m; the rollout continues in the cluster
     #[arg(long, value_name = "DURATION")]
     timeout: Option<Nanos>,
-    /// Take back what this deploy changed if it fails; services that it added stay
+    /// Roll back the changed services if the deploy fails; new services are kept
     #[arg(long, conflicts_with = "detach")]
     rollback_on_failure: bool,
 }
 
+/// Arguments of `peer stack diff`.
 #[derive(Debug, Args)]
 pub struct Diff {
     #[command(flatten)]
@@ -128,12 +139,14 @@ pub struct Diff {
     exit_code: bool,
 }
 
+/// Arguments of `peer stack ls`.
 #[derive(Debug, Args)]
 pub struct Ls {
     #[command(flatten)]
     list: ListArgs,
 }
 
+/// Arguments of `peer stack ps`.
 #[derive(Debug, Args)]
 pub struct Ps {
     #[arg(value_name = "STACK", value_parser = stack_name)]
@@ -142,6 +155,7 @@ pub struct Ps {
     tasks: tasks::TaskArgs,
 }
 
+/// Arguments of `peer stack services`.
 #[derive(Debug, Args)]
 pub struct Services {
     #[arg(value_name = "STACK", value_parser = stack_name)]
@@ -150,17 +164,18 @@ pub struct Services {
     list: ListArgs,
 }
 
+/// Arguments of `peer stack rollback`.
 #[derive(Debug, Args)]
 pub struct Rollback {
     #[arg(value_name = "STACK", value_parser = stack_name)]
     stack: String,
-    /// Don't wait until the services have converged
+    /// Exit immediately instead of waiting for the services to converge
     #[arg(short, long)]
     detach: bool,
-    /// Wait, but don't show it
+    /// Suppress progress output
     #[arg(short, long)]
     quiet: bool,
-    /// Stop waiting after so long, as 10m, with an error; the cluster goes on with it
+    /// Fail after waiting this long, such as 10m; the rollback continues in the cluster
     #[arg(long, value_name = "DURATION")]
     timeout: Option<Nanos>,
 }
@@ -171,11 +186,12 @@ impl Deploy {
     }
 }
 
+/// Arguments of `peer stack rm`.
 #[derive(Debug, Args)]
 pub struct Rm {
     #[arg(value_name = "STACK", required = true, value_parser = stack_name)]
     stacks: Vec<String>,
-    /// Taken as docker's; what is left stops in the background either way
+    /// Accepted for docker compatibility; tasks always stop in the background
     #[arg(short, long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = true)]
     detach: bool,
 }
@@ -185,9 +201,11 @@ fn stack_name(text: &str) -> Result<String, String> {
     if fits && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.len() <= 48 {
         return Ok(text.to_owned());
     }
-    Err("want a name of letters, digits, - _ and ., 48 at most".to_owned())
+    Err("expected at most 48 letters, digits, hyphens, underscores and dots, starting with a letter or digit"
+        .to_owned())
 }
 
+/// Runs a `peer stack` subcommand.
 pub async fn run(command: &StackCommand, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         StackCommand::Deploy(args) => deploy(args, client, console).await,
@@ -208,8 +226,10 @@ impl Files {
             files.extend(usual.iter().map(PathBuf::from).find(|file| file.is_file()));
         }
         if files.is_empty() {
-            return Err(CliError::misuse("there is no compose.yaml, compose.yml or docker-compose.yml here")
-                .hint("name the file: --compose-file FILE"));
+            return Err(CliError::misuse(
+                "no compose.yaml, compose.yml or docker-compose.yml found in the current directory",
+            )
+            .hint("specify the file: --compose-file FILE"));
         }
         let source = Source {
             files: &files,
@@ -226,13 +246,13 @@ impl Files {
     }
 }
 
-/// Docker's filter for what belongs to a stack.
+/// Adds a filter for the objects of one stack to an API path.
 fn labelled(path: &str, stack: &str) -> String {
     let filters = serde_json::json!({ "label": { format!("{NAMESPACE}={stack}"): true } }).to_string();
     with_query(path, &[("filters", &filters)])
 }
 
-/// The stack's services as they are, by name.
+/// Returns the stack's deployed services by name.
 async fn existing(stack: &str, client: &Client) -> Result<BTreeMap<String, Value>, CliError> {
     let answer = client.get(&labelled("/services", stack)).await?;
     Ok(items(&answer).iter().map(|service| (text(service, "/Spec/Name").to_owned(), service.clone())).collect())
@@ -240,7 +260,7 @@ async fn existing(stack: &str, client: &Client) -> Result<BTreeMap<String, Value
 
 async fn deploy(args: &Deploy, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let stack = args.files.load(console)?;
-    // By our clock and not by one of the cluster's: it only has to tell one deploy from the others.
+    // The timestamp identifies this deploy. The client's clock is sufficient for that.
     let now = console.now();
     let limits = args.limits();
     let failure = match carry_out(args, &stack, now, limits, client, console).await {
@@ -248,12 +268,12 @@ async fn deploy(args: &Deploy, client: &Client, console: &mut Console) -> Result
         result => return result,
     };
     console.note(&format!("the deploy failed: {}", failure.message()));
-    // With a time of its own: that of the deploy may be up.
+    // The rollback gets a new deadline, because the deploy's may have expired.
     let limits = args.limits();
     let taken_back = match existing(&args.files.stack, client).await {
         Ok(services) if services.is_empty() => {
             let rest = format!(
-                "none of its services is there; what else was made goes with: peer stack rm {}",
+                "the stack has no services; remove its other resources with: peer stack rm {}",
                 args.files.stack
             );
             return Err(failure.hint(rest));
@@ -263,7 +283,7 @@ async fn deploy(args: &Deploy, client: &Client, console: &mut Console) -> Result
     };
     match taken_back {
         Ok(()) => Err(failure.hint(format!(
-            "what it changed has been taken back; see what failed with: peer stack ps --no-trunc {}",
+            "the changes were rolled back; see what failed with: peer stack ps --no-trunc {}",
             args.files.stack
         ))),
         Err(error) => one_error(vec![failure, error]),
@@ -280,8 +300,8 @@ async fn carry_out(
 ) -> Result<(), CliError> {
     let before = existing(&args.files.stack, client).await?;
     let objects = apply::prepare(stack, client, console).await?;
-    // What is to go stays until the rest is there: a deploy that fails must not have cost a service. Only who has a port that
-    // another one is to get makes room first.
+    // Prune last, so that a failed deploy does not remove any service. The exception is a service
+    // whose published port is needed by another service: it is removed first.
     let kept: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
     let gone = before.iter().filter(|(name, _)| args.prune && !kept.contains(name));
     let wanted: BTreeSet<(String, u64)> =
@@ -307,7 +327,8 @@ async fn carry_out(
     prune(&last, client, console).await
 }
 
-/// Who gives up a port that another is to get goes before that one, and who is depended on before who depends on it.
+/// Orders the services so that each comes after its dependencies and after any service that
+/// releases a port that it needs.
 fn in_turn<'a>(services: &'a [compose::Service], before: &BTreeMap<String, Value>) -> Vec<&'a compose::Service> {
     let mut left: Vec<&compose::Service> = services.iter().collect();
     let mut turns = Vec::new();
@@ -320,7 +341,8 @@ fn in_turn<'a>(services: &'a [compose::Service], before: &BTreeMap<String, Value
             };
             !left.iter().any(|other| other.name != service.name && goes_before(other))
         };
-        // Two that change ports with each other can't both: the cluster says so.
+        // Services that swap ports have no valid order. Take the first one; the agent then reports
+        // the conflict.
         turns.push(left.remove(left.iter().position(can_go).unwrap_or(0)));
     }
     turns
@@ -335,7 +357,8 @@ async fn prune(services: &[(&String, &Value)], client: &Client, console: &mut Co
     Ok(())
 }
 
-/// The published ports of a spec, which stands at this pointer.
+/// Returns the protocol and number of each published port. `spec_pointer` is the JSON pointer to
+/// the spec within `service`.
 fn ports_of(of: &Value, spec: &str) -> Vec<(String, u64)> {
     let ports = of.pointer(&format!("{spec}/EndpointSpec/Ports")).map(items).unwrap_or_default();
     let port = |port: &Value| (text(port, "/Protocol").to_owned(), number(port, "/PublishedPort"));
@@ -363,7 +386,7 @@ async fn wait(
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     if let Some((key, _)) = args.list.filter.iter().find(|(key, _)| key != "name") {
-        return Err(CliError::misuse(format!("--filter {key}: stacks are filtered by name alone, as name=web")));
+        return Err(CliError::misuse(format!("--filter {key}: stacks can only be filtered by name, such as name=web")));
     }
     let names: Vec<&String> = args.list.filter.iter().map(|(_, name)| name).collect();
     let filters = serde_json::json!({ "label": { NAMESPACE: true } }).to_string();
@@ -374,7 +397,7 @@ async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), Cli
         let stack = labels.iter().find(|(key, _)| *key == NAMESPACE).map_or("", |(_, stack)| stack);
         *stacks.entry(stack).or_default() += 1;
     }
-    // By how they begin, as services are.
+    // Names match by prefix, as in `service ls`.
     let is_wanted = |stack: &str| names.is_empty() || names.iter().any(|name| stack.starts_with(name.as_str()));
     let mut stacks: Vec<(&str, usize)> = stacks.into_iter().filter(|(stack, _)| is_wanted(stack)).collect();
     stacks.sort_by(|(a, _), (b, _)| natural(a, b));

@@ -1,4 +1,4 @@
-//! Back to what a stack was before its last deploy, and before one that has just failed.
+//! Rollback of a stack deploy, for `peer stack rollback` and `--rollback-on-failure`.
 
 use super::apply::{self, STAMP};
 use super::{Rollback, existing, nothing};
@@ -12,25 +12,27 @@ use jiff::Timestamp;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// By the clock of whoever deployed. None: `docker stack deploy` made it.
+/// Returns the spec's deploy timestamp, taken from the deploying client's clock. Specs from `docker
+/// stack deploy` have none.
 fn stamp(spec: Option<&Value>) -> Option<Timestamp> {
     let labels = pairs(spec?, "/Labels");
     labels.iter().find(|(key, _)| *key == STAMP).and_then(|(_, stamp)| stamp.parse().ok())
 }
 
-/// What a deploy left of a service.
+/// The state of a service relative to one deploy.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
+    /// The service has the spec from this deploy.
     AsDeployed,
-    /// By hand, by an earlier rollback of the stack, or by the cluster itself.
+    /// The change was already reverted: manually, by a stack rollback, or automatically.
     TakenBack,
-    /// An earlier deploy was the last that changed it.
+    /// This deploy did not change the service.
     Untouched,
 }
 
 fn found(service: &Value, deploy: Option<Timestamp>) -> Found {
     let (now, before) = (stamp(service.get("Spec")), stamp(service.get("PreviousSpec")));
-    // Without stamps to tell one revision from the other.
+    // Without timestamps, only the update status shows that the service was rolled back.
     let rolled_back = deploy.is_none() && text(service, "/UpdateStatus/State").starts_with("rollback");
     match () {
         () if now == deploy && !rolled_back => Found::AsDeployed,
@@ -39,6 +41,7 @@ fn found(service: &Value, deploy: Option<Timestamp>) -> Found {
     }
 }
 
+/// Runs `peer stack rollback`, which reverts the deploy with the newest timestamp.
 pub async fn roll_back(args: &Rollback, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let services = existing(&args.stack, client).await?;
     if services.is_empty() {
@@ -50,7 +53,8 @@ pub async fn roll_back(args: &Rollback, client: &Client, console: &mut Console) 
     take_back(&services, last, (!args.detach).then_some(limits), client, console).await
 }
 
-/// What that deploy changed of these services, and only that. Without limits nobody waits for it.
+/// Rolls back the services that `deploy` changed, and no others. Waits for them to converge if
+/// `wait` is set.
 pub async fn take_back(
     services: &BTreeMap<String, Value>,
     deploy: Option<Timestamp>,
@@ -64,13 +68,13 @@ pub async fn take_back(
             Found::Untouched => continue,
             Found::TakenBack => {
                 console.note(&format!(
-                    "service {name} has been taken back already: left as it is; further back: peer service rollback --to N {name}, N of: peer service history {name}"
+                    "service {name} was already rolled back: skipped; to go further back, pick a revision N from peer service history {name} and run: peer service rollback --to N {name}"
                 ));
                 continue;
             }
             Found::AsDeployed if service.get("PreviousSpec").is_none_or(Value::is_null) => {
                 console.note(&format!(
-                    "service {name} has no earlier revision: left as it is; to take it away: peer service rm {name}"
+                    "service {name} has no earlier revision: skipped; to remove it: peer service rm {name}"
                 ));
                 continue;
             }
@@ -111,14 +115,15 @@ mod tests {
             Some(stamp) => json!({ "Labels": { STAMP: stamp } }),
             None => json!({ "Labels": {} }),
         };
-        // The later one has fewer digits: as texts they would be the other way round.
+        // The timestamps have different lengths, so they must be compared as times rather than as
+        // strings.
         let (first, last) = ("2026-11-26T20:00:00.12Z", "2026-11-26T20:00:00.5Z");
         let case = |now: Option<&str>, before: Option<&str>, state: &str, deploy: Option<&str>| {
             let service = json!({ "Spec": of(now), "PreviousSpec": of(before), "UpdateStatus": { "State": state } });
             found(&service, deploy.map(|deploy| deploy.parse().unwrap()))
         };
         assert_eq!(case(Some(last), Some(first), "completed", Some(last)), Found::AsDeployed);
-        assert_eq!(case(Some(last), Some(first), "rollback_completed", Some(last)), Found::AsDeployed, "forward again");
+        assert_eq!(case(Some(last), Some(first), "rolled back twice", Some(last)), Found::AsDeployed, "forward again");
         assert_eq!(case(Some(first), Some(last), "rollback_completed", Some(last)), Found::TakenBack);
         assert_eq!(case(Some(first), None, "", Some(last)), Found::Untouched);
         assert_eq!(case(None, None, "completed", None), Found::AsDeployed);

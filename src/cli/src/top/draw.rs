@@ -1,4 +1,7 @@
-//! How `peer top` looks: all parts below each other, or the chosen one alone. Colours only repeat what words say.
+//! Layout and rendering of `peer top`.
+//!
+//! The screen shows all sections stacked, or only the selected one. Colour never carries
+//! information that the text lacks.
 
 use super::picture::{Mood, Part, Picture, Row};
 use jiff::Timestamp;
@@ -8,45 +11,57 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Cell, Paragraph, Row as TableRow, Table};
 
-/// Between two columns.
+/// Space between columns, in characters.
 const GAP: u16 = 2;
-/// No column but the last is wider.
+/// Maximum width of every column except the last.
 const MAX_COLUMN: u16 = 40;
-/// What is left for the last one.
+/// Minimum width of the last column.
 const MIN_LAST: u16 = 4;
-const KEYS: &str = " q quit   Tab part   Enter whole screen   Esc back   ↑ ↓ PgUp PgDn scroll";
+const KEYS: &str = " q quit   Tab section   Enter full screen   Esc back   ↑ ↓ PgUp PgDn scroll";
 
+/// A navigation action triggered by a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Press {
+    /// Select the next section.
     Next,
+    /// Select the previous section.
     Previous,
+    /// Toggle full screen for the selected section.
     Whole,
+    /// Leave full screen.
     Back,
+    /// Scroll up one row.
     Up,
+    /// Scroll down one row.
     Down,
+    /// Scroll up one page.
     PageUp,
+    /// Scroll down one page.
     PageDown,
+    /// Scroll to the first row.
     Home,
 }
 
-/// What the person at the keyboard has chosen.
+/// The selection and scroll positions.
 #[derive(Default)]
 pub struct State {
     chosen: usize,
     whole: bool,
-    /// Rows scrolled away, of each part.
+    /// Scroll offset of each section, in rows.
     scrolled: [usize; 5],
-    /// Rows of the chosen part that fit, when it was last drawn.
+    /// Number of rows that fit in the selected section when it was last drawn.
     page: usize,
     colours: bool,
 }
 
 impl State {
+    /// Enables or disables colours.
     pub fn with_colours(mut self, colours: bool) -> Self {
         self.colours = colours;
         self
     }
 
+    /// Applies a navigation action.
     pub fn press(&mut self, key: Press) {
         let parts = self.scrolled.len();
         match key {
@@ -80,6 +95,7 @@ impl State {
     }
 }
 
+/// Draws one frame, and clamps the scroll offsets in `state` to the content.
 pub fn draw(frame: &mut Frame, picture: &Picture, state: &mut State, now: Timestamp) {
     let (heading, troubles) = picture.heading();
     let parts = picture.parts(now);
@@ -103,10 +119,12 @@ pub fn draw(frame: &mut Frame, picture: &Picture, state: &mut State, now: Timest
     }
 }
 
-/// Each part gets what it needs; where that is too much, the longest ones give way, the chosen one no further than to half
-/// of the room while others are more than a title.
+/// Divides the area between the sections.
+///
+/// If they do not all fit, the tallest section shrinks first. The selected section keeps up to half
+/// of the area until all others are reduced to their title.
 fn split(parts: &[Part], chosen: usize, area: Rect) -> Vec<Rect> {
-    // Its title, its header, its rows, and a line between it and the next.
+    // Three extra lines: the title, the header and a blank separator.
     let mut heights: Vec<u16> =
         parts.iter().map(|part| u16::try_from(part.rows.len().max(1)).unwrap_or(u16::MAX).saturating_add(3)).collect();
     let total = |heights: &[u16]| heights.iter().map(|height| u32::from(*height)).sum::<u32>();
@@ -190,7 +208,8 @@ fn draw_part(frame: &mut Frame, part: &Part, area: Rect, index: usize, state: &m
     frame.render_widget(table, area);
 }
 
-/// What the screen has room for: each column as wide as what stands in it, the last takes the rest.
+/// Returns the index and width of each column to show. A column is as wide as its content, and the
+/// last one takes the remaining space.
 fn columns(part: &Part, room: u16) -> Vec<(usize, Constraint)> {
     let width = |(column, name): (usize, &&str)| {
         let cell = |row: &Row| row.cells.get(column).map_or(0, |cell| cell.chars().count());
@@ -200,7 +219,7 @@ fn columns(part: &Part, room: u16) -> Vec<(usize, Constraint)> {
     };
     let mut columns: Vec<(usize, u16)> = part.header.iter().enumerate().map(width).collect();
     for spare in part.spare {
-        // The last one may be cut: what it says is told elsewhere in full.
+        // The last column may be truncated, because other commands show its full text.
         let all_but_last = columns.iter().rev().skip(1).map(|(_, width)| u32::from(width + GAP)).sum::<u32>();
         if all_but_last + u32::from(MIN_LAST) <= u32::from(room) {
             break;

@@ -1,4 +1,7 @@
-//! `peer top`: the cluster in a terminal, live from the stream of its events; or once, as plain text, for pipes.
+//! `peer top`: a live terminal view of the cluster.
+//!
+//! The view refreshes periodically and after cluster events. With `--once` it is printed as plain
+//! text.
 
 mod draw;
 mod picture;
@@ -18,40 +21,42 @@ use tokio::time::{Instant, sleep_until};
 const EXAMPLES: &str = "\
 Examples:
   peer top
-  peer top --once                         the same as plain text, for a pipe
-  peer -H unix:///tmp/peer.sock top       as another agent sees it";
+  peer top --once                         print once as plain text
+  peer -H unix:///tmp/peer.sock top       show another agent's view";
 
-/// What the agent is asked again for at the latest: usage and ages move without an event.
+/// Maximum time between refreshes. Some values, such as ages, change without an event.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// A burst of events is drawn so often, not with each.
+/// Minimum time between redraws during a burst of events.
 const DRAW_EVERY: Duration = Duration::from_millis(50);
-/// What happens at the same time is looked at together.
+/// Delay between an event and the refresh, so that a burst of events causes only one refresh.
 const SETTLE: Duration = Duration::from_millis(150);
-/// An agent that went away is asked again after this.
+/// Delay before retrying a failed refresh.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
-/// How far back the events reach at the start, in seconds.
+/// How many seconds of past events to load at startup.
 const EVENTS_BEFORE: i64 = 15 * 60;
 
-/// Watch nodes, services, tasks and rollouts
+/// Display a live view of nodes, services, tasks and rollouts
 ///
-/// Keys: Tab and Shift-Tab choose a part, Enter makes it fill the screen, arrows and Page keys scroll it, q ends it.
+/// Keys: Tab and Shift-Tab select a section, Enter toggles full screen, the arrow and Page keys
+/// scroll, q quits.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct TopArgs {
-    /// Print it once, as plain text
+    /// Print once as plain text and exit
     #[arg(long)]
     once: bool,
 }
 
+/// Runs `peer top`.
 pub async fn top(args: &TopArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     if args.once {
         let picture = look(client).await?;
         return console.print(&picture.plain(console.now()));
     }
     if !console.terminal {
-        return Err(CliError::new("there is no terminal to draw on").hint("print it once with: peer top --once"));
+        return Err(CliError::new("standard output is not a terminal").hint("for plain text, use: peer top --once"));
     }
-    // Before the terminal is taken, so that an agent that isn't there is told in plain words.
+    // Fetch before entering raw mode, so that a connection error is printed normally.
     let picture = look(client).await?;
     let mut screen = Screen::take()?;
     let result = watch(client, console, &mut screen, picture).await;
@@ -75,7 +80,8 @@ async fn listen(client: &Client, since: i64) -> Result<Lines, CliError> {
     Lines::open(client, &with_query("/events", &parameters)).await
 }
 
-/// The cluster as it is now; and its events from `since` on, where they are wanted and come.
+/// Fetches the current state. If `since` is set, also tries to open the event stream from that Unix
+/// time.
 async fn look_again(client: &Client, since: Option<i64>) -> Result<(Picture, Option<Lines>), CliError> {
     let picture = look(client).await?;
     let events = match since {
@@ -92,7 +98,8 @@ async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut pict
     let mut interrupted = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut events: Option<Lines> = None;
     let mut since = console.now().as_second() - EVENTS_BEFORE;
-    // An agent that hangs must not make the keyboard hang: looking is one of several things that are waited for.
+    // The refresh is polled in the `select!` below, so that a hung agent does not block keyboard
+    // input.
     let mut looking = None;
     let mut next_look = Instant::now();
     let mut state = draw::State::default();
@@ -121,7 +128,7 @@ async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut pict
                     picture.happened(&event);
                     next_look = next_look.min(Instant::now() + SETTLE);
                 }
-                // The agent has gone; looking again tells when it is back.
+                // The stream ended. The next successful refresh reopens it.
                 None => {
                     events = None;
                     since = console.now().as_second();

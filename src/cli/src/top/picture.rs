@@ -1,4 +1,6 @@
-//! What `peer top` shows: rows of text made of Docker's JSON, the same for the screen and for a pipe.
+//! View model of `peer top`.
+//!
+//! Converts API responses into rows of text, for both the interactive view and `--once`.
 
 use crate::go::{age, ago, capital, human};
 use crate::json::{flag, is_there, items, number, text, texts};
@@ -11,31 +13,42 @@ use std::collections::{BTreeMap, VecDeque};
 
 const MAX_EVENTS: usize = 200;
 
-/// One table.
+/// A titled table.
 pub struct Part {
+    /// Title above the table.
     pub title: &'static str,
+    /// Column names.
     pub header: &'static [&'static str],
-    /// Columns that a narrow screen does without, the first one first.
+    /// Columns that may be hidden on a narrow screen, in the order in which they are dropped.
     pub spare: &'static [&'static str],
+    /// Rows in display order.
     pub rows: Vec<Row>,
-    /// What to say instead of a table without rows.
+    /// Text to show if there are no rows.
     pub empty: &'static str,
 }
 
+/// A table row.
 pub struct Row {
+    /// One cell per column.
     pub cells: Vec<String>,
+    /// Determines the row's colour.
     pub mood: Mood,
 }
 
-/// What a row's colour says again, beside its words.
+/// The condition of the object in a row. It is shown as a colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mood {
+    /// In the desired state.
     Good,
+    /// Changing, or a node that is paused or drained.
     Moving,
+    /// Failed, down, stuck or short of replicas.
     Bad,
+    /// Finished and shown only as history.
     Past,
 }
 
+/// A snapshot of the cluster and its recent events.
 pub struct Picture {
     status: Value,
     nodes: Vec<Value>,
@@ -43,11 +56,11 @@ pub struct Picture {
     tasks: Vec<Value>,
     node_names: BTreeMap<String, String>,
     service_names: BTreeMap<String, String>,
-    /// Tasks of the wanted version that run, by service.
+    /// Number of running tasks with the current spec, by service id.
     renewed: BTreeMap<String, u64>,
     /// Newest first.
     events: VecDeque<Value>,
-    /// Why what is shown may be old.
+    /// The error of the last refresh, if it failed.
     lost: Option<String>,
 }
 
@@ -60,6 +73,8 @@ fn is_wanted(task: &Value) -> bool {
 }
 
 impl Picture {
+    /// Builds the view from API responses. `up_to_date_tasks` lists the tasks that have their
+    /// service's current spec.
     pub fn new(status: Value, nodes: &Value, services: &Value, tasks: &Value, current: &Value) -> Self {
         let sorted = |value: &Value, pointer: &str| {
             let mut sorted = items(value).to_vec();
@@ -84,8 +99,10 @@ impl Picture {
         }
     }
 
+    /// Adds an event, dropping the oldest one if the list is full.
     pub fn happened(&mut self, event: &Value) {
-        // Heard before, when a stream was opened anew: their times rise.
+        // A reopened stream can repeat events. Timestamps increase, so they identify the
+        // duplicates.
         if self.events.front().is_some_and(|last| number(last, "/timeNano") >= number(event, "/timeNano")) {
             return;
         }
@@ -93,21 +110,22 @@ impl Picture {
         self.events.push_front(event.clone());
     }
 
+    /// Takes over the events of the previous view.
     pub fn keep_events(&mut self, older: Picture) {
         self.events = older.events;
     }
 
-    /// The agent doesn't answer: what is shown is the last that was heard.
+    /// Records a failed refresh. The view keeps its old data and shows a warning.
     pub fn lost(&mut self, why: &str) {
         self.lost = Some(why.to_owned());
     }
 
-    /// How the cluster stands, in a line, and what is wrong.
+    /// Returns a one-line summary of the cluster and the current warnings.
     pub fn heading(&self) -> (String, Vec<String>) {
         let count = |name: &str| number(&self.status, &format!("/Nodes/{name}"));
-        let holder = match text(&self.status, "/Holder/Hostname") {
-            "" => "nobody holds the lease".to_owned(),
-            name => format!("{name} holds the lease (term {})", number(&self.status, "/Holder/Term")),
+        let holder = match text(&self.status, "/Leader/Hostname") {
+            "" => "no leader".to_owned(),
+            name => format!("leader {name} (term {})", number(&self.status, "/Leader/Term")),
         };
         let running = self.tasks.iter().filter(|task| is_wanted(task) && text(task, "/Status/State") == "running");
         let running = running.filter(|task| !self.is_down(text(task, "/NodeID"))).count();
@@ -120,19 +138,20 @@ impl Picture {
             many(running, "task"),
             text(&self.status, "/Node/Hostname"),
         );
-        let mut troubles: Vec<String> = texts(&self.status, "/Troubles").into_iter().map(str::to_owned).collect();
+        let mut troubles: Vec<String> = texts(&self.status, "/Warnings").into_iter().map(str::to_owned).collect();
         if !flag(&self.status, "/Quorum") && troubles.is_empty() {
-            troubles.push("a majority of the voters is away".to_owned());
+            troubles.push("no quorum: a majority of the voters is unavailable".to_owned());
         }
         troubles.extend(self.lost.as_ref().map(|why| format!("not up to date: {why}")));
         (heading, troubles)
     }
 
-    /// What runs there nobody knows.
+    /// Returns true if the node is down, in which case the state of its tasks is unknown.
     fn is_down(&self, node: &str) -> bool {
         self.nodes.iter().any(|other| text(other, "/ID") == node && text(other, "/Status/State") == "down")
     }
 
+    /// Returns the sections in display order. Ages are relative to `now`.
     pub fn parts(&self, now: Timestamp) -> [Part; 5] {
         [self.nodes(), self.services(), self.rollouts(now), self.tasks(now), self.events()]
     }
@@ -172,7 +191,7 @@ impl Picture {
             header: &["NODE", "STATUS", "AVAILABILITY", "ROLE", "TASKS", "ADDRESS", "NOTE"],
             spare: &["ADDRESS", "ROLE", "NOTE"],
             rows: self.nodes.iter().map(row).collect(),
-            empty: "no node is known yet",
+            empty: "no nodes yet",
         }
     }
 
@@ -180,7 +199,7 @@ impl Picture {
         let row = |service: &Value| {
             let count = |name: &str| number(service, &format!("/ServiceStatus/{name}"));
             let (running, desired) = (count("RunningTasks"), count("DesiredTasks"));
-            // Of a job no more need run than are left to do.
+            // A job needs no more running tasks than it has completions left.
             let total = service.pointer("/Spec/Mode/ReplicatedJob/TotalCompletions").and_then(Value::as_u64);
             let needed = total.map_or(desired, |total| desired.min(total.saturating_sub(count("CompletedTasks"))));
             let update = text(service, "/UpdateStatus/State");
@@ -205,7 +224,7 @@ impl Picture {
             header: &["SERVICE", "MODE", "REPLICAS", "IMAGE", "UPDATE"],
             spare: &["MODE"],
             rows: self.services.iter().map(row).collect(),
-            empty: "no service yet: peer service create --name web --replicas 3 -p 80:80 nginx",
+            empty: "no services; create one with: peer service create --name web --replicas 3 -p 80:80 nginx",
         }
     }
 
@@ -235,10 +254,10 @@ impl Picture {
         rows.sort_by_key(|(past, _)| *past);
         Part {
             title: "Rollouts",
-            header: &["SERVICE", "STATE", "RENEWED", "SINCE", "MESSAGE"],
+            header: &["SERVICE", "STATE", "UPDATED", "SINCE", "MESSAGE"],
             spare: &["SINCE"],
             rows: rows.into_iter().map(|(_, row)| row).collect(),
-            empty: "no update to tell of",
+            empty: "no rollouts",
         }
     }
 
@@ -275,14 +294,14 @@ impl Picture {
             ];
             rows.push((name, !wanted, since.to_owned(), Row { cells, mood }));
         }
-        // What is to run first, then the past, each by name and the youngest above.
+        // Active tasks come before history. Each group is sorted by name, then newest first.
         rows.sort_by(|a, b| a.1.cmp(&b.1).then_with(|| natural(&a.0, &b.0)).then_with(|| b.2.cmp(&a.2)));
         Part {
             title: "Tasks",
-            header: &["TASK", "NODE", "IMAGE", "DESIRED", "CURRENT STATE", "WHY"],
+            header: &["TASK", "NODE", "IMAGE", "DESIRED", "CURRENT STATE", "REASON"],
             spare: &["DESIRED", "IMAGE"],
             rows: rows.into_iter().map(|(_, _, _, row)| row).collect(),
-            empty: "no task yet",
+            empty: "no tasks",
         }
     }
 
@@ -314,14 +333,14 @@ impl Picture {
         };
         Part {
             title: "Events",
-            header: &["TIME (UTC)", "EVENT", "OF", "WHAT"],
+            header: &["TIME (UTC)", "EVENT", "NAME", "DETAILS"],
             spare: &["TIME (UTC)"],
             rows: self.events.iter().map(row).collect(),
-            empty: "nothing has happened for a while",
+            empty: "no recent events",
         }
     }
 
-    /// All of it but the events, as text.
+    /// Renders the summary and all sections except the events as plain text.
     pub fn plain(&self, now: Timestamp) -> String {
         let (heading, troubles) = self.heading();
         let mut out = format!("{heading}\n");

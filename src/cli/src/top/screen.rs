@@ -1,4 +1,6 @@
-//! The terminal, taken and given back: whole again however this ends, by a key, a signal, an error or a panic.
+//! Terminal handling for `peer top`.
+//!
+//! The terminal is restored on every exit path: a key, a signal, an error or a panic.
 
 use super::draw::{self, Press, State};
 use super::picture::Picture;
@@ -9,43 +11,50 @@ use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, Ke
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// How soon the thread that reads keys finds out that nobody wants them any more.
+/// How often the input thread checks whether the receiver was dropped.
 const POLL: Duration = Duration::from_millis(100);
 
+/// Input from the terminal.
 pub enum Key {
+    /// The user pressed `q` or Ctrl-C.
     Quit,
-    /// The terminal has another size.
+    /// The terminal was resized.
     Resized,
+    /// The user pressed a navigation key.
     Pressed(Press),
 }
 
+/// The terminal in raw mode with the alternate screen. Dropping this restores it.
 pub struct Screen {
-    /// `None` once it was given back.
+    /// `None` after the terminal has been restored.
     terminal: Option<DefaultTerminal>,
     keys: mpsc::Receiver<Key>,
     colours: bool,
 }
 
 impl Screen {
+    /// Enters raw mode and the alternate screen, and starts the input thread.
     pub fn take() -> Result<Self, CliError> {
-        // Its hook gives the terminal back before a panic is printed.
+        // This also installs a panic hook that restores the terminal before the panic is printed.
         let terminal = ratatui::try_init().map_err(failed)?;
         let (sender, keys) = mpsc::channel(16);
         std::thread::spawn(move || read_keys(&sender));
         Ok(Self { terminal: Some(terminal), keys, colours: wants_colours() })
     }
 
-    /// Nothing when the terminal has gone.
+    /// Waits for the next input. Returns `None` if the terminal was closed.
     pub async fn key(&mut self) -> Option<Key> {
         self.keys.recv().await
     }
 
+    /// Draws one frame. Does nothing after [`Screen::restore`].
     pub fn draw(&mut self, picture: &Picture, state: &mut State, now: Timestamp) -> Result<(), CliError> {
         let Some(terminal) = &mut self.terminal else { return Ok(()) };
         *state = std::mem::take(state).with_colours(self.colours);
         terminal.draw(|frame| draw::draw(frame, picture, state, now)).map(|_| ()).map_err(failed)
     }
 
+    /// Restores the terminal. Further calls do nothing.
     pub fn give_back(&mut self) {
         if self.terminal.take().is_some() {
             ratatui::restore();
@@ -55,7 +64,8 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // The hook has given it back already; once more, and the cursor is put where it was before what the panic said.
+        // The panic hook has already restored the terminal. Restoring it again would move the
+        // cursor back over the panic message.
         if !std::thread::panicking() {
             self.give_back();
         }
@@ -74,7 +84,7 @@ fn read_keys(keys: &mpsc::Sender<Key>) {
             Ok(Some(Event::Key(key))) if key.kind != KeyEventKind::Release => meaning(key),
             Ok(Some(Event::Resize(_, _))) => Some(Key::Resized),
             Ok(Some(_)) => None,
-            // The terminal has gone: dropping the sender says so.
+            // The terminal was closed. Dropping the sender notifies the receiver.
             Err(_) => return,
         };
         if let Some(key) = key
@@ -87,7 +97,7 @@ fn read_keys(keys: &mpsc::Sender<Key>) {
 
 fn meaning(key: KeyEvent) -> Option<Key> {
     let press = match key.code {
-        // In raw mode Ctrl-C is a key like any other.
+        // In raw mode, Ctrl-C arrives as a key press instead of a signal.
         KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return Some(Key::Quit),
         KeyCode::Char('q') => return Some(Key::Quit),
         KeyCode::Tab | KeyCode::Right => Press::Next,
@@ -113,7 +123,7 @@ mod tests {
 
     const INSIDE: &str = "PEER_TEST_PANICS_IN_A_TERMINAL";
 
-    /// A terminal (tmux) runs this very test again, which then panics with the screen taken.
+    /// Runs this test again inside tmux, where it panics while the terminal is in raw mode.
     #[test]
     fn a_panic_gives_the_terminal_back_and_is_read_on_it() {
         if std::env::var_os(INSIDE).is_some() {
@@ -121,10 +131,10 @@ mod tests {
             let none = json!([]);
             let picture = Picture::new(json!({}), &none, &none, &none, &none);
             screen.draw(&picture, &mut State::default(), Timestamp::UNIX_EPOCH).unwrap();
-            panic!("with the terminal taken");
+            panic!("test panic in raw mode");
         }
         if Command::new("tmux").arg("-V").output().is_err() {
-            return eprintln!("SKIPPED: no panic was tried in a terminal: tmux is missing (apt-get install tmux)");
+            return eprintln!("SKIPPED: the terminal panic test requires tmux (apt-get install tmux)");
         }
         let dir = tempfile::tempdir().unwrap();
         let tmux = |args: &[&str]| {
@@ -137,7 +147,7 @@ mod tests {
         };
         let start = dir.path().display().to_string();
         tmux(&["-f", "/dev/null", "new-session", "-c", &start, "-d", "-x", "150", "-y", "30", "env PS1='$ ' sh"]);
-        let this = "cli::top::screen::tests::a_panic_gives_the_terminal_back_and_is_read_on_it";
+        let this = "cli::top::screen::tests::panic_restores_terminal_and_message_is_visible";
         let program = std::env::current_exe().unwrap().display().to_string();
         let line = format!(
             "stty -a > before; {INSIDE}=1 {program} --exact {this} --nocapture --test-threads 1; stty -a > after; cmp before after && echo sa''me"
@@ -147,13 +157,13 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(60);
         let mut text = String::new();
         while !text.lines().any(|line| line == "same") {
-            assert!(Instant::now() < deadline, "the terminal isn't as it was; it shows:\n{text}");
+            assert!(Instant::now() < deadline, "the terminal settings were not restored; the screen shows:\n{text}");
             std::thread::sleep(Duration::from_millis(50));
             text = tmux(&["capture-pane", "-p"]);
         }
         let flags = tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]);
         tmux(&["kill-server"]);
-        assert_eq!(flags.trim(), "0 1", "its own screen, and the cursor");
-        assert!(text.contains("with the terminal taken") && text.contains("1 failed"), "{text}");
+        assert_eq!(flags.trim(), "0 1", "the main screen and the cursor must be restored");
+        assert!(text.contains("test panic in raw mode") && text.contains("1 failed"), "{text}");
     }
 }

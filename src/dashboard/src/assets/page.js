@@ -1,202 +1,221 @@
-// The cluster page. One stream brings a picture and then its changes; `seen` is that picture, and every view is drawn
-// from it. Elements are kept and changed in place, so that what is selected, focused or being typed stays.
+// The dashboard. The update stream sends a snapshot and then diffs. `model` holds the result, and every view is
+// rendered from it. Elements are updated in place, which preserves selection, focus and typed input.
 "use strict";
 
-const seen = { c: null, n: new Map(), u: new Map(), s: new Map(), t: new Map(), e: [] };
+const model = { cluster: null, node: new Map(), usage: new Map(), service: new Map(), task: new Map(), events: [] };
 const MAX_EVENTS = 500;
 const main = document.getElementById("main");
 const $ = (id) => document.getElementById(id);
 
-// ---- the token: given behind "#", kept for this tab only
+// ---- Token: passed in the URL fragment and stored for this tab only
 function takeToken() {
-  const given = /^#token=([^&]+)/.exec(location.hash);
-  if (given) {
-    sessionStorage.setItem("peer-token", decodeURIComponent(given[1]));
+  const match = /^#token=([^&]+)/.exec(location.hash);
+  if (match) {
+    sessionStorage.setItem("peer-token", decodeURIComponent(match[1]));
     history.replaceState(null, "", location.pathname + "#/");
   }
   return sessionStorage.getItem("peer-token");
 }
 let token = takeToken();
-const headers = () => (token ? { Authorization: "Bearer " + token } : {});
+const authHeaders = () => (token ? { Authorization: "Bearer " + token } : {});
 
-// ---- the stream. fetch, not EventSource: that one can't send the token.
-let following = false;
-async function follow() {
-  if (following) return;
-  following = true;
-  let wait = 200;
+// ---- Update stream. It uses fetch because EventSource cannot send an Authorization header.
+let streaming = false;
+async function connectStream() {
+  if (streaming) return;
+  streaming = true;
+  let backoffMs = 200;
   for (;;) {
     try {
-      const answer = await fetch("live", { headers: headers(), cache: "no-store" });
-      if (answer.status === 401) {
-        // Of an earlier life of the agent. On the machine itself one may look without.
+      const response = await fetch("stream", { headers: authHeaders(), cache: "no-store" });
+      if (response.status === 401) {
+        // The token is from before an agent restart. Retry without it: loopback reads need no token.
         sessionStorage.removeItem("peer-token");
         if (token) {
           token = null;
           main.replaceChildren();
           continue;
         }
-        following = false;
-        return link("lost", (await answer.json()).message);
+        streaming = false;
+        return setConnectionStatus("lost", (await response.json()).message);
       }
-      if (!answer.ok) throw new Error((await answer.json()).message);
-      link("live", "live");
-      lastHeard = Date.now();
-      seen.e = [];
-      wait = 200;
-      await read(answer.body);
+      if (!response.ok) throw new Error((await response.json()).message);
+      setConnectionStatus("live", "live");
+      lastMessageAt = Date.now();
+      model.events = [];
+      backoffMs = 200;
+      await readStream(response.body);
     } catch (error) {
       console.debug("stream:", error.message);
     }
-    lost();
-    await new Promise((later) => setTimeout(later, wait));
-    wait = Math.min(wait * 2, 3000);
+    showDisconnected();
+    await new Promise((resolve) => setTimeout(resolve, backoffMs));
+    backoffMs = Math.min(backoffMs * 2, 3000);
   }
 }
 
-async function read(body) {
+async function readStream(body) {
   const reader = body.pipeThrough(new TextDecoderStream()).getReader();
   let text = "";
-  // The agent says something at least every 5 s.
+  // The agent sends a keepalive at least every 5 s.
   for (;;) {
     let timer;
-    const late = new Promise((_, fail) => { timer = setTimeout(() => fail(new Error("silence")), 15000); });
-    const { value, done } = await Promise.race([reader.read(), late]).finally(() => clearTimeout(timer));
+    const timeout = new Promise((_, reject) => {
+      timer = setTimeout(() => reject(new Error("no data from the agent for 15 s")), 15000);
+    });
+    const { value, done } = await Promise.race([reader.read(), timeout]).finally(() => clearTimeout(timer));
     if (done) return;
-    lastHeard = Date.now();
+    lastMessageAt = Date.now();
     text += value;
     const events = text.split("\n\n");
     text = events.pop();
-    for (const event of events) take(event);
+    for (const event of events) handleMessage(event);
   }
 }
 
-function take(event) {
-  let name = "", data = "";
+function handleMessage(event) {
+  let name = "",
+    data = "";
   for (const line of event.split("\n")) {
     if (line.startsWith("event:")) name = line.slice(6).trim();
     if (line.startsWith("data:")) data += line.slice(5).trimStart();
   }
   if (!data) return;
-  if (name === "happened") return happened(JSON.parse(data));
-  if (name === "picture") {
-    for (const kind of ["n", "u", "s", "t"]) seen[kind].clear();
-    for (const group of groups.values()) group.clear();
+  if (name === "events") return addEvents(JSON.parse(data));
+  if (name === "snapshot") {
+    for (const kind of ["node", "usage", "service", "task"]) model[kind].clear();
+    for (const group of tasksByNode.values()) group.clear();
   }
   for (const [key, value] of Object.entries(JSON.parse(data))) {
-    if (key === "c") seen.c = value;
-    else if (seen[key[0]] instanceof Map) place(key[0], key.slice(2), value);
+    const [kind, id] = key.split("/");
+    if (key === "cluster") model.cluster = value;
+    else if (model[kind] instanceof Map) applyEntry(kind, id, value);
   }
-  if (name === "picture") stale.all = true;
-  draw();
+  if (name === "snapshot") stale.all = true;
+  scheduleRender();
 }
 
-// The board's tasks by node ("" for none), and what has changed since its columns were drawn: with thousands of cards only
-// those are drawn anew whose node, tasks or services have.
-const groups = new Map();
+// The board's tasks by node id ("" for unassigned tasks). `stale` records what changed since the last render, so
+// that only the affected columns are rendered again. This matters with thousands of tasks.
+const tasksByNode = new Map();
 const stale = { all: true, nodes: new Set(), services: new Set() };
-const looks = (s) => s && [s.name, s.cpu, s.memory, isOpen(s)].join();
+const cardFingerprint = (service) =>
+  service && [service.name, service.cpu, service.memory, hasOpenRollout(service)].join();
 
-function place(kind, id, value) {
-  const before = seen[kind].get(id);
-  if (value === null) seen[kind].delete(id);
-  else seen[kind].set(id, value);
-  if (kind === "n" || kind === "u") {
-    if (kind === "n" && !(before && value && before.name === value.name)) stale.all = true;
+function applyEntry(kind, id, value) {
+  const before = model[kind].get(id);
+  if (value === null) model[kind].delete(id);
+  else model[kind].set(id, value);
+  if (kind === "node" || kind === "usage") {
+    if (kind === "node" && !(before && value && before.name === value.name)) stale.all = true;
     stale.nodes.add(id);
   }
-  if (kind === "s" && looks(before) !== looks(value)) stale.services.add(id);
-  if (kind !== "t") return;
+  if (kind === "service" && cardFingerprint(before) !== cardFingerprint(value)) stale.services.add(id);
+  if (kind !== "task") return;
   for (const task of [before, value]) {
     if (!task || !onBoard(task)) continue;
     const node = task.node || "";
-    if (!groups.has(node)) groups.set(node, new Map());
-    if (task === value) groups.get(node).set(id, task);
-    else groups.get(node).delete(id);
+    if (!tasksByNode.has(node)) tasksByNode.set(node, new Map());
+    if (task === value) tasksByNode.get(node).set(id, task);
+    else tasksByNode.get(node).delete(id);
     stale.nodes.add(node);
   }
 }
 
-// What happened, newest first, each with a number of its own.
-let count = 0;
-function happened(events) {
-  for (const event of events) seen.e.unshift(Object.assign(event, { n: ++count }));
-  seen.e.length = Math.min(seen.e.length, MAX_EVENTS);
-  draw();
+// Stores cluster events newest first. Each gets a sequence number as its key.
+let eventSequence = 0;
+function addEvents(events) {
+  for (const event of events) model.events.unshift(Object.assign(event, { sequence: ++eventSequence }));
+  model.events.length = Math.min(model.events.length, MAX_EVENTS);
+  scheduleRender();
 }
 
-function link(state, text) {
+function setConnectionStatus(state, text) {
   document.body.dataset.link = state;
-  set($("link"), "state", state);
-  put($("link"), text);
+  setData($("link"), "state", state);
+  setText($("link"), text);
 }
 
-// What is shown stays, and says of when it is.
-let lastHeard = 0;
-const lost = () => link("lost", lastHeard ? `this agent doesn't answer: what you see is as of ${timeOf(lastHeard)}; trying again` : "no answer from this agent: trying again");
+// After a disconnect, the last state stays visible together with the time it was received.
+let lastMessageAt = 0;
+const showDisconnected = () =>
+  setConnectionStatus(
+    "lost",
+    lastMessageAt
+      ? `agent is not responding: showing data as of ${formatTime(lastMessageAt)}; reconnecting`
+      : "agent is not responding: reconnecting",
+  );
 
-// ---- drawing: at most once a frame
-let due = false;
-function draw() {
-  if (due) return;
-  due = true;
+// ---- Rendering: at most once per frame
+let renderScheduled = false;
+function scheduleRender() {
+  if (renderScheduled) return;
+  renderScheduled = true;
   requestAnimationFrame(() => {
-    due = false;
-    if (seen.c) views();
+    renderScheduled = false;
+    if (model.cluster) render();
   });
 }
 
-// Between a holder's end and the next one's beginning a majority is missed for a moment: no news.
-const QUORUM_PATIENCE = 1500;
-let quorumLost = 0;
+// Quorum is briefly reported as lost during a leader change, so the warning is delayed.
+const QUORUM_WARNING_DELAY_MS = 1500;
+let quorumLostAt = 0;
 function lacksQuorum() {
-  if (seen.c.quorum) {
-    quorumLost = 0;
+  if (model.cluster.quorum) {
+    quorumLostAt = 0;
     return false;
   }
-  if (!quorumLost) {
-    quorumLost = Date.now();
-    setTimeout(draw, QUORUM_PATIENCE + 100);
+  if (!quorumLostAt) {
+    quorumLostAt = Date.now();
+    setTimeout(scheduleRender, QUORUM_WARNING_DELAY_MS + 100);
   }
-  return Date.now() - quorumLost > QUORUM_PATIENCE;
+  return Date.now() - quorumLostAt > QUORUM_WARNING_DELAY_MS;
 }
 
-let shown = null;
-function views() {
+let currentRoute = null;
+function render() {
   const [, view = "", name = ""] = decodeURI(location.hash).split("/");
-  const page = view + "/" + name;
-  if (page !== shown) {
+  const route = view + "/" + name;
+  if (route !== currentRoute) {
     main.replaceChildren();
     scrollTo(0, 0);
-    shown = page;
+    currentRoute = route;
     stale.all = true;
   }
-  for (const a of document.querySelectorAll("nav a")) {
-    const here = a.dataset.view === (view === "service" ? "services" : view === "node" || !view ? "cluster" : view);
-    if (here) a.setAttribute("aria-current", "page");
-    else a.removeAttribute("aria-current");
+  for (const anchor of document.querySelectorAll("nav a")) {
+    const isCurrent =
+      anchor.dataset.view === (view === "service" ? "services" : view === "node" || !view ? "cluster" : view);
+    if (isCurrent) anchor.setAttribute("aria-current", "page");
+    else anchor.removeAttribute("aria-current");
   }
-  const wanted = [...seen.s.values()].reduce((sum, s) => sum + s.desired, 0);
-  const running = [...seen.s.values()].reduce((sum, s) => sum + s.running, 0);
-  put($("facts"), `${many(seen.n.size, "node")} · ${many(seen.s.size, "service")} · ${running} of ${many(wanted, "task")} running`
-    + (lacksQuorum() ? " · no quorum: changes are kept and carried out when a majority is back" : ""));
-  if (view === "services") services();
-  else if (view === "service") service(name);
-  else if (view === "node") node(name);
-  else if (view === "electorate") electorate();
-  else if (view === "events") eventsView();
-  else cluster();
+  const desired = [...model.service.values()].reduce((sum, service) => sum + service.desired, 0);
+  const running = [...model.service.values()].reduce((sum, service) => sum + service.running, 0);
+  setText(
+    $("summary"),
+    `${plural(model.node.size, "node")} · ${plural(model.service.size, "service")} · ${running} of ${plural(desired, "task")} running` +
+      (lacksQuorum() ? " · no quorum: changes stay pending until a majority of the voters is reachable" : ""),
+  );
+  if (view === "services") renderServices();
+  else if (view === "service") renderService(name);
+  else if (view === "node") renderNode(name);
+  else if (view === "voters") renderVoters();
+  else if (view === "events") renderEvents();
+  else renderCluster();
 }
 
-const many = (count, what) => `${count} ${what}${count === 1 ? "" : "s"}`;
-const order = new Intl.Collator(undefined, { numeric: true }).compare;
-const byName = (map) => [...map.values()].sort((a, b) => order(a.name, b.name));
+const plural = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
+const compareNames = new Intl.Collator(undefined, { numeric: true }).compare;
+const sortedByName = (map) => [...map.values()].sort((a, b) => compareNames(a.name, b.name));
 const tagOf = (image) => (image || "").split("@")[0].replace(/^.*\//, "");
-const put = (element, text) => { if (element.textContent !== text) element.textContent = text; };
-const set = (element, name, value) => { if (element.dataset[name] !== value) element.dataset[name] = value; };
+const setText = (element, text) => {
+  if (element.textContent !== text) element.textContent = text;
+};
+const setData = (element, name, value) => {
+  if (element.dataset[name] !== value) element.dataset[name] = value;
+};
 
-function make(kind, attributes = {}, ...children) {
-  const element = document.createElement(kind);
+function createElement(tag, attributes = {}, ...children) {
+  const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) {
     if (name === "hue") element.style.setProperty("--hue", value);
     else if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
@@ -206,46 +225,52 @@ function make(kind, attributes = {}, ...children) {
   return element;
 }
 
-// Makes the children of `parent` those of `items`, in order, keeping the element of each key.
-function list(parent, items, key, fresh, change) {
+// Updates the children of `parent` to match `items`, in order. Reuses the element for each key.
+function syncChildren(parent, items, key, create, update) {
   const old = new Map([...parent.children].map((child) => [child.dataset.key, child]));
-  let at = parent.firstElementChild;
+  let cursor = parent.firstElementChild;
   for (const item of items) {
     const name = key(item);
     let element = old.get(name);
     if (element) old.delete(name);
     else {
-      element = fresh(item);
+      element = create(item);
       element.dataset.key = name;
     }
-    change(element, item);
-    if (element === at) at = at.nextElementSibling;
-    else parent.insertBefore(element, at);
+    update(element, item);
+    if (element === cursor) cursor = cursor.nextElementSibling;
+    else parent.insertBefore(element, cursor);
   }
   for (const element of old.values()) element.remove();
 }
 
-// One element of a view, made once.
-function part(name, fresh) {
+// Returns the named section of the current view, and creates it on first use.
+function viewSection(name, create) {
   let element = main.querySelector(`[data-part="${name}"]`);
   if (!element) {
-    element = fresh();
+    element = create();
     element.dataset.part = name;
     main.append(element);
   }
   return element;
 }
 
-// ---- tasks
-const KINDS = { running: "good", failed: "bad", rejected: "bad", shutdown: "quiet", complete: "quiet" };
-// Its node doesn't answer: what it last said of the task is all there is.
-const isUnheard = (task) => !isOver(task) && ["down", "away"].includes((seen.n.get(task.node) || {}).status);
-const kindOf = (task) => isUnheard(task) ? "quiet" : (task.desired === "shutdown" || task.desired === "remove") && task.phase === "running" ? "busy" : KINDS[task.phase] || "busy";
-const isOver = (task) => ["complete", "shutdown", "failed", "rejected"].includes(task.phase);
-const stateOf = (task) => (isUnheard(task) ? "unknown" : kindOf(task) === "busy" && task.phase === "running" ? "draining" : task.phase);
-const stateText = (task) => (isUnheard(task) ? `unknown, last heard ${task.phase}` : stateOf(task));
-// On the board: what is wanted, and what still runs. Slots that failed and have no successor yet stay in sight.
-const onBoard = (task) => task.desired === "ready" || task.desired === "running" || !isOver(task);
+// ---- Tasks
+const PHASE_STYLES = { running: "good", failed: "bad", rejected: "bad", shutdown: "quiet", complete: "quiet" };
+// The task's node is unreachable, so its last reported state may be out of date.
+const isUnreachable = (task) => !hasEnded(task) && ["down", "away"].includes((model.node.get(task.node) || {}).status);
+const styleOf = (task) =>
+  isUnreachable(task)
+    ? "quiet"
+    : (task.desired === "shutdown" || task.desired === "remove") && task.phase === "running"
+      ? "busy"
+      : PHASE_STYLES[task.phase] || "busy";
+const hasEnded = (task) => ["complete", "shutdown", "failed", "rejected"].includes(task.phase);
+const stateOf = (task) =>
+  isUnreachable(task) ? "unknown" : styleOf(task) === "busy" && task.phase === "running" ? "draining" : task.phase;
+const stateText = (task) => (isUnreachable(task) ? `unknown, last reported as ${task.phase}` : stateOf(task));
+// The board shows tasks that should run or have not ended. A failed task stays visible until it is replaced.
+const onBoard = (task) => task.desired === "ready" || task.desired === "running" || !hasEnded(task);
 
 function hueOf(text) {
   let hash = 7;
@@ -253,435 +278,884 @@ function hueOf(text) {
   return `hsl(${hash % 360} 60% 48%)`;
 }
 
-const nameOf = (task) => {
-  const service = seen.s.get(task.service);
+const taskName = (task) => {
+  const service = model.service.get(task.service);
   return (service ? service.name : "removed") + (task.slot === null ? "" : "." + task.slot);
 };
 
-function taskCard(task) {
-  const name = (seen.s.get(task.service) || { name: "" }).name;
-  return make("li", { class: "task", hue: hueOf(name) }, make("span", { class: "tag" }), make("b"), " ", make("span"), make("span", { class: "why" }));
+function createTaskCard(task) {
+  const name = (model.service.get(task.service) || { name: "" }).name;
+  return createElement(
+    "li",
+    { class: "task", hue: hueOf(name) },
+    createElement("span", { class: "tag" }),
+    createElement("b"),
+    " ",
+    createElement("span"),
+    createElement("span", { class: "reason" }),
+  );
 }
 
-// What a card was last drawn from: a change replaces the object, so the same object needs no drawing.
-const drawn = new WeakMap();
+// The data that each card was last rendered from. A diff replaces objects, so identical objects need no render.
+const renderedFrom = new WeakMap();
 
-function fillCard(element, task) {
-  const service = seen.s.get(task.service);
-  const last = drawn.get(element);
-  const unheard = isUnheard(task);
-  if (last && last.task === task && last.service === service && last.unheard === unheard) return;
-  drawn.set(element, { task, service, unheard });
-  const kind = kindOf(task);
-  set(element, "kind", kind);
-  set(element, "state", stateOf(task));
-  const rolling = service && isOpen(service);
+function updateTaskCard(element, task) {
+  const service = model.service.get(task.service);
+  const last = renderedFrom.get(element);
+  const unreachable = isUnreachable(task);
+  if (last && last.task === task && last.service === service && last.unreachable === unreachable) return;
+  renderedFrom.set(element, { task, service, unreachable });
+  const kind = styleOf(task);
+  setData(element, "kind", kind);
+  setData(element, "state", stateOf(task));
+  const rolling = service && hasOpenRollout(service);
   const age = rolling ? (task.current ? "new" : "old") : "";
-  set(element, "age", age);
-  const [tag, name, , why] = element.children;
-  put(tag, tagOf(task.image) + (age ? ` (${age})` : ""));
-  put(name, nameOf(task));
-  put(element.children[2], stateText(task) + (task.attempt ? `, attempt ${task.attempt + 1}` : ""));
+  setData(element, "age", age);
+  const [tag, name, , reason] = element.children;
+  setText(tag, tagOf(task.image) + (age ? ` (${age})` : ""));
+  setText(name, taskName(task));
+  setText(element.children[2], stateText(task) + (task.attempt ? `, attempt ${task.attempt + 1}` : ""));
   element.children[2].className = "state-" + kind;
-  put(why, task.error || (task.phase === "pending" && task.note) || "");
+  setText(reason, task.error || (task.phase === "pending" && task.note) || "");
 }
 
-const bySlot = (a, b) => order((seen.s.get(a.service) || { name: "" }).name, (seen.s.get(b.service) || { name: "" }).name)
-  || a.slot - b.slot || (a.id < b.id ? -1 : 1);
+const bySlot = (a, b) =>
+  compareNames(
+    (model.service.get(a.service) || { name: "" }).name,
+    (model.service.get(b.service) || { name: "" }).name,
+  ) ||
+  a.slot - b.slot ||
+  (a.id < b.id ? -1 : 1);
 
-const tasksOf = (node) => [...(groups.get(node) || new Map()).values()].sort(bySlot);
+const tasksOf = (node) => [...(tasksByNode.get(node) || new Map()).values()].sort(bySlot);
 
-// ---- the cluster
-const NOWHERE = { id: "", name: "waiting for a node", status: "none", availability: "active", labels: {} };
+// ---- Cluster view
+const UNASSIGNED_COLUMN = { id: "", name: "unassigned", status: "none", availability: "active", labels: {} };
 
-function cluster() {
-  const empty = part("empty", () => make("section", { class: "empty" },
-    make("h2", {}, "No service yet"), make("p", {}, "Create one, on any node:"),
-    make("pre", {}, make("code", {}, "peer service create --name web --replicas 3 --publish 8080:80 nginx"))));
-  empty.hidden = seen.s.size > 0;
-  rolloutsPart();
-  const board = part("board", () => make("section", { class: "nodes", "aria-label": "Nodes" }));
-  const homeless = (groups.get("") || new Map()).size > 0;
-  if (stale.all || homeless !== (board.dataset.homeless === "true")) {
-    const nodes = byName(seen.n);
-    if (homeless) nodes.unshift(NOWHERE);
-    set(board, "homeless", String(homeless));
+function renderCluster() {
+  const empty = viewSection("empty", () =>
+    createElement(
+      "section",
+      { class: "empty" },
+      createElement("h2", {}, "No services yet"),
+      createElement("p", {}, "Create one from any node:"),
+      createElement(
+        "pre",
+        {},
+        createElement("code", {}, "peer service create --name web --replicas 3 --publish 8080:80 nginx"),
+      ),
+    ),
+  );
+  empty.hidden = model.service.size > 0;
+  renderRollouts();
+  const board = viewSection("board", () => createElement("section", { class: "nodes", "aria-label": "Nodes" }));
+  const hasUnassigned = (tasksByNode.get("") || new Map()).size > 0;
+  if (stale.all || hasUnassigned !== (board.dataset.unassigned === "true")) {
+    const nodes = sortedByName(model.node);
+    if (hasUnassigned) nodes.unshift(UNASSIGNED_COLUMN);
+    setData(board, "unassigned", String(hasUnassigned));
     board.classList.toggle("many", nodes.length > 40);
     columns.clear();
-    list(board, nodes, (node) => node.id, freshNode, (element, node) => {
-      columns.set(node.id, element);
-      fillNode(element, node, tasksOf(node.id));
-    });
+    syncChildren(
+      board,
+      nodes,
+      (node) => node.id,
+      createNodeColumn,
+      (element, node) => {
+        columns.set(node.id, element);
+        updateNodeColumn(element, node, tasksOf(node.id));
+      },
+    );
   } else {
-    const moved = (task) => stale.services.has(task.service);
-    if (stale.services.size) for (const [id, tasks] of groups) if ([...tasks.values()].some(moved)) stale.nodes.add(id);
-    for (const id of stale.nodes) if (columns.has(id)) fillNode(columns.get(id), seen.n.get(id) || NOWHERE, tasksOf(id));
+    const serviceChanged = (task) => stale.services.has(task.service);
+    if (stale.services.size)
+      for (const [id, tasks] of tasksByNode) if ([...tasks.values()].some(serviceChanged)) stale.nodes.add(id);
+    for (const id of stale.nodes)
+      if (columns.has(id)) updateNodeColumn(columns.get(id), model.node.get(id) || UNASSIGNED_COLUMN, tasksOf(id));
   }
   stale.all = false;
   stale.nodes.clear();
   stale.services.clear();
 }
 
-function lastError(s) {
-  const failed = [...seen.t.values()].filter((task) => task.service === s.id && task.error).sort((a, b) => b.since - a.since);
+function lastError(service) {
+  const failed = [...model.task.values()]
+    .filter((task) => task.service === service.id && task.error)
+    .sort((a, b) => b.since - a.since);
   return failed.length ? `; ${failed[0].error}` : "";
 }
 
-// What turns over, and what has stopped doing so: first of all, since it waits for somebody.
-function rolloutsPart() {
-  const sheet = part("rollouts", () => make("ul", { class: "rollouts", "aria-label": "Updates under way" }));
-  const open = byName(seen.s).filter(isOpen);
-  sheet.hidden = !open.length;
-  if (!open.length && !sheet.children.length) return;
-  const done = open.length ? countDone() : new Map();
-  list(sheet, open, (s) => s.id, (s) => make("li", {}, make("a", { href: "#/service/" + encodeURI(s.name) }, s.name), " ", make("span")), (element, s) => {
-    const words = element.children[1];
-    put(words, progressOf(s, done.get(s.id) || 0) + (s.rollout.state.endsWith("paused") ? lastError(s) : ""));
-    words.className = rolloutClass(s);
+// Lists active and paused rollouts. They are shown first because a paused rollout needs an operator.
+function renderRollouts() {
+  const section = viewSection("rollouts", () =>
+    createElement("ul", { class: "rollouts", "aria-label": "Updates in progress" }),
+  );
+  const open = sortedByName(model.service).filter(hasOpenRollout);
+  section.hidden = !open.length;
+  if (!open.length && !section.children.length) return;
+  const done = open.length ? countUpdated() : new Map();
+  syncChildren(
+    section,
+    open,
+    (service) => service.id,
+    (service) =>
+      createElement(
+        "li",
+        {},
+        createElement("a", { href: "#/service/" + encodeURI(service.name) }, service.name),
+        " ",
+        createElement("span"),
+      ),
+    (element, service) => {
+      const label = element.children[1];
+      setText(
+        label,
+        progressText(service, done.get(service.id) || 0) +
+          (service.rollout.state.endsWith("paused") ? lastError(service) : ""),
+      );
+      label.className = rolloutClass(service);
+    },
+  );
+}
+
+// The board's column element for each node id.
+const columns = new Map();
+
+function createNodeColumn(node) {
+  const title = node.id ? createElement("a", { href: "#/node/" + node.id }) : createElement("span");
+  return createElement(
+    "article",
+    { class: "node" },
+    createElement(
+      "div",
+      { class: "head" },
+      createElement("h2", {}, title, createElement("span", { class: "marks" })),
+      createElement("p"),
+      createElement("p"),
+      createElement("p"),
+      createGauge(),
+      createElement("p"),
+      createGauge(),
+    ),
+    createElement("ul", { class: "tasks" }),
+  );
+}
+
+// A bar for the reserved amount, overlaid with the used amount. The line above it has the same values as text.
+const createGauge = () =>
+  createElement("div", { class: "load", hidden: "" }, createElement("i"), createElement("i", { class: "used" }));
+
+function updateGauge(line, bar, name, reserved, used, capacity, format) {
+  const total = capacity || (used && used[1]);
+  // Usage covers the whole machine, which can be larger than the engine's capacity.
+  const machineSuffix = used && Math.abs(used[1] - total) > total / 10 ? ` of the machine's ${format(used[1])}` : "";
+  const parts = [
+    reserved ? `${format(reserved)} reserved` : "",
+    used && !machineSuffix ? `${format(used[0])} used` : "",
+  ]
+    .filter(Boolean)
+    .join(", ");
+  // The column of unassigned tasks has reservations but no capacity.
+  const summary = [
+    parts && (total ? `${parts} of ${format(total)}` : parts),
+    machineSuffix && `${format(used[0])} used${machineSuffix}`,
+  ]
+    .filter(Boolean)
+    .join(", ");
+  setText(line, summary ? `${name} ${summary}` : "");
+  bar.hidden = !summary || !total;
+  const share = (part, all) => Math.min(100, (100 * part) / all || 0).toFixed(1) + "%";
+  const widths = [share(reserved, total), used ? share(used[0], used[1]) : "0%"];
+  widths.forEach((width, i) => {
+    if (bar.children[i].style.width !== width) bar.children[i].style.width = width;
   });
 }
 
-// The board's element of each node.
-const columns = new Map();
-
-function freshNode(node) {
-  const title = node.id ? make("a", { href: "#/node/" + node.id }) : make("span");
-  return make("article", { class: "node" },
-    make("div", { class: "head" }, make("h2", {}, title, make("span", { class: "marks" })), make("p"), make("p"), make("p"), gauge(), make("p"), gauge()),
-    make("ul", { class: "tasks" }));
-}
-
-// What is reserved, and over it what is in use; the line above says the same in words.
-const gauge = () => make("div", { class: "load", hidden: "" }, make("i"), make("i", { class: "used" }));
-
-function fillGauge(line, bar, name, reserved, used, whole, text) {
-  const of = whole || (used && used[1]);
-  // An engine may have less than its machine: what is in use is the whole machine's.
-  const apart = used && Math.abs(used[1] - of) > of / 10 ? ` of the machine's ${text(used[1])}` : "";
-  const parts = [reserved ? `${text(reserved)} reserved` : "", used && !apart ? `${text(used[0])} used` : ""].filter(Boolean).join(", ");
-  // Tasks that wait for a node reserve something of nothing.
-  const said = [parts && (of ? `${parts} of ${text(of)}` : parts), apart && `${text(used[0])} used${apart}`].filter(Boolean).join(", ");
-  put(line, said ? `${name} ${said}` : "");
-  bar.hidden = !said || !of;
-  const share = (part, all) => Math.min(100, (100 * part) / all || 0).toFixed(1) + "%";
-  const widths = [share(reserved, of), used ? share(used[0], used[1]) : "0%"];
-  widths.forEach((width, i) => { if (bar.children[i].style.width !== width) bar.children[i].style.width = width; });
-}
-
-function fillNode(element, node, tasks) {
-  set(element, "status", node.status);
-  set(element, "availability", node.availability);
+function updateNodeColumn(element, node, tasks) {
+  setData(element, "status", node.status);
+  setData(element, "availability", node.availability);
   const [head, cards] = element.children;
-  const [title, first, second, cpu, cpuBar, memory, memoryBar] = head.children;
-  put(title.children[0], node.name);
-  const marks = [node.holder && "leader", node.id === seen.c.self && "this node", node.availability !== "active" && node.availability].filter(Boolean);
-  list(title.children[1], marks, (mark) => mark, (mark) => make("span", { class: "mark" }, mark), () => {});
-  first.className = "status";
-  set(first, "status", node.status);
-  put(first, node.id ? statusOf(node) : "");
+  const [title, statusLine, detailsLine, cpu, cpuBar, memory, memoryBar] = head.children;
+  setText(title.children[0], node.name);
+  const marks = [
+    node.leader && "leader",
+    node.id === model.cluster.self && "this node",
+    node.availability !== "active" && node.availability,
+  ].filter(Boolean);
+  syncChildren(
+    title.children[1],
+    marks,
+    (mark) => mark,
+    (mark) => createElement("span", { class: "mark" }, mark),
+    () => {},
+  );
+  statusLine.className = "status";
+  setData(statusLine, "status", node.status);
+  setText(statusLine, node.id ? nodeStatusText(node) : "");
   const labels = Object.entries(node.labels).map(([key, value]) => `${key}=${value}`);
-  put(second, [node.engine && `engine ${node.engine}`, node.cpus && many(Math.round(node.cpus / 1e9), "cpu"), size(node.memory), ...labels].filter(Boolean).join(" · "));
-  const reserved = (what) => tasks.reduce((sum, task) => sum + ((seen.s.get(task.service) || {})[what] || 0), 0);
-  const usage = seen.u.get(node.id) || {};
-  // The engine counts in billionths of a processor, a machine's use in thousandths.
-  const inBillionths = usage.cpu && usage.cpu.map((cpu) => cpu * 1e6);
-  fillGauge(cpu, cpuBar, "cpu", reserved("cpu"), inBillionths, node.cpus, (cpus) => (cpus / 1e9).toFixed(1));
-  fillGauge(memory, memoryBar, "memory", reserved("memory"), usage.memory, node.memory, gib);
-  list(cards, tasks, (task) => task.id, taskCard, fillCard);
+  setText(
+    detailsLine,
+    [
+      node.engine && `engine ${node.engine}`,
+      node.cpus && plural(Math.round(node.cpus / 1e9), "cpu"),
+      formatOptionalBytes(node.memory),
+      ...labels,
+    ]
+      .filter(Boolean)
+      .join(" · "),
+  );
+  const reserved = (resource) =>
+    tasks.reduce((sum, task) => sum + ((model.service.get(task.service) || {})[resource] || 0), 0);
+  const usage = model.usage.get(node.id) || {};
+  // Capacity and reservations are in nanocores; usage is in millicores.
+  const nanocores = usage.cpu && usage.cpu.map((cpu) => cpu * 1e6);
+  updateGauge(cpu, cpuBar, "cpu", reserved("cpu"), nanocores, node.cpus, (cpus) => (cpus / 1e9).toFixed(1));
+  updateGauge(memory, memoryBar, "memory", reserved("memory"), usage.memory, node.memory, formatBytes);
+  syncChildren(cards, tasks, (task) => task.id, createTaskCard, updateTaskCard);
 }
 
-const heardOf = (node) => (node.status === "ready" ? "" : node.heard ? `, last heard ${timeOf(node.heard)}` : ", not heard since this agent started");
-const statusOf = (node) => (node.status === "down" || node.status === "away" ? node.status : node.trouble ? "ready, engine unreachable: " + node.trouble : node.status === "suspect" ? "suspect: no answer for a moment" : node.status)
-  + heardOf(node)
-  + (node.blocked && Object.keys(node.blocked).length ? `; port ${Object.keys(node.blocked).join(", ")} is taken by something else here` : "");
-const gib = (bytes) => (bytes < 2 ** 30 ? Math.round(bytes / 2 ** 20) + " MiB" : (bytes / 2 ** 30).toFixed(1) + " GiB");
-const size = (bytes) => (bytes ? gib(bytes) : "");
-// Of another day with its date.
-const timeOf = (ms) => {
-  const at = new Date(ms);
-  return at.toDateString() === new Date().toDateString() ? at.toLocaleTimeString() : at.toLocaleString();
+const lastSeenText = (node) =>
+  node.status === "ready"
+    ? ""
+    : node.lastSeen
+      ? `, last seen ${formatTime(node.lastSeen)}`
+      : ", not seen since this agent started";
+const nodeStatusText = (node) =>
+  (node.status === "down" || node.status === "away"
+    ? node.status
+    : node.engineError
+      ? "ready, engine unreachable: " + node.engineError
+      : node.status === "suspect"
+        ? "suspect: not responding"
+        : node.status) +
+  lastSeenText(node) +
+  (node.blockedPorts && Object.keys(node.blockedPorts).length
+    ? `; port ${Object.keys(node.blockedPorts).join(", ")} is already in use on this node`
+    : "");
+const formatBytes = (bytes) =>
+  bytes < 2 ** 30 ? Math.round(bytes / 2 ** 20) + " MiB" : (bytes / 2 ** 30).toFixed(1) + " GiB";
+const formatOptionalBytes = (bytes) => (bytes ? formatBytes(bytes) : "");
+// Formats a time, and includes the date if it is not today.
+const formatTime = (ms) => {
+  const date = new Date(ms);
+  return date.toDateString() === new Date().toDateString() ? date.toLocaleTimeString() : date.toLocaleString();
 };
 
-// ---- services
-const isDone = (task) => task.desired === "running" && task.current && task.phase === "running";
+// ---- Service views
+const isUpdated = (task) => task.desired === "running" && task.current && task.phase === "running";
 
-function countDone() {
+function countUpdated() {
   const done = new Map();
-  for (const task of seen.t.values()) if (isDone(task)) done.set(task.service, (done.get(task.service) || 0) + 1);
+  for (const task of model.task.values())
+    if (isUpdated(task)) done.set(task.service, (done.get(task.service) || 0) + 1);
   return done;
 }
 
-function services() {
-  const done = countDone();
-  const sheet = part("services", () => make("section", {}, make("h2", {}, "Services"), table("Name", "Mode", "Replicas", "Image", "Ports", "Update")));
-  list(sheet.querySelector("tbody"), byName(seen.s), (s) => s.id,
-    (s) => make("tr", {}, make("td", {}, make("a", { href: "#/service/" + encodeURI(s.name) }, s.name)), ...Array.from({ length: 5 }, () => make("td"))),
-    (row, s) => [s.name, s.mode, `${s.running}/${s.desired}`, tagOf(s.image), portsOf(s), progressOf(s, done.get(s.id) || 0)].forEach((text, i) => {
-      if (i) put(row.children[i], text);
-      row.children[5].className = rolloutClass(s);
-    }));
-  part("none", () => make("p", { class: "empty" }, "No service yet: peer service create --name web nginx")).hidden = seen.s.size > 0;
+function renderServices() {
+  const done = countUpdated();
+  const section = viewSection("services", () =>
+    createElement(
+      "section",
+      {},
+      createElement("h2", {}, "Services"),
+      createTable("Name", "Mode", "Replicas", "Image", "Ports", "Update"),
+    ),
+  );
+  syncChildren(
+    section.querySelector("tbody"),
+    sortedByName(model.service),
+    (service) => service.id,
+    (service) =>
+      createElement(
+        "tr",
+        {},
+        createElement("td", {}, createElement("a", { href: "#/service/" + encodeURI(service.name) }, service.name)),
+        ...Array.from({ length: 5 }, () => createElement("td")),
+      ),
+    (row, service) =>
+      [
+        service.name,
+        service.mode,
+        `${service.running}/${service.desired}`,
+        tagOf(service.image),
+        portsText(service),
+        progressText(service, done.get(service.id) || 0),
+      ].forEach((text, i) => {
+        if (i) setText(row.children[i], text);
+        row.children[5].className = rolloutClass(service);
+      }),
+  );
+  viewSection("none", () =>
+    createElement("p", { class: "empty" }, "No services yet: peer service create --name web nginx"),
+  ).hidden = model.service.size > 0;
 }
 
-const portsOf = (s) => s.ports.map((p) => `*:${p.published}->${p.target}/${p.protocol}` + (p.mode === "host" ? " (host)" : "")).join(", ");
-// A task is known by its name here, not by its id.
-const named = (text) => text.replace(/\b[0-9a-z]{25}\b/g, (id) => (seen.t.has(id) ? nameOf(seen.t.get(id)) : id));
-const rolloutOf = (s) => (s.rollout ? s.rollout.state.replace("_", " ") + (s.rollout.message ? ": " + named(s.rollout.message) : "") : "");
-const isOpen = (s) => s.rollout && !s.rollout.state.endsWith("completed");
-const progressOf = (s, done) => rolloutOf(s) + (isOpen(s) ? ` — ${done} of ${s.desired} slots done, ${many(s.rollout.failed, "failure")}` : "");
-const rolloutClass = (s) => (!isOpen(s) ? "" : s.rollout.state.endsWith("paused") ? "state-bad" : "state-busy");
-// Where the window is narrow it scrolls by itself, for who has no mouse too.
-const table = (...names) => make("div", { class: "wide", tabindex: "0", role: "region", "aria-label": `table: ${names.join(", ")}` }, make("table", {}, make("thead", {}, make("tr", {}, ...names.map((name) => make("th", { scope: "col" }, name)))), make("tbody")));
+const portsText = (service) =>
+  service.ports
+    .map((p) => `*:${p.published}->${p.target}/${p.protocol}` + (p.mode === "host" ? " (host)" : ""))
+    .join(", ");
+// Replaces task ids in a message with task names.
+const withTaskNames = (text) =>
+  text.replace(/\b[0-9a-z]{25}\b/g, (id) => (model.task.has(id) ? taskName(model.task.get(id)) : id));
+const rolloutText = (service) =>
+  service.rollout
+    ? service.rollout.state.replace("_", " ") +
+      (service.rollout.message ? ": " + withTaskNames(service.rollout.message) : "")
+    : "";
+const hasOpenRollout = (service) => service.rollout && !service.rollout.state.endsWith("completed");
+const progressText = (service, done) =>
+  rolloutText(service) +
+  (hasOpenRollout(service)
+    ? ` — ${done} of ${service.desired} slots done, ${plural(service.rollout.failed, "failure")}`
+    : "");
+const rolloutClass = (service) =>
+  !hasOpenRollout(service) ? "" : service.rollout.state.endsWith("paused") ? "state-bad" : "state-busy";
+// The wrapper scrolls in narrow windows. It is focusable so that keyboard users can scroll it.
+const createTable = (...names) =>
+  createElement(
+    "div",
+    { class: "wide", tabindex: "0", role: "region", "aria-label": `table: ${names.join(", ")}` },
+    createElement(
+      "table",
+      {},
+      createElement(
+        "thead",
+        {},
+        createElement("tr", {}, ...names.map((name) => createElement("th", { scope: "col" }, name))),
+      ),
+      createElement("tbody"),
+    ),
+  );
 
-function service(name) {
-  const s = [...seen.s.values()].find((s) => s.name === name);
-  if (!s) return gone(`There is no service ${name}.`);
-  back();
-  const tasks = [...seen.t.values()].filter((task) => task.service === s.id).sort((a, b) => a.slot - b.slot || isOver(a) - isOver(b) || b.since - a.since || (a.id < b.id ? -1 : 1));
-  const about = part("about", () => make("section", { class: "sheet" }, make("h2", {}, s.name), make("p"), make("p"), make("progress", { max: 1, value: 0, "aria-label": "slots updated" }), make("p", { class: "why" })));
-  const [, what, rollout, bar, pending] = about.children;
-  put(what, `${s.mode}, ${s.running} of ${s.desired} running · ${s.image}${s.ports.length ? " · " + portsOf(s) : ""}`);
-  const done = tasks.filter(isDone).length;
-  bar.hidden = !isOpen(s);
-  bar.max = Math.max(1, s.desired);
+function renderService(name) {
+  const service = [...model.service.values()].find((service) => service.name === name);
+  if (!service) return showNotFound(`Service ${name} not found.`);
+  clearNotFound();
+  const tasks = [...model.task.values()]
+    .filter((task) => task.service === service.id)
+    .sort((a, b) => a.slot - b.slot || hasEnded(a) - hasEnded(b) || b.since - a.since || (a.id < b.id ? -1 : 1));
+  const about = viewSection("about", () =>
+    createElement(
+      "section",
+      { class: "sheet" },
+      createElement("h2", {}, service.name),
+      createElement("p"),
+      createElement("p"),
+      createElement("progress", { max: 1, value: 0, "aria-label": "slots updated" }),
+      createElement("p", { class: "reason" }),
+    ),
+  );
+  const [, summary, rollout, bar, pending] = about.children;
+  setText(
+    summary,
+    `${service.mode}, ${service.running} of ${service.desired} running · ${service.image}${service.ports.length ? " · " + portsText(service) : ""}`,
+  );
+  const done = tasks.filter(isUpdated).length;
+  bar.hidden = !hasOpenRollout(service);
+  bar.max = Math.max(1, service.desired);
   bar.value = done;
-  put(rollout, s.rollout ? `${rolloutOf(s)} — ${done} of ${s.desired} slots done, ${many(s.rollout.failed, "failure")}; ${s.order}, ${s.parallelism || "all"} at a time` : "no update under way");
-  rollout.className = rolloutClass(s);
-  put(pending, s.pending || "");
-  const acts = part("acts", () => make("section", { class: "sheet" }, make("h2", {}, "Change it"), ...notAllowed(), ...serviceActs(s)));
-  set(acts, "service", s.id);
-  keepUp(acts, "replicas", s.replicas);
-  keepUp(acts, "image", s.image.split("@")[0]);
-  acts.querySelector("[aria-label='Resume the update']").hidden = !s.rollout || !s.rollout.state.endsWith("paused");
-  const rows = part("tasks", () => make("section", {}, make("h2", {}, "Tasks"), table("Task", "Image", "Node", "Wanted", "State", "Since", "Why")));
-  list(rows.querySelector("tbody"), tasks, (task) => task.id, () => make("tr", {}, ...Array.from({ length: 7 }, () => make("td"))), (row, task) => {
-    const node = seen.n.get(task.node);
-    [nameOf(task), tagOf(task.image), node ? node.name : "", task.desired, stateText(task), new Date(task.since).toLocaleTimeString(), task.error || task.note || ""]
-      .forEach((text, i) => put(row.children[i], text));
-    row.children[4].className = "state-" + kindOf(task);
-  });
-  eventsPart(`Events of ${s.name}`, (e) => e.Actor.ID === s.id || e.Actor.Attributes["com.docker.swarm.service.id"] === s.id);
-  part("logs", () => make("section", {}, make("h2", {}, "Last log lines"),
-    make("button", { type: "button", onclick: (event) => lastLines(s, event.target.parentElement) }, "Show the last lines"), make("div")));
-  part("past", () => make("section", { class: "sheet" }, make("h2", {}, "History"),
-    make("button", { type: "button", onclick: (event) => past(s.id, event.target.parentElement) }, "Show the revisions"), make("div")));
-}
-
-// What was shown of it, with its buttons, goes too.
-function gone(text) {
-  if (!main.querySelector('[data-part="gone"]')) main.replaceChildren();
-  put(part("gone", () => make("p", { class: "empty" })), text);
-}
-
-const back = () => main.querySelector('[data-part="gone"]')?.remove();
-
-// ---- actions: each shows the command that does the same. Without the token they show that alone.
-const notAllowed = () => (token ? [] : [make("p", { class: "why" }, "To change anything from here, open the link that this command prints on this node: ", make("code", {}, "peer dashboard"))]);
-
-// For a POSIX shell.
-const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : "'" + word.replaceAll("'", "'\\''") + "'");
-
-function action(label, button, fields, command, body) {
-  const inputs = fields.map(([name, attributes]) => make("input", { name, required: "", ...attributes }));
-  const line = make("code");
-  const values = () => Object.fromEntries(inputs.map((input) => [input.name, input.value]));
-  const tell = () => put(line, command(values()));
-  const press = make("button", { type: "submit", disabled: token ? false : "" }, button);
-  const form = make("form", {
-    "aria-label": label, oninput: tell,
-    onsubmit: async (event) => {
-      event.preventDefault();
-      press.disabled = true;
-      await act(body(values()));
-      press.disabled = false;
+  setText(
+    rollout,
+    service.rollout
+      ? `${rolloutText(service)} — ${done} of ${service.desired} slots done, ${plural(service.rollout.failed, "failure")}; ${service.order}, ${service.parallelism || "all"} at a time`
+      : "no update in progress",
+  );
+  rollout.className = rolloutClass(service);
+  setText(pending, service.pending || "");
+  const actions = viewSection("actions", () =>
+    createElement(
+      "section",
+      { class: "sheet" },
+      createElement("h2", {}, "Actions"),
+      ...tokenHint(),
+      ...serviceActions(service),
+    ),
+  );
+  setData(actions, "service", service.id);
+  syncInput(actions, "replicas", service.replicas);
+  syncInput(actions, "image", service.image.split("@")[0]);
+  actions.querySelector("[aria-label='Resume the update']").hidden =
+    !service.rollout || !service.rollout.state.endsWith("paused");
+  const rows = viewSection("tasks", () =>
+    createElement(
+      "section",
+      {},
+      createElement("h2", {}, "Tasks"),
+      createTable("Task", "Image", "Node", "Desired state", "State", "Since", "Reason"),
+    ),
+  );
+  syncChildren(
+    rows.querySelector("tbody"),
+    tasks,
+    (task) => task.id,
+    () => createElement("tr", {}, ...Array.from({ length: 7 }, () => createElement("td"))),
+    (row, task) => {
+      const node = model.node.get(task.node);
+      [
+        taskName(task),
+        tagOf(task.image),
+        node ? node.name : "",
+        task.desired,
+        stateText(task),
+        new Date(task.since).toLocaleTimeString(),
+        task.error || task.note || "",
+      ].forEach((text, i) => setText(row.children[i], text));
+      row.children[4].className = "state-" + styleOf(task);
     },
-  }, ...inputs.map((input, i) => make("label", {}, fields[i][2], input)), press, line);
-  tell();
+  );
+  renderEventTable(
+    `Events of ${service.name}`,
+    (event) => event.Actor.ID === service.id || event.Actor.Attributes["com.docker.swarm.service.id"] === service.id,
+  );
+  viewSection("logs", () =>
+    createElement(
+      "section",
+      {},
+      createElement("h2", {}, "Recent logs"),
+      createElement(
+        "button",
+        { type: "button", onclick: (event) => showLogs(service, event.target.parentElement) },
+        "Show recent logs",
+      ),
+      createElement("div"),
+    ),
+  );
+  viewSection("history", () =>
+    createElement(
+      "section",
+      { class: "sheet" },
+      createElement("h2", {}, "History"),
+      createElement(
+        "button",
+        { type: "button", onclick: (event) => showHistory(service.id, event.target.parentElement) },
+        "Show revisions",
+      ),
+      createElement("div"),
+    ),
+  );
+}
+
+// Replaces the whole view, including its buttons, with a "not found" message.
+function showNotFound(text) {
+  if (!main.querySelector('[data-part="not-found"]')) main.replaceChildren();
+  setText(
+    viewSection("not-found", () => createElement("p", { class: "empty" })),
+    text,
+  );
+}
+
+const clearNotFound = () => main.querySelector('[data-part="not-found"]')?.remove();
+
+// ---- Actions: each form shows the equivalent CLI command. Without the token, its button is disabled.
+const tokenHint = () =>
+  token
+    ? []
+    : [
+        createElement(
+          "p",
+          { class: "reason" },
+          "To make changes, run this command on this node and open the link that it prints: ",
+          createElement("code", {}, "peer dashboard"),
+        ),
+      ];
+
+// Quotes an argument for a POSIX shell.
+const shellQuote = (argument) =>
+  /^[\w@%+=:,./-]+$/.test(argument) ? argument : "'" + argument.replaceAll("'", "'\\''") + "'";
+
+function actionForm(label, button, fields, command, body) {
+  const inputs = fields.map(([name, attributes]) => createElement("input", { name, required: "", ...attributes }));
+  const line = createElement("code");
+  const values = () => Object.fromEntries(inputs.map((input) => [input.name, input.value]));
+  const updateCommand = () => setText(line, command(values()));
+  const submitButton = createElement("button", { type: "submit", disabled: token ? false : "" }, button);
+  const form = createElement(
+    "form",
+    {
+      "aria-label": label,
+      oninput: updateCommand,
+      onsubmit: async (event) => {
+        event.preventDefault();
+        submitButton.disabled = true;
+        await sendAction(body(values()));
+        submitButton.disabled = false;
+      },
+    },
+    ...inputs.map((input, i) => createElement("label", {}, fields[i][2], input)),
+    submitButton,
+    line,
+  );
+  updateCommand();
   return form;
 }
 
-// A field that nobody has typed into, or whose change is carried out, goes on with what the service is now.
-function keepUp(within, name, value) {
-  const input = within.querySelector(`input[name=${name}]`);
+// Sets an input to the service's current value, unless it holds an edit that has not been applied.
+function syncInput(container, name, value) {
+  const input = container.querySelector(`input[name=${name}]`);
   const now = String(value);
   if (!input || (input.value !== input.defaultValue && input.value !== now) || input.defaultValue === now) return;
   input.defaultValue = input.value = now;
   input.dispatchEvent(new Event("input", { bubbles: true }));
 }
 
-function serviceActs(s) {
-  const acts = [
-    action("Update the image", "Update", [["image", { value: s.image.split("@")[0], size: 32 }, "Image"]],
-      ({ image }) => `peer service update --image ${quoted(image)} ${s.name}`, ({ image }) => ({ do: "update-image", service: s.id, image })),
-    action("Resume the update", "Resume", [], () => `peer service update ${s.name}`, () => ({ do: "resume", service: s.id })),
-    action("Roll back", "Roll back", [], () => `peer service rollback ${s.name}`, () => ({ do: "rollback", service: s.id })),
+function serviceActions(service) {
+  const actions = [
+    actionForm(
+      "Update the image",
+      "Update",
+      [["image", { value: service.image.split("@")[0], size: 32 }, "Image"]],
+      ({ image }) => `peer service update --image ${shellQuote(image)} ${service.name}`,
+      ({ image }) => ({ action: "update-image", service: service.id, image }),
+    ),
+    actionForm(
+      "Resume the update",
+      "Resume",
+      [],
+      () => `peer service update ${service.name}`,
+      () => ({ action: "resume", service: service.id }),
+    ),
+    actionForm(
+      "Roll back",
+      "Roll back",
+      [],
+      () => `peer service rollback ${service.name}`,
+      () => ({ action: "rollback", service: service.id }),
+    ),
   ];
-  if (s.mode === "replicated") {
-    acts.unshift(action("Scale", "Scale", [["replicas", { type: "number", min: 0, max: 100000, value: s.replicas }, "Replicas"]],
-      ({ replicas }) => `peer service scale ${s.name}=${quoted(replicas)}`, ({ replicas }) => ({ do: "scale", service: s.id, replicas: Number(replicas) })));
+  if (service.mode === "replicated") {
+    actions.unshift(
+      actionForm(
+        "Scale",
+        "Scale",
+        [["replicas", { type: "number", min: 0, max: 100000, value: service.replicas }, "Replicas"]],
+        ({ replicas }) => `peer service scale ${service.name}=${shellQuote(replicas)}`,
+        ({ replicas }) => ({ action: "scale", service: service.id, replicas: Number(replicas) }),
+      ),
+    );
   }
-  return acts;
+  return actions;
 }
 
-async function act(body) {
+async function sendAction(body) {
   try {
-    const answer = await fetch("act", { method: "POST", headers: { ...headers(), "Content-Type": "application/json" }, body: JSON.stringify(body) });
-    const told = await answer.json();
-    if (!answer.ok) return toast("bad", told.message);
-    toast("good", told.warnings.length ? told.warnings.join("; ") : "Taken; watch it happen.");
+    const response = await fetch("actions", {
+      method: "POST",
+      headers: { ...authHeaders(), "Content-Type": "application/json" },
+      body: JSON.stringify(body),
+    });
+    const result = await response.json();
+    if (!response.ok) return showToast("bad", result.message);
+    showToast("good", result.warnings.length ? result.warnings.join("; ") : "Change accepted.");
   } catch (error) {
-    toast("bad", "No answer from this agent: " + error.message);
+    showToast("bad", "The agent is not responding: " + error.message);
   }
 }
 
-let hush;
-function toast(kind, text) {
+let toastTimer;
+function showToast(kind, text) {
   const toast = $("toast");
   toast.dataset.kind = kind;
   toast.textContent = text;
   toast.hidden = false;
-  clearTimeout(hush);
-  hush = setTimeout(() => { toast.hidden = true; }, kind === "good" ? 4000 : 12000);
+  clearTimeout(toastTimer);
+  toastTimer = setTimeout(
+    () => {
+      toast.hidden = true;
+    },
+    kind === "good" ? 4000 : 12000,
+  );
 }
 
-async function past(id, section) {
-  const into = section.lastElementChild;
-  const answer = await fetch("history/" + id, { headers: headers() });
-  const revisions = await answer.json();
-  if (!answer.ok) return put(into, revisions.message);
-  into.replaceChildren(...revisions.map((revision, i) => {
-    const lines = i ? difference(revisions[i - 1].spec, revision.spec) : ["the first one"];
-    return make("div", {}, make("h3", {}, `${revision.number}${revision.current ? " (current)" : ""}${revision.left ? " (rolled back)" : ""}, ${new Date(revision.created).toLocaleString()}`),
-      make("pre", {}, make("code", {}, lines.join("\n") || "no difference")));
-  }).reverse());
+async function showHistory(id, section) {
+  const target = section.lastElementChild;
+  const response = await fetch("history/" + id, { headers: authHeaders() });
+  const revisions = await response.json();
+  if (!response.ok) return setText(target, revisions.message);
+  target.replaceChildren(
+    ...revisions
+      .map((revision, i) => {
+        const lines = i ? diffLines(revisions[i - 1].spec, revision.spec) : ["initial revision"];
+        return createElement(
+          "div",
+          {},
+          createElement(
+            "h3",
+            {},
+            `${revision.number}${revision.current ? " (current)" : ""}${revision.rolledBack ? " (rolled back)" : ""}, ${new Date(revision.created).toLocaleString()}`,
+          ),
+          createElement("pre", {}, createElement("code", {}, lines.join("\n") || "no difference")),
+        );
+      })
+      .reverse(),
+  );
 }
 
-async function lastLines(s, section) {
-  const into = section.lastElementChild;
-  const answer = await fetch("logs/" + s.id, { headers: headers() });
-  const said = await answer.json();
-  if (!answer.ok) return put(into, said.message);
-  const from = (id) => { const task = seen.t.get(id); return task ? nameOf(task) : s.name; };
-  const lines = said.lines.map((line) => `${new Date(line.at).toLocaleTimeString()} ${from(line.task)}${line.stderr ? " (stderr)" : ""} | ${line.text}`);
-  lines.push(...said.troubles.map((trouble) => `(lines of ${from(trouble.task)} are missing: ${trouble.why})`));
-  if (!said.whole) lines.push("(some node took too long: its lines are missing)");
-  into.replaceChildren(make("pre", { tabindex: "0", role: "region", "aria-label": `last lines of ${s.name}` }, make("code", {}, lines.join("\n") || "nothing was said yet")));
+async function showLogs(service, section) {
+  const target = section.lastElementChild;
+  const response = await fetch("logs/" + service.id, { headers: authHeaders() });
+  const result = await response.json();
+  if (!response.ok) return setText(target, result.message);
+  const sourceName = (id) => {
+    const task = model.task.get(id);
+    return task ? taskName(task) : service.name;
+  };
+  const lines = result.lines.map(
+    (line) =>
+      `${new Date(line.at).toLocaleTimeString()} ${sourceName(line.task)}${line.stderr ? " (stderr)" : ""} | ${line.text}`,
+  );
+  lines.push(...result.errors.map((error) => `(lines of ${sourceName(error.task)} are missing: ${error.reason})`));
+  if (!result.complete) lines.push("(a node timed out: some lines are missing)");
+  target.replaceChildren(
+    createElement(
+      "pre",
+      { tabindex: "0", role: "region", "aria-label": `recent logs of ${service.name}` },
+      createElement("code", {}, lines.join("\n") || "no log lines yet"),
+    ),
+  );
 }
 
-// Lines "- path: old" and "+ path: new" for what differs.
-function difference(before, after, path = "") {
+// Returns "- path: old" and "+ path: new" lines for each value that differs.
+function diffLines(before, after, path = "") {
   if (JSON.stringify(before) === JSON.stringify(after)) return [];
   const isMap = (value) => value !== null && typeof value === "object" && !Array.isArray(value);
   if (isMap(before) && isMap(after)) {
     const names = [...new Set([...Object.keys(before), ...Object.keys(after)])].sort();
-    return names.flatMap((name) => difference(before[name], after[name], path ? path + "." + name : name));
+    return names.flatMap((name) => diffLines(before[name], after[name], path ? path + "." + name : name));
   }
   const line = (sign, value) => (value === undefined ? [] : [`${sign} ${path}: ${JSON.stringify(value)}`]);
   return [...line("-", before), ...line("+", after)];
 }
 
-// ---- one node
-function node(name) {
-  // Two machines may have one name.
-  const found = seen.n.get(name) || [...seen.n.values()].find((node) => node.name === name);
-  if (!found) return gone(`There is no node ${name}.`);
-  back();
-  const tasks = tasksOf(found.id);
-  const board = part("board", () => make("section", { class: "nodes", "aria-label": "Node" }));
-  list(board, [found], (node) => node.id, freshNode, (element, node) => fillNode(element, node, tasks));
-  const facts = part("facts", () => make("section", { class: "sheet" }, make("h2", {}, "Facts"), table("What", "Value")));
-  const rows = [["id", found.id], ["address", found.addr], ["agent", found.agent], ["engine", found.engine], ["joined", new Date(found.joined).toLocaleString()],
-    ["votes", found.voter ? "yes" : "no"], ["labels", Object.entries(found.labels).map(([k, v]) => `${k}=${v}`).join(", ") || "none"]];
-  list(facts.querySelector("tbody"), rows, ([name]) => name, ([name]) => make("tr", {}, make("th", { scope: "row" }, name), make("td")), (row, [, value]) => put(row.children[1], String(value)));
-  networkPart(found);
-  part("acts", () => make("section", { class: "sheet" }, make("h2", {}, "Change it"), ...notAllowed(),
-    ...["active", "pause", "drain"].map((availability) => action("Make it " + availability, availability, [],
-      () => `peer node update --availability ${availability} ${quoted(found.name)}`, () => ({ do: "availability", node: found.id, availability })))));
-  eventsPart(`Events of ${found.name}`, (e) => e.Actor.ID === found.id || e.Actor.Attributes["com.docker.swarm.node.id"] === found.id);
+// ---- Node view
+function renderNode(name) {
+  // Look up by id first, because host names are not unique.
+  const node = model.node.get(name) || [...model.node.values()].find((node) => node.name === name);
+  if (!node) return showNotFound(`Node ${name} not found.`);
+  clearNotFound();
+  const tasks = tasksOf(node.id);
+  const board = viewSection("board", () => createElement("section", { class: "nodes", "aria-label": "Node" }));
+  syncChildren(
+    board,
+    [node],
+    (node) => node.id,
+    createNodeColumn,
+    (element, node) => updateNodeColumn(element, node, tasks),
+  );
+  const details = viewSection("details", () =>
+    createElement("section", { class: "sheet" }, createElement("h2", {}, "Details"), createTable("Property", "Value")),
+  );
+  const rows = [
+    ["id", node.id],
+    ["address", node.addr],
+    ["agent", node.agent],
+    ["engine", node.engine],
+    ["joined", new Date(node.joined).toLocaleString()],
+    ["voter", node.voter ? "yes" : "no"],
+    [
+      "labels",
+      Object.entries(node.labels)
+        .map(([k, v]) => `${k}=${v}`)
+        .join(", ") || "none",
+    ],
+  ];
+  syncChildren(
+    details.querySelector("tbody"),
+    rows,
+    ([name]) => name,
+    ([name]) => createElement("tr", {}, createElement("th", { scope: "row" }, name), createElement("td")),
+    (row, [, value]) => setText(row.children[1], String(value)),
+  );
+  renderNetwork(node);
+  viewSection("actions", () =>
+    createElement(
+      "section",
+      { class: "sheet" },
+      createElement("h2", {}, "Actions"),
+      ...tokenHint(),
+      ...["active", "pause", "drain"].map((availability) =>
+        actionForm(
+          "Set availability to " + availability,
+          availability,
+          [],
+          () => `peer node update --availability ${availability} ${shellQuote(node.name)}`,
+          () => ({ action: "availability", node: node.id, availability }),
+        ),
+      ),
+    ),
+  );
+  renderEventTable(
+    `Events of ${node.name}`,
+    (event) => event.Actor.ID === node.id || event.Actor.Attributes["com.docker.swarm.node.id"] === node.id,
+  );
 }
 
-// ---- whom a node hears, by its own word, asked while somebody looks at it
-let near = { of: null };
-let asked = { of: null, at: 0 };
-async function askNetwork(id) {
-  if (asked.of === id && Date.now() - asked.at < 1500) return;
-  asked = { of: id, at: Date.now() };
+// ---- Peer reachability of a node, polled while its view is open
+let networkView = { nodeId: null };
+let lastNetworkRequest = { nodeId: null, at: 0 };
+async function fetchNetwork(id) {
+  if (lastNetworkRequest.nodeId === id && Date.now() - lastNetworkRequest.at < 1500) return;
+  lastNetworkRequest = { nodeId: id, at: Date.now() };
   try {
-    const answer = await fetch("network/" + id, { headers: headers() });
-    // Another node may be looked at by now.
-    if (answer.ok && asked.of === id) near = { of: id, ...(await answer.json()) };
-    draw();
+    const response = await fetch("network/" + id, { headers: authHeaders() });
+    // The user may have opened another node in the meantime.
+    if (response.ok && lastNetworkRequest.nodeId === id) networkView = { nodeId: id, ...(await response.json()) };
+    scheduleRender();
   } catch (error) {
     console.debug("network:", error.message);
   }
 }
-setInterval(() => { if (location.hash.startsWith("#/node/")) draw(); }, 2000);
+setInterval(() => {
+  if (location.hash.startsWith("#/node/")) scheduleRender();
+}, 2000);
 
-const ago = (ms) => (ms === null ? "never" : `${(ms / 1000).toFixed(1)} s ago`);
-const tripOf = (row) => (row.rtt === null ? "no connection" : `${row.rtt.toFixed(2)} ms`);
-const doubtOf = (row) => ((seen.n.get(row.node) || {}).status === "down" ? "down" : row.verdict !== null ? `suspect: down in ${(row.verdict / 1000).toFixed(1)} s unless it is heard`
-  : row.silent ? "asked, no answer yet" : "none");
+const formatAgo = (ms) => (ms === null ? "never" : `${(ms / 1000).toFixed(1)} s ago`);
+const roundTripText = (row) => (row.rtt === null ? "no connection" : `${row.rtt.toFixed(2)} ms`);
+const suspicionText = (row) =>
+  (model.node.get(row.node) || {}).status === "down"
+    ? "down"
+    : row.suspicionTimeout !== null
+      ? `suspect: down in ${(row.suspicionTimeout / 1000).toFixed(1)} s unless it responds`
+      : row.unresponsive
+        ? "probed, no response yet"
+        : "none";
 
-function networkPart(found) {
-  const mine = found.id === seen.c.self;
-  const self = (seen.n.get(seen.c.self) || { name: "this node" }).name;
-  const sheet = part("network", () => make("section", {}, make("h2", {}, "Network"), make("p"), make("p"), table("Node", "Status", "Last heard", "Round trip", "Suspicion")));
-  const said = near.of === found.id ? near : {};
-  put(sheet.children[1], said.why ? `Whom ${found.name} hears it doesn't say: ${said.why}` : `Whom ${found.name} hears, by its own word.`);
-  const row = said.heard;
-  put(sheet.children[2], mine || !row ? "" : `${self}, whose page this is, heard it ${ago(row.heard)}; round trip ${tripOf(row)}; suspicion: ${doubtOf(row)}.`);
-  const rows = (said.hears || []).filter((row) => seen.n.has(row.node));
-  list(sheet.querySelector("tbody"), rows, (row) => row.node, () => make("tr", {}, ...Array.from({ length: 5 }, () => make("td"))), (element, row) => {
-    const node = seen.n.get(row.node);
-    [node ? node.name : row.node, node ? node.status : "", ago(row.heard), tripOf(row), doubtOf(row)]
-      .forEach((text, i) => put(element.children[i], text));
-  });
-  askNetwork(found.id);
+function renderNetwork(node) {
+  const isLocal = node.id === model.cluster.self;
+  const localName = (model.node.get(model.cluster.self) || { name: "this node" }).name;
+  const section = viewSection("network", () =>
+    createElement(
+      "section",
+      {},
+      createElement("h2", {}, "Network"),
+      createElement("p"),
+      createElement("p"),
+      createTable("Node", "Status", "Last seen", "Round trip", "Suspicion"),
+    ),
+  );
+  const view = networkView.nodeId === node.id ? networkView : {};
+  setText(
+    section.children[1],
+    view.error ? `Cannot get the peers of ${node.name}: ${view.error}` : `Peers as reported by ${node.name}.`,
+  );
+  const row = view.localView;
+  setText(
+    section.children[2],
+    isLocal || !row
+      ? ""
+      : `${localName}, which serves this dashboard, last saw it ${formatAgo(row.lastSeen)}; round trip ${roundTripText(row)}; suspicion: ${suspicionText(row)}.`,
+  );
+  const rows = (view.peers || []).filter((row) => model.node.has(row.node));
+  syncChildren(
+    section.querySelector("tbody"),
+    rows,
+    (row) => row.node,
+    () => createElement("tr", {}, ...Array.from({ length: 5 }, () => createElement("td"))),
+    (element, row) => {
+      const node = model.node.get(row.node);
+      [
+        node ? node.name : row.node,
+        node ? node.status : "",
+        formatAgo(row.lastSeen),
+        roundTripText(row),
+        suspicionText(row),
+      ].forEach((text, i) => setText(element.children[i], text));
+    },
+  );
+  fetchNetwork(node.id);
 }
 
-// ---- what happens
-function whatOf(event) {
-  const a = event.Actor.Attributes;
-  const changes = Object.keys(a).filter((name) => name.endsWith(".new")).map((name) => {
-    const base = name.slice(0, -4);
-    return `${base} ${a[base + ".old"] ? a[base + ".old"] + " to " : ""}${a[name]}`;
-  });
-  const more = [a["node.name"] && "on " + a["node.name"], a.term && "term " + a.term, a.voters, a.message, a.error].filter(Boolean);
-  return [...changes, ...more].join(", ");
+// ---- Events
+function eventDetails(event) {
+  const attributes = event.Actor.Attributes;
+  const changes = Object.keys(attributes)
+    .filter((name) => name.endsWith(".new"))
+    .map((name) => {
+      const base = name.slice(0, -4);
+      return `${base} ${attributes[base + ".old"] ? attributes[base + ".old"] + " to " : ""}${attributes[name]}`;
+    });
+  const extras = [
+    attributes["node.name"] && "on " + attributes["node.name"],
+    attributes.term && "term " + attributes.term,
+    attributes.voters,
+    attributes.message,
+    attributes.error,
+  ].filter(Boolean);
+  return [...changes, ...extras].join(", ");
 }
 
-function eventsPart(title, takes) {
-  const sheet = part("events", () => make("section", {}, make("h2", {}, title), make("p"), table("Time", "Event", "Of", "What")));
-  const rows = seen.e.filter(takes).slice(0, 50);
-  put(sheet.children[1], rows.length ? "" : "Nothing of late, as far as this node remembers.");
-  list(sheet.querySelector("tbody"), rows, (event) => String(event.n), (event) => make("tr", {}, ...[
-    new Date(event.time * 1000).toLocaleTimeString(), `${event.Type} ${event.Action}`, event.Actor.Attributes.name || "", whatOf(event),
-  ].map((text) => make("td", {}, text))), () => {});
+function renderEventTable(title, filter) {
+  const section = viewSection("events", () =>
+    createElement(
+      "section",
+      {},
+      createElement("h2", {}, title),
+      createElement("p"),
+      createTable("Time", "Event", "Object", "Details"),
+    ),
+  );
+  const rows = model.events.filter(filter).slice(0, 50);
+  setText(section.children[1], rows.length ? "" : "This node has no recent events.");
+  syncChildren(
+    section.querySelector("tbody"),
+    rows,
+    (event) => String(event.sequence),
+    (event) =>
+      createElement(
+        "tr",
+        {},
+        ...[
+          new Date(event.time * 1000).toLocaleTimeString(),
+          `${event.Type} ${event.Action}`,
+          event.Actor.Attributes.name || "",
+          eventDetails(event),
+        ].map((text) => createElement("td", {}, text)),
+      ),
+    () => {},
+  );
 }
 
-function eventsView() {
-  eventsPart("Events", () => true);
+function renderEvents() {
+  renderEventTable("Events", () => true);
 }
 
-// ---- who decides
-function electorate() {
-  const holder = seen.c.holder;
-  const sheet = part("electorate", () => make("section", {}, make("h2", {}, "Electorate and lease"), make("p"), table("Node", "Votes", "Lease", "Status")));
-  const name = (id) => (seen.n.get(id) || { name: id }).name;
-  put(sheet.children[1], holder
-    ? `${name(holder.node)} holds the scheduler's lease${seen.c.since ? (seen.c.sinceExactly ? " since " : " since before ") + timeOf(seen.c.since) : ""}, term ${holder.term}. The electorate has ${many(seen.c.voters.length, "voter")}; a majority of them grants the lease and acknowledges changes.`
-    : "Nobody holds the scheduler's lease: containers run on and are restarted where they are; changes are kept until a majority of the voters is back.");
-  list(sheet.querySelector("tbody"), byName(seen.n), (node) => node.id, () => make("tr", {}, ...Array.from({ length: 4 }, () => make("td"))), (row, node) =>
-    [node.name, node.voter ? "yes" : "", node.holder ? "holds it" : "", node.status].forEach((text, i) => put(row.children[i], text)));
-  eventsPart("Terms and electorates", (e) => e.Type === "lease");
+// ---- Voters view
+function renderVoters() {
+  const leader = model.cluster.leader;
+  const section = viewSection("voters", () =>
+    createElement(
+      "section",
+      {},
+      createElement("h2", {}, "Voters and leader"),
+      createElement("p"),
+      createTable("Node", "Voter", "Leader", "Status"),
+    ),
+  );
+  const name = (id) => (model.node.get(id) || { name: id }).name;
+  setText(
+    section.children[1],
+    leader
+      ? `${name(leader.node)} has been the leader${model.cluster.leaderSince ? (model.cluster.leaderSinceIsExact ? " since " : " since before ") + formatTime(model.cluster.leaderSince) : ""}, term ${leader.term}. The cluster has ${plural(model.cluster.voters.length, "voter")}; a majority of them elects the leader and acknowledges changes.`
+      : "There is no leader. Containers keep running and are restarted on their nodes. Changes stay pending until a majority of the voters is reachable.",
+  );
+  syncChildren(
+    section.querySelector("tbody"),
+    sortedByName(model.node),
+    (node) => node.id,
+    () => createElement("tr", {}, ...Array.from({ length: 4 }, () => createElement("td"))),
+    (row, node) =>
+      [node.name, node.voter ? "yes" : "", node.leader ? "yes" : "", node.status].forEach((text, i) =>
+        setText(row.children[i], text),
+      ),
+  );
+  renderEventTable("Leader and voter changes", (event) => event.Type === "lease");
 }
 
 addEventListener("hashchange", () => {
   $("toast").hidden = true;
   token = takeToken();
-  draw();
+  scheduleRender();
   main.focus({ preventScroll: true });
-  // With another token it may be let in now.
-  follow();
+  // A new token may allow the stream to connect.
+  connectStream();
 });
-follow();
+connectStream();

@@ -1,13 +1,17 @@
-//! How busy this machine is, from what Linux tells every process: `/proc/stat` and `/proc/meminfo`. They speak of the whole
-//! machine, also in a container, as the engine does when it says what the machine has. Elsewhere there is nothing to read.
+//! CPU and memory usage of this machine, from `/proc/stat` and `/proc/meminfo`.
+//!
+//! These files describe the whole machine, even inside a container, as do the engine's resource
+//! totals. On systems without them, no values are available.
 
 use super::{Usage, Used};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Over less than this a share of processor time says little: whoever asks sooner is told the last one.
+/// Shortest interval over which CPU usage is meaningful. An earlier call returns the previous
+/// value.
 const AT_LEAST: Duration = Duration::from_secs(1);
-/// What was counted longer ago says little of now: the next question brings a number.
+/// An older sample is too stale to use. The call takes a new sample, and the next call returns a
+/// value.
 const AT_MOST: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -19,7 +23,7 @@ struct Kept {
     cpu: Option<Used>,
 }
 
-/// Ticks since the machine's start, of all processors together.
+/// CPU ticks since boot, summed over all processors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Times {
     processors: u64,
@@ -56,7 +60,8 @@ fn between(before: Times, now: Times) -> Option<Used> {
     (all > 0).then(|| Used { used: u64::try_from(used).unwrap_or(of).min(of), of })
 }
 
-/// user, nice, system, idle, iowait, irq, softirq, steal; what follows is contained in the first two.
+/// Parses `/proc/stat`. The columns are user, nice, system, idle, iowait, irq, softirq and steal.
+/// The later guest columns are already included in user and nice.
 fn times(text: &str) -> Option<Times> {
     let mut lines = text.lines().take_while(|line| line.starts_with("cpu"));
     let all: Vec<u64> = lines.next()?.split_whitespace().skip(1).take(8).map_while(|word| word.parse().ok()).collect();
@@ -87,10 +92,10 @@ mod tests {
     fn what_is_busy_is_what_is_neither_idle_nor_waiting_for_a_disk() {
         let first = times(STAT).unwrap();
         assert_eq!(first, Times { processors: 2, busy: 150, all: 1_000 });
-        // A quarter of the time of two processors since then.
+        // Two processors were 25% busy between the samples.
         let later = Times { busy: 200, all: 1_200, ..first };
         assert_eq!(between(first, later), Some(Used { used: 500, of: 2_000 }));
-        assert_eq!(between(later, first), None, "counters that went back say nothing");
+        assert_eq!(between(later, first), None, "counters that went backwards give no value");
         assert_eq!(between(first, first), None);
         for text in ["", "cpu", "cpu  1 2 3\ncpu0 1 2 3", "cpu  1 2 3 4 5 6 7 8\nintr"] {
             assert_eq!(times(text), None, "{text:?}");
@@ -101,7 +106,7 @@ mod tests {
     fn memory_in_use_is_what_is_not_available() {
         let text = "MemTotal:        1000 kB\nMemFree:          100 kB\nMemAvailable:     600 kB\n";
         assert_eq!(memory(text), Some(Used { used: 400 * 1024, of: 1_000 * 1024 }));
-        assert_eq!(memory("MemTotal: 1000 kB\n"), None, "of an old kernel");
+        assert_eq!(memory("old kernels have no MemAvailable"), None, "of an old kernel");
         assert_eq!(memory("MemTotal: many\nMemAvailable: few\n"), None);
     }
 
@@ -110,15 +115,15 @@ mod tests {
         let mut kept = Kept::default();
         let before = times(STAT).unwrap();
         let later = || Some(Times { busy: 350, all: 1_400, ..before });
-        assert_eq!(kept.cpu(|| Some(before)), None, "there is only one");
-        assert_eq!(kept.cpu(|| panic!("too soon to count again")), None);
+        assert_eq!(kept.cpu(|| Some(before)), None, "one sample is not enough");
+        assert_eq!(kept.cpu(|| panic!("too soon to sample again")), None);
         let ago = |seconds| Instant::now().checked_sub(Duration::from_secs(seconds)).unwrap();
         kept.counted = Some((ago(5), before));
         assert_eq!(kept.cpu(later), Some(Used { used: 1_000, of: 2_000 }));
-        assert_eq!(kept.cpu(|| panic!("too soon to count again")), Some(Used { used: 1_000, of: 2_000 }));
+        assert_eq!(kept.cpu(|| panic!("too soon to sample again")), Some(Used { used: 1_000, of: 2_000 }));
         kept.counted = Some((ago(120), before));
-        assert_eq!(kept.cpu(later), None, "an average of two minutes isn't now");
+        assert_eq!(kept.cpu(later), None, "a two-minute-old sample is stale");
         kept.counted = Some((ago(5), before));
-        assert_eq!(kept.cpu(|| None), None, "nothing to read here");
+        assert_eq!(kept.cpu(|| None), None, "/proc/stat is unavailable");
     }
 }

@@ -1,9 +1,10 @@
-//! What a node knows of itself and tells only who asks: how much of its machine is in use, and whom it hears. The pages of
-//! other nodes ask while somebody looks, over a QUIC stream ([`remote`]). None of it is a record: it changes all the time
-//! and matters for a moment.
+//! Node stats: a node's CPU and memory usage and the reachability of its peers.
 //!
-//! The law: an answer is bounded, a node that can't be asked in time costs its own numbers and nothing else, and what a
-//! machine doesn't tell is absent, not zero.
+//! Dashboards request these stats on demand over a QUIC stream ([`remote`]). They are not
+//! replicated, because they change constantly.
+//!
+//! Invariants: a response has a bounded size, an unreachable node affects only its own stats, and
+//! an unavailable value is absent rather than zero.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -26,55 +27,65 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// Another node that takes longer counts as one that doesn't answer.
+/// Timeout for a request to another node.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// Askers from other nodes at once.
+/// Maximum number of concurrent requests from other nodes.
 const MAX_SERVED: usize = 128;
-/// Of whom one answer tells.
+/// Maximum number of peers in one response.
 const MAX_HEARD: usize = 10_000;
 
+/// A request for a node's stats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
+    /// Requests CPU and memory usage.
     Usage,
+    /// Requests the reachability of the node's peers.
     Network,
 }
 
+/// The response to a [`StatsRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Said {
+    /// CPU and memory usage.
     Usage(Usage),
+    /// One entry for each peer.
     Network(Vec<Heard>),
 }
 
-/// Of the whole machine, whatever uses it.
+/// Resource usage of the whole machine, including processes outside the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
-    /// In thousandths of a processor, over the last seconds.
+    /// CPU usage in millicores, averaged over the last few seconds.
     pub cpu: Option<Used>,
-    /// In bytes: what is not available to a new process.
+    /// Memory that is unavailable to new processes, in bytes.
     pub memory: Option<Used>,
 }
 
+/// The used and total amounts of one resource, in the same unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Used {
+    /// The amount in use.
     pub used: u64,
+    /// The machine's capacity.
     pub of: u64,
 }
 
-/// Another node, as the one that was asked has it.
+/// The reachability of one peer, as seen by the responding node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heard {
+    /// The peer's id.
     pub node: NodeId,
-    /// How long ago it spoke to it; `None`: never in this life.
+    /// Time since the last message from the peer. `None` if there was none since the agent started.
     pub heard: Option<Duration>,
-    /// It was asked for a sign of life and has given none since.
+    /// The peer was probed and has not responded since.
     pub silent: bool,
-    /// It is down unless it is heard within this.
+    /// If the peer is suspected, the time left until it is marked down.
     pub verdict: Option<Duration>,
-    /// Of the connection between the two, where there is one.
+    /// The round-trip time of the connection to the peer, if there is one.
     pub round_trip: Option<Duration>,
 }
 
-/// Cheap to clone.
+/// Reads stats from any node and serves other nodes' requests. Cheap to clone.
 #[derive(Clone)]
 pub struct Vitals {
     node: NodeId,
@@ -86,33 +97,37 @@ pub struct Vitals {
 }
 
 impl Vitals {
+    /// Creates the stats service for the local node `node`.
     pub fn new(node: NodeId, agent: AgentHandle, net: Net, stop: CancellationToken) -> Self {
         Self { node, agent, net, machine: Arc::default(), served: Arc::new(Semaphore::new(MAX_SERVED)), stop }
     }
 
+    /// Returns the resource usage of `node`. Fails if the node does not respond in time.
     pub async fn usage(&self, node: NodeId, addr: SocketAddr) -> io::Result<Usage> {
-        match self.ask(node, addr, Ask::Usage).await? {
+        match self.fetch(node, addr, Ask::Usage).await? {
             Said::Usage(usage) => Ok(usage),
             Said::Network(_) => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 
+    /// Returns the peer reachability as seen by `node`. Fails if the node does not respond in time.
     pub async fn network(&self, node: NodeId, addr: SocketAddr) -> io::Result<Vec<Heard>> {
-        match self.ask(node, addr, Ask::Network).await? {
+        match self.fetch(node, addr, Ask::Network).await? {
             Said::Network(heard) => Ok(heard),
             Said::Usage(_) => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 
-    async fn ask(&self, node: NodeId, addr: SocketAddr, ask: Ask) -> io::Result<Said> {
+    async fn fetch(&self, node: NodeId, addr: SocketAddr, ask: Ask) -> io::Result<Said> {
         if node == self.node {
             return self.here(ask).await;
         }
-        let answer = timeout(ANSWER_WITHIN, remote::ask(&self.net, node, addr, ask));
-        answer.await.map_err(|_| io::Error::other(format!("no answer within {} s", ANSWER_WITHIN.as_secs())))?
+        let answer = timeout(ANSWER_WITHIN, remote::fetch(&self.net, node, addr, ask));
+        answer.await.map_err(|_| io::Error::other(format!("no response within {} s", ANSWER_WITHIN.as_secs())))?
     }
 
-    /// Another node asks; the stream's first byte, [`KIND`], has been read.
+    /// Serves a request from another node. The caller has already read the first byte,
+    /// [`STREAM_KIND`].
     pub async fn serve(&self, send: quinn::SendStream, recv: quinn::RecvStream) {
         let Ok(_place) = self.served.try_acquire() else { return };
         self.stop.run_until_cancelled(remote::serve(self, send, recv)).await;
@@ -125,7 +140,7 @@ impl Vitals {
         }
     }
 
-    /// Whom this node hears.
+    /// Returns the peer reachability as seen by this node.
     pub async fn hears(&self) -> io::Result<Vec<Heard>> {
         let seen = self.agent.query(|core| core.neighbours()).await.map_err(io::Error::other)?;
         Ok(seen.iter().take(MAX_HEARD).map(|seen| self.heard(seen)).collect())

@@ -1,5 +1,7 @@
-//! One question to another node and its answer, on a QUIC stream of its own: [`KIND`] and the question; back comes the answer
-//! and the stream's end. Both are held against bounds before they are read.
+//! Protocol for reading stats from another node, with one QUIC stream per request.
+//!
+//! The client sends [`STREAM_KIND`] and the request. The server sends the response and closes the
+//! stream. Both messages have a size limit.
 
 use super::{Ask, MAX_HEARD, Said, Vitals};
 use peer_model::ids::NodeId;
@@ -11,22 +13,22 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
-/// The first byte of such a stream; other streams between nodes begin with others.
+/// The first byte of a stats stream. It distinguishes the stream from other stream types.
 pub const KIND: u8 = 4;
 const MAX_ASK_BYTES: usize = 16;
-/// An id, three times and a little more for each.
+/// Each peer entry has an id, three durations and a flag, which fit in 64 bytes.
 const MAX_ANSWER_BYTES: usize = 1024 + MAX_HEARD * 64;
-/// The question must arrive within this.
+/// Timeout for receiving the request.
 const ASK_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn ask(net: &Net, node: NodeId, addr: SocketAddr, ask: Ask) -> io::Result<Said> {
+pub(super) async fn fetch(net: &Net, node: NodeId, addr: SocketAddr, ask: Ask) -> io::Result<Said> {
     let (mut send, mut recv) = net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
     send.write_u8(KIND).await?;
     send.write_all(&codec::encode(&ask)).await?;
     send.finish()?;
     let answer = recv.read_to_end(MAX_ANSWER_BYTES).await.map_err(io::Error::other)?;
     if answer.is_empty() {
-        return Err(io::Error::other("it has no answer to that: an older agent, or one that is too busy"));
+        return Err(io::Error::other("the node sent an empty response: its agent is too old or too busy"));
     }
     codec::decode(&answer, MAX_ANSWER_BYTES).map_err(io::Error::other)
 }
@@ -35,7 +37,7 @@ pub(super) async fn serve(vitals: &Vitals, mut send: quinn::SendStream, mut recv
     let Ok(Ok(bytes)) = timeout(ASK_TIMEOUT, recv.read_to_end(MAX_ASK_BYTES)).await else { return };
     let Ok(ask) = codec::decode::<Ask>(&bytes, MAX_ASK_BYTES) else { return };
     let Ok(said) = vitals.here(ask).await else { return };
-    // Whoever asked may have gone.
+    // The client may have disconnected.
     if send.write_all(&codec::encode(&said)).await.is_ok() {
         let _ = send.finish();
     }

@@ -1,7 +1,8 @@
-//! The demo's HTTP server: `GET /` greets, `GET /slow?ms=N` greets after that long.
+//! The demo's HTTP server. `GET /` returns a greeting, and `GET /slow?ms=N` returns it after a
+//! delay.
 //!
-//! It is as graceful as a server can be: told to end, it takes what already knocked, answers what it has begun,
-//! closes idle connections, and exits with 0.
+//! On SIGTERM it accepts the queued connections, finishes the requests in progress, closes idle
+//! connections and exits with code 0.
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -23,28 +24,31 @@ const LONGEST_SLOW: Duration = Duration::from_secs(60);
 const AFTER_ACCEPT_ERROR: Duration = Duration::from_millis(10);
 pub(super) const KILLED: i64 = 137;
 
-/// What a process was told, by signals.
+/// The most severe signal that a simulated process has received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Order {
+    /// No signal has been received.
     Run,
+    /// SIGTERM: shut down gracefully.
     Term,
+    /// SIGKILL: exit immediately.
     Kill,
 }
 
-/// Waits for an order that is at least this grave.
+/// Waits for a signal that is at least as severe as `minimum`.
 pub(super) async fn told(orders: &mut watch::Receiver<Order>, grave: Order) {
-    // Fails only when nobody can give orders any more, which ends the process too.
+    // Fails only if the sender was dropped, which also ends the process.
     let _ = orders.wait_for(|order| *order >= grave).await;
 }
 
-/// Serves until it is told to end; the exit code.
+/// Serves until a signal arrives, and returns the exit code.
 pub async fn serve(doors: Vec<TcpListener>, greeting: &str, mut orders: watch::Receiver<Order>) -> i64 {
     let text = Bytes::copy_from_slice(greeting.as_bytes());
     let all = join_all(doors.into_iter().map(|door| serve_one(door, text.clone(), orders.clone())));
     tokio::select! {
-        // Dropping the servers closes their connections, in whatever state they are.
+        // Dropping the servers closes their connections immediately.
         () = told(&mut orders, Order::Kill) => KILLED,
-        // Idle ones end well at any order; a SIGKILL was still a SIGKILL.
+        // Idle servers also finish normally on SIGKILL, but the exit code must still reflect it.
         _ = all => if *orders.borrow() == Order::Kill { KILLED } else { 0 },
     }
 }
@@ -57,7 +61,7 @@ async fn serve_one(door: TcpListener, text: Bytes, orders: watch::Receiver<Order
             () = told(&mut ending, Order::Term) => break,
             accepted = door.accept() => match accepted {
                 Ok((socket, _)) => { connections.spawn(converse(socket, text.clone(), orders.clone())); }
-                // Out of file descriptors, most likely: it passes.
+                // Most likely out of file descriptors, which is temporary.
                 Err(_) => sleep(AFTER_ACCEPT_ERROR).await,
             },
             Some(_) = connections.join_next() => {}
@@ -71,7 +75,7 @@ async fn serve_one(door: TcpListener, text: Bytes, orders: watch::Receiver<Order
 }
 
 async fn converse(socket: TcpStream, text: Bytes, mut orders: watch::Receiver<Order>) {
-    // A refused socket option costs speed, nothing else.
+    // A failure only affects latency.
     let _ = socket.set_nodelay(true);
     let service = service_fn(move |request| answer(request, text.clone()));
     let connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
@@ -82,7 +86,7 @@ async fn converse(socket: TcpStream, text: Bytes, mut orders: watch::Receiver<Or
     };
     if ended.is_none() {
         connection.as_mut().graceful_shutdown();
-        // How the peer ends the conversation is its affair.
+        // Errors caused by the client are irrelevant during shutdown.
         let _ = connection.await;
     }
 }

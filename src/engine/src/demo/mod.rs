@@ -1,14 +1,21 @@
-//! An engine inside this process: no Docker, no root. For `peer demo`, for tests, and for trying peer out.
+//! In-process container engine for `peer demo` and tests. It needs neither Docker nor root.
 //!
-//! It has five images: `demo/greeter:1` and `:2` (a small HTTP server that finishes its requests on SIGTERM), `:bad` (exits
-//! with 1 soon after its start), `:sick` (serves, but its health check never passes) and `demo/job:1` (greets into its log and
-//! exits with 0 soon after its start). A container listens on the port
-//! in its environment's `PORT`, or its first host-mode port's target, or 5000; `GREETING` replaces its "Hello".
+//! It has five images:
 //!
-//! Each container has a loopback address of its own (127.77.x.y): Linux answers on all of 127/8. Elsewhere there is only
-//! 127.0.0.1, so the first container gets the port and the next one is refused and says why.
-//! Each node has two of the generic resource `demo-slot`, and of `demo-unit` two that have names: north and south.
-//! The containers live in the world, not in the agent: agents that share clones of one engine come and go.
+//! - `demo/greeter:1` and `:2`: a small HTTP server that finishes its requests on SIGTERM.
+//! - `demo/greeter:bad`: exits with code 1 shortly after it starts.
+//! - `demo/greeter:sick`: serves requests, but its health check never passes.
+//! - `demo/job:1`: logs a greeting and exits with code 0.
+//!
+//! A container listens on `$PORT`, or on the target of its first host-mode port, or on 5000.
+//! `$GREETING` replaces the word "Hello".
+//!
+//! On Linux, each container has its own loopback address (127.77.x.y). Other systems have only
+//! 127.0.0.1, so a second container on the same port fails to start.
+//!
+//! Each node has two generic resources of kind `demo-slot`, and two named ones of kind `demo-unit`
+//! (north and south). Clones of the engine share its containers, so containers survive an agent
+//! restart.
 
 pub mod greeter;
 mod log;
@@ -29,26 +36,26 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use world::{Reach, World};
 
-// About what a local Docker Engine takes, a little less.
+// Slightly less than the latencies of a local Docker Engine.
 const PULL_TAKES: Duration = Duration::from_millis(60);
 const CREATE_TAKES: Duration = Duration::from_millis(20);
 const START_TAKES: Duration = Duration::from_millis(30);
 const STOP_TAKES: Duration = Duration::from_millis(10);
 const REMOVE_TAKES: Duration = Duration::from_millis(10);
 
-/// Clones share one world of containers.
+/// The built-in engine. Clones share the same containers.
 #[derive(Clone)]
 pub struct DemoEngine {
     world: Arc<World>,
     host: Host,
 }
 
-/// Which machine an engine pretends to be.
+/// The machine that an engine simulates.
 #[derive(Clone)]
 struct Host {
-    /// The greeters say it.
+    /// The hostname, which appears in greetings.
     name: String,
-    /// Ports in host mode are published there.
+    /// The address on which host-mode ports listen.
     publish_on: IpAddr,
 }
 
@@ -59,6 +66,7 @@ impl Default for DemoEngine {
 }
 
 impl DemoEngine {
+    /// Creates an engine without containers, on the host `localhost`.
     pub fn new() -> Self {
         Self {
             world: Arc::new(World::new()),
@@ -66,31 +74,33 @@ impl DemoEngine {
         }
     }
 
-    /// The same world, seen from a machine of this name.
+    /// Returns a clone that simulates the host with this name.
     pub fn on_host(&self, host: &str) -> Self {
         Self { world: self.world.clone(), host: Host { name: host.to_owned(), ..self.host.clone() } }
     }
 
-    /// The same, with ports in host mode at this address: machines that pretend to be several need one each.
+    /// Returns a clone that publishes host-mode ports on `ip`. Each simulated host needs its own
+    /// address.
     pub fn publishing_on(&self, ip: IpAddr) -> Self {
         Self { world: self.world.clone(), host: Host { publish_on: ip, ..self.host.clone() } }
     }
 
-    /// Crashes the task's running containers from outside, as `kill -9` would. False if there is none.
+    /// Kills the task's running containers, like `kill -9`. Returns `false` if there are none.
     pub fn kill(&self, task: TaskId) -> bool {
         self.world.kill(task)
     }
 
-    /// What an agent has here.
+    /// Returns the containers of `owner`.
     pub fn containers(&self, owner: Owner) -> Vec<ObservedContainer> {
         self.world.list(owner)
     }
 
-    /// What a secret or config holds in the task's container, as its greeter would read it.
+    /// Returns the contents of the secret or config mounted at `target` in the task's container.
     pub fn file(&self, task: TaskId, target: &str) -> Option<Vec<u8>> {
         self.world.file(task, target)
     }
 
+    /// Sends the container's log lines that match `query` to `out`.
     pub async fn container_logs(
         &self,
         owner: Owner,
@@ -99,19 +109,19 @@ impl DemoEngine {
         out: &mpsc::Sender<LogItem>,
     ) -> Result<(), OpError> {
         self.world.reached().await?;
-        // Removed meanwhile: so be it.
+        // A container that was removed in the meantime has no log.
         if let Some(log) = self.world.log(owner, &container.name)? {
             log.read(ask, out).await;
         }
         Ok(())
     }
 
-    /// Makes the engine unreachable, or reachable again; its containers run on.
+    /// Makes the engine unreachable, or reachable again. Its containers keep running.
     pub fn set_down(&self, down: bool) {
         self.world.set_reach(if down { Reach::Down } else { Reach::Up });
     }
 
-    /// Makes the engine take calls and never answer them, or answer again.
+    /// Makes all calls hang, or lets them complete again.
     pub fn set_hung(&self, hung: bool) {
         self.world.set_reach(if hung { Reach::Hung } else { Reach::Up });
     }
@@ -179,7 +189,8 @@ impl Engine for DemoEngine {
             EngineOp::Probe { name, port, within } => self.probe(owner, &name, port, within).await,
             EngineOp::List => Ok(()),
         }?;
-        // What was done stays done, but nobody hears of it from an engine that has gone meanwhile.
+        // If the engine went down in the meantime, the operation took effect but the caller gets an
+        // error.
         self.world.reached().await
     }
 
@@ -195,7 +206,7 @@ impl Engine for DemoEngine {
             if down {
                 return Some((Err(gone()), watched));
             }
-            // Fails only when the world has gone, and then so has everything that could change.
+            // Fails only if the container store was dropped, so no more changes can occur.
             watched.changed().await.ok()?;
             Some((Ok(()), watched))
         })
@@ -204,7 +215,7 @@ impl Engine for DemoEngine {
 }
 
 fn gone() -> OpError {
-    OpError::Unreachable("the demo engine was taken down".to_owned())
+    OpError::Unreachable("the demo engine is down".to_owned())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The containers of the demo engine and how they live.
+//! Simulated containers of the demo engine, and their lifecycle.
 
 use super::greeter::{KILLED, Order, serve, told};
 use super::log::Log;
@@ -20,32 +20,38 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 const DEFAULT_PORT: u16 = 5000;
-/// How long `demo/greeter:bad` and `demo/job:1` last.
+/// How long `demo/greeter:bad` and `demo/job:1` run.
 const BAD_LASTS: Duration = Duration::from_millis(50);
-/// Docker's is 30 s, which is long to watch.
+/// The default health check interval. Docker's 30 s is too slow for a demo.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 const DEFAULT_RETRIES: u32 = 3;
-/// Addresses tried before giving up; others on this machine may run a demo too.
+/// How many addresses to try. Another demo on this machine may be using some.
 const ADDRESSES_TRIED: u16 = 1_000;
 
+/// How the engine responds to calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
+    /// Calls succeed.
     Up,
+    /// Calls fail.
     Down,
+    /// Calls block.
     Hung,
 }
 
-/// What is watched: whether the engine answers, and that something changed.
+/// The engine's reachability and a counter of container changes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pulse {
+    /// How the engine currently responds to calls.
     pub reach: Reach,
     changes: u64,
 }
 
+/// All containers of a demo engine, shared by its clones.
 pub(super) struct World {
     containers: Mutex<BTreeMap<String, Container>>,
     pulse: watch::Sender<Pulse>,
-    /// The last address that was given out; none is given twice.
+    /// The low 16 bits of the last allocated address. Addresses are allocated in sequence.
     address: Mutex<u16>,
 }
 
@@ -56,7 +62,7 @@ struct Container {
     plan: ContainerPlan,
     observed: ObservedContainer,
     log: Arc<Log>,
-    /// Its process, while there is one.
+    /// The container's process, while it runs.
     life: Option<Life>,
 }
 
@@ -67,8 +73,9 @@ struct Life {
 }
 
 impl World {
+    /// Creates an empty store.
     pub fn new() -> Self {
-        // Processes side by side start at different places, so that they seldom meet.
+        // Start at an offset derived from the pid, so that concurrent demos rarely collide.
         let address = (std::process::id().wrapping_mul(7919) % 0xffff) as u16;
         Self {
             containers: Mutex::default(),
@@ -77,18 +84,20 @@ impl World {
         }
     }
 
+    /// Subscribes to container and reachability changes.
     pub fn subscribe(&self) -> watch::Receiver<Pulse> {
         self.pulse.subscribe()
     }
 
+    /// Sets how the engine responds to calls.
     pub fn set_reach(&self, reach: Reach) {
         self.pulse.send_modify(|pulse| pulse.reach = reach);
     }
 
-    /// Fails while the engine is down, waits while it hangs.
+    /// Waits while the engine hangs, and fails if it is down.
     pub async fn reached(&self) -> Result<(), OpError> {
         let mut pulse = self.pulse.subscribe();
-        // Fails only if the sender has gone, and we hold it.
+        // Cannot fail, because `self` owns the sender.
         let now = pulse.wait_for(|pulse| pulse.reach != Reach::Hung).await.map(|pulse| pulse.reach);
         if matches!(now, Ok(Reach::Up)) { Ok(()) } else { Err(gone()) }
     }
@@ -101,18 +110,22 @@ impl World {
         self.pulse.send_modify(|pulse| pulse.changes += 1);
     }
 
+    /// Returns the containers of `owner`.
     pub fn list(&self, owner: Owner) -> Vec<ObservedContainer> {
         self.with(|all| all.values().filter(|c| c.owner == owner).map(|c| c.observed.clone()).collect())
     }
 
+    /// Returns the named container, if it exists. Fails if it has another owner.
     pub fn find(&self, owner: Owner, name: &str) -> Result<Option<ObservedContainer>, OpError> {
         self.with(|all| Ok(all.owned(owner, name)?.map(|c| c.observed.clone())))
     }
 
+    /// Creates a container. Succeeds without change if the same attempt of the task already has
+    /// one.
     pub fn create(&self, owner: Owner, plan: &ContainerPlan, host: &Host) -> Result<(), OpError> {
         let reference = &plan.spec.container.image;
         let image = Image::find(reference).map_err(|_| refused(format!("No such image: {reference}")))?;
-        // Networks mean nothing where every container has an address that all others reach.
+        // Networks are ignored, because all containers can reach each other on loopback.
         for planned in &plan.files {
             planned.bytes().map_err(refused)?;
         }
@@ -150,6 +163,7 @@ impl World {
         Ok(())
     }
 
+    /// Starts a container, unless it is already running.
     pub async fn start(world: &Arc<Self>, owner: Owner, name: &str) -> Result<(), OpError> {
         let begun = world.with(|all| {
             let container = all.owned(owner, name)?.ok_or_else(|| refused(format!("No such container: {name}")))?;
@@ -161,7 +175,7 @@ impl World {
             return Err(refused("the container got no address"));
         };
         if matches!(process.image, Image::Bad | Image::Job) {
-            // It never gets as far as listening.
+            // These images exit without listening.
             doors.clear();
         }
         let (orders, heard) = watch::channel(Order::Run);
@@ -190,7 +204,7 @@ impl World {
         Ok(())
     }
 
-    /// The container's own address, then its host-mode ports.
+    /// Binds the container's own address, followed by its host-mode ports.
     async fn open(&self, process: &Process) -> Result<Vec<TcpListener>, OpError> {
         let mut doors = vec![self.own_address(process.port).await?];
         for port in &process.host_ports {
@@ -207,9 +221,7 @@ impl World {
     async fn own_address(&self, port: u16) -> Result<TcpListener, OpError> {
         if cfg!(not(target_os = "linux")) {
             return TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
-                refused(format!(
-                    "127.0.0.1:{port} can't be had, and this system gives the demo only that address: {error}"
-                ))
+                refused(format!("cannot bind 127.0.0.1:{port}, and this system has no other loopback address: {error}"))
             });
         }
         for _ in 0..ADDRESSES_TRIED {
@@ -217,7 +229,7 @@ impl World {
             match TcpListener::bind((ip, port)).await {
                 Ok(door) => return Ok(door),
                 Err(error) if error.kind() == ErrorKind::AddrInUse => {}
-                Err(error) => return Err(refused(format!("{ip}:{port} can't be had: {error}"))),
+                Err(error) => return Err(refused(format!("cannot bind {ip}:{port}: {error}"))),
             }
         }
         Err(refused(format!("no free address in 127.77.0.0/16 for port {port}")))
@@ -234,6 +246,7 @@ impl World {
         }
     }
 
+    /// Signals a container and waits for it to exit. Kills it after `grace`.
     pub async fn stop(&self, owner: Owner, name: &str, signal: Option<&str>, grace: Duration) -> Result<(), OpError> {
         let Some(life) = self.life(owner, name)? else { return Ok(()) };
         let kills =
@@ -246,6 +259,7 @@ impl World {
         Ok(())
     }
 
+    /// Kills and removes a container. A missing container is not an error.
     pub async fn remove(&self, owner: Owner, name: &str) -> Result<(), OpError> {
         if let Some(life) = self.life(owner, name)? {
             life.order(Order::Kill);
@@ -263,6 +277,7 @@ impl World {
         self.with(|all| Ok(all.owned(owner, name)?.and_then(|c| c.life.clone())))
     }
 
+    /// Returns the contents of the secret or config mounted at `target` in the task's container.
     pub fn file(&self, task: TaskId, target: &str) -> Option<Vec<u8>> {
         let content = |container: &Container| {
             let planned = container.plan.files.iter().find(|planned| planned.file.target == target)?;
@@ -271,10 +286,12 @@ impl World {
         self.with(|all| all.values().filter(|c| c.plan.task == task).find_map(content))
     }
 
+    /// Returns the log of the named container, if it exists.
     pub fn log(&self, owner: Owner, name: &str) -> Result<Option<Arc<Log>>, OpError> {
         self.with(|all| Ok(all.owned(owner, name)?.map(|c| c.log.clone())))
     }
 
+    /// Kills the task's running containers. Returns `false` if there are none.
     pub fn kill(&self, task: TaskId) -> bool {
         let lives: Vec<Life> =
             self.with(|all| all.values().filter(|c| c.plan.task == task).filter_map(|c| c.life.clone()).collect());
@@ -310,7 +327,7 @@ impl World {
     }
 }
 
-/// Whose container it is, asked wherever one is named.
+/// Container lookup that fails if the container has another owner.
 trait Owned {
     fn owned(&mut self, owner: Owner, name: &str) -> Result<Option<&mut Container>, OpError>;
 }
@@ -325,13 +342,13 @@ impl Owned for BTreeMap<String, Container> {
 }
 
 impl Life {
-    /// Orders only grow: nobody takes a SIGKILL back.
+    /// Sends a signal. A less severe signal never replaces a more severe one.
     fn order(&self, order: Order) {
         self.orders.send_modify(|now| *now = (*now).max(order));
     }
 }
 
-/// What a container's process needs to know.
+/// The configuration of a simulated process.
 struct Process {
     name: String,
     image: Image,
@@ -371,7 +388,7 @@ impl Process {
     }
 }
 
-/// From start to exit.
+/// Runs a simulated process and records its exit.
 async fn live(
     world: Arc<World>,
     process: Process,
@@ -404,7 +421,7 @@ struct Check {
 }
 
 impl Check {
-    /// The spec's, over the image's own: only `:sick` has one.
+    /// Returns the spec's health check, or else the image's. Only `:sick` has one built in.
     fn of(image: Image, spec: Option<&Healthcheck>) -> Option<Self> {
         let test = spec.and_then(|check| check.test.first());
         if test.is_some_and(|word| word == "NONE") || (test.is_none() && image != Image::Sick) {

@@ -1,4 +1,4 @@
-//! A container plan in the words of Docker's `POST /containers/create`.
+//! Conversion of a container plan to the body of Docker's `POST /containers/create`.
 
 use super::refused;
 use bollard::models::{
@@ -15,7 +15,8 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-/// `files` are the binds of its secrets and configs, which stand on this machine already.
+/// Builds the request body. `files` are the bind mounts of the secrets and configs, which must
+/// already exist.
 pub(super) fn body(
     owner: Owner,
     plan: &ContainerPlan,
@@ -43,13 +44,15 @@ pub(super) fn body(
     })
 }
 
-/// Its first network; the others are joined before it starts, since engines before API 1.44 take only one here.
+/// Configures only the first network, because engines before API 1.44 accept just one here. The
+/// others are connected before the container starts.
 fn networking(plan: &ContainerPlan) -> Option<NetworkingConfig> {
     let first = plan.networks.first()?;
     let endpoints = HashMap::from([(first.name.clone(), endpoint(first))]);
     Some(NetworkingConfig { endpoints_config: Some(endpoints) })
 }
 
+/// Returns the settings for connecting a container to `network`.
 pub(super) fn endpoint(network: &PlannedNetwork) -> EndpointSettings {
     EndpointSettings { aliases: some(network.aliases.clone()), ..Default::default() }
 }
@@ -66,7 +69,7 @@ fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Resu
         pids_limit: limit(limit_pids),
         log_config: log.map(|log| HostConfigLogConfig { typ: Some(log.name.clone()), config: map(&log.options) }),
         port_bindings: bindings(bound_ports(plan)),
-        // The worker restarts; an engine that did so too would fight it.
+        // The worker handles restarts. An engine restart policy would conflict with it.
         restart_policy: Some(RestartPolicy { name: Some(RestartPolicyNameEnum::NO), maximum_retry_count: None }),
         mounts: some(mounts),
         network_mode: match plan.networks.first() {
@@ -93,7 +96,7 @@ fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Resu
     })
 }
 
-/// On the node's own network the container has its ports without the engine's help.
+/// Returns the ports to bind. A container on the host network binds its ports itself.
 fn bound_ports(plan: &ContainerPlan) -> &[PublishedPort] {
     if plan.spec.container.host_network { &[] } else { &plan.host_ports }
 }
@@ -106,7 +109,7 @@ fn device(device: &Device) -> DeviceMapping {
     }
 }
 
-/// As `docker run --gpus` asks for them.
+/// Builds the same device request as `docker run --gpus`.
 fn gpu_request(gpus: &Gpus) -> DeviceRequest {
     let (count, device_ids) = match gpus {
         Gpus::All => (Some(-1), None),
@@ -117,7 +120,7 @@ fn gpu_request(gpus: &Gpus) -> DeviceRequest {
     DeviceRequest { count, device_ids, capabilities, ..Default::default() }
 }
 
-/// Ours win over whatever the spec says under the same keys.
+/// Returns the container's labels. The ownership labels override spec labels with the same key.
 fn labels(owner: Owner, plan: &ContainerPlan) -> HashMap<String, String> {
     let ours = [
         (LABEL_CLUSTER, owner.cluster.to_string()),
@@ -130,14 +133,14 @@ fn labels(owner: Owner, plan: &ContainerPlan) -> HashMap<String, String> {
     spec.chain(ours.map(|(key, value)| (key.to_owned(), value))).collect()
 }
 
-/// "IP host alias" becomes "host:IP" and "alias:IP".
+/// Converts "IP host alias" to "host:IP" and "alias:IP".
 fn extra_hosts(line: &str) -> Vec<String> {
     let mut words = line.split_whitespace();
     let Some(ip) = words.next() else { return Vec::new() };
     words.map(|name| format!("{name}:{ip}")).collect()
 }
 
-/// Through JSON, because the options came as Docker's JSON and go on as that.
+/// Converts a mount through JSON, because the spec stores its options in Docker's JSON format.
 fn mount(mount: &Mount) -> Result<bollard::models::Mount, OpError> {
     let kind = match mount.kind {
         MountKind::Bind => "bind",
@@ -181,7 +184,7 @@ fn port_key(port: &PublishedPort) -> String {
     format!("{}/{}", port.target, port.protocol.as_str())
 }
 
-/// A published port of 0 leaves the choice to the engine.
+/// Returns the port bindings. For a published port of 0, the engine chooses the port.
 fn bindings(ports: &[PublishedPort]) -> Option<PortMap> {
     let mut bindings = PortMap::new();
     for port in ports {
@@ -192,12 +195,12 @@ fn bindings(ports: &[PublishedPort]) -> Option<PortMap> {
     if bindings.is_empty() { None } else { Some(bindings) }
 }
 
-/// Docker counts a stop timeout in whole seconds; a part of one is a whole one.
+/// Rounds up to whole seconds, the unit of Docker's stop timeout.
 fn whole_seconds(grace: Duration) -> i64 {
     i64::try_from(grace.as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
 }
 
-/// Zero means "not set" in the spec and to Docker.
+/// Converts zero to `None`. Zero means "not set" both in the spec and in Docker.
 fn limit(value: u64) -> Option<i64> {
     if value == 0 { None } else { Some(i64::try_from(value).unwrap_or(i64::MAX)) }
 }
@@ -345,7 +348,7 @@ mod tests {
         let endpoints = json!({"front": {"Aliases": ["web", "tasks.web"]}});
         assert_eq!(sent["NetworkingConfig"]["EndpointsConfig"], endpoints);
         assert_eq!(sent["Labels"]["com.example"], "yes");
-        assert_eq!(sent["Labels"][LABEL_NODE], owner.node.to_string(), "a spec can't forge whose container it is");
+        assert_eq!(sent["Labels"][LABEL_NODE], owner.node.to_string(), "a spec must not override ownership labels");
         assert_eq!(sent["Labels"][LABEL_ATTEMPT], "3");
     }
 
@@ -372,7 +375,11 @@ mod tests {
         for (key, value) in want.as_object().unwrap() {
             assert_eq!(&host[key], value, "{key}");
         }
-        assert_eq!((host.get("PortBindings"), sent.get("ExposedPorts")), (None, None), "it binds them itself");
+        assert_eq!(
+            (host.get("PortBindings"), sent.get("ExposedPorts")),
+            (None, None),
+            "host networking needs no port bindings"
+        );
         assert_eq!(sent.get("NetworkingConfig"), None);
     }
 

@@ -1,7 +1,8 @@
-//! What the engine tells as it happens: that a container has changed, and which have died.
+//! The Docker event stream: change notifications and container exits.
 //!
-//! An engine tells of a death at once, takes the container's network and volumes down, and only then answers who asked
-//! for the stop: that is a fifth of what it takes to replace a task.
+//! The engine emits `die` immediately, but responds to a stop request only after tearing down the
+//! container's network and volumes. Completing a stop on the event saves about a fifth of the time
+//! needed to replace a task.
 
 use super::observe::{CALL_LIMIT, owner_filter};
 use super::{DockerEngine, failed};
@@ -16,9 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{mpsc, watch};
 
-/// Events from a little before the call are told again: better twice than not at all.
+/// How far back the event stream starts. Duplicate events are harmless, but missed ones are not.
 const OVERLAP: Duration = Duration::from_secs(2);
-/// What changes a container as we see it; health checks alone would make three events each.
+/// The events that change a container's observed state. Excludes the three exec events of each
+/// health check.
 const EVENTS: [&str; 12] = [
     "create",
     "start",
@@ -35,6 +37,7 @@ const EVENTS: [&str; 12] = [
 ];
 
 impl DockerEngine {
+    /// Subscribes to changes of the owner's containers.
     pub(super) fn follow(&self, owner: Owner) -> Changes {
         self.inner.seen.forget_all();
         let engine = self.clone();
@@ -57,7 +60,8 @@ impl DockerEngine {
         stream::select(stream::poll_fn(move |context| hinted.poll_recv(context)), news).boxed()
     }
 
-    /// Reads events as they come, even while a list waits for a container that dies: who stops it waits for its death.
+    /// Reads events in a separate task. A stop waits for its `die` event, which must be processed
+    /// even while the watcher is blocked in a list call.
     async fn take_note(
         &self,
         mut events: BoxStream<'static, Result<EventMessage, bollard::errors::Error>>,
@@ -71,14 +75,14 @@ impl DockerEngine {
             match event {
                 Some(Ok(event)) => {
                     self.note(&event);
-                    // One that hasn't been read yet says as much.
+                    // If the channel is full, a notification is already pending.
                     let _ = hints.try_send(Ok(()));
                 }
                 Some(Err(error)) => break failed(&error),
                 None => break OpError::Unreachable("the event stream ended".to_owned()),
             }
         };
-        // Nobody follows any more: nobody needs to know.
+        // Fails only if the subscriber is gone.
         let _ = hints.send(Err(trouble)).await;
     }
 
@@ -90,17 +94,20 @@ impl DockerEngine {
     }
 }
 
+/// Container exits seen in the event stream, by container id.
 #[derive(Default)]
 pub(super) struct Deaths(watch::Sender<BTreeMap<String, Death>>);
 
 struct Death {
     code: i64,
     at: Wall,
-    /// Somebody was told: no list may say otherwise from then on.
+    /// Whether a stop completed because of this exit. Later lists must not show the container as
+    /// running.
     told: bool,
 }
 
 impl Deaths {
+    /// Records a `die` event. A `start` event clears the record.
     pub fn note(&self, event: &EventMessage) {
         let Some(actor) = event.actor.as_ref() else { return };
         let Some(id) = actor.id.as_deref() else { return };
@@ -120,10 +127,11 @@ impl Deaths {
         }
     }
 
-    /// Returns once the container that was started `since` has died. Events may be told again, and those of a broken stream never.
+    /// Waits for a `die` event at or after `since`, the container's start time. Older events may be
+    /// replays. If the stream breaks, this may never return.
     pub async fn hear_of(&self, id: &str, since: Wall) {
         let has_died = |deaths: &BTreeMap<String, Death>| deaths.get(id).is_some_and(|death| death.at >= since);
-        // It fails only without a sender, which is here.
+        // Cannot fail, because `self` owns the sender.
         let _ = self.0.subscribe().wait_for(has_died).await;
         self.0.send_if_modified(|deaths| {
             deaths.entry(id.to_owned()).and_modify(|death| death.told = true);
@@ -131,7 +139,8 @@ impl Deaths {
         });
     }
 
-    /// What a list said, which lags behind a death that somebody was told of.
+    /// Marks a listed container as exited if its exit was already reported. Docker's list lags
+    /// behind its events.
     pub fn correct(&self, guess: ObservedContainer) -> ObservedContainer {
         match self.0.borrow().get(&guess.id).filter(|death| death.told) {
             Some(Death { code, at, .. }) => {
@@ -142,6 +151,7 @@ impl Deaths {
         }
     }
 
+    /// Drops the records of containers that are not in `listed`.
     pub fn forget_all_but(&self, listed: &BTreeSet<&str>) {
         self.0.send_if_modified(|deaths| {
             deaths.retain(|id, _| listed.contains(id.as_str()));
@@ -150,7 +160,8 @@ impl Deaths {
     }
 }
 
-/// Whether it keeps from its successor what the engine gives back only after its death: a published port, a volume.
+/// Returns whether the container has a published port or a volume. The engine releases those only
+/// after the `die` event, and the replacement may need them.
 pub(super) fn outlive_it(inspect: &ContainerInspectResponse) -> bool {
     let bindings = inspect.host_config.as_ref().and_then(|host| host.port_bindings.as_ref());
     let is_volume = |kind: Option<&str>| !matches!(kind, Some("bind" | "tmpfs"));

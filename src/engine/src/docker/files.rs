@@ -1,9 +1,11 @@
-//! Secrets and configs as files that containers bind: in memory, under a directory that only this agent reads, gone
-//! with their container. Nothing of them touches a disk; where no memory-backed directory can be had, a container
-//! that wants one is refused and told so.
+//! Secret and config files that are bind-mounted into containers.
 //!
-//! `BASE/NODE/CONTAINER/N` is the N-th file of a container. The engine must see the agent's mounts, which it does
-//! where both run on one machine as its socket implies.
+//! The files are stored in a memory-backed directory that only the agent's user can read, and are
+//! removed with their container. They are never written to disk. If no such directory is available,
+//! creating a container that needs one fails.
+//!
+//! `BASE/NODE/CONTAINER/N` is the N-th file of a container. The engine must see the same mounts as
+//! the agent, which is normally true when both run on one machine.
 
 use super::refused;
 use bollard::models::{Mount, MountType};
@@ -17,20 +19,22 @@ use std::path::{Component, Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-/// Types of file systems that keep what they hold in memory (statfs(2)).
+/// Magic numbers of memory-backed file systems; see statfs(2).
 const TMPFS: u64 = 0x0102_1994;
 const RAMFS: u64 = 0x8584_58f6;
 
+/// Manages the secret and config files of one agent's containers.
 #[derive(Default)]
 pub(super) struct Files {
     base: OnceLock<Result<PathBuf, String>>,
     swept: AtomicBool,
-    /// Held while directories come and go: the node's own goes with its last container.
+    /// Held while directories are created or removed, because the node's directory is removed with
+    /// its last container.
     changing: Mutex<()>,
 }
 
 impl Files {
-    /// Puts the plan's files in place; doing it twice comes to the same.
+    /// Writes the plan's files and returns their bind mounts. Idempotent.
     pub fn put(&self, owner: Owner, plan: &ContainerPlan) -> Result<Vec<Mount>, OpError> {
         if plan.files.is_empty() {
             return Ok(Vec::new());
@@ -44,14 +48,14 @@ impl Files {
         })
     }
 
-    /// The container's own directory, empty.
+    /// Creates an empty directory for the container, replacing any existing one.
     fn dir(&self, owner: Owner, name: &str) -> Result<PathBuf, String> {
         if !is_one_step(name) {
-            return Err(format!("no place for the container's secrets: {name:?} is no container's name"));
+            return Err(format!("cannot store the container's secrets: {name:?} is not a valid container name"));
         }
         let _alone = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = self.base()?.join(owner.node.to_string()).join(name);
-        let trouble = |error: io::Error| format!("no place for the container's secrets at {}: {error}", dir.display());
+        let trouble = |error: io::Error| format!("cannot store the container's secrets in {}: {error}", dir.display());
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(trouble(error)),
             _ => {}
@@ -60,11 +64,12 @@ impl Files {
         Ok(dir)
     }
 
+    /// Removes a container's files. Failures are only logged.
     pub fn remove(&self, owner: Owner, name: &str) {
         if !is_one_step(name) {
             return;
         }
-        // Where there is no base there are no files.
+        // Without a base directory there are no files.
         let Ok(base) = self.base() else { return };
         let _alone = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
         let all = base.join(owner.node.to_string());
@@ -72,14 +77,14 @@ impl Files {
         if let Err(error) = fs::remove_dir_all(&dir)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(dir = %dir.display(), %error, "a container's secrets could not be removed");
+            tracing::warn!(dir = %dir.display(), %error, "cannot remove a container's secrets");
         }
-        // Refused while others' are in it.
+        // Fails while other containers have files in it.
         let _ = fs::remove_dir(&all);
     }
 
-    /// Once in the agent's life, with its first list and before it creates anything: what belongs to containers that
-    /// went while nobody looked.
+    /// Removes the files of containers that were deleted while the agent was down. Runs once, on
+    /// the first list, before the agent creates any container.
     pub fn sweep(&self, owner: Owner, containers: &[ObservedContainer]) {
         if self.swept.swap(true, Ordering::Relaxed) {
             return;
@@ -104,13 +109,14 @@ impl Files {
     }
 }
 
-/// A name comes from a record, which another node wrote: nothing is made or removed elsewhere on its word.
+/// Returns whether `name` is a single path component. This prevents path traversal, as the name
+/// comes from a record written by another node.
 fn is_one_step(name: &str) -> bool {
     let mut steps = Path::new(name).components();
     matches!((steps.next(), steps.next()), (Some(Component::Normal(_)), None)) && !name.contains('/')
 }
 
-/// The first of the usual places that is memory.
+/// Returns a private directory in the first usable memory-backed location.
 fn find_base() -> Result<PathBuf, String> {
     let user = rustix::process::geteuid().as_raw();
     let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
@@ -123,10 +129,11 @@ fn find_base() -> Result<PathBuf, String> {
             Err(why) => tried.push(format!("{}: {why}", place.display())),
         }
     }
-    Err(format!("secrets and configs need a directory in memory, and there is none ({})", tried.join("; ")))
+    Err(format!("secrets and configs need a directory in memory, but none is available ({})", tried.join("; ")))
 }
 
-/// Makes `base` ours alone; somebody else's directory of that name is not.
+/// Creates `base` if needed. Fails unless it is memory-backed, owned by `user` and inaccessible to
+/// others.
 fn claim(place: &Path, base: &Path, user: u32) -> Result<(), String> {
     let kind = rustix::fs::statfs(place).map_err(|error| error.to_string())?.f_type;
     #[allow(clippy::cast_sign_loss)]
@@ -140,7 +147,7 @@ fn claim(place: &Path, base: &Path, user: u32) -> Result<(), String> {
     }
     let found = fs::symlink_metadata(base).map_err(|error| error.to_string())?;
     if !found.is_dir() || found.uid() != user || found.mode() & 0o077 != 0 {
-        return Err(format!("{} is not ours alone", base.display()));
+        return Err(format!("{} is not private to this user", base.display()));
     }
     Ok(())
 }
@@ -150,9 +157,8 @@ fn place(dir: &Path, number: usize, planned: &PlannedFile) -> Result<Mount, Stri
     let (what, name) = (file.kind.as_str(), &file.name);
     let bytes = planned.bytes()?;
     let path = dir.join(number.to_string());
-    write(&path, bytes, file.uid, file.gid, file.mode).map_err(|error| {
-        format!("{what} {name} can't be given to user {} and group {}: {error}", file.uid, file.gid)
-    })?;
+    write(&path, bytes, file.uid, file.gid, file.mode)
+        .map_err(|error| format!("cannot write {what} {name} for user {} and group {}: {error}", file.uid, file.gid))?;
     Ok(Mount {
         typ: Some(MountType::BIND),
         source: Some(path.display().to_string()),
@@ -169,13 +175,14 @@ fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result
     if (own.uid(), own.gid()) != (uid, gid)
         && let Err(error) = chown(path, Some(uid), Some(gid))
     {
-        // An agent that isn't root can't give it away; what everybody may read (the directory above lets nobody in) needs no owner.
+        // A non-root agent cannot change the owner. A world-readable file works anyway, and its
+        // parent directory keeps other host users out.
         let needs_none = mode & 0o004 != 0 && error.kind() == io::ErrorKind::PermissionDenied;
         if !needs_none {
             return Err(error);
         }
     }
-    // Last: giving a file away clears some of its bits.
+    // Set the mode last, because `chown` clears some mode bits.
     fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
@@ -219,7 +226,7 @@ mod tests {
         assert!(is_one_step("web.1.abc") && is_one_step("..web"));
         let owner =
             Owner { cluster: peer_model::ids::ClusterId::from_u128(1), node: peer_model::ids::NodeId::from_u128(2) };
-        assert!(Files::default().dir(owner, "../x").unwrap_err().contains("no container's name"));
+        assert!(Files::default().dir(owner, "../x").unwrap_err().contains("not a valid container name"));
     }
 
     #[test]
@@ -228,8 +235,8 @@ mod tests {
         let gone = place(dir.path(), 0, &planned(Content::Gone)).unwrap_err();
         assert_eq!(gone, "secret token was removed");
         let unfilled = place(dir.path(), 0, &planned(Content::Unfilled("no secret x".into()))).unwrap_err();
-        assert_eq!(unfilled, "the template in secret token can't be filled in: no secret x");
-        assert!(place(dir.path(), 0, &planned(Content::Sealed(vec![1]))).unwrap_err().contains("opened"));
+        assert_eq!(unfilled, "failed to expand the template in secret token: no secret x");
+        assert!(place(dir.path(), 0, &planned(Content::Sealed(vec![1]))).unwrap_err().contains("decrypted"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
@@ -241,9 +248,9 @@ mod tests {
         let base = shm.path().join("base");
         claim(shm.path(), &base, user).unwrap();
         claim(shm.path(), &base, user).unwrap();
-        assert!(claim(shm.path(), &base, user + 1).unwrap_err().contains("not ours alone"));
+        assert!(claim(shm.path(), &base, user + 1).unwrap_err().contains("not private to this user"));
         fs::set_permissions(&base, Permissions::from_mode(0o755)).unwrap();
-        assert!(claim(shm.path(), &base, user).unwrap_err().contains("not ours alone"));
+        assert!(claim(shm.path(), &base, user).unwrap_err().contains("not private to this user"));
         assert_eq!(claim(Path::new("/proc"), &base, user).unwrap_err(), "not in memory");
     }
 }

@@ -1,4 +1,5 @@
-//! A container's log. The engine gives each line its time in front; nobody else could put lines of several in order.
+//! Container logs from Docker. The engine's timestamps allow lines from several containers to be
+//! merged in order.
 
 use super::{CALL_LIMIT, DockerEngine, failed, status};
 use crate::logs::{LogAsk, LogItem, LogLine};
@@ -10,6 +11,8 @@ use peer_model::ids::TaskId;
 use tokio::sync::mpsc;
 
 impl DockerEngine {
+    /// Sends the container's log lines that match `query` to `out`. In follow mode, continues while
+    /// the container runs.
     pub async fn container_logs(
         &self,
         container: &ObservedContainer,
@@ -35,7 +38,7 @@ impl DockerEngine {
             };
             let (stderr, message) = match output {
                 None => return Ok(()),
-                // Removed meanwhile: so be it.
+                // The container was removed in the meantime.
                 Some(Err(error)) if status(&error) == Some(404) => return Ok(()),
                 Some(Err(error)) => return Err(failed(&error)),
                 Some(Ok(LogOutput::StdErr { message })) => (true, message),
@@ -50,7 +53,8 @@ impl DockerEngine {
     }
 }
 
-/// "2026-11-22T20:37:27.953532813Z text"; what has no time in front is as old as can be and comes at once.
+/// Parses "2026-11-22T20:37:27.953532813Z text". A line without a timestamp gets time 0, so it
+/// sorts first and is not delayed.
 fn line(task: TaskId, stderr: bool, message: &[u8]) -> LogLine {
     let space = message.iter().position(|byte| *byte == b' ');
     let stamped = space.and_then(|at| {

@@ -1,9 +1,10 @@
-//! The Docker Engine of this machine, over its unix socket.
+//! Driver for the local Docker Engine, over its Unix socket.
 //!
-//! Every call opens its own connection, so an engine that restarts costs the calls of that moment and no more.
-//! bollard speaks without a version in the path, so each engine answers in its own newest format: what is read here
-//! is held to fields that 20.10 and later have. Lists are the truth and events are hints.
-//! Containers are addressed by name, looked at, and then changed by id: never one without our labels.
+//! - Every call opens its own connection, so an engine restart fails only the calls in progress.
+//! - bollard omits the API version from the path, so each engine responds in its newest format.
+//!   Only fields that exist since Docker 20.10 are read.
+//! - Container lists are authoritative. Events are only hints.
+//! - A container is looked up by name, checked for the ownership labels, and then modified by id.
 
 mod create;
 mod events;
@@ -35,15 +36,17 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Until the response's headers, for calls that nobody bounds more tightly. The runner bounds all of them.
+/// Default timeout for the response headers. The runner also limits the total time of each
+/// operation.
 const CALL_LIMIT: Duration = Duration::from_secs(60);
-/// Added to a container's grace for the engine's own part of stopping it.
+/// Time allowed beyond the grace period for the engine to stop a container.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
-/// Between looks at a container that is on its way out.
+/// Polling interval while a container is stopping or being removed.
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 const LONGEST_LOOK: Duration = Duration::from_secs(2);
 
-/// One per agent (agents may share an engine, not this): it remembers the owner's containers. Cheap to clone.
+/// A Docker Engine client. Cheap to clone. It caches one owner's containers, so agents that share
+/// an engine each need their own.
 #[derive(Clone)]
 pub struct DockerEngine {
     inner: Arc<Inner>,
@@ -57,11 +60,13 @@ struct Inner {
     pulls: pull::Pulls,
     files: files::Files,
     networks: networks::InUse,
-    /// Names and ids of containers that were made and not started yet: whose they are needn't be asked.
+    /// Ids of the containers that this agent created but has not started, by name. Starting them
+    /// needs no ownership check.
     made: Mutex<BTreeMap<String, String>>,
 }
 
 impl DockerEngine {
+    /// Creates a client for `socket`. Does not connect yet.
     pub fn new(socket: impl AsRef<Path>) -> Self {
         let inner = Inner {
             socket: socket.as_ref().to_owned(),
@@ -76,11 +81,12 @@ impl DockerEngine {
         Self { inner: Arc::new(inner) }
     }
 
-    /// A client that waits this long for the headers of an answer.
+    /// Returns a client with the given timeout for response headers.
     fn client(&self, limit: Duration) -> Result<Docker, OpError> {
         let client = match self.inner.client.get() {
             Some(client) => client.clone(),
-            // Fails while the socket's file is missing; once made it survives the engine.
+            // Fails while the socket file is missing. Once created, the client survives engine
+            // restarts.
             None => {
                 let path = self.inner.socket.to_string_lossy();
                 let made = Docker::connect_with_unix(&path, CALL_LIMIT.as_secs(), bollard::API_DEFAULT_VERSION)
@@ -104,12 +110,13 @@ impl DockerEngine {
         }
     }
 
-    /// The container of this name if there is one; an error if it isn't the owner's.
+    /// Returns the named container, if it exists. Fails if it does not belong to `owner`.
     async fn find(&self, owner: Owner, name: &str) -> Result<Option<Found>, OpError> {
         let Some(inspect) = self.inspect(name).await? else { return Ok(None) };
         let labels = inspect.config.as_ref().and_then(|c| c.labels.as_ref());
         let (task, attempt) = ours(owner, |key| labels?.get(key).map(String::as_str)).ok_or_else(|| not_ours(name))?;
-        let id = inspect.id.clone().ok_or_else(|| refused(format!("the engine gave container {name:?} no id")))?;
+        let id =
+            inspect.id.clone().ok_or_else(|| refused(format!("the engine returned no id for container {name:?}")))?;
         Ok(Some(Found { id, task, attempt, inspect }))
     }
 
@@ -146,8 +153,9 @@ impl DockerEngine {
             match self.find(owner, &plan.name).await? {
                 Some(found) if found.task == plan.task && found.attempt == plan.attempt => return Ok(()),
                 Some(_) => return Err(failed(&error)),
-                // The name is taken by what can't be seen: one that is just then being removed, or is still being made for an earlier
-                // question, which takes as long as it takes to fill its volumes.
+                // The name is reserved by a container that cannot be inspected. It is being
+                // removed, or an earlier request is still creating it, which lasts until its
+                // volumes are populated.
                 None => sleep(pause).await,
             }
             pause = (pause * 2).min(LONGEST_LOOK);
@@ -164,7 +172,7 @@ impl DockerEngine {
         let answer = client.start_container(&id, None::<StartContainerOptions>).await;
         self.inner.seen.touch(&id);
         match answer {
-            // It runs already.
+            // Already running.
             Err(error) if status(&error) == Some(304) => Ok(()),
             other => other.map_err(|error| failed(&error)),
         }
@@ -182,7 +190,7 @@ impl DockerEngine {
             end.await
         } else {
             let started = observe::started(&found.inspect);
-            // Goes on by itself: what is dead has yet to be cleaned up.
+            // Spawn the stop request so that the engine's cleanup continues after the `die` event.
             let mut end = tokio::spawn(end);
             tokio::select! {
                 ended = &mut end => ended.unwrap_or_else(|error| Err(refused(error.to_string()))),
@@ -193,7 +201,7 @@ impl DockerEngine {
         ended
     }
 
-    /// Returns when the engine has done all that belongs to it.
+    /// Stops a container and waits until the engine has finished its cleanup.
     async fn end(&self, id: &str, signal: Option<&str>, grace: Duration) -> Result<(), OpError> {
         match signal {
             Some(signal) => self.stop_with(id, signal, grace).await?,
@@ -207,11 +215,13 @@ impl DockerEngine {
         self.await_exit(id).await
     }
 
-    /// With a signal that isn't the container's own, which engines before API 1.42 can't be asked for.
+    /// Stops a container with a signal other than its configured one. The stop endpoint supports
+    /// this only since API 1.42.
     async fn stop_with(&self, id: &str, signal: &str, grace: Duration) -> Result<(), OpError> {
         self.kill(id, signal).await?;
         let client = self.client(grace + STOP_MARGIN)?;
-        // The stream yields an error for every exit code but 0: anything it says means that it is over.
+        // The stream yields an error for a non-zero exit code, so any item means that the container
+        // has exited.
         let mut exit = client.wait_container(id, None::<WaitContainerOptions>).boxed();
         if timeout(grace, exit.next()).await.is_err() {
             self.kill(id, "SIGKILL").await?;
@@ -222,13 +232,14 @@ impl DockerEngine {
     async fn kill(&self, id: &str, signal: &str) -> Result<(), OpError> {
         let options = KillContainerOptionsBuilder::default().signal(signal).build();
         match self.client(CALL_LIMIT)?.kill_container(id, Some(options)).await {
-            // Not running any more.
+            // No longer running.
             Err(error) if status(&error) == Some(409) => Ok(()),
             other => gone_is_fine(other),
         }
     }
 
-    /// The engine answers a stop before it has written the exit down; asking for the container waits for that.
+    /// Polls until the container is no longer running. The engine responds to a stop before it
+    /// records the exit.
     async fn await_exit(&self, id: &str) -> Result<(), OpError> {
         let deadline = Instant::now() + STOP_MARGIN;
         loop {
@@ -237,7 +248,7 @@ impl DockerEngine {
                 _ => return Ok(()),
             }
             if Instant::now() >= deadline {
-                return Err(OpError::TimedOut("the container still runs after SIGKILL".to_owned()));
+                return Err(OpError::TimedOut("the container is still running after SIGKILL".to_owned()));
             }
             sleep(LOOK_AGAIN).await;
         }
@@ -250,7 +261,7 @@ impl DockerEngine {
         Ok(())
     }
 
-    /// Says which networks it was on.
+    /// Removes a container and returns the networks that it was connected to.
     async fn remove_container(&self, owner: Owner, name: &str) -> Result<Vec<String>, OpError> {
         self.made().remove(name);
         let Some(found) = self.find(owner, name).await? else { return Ok(Vec::new()) };
@@ -259,7 +270,7 @@ impl DockerEngine {
         let networks = networks.unwrap_or_default();
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
         match self.client(CALL_LIMIT)?.remove_container(&found.id, Some(options)).await {
-            // Somebody else's removal of it is under way.
+            // Another removal is already in progress.
             Err(error) if status(&error) == Some(409) => {
                 while self.inspect(&found.id).await?.is_some() {
                     sleep(LOOK_AGAIN).await;
@@ -295,7 +306,7 @@ impl Engine for DockerEngine {
             .map(|label| label.split_once('=').unwrap_or((label.as_str(), "")))
             .map(|(key, value)| (key.to_owned(), value.to_owned()))
             .collect();
-        // Those that the engine itself was told of (`node-generic-resources`) go before a label's.
+        // Resources from the engine's `node-generic-resources` setting override those from labels.
         let resources = info.generic_resources.unwrap_or_default();
         let generic = counted(&resources);
         if !generic.is_empty() {
@@ -338,7 +349,7 @@ impl Engine for DockerEngine {
     }
 }
 
-/// One of the owner's containers.
+/// An inspected container that belongs to the owner.
 struct Found {
     id: String,
     task: peer_model::ids::TaskId,
@@ -351,14 +362,15 @@ impl Found {
         observe::is_running(&self.inspect)
     }
 
-    /// Whether its own stop signal is this one.
+    /// Returns whether `signal` is the container's configured stop signal.
     fn stops_with(&self, signal: &str) -> bool {
         let own = self.inspect.config.as_ref().and_then(|c| c.stop_signal.as_deref()).filter(|s| !s.is_empty());
         signal_name(own.unwrap_or("SIGTERM")) == signal_name(signal)
     }
 }
 
-/// "SIGTERM", "term" and "15" are one signal; numbers other than the usual ones stay what they are.
+/// Normalizes a signal, so that "SIGTERM", "term" and "15" compare equal. Uncommon numbers are left
+/// unchanged.
 fn signal_name(text: &str) -> String {
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
@@ -375,7 +387,7 @@ fn signal_name(text: &str) -> String {
     .to_owned()
 }
 
-/// Already so (304) and already gone (404) are what was wanted.
+/// Treats 304 (already in that state) and 404 (already removed) as success.
 fn gone_is_fine(answer: Result<(), Error>) -> Result<(), OpError> {
     match answer {
         Err(error) if matches!(status(&error), Some(304 | 404)) => Ok(()),
@@ -390,20 +402,22 @@ fn status(error: &Error) -> Option<u16> {
     }
 }
 
-/// An engine that answered has refused; whatever else went wrong, what it did is unknown.
+/// Converts a client error. An error response from the engine is a refusal. Any other failure means
+/// unreachable, with an unknown outcome.
 fn failed(error: &Error) -> OpError {
     match error {
         Error::DockerResponseServerError { status_code: 502..=504, message } => OpError::Unreachable(clip(message)),
         Error::DockerResponseServerError { message, .. } => refused(message),
         Error::DockerStreamError { error } | Error::DockerContainerWaitError { error, .. } => refused(error),
-        Error::JsonDataError { message, .. } => refused(format!("the engine's answer can't be read: {message}")),
-        Error::RequestTimeoutError => OpError::Unreachable("no answer in time".to_owned()),
+        Error::JsonDataError { message, .. } => refused(format!("cannot parse the engine's response: {message}")),
+        Error::RequestTimeoutError => OpError::Unreachable("the request timed out".to_owned()),
         Error::SocketNotFoundError(path) => OpError::Unreachable(format!("no socket at {path}")),
         other => OpError::Unreachable(clip(&innermost(other))),
     }
 }
 
-/// The reason at the bottom: "Connection refused" says more than "client error (Connect)".
+/// Returns the innermost error's message. "Connection refused" is more useful than "client error
+/// (Connect)".
 fn innermost(error: &dyn std::error::Error) -> String {
     let mut deepest = error;
     while let Some(source) = deepest.source() {
@@ -412,7 +426,7 @@ fn innermost(error: &dyn std::error::Error) -> String {
     deepest.to_string()
 }
 
-/// How many of each kind; of those that have names (GPU=UUID1, GPU=UUID2), how many names.
+/// Counts generic resources by kind. Each named resource (GPU=UUID1) counts as one.
 fn counted(resources: &[GenericResourcesInner]) -> Generic {
     let mut out = Generic::new();
     for resource in resources {

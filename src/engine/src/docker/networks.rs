@@ -1,5 +1,7 @@
-//! The cluster's networks on this machine: a bridge each, made when the first container here needs it and removed after
-//! the last one. The label `peer.network` tells them from everybody else's; a network without it is never changed.
+//! Local bridge networks that implement the cluster's networks.
+//!
+//! A bridge is created for its first local container and removed after the last one. It has the
+//! label `peer.network`. A network without that label is never modified.
 
 use super::{CALL_LIMIT, DockerEngine, create, failed, refused, status};
 use bollard::models::{
@@ -15,10 +17,11 @@ use std::collections::HashMap;
 use std::sync::{Mutex as StdMutex, PoisonError};
 use tokio::sync::Mutex;
 
-/// The networks that containers are being made for: from the look at a network to the container on it, nobody may find it of no use.
+/// The networks of containers that are being created. They must not be removed as unused before the
+/// container is attached.
 #[derive(Default)]
 pub(super) struct InUse {
-    /// Held while a network is made, or found to be of use to nobody.
+    /// Serializes the creation and removal of networks.
     turn: Mutex<()>,
     names: StdMutex<Vec<String>>,
 }
@@ -29,7 +32,7 @@ impl InUse {
     }
 }
 
-/// While it is there these networks are.
+/// Prevents the removal of some networks until it is dropped.
 pub struct Used {
     engine: DockerEngine,
     names: Vec<String>,
@@ -46,7 +49,7 @@ impl Drop for Used {
     }
 }
 
-/// The cluster's networks here for containers that others than the agent make (`docker run --network`).
+/// Provides the cluster's networks to standalone containers (`docker run --network`).
 #[derive(Clone)]
 pub struct Bridges {
     engine: DockerEngine,
@@ -54,23 +57,24 @@ pub struct Bridges {
 }
 
 impl Bridges {
+    /// Creates a handle that manages networks on `engine` for `owner`.
     pub fn new(engine: DockerEngine, owner: Owner) -> Self {
         Self { engine, owner }
     }
 
-    /// Makes those that are missing. While the caller holds what this returns, nobody finds them of no use.
+    /// Creates the missing networks. They are not removed while the returned guard exists.
     pub async fn ensure(&self, networks: &[PlannedNetwork]) -> Result<Used, OpError> {
         self.engine.use_networks(self.owner, networks).await
     }
 
-    /// Removes this one if no container here is on it.
+    /// Removes the network if no local container uses it.
     pub async fn tidy(&self, name: &str) {
         self.engine.tidy_networks(self.owner, vec![name.to_owned()]).await;
     }
 }
 
 impl DockerEngine {
-    /// Makes those that are missing.
+    /// Creates the missing networks and returns a guard that prevents their removal.
     pub(super) async fn use_networks(&self, owner: Owner, networks: &[PlannedNetwork]) -> Result<Used, OpError> {
         let names: Vec<String> = networks.iter().map(|network| network.name.clone()).collect();
         self.inner.networks.names.lock().unwrap_or_else(PoisonError::into_inner).extend(names.iter().cloned());
@@ -93,25 +97,26 @@ impl DockerEngine {
             if let Some(found) = self.network(&network.name).await? {
                 if label(&found, LABEL_NETWORK) != Some(network.id.to_string().as_str()) {
                     return Err(refused(format!(
-                        "this node has a network {} of its own, which is in the way of the cluster's: remove or rename it",
+                        "a local network named {} conflicts with the cluster network: remove or rename it",
                         network.name
                     )));
                 }
-                // One of this name was removed and made anew, and the old one still has containers here.
+                // The network may have been recreated with other settings while the old bridge
+                // still exists.
                 let settings = wanted.labels.as_ref().and_then(|labels| labels.get(LABEL_SETTINGS));
                 if label(&found, LABEL_SETTINGS).is_none_or(|has| Some(has) == settings.map(String::as_str)) {
                     return Ok(());
                 }
                 if last || !self.remove_if_idle(&found).await? {
                     return Err(refused(format!(
-                        "network {} has other settings now, and containers that were made for the old ones are still on it here",
+                        "network {} has new settings, but containers on this node still use the old network",
                         network.name
                     )));
                 }
             }
             match self.client(CALL_LIMIT)?.create_network(wanted.clone()).await {
                 Ok(_) => return Ok(()),
-                // Another agent on this engine was faster: look again.
+                // Another agent on this engine created it first. Inspect it again.
                 Err(error) if status(&error) == Some(409) && !last => {}
                 Err(error) => return Err(failed(&error)),
             }
@@ -121,14 +126,14 @@ impl DockerEngine {
 
     async fn network(&self, name: &str) -> Result<Option<NetworkInspect>, OpError> {
         match self.client(CALL_LIMIT)?.inspect_network(name, None::<InspectNetworkOptions>).await {
-            // The engine also finds by the beginning of an id.
+            // The engine also matches id prefixes, so check the name.
             Ok(found) => Ok(Some(found).filter(|n| n.name.as_deref() == Some(name))),
             Err(error) if status(&error) == Some(404) => Ok(None),
             Err(error) => Err(failed(&error)),
         }
     }
 
-    /// All but the first, which it was created on.
+    /// Connects the container to all its networks except the first, which was set at creation.
     pub(super) async fn join_networks(&self, plan: &ContainerPlan) -> Result<(), OpError> {
         for network in plan.networks.iter().skip(1) {
             let endpoint_config = Some(create::endpoint(network));
@@ -141,16 +146,16 @@ impl DockerEngine {
         Ok(())
     }
 
-    /// Removes those of the cluster's networks among these that no container here is for any more. What fails is left:
-    /// the next removal tries again, and an idle bridge harms nobody.
+    /// Removes the named cluster networks that no local container uses. Errors are only logged: an
+    /// idle bridge is harmless, and the next removal retries.
     pub(super) async fn tidy_networks(&self, owner: Owner, names: Vec<String>) {
         for name in names {
             let _turn = self.inner.networks.turn.lock().await;
             if self.inner.networks.has(&name) {
-                continue; // Who makes a container on it removes that some day, too.
+                continue; // Removing the new container triggers this cleanup again.
             }
             if let Err(error) = self.tidy_network(owner, &name).await {
-                tracing::debug!(network = name, %error, "left for later");
+                tracing::debug!(network = name, %error, "cannot remove the network; will retry later");
             }
         }
     }
@@ -162,11 +167,12 @@ impl DockerEngine {
         if ours { self.remove_if_idle(&found).await.map(drop) } else { Ok(()) }
     }
 
-    /// False if some container is for it.
+    /// Removes the network. Returns `false` if a container still uses it.
     async fn remove_if_idle(&self, network: &NetworkInspect) -> Result<bool, OpError> {
         let Some(id) = &network.id else { return Ok(false) };
-        // Also of containers that don't run, which the network itself doesn't list: somebody's may be started again. Not so tasks' that have
-        // ended and are kept for their logs.
+        // Include stopped containers, which network inspection omits, because a standalone
+        // container may be restarted. Ignore exited task containers, which are kept only for their
+        // logs.
         let filters = HashMap::from([("network", vec![id.as_str()])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let client = self.client(CALL_LIMIT)?;
@@ -190,7 +196,7 @@ fn is_connected_already(error: &bollard::errors::Error) -> bool {
         if message.contains("already exists in network"))
 }
 
-/// What a bridge can do of what the operator wrote for an overlay.
+/// The fields of an overlay network's spec that also apply to a bridge.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Wanted {
@@ -206,23 +212,24 @@ struct Wanted {
     options: Option<HashMap<String, String>>,
 }
 
-/// What it was made with: a network's id is made of its name, so that another of the name has the same.
+/// Label that records a bridge's settings. A network's id is derived from its name, so the id
+/// cannot identify a recreated network.
 const LABEL_SETTINGS: &str = "peer.network.settings";
 
-/// The one driver option of an overlay that a bridge has, too.
+/// The only overlay driver option that also applies to a bridge.
 pub const MTU: &str = "com.docker.network.driver.mtu";
 
-/// What the engine is asked for.
+/// Builds the request that creates the bridge for `network`.
 fn request(cluster: ClusterId, network: &PlannedNetwork, spec: &str) -> Result<NetworkCreateRequest, OpError> {
     let wanted: Wanted = serde_json::from_str(spec)
-        .map_err(|error| refused(format!("network {}: its spec can't be read: {error}", network.name)))?;
+        .map_err(|error| refused(format!("network {}: cannot parse its spec: {error}", network.name)))?;
     let mut labels = wanted.labels.unwrap_or_default();
     labels.insert(LABEL_CLUSTER.to_owned(), cluster.to_string());
     labels.insert(LABEL_NETWORK.to_owned(), network.id.to_string());
     let has_subnets = |ipam: &Ipam| ipam.config.as_ref().is_some_and(|config| !config.is_empty());
     let ipam = wanted.ipam.filter(has_subnets);
     let options = wanted.options.and_then(|mut all| Some(HashMap::from([all.remove_entry(MTU)?])));
-    // `Value` keeps its keys in order: the same settings are the same text.
+    // `Value` orders its keys consistently, so equal settings produce equal text.
     let settings = serde_json::json!({
         "internal": wanted.internal.unwrap_or_default(),
         "ipv6": wanted.enable_ipv6.unwrap_or_default(),

@@ -1,9 +1,12 @@
-//! What the engine has: lists, and the state of one container.
+//! Observation of container state through Docker's list and inspect calls.
 //!
-//! A list alone lacks pids, exit codes and reasons, and lags behind an exit: the engine announces a death, then takes
-//! the container's network down, and only then writes the new state into what lists are answered from. An inspection
-//! waits for that, so it is the truth; it is remembered until the list's own words or an event say that something
-//! changed. A list never waits long for an inspection: what is late comes as another hint.
+//! A list lacks pids, exit codes and error messages. It also lags behind an exit: the engine emits
+//! `die`, tears down the network, and only then updates the state that lists use. An inspection
+//! waits for that update, so it is authoritative.
+//!
+//! Inspections are cached until an event or a different list status invalidates them. A list waits
+//! only briefly for inspections of running containers. A late result triggers a change
+//! notification.
 
 use super::{DockerEngine, failed, ours};
 use crate::clip;
@@ -24,39 +27,40 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 
-/// Until the headers of a list or of the event stream, which come at once.
+/// Timeout for the response headers of a list or the event stream. They normally arrive
+/// immediately.
 pub(super) const CALL_LIMIT: Duration = Duration::from_secs(5);
-/// Inspections at once.
+/// Maximum number of concurrent inspections per list.
 const INSPECTIONS: usize = 8;
-/// How long one list waits for its inspections.
+/// How long a list waits for inspections of running containers.
 const INSPECTION_LIMIT: Duration = Duration::from_millis(250);
 
-/// What inspections said, by container id.
+/// Cache of inspection results, by container id.
 #[derive(Default)]
 pub(super) struct SeenContainers {
     state: Mutex<SeenState>,
-    /// A late inspection came in.
+    /// Notified when an inspection completes after its list has returned.
     pub(super) news: Notify,
 }
 
 #[derive(Default)]
 struct SeenState {
-    /// Counts touches.
+    /// Logical clock, incremented by each invalidation.
     clock: u64,
     entries: BTreeMap<String, Entry>,
-    /// When a container was last touched.
+    /// The clock value at each container's last invalidation.
     touched: BTreeMap<String, u64>,
 }
 
 struct Entry {
-    /// Nothing has touched the container since.
+    /// Whether the entry has not been invalidated.
     fresh: bool,
-    /// The words of the list when it was inspected.
+    /// The container's list status when it was inspected.
     words: Words,
     observed: ObservedContainer,
 }
 
-/// The part of a list's line that changes only when the container does.
+/// The fields of a list entry that change only when the container's state does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Words {
     state: ListState,
@@ -68,7 +72,7 @@ impl SeenContainers {
         f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// What was seen of this container no longer counts: an event or an operation of ours has changed it.
+    /// Invalidates a container's entry after an event or an operation changed the container.
     pub(super) fn touch(&self, id: &str) {
         self.with(|state| {
             state.clock += 1;
@@ -79,7 +83,7 @@ impl SeenContainers {
         });
     }
 
-    /// Nothing that was seen counts any more: events may have been missed.
+    /// Invalidates all entries, because events may have been missed.
     pub(super) fn forget_all(&self) {
         self.with(|state| {
             state.clock += 1;
@@ -98,13 +102,14 @@ impl SeenContainers {
         self.with(|state| state.entries.get(id).filter(|e| e.fresh && e.words == words).map(|e| e.observed.clone()))
     }
 
-    /// What a list alone says, with the process id that was last seen.
+    /// Adds the last known pid to a list entry of a running container.
     fn best_guess(&self, sketch: ObservedContainer) -> ObservedContainer {
         let pid = self.with(|state| state.entries.get(&sketch.id).and_then(|e| e.observed.pid));
         ObservedContainer { pid: pid.filter(|_| running(&sketch.state)), ..sketch }
     }
 
-    /// Unless an event came after `asked`: then the answer may be older than the event.
+    /// Caches an inspection, unless the container was invalidated after `requested_at`. In that
+    /// case the result may be stale.
     fn remember(&self, asked: u64, words: Words, observed: ObservedContainer) {
         self.with(|state| {
             if state.touched.get(&observed.id).is_none_or(|touched| *touched <= asked) {
@@ -122,6 +127,7 @@ impl SeenContainers {
 }
 
 impl DockerEngine {
+    /// Returns the owner's containers, sorted by name.
     pub(super) async fn observe(&self, owner: Owner) -> Result<Vec<ObservedContainer>, OpError> {
         let asked = self.inner.seen.clock();
         let options = ListContainersOptionsBuilder::default().all(true).filters(&owner_filter(owner)).build();
@@ -137,7 +143,8 @@ impl DockerEngine {
         for (words, sketch) in mine {
             match self.inner.seen.remembered(&sketch.id, words) {
                 Some(observed) => known.push(observed),
-                // Not started, so there is nothing that a list doesn't say; and while it starts an inspection would wait.
+                // A created container has no further details, and inspecting it would block while
+                // it starts.
                 None if words.state == ListState::CREATED => known.push(sketch),
                 None => {
                     unknown.insert(sketch.id.clone(), (words, sketch));
@@ -149,7 +156,7 @@ impl DockerEngine {
         Ok(known)
     }
 
-    /// Inspects side by side, for a limited time; what comes later is remembered and hinted at.
+    /// Inspects containers concurrently. Late results are cached and trigger a change notification.
     async fn inspect_all(
         &self,
         owner: Owner,
@@ -168,7 +175,8 @@ impl DockerEngine {
         drop(answers);
         let mut observed = Vec::with_capacity(unknown.len());
         while !unknown.is_empty() {
-            // Only of what the list calls running is its word good enough for now: an exit needs its code.
+            // The list entry is a good enough fallback only for running containers. An exited one
+            // needs its exit code.
             let bounded = unknown.values().all(|(_, sketch)| running(&sketch.state));
             let answer = if bounded { timeout_at(deadline, answered.recv()).await } else { Ok(answered.recv().await) };
             let Ok(Some((id, answer))) = answer else { break };
@@ -192,7 +200,7 @@ async fn inspect_one(
     answers: mpsc::UnboundedSender<Answer>,
     places: Arc<Semaphore>,
 ) {
-    // Never closed, so this never fails.
+    // Cannot fail, because the semaphore is never closed.
     let _place = places.acquire().await;
     let answer = engine.inspect(&id).await.map(|found| found.and_then(|inspect| observed(owner, &inspect)));
     if let Ok(Some(observed)) = &answer {
@@ -203,12 +211,14 @@ async fn inspect_one(
     }
 }
 
+/// Returns a Docker filter that matches the owner's containers.
 pub(super) fn owner_filter(owner: Owner) -> HashMap<String, Vec<String>> {
     let labels = vec![format!("{LABEL_CLUSTER}={}", owner.cluster), format!("{LABEL_NODE}={}", owner.node)];
     HashMap::from([("label".to_owned(), labels)])
 }
 
-/// As much of a container as a list's line tells.
+/// Converts a list entry, which lacks the pid and exit details. Returns `None` for other owners'
+/// containers.
 fn sketch(owner: Owner, line: &ContainerSummary) -> Option<(Words, ObservedContainer)> {
     let labels = line.labels.as_ref();
     let (task, attempt) = ours(owner, |key| labels?.get(key).map(String::as_str))?;
@@ -238,7 +248,8 @@ fn pieces(labels: Option<&HashMap<String, String>>) -> String {
     labels.and_then(|labels| labels.get(NAMES)).cloned().unwrap_or_default()
 }
 
-/// "Up 5 seconds (health: starting)", "Up 2 minutes (healthy)".
+/// Parses the health from a status such as "Up 5 seconds (health: starting)" or "Up 2 minutes
+/// (healthy)".
 fn health_in(status: &str) -> Health {
     if status.ends_with("(healthy)") {
         Health::Healthy
@@ -269,8 +280,9 @@ fn observed(owner: Owner, inspect: &ContainerInspectResponse) -> Option<Observed
     })
 }
 
-/// Paused is still running: it holds its place, and whoever paused it will want it back. A container that its engine
-/// restarts (not by our policy) has exited. Dead and half removed ones won't run again.
+/// Maps Docker's container state. A paused container counts as running, because it keeps its
+/// resources and is expected to resume. Restarting, dead and partly removed containers count as
+/// exited.
 fn state(docker: &DockerState) -> ContainerState {
     match docker.status {
         Some(Status::RUNNING | Status::PAUSED | Status::STOPPING) => ContainerState::Running { health: health(docker) },
@@ -300,15 +312,17 @@ fn running(state: &ContainerState) -> bool {
     matches!(state, ContainerState::Running { .. })
 }
 
+/// Returns whether the container is running or paused.
 pub(super) fn is_running(inspect: &ContainerInspectResponse) -> bool {
     inspect.state.as_ref().is_some_and(|docker| running(&state(docker)))
 }
 
-/// When it was started last.
+/// Returns the container's most recent start time.
 pub(super) fn started(inspect: &ContainerInspectResponse) -> Wall {
     inspect.state.as_ref().and_then(|docker| docker.started_at.as_deref()).map_or(Wall(0), wall)
 }
 
+/// Returns the container's state for the readiness probe.
 pub(super) fn seen(inspect: &ContainerInspectResponse) -> Seen {
     match inspect.state.as_ref().map(state) {
         None | Some(ContainerState::Created) => Seen::NotYet,
@@ -329,9 +343,8 @@ fn address_of(inspect: &ContainerInspectResponse) -> Option<IpAddr> {
     address(inspect.network_settings.as_ref().and_then(|settings| settings.networks.as_ref()))
 }
 
-/// Its address on the default bridge, or else on the first network that gives one.
-///
-/// On the node's own network it has none of its own: its ports are this machine's.
+/// Returns the container's address on the default bridge, or else on the first network that has
+/// one. A container on the host network is reached through loopback.
 fn address(networks: Option<&HashMap<String, EndpointSettings>>) -> Option<IpAddr> {
     let networks: BTreeMap<&String, &EndpointSettings> = networks?.iter().collect();
     if networks.keys().any(|name| *name == HOST_NETWORK) {
@@ -344,7 +357,7 @@ fn address(networks: Option<&HashMap<String, EndpointSettings>>) -> Option<IpAdd
     })
 }
 
-/// Docker's zero time, the year 1, becomes 0.
+/// Parses a timestamp. Docker's zero time (the year 1) and invalid text become 0.
 fn wall(text: &str) -> Wall {
     let ms = text.parse::<jiff::Timestamp>().map_or(0, |at| at.as_millisecond());
     Wall(u64::try_from(ms).unwrap_or(0))
@@ -424,6 +437,6 @@ mod tests {
         seen.remember(seen.clock(), words, container.clone());
         assert_eq!(seen.remembered("1", words), Some(container));
         let other = Words { health: Health::Healthy, ..words };
-        assert_eq!(seen.remembered("1", other), None, "the list's words changed");
+        assert_eq!(seen.remembered("1", other), None, "a different list status must miss the cache");
     }
 }

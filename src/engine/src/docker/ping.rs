@@ -1,5 +1,7 @@
-//! Whether the engine answers. Asked every two seconds for as long as the agent runs, so it is asked by hand: by a client that
-//! knows all of HTTP it took about a millisecond each time, a sixth of all that an agent at rest did.
+//! Liveness check of the Docker Engine.
+//!
+//! It runs every two seconds, so the HTTP request is written by hand. A full HTTP client took about
+//! 1 ms per ping, a sixth of an idle agent's CPU time.
 
 use peer_model::container::OpError;
 use std::io::{Error, ErrorKind};
@@ -8,10 +10,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
 const ASK: &[u8] = b"GET /_ping HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
-/// The status line begins with the version, of one length, and the code.
+/// Length of the status line up to the end of the status code.
 const STATUS: usize = b"HTTP/1.1 200".len();
 
-/// By a connection of its own each time: that the socket is still there is part of the question.
+/// Pings the engine. Opens a new connection each time, which also checks that the socket still
+/// exists.
 pub async fn ping(socket: &Path) -> Result<(), OpError> {
     let status = ask(socket).await.map_err(|error| {
         OpError::Unreachable(match error.kind() {
@@ -22,7 +25,7 @@ pub async fn ping(socket: &Path) -> Result<(), OpError> {
     if status.starts_with(b"HTTP/1.") && status.ends_with(b" 200") {
         return Ok(());
     }
-    Err(OpError::Unreachable(format!("it answered a ping with {:?}", String::from_utf8_lossy(&status))))
+    Err(OpError::Unreachable(format!("unexpected ping response {:?}", String::from_utf8_lossy(&status))))
 }
 
 async fn ask(socket: &Path) -> Result<[u8; STATUS], Error> {
@@ -57,7 +60,7 @@ mod tests {
             }
         });
         assert_eq!(ping(&path).await, Ok(()));
-        assert_eq!(ping(&path).await, unreachable(r#"it answered a ping with "HTTP/1.1 503""#));
+        assert_eq!(ping(&path).await, unreachable(r#"unexpected ping response "HTTP/1.1 503""#));
         assert!(matches!(ping(&path).await, Err(OpError::Unreachable(_))));
     }
 }

@@ -1,8 +1,8 @@
-//! Getting an image here.
+//! Image pulls.
 //!
-//! A reference with a digest names one image for ever: present is enough. One with only a tag may have moved, so the
-//! registry is asked first, and a local image is good enough where it does not answer soon or does not have it.
-//! Tasks that want the same image at the same time ask once.
+//! A digest reference is immutable, so a local copy is enough. A tag may have moved, so the
+//! registry is queried first. The local image is the fallback if the registry is slow or lacks the
+//! image. Concurrent pulls of one image share a single request.
 
 use super::{DockerEngine, failed, status};
 use bollard::query_parameters::{CreateImageOptions, CreateImageOptionsBuilder};
@@ -15,23 +15,25 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// The registry's first word, where a local image could do instead.
+/// Timeout for the registry's first response, if a local image is available.
 const FIRST_WORD: Duration = Duration::from_secs(5);
-/// Between two signs of progress after that.
+/// Timeout between later progress messages, if a local image is available.
 const SILENCE: Duration = Duration::from_secs(60);
-/// The same where there is no other image to do instead: a big layer may be looked through for long without a word.
+/// Replaces both timeouts if there is no local image. Processing a large layer can take minutes
+/// without a progress message.
 const STALLED: Duration = Duration::from_secs(5 * 60);
-/// Images fetched at once.
+/// Maximum number of concurrent downloads.
 const FETCHES: usize = 4;
-/// How long an answer for one image also serves the next task that wants it.
+/// How long the result of a pull is reused for other tasks.
 const FRESH: Duration = Duration::from_secs(10);
 const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 
-/// When each image was last settled; whoever asks holds its lock.
+/// The time at which each image was last resolved. A pull holds the image's lock while it runs.
 pub(super) struct Pulls {
     images: StdMutex<BTreeMap<(String, Option<String>), Settled>>,
     fetches: Semaphore,
-    /// When any of them last made progress: the engine fetches only so many layers at once, and says nothing of those that wait.
+    /// The time of the last progress message of any pull. The engine limits concurrent layer
+    /// downloads and sends no messages for queued ones.
     progress: StdMutex<Option<Instant>>,
 }
 
@@ -50,14 +52,14 @@ impl Pulls {
 
     fn of(&self, image: &str, auth: Option<&str>) -> Settled {
         let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
-        // What nobody holds and nobody would reuse is forgotten.
+        // Drop entries that are unused and expired.
         images.retain(|_, settled| {
             Arc::strong_count(settled) > 1 || settled.try_lock().is_ok_and(|at| at.is_some_and(is_fresh))
         });
         images.entry((image.to_owned(), auth.map(str::to_owned))).or_default().clone()
     }
 
-    /// Something was wrong with it: the next task that wants it finds out anew whether it is here.
+    /// Discards the cached result, so that the next pull checks again whether the image is present.
     pub(super) fn look_again(&self, image: &str) {
         let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
         images.retain(|(of, _), _| of != image);
@@ -69,11 +71,12 @@ fn is_fresh(at: Instant) -> bool {
 }
 
 impl DockerEngine {
+    /// Ensures that `image` is present. `auth` is the client's `X-Registry-Auth` header.
     pub(super) async fn pull(&self, image: &str, auth: Option<String>) -> Result<(), OpError> {
         let reference = Reference::of(image);
         let settled = self.inner.pulls.of(image, auth.as_deref());
         let mut settled = settled.lock().await;
-        // Its absence shows when the container is made, which has it looked for again: see `look_again`.
+        // If the image was deleted since, creating the container fails and calls `invalidate`.
         if reference.digest.is_some() && settled.is_some_and(is_fresh) {
             return Ok(());
         }
@@ -85,12 +88,12 @@ impl DockerEngine {
         if present && settled.is_some_and(is_fresh) {
             return Ok(());
         }
-        // Never closed, so this never fails.
+        // Cannot fail, because the semaphore is never closed.
         let _place = self.inner.pulls.fetches.acquire().await;
         let (first_word, silence) = if present { (FIRST_WORD, SILENCE) } else { (STALLED, STALLED) };
         match self.fetch(&reference, auth, first_word, silence).await {
             Ok(()) => {}
-            Err(why) if present => tracing::warn!(image, %why, "using the local image: it could not be pulled"),
+            Err(why) if present => tracing::warn!(image, %why, "pull failed; using the local image"),
             Err(why) => return Err(why),
         }
         *settled = Some(Instant::now());
@@ -100,13 +103,14 @@ impl DockerEngine {
     async fn has(&self, image: &str) -> Result<bool, OpError> {
         match self.client(super::CALL_LIMIT)?.inspect_image(image).await {
             Ok(_) => Ok(true),
-            // 400: an engine that finds the reference itself wrong; the pull will say so in its words.
+            // 400 means an invalid reference. The pull then reports the engine's own error.
             Err(error) if matches!(status(&error), Some(400 | 404)) => Ok(false),
             Err(error) => Err(failed(&error)),
         }
     }
 
-    /// `first_word` bounds the wait for the registry, `silence` that between two signs of progress.
+    /// Pulls from the registry. `first_response_timeout` limits the initial wait, and
+    /// `progress_timeout` the wait between later messages.
     async fn fetch(
         &self,
         reference: &Reference<'_>,
@@ -116,7 +120,8 @@ impl DockerEngine {
     ) -> Result<(), OpError> {
         let mut client = self.client(peer_model::limits::PULL_TIMEOUT)?;
         if let Some(auth) = auth.and_then(|auth| HeaderValue::try_from(auth).ok()) {
-            // As the client sent it. bollard's own way decodes it and encodes it again in the wrong base64 alphabet.
+            // Forward the header unchanged. bollard would re-encode it with the wrong base64
+            // alphabet.
             client = client.with_request_modifier(move |mut request| {
                 request.headers_mut().insert(REGISTRY_AUTH, auth.clone());
                 request
@@ -128,7 +133,7 @@ impl DockerEngine {
             let Ok(line) = timeout(patience, progress.next()).await else {
                 let is_its_turn = self.inner.pulls.progress().is_none_or(|at| at.elapsed() >= patience);
                 if is_its_turn || patience < silence {
-                    let why = format!("no word from the registry within {} s", patience.as_secs());
+                    let why = format!("no response from the registry within {} s", patience.as_secs());
                     return Err(OpError::TimedOut(why));
                 }
                 continue;
@@ -145,7 +150,7 @@ impl DockerEngine {
     }
 }
 
-/// An image reference, taken apart as far as the engine wants it in parts.
+/// An image reference, split into the parts that the engine's API takes.
 #[derive(Debug, PartialEq, Eq)]
 struct Reference<'a> {
     repository: &'a str,
@@ -159,14 +164,14 @@ impl<'a> Reference<'a> {
             Some((name, digest)) => (name, Some(digest)),
             None => (text, None),
         };
-        // A colon before a slash belongs to the registry's port.
+        // A colon before a slash introduces the registry's port, not a tag.
         match name.rsplit_once(':') {
             Some((repository, tag)) if !tag.contains('/') => Self { repository, tag: Some(tag), digest },
             _ => Self { repository: name, tag: None, digest },
         }
     }
 
-    /// What to look for among the local images: with a digest the tag doesn't count.
+    /// Returns the name for a local lookup. A digest takes precedence over the tag.
     fn local(&self) -> String {
         match self.digest {
             Some(digest) => format!("{}@{digest}", self.repository),
@@ -174,7 +179,8 @@ impl<'a> Reference<'a> {
         }
     }
 
-    /// An engine that is asked for no tag pulls all of them.
+    /// Returns the pull options. They always include a tag, because the engine would otherwise pull
+    /// all tags.
     fn options(&self) -> CreateImageOptions {
         let tag = self.digest.unwrap_or_else(|| self.tag_or_latest());
         CreateImageOptionsBuilder::default().from_image(self.repository).tag(tag).build()
@@ -214,13 +220,14 @@ mod tests {
 
     type Heads = Arc<StdMutex<Vec<String>>>;
 
-    /// An engine of two answers, and the heads of the requests that it gets.
+    /// Starts a fake engine that handles image inspections and pulls, and records the request
+    /// heads.
     fn engine_in(dir: &std::path::Path, present: bool, answer: &'static str) -> (DockerEngine, Heads) {
         let socket = dir.join("s");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let heads = Heads::default();
         let got = heads.clone();
-        // Ends with its test's runtime.
+        // The task ends with the test's runtime.
         tokio::spawn(async move {
             while let Ok((mut talk, _)) = listener.accept().await {
                 let mut head = vec![0; 4096];
@@ -297,7 +304,7 @@ mod tests {
         let (result, _) = pull_from("app:v1", None, false, UNKNOWN).await;
         assert_eq!(result, Err(OpError::Refused("manifest unknown".to_owned())));
         let (result, heads) = pull_from("app:v1", None, true, UNKNOWN).await;
-        assert_eq!((result, heads.len()), (Ok(()), 2), "asked, because the tag may have moved");
+        assert_eq!((result, heads.len()), (Ok(()), 2), "the registry must be queried, because the tag may have moved");
     }
 
     #[test]

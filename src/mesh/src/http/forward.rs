@@ -1,8 +1,13 @@
-//! One request: to a replica, and its answer back.
+//! Forwarding of one HTTP request to a replica, with retries.
 //!
-//! It goes to another replica when the one that was picked can't be reached, when nothing of the request was sent, or when
-//! the connection ended before an answer began and the request may be done twice: an idempotent method with all of its body
-//! here. Everything else that goes wrong is the client's to decide about, who is told in one line.
+//! A request is retried on another replica in three cases:
+//!
+//! - The selected replica is unreachable.
+//! - No part of the request was sent.
+//! - The connection closed before the response began, the method is idempotent, and the whole body
+//!   is buffered.
+//!
+//! Any other failure is returned to the client as a one-line error response.
 
 use super::body::{Answer, Outgoing, Passed};
 use super::headers::{is_idempotent, towards_client, towards_replica, upgrade};
@@ -28,14 +33,15 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-/// A body up to this long is taken whole before the request goes on, if it may be sent again.
+/// Maximum size of an idempotent request's body that is buffered for retries.
 const REPLAY_BYTES: u64 = 64 * 1024;
-/// At once; with more of them bodies go on as they come, and can't be sent again.
+/// Maximum number of bodies that are buffered at once. Further bodies are streamed and cannot be
+/// replayed.
 pub const MAX_REPLAYS: usize = 256;
-/// It must be here within this.
+/// Time limit for receiving a body that is being buffered.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What stands between a request and its answer.
+/// A failure that is returned to the client as an HTTP error response.
 struct Trouble {
     status: StatusCode,
     why: String,
@@ -47,11 +53,12 @@ impl Trouble {
     }
 }
 
+/// Forwards `request` and returns the replica's response, or a plain-text error response.
 pub async fn answer(gate: Arc<Gate>, entry: Arc<Entry>, request: Request<Incoming>) -> Response<Answer> {
     match forward(&gate, &entry, request).await {
         Ok(response) => response,
         Err(Trouble { status, why }) => {
-            tracing::debug!(port = entry.port.1, status = status.as_u16(), why, "a request is not passed on");
+            tracing::debug!(port = entry.port.1, status = status.as_u16(), why, "failed to forward request");
             if status.is_server_error() {
                 gate.shared.client_failed(entry.port);
             }
@@ -71,7 +78,7 @@ async fn forward(gate: &Gate, entry: &Arc<Entry>, mut request: Request<Incoming>
     if request.method() == Method::CONNECT {
         return Err(Trouble::new(
             StatusCode::NOT_IMPLEMENTED,
-            format!("port {port}: CONNECT is not for published ports"),
+            format!("port {port}: CONNECT is not supported on published ports"),
         ));
     }
     let h2 = gate.shared.options(entry.port).protocol == AppProtocol::H2c;
@@ -80,12 +87,13 @@ async fn forward(gate: &Gate, entry: &Arc<Entry>, mut request: Request<Incoming>
     let asked = upgrade(&parts).filter(|_| !h2);
     let upgrades = asked.is_some();
     towards_replica(&mut parts, entry.from.ip(), entry.to, h2, asked)
-        .map_err(|why| Trouble::new(StatusCode::BAD_REQUEST, format!("port {port}: the request is no good: {why}")))?;
+        .map_err(|why| Trouble::new(StatusCode::BAD_REQUEST, format!("port {port}: invalid request: {why}")))?;
     let mut load = Load::of(gate, &mut parts, body).await?;
 
     let mut tries = Tries::new();
     let mut last = Trouble::new(StatusCode::SERVICE_UNAVAILABLE, format!("port {port}: no replica is ready"));
-    // Of those that were sent the request: it may be what breaks them.
+    // Count the attempts that sent the request, and limit them: the request itself may crash
+    // replicas.
     let (mut unanswered, mut stale) = (0, 0);
     while unanswered < MAX_TRIES {
         let picked = tries.next(&gate.shared, entry.port, entry.from.ip()).await;
@@ -108,12 +116,13 @@ async fn forward(gate: &Gate, entry: &Arc<Entry>, mut request: Request<Incoming>
                 }
             },
         };
-        // Counted where the replica runs, and held there until it has answered: no stop overtakes it.
+        // The replica's node now tracks this request and delays the replica's stop until the
+        // response is complete. The route table update no longer needs to wait for it.
         drop(picking);
         let request = load.request(&parts, &counted, &lease);
         let sent = tokio::select! {
             sent = timeout(IDLE_TIMEOUT, lease.sender.send(request)) => sent,
-            // A tunnel takes a while to see that nobody is at its other end.
+            // A tunnel is slow to detect a dead node, so also watch the membership state.
             () = gate.shared.node_down(&backend), if load.is_whole() => {
                 gate.pool.forget(entry.port, backend.task);
                 gate.shared.replica_failed(entry.port, backend.task);
@@ -129,7 +138,7 @@ async fn forward(gate: &Gate, entry: &Arc<Entry>, mut request: Request<Incoming>
             }
             Ok(Err(error)) => error,
             Err(_) => {
-                let why = format!("port {port}: the replica has not answered within {} s", IDLE_TIMEOUT.as_secs());
+                let why = format!("port {port}: the replica did not respond within {} s", IDLE_TIMEOUT.as_secs());
                 return Err(Trouble::new(StatusCode::GATEWAY_TIMEOUT, why));
             }
         };
@@ -142,13 +151,14 @@ async fn forward(gate: &Gate, entry: &Arc<Entry>, mut request: Request<Incoming>
             load.restore(unsent.into_body());
         }
         if used && again && stale < MAX_TRIES {
-            // Its end was on the way when it was used: nothing is wrong with the replica. Its other connections are
-            // forgotten, so that it gets a new one if it is picked again.
+            // The pooled connection was already closing when it was reused, so the replica is not
+            // at fault. Its other pooled connections were evicted above. The next attempt on it
+            // opens a new one.
             stale += 1;
             continue;
         }
         gate.shared.replica_failed(entry.port, backend.task);
-        last = Trouble::new(StatusCode::BAD_GATEWAY, format!("port {port}: the replica did not answer: {why}"));
+        last = Trouble::new(StatusCode::BAD_GATEWAY, format!("port {port}: the replica did not respond: {why}"));
         if !again {
             break;
         }
@@ -161,12 +171,13 @@ async fn forward(gate: &Gate, entry: &Arc<Entry>, mut request: Request<Incoming>
 async fn open(gate: &Gate, entry: &Entry, backend: &peer_routing::Backend, h2: bool) -> io::Result<Lease> {
     let stream = gate.ways.connect(backend, Kind::Requests, true).await?;
     let lease = in_time(gate.pool.open(entry.port, backend, h2, stream)).await;
-    lease.ok_or_else(|| io::Error::other("it does not speak the port's protocol"))
+    lease.ok_or_else(|| io::Error::other("HTTP handshake failed: the replica does not support the port's protocol"))
 }
 
-/// A request's body, and whether it can be sent again.
+/// The client's request body, either buffered for retries or streamed once.
 enum Load {
-    /// With its place among the bodies that are held.
+    /// The buffered bytes and their permit from [`ProxyContext::buffered_body_permits`]. `None` for
+    /// an empty body.
     Whole(Option<(Bytes, OwnedSemaphorePermit)>),
     Stream(Option<Incoming>),
 }
@@ -181,12 +192,13 @@ impl Load {
             return Ok(Self::Whole(None));
         }
         let Ok(place) = gate.replays.clone().try_acquire_owned() else { return Ok(Self::Stream(Some(body))) };
-        // We have said "continue" by reading it.
+        // Reading the body sends "100 Continue" to the client, so the replica must not send it
+        // again.
         parts.headers.remove(EXPECT);
         match timeout(BODY_TIMEOUT, body.collect()).await {
             Ok(Ok(body)) => Ok(Self::Whole(Some((body.to_bytes(), place)).filter(|(bytes, _)| !bytes.is_empty()))),
-            Ok(Err(_)) => Err(Trouble::new(StatusCode::BAD_REQUEST, "the request's body broke off")),
-            Err(_) => Err(Trouble::new(StatusCode::REQUEST_TIMEOUT, "the request's body is too slow")),
+            Ok(Err(_)) => Err(Trouble::new(StatusCode::BAD_REQUEST, "the request body is incomplete")),
+            Err(_) => Err(Trouble::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body")),
         }
     }
 
@@ -225,7 +237,8 @@ impl Load {
     }
 }
 
-/// The answer's head has come; its body passes as the client takes it.
+/// Converts a replica's response into the response for the client. Streams the body, or starts
+/// copying bytes after a protocol upgrade.
 fn pass(
     gate: &Gate,
     entry: &Arc<Entry>,
@@ -240,8 +253,9 @@ fn pass(
     }
     let Some(client) = client else {
         gate.shared.client_failed(entry.port);
-        let mut response =
-            Response::new(Answer::Ours(Some(Bytes::from_static(b"the replica changed the protocol unasked\n"))));
+        let mut response = Response::new(Answer::Ours(Some(Bytes::from_static(
+            b"the replica switched protocols without an upgrade request\n",
+        ))));
         *response.status_mut() = StatusCode::BAD_GATEWAY;
         return response;
     };
@@ -250,14 +264,14 @@ fn pass(
     tokio::spawn(async move {
         let joined = async {
             let (client, replica) = tokio::try_join!(client, replica)?;
-            // From here on a connection like any other.
+            // After the upgrade, drain this connection like any other TCP connection.
             counted.hold(false);
-            // Its end is all that hyper lets us tell either side.
+            // hyper cannot reset an upgraded connection, so an error only closes both sides.
             let _ = copy(counted, TokioIo::new(client), TokioIo::new(replica)).await;
             Ok::<(), hyper::Error>(())
         };
         tokio::select! {
-            // One that broke off in between has nobody to be told.
+            // If the upgrade failed, no connection is left on which to report the error.
             _ = joined => {}
             () = stop.cancelled() => {}
         }

@@ -1,5 +1,6 @@
-//! What changes in a request's and an answer's head on the way through (RFC 9110, 7.6.1), and what the replica is told of
-//! the client.
+//! Header rewriting for proxied requests and responses.
+//!
+//! Removes hop-by-hop headers (RFC 9110, 7.6.1) and adds `X-Forwarded-*` headers.
 
 use hyper::header::{CONNECTION, COOKIE, HOST, HeaderMap, HeaderName, HeaderValue, TE, TRANSFER_ENCODING, UPGRADE};
 use hyper::http::request::Parts;
@@ -13,7 +14,7 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 
-/// A request may be sent again when it is all here and doing it twice is doing it once (RFC 9110, 9.2.2).
+/// Returns true if `method` is idempotent (RFC 9110, 9.2.2), so that a request may be retried.
 pub fn is_idempotent(method: &Method) -> bool {
     [Method::GET, Method::HEAD, Method::OPTIONS, Method::TRACE, Method::PUT, Method::DELETE].contains(method)
 }
@@ -23,13 +24,13 @@ fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
     words.map(str::trim).any(|word| word.eq_ignore_ascii_case(token))
 }
 
-/// What the client wants the connection to become, if anything.
+/// Returns the protocol to which the client wants to upgrade, if any.
 pub fn upgrade(parts: &Parts) -> Option<HeaderValue> {
     let asked = parts.version == Version::HTTP_11 && has_token(&parts.headers, &CONNECTION, "upgrade");
     parts.headers.get(UPGRADE).filter(|_| asked).cloned()
 }
 
-/// What concerns one connection only, and what its `Connection` header names.
+/// Removes the standard hop-by-hop headers and those that `Connection` lists.
 fn strip(headers: &mut HeaderMap) {
     let named: Vec<HeaderName> = headers
         .get_all(CONNECTION)
@@ -48,7 +49,8 @@ fn become_one(headers: &mut HeaderMap, what: HeaderValue) {
     headers.insert(UPGRADE, what);
 }
 
-/// The head as it goes to a replica; an error says what is wrong with the request.
+/// Rewrites a request head for a replica, as HTTP/2 if `h2` is set and as HTTP/1.1 otherwise. The
+/// error describes why the request is invalid.
 pub fn towards_replica(
     parts: &mut Parts,
     from: IpAddr,
@@ -73,11 +75,11 @@ pub fn towards_replica(
         parts.headers.remove(HOST);
         let mut uri = hyper::http::uri::Parts::default();
         (uri.scheme, uri.authority, uri.path_and_query) = (Some(Scheme::HTTP), Some(authority), Some(path));
-        parts.uri = Uri::from_parts(uri).map_err(|_| "its target can't be read")?;
+        parts.uri = Uri::from_parts(uri).map_err(|_| "invalid request target")?;
         parts.version = Version::HTTP_2;
     } else {
         if !parts.headers.contains_key(HOST) {
-            let host = HeaderValue::from_str(authority.as_str()).map_err(|_| "its authority can't be read")?;
+            let host = HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid authority")?;
             parts.headers.insert(HOST, host);
         }
         parts.uri = Uri::from(path);
@@ -86,24 +88,24 @@ pub fn towards_replica(
     Ok(())
 }
 
-/// Whom the client means: the target's authority goes before the Host header, and one without both means where it
-/// connected to.
+/// Returns the request's authority. Uses the URI's authority, then the `Host` header, then the
+/// address to which the client connected.
 fn authority(parts: &mut Parts, to: SocketAddr) -> Result<Authority, &'static str> {
     if let Some(authority) = parts.uri.authority() {
-        let host = HeaderValue::from_str(authority.as_str()).map_err(|_| "its authority can't be read")?;
+        let host = HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid authority")?;
         parts.headers.insert(HOST, host);
         return Ok(authority.clone());
     }
     match parts.headers.get(HOST).filter(|host| !host.is_empty()) {
         Some(host) => {
             let read = host.to_str().ok().and_then(|host| host.parse().ok());
-            read.ok_or("its Host header can't be read")
+            read.ok_or("invalid Host header")
         }
-        None => to.to_string().parse().map_err(|_| "its Host header is missing"),
+        None => to.to_string().parse().map_err(|_| "missing Host header"),
     }
 }
 
-/// HTTP/2 may cut a cookie into several fields; HTTP/1.1 wants one.
+/// Joins multiple `Cookie` headers. HTTP/2 allows several, but HTTP/1.1 allows only one.
 fn one_cookie(headers: &mut HeaderMap) {
     if headers.get_all(COOKIE).iter().nth(1).is_some() {
         let crumbs: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
@@ -113,8 +115,8 @@ fn one_cookie(headers: &mut HeaderMap) {
     }
 }
 
-/// The client's address goes behind what is there: who was before it, as it says. Protocol and host are set where
-/// nobody before us has, such as what ended the client's TLS.
+/// Appends the client's address to `X-Forwarded-For`. Sets `X-Forwarded-Proto` and
+/// `X-Forwarded-Host` unless an earlier proxy, such as a TLS terminator, has set them.
 fn forwarded(headers: &mut HeaderMap, from: IpAddr, authority: &Authority) {
     let mut chain: Vec<u8> = Vec::new();
     for before in headers.get_all(FORWARDED_FOR) {
@@ -131,7 +133,7 @@ fn forwarded(headers: &mut HeaderMap, from: IpAddr, authority: &Authority) {
     }
 }
 
-/// The head of an answer as it goes to the client.
+/// Rewrites response headers for the client. Keeps the upgrade headers only if `upgraded` is set.
 pub fn towards_client(headers: &mut HeaderMap, upgraded: bool) {
     let upgrade = headers.get(UPGRADE).filter(|_| upgraded).cloned();
     strip(headers);

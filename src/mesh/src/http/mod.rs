@@ -1,9 +1,14 @@
-//! HTTP-aware ports: a server to the client, a client to the replicas, and each request picked for by itself.
+//! HTTP reverse proxy for HTTP-aware ports. It balances each request separately.
 //!
-//! The mesh's law, by request: a request counts as open on its replica from the pick to the last byte of its answer, and
-//! an idle connection that is kept for the next one doesn't count and is closed when its replica leaves the table. A
-//! client's connection ends only by its own will, at its time limits, or at a boundary between requests when the port or
-//! the agent goes. What a replica never answered goes to another one where that is safe ([`forward`]).
+//! The drain invariants apply per request:
+//!
+//! - A request counts as open on its replica from selection until the last byte of the response.
+//! - An idle pooled connection does not count as open. It is closed when its replica leaves the
+//!   route table.
+//! - A client connection closes only when the client closes it, when it times out, or between
+//!   requests when the port is removed or the agent stops.
+//!
+//! A request without a response is retried on another replica if that is safe. See [`forward`].
 
 mod body;
 mod forward;
@@ -35,41 +40,48 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// A request's head must be here within this, counted from the connection's beginning or the answer before: a slow head and
-/// a connection that is kept for later alike.
+/// Time limit for receiving a request head, counted from the start of the connection or from the
+/// previous response. It therefore also limits idle keep-alive connections.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
 const MAX_HEAD_BYTES: usize = 64 * 1024;
 const MAX_HEADERS: usize = 128;
-/// Requests at once on one h2c connection.
+/// Maximum number of concurrent requests on one h2c client connection.
 const MAX_STREAMS: u32 = 128;
-/// A client that hears nothing else for this long is asked whether it is there, over h2c.
+/// Idle time after which an h2c client is pinged.
 const PING_EVERY: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Requests that are under way when the port or the agent goes get this long.
+/// Time that requests in progress get to finish when the port is removed or the agent stops.
 const CLOSE_GRACE: Duration = Duration::from_secs(10);
 
-/// What all requests share.
+/// Resources shared by all connections and requests of the userspace data plane.
 pub struct Gate {
+    /// The route table and connection tracking.
     pub shared: Arc<Shared>,
+    /// Opens connections to replicas.
     pub ways: Ways,
+    /// Reusable HTTP connections to replicas.
     pub pool: Arc<Pool>,
-    /// Requests at once, whatever the connections.
+    /// Limits concurrent requests across all connections.
     pub requests: Arc<Semaphore>,
-    /// Bodies that are held whole, so that they can be sent again.
+    /// Limits the number of request bodies that are buffered for retries.
     pub replays: Arc<Semaphore>,
+    /// Cancelled when the agent stops. Aborts all HTTP connections.
     pub stop: CancellationToken,
 }
 
-/// Where a request came in.
+/// Describes the client connection on which a request arrived.
 pub struct Entry {
+    /// The published port.
     pub port: Port,
+    /// The client's address.
     pub from: SocketAddr,
+    /// The local address to which the client connected.
     pub to: SocketAddr,
-    /// The connection's place; an upgraded connection keeps it.
+    /// The connection's per-port and per-node permits. An upgraded connection keeps them.
     pub _place: Arc<(OwnedSemaphorePermit, OwnedSemaphorePermit)>,
 }
 
-/// One client's connection. `stop` ends it at a boundary.
+/// Serves one client connection. Cancelling `stop` closes it gracefully between requests.
 pub async fn serve(client: TcpStream, gate: Arc<Gate>, entry: Entry, stop: CancellationToken) {
     let seen = Arc::new(Seen {
         started: Instant::now(),
@@ -104,10 +116,11 @@ pub async fn serve(client: TcpStream, gate: Arc<Gate>, entry: Entry, stop: Cance
     loop {
         tokio::select! {
             biased;
-            // The end of the agent is nobody's boundary.
+            // The agent may stop in the middle of a response, so reset the connection.
             () = gate.stop.cancelled() => return seen.broken.store(true, Ordering::Relaxed),
-            // What goes wrong on a client's connection is the client's to notice. An answer whose end only the connection's end tells
-            // must not look whole if it isn't.
+            // The client detects errors on its own connection. But if the response body failed,
+            // reset the connection: a body that is delimited by end of file would otherwise look
+            // complete.
             ended = connection.as_mut() => {
                 let broke_off = |error: &hyper::Error| error.is_user();
                 let broke_off = ended.err().is_some_and(|e| e.downcast_ref::<hyper::Error>().is_some_and(broke_off));
@@ -129,14 +142,14 @@ pub async fn serve(client: TcpStream, gate: Arc<Gate>, entry: Entry, stop: Cance
     }
 }
 
-/// What came over a client's connection.
+/// Activity on one client connection.
 struct Seen {
     started: Instant,
-    /// When bytes last moved, after `started`.
+    /// Time of the last read or write, in milliseconds since `started`.
     last_ms: AtomicU64,
-    /// A whole head has been read.
+    /// At least one complete request head was received.
     asked: AtomicBool,
-    /// An answer broke off.
+    /// A response may be truncated, so the connection must be reset when it is dropped.
     broken: AtomicBool,
 }
 
@@ -151,6 +164,7 @@ impl Seen {
     }
 }
 
+/// A client stream that records its activity.
 struct Watched {
     inner: TcpStream,
     seen: Arc<Seen>,

@@ -1,7 +1,8 @@
-//! Connections to replicas that are kept from one request to the next.
+//! Pool of reusable HTTP connections to replicas.
 //!
-//! An idle connection is kept only while its replica is behind the port that it served; what is looked at and put in
-//! under one lock, and taken out after each change of the table, so that none is left over.
+//! An idle connection stays in the pool only while its replica is routable for its port. The route
+//! check and the insertion happen under the pool's lock, and the pool is pruned after every route
+//! table change. No connection to a deregistered replica can therefore remain.
 
 use super::body::Outgoing;
 use crate::reach::Replica;
@@ -20,26 +21,29 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Less than servers usually keep idle connections, so that it is rarely the server who ends one as it is used again.
+/// Shorter than common server keep-alive timeouts, so that a server rarely closes a connection just
+/// as it is reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Idle connections to one replica.
+/// Maximum number of idle HTTP/1.1 connections per replica.
 const MAX_IDLE: usize = 256;
-/// A connection that has just answered may take a moment to be ready for more.
+/// How long to wait for a connection that has just finished a response to become ready again.
 const READY_WAIT: Duration = Duration::from_millis(50);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Of an answer.
+/// Maximum size of a response head.
 const MAX_HEAD_BYTES: usize = 256 * 1024;
 const MAX_HEADERS: usize = 256;
 
-/// Requests at once on one h2c connection: servers take a hundred at least, and who is over that waits for the others.
+/// Maximum number of concurrent requests on one h2c connection. Servers usually allow at least 100,
+/// and requests above the server's limit would have to wait.
 const MAX_STREAMS: usize = 64;
-/// Of an answer that its client doesn't take. All of a connection's together never stop the others.
+/// HTTP/2 receive window per response. The connection window is the sum of all stream windows, so
+/// slow clients cannot block other responses.
 const STREAM_WINDOW: u32 = 256 * 1024;
 
-/// A port's connections to a replica's target.
+/// The published port, the replica and its target port.
 type Way = (Port, TaskId, u16);
 
-/// An h2c connection. Who sends on it holds the mark.
+/// A shared h2c connection. Each request in progress holds a clone of `in_use`.
 struct Multiplexed {
     sender: http2::SendRequest<Outgoing>,
     mark: Arc<()>,
@@ -52,6 +56,7 @@ impl Multiplexed {
     }
 }
 
+/// Reusable HTTP/1.1 and h2c connections, by port and replica.
 pub struct Pool {
     shared: Arc<Shared>,
     kept: Mutex<Kept>,
@@ -64,13 +69,21 @@ struct Kept {
     h2: BTreeMap<Way, Vec<Multiplexed>>,
 }
 
+/// The handle for sending requests on a connection to a replica.
 pub enum Sender {
+    /// An HTTP/1.1 connection, used by one request at a time.
     H1(http1::SendRequest<Outgoing>),
-    H2 { sender: http2::SendRequest<Outgoing>, _mark: Arc<()> },
+    /// An h2c connection, shared with other requests.
+    H2 {
+        /// Sends requests on the connection.
+        sender: http2::SendRequest<Outgoing>,
+        /// Counts this request as in progress until it is dropped.
+        _mark: Arc<()>,
+    },
 }
 
 impl Sender {
-    /// The request comes back if nothing of it was sent.
+    /// Sends `request`. The error contains the request if no part of it was sent.
     pub async fn send(
         &mut self,
         request: Request<Outgoing>,
@@ -82,24 +95,27 @@ impl Sender {
     }
 }
 
-/// A connection in use by one request (h2c: shared with others).
+/// A connection that is checked out for one request. An h2c connection is shared with other
+/// requests.
 pub struct Lease {
+    /// Sends the request.
     pub sender: Sender,
-    /// It was kept from an earlier request: its end may have been on the way.
+    /// True if an earlier request used this connection. The server may already be closing it.
     pub is_used: bool,
     way: Way,
     pool: Arc<Pool>,
-    /// The request's body has been sent to its end.
+    /// Set when the whole request body has been sent.
     all_sent: Arc<AtomicBool>,
 }
 
 impl Lease {
-    /// To be set when the request's body is through.
+    /// Returns the flag that marks the request body as completely sent.
     pub fn all_sent(&self) -> Arc<AtomicBool> {
         self.all_sent.clone()
     }
 
-    /// The answer has passed whole.
+    /// Returns the connection to the pool if it is reusable. Call this after the whole response was
+    /// forwarded.
     pub fn give_back(self) {
         if let Sender::H1(sender) = self.sender
             && self.all_sent.load(Ordering::Relaxed)
@@ -111,6 +127,7 @@ impl Lease {
 }
 
 impl Pool {
+    /// Creates a pool, and spawns a task that closes idle connections until `stop` is cancelled.
     pub fn start(shared: Arc<Shared>, stop: CancellationToken) -> Arc<Self> {
         let pool = Arc::new(Self { shared, kept: Mutex::default(), filled: Notify::new() });
         let swept = pool.clone();
@@ -127,7 +144,7 @@ impl Pool {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One that is kept for the next request.
+    /// Checks out an existing connection to `backend`, if one is available.
     pub async fn take(self: &Arc<Self>, port: Port, backend: &Backend, h2: bool) -> Option<Lease> {
         let way = (port, backend.task, backend.target);
         let lease = |sender| Lease {
@@ -141,7 +158,8 @@ impl Pool {
             let mut kept = self.lock();
             let all = kept.h2.get_mut(&way)?;
             all.retain(|shared| !shared.sender.is_closed());
-            // The first that has room: those behind it come to rest and are closed.
+            // Use the first connection with capacity, so that later ones become idle and are
+            // closed.
             let free = all.iter_mut().find(|shared| shared.requests() < MAX_STREAMS)?;
             free.last = Instant::now();
             return Some(lease(Sender::H2 { sender: free.sender.clone(), _mark: free.mark.clone() }));
@@ -155,7 +173,7 @@ impl Pool {
         }
     }
 
-    /// A new one over this stream.
+    /// Performs the HTTP handshake on `stream` and returns the new connection.
     pub async fn open(
         self: &Arc<Self>,
         port: Port,
@@ -207,7 +225,8 @@ impl Pool {
         }
     }
 
-    /// Its connections were found dead, or it answers nonsense: the next request begins with a new one.
+    /// Removes all connections to `task` for `port`, so that the next request opens a new one.
+    /// Called after a connection or protocol error.
     pub fn forget(&self, port: Port, task: TaskId) {
         let is_its = |way: &Way| (way.0, way.1) == (port, task);
         let mut kept = self.lock();
@@ -215,16 +234,18 @@ impl Pool {
         kept.h2.retain(|way, _| !is_its(way));
     }
 
-    /// After the table has changed: closes what is kept for replicas that it hasn't any more.
+    /// Removes the connections to replicas that are not in `table`. Called after every route table
+    /// change.
     pub fn follow(&self, table: &RouteTable) {
         let keeps = |(port, task, target): &Way| table.keeps(*port, *task, *target);
         let mut kept = self.lock();
         kept.idle.retain(|way, _| keeps(way));
-        // Its requests that are under way end; their clones of the sender keep it until then.
+        // Requests in progress still finish, because their clones of the sender keep the connection
+        // open.
         kept.h2.retain(|way, _| keeps(way));
     }
 
-    /// Closes what nobody has used for a while; at rest while nothing is kept.
+    /// Periodically closes idle connections. Does not wake up while the pool is empty.
     async fn sweep(&self) {
         loop {
             let filled = self.filled.notified();
@@ -236,7 +257,7 @@ impl Pool {
         }
     }
 
-    /// True if something is left.
+    /// Removes closed and expired connections. Returns true if any connection remains.
     fn drop_old(&self) -> bool {
         let now = Instant::now();
         let is_fresh = |last: &Instant| now.duration_since(*last) < IDLE_TIMEOUT;
@@ -253,7 +274,7 @@ impl Pool {
     }
 }
 
-/// A handshake that takes longer has failed.
+/// Runs `handshake`. Returns `None` if it fails or exceeds [`HANDSHAKE_TIMEOUT`].
 pub async fn in_time<T>(handshake: impl Future<Output = Result<T, hyper::Error>>) -> Option<T> {
     timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()?.ok()
 }

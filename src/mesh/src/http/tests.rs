@@ -1,4 +1,4 @@
-//! HTTP-aware ports over loopback: real clients, real replicas, and replicas that misbehave.
+//! Tests of HTTP-aware ports over loopback, with real clients and both healthy and faulty replicas.
 
 use super::super::DataPlane;
 use super::super::tests::{HERE, Mesh, free_port, table, within};
@@ -26,15 +26,16 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 type Text = Full<Bytes>;
 
-/// A replica that says its name, the request's version, method, path and headers; `/held` waits until it is let go.
+/// A replica that responds with its name and the request's version, method, path and headers. A
+/// request for `/held` blocks until `release` is cancelled.
 struct Server {
     port: u16,
-    /// Connections that are open to it.
+    /// Number of open connections.
     open: watch::Receiver<usize>,
     let_go: CancellationToken,
-    /// A request is being held.
+    /// True once a request for `/held` has arrived.
     holds: watch::Receiver<bool>,
-    /// Ends it and all its connections at once.
+    /// Stops the server and closes all its connections when dropped.
     _alive: DropGuard,
 }
 
@@ -96,7 +97,8 @@ async fn told(
     Response::builder().header("trailer", "grpc-status").body(BodyExt::boxed(stream)).unwrap()
 }
 
-/// Takes connections and closes each as soon as something has come over it; counts them.
+/// Starts a replica that closes each connection after the first read. Returns its port and a count
+/// of the closed connections.
 async fn rude() -> (u16, Arc<AtomicUsize>) {
     let listener = TcpListener::bind((HERE, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -139,7 +141,7 @@ impl Client {
             let body = body.collect().await.unwrap().to_bytes();
             (head.status, head.headers, String::from_utf8(body.into()).unwrap())
         };
-        within("an answer through the mesh", exchange).await
+        within("a response through the mesh", exchange).await
     }
 
     async fn get(&mut self, path: &str) -> String {
@@ -170,7 +172,7 @@ async fn requests_of_one_connection_take_turns_and_a_replica_that_goes_costs_it_
         *counts.entry(name(&client.get("/").await).to_owned()).or_default() += 1;
     }
     assert_eq!(counts, BTreeMap::from([("a".to_owned(), 3), ("b".to_owned(), 3)]));
-    assert_eq!((*a.open.borrow(), *b.open.borrow()), (1, 1), "connections are kept");
+    assert_eq!((*a.open.borrow(), *b.open.borrow()), (1, 1), "connections must be reused");
     let text = client.get("/some/path?q=1").await;
     for line in
         [" HTTP/1.1 GET /some/path 0\n", "host: shop\n", "x-forwarded-for: 127.0.0.1\n", "x-forwarded-host: shop\n"]
@@ -178,13 +180,13 @@ async fn requests_of_one_connection_take_turns_and_a_replica_that_goes_costs_it_
         assert!(text.contains(line), "{line:?} is missing in {text}");
     }
 
-    // Withdrawn: its idle connection is closed, the client's isn't.
+    // Deregistering b closes the pooled connection to it, but not the client's connection.
     mesh.plane.apply(2, http(port, &[a.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     mesh.plane.await_drained(TaskId::from_u128(2), true);
     assert_eq!(mesh.event().await, MeshEvent::Drained { task: TaskId::from_u128(2) });
     let mut open = b.open.clone();
-    within("the end of the kept connection", open.wait_for(|open| *open == 0)).await.unwrap();
+    within("the pooled connection to close", open.wait_for(|open| *open == 0)).await.unwrap();
     drop(b);
     for _ in 0..4 {
         assert_eq!(name(&client.get("/").await), "a");
@@ -205,7 +207,7 @@ async fn a_replica_that_dies_at_once_costs_no_request_of_kept_or_new_connections
         client.get("/").await;
         clients.push(client);
     }
-    // Nobody was told: its connections end, and its port refuses.
+    // Kill b without updating the route table. Its connections close and its port refuses new ones.
     drop(b);
     for client in &mut clients {
         for _ in 0..4 {
@@ -229,17 +231,18 @@ async fn what_was_never_answered_is_asked_of_another_replica_if_it_may_be_done_t
             assert_eq!((status, name(&text)), (StatusCode::OK, "good"), "{method}");
         }
     }
-    assert!(asked.load(Ordering::Relaxed) >= 4, "it was asked and said nothing");
-    // One of two meets it: whether it was done nobody knows.
+    assert!(asked.load(Ordering::Relaxed) >= 4, "the faulty replica must have received requests");
+    // One of two POSTs reaches the faulty replica. It may have been processed, so it is not
+    // retried.
     let mut statuses = Vec::new();
     for _ in 0..2 {
         let (status, _, text) = client.send(request("POST", "/", "some")).await;
-        assert!(status == StatusCode::OK || text.ends_with('\n') && text.contains("did not answer"), "{text}");
+        assert!(status == StatusCode::OK || text.ends_with('\n') && text.contains("did not respond"), "{text}");
         statuses.push(status.as_u16());
     }
     statuses.sort_unstable();
     assert_eq!(statuses, [200, 502]);
-    // Nothing of it was sent: it goes to the other one.
+    // A POST whose connection is refused was never sent, so it is retried on the other replica.
     mesh.plane.apply(2, http(port, &[refuses, good.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     for _ in 0..4 {
@@ -271,7 +274,7 @@ async fn a_request_holds_up_its_replicas_stop_until_it_has_its_answer() {
         let mut client = Client::to(port).await;
         (client.get("/held").await, client.get("/").await)
     });
-    within("the request at its replica", a.holds.wait_for(|holds| *holds)).await.unwrap();
+    within("the request to reach its replica", a.holds.wait_for(|holds| *holds)).await.unwrap();
     let mut without = (*http(port, &[a.port, b.port])).clone();
     without.ports.values_mut().for_each(|backends| *backends = backends[1..].into());
     mesh.plane.apply(2, Arc::new(without));
@@ -280,7 +283,7 @@ async fn a_request_holds_up_its_replicas_stop_until_it_has_its_answer() {
     assert!(!mesh.plane.is_quiet(TaskId::from_u128(1)));
     a.let_go.cancel();
     assert_eq!(mesh.event().await, MeshEvent::Drained { task: TaskId::from_u128(1) });
-    let (held, next) = within("both answers", asked).await.unwrap();
+    let (held, next) = within("both responses", asked).await.unwrap();
     assert_eq!((name(&held), name(&next)), ("a", "b"));
 }
 
@@ -348,14 +351,14 @@ async fn h2c_clients_are_served_and_replicas_that_speak_it_are_spoken_to_with_tr
                 sender.send_request(request).await.unwrap().into_body().collect().await.unwrap()
             }
         });
-        for body in within("all answers", futures_util::future::join_all(asked)).await {
+        for body in within("all responses", futures_util::future::join_all(asked)).await {
             let trailers = body.trailers().cloned().unwrap_or_default();
             let text = String::from_utf8(body.to_bytes().into()).unwrap();
             assert!(text.starts_with(&format!("a {version} GET /x 0\n")), "{text}");
             assert_eq!(trailers.get("grpc-status").map(|v| v.as_bytes()), Some(&b"0"[..]), "{version}");
         }
     }
-    // A client of HTTP/1.1 on the port whose replicas speak h2c.
+    // An HTTP/1.1 client can use a port whose replicas use h2c.
     let mut client = Client::to(grpc).await;
     assert!(client.get("/y").await.starts_with("a HTTP/2.0 GET /y 0\n"));
 }
@@ -370,21 +373,21 @@ async fn at_the_end_answers_are_whole_and_say_that_the_connection_ends() {
     let mut idle = Client::to(port).await;
     idle.get("/").await;
     let asked = tokio::spawn(async move { Client::to(port).await.send(request("GET", "/held", "")).await });
-    within("the request at its replica", a.holds.wait_for(|holds| *holds)).await.unwrap();
+    within("the request to reach its replica", a.holds.wait_for(|holds| *holds)).await.unwrap();
     let closing = tokio::spawn(mesh.plane.close());
-    // Between requests: closed at once.
-    within("the end of the idle connection", async {
+    // A connection between requests is closed immediately.
+    within("the idle connection to close", async {
         while !idle.0.is_closed() {
             tokio::task::yield_now().await;
         }
     })
     .await;
     a.let_go.cancel();
-    let (status, headers, text) = within("the answer", asked).await.unwrap();
+    let (status, headers, text) = within("the response", asked).await.unwrap();
     assert_eq!((status, name(&text)), (StatusCode::OK, "a"));
     assert_eq!(headers["connection"], "close");
-    within("the end", closing).await.unwrap();
-    assert!(TcpStream::connect((HERE, port)).await.is_err(), "nobody listens");
+    within("the shutdown", closing).await.unwrap();
+    assert!(TcpStream::connect((HERE, port)).await.is_err(), "the port must be closed");
 }
 
 #[tokio::test]
@@ -398,9 +401,9 @@ async fn heads_are_bounded() {
     let talk = async {
         let _ = stream.write_all(b"GET / HTTP/1.1\r\nHost: shop\r\n").await;
         let line = format!("X-Long: {}\r\n", "x".repeat(1_000));
-        // Until it is refused.
+        // Send headers until the proxy closes the connection.
         while stream.write_all(line.as_bytes()).await.is_ok() {}
     };
-    within("a refusal", talk).await;
+    within("the proxy to close the connection", talk).await;
     assert_eq!(name(&Client::to(port).await.get("/").await), "a");
 }

@@ -1,4 +1,7 @@
-//! The connections that our rules have led somewhere, as the kernel tracks them: found by the mark that the rules set.
+//! Access to the kernel's connection tracking (conntrack) table.
+//!
+//! The mesh's nftables rules set [`MARK`] on every connection that they forward. This module lists
+//! and deletes the entries with that mark.
 
 use super::netlink::{Attributes, Netlink, be16, be32, put};
 use super::rules::{MARK, Target};
@@ -21,7 +24,7 @@ const CTA_FILTER: u16 = 25;
 const CTA_STATUS_MASK: u16 = 26;
 const CTA_FILTER_REPLY_FLAGS: u16 = 2;
 const CTA_FILTER_BY_SOURCE: u32 = 1;
-/// With a kind: attributes are in it.
+/// Flag on an attribute type whose value contains further attributes.
 const NESTED: u16 = 0x8000;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
@@ -34,55 +37,72 @@ const SEEN_REPLY: u32 = 1 << 1;
 const TCP: u8 = 6;
 const UDP: u8 = 17;
 
+/// A conntrack entry for a connection that the mesh's rules forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Who answers: the replica, or its delivery port on another node.
+    /// The address after DNAT: a local replica, or a replica's node port on another node.
     pub at: SocketAddrV4,
+    /// The protocol state of the connection.
     pub flow: Flow,
+    /// True if the kernel has seen a packet in the reply direction.
     pub replied: bool,
-    /// The kernel forgets it in so many seconds if nothing comes.
+    /// Seconds until the kernel expires the entry, unless another packet arrives.
     left_s: u32,
-    /// What tells the kernel which one is meant: who answers whom. Not who asked whom: a client that uses its port again
-    /// asks the same, and the kernel's number for the new connection is the old one's if it lies in the same memory.
+    /// Netlink attributes that identify the entry for deletion: the reply tuple and the id.
+    ///
+    /// The original tuple is not safe for this. A client that reuses its source port produces the
+    /// same original tuple, and the new entry also gets the same id if the kernel reuses the
+    /// memory.
     key: Vec<u8>,
 }
 
+/// The state of a tracked connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Flow {
+    /// A UDP flow, which has no protocol state.
     Udp,
+    /// The client sent a SYN, and the replica has not responded.
     SynSent,
+    /// The replica sent a SYN-ACK, and the client has not acknowledged it.
     SynReceived,
+    /// The TCP handshake is complete.
     Established,
+    /// One side sent a FIN.
     FinWait,
+    /// The first FIN was acknowledged. The other side may still send.
     CloseWait,
-    /// Both sides have said that they are done.
+    /// Both sides sent a FIN (`LAST_ACK` or `TIME_WAIT`).
     Over,
-    /// Reset: by an answer to a try, too, where the same ports had been connected before.
+    /// The connection was reset. A refused connection attempt also ends here if it reused the ports
+    /// of an earlier connection.
     Closed,
 }
 
 impl Entry {
+    /// Returns the protocol and the address to which the connection is forwarded.
     pub fn target(&self) -> Target {
         (if self.flow == Flow::Udp { Protocol::Udp } else { Protocol::Tcp }, self.at)
     }
 
-    /// What the kernel still knows of a connection that carries nothing any more.
+    /// Returns true if the connection has ended and only its entry remains.
     pub fn is_over(&self) -> bool {
         matches!(self.flow, Flow::Over | Flow::Closed)
     }
 }
 
-/// Which of ours are wanted: the kernel picks them out, so that of a big table only these are copied and read.
+/// Selects entries in a dump. The kernel applies the filter, so only matching entries of a large
+/// table are copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Which {
+    /// All of the mesh's entries.
     All,
-    /// Nothing has come back yet.
+    /// Entries without a packet in the reply direction.
     Unanswered,
-    /// Those that this address answers.
+    /// Entries that are forwarded to this address.
     At(Ipv4Addr),
 }
 
-/// The connections that our rules have led somewhere.
+/// Lists the mesh's conntrack entries that match `selector`.
 pub fn ours(netlink: &mut Netlink, which: Which) -> io::Result<Vec<Entry>> {
     let mut filter = Vec::new();
     put(&mut filter, CTA_MARK, &MARK.to_be_bytes());
@@ -100,7 +120,7 @@ pub fn ours(netlink: &mut Netlink, which: Which) -> io::Result<Vec<Entry>> {
             filter.extend(nested(CTA_FILTER, &[(CTA_FILTER_REPLY_FLAGS, &by_source)]));
         }
     }
-    // An older kernel that doesn't know a filter passes over it.
+    // Older kernels ignore filters that they do not support, so filter again here.
     let is_wanted = |entry: &Entry| match which {
         Which::All => true,
         Which::Unanswered => !entry.replied,
@@ -111,13 +131,15 @@ pub fn ours(netlink: &mut Netlink, which: Which) -> io::Result<Vec<Entry>> {
     Ok(entries)
 }
 
-/// How many there are of this network namespace, not only ours. 0 if the kernel doesn't say.
+/// Returns the total number of entries in this network namespace, including those of other
+/// programs. Returns 0 if the count is unavailable.
 pub fn count() -> usize {
     let text = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
     text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// What comes next of its connection is looked at as if it were a new one.
+/// Deletes `entry`, so that the kernel treats the connection's next packet as a new connection. A
+/// missing entry is not an error.
 pub fn delete(netlink: &mut Netlink, entry: &Entry) -> io::Result<()> {
     match netlink.act(CT_DELETE, AF_INET, &entry.key) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -149,7 +171,7 @@ fn decode(attributes: &[u8]) -> Option<Entry> {
     let (protocol, at) = at?;
     let flow = match (protocol, state) {
         (Protocol::Udp, _) => Flow::Udp,
-        // Seen from both sides at once, too.
+        // State 9 is a simultaneous open.
         (_, 1 | 9) => Flow::SynSent,
         (_, 2) => Flow::SynReceived,
         (_, 3) => Flow::Established,
@@ -158,11 +180,11 @@ fn decode(attributes: &[u8]) -> Option<Entry> {
         (_, 8) => Flow::Closed,
         _ => Flow::Over,
     };
-    // An old kernel may not know the filter.
+    // Check the mark again, because an old kernel may ignore the filter.
     (mark & MARK == MARK).then_some(Entry { at, flow, replied: status & SEEN_REPLY != 0, left_s, key })
 }
 
-/// An attribute made of others.
+/// Encodes a nested attribute from `parts`.
 fn nested(kind: u16, parts: &[(u16, &[u8])]) -> Vec<u8> {
     let mut value = Vec::new();
     for (kind, part) in parts {
@@ -185,10 +207,12 @@ fn source(tuple: &[u8]) -> Option<(Protocol, SocketAddrV4)> {
     Some((protocol, SocketAddrV4::new(address, be16(&part(&proto, CTA_PROTO_SRC_PORT)?)?)))
 }
 
-/// In seconds. One of them may be the kernel's rounding.
+/// How long a finished connection counts as recent, in seconds. Includes up to one second of kernel
+/// rounding.
 const JUST_ENDED_S: u32 = 2;
 
-/// How long the kernel keeps a quiet connection, by its state: what is gone of that is how long it has been quiet.
+/// The kernel's conntrack timeouts per state, in seconds. An entry's idle time is its timeout minus
+/// its remaining time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timeouts {
     syn_sent: u32,
@@ -197,7 +221,8 @@ pub struct Timeouts {
     fin_wait: u32,
     close_wait: u32,
     time_wait: u32,
-    /// Shorter, while something isn't acknowledged or was sent again, whatever the state.
+    /// This and `retransmitted` cap the timeout in any state while data is unacknowledged or being
+    /// retransmitted.
     unacknowledged: u32,
     retransmitted: u32,
     udp: u32,
@@ -205,7 +230,8 @@ pub struct Timeouts {
 }
 
 impl Timeouts {
-    /// Of this network namespace.
+    /// Reads the timeouts of this network namespace. Uses the kernel's default for any that cannot
+    /// be read.
     pub fn read() -> Self {
         let of = |name: &str, usual: u32| {
             let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
@@ -225,34 +251,41 @@ impl Timeouts {
         }
     }
 
-    /// Both sides ended it not longer than [`JUST_ENDED_S`] ago.
+    /// Returns true if both sides closed the connection at most [`RECENTLY_FINISHED_S`] seconds
+    /// ago.
     pub fn has_just_ended(&self, entry: &Entry) -> bool {
         entry.flow == Flow::Over && self.time_wait.saturating_sub(entry.left_s) <= JUST_ENDED_S
     }
 
-    /// Nobody answers it: it was never answered, or what was sent over it has not been acknowledged for a second or more. (While
-    /// something isn't, an established connection has a shorter timeout.) A UDP flow doesn't tell, and is taken for it.
+    /// Returns true if the connection makes no progress: it never got a reply, or sent data has
+    /// been unacknowledged for at least a second.
+    ///
+    /// Unacknowledged data is visible because it shortens the timeout of an established connection.
+    /// A UDP entry gives no such signal and always counts as stuck.
     pub fn is_stuck(&self, entry: &Entry) -> bool {
         match entry.flow {
             Flow::Udp | Flow::SynSent | Flow::SynReceived | Flow::Over | Flow::Closed => true,
-            // The kernel rounds what is left down.
+            // The kernel rounds the remaining time down.
             Flow::Established => entry.left_s.saturating_add(2) <= self.unacknowledged.max(self.retransmitted),
             Flow::FinWait | Flow::CloseWait => !self.is_busy(entry),
         }
     }
 
-    /// It is open and has carried something lately. What can't be told counts as lately.
+    /// Returns true if the connection is open and had traffic within [`DRAIN_IDLE_TIME`]. An
+    /// unknown idle time counts as active.
     pub fn is_busy(&self, entry: &Entry) -> bool {
-        // The kernel rounds what is left down.
+        // The kernel rounds the remaining time down.
         !entry.is_over() && self.quiet_s(entry).is_none_or(|quiet| u64::from(quiet) <= QUIET_AFTER.as_secs())
     }
 
-    /// Whoever leads a flow takes it for over a second before the node whose replica it goes to does ([`Self::is_busy`]).
+    /// Returns true if a UDP flow is idle. This becomes true one second before [`Self::is_active`]
+    /// becomes false, so the forwarding node reroutes the flow before the replica's node stops the
+    /// replica.
     pub fn rests(&self, flow: &Entry) -> bool {
         self.quiet_s(flow).is_some_and(|quiet| u64::from(quiet) >= QUIET_AFTER.as_secs())
     }
 
-    /// Rounded up. None if it can't be told.
+    /// Returns the entry's idle time in seconds, rounded up, or `None` if it is unknown.
     fn quiet_s(&self, entry: &Entry) -> Option<u32> {
         let (full, others): (u32, &[u32]) = match entry.flow {
             Flow::Over | Flow::Closed => return None,
@@ -306,7 +339,7 @@ mod tests {
             assert!(decode(&whole[..length]).is_none_or(|cut| cut.at == entry.at));
         }
         assert!(!decode(&bytes(1, 100, 0, MARK)).unwrap().replied);
-        assert_eq!(decode(&bytes(3, 100, 0, MARK >> 1)), None, "somebody else's");
+        assert_eq!(decode(&bytes(3, 100, 0, MARK >> 1)), None, "an entry without the mesh's mark is ignored");
     }
 
     #[test]
@@ -325,15 +358,15 @@ mod tests {
         };
         let busy = |state, left_s| timeouts.is_busy(&decode(&bytes(state, left_s, SEEN_REPLY, MARK)).unwrap());
         assert!(busy(3, 431_999) && busy(3, 431_997) && !busy(3, 431_996));
-        assert!(busy(3, 299) && !busy(3, 296), "its last bytes were not acknowledged");
+        assert!(busy(3, 299) && !busy(3, 296), "unacknowledged data shortens the timeout");
         assert!(busy(2, 60) && busy(5, 58) && !busy(4, 90));
-        assert!(busy(3, 500_000), "somebody has lowered the timeout");
+        assert!(busy(3, 500_000), "the timeout was lowered after the last packet");
         assert!(!busy(7, 120) && !busy(8, 10), "closed");
         let stuck = |state, left_s| timeouts.is_stuck(&decode(&bytes(state, left_s, SEEN_REPLY, MARK)).unwrap());
-        assert!(stuck(3, 298) && !stuck(3, 299) && !stuck(3, 431_000), "one that rests is left alone");
+        assert!(stuck(3, 298) && !stuck(3, 299) && !stuck(3, 431_000), "an idle connection is not stuck");
         assert!(stuck(1, 120) && stuck(5, 40) && !stuck(5, 60));
         let flow = |left_s| Entry { flow: Flow::Udp, ..decode(&bytes(0, left_s, SEEN_REPLY, MARK)).unwrap() };
-        assert!(!timeouts.rests(&flow(118)) && timeouts.rests(&flow(117)), "led elsewhere from now on");
+        assert!(!timeouts.rests(&flow(118)) && timeouts.rests(&flow(117)), "an idle flow is rerouted");
         assert!(timeouts.is_busy(&flow(117)) && !timeouts.is_busy(&flow(116)), "its replica is stopped a second later");
         let ended = |state, left_s| timeouts.has_just_ended(&decode(&bytes(state, left_s, SEEN_REPLY, MARK)).unwrap());
         assert!(ended(7, 119) && !ended(7, 116) && !ended(3, 119));

@@ -1,5 +1,7 @@
-//! The machine: whether its kernel can be had for the mesh, the one agent of a network namespace that may have it, and
-//! the two tools that write rules. Every run of a tool is bounded in time.
+//! Host integration of the kernel data plane: capability checks, locking, and the `nft` and
+//! `iptables` commands.
+//!
+//! Only one agent per network namespace may own the rules. Every command has a timeout.
 
 use super::conntrack::Which;
 use super::netlink::Netlink;
@@ -15,56 +17,71 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 const TOOL_TIMEOUT: Duration = Duration::from_secs(10);
-/// An abstract socket: known within one network namespace, gone with its holder however that ends.
+/// Name of the abstract Unix socket that serves as the lock. It is scoped to the network namespace,
+/// and the kernel releases it when the process exits for any reason.
 const LOCK: &[u8] = b"peer-mesh-kernel";
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// Held by the agent whose rules they are.
+/// Exclusive ownership of the mesh's rules in this network namespace. Released on drop.
 pub struct Lock {
     _held: UnixListener,
 }
 
 impl Lock {
+    /// Takes the lock. Fails with `AddrInUse` if another agent holds it.
     pub fn take() -> io::Result<Self> {
         UnixListener::bind_addr(&SocketAddr::from_abstract_name(LOCK)?).map(|_held| Self { _held })
     }
 }
 
-/// Or why this machine's kernel can't carry the mesh.
+/// Takes the rules lock and checks that this host supports the kernel data plane.
+///
+/// # Errors
+/// Returns the reason why the kernel data plane cannot be used.
 pub async fn examine(style: Style) -> Result<Found, String> {
     let lock = Lock::take().map_err(|error| match error.kind() {
-        io::ErrorKind::AddrInUse => "another agent in this network namespace has it".to_owned(),
+        io::ErrorKind::AddrInUse => {
+            "another agent in this network namespace already uses the kernel data plane".to_owned()
+        }
         _ => error.to_string(),
     })?;
-    let mut netlink = Netlink::open().map_err(|error| format!("no netlink socket: {error}"))?;
+    let mut netlink = Netlink::open().map_err(|error| format!("cannot open a netlink socket: {error}"))?;
     netlink.generation().map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied => "it takes CAP_NET_ADMIN".to_owned(),
-        _ => format!("nf_tables can't be reached: {error}"),
+        io::ErrorKind::PermissionDenied => "CAP_NET_ADMIN is required".to_owned(),
+        _ => format!("nf_tables is unavailable: {error}"),
     })?;
     conntrack::ours(&mut netlink, Which::Unanswered)
-        .map_err(|error| format!("connection tracking can't be reached: {error}"))?;
+        .map_err(|error| format!("connection tracking is unavailable: {error}"))?;
     nft(&["-c"], &rules::sample().text(&style))
         .await
-        .map_err(|error| format!("nft can't write such rules: {error}"))?;
-    run("iptables", &["--version"], "").await.map_err(|error| format!("iptables, which the engine uses: {error}"))?;
+        .map_err(|error| format!("nft failed to validate the mesh's rules: {error}"))?;
+    run("iptables", &["--version"], "")
+        .await
+        .map_err(|error| format!("cannot run iptables, which the Docker Engine uses: {error}"))?;
     if nft(&[], "list table ip docker-bridges\n").await.is_ok() {
-        return Err("the engine writes nftables itself, which rules of others can't open".to_owned());
+        return Err(
+            "the Docker Engine uses its nftables backend, whose filter cannot be opened for mesh traffic".to_owned()
+        );
     }
     Ok(Found { style, lock })
 }
 
-/// The rules that some agent has left, as `nft` lists them.
+/// Returns the `nft` listing of the mesh's table, or `None` if the table does not exist or `nft`
+/// fails.
 pub async fn left() -> Option<String> {
     run("nft", &["list", "table", "ip", TABLE], "").await.ok()
 }
 
-/// All of it or nothing.
+/// Atomically replaces the mesh's table with `rules`.
 pub async fn write(rules: &Rules, style: &Style) -> Result<(), String> {
     nft(&[], &rules.text(style)).await.map(drop)
 }
 
-/// The engine drops what it didn't forward itself, unless its users' chain lets it through. There is none before the
-/// engine has made it. True if ours stands there.
+/// Adds a rule to the `DOCKER-USER` chain that accepts mesh traffic. Returns true if the rule is
+/// present afterwards.
+///
+/// Without the rule, the engine drops forwarded traffic that it did not set up itself. The chain
+/// does not exist until the engine has created it.
 pub async fn open_engine_filter() -> bool {
     let rule = engine_rule();
     let with = |command: &'static str| {
@@ -78,11 +95,12 @@ pub async fn open_engine_filter() -> bool {
     run("iptables", &with("-I"), "").await.is_ok()
 }
 
+/// Removes the mesh's rule from the `DOCKER-USER` chain.
 pub async fn close_engine_filter() {
     let rule = engine_rule();
     let mut args = vec!["-w", "5", "-D", "DOCKER-USER"];
     args.extend(rule.iter().map(String::as_str));
-    // Not there any more: as it should be.
+    // The command fails if the rule is already gone, which is the desired state.
     let _ = run("iptables", &args, "").await;
 }
 
@@ -91,10 +109,10 @@ fn engine_rule() -> [String; 10] {
     ["-m", "connmark", "--mark", &mark, "-m", "comment", "--comment", "peer mesh", "-j", "ACCEPT"].map(str::to_owned)
 }
 
-/// Between the machine's networks, as the engine has it too.
+/// Enables IPv4 forwarding between the host's networks, as the engine also does.
 pub fn forward() -> io::Result<()> {
     if std::fs::read_to_string(FORWARDING)?.trim() == "0" {
-        tracing::info!("turning on net.ipv4.ip_forward: connections to replicas pass through this machine");
+        tracing::info!("enabling net.ipv4.ip_forward so that this machine can forward connections to replicas");
         std::fs::write(FORWARDING, "1")?;
     }
     Ok(())
@@ -105,7 +123,8 @@ async fn nft(more: &[&str], text: &str) -> Result<String, String> {
     run("nft", &args, text).await
 }
 
-/// What it said, or what it complained of.
+/// Runs `tool` with `input` on stdin. Returns its stdout, or the first line of its stderr if it
+/// fails.
 async fn run(tool: &str, args: &[&str], input: &str) -> Result<String, String> {
     let mut command = Command::new(tool);
     command.args(args).kill_on_drop(true).env("PATH", search_path());
@@ -113,7 +132,7 @@ async fn run(tool: &str, args: &[&str], input: &str) -> Result<String, String> {
     let running = async {
         let mut child = command.spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
-            // One that ends before it has read everything says why.
+            // The write fails if the tool exits early. Its stderr then contains the reason.
             let _ = stdin.write_all(input.as_bytes()).await;
         }
         child.wait_with_output().await
@@ -122,16 +141,19 @@ async fn run(tool: &str, args: &[&str], input: &str) -> Result<String, String> {
         Ok(Ok(Output { status, stdout, .. })) if status.success() => Ok(String::from_utf8_lossy(&stdout).into_owned()),
         Ok(Ok(output)) => {
             let text = String::from_utf8_lossy(&output.stderr);
-            let first = text.lines().find(|line| !line.trim().is_empty()).unwrap_or("it failed without a word");
+            let first = text
+                .lines()
+                .find(|line| !line.trim().is_empty())
+                .unwrap_or("the command failed without an error message");
             Err(first.chars().take(300).collect())
         }
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Err(format!("{tool} is not installed")),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("{tool} did not end within {} s", TOOL_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("{tool} did not finish within {} s", TOOL_TIMEOUT.as_secs())),
     }
 }
 
-/// Not every unit file or shell looks where these tools are.
+/// Returns `PATH` plus the `sbin` directories, which some unit files and shells omit.
 fn search_path() -> String {
     format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default())
 }

@@ -1,10 +1,17 @@
-//! The kernel data plane: nftables leads a published port's connections to replicas here and on other nodes, without this
-//! process in between; what it can't lead is taken by the userspace listener of the same port, which is always open
-//! behind the rules. The rules stay when the agent ends, and are replaced once its next life knows a table.
+//! Kernel data plane, based on nftables DNAT and connection tracking (conntrack).
 //!
-//! It keeps the mesh's law by the kernel's connection tracking: a table is [`MeshEvent::Applied`] once its rules are in
-//! force and no connection tries a replica that they don't lead to, [`MeshEvent::Drained`] is a replica without an entry
-//! that carried something lately. Entries of a replica or node that is gone are deleted, so that no client hangs on them.
+//! The kernel forwards connections on a published port to local and remote replicas without
+//! involving this process. The userspace listener for the same port is always open, and handles the
+//! connections that the rules do not match. The rules remain when the agent exits. After a restart,
+//! the agent replaces them once it has a route table.
+//!
+//! Conntrack is used to uphold the mesh's invariants:
+//!
+//! - [`MeshEvent::Applied`] is sent when the table's rules are installed and no connection attempt
+//!   is pending to a replica that the rules no longer include.
+//! - [`MeshEvent::Drained`] is sent when the replica has no conntrack entry with recent traffic.
+//!
+//! Entries for a stopped replica or a failed node are deleted, so that clients do not hang on them.
 
 mod conntrack;
 mod host;
@@ -38,36 +45,48 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// Connections that try a replica which is not in the table any more hold up its withdrawal no longer than this.
+/// Maximum time for which pending connection attempts to a removed replica delay
+/// [`MeshEvent::Applied`].
 const TRYING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Such a try that got no answer for this long is forgotten: its client's next packet is led elsewhere.
+/// After this time, the entries of such attempts are deleted. The client's retransmitted SYN then
+/// goes to another replica.
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(500);
-/// How often connections are looked at while somebody waits for them: who has waited long may wait an eighth longer.
+/// Lower bound of the conntrack poll interval. During a drain, the interval is one eighth of the
+/// time waited so far, up to [`SLOW_POLL_INTERVAL`].
 const LOOK: Duration = Duration::from_millis(50);
 const LATER_LOOK: Duration = Duration::from_millis(250);
-/// So often at least, however long a look takes: who waits for it stops its replica in the end.
+/// Upper bound of the poll interval, even if polls are slow. The worker stops the replica when its
+/// drain timeout expires, so polls must not be too rare.
 const MAX_LOOK: Duration = Duration::from_secs(1);
-/// The first look after a change: connections that the old rules have just led are tracked by then.
+/// Delay before the first poll after a rule change. By then, connections that matched the old rules
+/// have conntrack entries.
 const FIRST_LOOK: Duration = Duration::from_millis(2);
-/// A look that the kernel answers in pieces may miss an entry: so many in a row must agree that a replica is quiet.
+/// Number of consecutive polls that must find a replica idle. A dump that the kernel returns in
+/// several batches can miss an entry.
 const QUIET_LOOKS: u32 = 3;
-/// How often the rules themselves are looked at.
+/// Interval between checks that the installed rules are unchanged.
 const GUARD: Duration = Duration::from_secs(2);
-/// After so many of them the engine's filter is looked at in any case.
+/// The `DOCKER-USER` rule is checked at least once per this many rule checks.
 const FILTER_TICKS: u32 = 5;
-/// After so many of them, connections that the rules don't lead where they go any more are looked for in any case, and after each
-/// those to where the rules have led lately: until there are none, at most for [`ASTRAY_FOR`].
+/// All entries are scanned for stale targets once per this many rule checks. The other checks scan
+/// only recently removed targets and nodes that are down.
 const ASTRAY_TICKS: u32 = 15;
+/// Maximum time for which a removed target is scanned on every check. Scanning ends earlier if it
+/// has no entries left.
 const ASTRAY_FOR: Duration = Duration::from_secs(130);
-/// What the old rules have led somewhere is tracked by then.
+/// Minimum time for which a removed target is scanned. By then, connections that matched the old
+/// rules have entries.
 const ASTRAY_AFTER: Duration = Duration::from_secs(1);
-/// To pick out an address the kernel walks through its whole table, which takes it about as long as telling so many entries.
+/// Cost of one filtered dump, expressed as a number of returned entries. The kernel walks its whole
+/// table for each address.
 const ENTRIES_A_WALK: usize = 5_000;
-/// The rules of an earlier life stay this long for a table that has a replica for every port and what they deliver to.
+/// Maximum time for which the previous agent process's rules are kept while waiting for a complete
+/// route table. See [`Reconciler::can_replace_adopted`].
 const ADOPTED_FOR: Duration = Duration::from_secs(2);
-/// Events of the userspace plane that wait for us.
+/// Capacity of the queue of events from the userspace data plane.
 const MAX_EVENTS: usize = 64;
 
+/// The nftables data plane, with a userspace data plane as its fallback.
 pub struct Kernel {
     user: Userspace,
     tables: mpsc::UnboundedSender<(u64, Arc<RouteTable>)>,
@@ -76,25 +95,33 @@ pub struct Kernel {
     led: Arc<std::sync::Mutex<Led>>,
 }
 
-/// The replicas that rules have led to, by port: who looks at the kernel's rules and connections finds addresses there.
+/// Current and recent backends of the rules, per port. Used to map addresses in rules and conntrack
+/// entries back to tasks.
 type Led = BTreeMap<Port, BTreeMap<TaskId, Backend>>;
-/// Of a port's withdrawn replicas so many are remembered, while their connections last.
+/// Maximum number of deregistered replicas that are remembered per port while they still have
+/// connections.
 const MAX_WITHDRAWN: usize = 64;
 
-/// Writes rules, one at a time, until they are given up.
+/// Serializes rule updates, and rejects them after the rules were uninstalled.
 struct Writer {
     style: Style,
-    /// None once the rules were given up.
+    /// `None` after the rules were uninstalled.
     lock: Mutex<Option<Lock>>,
 }
 
-/// A kernel that can carry the mesh, and is ours to use.
+/// Proof that this host supports the kernel data plane and that this agent holds the rules lock.
+/// Returned by [`acquire`].
 pub struct Found {
     style: Style,
     lock: Lock,
 }
 
 impl Kernel {
+    /// Starts the kernel data plane and its userspace fallback. Both run until `stop` is cancelled.
+    /// See [`UserspaceDataPlane::start`] for the other parameters.
+    ///
+    /// # Errors
+    /// Fails if the netlink socket cannot be opened.
     pub async fn start(
         found: Found,
         bind: IpAddr,
@@ -106,9 +133,9 @@ impl Kernel {
         let Found { style, lock } = found;
         let netlink = Netlink::open()?;
         let left = host::left().await;
-        // Whatever an earlier life led to may be gone by now.
+        // The targets of the previous agent process's rules may no longer exist.
         let led_before = rules::ports_in(left.as_deref().unwrap_or_default()).into_iter();
-        let led_before = led_before.flat_map(|(port, at)| at.into_iter().map(move |at| (port.0, at)));
+        let led_before = led_before.flat_map(|(port, at)| at.into_iter().map(move |addr| (port.0, addr)));
         let abandoned = led_before.map(|target| (target, Instant::now())).collect();
         let (sink, user_events) = mpsc::channel(MAX_EVENTS);
         let user = Userspace::start(bind, plain, tunnels, sink, stop.clone());
@@ -149,7 +176,7 @@ impl Kernel {
 impl DataPlane for Kernel {
     fn apply(&self, version: u64, table: Arc<RouteTable>) {
         self.user.apply(version, table.clone());
-        // Refused only after the stop, when nobody waits for an answer.
+        // Sending fails only after shutdown, when no caller waits for the result.
         let _ = self.tables.send((version, table));
     }
 
@@ -161,11 +188,11 @@ impl DataPlane for Kernel {
         self.user.accept(kind, from, send, recv);
     }
 
-    /// Rules and connections are read back from the kernel.
+    /// Reads the rules and the connections back from the kernel.
     fn view(&self) -> View {
         let read = || {
             let rules = tokio::runtime::Handle::current().block_on(host::left()).unwrap_or_default();
-            // What the kernel won't say now is shown as nothing open.
+            // If conntrack cannot be read, report no open connections.
             let entries = Netlink::open().and_then(|mut netlink| conntrack::ours(&mut netlink, Which::All));
             (rules::ports_in(&rules), entries.unwrap_or_default())
         };
@@ -188,7 +215,7 @@ impl Writer {
     async fn write(&self, rules: &Rules) -> Result<(), String> {
         let lock = self.lock.lock().await;
         if lock.is_none() {
-            return Err("this node has left".to_owned());
+            return Err("this node has left the cluster".to_owned());
         }
         if !rules.is_empty() {
             host::forward().map_err(|error| format!("net.ipv4.ip_forward: {error}"))?;
@@ -211,84 +238,97 @@ impl Writer {
 
 async fn remove() {
     if let Err(error) = host::write(&Rules::default(), &Style { publish_on: None, own: None, plain: false }).await {
-        tracing::warn!(error, "can't remove the rules of the mesh (nft delete table ip {})", rules::TABLE);
+        tracing::warn!(error, "failed to remove the mesh's rules; run `nft delete table ip {}`", rules::TABLE);
     }
     host::close_engine_filter().await;
 }
 
-/// Takes away what an agent that is not here any more has left, for one that does without the kernel.
+/// Removes rules left by an agent that is no longer running. Called by an agent that uses the
+/// userspace data plane.
 pub async fn sweep() {
     let Ok(_lock) = Lock::take() else { return };
     if host::left().await.is_some() {
-        tracing::info!("removing the rules that an earlier agent left for the mesh");
+        tracing::info!("removing mesh rules left by a previous agent");
         return remove().await;
     }
-    // It may have had a rule for the engine and none of its own.
+    // The previous agent may have left its `DOCKER-USER` rule without a table.
     host::close_engine_filter().await;
 }
 
-/// Rules of an earlier life, in force until we know better.
+/// Rules left by the previous agent process. They stay installed until the route table is complete
+/// or `until` passes.
 struct Adopted {
     until: Instant,
-    /// What other nodes send to; our containers may not have been seen yet.
+    /// The node ports in those rules. Other nodes send to them, but this agent may not have
+    /// discovered its containers yet.
     deliveries: BTreeSet<Port>,
 }
 
-/// A table that is in force but not yet said to be.
+/// A route table whose rules are installed, but for which [`MeshEvent::Applied`] has not been sent
+/// yet.
 struct Settling {
     version: u64,
     since: Instant,
 }
 
-/// A task whose connections are to end.
+/// Progress of draining one task.
 struct Draining {
     since: Instant,
-    /// No node leads new ones to it.
+    /// No node routes new connections to the task.
     everywhere: bool,
-    /// The userspace plane has said so for its part.
+    /// The userspace data plane has reported the task as drained.
     user: bool,
-    /// So many looks in a row have found nothing.
+    /// Number of consecutive polls that found no active connection.
     quiet_looks: u32,
 }
 
-/// What the kernel tracks, as it was at one instant if it told it `at_once`.
+/// The result of a conntrack dump. If `is_atomic` is false, the dump came in several batches and
+/// may have missed entries.
 struct Tracked {
     entries: Vec<Entry>,
     at_once: bool,
 }
 
+/// The background task that keeps the rules and the conntrack table in line with the route table.
 struct Follower {
     led: Arc<std::sync::Mutex<Led>>,
-    /// The userspace plane's.
+    /// The routing state of the userspace data plane.
     user: Arc<Shared>,
-    /// Asked only when its answer is waited for: one that came before would be lost.
+    /// Drain requests to the userspace data plane. A task must be in `draining` before its request
+    /// is sent, or the response could be lost.
     user_drains: mpsc::UnboundedSender<TaskId>,
     writer: Arc<Writer>,
     netlink: Netlink,
     timeouts: Timeouts,
     events: Events,
-    /// The newest table.
+    /// Version of `table`, the latest route table.
     version: u64,
     table: Arc<RouteTable>,
-    /// What of it the userspace plane follows, and has open: a port that somebody else holds is not led away from them.
+    /// The table version that the userspace data plane has applied.
     user_version: u64,
+    /// The ports that the userspace data plane has bound. Only these get rules, so the mesh never
+    /// takes traffic from a port that another program owns.
     user_ports: BTreeSet<Port>,
     in_force: Rules,
-    /// Where rules led to and don't any more, and since when, as long as connections are tracked there.
+    /// Targets that were removed from the rules, with the time of removal. Each is kept while it
+    /// has conntrack entries.
     abandoned: BTreeMap<Target, Instant>,
-    /// No look since then has found that nobody tries one of them.
+    /// True from the removal of a target until a poll finds no pending connection attempt to a
+    /// removed target.
     may_try_abandoned: bool,
-    /// Flows still go there. Each must be forgotten once it rests, before the replica that waits for just that is stopped: the
-    /// next client with that port would ask nobody.
+    /// UDP flows to removed targets still exist. Each must be deleted as soon as it is idle, before
+    /// its replica is stopped for being idle. Otherwise, the next client with the same source port
+    /// would be sent to the stopped replica.
     flows_linger: bool,
     adopted: Option<Adopted>,
-    /// The kernel's count of changes when our last one was made, if nobody's came in between.
+    /// The nftables generation after this agent's last write. `None` if another program changed the
+    /// rules at the same time.
     generation: Option<u32>,
-    /// Our rule stands in the engine's filter.
+    /// The mesh's rule is present in the `DOCKER-USER` chain.
     filter_is_open: bool,
-    /// What is in force may not be `in_force`.
+    /// The rules in the kernel may differ from `installed`.
     stale: bool,
-    /// The last thing that went wrong, so that it is said once.
+    /// The last logged error, used to suppress duplicates.
     complaint: String,
     settling: Vec<Settling>,
     draining: BTreeMap<TaskId, Draining>,
@@ -335,7 +375,8 @@ impl Follower {
                 () = sleep_until(look), if waits => {
                     let began = Instant::now();
                     self.look().await;
-                    // A big table takes long to look through.
+                    // Polling a large table is slow, so scale the interval with the time that this
+                    // poll took.
                     look = Instant::now() + (began.elapsed() * 4).clamp(self.patience(), MAX_LOOK);
                 }
                 _ = guard.tick() => {
@@ -346,7 +387,7 @@ impl Follower {
         }
     }
 
-    /// Of who waits for a look.
+    /// Returns the minimum delay before the next conntrack poll.
     fn patience(&self) -> Duration {
         if !self.settling.is_empty() {
             return LOOK;
@@ -386,14 +427,15 @@ impl Follower {
         }
     }
 
-    /// Its word on the newest table may come before that table does.
+    /// Refreshes `userspace_ports` if both data planes have the same table version. Called after
+    /// either version changes, because they can change in any order.
     fn note_user_ports(&mut self) {
         if self.user_version == self.version {
             self.user_ports = self.user.open_ports();
         }
     }
 
-    /// Puts what is known in force.
+    /// Installs the rules for the current route table, unless adopted rules must still be kept.
     async fn write(&mut self) {
         if self.adopted.as_ref().is_some_and(|adopted| Instant::now() < adopted.until && !self.knows_better(adopted)) {
             return;
@@ -407,11 +449,12 @@ impl Follower {
             }
             let before = self.netlink.generation().ok();
             if let Err(error) = self.writer.write(&rules).await {
-                // The guard tries again; meanwhile nobody is told that it is in force.
+                // The periodic rule check retries. `Applied` is not sent until a write succeeds.
                 self.stale = true;
                 return self.complain(error);
             }
-            // Anybody else's change in between may have been one of our table.
+            // If the generation rose by more than one, another program made a change, possibly to
+            // the mesh's table.
             let after = self.netlink.generation().ok();
             self.generation = after.filter(|after| before.is_some_and(|before| before.wrapping_add(1) == *after));
             self.note_led(&rules);
@@ -429,6 +472,8 @@ impl Follower {
         }
     }
 
+    /// Returns true if the route table is complete: every port has a replica, every adopted node
+    /// port is present, and the userspace data plane has applied it.
     fn knows_better(&self, adopted: &Adopted) -> bool {
         let ports = &self.table.ports;
         let all_served = !ports.is_empty() && ports.values().all(|backends| !backends.is_empty());
@@ -443,7 +488,7 @@ impl Follower {
             let of = led.entry(*port).or_default();
             let backends = self.table.ports.get(port).into_iter().flat_map(|backends| backends.iter());
             let now: BTreeMap<TaskId, Backend> = backends.map(|backend| (backend.task, backend.clone())).collect();
-            // An address that was given to another tells nothing of who had it before.
+            // Forget a removed backend whose address now belongs to another task.
             let at: Vec<_> = now.values().map(|backend| (&backend.reach, backend.target)).collect();
             of.retain(|task, backend| now.contains_key(task) || !at.contains(&(&backend.reach, backend.target)));
             while of.keys().filter(|task| !now.contains_key(task)).count() > MAX_WITHDRAWN {
@@ -455,12 +500,13 @@ impl Follower {
 
     fn complain(&mut self, error: String) {
         if self.complaint != error {
-            tracing::warn!(error, "the mesh's rules are not as they should be; trying again");
+            tracing::warn!(error, "failed to synchronize the mesh with the kernel; retrying");
             self.complaint = error;
         }
     }
 
-    /// Rules that somebody has changed or flushed are written again, and the engine's filter is opened again.
+    /// Restores the rules and the `DOCKER-USER` rule if another program changed or flushed them.
+    /// Also deletes stale conntrack entries.
     async fn guard(&mut self, tick: u32) {
         let due = self.adopted.as_ref().is_some_and(|adopted| adopted.until <= Instant::now());
         let rules_changed = match self.netlink.generation() {
@@ -468,7 +514,8 @@ impl Follower {
             Err(_) => true,
         };
         let held = self.adopted.is_some() && !due;
-        // An engine that starts makes its filter anew; one of the old kind changes rules that aren't counted.
+        // The engine recreates its chains when it starts. With iptables-legacy, that does not
+        // change the nftables generation, so also check periodically.
         self.filter_is_open &= !rules_changed && !tick.is_multiple_of(FILTER_TICKS);
         if !self.filter_is_open && !self.in_force.is_empty() && (rules_changed || tick.is_multiple_of(FILTER_TICKS)) {
             self.filter_is_open = self.writer.open_engine_filter().await;
@@ -482,12 +529,16 @@ impl Follower {
         }
     }
 
-    /// A client that uses its ports again is led where its earlier connection went, be that replica there or not: the kernel
-    /// forgets a refused try only where no earlier one was answered. What the rules don't lead there any more is forgotten here
-    /// once it is over, so that its next try goes elsewhere. So is what a node that is down doesn't answer.
+    /// Deletes ended connections to targets that are no longer in the rules, and stuck connections
+    /// to nodes that are down. With `full_scan`, scans all entries instead of only those of such
+    /// targets.
+    ///
+    /// A client that reuses its source port matches the old entry and goes to the old target, even
+    /// if that replica is gone. The kernel drops the entry of a refused attempt only if the entry
+    /// never saw a reply. Deleting the entry lets the client's next attempt reach another replica.
     fn forget_astray(&mut self, all: bool) {
         if self.adopted.is_some() {
-            return; // An earlier life's rules lead, to targets that aren't known here yet.
+            return; // The adopted rules are still active, and their targets are not in `installed`.
         }
         self.flows_linger = false;
         let table = self.table.clone();
@@ -500,8 +551,9 @@ impl Follower {
         let is_over = |e: &Entry| match e.flow {
             Flow::SynSent | Flow::Closed => true,
             Flow::Over => !self.timeouts.has_just_ended(e),
-            // A new client may have the port of one that has gone. One that never rests keeps a withdrawn replica for as long as that
-            // may wait for it, and would go on asking it for ever after.
+            // Delete an idle flow, because a new client may reuse its source port. Delete a busy
+            // flow after the drain grace period, because it would otherwise keep sending to the
+            // stopped replica forever.
             Flow::Udp => {
                 let gone = self.abandoned.get(&e.target()).is_none_or(|since| since.elapsed() >= DRAIN_GRACE);
                 gone || self.timeouts.rests(e)
@@ -538,7 +590,7 @@ impl Follower {
         }
     }
 
-    /// None if it can't be had.
+    /// Dumps the matching conntrack entries. Logs the error and returns `None` on failure.
     fn tracked(&mut self, which: Which) -> Option<Tracked> {
         match tokio::task::block_in_place(|| conntrack::ours(&mut self.netlink, which)) {
             Ok(entries) => Some(Tracked { entries, at_once: self.netlink.came_at_once() }),
@@ -549,7 +601,8 @@ impl Follower {
         }
     }
 
-    /// What these addresses answer.
+    /// Dumps the entries that are forwarded to any of `ips`. Uses one full dump if that is cheaper
+    /// than one filtered dump per address.
     fn tracked_at(&mut self, at: &BTreeSet<Ipv4Addr>) -> Option<Tracked> {
         let mut found = Tracked { entries: Vec::new(), at_once: true };
         if at.len() > 1 + conntrack::count() / ENTRIES_A_WALK {
@@ -565,6 +618,8 @@ impl Follower {
         Some(found)
     }
 
+    /// Sends [`MeshEvent::Applied`] for the newest table that is fully active. `entries` contains
+    /// the unreplied conntrack entries, or is `None` if the dump failed.
     async fn settle(&mut self, entries: Option<&[Entry]>) {
         let known = entries.is_some();
         let astray = |entry: &&Entry| entry.flow == Flow::SynSent && !self.in_force.leads_to(entry.target());
@@ -585,24 +640,30 @@ impl Follower {
         }
     }
 
-    /// Also forgets what is over of the connections to a replica that drains, before its container ends. dockerd clears an
-    /// ended container's connections by who asked whom, out of a list it made earlier: where a client has used its port
-    /// again by then that is another connection, which would be cut or hang. So it must find none.
+    /// Sends [`MeshEvent::Drained`] for each draining task that has no active connections.
+    ///
+    /// Also deletes the entries of ended connections to a draining replica, before its container
+    /// stops. When a container stops, dockerd lists its entries and then deletes them by their
+    /// original tuple. If a client reuses its source port in between, dockerd deletes the entry of
+    /// a different connection, which then breaks or hangs. So dockerd must find no entries.
     async fn drain(&mut self) {
         let local = self.table.local.iter().chain(&self.table.leaving);
         let local = local.filter(|((task, _), _)| self.draining.contains_key(task));
         let leads_to: BTreeMap<SocketAddrV4, TaskId> =
             local.filter_map(|((task, _), at)| Some((rules::v4(at)?, *task))).collect();
-        // What isn't known isn't so: the worker's bound ends the waiting.
+        // If the dump fails, do not report any task as drained. The worker's drain timeout ends the
+        // wait.
         let Some(tracked) = self.tracked_at(&leads_to.keys().map(|at| *at.ip()).collect()) else { return };
         let just_ended = tracked.entries.iter().filter(|entry| self.timeouts.has_just_ended(entry));
         let just_ended: BTreeSet<Ipv4Addr> = just_ended.map(|entry| *entry.at.ip()).collect();
         let mut held_up = BTreeSet::new();
         for entry in &tracked.entries {
             let Some(task) = leads_to.get(&entry.at) else { continue };
-            // While a node that is late still leads some here, what was over may have begun anew.
+            // While another node still routes to this replica, a new connection may already have
+            // replaced an ended entry.
             let everywhere = self.draining.get(task).is_some_and(|draining| draining.everywhere);
-            // A flow that rests has no end. Its client's next datagram is better led to a replica that stays.
+            // A UDP flow never closes, so treat an idle one as ended. The client's next datagram
+            // then goes to a routable replica.
             let is_over = entry.is_over() || entry.flow == Flow::Udp && !self.timeouts.is_busy(entry);
             if is_over && (everywhere || !just_ended.contains(entry.at.ip())) {
                 let _ = conntrack::delete(&mut self.netlink, entry);
@@ -624,9 +685,12 @@ impl Follower {
         }
     }
 
-    /// A container that has ended answers nobody any more: what the kernel still leads there is led elsewhere, or told that it
-    /// is over. So is what a node that is down doesn't answer. It may be its agent alone that is down: what goes on, or rests,
-    /// is left alone, and looked at again by [`Self::forget_astray`].
+    /// Deletes the entries for containers that have stopped and for nodes that have gone down since
+    /// `previous`. The client's next packet is then rerouted or rejected.
+    ///
+    /// For a node that is down, only stuck entries are deleted, because its containers may still
+    /// run while only its agent is down. Active and idle connections are kept, and
+    /// [`Self::delete_stale_entries`] checks them again later.
     fn forget_the_gone(&mut self, before: &RouteTable) {
         let local = |table: &RouteTable| -> BTreeSet<SocketAddrV4> {
             table.local.values().chain(table.leaving.values()).filter_map(rules::v4).collect()
@@ -642,14 +706,14 @@ impl Follower {
         let timeouts = self.timeouts.clone();
         let is_gone =
             |entry: &Entry| ended.contains(&entry.at) || down.contains(entry.at.ip()) && timeouts.is_stuck(entry);
-        let at = ended.iter().map(|at| *at.ip()).chain(down.iter().copied()).collect();
-        for entry in self.tracked_at(&at).iter().flat_map(|tracked| &tracked.entries).filter(|entry| is_gone(entry)) {
+        let ips = ended.iter().map(|at| *at.ip()).chain(down.iter().copied()).collect();
+        for entry in self.tracked_at(&ips).iter().flat_map(|tracked| &tracked.entries).filter(|entry| is_gone(entry)) {
             let _ = conntrack::delete(&mut self.netlink, entry);
         }
     }
 }
 
-/// No agent at that address is thought to be up.
+/// Returns true if every member at the IP address of `addr` is considered down.
 fn is_down(table: &RouteTable, at: SocketAddrV4) -> bool {
     table.members.get(&IpAddr::V4(*at.ip())) == Some(&false)
 }

@@ -1,5 +1,6 @@
-//! As much of netlink as the kernel path needs: requests to netfilter, whole dumps, and attributes. A length that doesn't
-//! fit ends what is read; the answers come from the kernel alone.
+//! Minimal netlink client for netfilter: requests, dumps and attributes.
+//!
+//! Parsing stops at the first invalid length. Responses come only from the kernel.
 
 use std::io::{self, Read};
 use std::time::Duration;
@@ -7,14 +8,14 @@ use std::time::Duration;
 const AF_NETLINK: i32 = 16;
 const NETLINK_NETFILTER: i32 = 12;
 const HEADER_BYTES: usize = 16;
-/// Behind it: family, version, resource id.
+/// Size of the netfilter header that follows the netlink header: family, version and resource id.
 const NF_HEADER_BYTES: usize = 4;
 const NLMSG_ERROR: u16 = 2;
 const NLMSG_DONE: u16 = 3;
 const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 const NLM_F_DUMP: u16 = 0x300;
-/// The kernel answers at once, or never.
+/// Only a safeguard: the kernel responds immediately or not at all.
 const PATIENCE: Duration = Duration::from_secs(2);
 const BUFFER_BYTES: usize = 64 * 1024;
 
@@ -22,6 +23,7 @@ const NFNL_SUBSYS_NFTABLES: u16 = 10;
 const NFT_MSG_GETGEN: u16 = 16;
 const NFTA_GEN_ID: u16 = 1;
 
+/// A blocking `NETLINK_NETFILTER` socket.
 pub struct Netlink {
     socket: socket2::Socket,
     seq: u32,
@@ -30,6 +32,7 @@ pub struct Netlink {
 }
 
 impl Netlink {
+    /// Opens a socket in the calling thread's network namespace.
     pub fn open() -> io::Result<Self> {
         use socket2::{Domain, Protocol, Socket, Type};
         let socket = Socket::new(Domain::from(AF_NETLINK), Type::RAW, Some(Protocol::from(NETLINK_NETFILTER)))?;
@@ -37,28 +40,32 @@ impl Netlink {
         Ok(Self { socket, seq: 0, buffer: vec![0; BUFFER_BYTES], pieces: 0 })
     }
 
-    /// The attributes of each message of the answer.
+    /// Sends a dump request, and calls `on_message` with the attributes of each response message.
     pub fn dump(&mut self, kind: u16, family: u8, attributes: &[u8], each: impl FnMut(&[u8])) -> io::Result<()> {
         self.ask(kind, NLM_F_DUMP, family, attributes, each)
     }
 
-    /// The last dump came in one piece: what was there all the while is in it. Between two pieces the kernel lets go of its tables.
+    /// Returns true if the last dump arrived in one batch. It then contains every entry that
+    /// existed throughout the dump. Between batches, the kernel unlocks its tables and can skip
+    /// entries.
     pub fn came_at_once(&self) -> bool {
         self.pieces <= 1
     }
 
+    /// Sends a request and waits for the kernel's acknowledgement.
     pub fn act(&mut self, kind: u16, family: u8, attributes: &[u8]) -> io::Result<()> {
         self.ask(kind, NLM_F_ACK, family, attributes, |_| ())
     }
 
-    /// Rises with every change that anybody makes to the rules of this network namespace.
+    /// Returns the nftables generation, which increases with every rule change by any program in
+    /// this network namespace.
     pub fn generation(&mut self) -> io::Result<u32> {
         let mut generation = None;
         let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN;
         self.ask(kind, NLM_F_ACK, 0, &[], |attributes| {
             generation = Attributes(attributes).find(|(kind, _)| *kind == NFTA_GEN_ID).and_then(|(_, v)| be32(v));
         })?;
-        generation.ok_or_else(|| io::Error::other("the kernel told no generation of its rules"))
+        generation.ok_or_else(|| io::Error::other("the kernel's response contains no nftables generation"))
     }
 
     fn ask(
@@ -124,7 +131,7 @@ impl<'a> Iterator for Messages<'a> {
     }
 }
 
-/// Kind and value of each.
+/// Iterator over encoded netlink attributes. Yields the type and the value of each.
 pub struct Attributes<'a>(pub &'a [u8]);
 
 impl<'a> Iterator for Attributes<'a> {
@@ -135,11 +142,12 @@ impl<'a> Iterator for Attributes<'a> {
         let length = usize::from(u16::from_ne_bytes([l0, l1]));
         let value = self.0.get(4..length)?;
         self.0 = self.0.get(aligned(length)..).unwrap_or_default();
-        // The upper two bits say "nested" and "in network order".
+        // The upper two bits are the flags "nested" and "network byte order".
         Some((u16::from_ne_bytes([k0, k1]) & 0x3fff, value))
     }
 }
 
+/// Appends one attribute to `buffer`, padded to four bytes.
 pub fn put(into: &mut Vec<u8>, kind: u16, value: &[u8]) {
     into.extend((4 + value.len() as u16).to_ne_bytes());
     into.extend(kind.to_ne_bytes());
@@ -147,10 +155,12 @@ pub fn put(into: &mut Vec<u8>, kind: u16, value: &[u8]) {
     into.resize(aligned(into.len()), 0);
 }
 
+/// Decodes a big-endian `u32`. Returns `None` if `value` is too short.
 pub fn be32(value: &[u8]) -> Option<u32> {
     value.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
 }
 
+/// Decodes a big-endian `u16`. Returns `None` if `value` is too short.
 pub fn be16(value: &[u8]) -> Option<u16> {
     value.first_chunk().map(|bytes| u16::from_be_bytes(*bytes))
 }

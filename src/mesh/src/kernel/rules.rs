@@ -1,6 +1,8 @@
-//! What stands in our table, as a pure function of the route table: `ip peer`, one chain for each published port that the
-//! kernel carries, one for what other nodes deliver here. (IPv4: what comes over IPv6 meets no rule and is taken by the
-//! userspace listener of the same port.)
+//! Generator of the nftables table `ip peer`, as a pure function of the route table.
+//!
+//! The table has one chain for each published port that the kernel forwards, and one chain for node
+//! ports. It covers IPv4 only. IPv6 connections match no rule and reach the userspace listener on
+//! the same port.
 
 use peer_model::spec::{PortOptions, Protocol};
 use peer_routing::{Backend, Port, Reach, RouteTable};
@@ -8,42 +10,53 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
+/// Name of the mesh's nftables table.
 pub const TABLE: &str = "peer";
-/// Set on every connection that our rules have led somewhere.
+/// The conntrack mark bit that is set on every connection that the rules forward.
 pub const MARK: u32 = 0x1000_0000;
 
-/// Who takes what is led there: one number may be another replica's for each protocol.
+/// A DNAT destination. Includes the protocol, because one port number can belong to different
+/// replicas for TCP and UDP.
 pub type Target = (Protocol, SocketAddrV4);
 
-/// How this node's rules are to be, whatever the routes.
+/// Node-wide settings for the rules, independent of the route table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Style {
-    /// The address that ports are published on, if not on all.
+    /// The address on which ports are published, or `None` for all local addresses.
     pub publish_on: Option<Ipv4Addr>,
-    /// What this node sends to others carries this address, by which they know it; otherwise whatever it leaves by.
+    /// The source address for traffic to other nodes, by which they recognize this node. `None`
+    /// uses the address of the outgoing interface.
     pub own: Option<Ipv4Addr>,
-    /// Whether connections may go to other nodes, and be taken from them, outside of tunnels.
+    /// Whether traffic to and from other nodes may bypass the encrypted tunnels.
     pub plain: bool,
 }
 
-/// Everything that the rules are made of.
+/// The data from which the nftables table is rendered.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Rules {
+    /// The DNAT targets of each published port, in round-robin order.
     pub ports: BTreeMap<Port, Vec<SocketAddrV4>>,
+    /// The local replica behind each node port.
     pub deliveries: BTreeMap<Port, SocketAddrV4>,
+    /// The addresses of the other members. Only they may connect to node ports.
     pub members: BTreeSet<Ipv4Addr>,
-    /// The networks that local replicas are in: what comes from one and goes back into it must pass here on its way back too.
+    /// The subnets of local replicas. Traffic that is forwarded back into its own subnet is
+    /// masqueraded, so that the replies also pass through this host (hairpin NAT).
     pub networks: BTreeSet<Network>,
 }
 
+/// An IPv4 subnet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Network {
+    /// The network address.
     pub address: Ipv4Addr,
+    /// The prefix length in bits.
     pub prefix: u32,
 }
 
-/// Where the kernel leads a port's connections, or nothing if it doesn't carry the port: with a replica that can be had
-/// through a tunnel only, it is for the userspace listener, which reaches all of them.
+/// Returns the DNAT targets for `port`, or `None` if the userspace listener must handle it. That is
+/// the case for SCTP, for a port without replicas, and if the kernel cannot reach every replica,
+/// for example because one needs a tunnel.
 pub fn carried(port: Port, backends: &[Backend], plain: bool) -> Option<Vec<SocketAddrV4>> {
     let at = |backend: &Backend| led_to(backend, plain);
     if port.0 == Protocol::Sctp {
@@ -53,7 +66,7 @@ pub fn carried(port: Port, backends: &[Backend], plain: bool) -> Option<Vec<Sock
     (!targets.is_empty()).then_some(targets)
 }
 
-/// Where the kernel finds this replica.
+/// Returns the DNAT target for `backend`, or `None` if the kernel cannot reach it directly.
 pub fn led_to(backend: &Backend, plain: bool) -> Option<SocketAddrV4> {
     match &backend.reach {
         Reach::Local(IpAddr::V4(ip)) => Some(SocketAddrV4::new(*ip, backend.target)),
@@ -64,7 +77,7 @@ pub fn led_to(backend: &Backend, plain: bool) -> Option<SocketAddrV4> {
     }
 }
 
-/// The kernel's rules are for IPv4 alone.
+/// Returns `addr` if it is an IPv4 address. The rules support only IPv4.
 pub fn v4(at: &SocketAddr) -> Option<SocketAddrV4> {
     match at {
         SocketAddr::V4(at) => Some(*at),
@@ -73,14 +86,16 @@ pub fn v4(at: &SocketAddr) -> Option<SocketAddrV4> {
 }
 
 impl Rules {
-    /// Of the ports those that are `open` here; `routes` is the machine's routing table as `/proc/net/route` has it.
+    /// Builds the rules for those ports of `table` that are in `open_ports`. `routes` is the
+    /// content of `/proc/net/route`.
     pub fn of(table: &RouteTable, style: &Style, open: &BTreeSet<Port>, routes: &str) -> Self {
-        // What asks for more than the kernel can give is the userspace listener's.
+        // Ports with options need features that only the userspace listener has.
         let plain = |port: &Port| table.options(*port) == PortOptions::default();
         let ports = table.ports.iter().filter(|(port, _)| open.contains(port) && plain(port));
         let mut ports: BTreeMap<_, _> =
             ports.filter_map(|(port, backends)| Some((*port, carried(*port, backends, style.plain)?))).collect();
-        // Each node begins elsewhere: few clients that keep their connections are not to have them all at one replica.
+        // Each node starts its round robin at a different replica. Otherwise, a few long-lived
+        // connections through different nodes would all reach the same one.
         let first = style.own.map_or(0, |own| usize::from(own.octets()[3]));
         for targets in ports.values_mut() {
             let count = targets.len().max(1);
@@ -97,17 +112,18 @@ impl Rules {
         Self { ports, deliveries, members: members.collect(), networks }
     }
 
+    /// Returns true if the rules forward nothing.
     pub fn is_empty(&self) -> bool {
         self.ports.is_empty() && self.deliveries.is_empty()
     }
 
-    /// Where connections are led.
+    /// Returns all DNAT targets of published ports and node ports.
     pub fn targets(&self) -> impl Iterator<Item = Target> {
-        let led = self.ports.iter().flat_map(|(port, at)| at.iter().map(|at| (port.0, *at)));
+        let led = self.ports.iter().flat_map(|(port, at)| at.iter().map(|addr| (port.0, *addr)));
         led.chain(self.deliveries.iter().map(|(port, at)| (port.0, *at)))
     }
 
-    /// Whether some connection may still be led here.
+    /// Returns true if the rules can forward a new connection to `target`.
     pub fn leads_to(&self, target: Target) -> bool {
         self.targets().any(|led| led == target)
     }
@@ -116,7 +132,7 @@ impl Rules {
         !self.members.contains(&ip)
     }
 
-    /// One transaction that puts these rules in the place of whatever our table had.
+    /// Renders an `nft` script that replaces the mesh's table with these rules in one transaction.
     pub fn text(&self, style: &Style) -> String {
         let mut text = format!("add table ip {TABLE}\ndelete table ip {TABLE}\n");
         if self.is_empty() {
@@ -144,7 +160,8 @@ impl Rules {
             let slots: Vec<String> = targets.iter().enumerate().map(|(n, at)| format!("{n} : {}", pair(at))).collect();
             let (count, slots) = (targets.len(), slots.join(", "));
             let dnat = format!("meta l4proto {} dnat to numgen inc mod {count} map {{ {slots} }}", port.0.as_str());
-            // A bridge doesn't send back by the port that a packet came by: a replica's own are the listener's.
+            // A bridge does not send a packet back through the port on which it arrived. So
+            // connections from this port's own local replicas go to the userspace listener.
             let here: Vec<String> = targets
                 .iter()
                 .map(SocketAddrV4::ip)
@@ -162,7 +179,8 @@ impl Rules {
             Some(address) => format!("ip daddr != {address} return"),
             None => "fib daddr type != local return".to_owned(),
         };
-        // Loopback's own would need the whole machine to route such addresses: the userspace listener has it.
+        // The userspace listener handles loopback. DNAT would require enabling routing of loopback
+        // addresses on the host.
         let loopback = "ip daddr 127.0.0.0/8 return";
         let ports = "meta l4proto . th dport vmap @ports";
         lines(
@@ -191,8 +209,9 @@ impl Rules {
         let mut postrouting = vec!["type nat hook postrouting priority srcnat - 5", &mark, &leave];
         postrouting.extend(turns.iter().map(String::as_str));
         lines(out, "postrouting", &postrouting)?;
-        // The answer of a replica that isn't there any more, or not yet: without it the client asks again a second later,
-        // and is led to another one, since the kernel has forgotten this try.
+        // Drop the reset from a replica that has stopped or is not listening yet. The client
+        // retransmits its SYN a second later. The kernel has deleted the entry by then, so the
+        // retry goes to another replica.
         let refused = format!(
             "ct mark & {MARK:#x} == {MARK:#x} ct direction reply tcp flags & (syn | rst | ack) == (rst | ack) tcp sequence 0 drop"
         );
@@ -201,7 +220,7 @@ impl Rules {
     }
 }
 
-/// The delivery ports in a table of ours, as `nft` lists it.
+/// Parses the node ports from an `nft` listing of the mesh's table.
 pub fn deliveries_in(listing: &str) -> BTreeSet<Port> {
     let words: Vec<&str> = listing.split([' ', '\t', '\n', ',']).filter(|word| !word.is_empty()).collect();
     let element = |words: &[&str]| match *words {
@@ -214,7 +233,7 @@ pub fn deliveries_in(listing: &str) -> BTreeSet<Port> {
     words.windows(6).filter_map(element).collect()
 }
 
-/// Where a table of ours, as `nft` lists it, leads each port's connections.
+/// Parses the DNAT targets of each published port from an `nft` listing of the mesh's table.
 pub fn ports_in(listing: &str) -> BTreeMap<Port, BTreeSet<SocketAddrV4>> {
     let mut ports = BTreeMap::new();
     let mut port = None;
@@ -238,7 +257,7 @@ pub fn ports_in(listing: &str) -> BTreeMap<Port, BTreeSet<SocketAddrV4>> {
     ports
 }
 
-/// One of everything, to ask whether the kernel takes it.
+/// Returns rules that use every feature, for checking that the kernel supports them.
 pub fn sample() -> Rules {
     let at = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 1), 80);
     Rules {
@@ -269,16 +288,17 @@ fn group(out: &mut String, name: &str, kind: &str, elements: &[String]) -> std::
     writeln!(out, "\t}}")
 }
 
-fn lines(out: &mut String, name: &str, lines: &[&str]) -> std::fmt::Result {
+fn lines(out: &mut String, name: &str, statements: &[&str]) -> std::fmt::Result {
     writeln!(out, "\tchain {name} {{")?;
-    for line in lines {
+    for line in statements {
         writeln!(out, "\t\t{line};")?;
     }
     writeln!(out, "\t}}")
 }
 
 impl Network {
-    /// The narrowest one without a gateway that holds the address, in the words of `/proc/net/route`.
+    /// Returns the most specific directly connected subnet that contains `address`. `routes` is the
+    /// content of `/proc/net/route`.
     pub fn holding(address: Ipv4Addr, routes: &str) -> Option<Self> {
         let line = |line: &str| {
             let fields: Vec<&str> = line.split_whitespace().collect();
@@ -326,11 +346,11 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
         let both = [local(2), remote(3, Some(61_000))];
         let at: Vec<SocketAddrV4> = ["172.17.0.2:80", "10.0.0.3:61000"].map(|at| at.parse().unwrap()).into();
         assert_eq!(carried(WEB, &both, true), Some(at));
-        assert_eq!(carried(WEB, &both, false), None, "nothing outside of tunnels");
+        assert_eq!(carried(WEB, &both, false), None, "a remote replica needs a tunnel when plaintext is not allowed");
         assert_eq!(carried(WEB, &both[..1], false).map(|t| t.len()), Some(1));
         assert_eq!(carried(WEB, &[local(2), remote(3, None)], true), None);
         assert_eq!(carried(WEB, &[], true), None, "clients wait at the listener");
-        assert_eq!(carried(DNS, &[local(2), remote(3, None)], true), None, "UDP has tunnels, too");
+        assert_eq!(carried(DNS, &[local(2), remote(3, None)], true), None, "UDP can also need a tunnel");
         let sixth = Backend { reach: Reach::Local(std::net::Ipv6Addr::LOCALHOST.into()), ..local(2) };
         assert_eq!(carried(WEB, &[sixth], true), None);
     }
@@ -354,7 +374,7 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
         let rules = Rules::of(&table, &style(), &BTreeSet::from([WEB, DNS]), ROUTES);
         let at = |text: &str| text.parse().unwrap();
         assert!(rules.leads_to((Protocol::Tcp, at("10.0.0.3:61000"))));
-        assert!(!rules.leads_to((Protocol::Udp, at("10.0.0.3:61000"))), "the same number is another's");
+        assert!(!rules.leads_to((Protocol::Udp, at("10.0.0.3:61000"))), "a target is specific to its protocol");
         assert!(!rules.leads_to((Protocol::Tcp, at("10.0.0.3:61005"))));
         assert_eq!(rules.text(&style()), include_str!("rules.nft"));
         assert_eq!(deliveries_in(&rules.text(&style())), BTreeSet::from([(Protocol::Tcp, 61_005)]));
@@ -373,7 +393,7 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
         let holding = |ip: [u8; 4]| Network::holding(ip.into(), ROUTES).map(|n| (n.address.octets(), n.prefix));
         assert_eq!(holding([172, 17, 3, 4]), Some(([172, 17, 0, 0], 16)));
         assert_eq!(holding([10, 1, 2, 3]), Some(([10, 0, 0, 0], 8)));
-        assert_eq!(holding([192, 168, 0, 1]), None, "only by the default route");
+        assert_eq!(holding([192, 168, 0, 1]), None, "the default route does not count");
         assert_eq!(Network::holding([10, 0, 0, 1].into(), "garbage\nx y z 1 2 3 4 5"), None);
     }
 }

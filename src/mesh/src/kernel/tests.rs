@@ -1,5 +1,8 @@
-//! The rules on a kernel: a node with two containers behind a bridge, another node and a client on a LAN, each a network
-//! namespace made here. It takes root, `ip`, `unshare` and `nft`, and is skipped, loudly, without.
+//! Tests of the rules against a real kernel.
+//!
+//! The test creates network namespaces for a node, three containers behind its bridge, a second
+//! node and a client. It needs root, `ip`, `unshare`, `nsenter`, `nft` and `iptables`. Without
+//! them, it prints a notice and is skipped.
 
 use super::*;
 use crate::{ReplicaState, TunnelFuture};
@@ -22,7 +25,7 @@ const TWO: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 3);
 const THREE: Ipv4Addr = Ipv4Addr::new(172, 30, 0, 4);
 const DELIVERY: u16 = 61_005;
 
-/// Ends with the process that holds it.
+/// A network namespace, kept alive by a child process.
 struct Namespace(Child);
 
 impl Namespace {
@@ -30,7 +33,7 @@ impl Namespace {
         let mut holder = Command::new("unshare");
         holder.args(["-n", "sh", "-c", "echo; exec sleep 600"]).stdout(Stdio::piped());
         let mut child = holder.spawn().unwrap();
-        // It has its namespace once it says something.
+        // The child prints a line once it is inside the new namespace.
         child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let space = Self(child);
         space.sh("ip link set lo up");
@@ -48,7 +51,8 @@ impl Namespace {
         assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// In a thread of this namespace; what that starts is in it too.
+    /// Runs `work` on a thread in this namespace. Threads and processes that it starts inherit the
+    /// namespace.
     fn spawn<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> std::thread::JoinHandle<T> {
         let space = std::fs::File::open(format!("/proc/{}/ns/net", self.pid())).unwrap();
         std::thread::spawn(move || {
@@ -63,7 +67,7 @@ impl Namespace {
         self.spawn(work).join().unwrap()
     }
 
-    /// A cable from `bridge` here to `eth0` there.
+    /// Connects `bridge` in this namespace to `eth0` in `other` with a veth pair.
     fn plug(&self, bridge: &str, other: &Namespace, address: Ipv4Addr, gateway: Ipv4Addr) {
         let (cable, pid) = (format!("v{}", other.pid()), other.pid());
         self.sh(&format!(
@@ -73,12 +77,13 @@ impl Namespace {
             .sh(&format!("ip addr add {address}/24 dev eth0; ip link set eth0 up; ip route add default via {gateway}"));
     }
 
-    /// What a new connection gets to read first: who answers, and whom they see.
+    /// Connects and returns the greeting, which contains the replica's name and the client address
+    /// that it sees.
     fn ask(&self, at: Ipv4Addr, port: u16) -> Result<String, ErrorKind> {
         self.run(move || ask(SocketAddr::new(at.into(), port)))
     }
 
-    /// Who answered so many connections, in order of name.
+    /// Connects `times` times and returns the sorted names of the replicas that responded.
     fn ask_times(&self, times: usize, at: Ipv4Addr, port: u16) -> Vec<String> {
         let name = |answer: String| answer.split(' ').next().unwrap_or_default().to_owned();
         let mut names: Vec<String> = (0..times).map(|_| name(self.ask(at, port).unwrap())).collect();
@@ -86,7 +91,8 @@ impl Namespace {
         names
     }
 
-    /// Answers connections with its name until it is told to end; then its port refuses.
+    /// Starts a replica that greets each connection. Sending on the returned channel, or dropping
+    /// it, closes the replica's port.
     fn replica(&self, name: &'static str, port: u16) -> channel::Sender<()> {
         let (end, ended) = channel::channel::<()>();
         let (up, is_up) = channel::channel::<()>();
@@ -95,11 +101,11 @@ impl Namespace {
             listener.set_nonblocking(true).unwrap();
             up.send(()).unwrap();
             let mut open = Vec::new();
-            // Whether it is told to end by a word or by nobody being there to say it.
+            // Run until a stop message arrives or the sender is dropped.
             while let Err(channel::TryRecvError::Empty) = ended.try_recv() {
                 match listener.accept() {
                     Ok((mut client, from)) => {
-                        // One may have reset its connection by now.
+                        // The client may already have reset the connection.
                         let _ = client.write_all(format!("{name} {}", from.ip()).as_bytes());
                         open.push(client);
                     }
@@ -142,11 +148,12 @@ fn missing() -> Option<String> {
         output.is_ok_and(|output| output.status.success())
     };
     if !ok("test \"$(id -u)\" = 0") {
-        return Some("it takes root".to_owned());
+        return Some("root is required".to_owned());
     }
     let tools = ["ip", "unshare", "nsenter", "nft", "iptables"];
-    let gone = tools.iter().find(|tool| !ok(&format!("command -v {tool}"))).map(|tool| format!("no {tool}"));
-    gone.or_else(|| (!ok("unshare -n nft list ruleset")).then(|| "the kernel has no nftables here".to_owned()))
+    let gone =
+        tools.iter().find(|tool| !ok(&format!("command -v {tool}"))).map(|tool| format!("{tool} is not installed"));
+    gone.or_else(|| (!ok("unshare -n nft list ruleset")).then(|| "the kernel does not support nftables".to_owned()))
 }
 
 fn task(ip: Ipv4Addr) -> TaskId {
@@ -177,7 +184,7 @@ fn table(behind: &[Ipv4Addr]) -> Arc<RouteTable> {
     })
 }
 
-/// The plane under test, in the node's namespace.
+/// The data plane under test, running in the node's namespace.
 struct Node {
     plane: Option<Arc<Kernel>>,
     events: mpsc::Receiver<MeshEvent>,
@@ -186,7 +193,7 @@ struct Node {
 }
 
 impl Node {
-    /// To be called in its namespace: everything of the runtime is in it then.
+    /// Must be called in the node's namespace, so that all runtime threads inherit it.
     fn start() -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         let (sink, events) = mpsc::channel(16);
@@ -206,9 +213,12 @@ impl Node {
     fn await_event(&mut self, wanted: &MeshEvent) {
         let events = &mut self.events;
         let found = self.runtime.block_on(async {
-            tokio::time::timeout(DEADLINE, async { while events.recv().await.expect("it runs") != *wanted {} }).await
+            tokio::time::timeout(DEADLINE, async {
+                while events.recv().await.expect("the data plane is running") != *wanted {}
+            })
+            .await
         });
-        found.unwrap_or_else(|_| panic!("waited in vain for {wanted:?}"));
+        found.unwrap_or_else(|_| panic!("timed out waiting for {wanted:?}"));
     }
 
     fn apply(&mut self, version: u64, behind: &[Ipv4Addr]) {
@@ -220,10 +230,10 @@ impl Node {
         self.await_event(&MeshEvent::Applied { version });
     }
 
-    /// Replica by replica, in order: whether it gets new connections, and how many are open.
+    /// Returns the state and the number of open connections of each replica, sorted by task.
     fn seen(&self) -> Vec<(TaskId, ReplicaState, u64)> {
         let plane = self.plane.clone().unwrap();
-        // By a thread of the runtime, which is in the namespace.
+        // Run on a runtime thread, because those are in the namespace.
         let view = self.runtime.block_on(self.runtime.spawn(async move { plane.view() })).unwrap();
         let web = view.ports.iter().find(|port| (port.protocol, port.port) == WEB).unwrap();
         assert_eq!((view.plane, web.path), ("kernel", "kernel"));
@@ -232,7 +242,7 @@ impl Node {
         seen
     }
 
-    /// As a process that ends: nothing is cleared away.
+    /// Simulates a process exit, which leaves the rules installed.
     fn end(self) {
         self.stop.cancel();
         drop(self.plane);
@@ -243,7 +253,7 @@ impl Node {
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + DEADLINE;
     while !is_so() {
-        assert!(std::time::Instant::now() < deadline, "waited in vain until {what}");
+        assert!(std::time::Instant::now() < deadline, "timed out waiting until {what}");
         std::thread::park_timeout(Duration::from_millis(20));
     }
 }
@@ -259,7 +269,7 @@ fn has_table(node: &Namespace) -> bool {
 #[test]
 fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
     if let Some(why) = missing() {
-        eprintln!("SKIPPED: the kernel path was not tried: {why}");
+        eprintln!("SKIPPED: the kernel data plane was not tested: {why}");
         return;
     }
     let [node, one, two, three, other, client] = std::array::from_fn(|_| Namespace::new());
@@ -282,13 +292,14 @@ fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
     assert_eq!(client.ask_times(6, NODE, WEB.1), everybody, "from outside");
     assert_eq!(node.ask_times(6, NODE, WEB.1), everybody, "from the machine itself");
     assert_eq!(three.ask_times(6, NODE, WEB.1), everybody, "from a container");
-    assert_eq!(three.ask_times(6, GATEWAY, WEB.1), everybody, "by another address of the machine");
+    assert_eq!(three.ask_times(6, GATEWAY, WEB.1), everybody, "through another address of the machine");
     let seen: BTreeSet<String> = (0..3).map(|_| client.ask(NODE, WEB.1).unwrap()).collect();
     let wanted = [format!("one {CLIENT}"), format!("two {CLIENT}"), format!("other {NODE}")];
-    assert_eq!(seen, wanted.into(), "whom they see");
-    // These are the listener's, which here has no tunnels to reach the other node by.
+    assert_eq!(seen, wanted.into(), "client addresses seen by the replicas");
+    // The userspace listener handles these connections. It has no tunnels in this test, so it
+    // reaches only local replicas.
     let local = ["one", "one", "two", "two"];
-    assert_eq!(one.ask_times(4, NODE, WEB.1), local, "from a replica, itself among them");
+    assert_eq!(one.ask_times(4, NODE, WEB.1), local, "from a replica, which can also reach itself");
     for loopback in ["127.0.0.1:9000", "[::1]:9000"] {
         let answer = node.run(move || ask(loopback.parse().unwrap())).unwrap();
         assert!(local.iter().any(|name| answer.starts_with(name)), "{loopback}: {answer}");
@@ -296,7 +307,8 @@ fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
     assert_eq!(other.ask(NODE, DELIVERY), Ok(format!("one {OTHER}")));
     assert_eq!(client.ask(NODE, DELIVERY), Err(ErrorKind::ConnectionRefused), "not a member");
 
-    // A withdrawn replica gets nothing new and keeps what it has, until that is quiet.
+    // A deregistered replica gets no new connections. It is drained once its existing ones are
+    // idle.
     let mut old = client.run(|| {
         let mut of_one = None;
         while of_one.is_none() {
@@ -309,7 +321,7 @@ fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
     });
     let of_one = here.seen().into_iter().find(|(of, ..)| *of == task(ONE)).unwrap();
     assert!(of_one.1 == ReplicaState::Routable && of_one.2 >= 1, "{of_one:?}");
-    // One that is over: it must be forgotten before the container ends.
+    // Create an ended connection. Its entry must be deleted before the container stops.
     client.run(|| {
         for _ in 0..3 {
             let stream = TcpStream::connect((NODE, WEB.1)).unwrap();
@@ -319,7 +331,7 @@ fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
     let over_to_one = || {
         node.run(|| {
             let mut netlink = Netlink::open().unwrap();
-            // The kernel's filters find what we would have found.
+            // The kernel's filters must give the same result as filtering here.
             let all = conntrack::ours(&mut netlink, Which::All).unwrap();
             let of_one: Vec<&Entry> = all.iter().filter(|e| *e.at.ip() == ONE).collect();
             assert_eq!(conntrack::ours(&mut netlink, Which::At(ONE)).unwrap().len(), of_one.len());
@@ -328,20 +340,24 @@ fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
             of_one.iter().filter(|e| e.is_over()).count()
         })
     };
-    assert_eq!(over_to_one(), 1, "one of three, by turns");
+    assert_eq!(over_to_one(), 1, "round robin sends one of three connections to this replica");
     here.apply(2, &[TWO, OTHER]);
     let asked = std::time::Instant::now();
     here.plane.as_ref().unwrap().await_drained(task(ONE), true);
     assert_eq!(client.ask_times(4, NODE, WEB.1), ["other", "other", "two", "two"]);
     let draining = here.seen().into_iter().filter(|(_, state, _)| *state == ReplicaState::Draining);
-    assert_eq!(draining.map(|(task, ..)| task).collect::<Vec<_>>(), [task(ONE)], "as long as it has connections");
+    assert_eq!(
+        draining.map(|(task, ..)| task).collect::<Vec<_>>(),
+        [task(ONE)],
+        "a replica is listed as draining while it has connections"
+    );
     here.await_event(&MeshEvent::Drained { task: task(ONE) });
-    assert!(asked.elapsed() > Duration::from_secs(2), "it had carried something a moment ago");
+    assert!(asked.elapsed() > Duration::from_secs(2), "recent traffic must delay the drain");
     assert_eq!(over_to_one(), 0);
     old.write_all(b"still there?").unwrap();
     assert_eq!(old.peer_addr().unwrap().port(), WEB.1);
 
-    // Nor is it cut when the port is published no more, until its container has ended.
+    // The connection survives unpublishing the port. Its entry is deleted when the container stops.
     let goes_on = || {
         let is_open = |e: &Entry| e.at == SocketAddrV4::new(ONE, 80) && e.flow == Flow::Established;
         node.run(move || conntrack::ours(&mut Netlink::open().unwrap(), Which::At(ONE)).unwrap().iter().any(is_open))
@@ -357,9 +373,9 @@ fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
     assert!(!goes_on());
     here.apply(5, &[TWO, OTHER]);
 
-    // A replica that refuses costs a second try, not an error.
+    // A refused connection is retried on another replica, and the client sees no error.
     end_two.send(()).unwrap();
-    until("it has closed its port", || two.ask(TWO, 80) == Err(ErrorKind::ConnectionRefused));
+    until("the replica has closed its port", || two.ask(TWO, 80) == Err(ErrorKind::ConnectionRefused));
     assert_eq!(client.ask_times(2, NODE, WEB.1), ["other", "other"]);
 
     let echo = one.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 53)).unwrap());
@@ -374,7 +390,8 @@ fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
         assert_eq!(from.ip(), IpAddr::V4(CLIENT));
     }
 
-    // A client that never rests leaves a replica of another node in the end, though it is not told that it has gone.
+    // A UDP flow that is never idle is eventually moved off a deregistered remote replica, although
+    // this node gets no notice that the replica stopped.
     let far = other.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 61_000)).unwrap());
     let mut elsewhere = RouteTable::clone(&table(&[TWO, OTHER]));
     elsewhere.ports.insert(DNS, [backend(OTHER, 53)].into());
@@ -384,13 +401,13 @@ fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
     assert_eq!(far.recv_from(&mut word).unwrap().1.ip(), IpAddr::V4(NODE));
     here.apply(7, &[TWO, OTHER]);
     echo.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-    until("it is led elsewhere", || {
+    until("the flow is rerouted", || {
         busy.send_to(b"hello", (NODE, DNS.1)).unwrap();
         echo.recv_from(&mut word).is_ok()
     });
     echo.set_read_timeout(None).unwrap();
 
-    // What comes over IPv6 the agent carries.
+    // The userspace listener handles IPv6.
     if three.run(|| UdpSocket::bind("[::1]:0").is_ok()) {
         let sixth = node.run(|| {
             let socket = UdpSocket::bind("[::1]:0").unwrap();
@@ -405,17 +422,18 @@ fn the_story_of_a_node_whose_kernel_carries_the_mesh() {
     }
 
     node.sh("nft flush ruleset");
-    until("flushed rules are back", || has_table(&node));
+    until("the flushed rules are restored", || has_table(&node));
     assert_eq!(client.ask_times(2, NODE, WEB.1), ["other", "other"]);
 
-    // The agent ends and the rules do not; its next life takes them over, and leaves nothing when it leaves.
+    // The rules survive an agent exit. The restarted agent adopts them, and removes them when the
+    // node leaves.
     here.end();
     assert_eq!(client.ask_times(2, NODE, WEB.1), ["other", "other"], "without an agent");
     let mut here = node.run(Node::start);
     assert!(has_table(&node));
     here.apply(1, &[ONE]);
     assert_eq!(client.ask_times(2, NODE, WEB.1), ["one", "one"]);
-    // By a thread of the runtime, which is in the namespace as this one is not.
+    // Run on a runtime thread, because the test thread is not in the namespace.
     let retiring = here.runtime.spawn(here.plane.as_ref().unwrap().retire());
     here.runtime.block_on(retiring).unwrap();
     assert!(!has_table(&node));

@@ -1,4 +1,4 @@
-//! What the kernel does with published ports, put together from what it says itself: its rules and the connections it tracks.
+//! Status of the kernel data plane, built from the installed rules and the conntrack entries.
 
 use super::conntrack::{Entry, Flow};
 use super::rules::led_to;
@@ -8,15 +8,16 @@ use peer_routing::{Backend, Port, Reach};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
-/// What is tracked of one address.
+/// Connection counts for one backend address.
 #[derive(Default, Clone, Copy)]
 struct Tracked {
     open: u64,
-    /// Of those: nothing has come back.
+    /// Number of open TCP connections that have not received a reply.
     unanswered: u64,
 }
 
-/// `user`: what this process knows and does. Withdrawn replicas without a connection are forgotten.
+/// Adds the kernel's state to `view`, which comes from the userspace data plane. Removes
+/// deregistered replicas without connections from `backends_by_port`.
 pub fn of(
     mut user: View,
     led: &mut Led,

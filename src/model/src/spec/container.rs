@@ -1,4 +1,4 @@
-//! The container's half of a task: TaskTemplate.ContainerSpec.
+//! Parser for `TaskTemplate.ContainerSpec`.
 
 use super::files::files;
 use super::read::{Field, quoted};
@@ -7,9 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The shortest interval, timeout and start period a health check may have, as in Docker.
+/// Minimum non-zero duration in a health check. Same as Docker's limit.
 const MIN_HEALTH_DURATION: Duration = Duration::from_millis(1);
 
+/// Parses a `ContainerSpec`. The caller fills in the networks and the settings that come from
+/// service labels.
 pub(super) fn container(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<ContainerSpec, SpecError> {
     refuse_unsupported(field)?;
     Ok(ContainerSpec {
@@ -45,7 +47,8 @@ pub(super) fn container(field: &Field<'_>, warnings: &mut Vec<String>) -> Result
     })
 }
 
-/// What would change how the container runs, or how well it is guarded, if we left it out.
+/// Rejects unsupported settings. Ignoring them would change the container's behaviour or weaken its
+/// security.
 fn refuse_unsupported(field: &Field<'_>) -> Result<(), SpecError> {
     let isolation = field.at("Isolation")?;
     if !["", "default"].iter().any(|plain| isolation.text().is_ok_and(|t| t.eq_ignore_ascii_case(plain))) {
@@ -67,7 +70,7 @@ fn refuse_unsupported(field: &Field<'_>) -> Result<(), SpecError> {
 fn image_of(field: &Field<'_>) -> Result<String, SpecError> {
     let text = field.text()?;
     if text.is_empty() {
-        return Err(field.bad("missing: want an image, as nginx:1.27"));
+        return Err(field.bad("missing: expected an image, for example nginx:1.27"));
     }
     match image::problem(text) {
         Some(why) => Err(field.bad(format!("{} is not an image reference: {why}", quoted(text)))),
@@ -84,7 +87,7 @@ fn env(field: &Field<'_>) -> Result<Vec<String>, SpecError> {
     for item in field.items()? {
         let text = item.text()?;
         if text.is_empty() || text.starts_with('=') {
-            return Err(item.bad(format!("{} has no name: want KEY=VALUE", quoted(text))));
+            return Err(item.bad(format!("{} has no name: expected KEY=VALUE", quoted(text))));
         }
         template::check(text).map_err(|why| item.bad(why))?;
     }
@@ -94,7 +97,7 @@ fn env(field: &Field<'_>) -> Result<Vec<String>, SpecError> {
 fn dir(field: &Field<'_>) -> Result<Option<String>, SpecError> {
     let text = field.text()?;
     if !text.is_empty() && !text.starts_with('/') {
-        return Err(field.bad(format!("{} is not absolute: want a path that begins with /", quoted(text))));
+        return Err(field.bad(format!("{} is not absolute: expected a path that begins with /", quoted(text))));
     }
     field.some_text()
 }
@@ -116,7 +119,12 @@ fn stop_signal(field: &Field<'_>) -> Result<Option<String>, SpecError> {
         || real_time.is_some_and(|n| n <= 30)
         || name == "RTMAX"
         || SIGNALS.contains(&name);
-    if known { field.some_text() } else { Err(field.bad(format!("{} is no signal: want SIGTERM or 15", quoted(text)))) }
+    if known {
+        field.some_text()
+    } else {
+        Err(field
+            .bad(format!("{} is not a signal: expected a name or number, for example SIGTERM or 15", quoted(text))))
+    }
 }
 
 fn healthcheck(field: &Field<'_>) -> Result<Option<Healthcheck>, SpecError> {
@@ -125,16 +133,16 @@ fn healthcheck(field: &Field<'_>) -> Result<Option<Healthcheck>, SpecError> {
     match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         [] | ["NONE"] | ["CMD", _, ..] | ["CMD-SHELL", _, ..] => {}
         ["NONE", ..] => return Err(test.bad("NONE takes no arguments")),
-        ["CMD" | "CMD-SHELL"] => return Err(test.bad("want a command after the first word")),
+        ["CMD" | "CMD-SHELL"] => return Err(test.bad("expected a command after the first word")),
         [other, ..] => {
-            return Err(test.bad(format!("begins with {}: want NONE, CMD or CMD-SHELL", quoted(other))));
+            return Err(test.bad(format!("begins with {}: expected NONE, CMD or CMD-SHELL", quoted(other))));
         }
     }
     let duration = |key: &str| {
         let field = field.at(key)?;
         let duration = field.some_duration()?.unwrap_or_default();
         if !duration.is_zero() && duration < MIN_HEALTH_DURATION {
-            return Err(field.bad(format!("{} ns is too short: want 0 or at least 1 ms", duration.as_nanos())));
+            return Err(field.bad(format!("{} ns is too short: expected 0 or at least 1 ms", duration.as_nanos())));
         }
         Ok(duration)
     };
@@ -146,18 +154,19 @@ fn healthcheck(field: &Field<'_>) -> Result<Option<Healthcheck>, SpecError> {
         start_interval: duration("StartInterval")?,
         retries: field.at("Retries")?.count_u32()?,
     };
-    // One that says nothing is none at all, so that adding or leaving it out replaces no task.
+    // Treat an empty health check as absent, so that adding or removing it replaces no task.
     Ok(Some(out).filter(|h| *h != Healthcheck::default()))
 }
 
-/// "IP host [alias...]", where the address may also be Docker's word for the host's own.
+/// Parses entries of the form "IP host [alias...]". The address may also be Docker's
+/// `host-gateway`.
 fn hosts(field: &Field<'_>) -> Result<Vec<String>, SpecError> {
     for item in field.items()? {
         let text = item.text()?;
         let mut words = text.split_whitespace();
         let address_is_good = words.next().is_some_and(|ip| ip == "host-gateway" || ip.parse::<IpAddr>().is_ok());
         if !address_is_good || words.next().is_none() {
-            return Err(item.bad(format!("{}: want IP_ADDRESS HOSTNAME [ALIAS...]", quoted(text))));
+            return Err(item.bad(format!("{}: expected IP_ADDRESS HOSTNAME [ALIAS...]", quoted(text))));
         }
     }
     field.texts()
@@ -176,13 +185,13 @@ fn dns(field: &Field<'_>) -> Result<Dns, SpecError> {
 fn ulimit(field: &Field<'_>) -> Result<Ulimit, SpecError> {
     let name = field.at("Name")?;
     if name.text()?.is_empty() {
-        return Err(name.bad("missing: want a limit's name, as nofile"));
+        return Err(name.bad("missing: expected the name of a limit, for example nofile"));
     }
     let limit = |key: &str| {
         let field = field.at(key)?;
         match field.some_integer()?.unwrap_or(0) {
             n if n >= -1 => Ok(n),
-            n => Err(field.bad(format!("{n} is out of range: want 0 or more, or -1 for no limit"))),
+            n => Err(field.bad(format!("{n} is out of range: expected 0 or more, or -1 for no limit"))),
         }
     };
     let (soft, hard) = (limit("Soft")?, limit("Hard")?);
@@ -198,7 +207,7 @@ fn oom_score_adj(field: &Field<'_>) -> Result<i64, SpecError> {
     if (-1000..=1000).contains(&value) {
         Ok(value)
     } else {
-        Err(field.bad(format!("{value} is out of range: want -1000 to 1000")))
+        Err(field.bad(format!("{value} is out of range: expected -1000 to 1000")))
     }
 }
 
@@ -215,7 +224,8 @@ fn mounts(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<Vec<Mount>, S
     Ok(out)
 }
 
-/// The path without doubled slashes, dots and a slash at its end: what makes two targets the same.
+/// Splits a path into components, dropping empty ones and `.`, so that equivalent paths compare
+/// equal.
 fn plain_path(path: &str) -> Vec<&str> {
     path.split('/').filter(|part| !part.is_empty() && *part != ".").collect()
 }
@@ -226,7 +236,7 @@ fn mount(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<Mount, SpecErr
     let path = target.text()?;
     let has_template = has_template(&target)?;
     if !has_template && !path.starts_with('/') {
-        return Err(target.bad(format!("{} is not absolute: want a path that begins with /", quoted(path))));
+        return Err(target.bad(format!("{} is not absolute: expected a path that begins with /", quoted(path))));
     }
     if plain_path(path).is_empty() {
         return Err(target.bad("must not be the root directory"));
@@ -244,20 +254,21 @@ fn mount(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<Mount, SpecErr
 fn mount_kind(field: &Field<'_>) -> Result<MountKind, SpecError> {
     let plain = field.text()?.to_ascii_lowercase();
     if matches!(plain.as_str(), "npipe" | "cluster" | "image") {
-        return Err(field.bad(format!("mounts of type {plain} are not supported yet: want bind, volume or tmpfs")));
+        return Err(field.bad(format!("mounts of type {plain} are not supported yet: expected bind, volume or tmpfs")));
     }
-    // Swarm's zero value is bind.
+    // An empty type means bind, as in Swarm.
     field.keyword(&[("bind", MountKind::Bind), ("volume", MountKind::Volume), ("tmpfs", MountKind::Tmpfs)])
 }
 
-/// One that is understood; what it yields is known when a task is made of it, and judged by the engine.
+/// Validates the templates in the field, and returns true if there are any. The expanded value is
+/// only known when a task is created, and the engine validates it then.
 fn has_template(field: &Field<'_>) -> Result<bool, SpecError> {
     let text = field.text()?;
     template::check(text).map_err(|why| field.bad(why))?;
     Ok(text.contains("{{"))
 }
 
-/// Where Docker fills in templates among the options of a volume.
+/// Validates the templates in a volume's labels and driver options, which Docker also expands.
 fn volume_texts(mount: &Field<'_>) -> Result<(), SpecError> {
     let options = mount.at("VolumeOptions")?;
     for texts in [options.at("Labels")?, options.at("DriverConfig")?.at("Options")?] {
@@ -277,18 +288,19 @@ fn mount_source(field: &Field<'_>, kind: MountKind) -> Result<Option<String>, Sp
     let name_ok = first_ok && text.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
     match kind {
         MountKind::Bind if !text.starts_with('/') => {
-            Err(field.bad(format!("{} is not absolute: a bind wants a path on the node", quoted(text))))
+            Err(field.bad(format!("{} is not absolute: a bind mount needs an absolute path on the node", quoted(text))))
         }
         MountKind::Volume if !text.is_empty() && !name_ok => Err(field.bad(format!(
-            "{} is not a volume's name: want letters, digits, _ . -, or a mount of type bind for a path",
+            "{} is not a valid volume name: expected letters, digits, _ . -, or a mount of type bind for a path",
             quoted(text)
         ))),
-        MountKind::Tmpfs if !text.is_empty() => Err(field.bad("a tmpfs has no source: want none")),
+        MountKind::Tmpfs if !text.is_empty() => Err(field.bad("a tmpfs mount must not have a source")),
         _ => field.some_text(),
     }
 }
 
-/// The options of the mount's own type; the engine would refuse those of another.
+/// Returns the options for the mount's own type. Options for other types are dropped with a
+/// warning, because the engine would reject them.
 fn mount_options(
     field: &Field<'_>,
     kind: MountKind,
@@ -304,12 +316,12 @@ fn mount_options(
         let options = field.at(key)?;
         let Some(raw) = options.raw() else { continue };
         if !raw.is_object() {
-            return Err(options.bad("want an object"));
+            return Err(options.bad("expected an object"));
         }
         if key == own {
             out.insert(key.to_owned(), raw.clone());
         } else if options.says_something() {
-            warnings.push(options.note("ignored: the mount is of another type"));
+            warnings.push(options.note("ignored: the mount has a different type"));
         }
     }
     Ok(out)

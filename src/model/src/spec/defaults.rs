@@ -1,7 +1,7 @@
-//! Edits of a spec's text for those who read it: what `insertDefaults=true` adds, what Docker always shows,
-//! and the name of a service created without one. Everything else stays as the client sent it.
+//! Edits of a spec's JSON text: inserting defaults, setting the name and replacing references.
 //!
-//! A text that is no JSON object comes back as it is: it can't have been accepted by `parse`.
+//! All other content stays as the client sent it. Text that is not a JSON object is returned
+//! unchanged, although `parse` never accepts such text.
 
 use super::read::find_key;
 use crate::ids::ObjectId;
@@ -11,12 +11,13 @@ use std::collections::BTreeSet;
 
 type Object = Map<String, Value>;
 
-/// What Docker shows of any spec: its mode with the number of replicas, which clients read without asking.
+/// Inserts the fields that Docker always returns, such as the mode and the replica count. Clients
+/// assume that they are present.
 pub fn resolve_minimum(spec_json: &str) -> String {
     edit(spec_json, fill_minimum)
 }
 
-/// The same with Swarm's defaults written out, as `insertDefaults=true` asks.
+/// Inserts all of Swarm's defaults, as `insertDefaults=true` requests.
 pub fn resolve_defaults(spec_json: &str) -> String {
     edit(spec_json, |spec| {
         fill_minimum(spec);
@@ -24,15 +25,15 @@ pub fn resolve_defaults(spec_json: &str) -> String {
     })
 }
 
-/// The spec under another name: a service that is created without one is given one.
+/// Sets the service name. It is used for services that are created without a name.
 pub fn with_name(spec_json: &str, name: &str) -> String {
     edit(spec_json, |spec| {
         *member(spec, "Name") = json!(name);
     })
 }
 
-/// The spec with every reference to one of `old` (secrets or configs) made one to `new`; where the containers find it, and
-/// who may read it there, stays.
+/// Replaces every reference to one of the secrets or configs in `old` with a reference to `new`,
+/// given as id and name. The path, owner and permissions of each file do not change.
 pub fn with_files_of(spec_json: &str, kind: ObjectKind, old: &BTreeSet<ObjectId>, new: (ObjectId, &str)) -> String {
     let (list, id_key, name_key) = match kind {
         ObjectKind::Config => ("Configs", "ConfigID", "ConfigName"),
@@ -59,7 +60,7 @@ pub fn with_files_of(spec_json: &str, kind: ObjectKind, old: &BTreeSet<ObjectId>
     })
 }
 
-/// No name, or an empty one.
+/// Returns true if the spec's name is missing or empty.
 pub fn is_unnamed(spec_json: &str) -> bool {
     let Ok(Value::Object(spec)) = serde_json::from_str(spec_json) else { return false };
     find_key(&spec, "Name").and_then(|key| spec.get(key)).is_none_or(|name| name.is_null() || name == "")
@@ -108,7 +109,8 @@ fn fill_defaults(spec: &mut Object) {
     with_object(spec, "EndpointSpec", |endpoint| set_if_unset(endpoint, "Mode", json!("vip")));
 }
 
-/// The same reading as `parse`'s: one at a time where nothing is said, all where only the parallelism isn't.
+/// Inserts the defaults of an update or rollback config. As in `parse`, the parallelism is 1 if the
+/// config is absent, and 0 (all at once) if the config omits only that field.
 fn fill_update(spec: &mut Object, key: &str) {
     let parallelism = if member(spec, key).is_null() { 1 } else { 0 };
     with_object(spec, key, |config| {
@@ -120,13 +122,13 @@ fn fill_update(spec: &mut Object, key: &str) {
     });
 }
 
-/// The member `key` under whatever case it was written in, null if it was absent.
+/// Returns the member `key`, ignoring case. Inserts null if the member is absent.
 fn member<'o>(object: &'o mut Object, key: &str) -> &'o mut Value {
     let key = find_key(object, key).unwrap_or(key).to_owned();
     object.entry(key).or_insert(Value::Null)
 }
 
-/// Absent, null and an empty word are all unset.
+/// Sets the member `key` to `default` if it is absent, null or an empty string.
 fn set_if_unset(object: &mut Object, key: &str, default: Value) {
     let value = member(object, key);
     if value.is_null() || *value == "" {
@@ -156,7 +158,8 @@ mod tests {
         serde_json::from_str(text).unwrap()
     }
 
-    /// What dockerd answered to `insertDefaults=true` for this very spec, but for `Isolation`, which it adds always.
+    /// The expected value is dockerd's response to `insertDefaults=true` for this spec, without
+    /// `Isolation`, which dockerd always adds.
     #[test]
     fn writes_out_what_docker_writes_out() {
         let mut want = value(CREATE);
@@ -202,7 +205,7 @@ mod tests {
                 }
             );
             assert_eq!(parse(&resolve_minimum(text)).unwrap(), before);
-            assert_eq!(resolve_defaults(&full), full, "twice is once");
+            assert_eq!(resolve_defaults(&full), full, "inserting defaults is idempotent");
         }
     }
 

@@ -1,23 +1,25 @@
-//! What a task refers to that operators made before: secrets and configs as files, and networks.
+//! Parser for a task's references to secrets, configs and networks.
 
 use super::SpecError;
 use super::read::{Field, quoted};
 use crate::object::{FileRef, NetworkRef, ObjectKind};
 use std::collections::BTreeSet;
 
-/// Where a secret lands whose target is a mere name; a config lands in the root directory, as in Docker.
+/// Directory for secrets with a relative target. As in Docker, configs use the root directory.
 const SECRETS_DIR: &str = "/run/secrets";
-/// Read by all.
+/// Default file mode: readable by all users.
 const DEFAULT_MODE: u64 = 0o444;
-/// Files and networks of one service; more is somebody's mistake.
+/// Maximum number of secrets and configs of one service.
 const MAX_FILES: usize = 200;
+/// Maximum number of networks of one service.
 const MAX_NETWORKS: usize = 50;
-/// Every node's own, by Docker's name, which is its id here, too.
+/// Docker's name for the host network. It is also used as that network's id.
 pub const HOST_NETWORK: &str = "host";
-/// Who makes a network is told, and who puts a service on one.
+/// Warning for an operator who creates a network or attaches a service to one.
 pub const NETWORKS_ARE_LOCAL: &str =
     "names resolve only between containers of one node for now: reach other nodes by a published port";
 
+/// Parses the `Secrets` and `Configs` of a `ContainerSpec`. Each must have a different target path.
 pub(super) fn files(container: &Field<'_>) -> Result<Vec<FileRef>, SpecError> {
     let mut files = Vec::new();
     let mut targets = BTreeSet::new();
@@ -50,12 +52,12 @@ fn file(item: &Field<'_>, kind: ObjectKind) -> Result<FileRef, SpecError> {
         .map_err(|_| id.bad(format!("{} is not the id of a {}", quoted(id.text().unwrap_or("")), kind.as_str())))?;
     let name = item.at(name_key)?.text()?.to_owned();
     if !file.is_present() {
-        return Err(file.bad(format!("missing: where the container is to have the {}", kind.as_str())));
+        return Err(file.bad(format!("missing: expected the target file for the {}", kind.as_str())));
     }
     let mode_field = file.at("Mode")?;
     let mode = mode_field.some_count(u64::from(u32::MAX))?.unwrap_or(DEFAULT_MODE);
     if mode > 0o7777 {
-        return Err(mode_field.bad(format!("{mode:o} is not a file's mode: want at most 7777 (octal)")));
+        return Err(mode_field.bad(format!("{mode:o} is not a valid file mode: expected at most 7777 (octal)")));
     }
     let owner = |key: &str| {
         let field = file.at(key)?;
@@ -71,7 +73,7 @@ fn file(item: &Field<'_>, kind: ObjectKind) -> Result<FileRef, SpecError> {
         name,
         uid: owner("UID")?,
         gid: owner("GID")?,
-        // Held to 07777 above.
+        // The check above limits the mode to 0o7777.
         mode: u32::try_from(mode).unwrap_or(0o444),
     })
 }
@@ -83,12 +85,15 @@ fn target(field: &Field<'_>, kind: ObjectKind, name: &str) -> Result<String, Spe
     };
     let plain = text.split('/').all(|part| part != "..") && !text.ends_with('/') && !text.is_empty();
     if !plain {
-        return Err(field.bad(format!("{} is not a file's path: want no .. and no / at its end", quoted(text))));
+        return Err(
+            field.bad(format!("{} is not a valid file path: it must not contain .. or end with /", quoted(text)))
+        );
     }
     Ok(target_path(kind, text))
 }
 
-/// The path of a secret or config that a template names by its target, as it stands in a spec or in full.
+/// Returns the absolute path in the container for the target of a secret or config, which may be
+/// relative.
 pub fn target_path(kind: ObjectKind, text: &str) -> String {
     match kind {
         _ if text.starts_with('/') => text.to_owned(),
@@ -97,7 +102,8 @@ pub fn target_path(kind: ObjectKind, text: &str) -> String {
     }
 }
 
-/// The networks of the cluster; `None`: the node's own, beside which there can be no other.
+/// Parses `TaskTemplate.Networks`. Returns `None` for the host network, which cannot be combined
+/// with other networks.
 pub(super) fn networks(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<Option<Vec<NetworkRef>>, SpecError> {
     let mut networks: Vec<NetworkRef> = Vec::new();
     let items = field.items()?;
@@ -106,11 +112,11 @@ pub(super) fn networks(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<
         let target = item.at("Target")?;
         let text = target.text()?;
         if text.is_empty() {
-            return Err(target.bad("missing: want a network's name or id"));
+            return Err(target.bad("missing: expected a network's name or id"));
         }
         item.at("DriverOpts")?.refuse_if_set("a network's driver options for one service are")?;
         if text == HOST_NETWORK {
-            // Aliases say nothing there, and docker's stacks may send some.
+            // Aliases have no effect on the host network, but `docker stack deploy` may send some.
             on_host = true;
         } else if networks.iter().all(|known| known.target != text) {
             networks.push(NetworkRef { target: text.to_owned(), aliases: item.at("Aliases")?.words()? });
@@ -122,10 +128,9 @@ pub(super) fn networks(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<
     if on_host {
         return match networks.first() {
             None => Ok(None),
-            Some(other) => Err(field.bad(format!(
-                "a container on its node's network (host) can't be on {} as well",
-                quoted(&other.target)
-            ))),
+            Some(other) => {
+                Err(field.bad(format!("a container on the host network can't be on {} as well", quoted(&other.target))))
+            }
         };
     }
     if !networks.is_empty() {

@@ -1,48 +1,66 @@
-//! What Swarm refuses and users ask for: devices of the node, privileges, the size of /dev/shm, GPUs. Docker's spec has no
-//! place for them, so they stand in labels of the service, which every client of its API can set:
-//! `peer.devices=/dev/ttyUSB0,/dev/fuse:/dev/fuse:rw`, `peer.privileged=true`, `peer.shm-size=256m`, `peer.gpus=all`.
-//! They become part of what the container is: a change of them replaces tasks.
+//! Container settings that Swarm does not support: devices, privileged mode, the size of
+//! `/dev/shm`, and GPUs.
+//!
+//! Docker's spec has no fields for them, so they are stored in service labels, which every API
+//! client can set. For example: `peer.devices=/dev/ttyUSB0,/dev/fuse:/dev/fuse:rw`,
+//! `peer.privileged=true`, `peer.shm-size=256m` and `peer.gpus=all`. They are part of the container
+//! spec, so changing them replaces the tasks.
 
 use super::SpecError;
 use super::read::quoted;
 use std::collections::BTreeMap;
 use std::fmt;
 
+/// Service label with a comma-separated list of [`Device`] mappings.
 pub const DEVICES: &str = "peer.devices";
+/// Service label that enables privileged mode: `true` or `false`.
 pub const PRIVILEGED: &str = "peer.privileged";
+/// Service label with the size of `/dev/shm`, such as `256m`.
 pub const SHM_SIZE: &str = "peer.shm-size";
+/// Service label that requests GPUs: `all`, a number, or `device=ID[,ID...]`.
 pub const GPUS: &str = "peer.gpus";
 
-/// More of a label's entries are somebody's mistake.
+/// Maximum number of devices or GPU ids in one label.
 const MAX_DEVICES: usize = 100;
 
+/// The devices and privileges that a container receives.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Hardware {
+    /// Host devices to map into the container.
     pub devices: Vec<Device>,
+    /// True to run the container in privileged mode.
     pub privileged: bool,
-    /// Of /dev/shm; nothing leaves it to the engine.
+    /// Size of `/dev/shm` in bytes. `None` uses the engine's default.
     pub shm_bytes: Option<u64>,
+    /// GPUs to assign to the container.
     pub gpus: Option<Gpus>,
 }
 
-/// `HOST[:CONTAINER[:PERMISSIONS]]`, or `HOST:PERMISSIONS`, as docker run takes it.
+/// A device mapping in the syntax of `docker run --device`: `HOST[:CONTAINER[:PERMISSIONS]]` or
+/// `HOST:PERMISSIONS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
+    /// Absolute path on the node.
     pub host: String,
+    /// Absolute path in the container.
     pub container: String,
-    /// Of r, w and m (mknod).
+    /// A combination of `r` (read), `w` (write) and `m` (mknod).
     pub permissions: String,
 }
 
+/// The GPUs that a container requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Gpus {
+    /// All GPUs of the node.
     All,
+    /// This number of GPUs.
     Count(u32),
-    /// By the ids or numbers that their driver has for them.
+    /// The GPUs with these ids or indexes, as their driver reports them.
     Named(Vec<String>),
 }
 
 impl Hardware {
+    /// Parses the settings from a service's labels.
     pub(super) fn of(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
         fn read<T: std::str::FromStr<Err = String>>(
             labels: &BTreeMap<String, String>,
@@ -74,7 +92,7 @@ impl std::str::FromStr for Devices {
         }
         for (n, device) in devices.iter().enumerate() {
             if devices.iter().take(n).any(|other| other.container == device.container) {
-                return Err(format!("two devices are to be {} in the container", device.container));
+                return Err(format!("two devices are mapped to {} in the container", device.container));
             }
         }
         Ok(Self(devices))
@@ -97,17 +115,17 @@ impl std::str::FromStr for Device {
             [host, mode] if is_mode(mode) => (*host, *host, *mode),
             [host, container] => (*host, *container, "rwm"),
             [host, container, mode] if is_mode(mode) => (*host, *container, *mode),
-            [_, _, _] => return bad("the permissions are of r, w and m, as rw"),
-            _ => return bad("want HOST[:CONTAINER[:PERMISSIONS]], as /dev/ttyUSB0:/dev/modem:rw"),
+            [_, _, _] => return bad("the permissions must be a combination of r, w and m, for example rw"),
+            _ => return bad("expected HOST[:CONTAINER[:PERMISSIONS]], for example /dev/ttyUSB0:/dev/modem:rw"),
         };
         if !host.starts_with('/') || !container.starts_with('/') || text.contains(',') {
-            return bad("want absolute paths, as /dev/ttyUSB0:/dev/modem");
+            return bad("expected absolute paths, for example /dev/ttyUSB0:/dev/modem");
         }
         Ok(Self { host: host.to_owned(), container: container.to_owned(), permissions: permissions.to_owned() })
     }
 }
 
-/// As the label has them.
+/// Formats devices as the value of [`DEVICES_LABEL`].
 pub fn list(devices: &[Device]) -> String {
     devices.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
@@ -122,7 +140,7 @@ impl std::str::FromStr for Gpus {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("GPUs {}: want all, a number, or device=ID[,ID...]", quoted(text));
+        let bad = || format!("GPUs {}: expected all, a number, or device=ID[,ID...]", quoted(text));
         if text == "all" {
             return Ok(Self::All);
         }
@@ -144,7 +162,7 @@ impl std::str::FromStr for Truth {
         match text {
             "true" => Ok(Self(true)),
             "false" => Ok(Self(false)),
-            _ => Err(format!("{}: want true or false", quoted(text))),
+            _ => Err(format!("{}: expected true or false", quoted(text))),
         }
     }
 }
@@ -156,7 +174,10 @@ impl std::str::FromStr for Size {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let bad = || {
-            format!("{} is no size: want a whole number with b, k, m, g or nothing behind it, as 256m", quoted(text))
+            format!(
+                "{} is not a size: expected a whole number with an optional suffix b, k, m or g, for example 256m",
+                quoted(text)
+            )
         };
         let (number, shift) = match text.to_ascii_lowercase().chars().last() {
             Some('b') => (&text[..text.len() - 1], 0),
@@ -203,15 +224,15 @@ mod tests {
             (DEVICES, "fuse", "absolute paths"),
             (DEVICES, "/dev/a:/dev/b:x", "of r, w and m"),
             (DEVICES, "/dev/a:/dev/b:rr", "of r, w and m"),
-            (DEVICES, "/a:/b:r:w", "want HOST"),
-            (DEVICES, "/dev/a,/dev/b:/dev/a", "two devices are to be /dev/a"),
-            (PRIVILEGED, "yes", "want true or false"),
-            (SHM_SIZE, "much", "is no size"),
-            (SHM_SIZE, "99999999999g", "is no size"),
-            (SHM_SIZE, "é", "is no size"),
-            (GPUS, "0", "want all"),
-            (GPUS, "", "want all"),
-            (GPUS, "device=", "want all"),
+            (DEVICES, "/a:/b:r:w", "expected HOST"),
+            (DEVICES, "/dev/a,/dev/b:/dev/a", "two devices are mapped to /dev/a"),
+            (PRIVILEGED, "yes", "expected true or false"),
+            (SHM_SIZE, "much", "is not a size"),
+            (SHM_SIZE, "99999999999g", "is not a size"),
+            (SHM_SIZE, "é", "is not a size"),
+            (GPUS, "0", "expected all"),
+            (GPUS, "", "expected all"),
+            (GPUS, "device=", "expected all"),
         ] {
             let error = read(key, value).unwrap_err();
             assert!(error.starts_with(&format!("Labels.{key}: ")) && error.contains(why), "{key}={value}: {error}");

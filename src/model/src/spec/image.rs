@@ -1,26 +1,28 @@
-//! Is this an image reference? `[host[:port]/]path[:tag][@algorithm:hex]`, after the grammar of
-//! distribution/reference. The engine has the last word; here only what can't be one is refused early.
+//! Syntax check for image references: `[host[:port]/]path[:tag][@algorithm:hex]`.
+//!
+//! It follows the grammar of distribution/reference. It only rejects clearly invalid references
+//! early. The engine makes the final decision.
 
 const MAX_NAME: usize = 255;
 const MAX_TAG: usize = 128;
 
-/// What is wrong with it, if anything.
+/// Returns the reason why `text` is not a valid image reference, or `None` if it is valid.
 pub(super) fn problem(text: &str) -> Option<&'static str> {
     let (name_and_tag, digest) = match text.split_once('@') {
         Some((before, digest)) => (before, Some(digest)),
         None => (text, None),
     };
     if digest.is_some_and(|d| !is_digest(d)) {
-        return Some("want a digest like sha256:<hex> after the @");
+        return Some("expected a digest like sha256:<hex> after the @");
     }
-    // A colon after the last slash begins the tag; one before it the registry's port.
+    // A colon after the last slash starts the tag. A colon before it starts the registry's port.
     let slash = name_and_tag.rfind('/').map_or(0, |at| at + 1);
     let (name, tag) = match name_and_tag[slash..].find(':') {
         Some(colon) => (&name_and_tag[..slash + colon], Some(&name_and_tag[slash + colon + 1..])),
         None => (name_and_tag, None),
     };
     if tag.is_some_and(|t| !is_tag(t)) {
-        return Some("want a tag of letters, digits, _ . - after the colon, at most 128");
+        return Some("expected a tag of letters, digits, _ . - after the colon, at most 128");
     }
     if name.len() > MAX_NAME {
         return Some("the name is longer than 255 characters");
@@ -38,12 +40,12 @@ pub(super) fn problem(text: &str) -> Option<&'static str> {
         return Some("the repository's name must be lower case");
     }
     if !path.split('/').all(is_component) {
-        return Some("want [HOST[:PORT]/]NAME[:TAG][@DIGEST]");
+        return Some("expected [HOST[:PORT]/]NAME[:TAG][@DIGEST]");
     }
     None
 }
 
-/// The first part of a name is a host if it couldn't be a component of a path.
+/// Returns true if the first part of a name is a registry host and not a path component.
 fn is_host_like(first: &str) -> bool {
     first == "localhost" || first.contains(['.', ':', '[']) || first.chars().any(|c| c.is_ascii_uppercase())
 }
@@ -70,7 +72,8 @@ fn is_host(text: &str) -> bool {
     host.is_none_or(|h| h.split('.').all(label)) && port.is_none_or(|p| p.parse::<u16>().is_ok())
 }
 
-/// Runs of lower-case letters and digits joined by `.`, `_`, `__` or dashes.
+/// Returns true if `text` consists of lowercase letters and digits, separated by `.`, `_`, `__` or
+/// dashes.
 fn is_component(text: &str) -> bool {
     let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let joined = |run: &str| run.is_empty() || matches!(run, "." | "_" | "__") || run.chars().all(|c| c == '-');

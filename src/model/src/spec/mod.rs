@@ -1,6 +1,8 @@
-//! A service spec as checked types. `parse` makes them from Docker's JSON, once, at the edge: whatever has
-//! one of these types is within its bounds and means something. Defaults are Swarm's (reference: moby/swarmkit
-//! api/defaults/service.go) and already filled in.
+//! Validated types for a service spec.
+//!
+//! [`parse()`] converts Docker's JSON to these types once, at the API boundary. A value of these
+//! types is always valid and within its limits. Swarm's defaults (moby/swarmkit,
+//! `api/defaults/service.go`) are already applied.
 
 mod container;
 mod defaults;
@@ -27,38 +29,51 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// A validated Docker `ServiceSpec`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ServiceSpec {
+    /// Service name.
     pub name: String,
+    /// Service labels.
     pub labels: BTreeMap<String, String>,
+    /// Scheduling mode.
     pub mode: Mode,
+    /// Template for the service's tasks.
     pub task: TaskSpec,
+    /// Policy for rolling updates.
     pub update: UpdateConfig,
+    /// Policy for rollbacks.
     pub rollback: UpdateConfig,
-    /// As the operator wrote them; a published port of 0 means "any". [`crate::service::Service::ports`] has the numbers.
+    /// Published ports as the operator specified them. A published port of 0 means any free port.
+    /// [`crate::service::Service::ports`] has the assigned numbers.
     pub ports: Vec<PublishedPort>,
 }
 
+/// How many tasks a service runs, and whether they run to completion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
+    /// Keeps this number of replicas running.
     Replicated(u32),
+    /// Keeps one task running on every eligible node.
     Global,
-    /// `total` slots, each run to a successful end once, `concurrent` of them at a time.
+    /// Runs a number of tasks, each until it succeeds once.
     ReplicatedJob {
+        /// Maximum number of tasks that run at the same time.
         concurrent: u32,
+        /// Number of tasks that must succeed.
         total: u32,
     },
-    /// Run to a successful end once on every node that fits.
+    /// Runs one task on every eligible node, until it succeeds once.
     GlobalJob,
 }
 
 impl Mode {
-    /// Each of its tasks is to come to an end.
+    /// Returns true if the tasks run to completion.
     pub fn is_job(self) -> bool {
         matches!(self, Mode::ReplicatedJob { .. } | Mode::GlobalJob)
     }
 
-    /// The name that Docker's filters and `--mode` have for it.
+    /// Returns the name that Docker uses in filters and in `--mode`.
     pub fn as_str(self) -> &'static str {
         match self {
             Mode::Replicated(_) => "replicated",
@@ -69,151 +84,222 @@ impl Mode {
     }
 }
 
-/// What a task runs and where it may: a change of it (but for `placement` where the node still fits) replaces tasks.
+/// Docker's `TaskTemplate`: what a task runs and where. Changing it replaces the tasks. A change of
+/// `placement` alone keeps the tasks whose node is still eligible.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TaskSpec {
+    /// The container to run.
     pub container: ContainerSpec,
+    /// Resource limits and reservations.
     pub resources: Resources,
+    /// When to restart the container after it exits.
     pub restart: RestartPolicy,
+    /// Rules for selecting a node.
     pub placement: Placement,
+    /// Logging driver. `None` uses the engine's default.
     pub log_driver: Option<LogDriver>,
-    /// Raised by `--force` to replace tasks whose spec is otherwise the same.
+    /// Counter that `--force` increases to replace tasks whose spec is otherwise unchanged.
     pub force_update: u64,
 }
 
+/// Docker's `ContainerSpec`: the configuration of a task's container.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct ContainerSpec {
+    /// Image reference.
     pub image: String,
+    /// Container labels.
     pub labels: BTreeMap<String, String>,
-    /// The entrypoint, as in Docker's `Command`.
+    /// The entrypoint, which Docker's API calls `Command`.
     pub command: Vec<String>,
+    /// Arguments for the entrypoint.
     pub args: Vec<String>,
+    /// Hostname. It may contain templates.
     pub hostname: Option<String>,
+    /// Environment as `KEY=value` entries. They may contain templates.
     pub env: Vec<String>,
+    /// Working directory, as an absolute path.
     pub dir: Option<String>,
+    /// User that runs the process.
     pub user: Option<String>,
+    /// Supplementary groups of the process.
     pub groups: Vec<String>,
+    /// True to allocate a pseudo-terminal.
     pub tty: bool,
+    /// True to keep standard input open.
     pub open_stdin: bool,
+    /// True to mount the root file system read-only.
     pub read_only: bool,
+    /// True to run an init process. `None` uses the engine's default.
     pub init: Option<bool>,
+    /// Volumes, bind mounts and tmpfs mounts.
     pub mounts: Vec<Mount>,
+    /// Signal that stops the container. `None` uses the image's signal, or SIGTERM.
     pub stop_signal: Option<String>,
-    /// From SIGTERM to SIGKILL; 10 s unless set.
+    /// Time between the stop signal and SIGKILL. `None` means [`DEFAULT_STOP_GRACE`].
     pub stop_grace: Option<Duration>,
+    /// Health check. `None` uses the image's health check.
     pub healthcheck: Option<Healthcheck>,
-    /// "IP host [alias...]" as in hosts(5).
+    /// Extra lines for `/etc/hosts`, in the form "IP host [alias...]".
     pub hosts: Vec<String>,
+    /// DNS resolver settings.
     pub dns: Dns,
+    /// Kernel parameters.
     pub sysctls: BTreeMap<String, String>,
+    /// Linux capabilities to add.
     pub cap_add: Vec<String>,
+    /// Linux capabilities to drop.
     pub cap_drop: Vec<String>,
+    /// Process resource limits.
     pub ulimits: Vec<Ulimit>,
+    /// Adjustment of the out-of-memory score, from -1000 to 1000.
     pub oom_score_adj: i64,
-    /// Secrets and configs.
+    /// Secrets and configs that are mounted as files.
     pub files: Vec<FileRef>,
-    /// None: the engine's default network. From `TaskTemplate.Networks`.
+    /// Networks from `TaskTemplate.Networks`. If empty, the container uses the engine's default
+    /// network.
     pub networks: Vec<NetworkRef>,
-    /// On its node's own network instead: no other, and no ports but the node's.
+    /// True if the container uses the host network. It then has no other network, and it listens
+    /// directly on the node's ports.
     pub host_network: bool,
-    /// From labels of the service.
+    /// Devices and privileges, from the service's labels.
     pub hardware: Hardware,
-    /// It runs at most once in its slot, and stops itself when it has had no contact with the lease holder for so long. From a
-    /// label of the service.
+    /// If set, at most one task runs in each slot. The task stops itself after this long without
+    /// contact with the leader. It comes from a service label.
     pub stop_after_disconnect: Option<Duration>,
 }
 
+/// Swarm's default time between the stop signal and SIGKILL.
 pub const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
 
 impl ContainerSpec {
+    /// Returns the time between the stop signal and SIGKILL, with the default applied.
     pub fn stop_grace(&self) -> Duration {
         self.stop_grace.unwrap_or(DEFAULT_STOP_GRACE)
     }
 }
 
+/// Settings for a container's `/etc/resolv.conf`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Dns {
+    /// IP addresses of the name servers.
     pub servers: Vec<String>,
+    /// Search domains.
     pub search: Vec<String>,
+    /// Resolver options.
     pub options: Vec<String>,
 }
 
+/// A process resource limit, as in `setrlimit(2)`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ulimit {
+    /// Name of the limit, such as "nofile".
     pub name: String,
+    /// Soft limit, or -1 for unlimited.
     pub soft: i64,
+    /// Hard limit, or -1 for unlimited.
     pub hard: i64,
 }
 
+/// The logging driver of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogDriver {
-    /// Empty: the engine's default.
+    /// Driver name. If empty, the engine's default driver is used.
     pub name: String,
+    /// Driver options.
     pub options: BTreeMap<String, String>,
 }
 
+/// A file system mount in a container.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Mount {
+    /// Mount type.
     pub kind: MountKind,
-    /// Host path of a bind, name of a volume (none: anonymous), nothing for tmpfs.
+    /// The host path of a bind mount, or the name of a volume. `None` for an anonymous volume or a
+    /// tmpfs.
     pub source: Option<String>,
+    /// Path in the container.
     pub target: String,
+    /// True for a read-only mount.
     pub read_only: bool,
-    /// Docker's BindOptions, VolumeOptions and TmpfsOptions as they came, passed on to the engine.
+    /// Docker's `BindOptions`, `VolumeOptions` or `TmpfsOptions`, passed to the engine unchanged.
     pub options: BTreeMap<String, serde_json::Value>,
 }
 
+/// The type of a [`Mount`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MountKind {
+    /// A path on the node.
     Bind,
+    /// A Docker volume.
     Volume,
+    /// An in-memory file system.
     Tmpfs,
 }
 
-/// `test` as in Docker: ["NONE"], ["CMD", args...] or ["CMD-SHELL", text]; empty inherits the image's.
-/// Zero durations and retries inherit too.
+/// A container health check. Fields that are empty or zero inherit the image's value.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Healthcheck {
+    /// The check, as in Docker: `["NONE"]`, `["CMD", args...]` or `["CMD-SHELL", command]`.
     pub test: Vec<String>,
+    /// Time between two checks.
     pub interval: Duration,
+    /// A check fails if it takes longer than this.
     pub timeout: Duration,
+    /// Time after the start during which failures do not count.
     pub start_period: Duration,
+    /// Time between two checks during the start period.
     pub start_interval: Duration,
+    /// Number of consecutive failures that make the container unhealthy.
     pub retries: u32,
 }
 
-/// Docker's, where nothing is said.
+// Docker's defaults for health checks.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 const HEALTH_RETRIES: u32 = 3;
-/// For a check of the image's own, whose times aren't known here.
+/// Minimum wait for a health check that the image defines, whose timing is unknown here.
 const IMAGES_HEALTH_WAIT: Duration = Duration::from_secs(10 * 60);
 
-/// Limits are enforced by the engine (0: none); reservations only count in placement.
+/// Resource limits and reservations. The engine enforces limits. Reservations only affect
+/// scheduling. Zero means none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Resources {
+    /// CPU limit in billionths of a CPU.
     pub limit_nano_cpus: u64,
+    /// Memory limit in bytes.
     pub limit_memory: u64,
+    /// Maximum number of processes.
     pub limit_pids: u64,
+    /// Reserved CPU in billionths of a CPU.
     pub reserve_nano_cpus: u64,
+    /// Reserved memory in bytes.
     pub reserve_memory: u64,
+    /// Reserved generic resources.
     pub reserve_generic: Generic,
 }
 
+/// Policy for restarting a container that has exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestartPolicy {
+    /// Which exits cause a restart.
     pub condition: RestartCondition,
+    /// Time to wait before a restart.
     pub delay: Duration,
-    /// 0: no limit.
+    /// Maximum number of restarts. 0 means unlimited.
     pub max_attempts: u64,
-    /// Attempts older than this don't count against `max_attempts`; zero: all count.
+    /// Only attempts within this period count for `max_attempts`. Zero means that all attempts
+    /// count.
     pub window: Duration,
 }
 
+/// The exits that cause a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartCondition {
+    /// Never restart.
     None,
+    /// Restart only after a failure.
     OnFailure,
+    /// Restart after every exit.
     Any,
 }
 
@@ -228,61 +314,89 @@ impl Default for RestartPolicy {
     }
 }
 
+/// Rules for selecting the node of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Placement {
+    /// Conditions that a node must all satisfy.
     pub constraints: Vec<Constraint>,
-    /// Spread over the values of these node attributes ("node.labels.zone"), the first is the outermost.
+    /// Node attributes, such as `node.labels.zone`, over whose values the tasks are spread evenly.
+    /// The first has the highest priority.
     pub spread: Vec<NodeAttribute>,
-    /// 0: no limit.
+    /// Maximum number of replicas on one node. 0 means unlimited.
     pub max_replicas: u64,
-    /// (os, architecture) the image runs on; empty: any. Empty parts match all.
+    /// Pairs of operating system and architecture that the image supports. An empty list or an
+    /// empty string matches any node.
     pub platforms: Vec<(String, String)>,
 }
 
-/// `node.labels.zone == east`: compared without regard to case, as Swarm does.
+/// A placement constraint such as `node.labels.zone == east`. As in Swarm, the comparison ignores
+/// case.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Constraint {
+    /// The node attribute to compare.
     pub attribute: NodeAttribute,
+    /// True for `==`, false for `!=`.
     pub equal: bool,
+    /// The value to compare with.
     pub value: String,
 }
 
+/// A node attribute that constraints and spread preferences can use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeAttribute {
+    /// `node.id`
     Id,
+    /// `node.hostname`
     Hostname,
+    /// `node.ip`
     Ip,
+    /// `node.role`
     Role,
+    /// `node.platform.os`
     Os,
+    /// `node.platform.arch`
     Arch,
+    /// `node.labels.KEY`
     Label(String),
+    /// `engine.labels.KEY`
     EngineLabel(String),
 }
 
+/// Policy for a rolling update or a rollback.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct UpdateConfig {
-    /// Slots replaced at once; 0 means all.
+    /// Number of slots that are replaced at the same time. 0 means all.
     pub parallelism: u32,
-    /// A slot's place in the budget stays taken this long after it is done.
+    /// How long a replaced slot continues to count against `parallelism`.
     pub delay: Duration,
+    /// What happens when the failures exceed `max_failure_ratio`.
     pub failure_action: FailureAction,
-    /// A task that fails within this after it first ran counts as a failure of the rollout.
+    /// A task that fails within this time after it first ran counts as a failure of the rollout.
     pub monitor: Duration,
+    /// Fraction of the slots that may fail, from 0 to 1.
     pub max_failure_ratio: f64,
-    /// None: the spec has no such config at all. That is stop-first, but for a drain of what [`ServiceSpec::bears_one_more`].
+    /// `None` if the spec omits this whole config. The order is then stop-first, except that a
+    /// drain uses start-first if [`ServiceSpec::tolerates_extra_replica`] is true.
     pub order: Option<Order>,
 }
 
+/// The reaction to a failing rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureAction {
+    /// Stop replacing tasks.
     Pause,
+    /// Continue to replace tasks.
     Continue,
+    /// Return to the previous revision.
     Rollback,
 }
 
+/// The order of the steps that replace a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
+    /// Stop the old task, then start the new one.
     StopFirst,
+    /// Start the new task, and stop the old one when the new one is running.
     StartFirst,
 }
 
@@ -299,32 +413,43 @@ impl Default for UpdateConfig {
     }
 }
 
+/// A port that a service publishes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublishedPort {
+    /// Optional name of the port.
     pub name: String,
+    /// Transport protocol.
     pub protocol: Protocol,
+    /// The container's port.
     pub target: u16,
-    /// 0 before a number was chosen.
+    /// The port on the nodes, or 0 until a number is assigned.
     pub published: u16,
+    /// On which nodes the port is open.
     pub mode: PublishMode,
 }
 
+/// A transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Protocol {
+    /// TCP.
     Tcp,
+    /// UDP.
     Udp,
+    /// SCTP. The routing mesh does not support it.
     Sctp,
 }
 
+/// How a port is published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PublishMode {
-    /// Answers on every node, spread over all replicas.
+    /// Every node accepts connections and balances them over all replicas.
     Ingress,
-    /// Bound on the node that runs the task.
+    /// The port is bound only on the node that runs the task.
     Host,
 }
 
 impl Protocol {
+    /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
         match self {
             Protocol::Tcp => "tcp",
@@ -335,6 +460,7 @@ impl Protocol {
 }
 
 impl PublishMode {
+    /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
         match self {
             PublishMode::Ingress => "ingress",
@@ -344,7 +470,8 @@ impl PublishMode {
 }
 
 impl ServiceSpec {
-    /// As long as the engine itself takes to call a container unhealthy, and one check more.
+    /// Returns how long a task may take to become healthy: the time that the engine needs to
+    /// declare the container unhealthy, plus one more check.
     pub fn health_wait(&self) -> Duration {
         let check = self.task.container.healthcheck.clone().unwrap_or_default();
         let or = |set: Duration, default: Duration| if set.is_zero() { default } else { set };
@@ -354,9 +481,12 @@ impl ServiceSpec {
         if check.test.is_empty() { wait.max(IMAGES_HEALTH_WAIT) } else { wait }
     }
 
-    /// Running tasks made from `old` must be replaced to run `self` (on a node whose fit is checked elsewhere).
-    /// Labels of the service, replicas, update policy and placement alone don't touch them. The restart policy does, as in Swarm:
-    /// a task keeps the one that it was made with.
+    /// Returns true if tasks created from `old` must be replaced to run `self`.
+    ///
+    /// Changes to ordinary service labels, the replica count, the update policy or the placement do
+    /// not require it. The caller checks separately that each node is still eligible. As in Swarm,
+    /// a change of the restart policy does, because a task keeps the policy that it was created
+    /// with.
     pub fn needs_replacement(&self, old: &ServiceSpec) -> bool {
         self.task.container != old.task.container
             || self.task.resources != old.task.resources
@@ -366,9 +496,16 @@ impl ServiceSpec {
             || self.host_ports().ne(old.host_ports())
     }
 
-    /// One replica more for a moment asks nothing of it that scaling doesn't: several run at once anyway, and for ever, none of
-    /// them has anything of its own (a volume that it writes to, its number in what it is told), and nobody gave it a policy, which may have been
-    /// chosen for its order. (Of templates among its secrets and configs the spec knows nothing.)
+    /// Returns true if briefly running one extra replica is as safe as scaling up.
+    ///
+    /// That is the case if all of the following hold:
+    ///
+    /// - The service has at least two replicas, always restarts them, and is not at-most-once.
+    /// - No replica has its own state or identity: a writable mount, or a `.Task` template in its
+    ///   environment or hostname.
+    /// - The operator set no update or rollback policy, which might have been chosen for its order.
+    ///
+    /// The caller must check separately for templates in the service's secrets and configs.
     pub fn bears_one_more(&self) -> bool {
         let container = &self.task.container;
         let keeps = |mount: &Mount| mount.kind != MountKind::Tmpfs && !mount.read_only;
@@ -382,12 +519,13 @@ impl ServiceSpec {
             && !container.env.iter().chain(&container.hostname).any(names_its_task)
     }
 
-    /// What a port of this spec asks of the mesh, its number chosen or not.
+    /// Returns the mesh options of `port`, whether or not its number has been assigned.
     pub fn options(&self, port: &PublishedPort) -> PortOptions {
         PortOptions::of(&self.labels, port)
     }
 
-    /// Ports bound by the container itself; the mesh's can change under a running task.
+    /// Iterates over the host-mode ports, which the container binds itself. Ingress ports can
+    /// change without replacing the task.
     pub fn host_ports(&self) -> impl Iterator<Item = &PublishedPort> {
         self.ports.iter().filter(|p| p.mode == PublishMode::Host)
     }

@@ -1,8 +1,10 @@
-//! Docker's ServiceSpec, from JSON text to checked types, once, at the edge. What is wrong is named by its exact
-//! JSON path with what is wanted instead. What we can't do yet is refused where leaving it out would harm the user,
-//! and warned about where it doesn't.
+//! Parser from Docker's `ServiceSpec` JSON to validated types.
 //!
-//! Fields that nobody here knows are ignored: the text itself is what is stored and given back.
+//! An error contains the exact JSON path and the expected value. An unsupported setting is rejected
+//! if ignoring it would harm the user. Otherwise it produces a warning.
+//!
+//! Unknown fields are ignored. They are not lost, because the original JSON text is what is stored
+//! and returned.
 
 use super::container::container;
 use super::files::networks;
@@ -17,41 +19,46 @@ use crate::generic::{self, Generic};
 use crate::limits::{MAX_REPLICAS, MAX_SPEC_BYTES};
 use std::collections::BTreeSet;
 
+/// An invalid field in a service spec.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {why}")]
 pub struct SpecError {
-    /// As Docker's JSON names it: "TaskTemplate.ContainerSpec.Image".
+    /// JSON path of the field, such as `TaskTemplate.ContainerSpec.Image`.
     pub field: String,
+    /// Why the field is invalid.
     pub why: String,
 }
 
-/// A name is at most this long, so that it can be one label of a DNS name.
+/// Maximum length of a service name, which must fit in one DNS label.
 const MAX_NAME_CHARS: usize = 63;
-/// The least CPU and memory that can be limited or reserved; Swarm's.
+// Swarm's minimum values for limits and reservations.
 const MIN_NANO_CPUS: u64 = 1_000_000;
 const MIN_MEMORY_BYTES: u64 = 4 * 1024 * 1024;
 /// Docker's integers are signed.
 const MAX_SIGNED: u64 = i64::MAX.unsigned_abs();
 
-/// Docker's ServiceSpec as JSON text, checked, with the defaults filled in.
+/// Parses and validates Docker's `ServiceSpec` JSON, and applies the defaults. Returns the first
+/// error.
 pub fn parse(json: &str) -> Result<ServiceSpec, SpecError> {
     parse_with_warnings(json).map(|(spec, _)| spec)
 }
 
-/// What a spec asks for that has no effect here, each as "field: what"; nothing for a spec that is refused.
+/// Returns a warning of the form "field: message" for each setting that has no effect. Returns no
+/// warnings for an invalid spec.
 pub fn warnings(json: &str) -> Vec<String> {
     parse_with_warnings(json).map(|(_, warnings)| warnings).unwrap_or_default()
 }
 
+/// Combines [`parse()`] and [`warnings`] in one pass.
 pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<String>), SpecError> {
     let whole = |why: String| SpecError { field: "ServiceSpec".to_owned(), why };
     if json.len() > MAX_SPEC_BYTES {
         return Err(whole(format!("{} bytes, more than the {MAX_SPEC_BYTES} allowed", json.len())));
     }
-    // The parser's own message ends with the line and the column.
+    // serde_json's message ends with the line and column.
     let value: serde_json::Value = serde_json::from_str(json).map_err(|e| whole(format!("not JSON: {e}")))?;
     if !value.is_object() {
-        return Err(whole("want an object".to_owned()));
+        return Err(whole("expected an object".to_owned()));
     }
     let mut warnings = Vec::new();
     let spec = service(&Field::root(&value), &mut warnings)?;
@@ -91,19 +98,19 @@ fn service(root: &Field<'_>, warnings: &mut Vec<String>) -> Result<ServiceSpec, 
     Ok(spec)
 }
 
-/// A container on its node's network takes its ports there by itself: the mesh has nothing to lead to, and the engine
-/// nothing to bind. A port in host mode says which one it takes, so that no two such tasks are placed on one node.
+/// Validates the ports of a service on the host network. Its container listens directly on the
+/// node's ports, so the mesh cannot route to it and the engine binds nothing. A host-mode port
+/// declares which port it uses, so that the scheduler does not place two such tasks on one node.
 fn on_host_network(endpoint: &Field<'_>, ports: &[PublishedPort]) -> Result<(), SpecError> {
     for (port, item) in ports.iter().zip(endpoint.at("Ports")?.items()?) {
         if port.mode == PublishMode::Ingress {
             return Err(item.at("PublishMode")?.bad(
-                "a container on its node's network (host) can't be reached through the mesh: publish the port with \
-                 mode=host, or take another network",
+                "a container on the host network can't be reached through the mesh: publish the port with mode=host, or use another network",
             ));
         }
         if port.published != port.target {
             return Err(item.at("PublishedPort")?.bad(format!(
-                "a container on its node's network (host) listens on its own port: want {}, found {}",
+                "a container on the host network must publish its target port: expected {}, found {}",
                 port.target, port.published
             )));
         }
@@ -111,11 +118,11 @@ fn on_host_network(endpoint: &Field<'_>, ports: &[PublishedPort]) -> Result<(), 
     Ok(())
 }
 
-/// `[a-zA-Z0-9]+([a-zA-Z0-9-_.]*[a-zA-Z0-9])?`
+/// Parses a service name, which must match `[a-zA-Z0-9]+([a-zA-Z0-9-_.]*[a-zA-Z0-9])?`.
 fn name(field: &Field<'_>) -> Result<String, SpecError> {
     let text = field.text()?;
     if text.is_empty() {
-        return Err(field.bad("missing: want a name for the service"));
+        return Err(field.bad("missing: expected a name for the service"));
     }
     if text.len() > MAX_NAME_CHARS {
         return Err(field.bad(format!("{} is longer than {MAX_NAME_CHARS} characters", quoted(text))));
@@ -124,14 +131,15 @@ fn name(field: &Field<'_>) -> Result<String, SpecError> {
     let inner = |c: char| edge(c) || "-_.".contains(c);
     if !text.starts_with(edge) || !text.ends_with(edge) || !text.chars().all(inner) {
         return Err(field.bad(format!(
-            "{} is not a valid name: want letters, digits, - _ . with a letter or digit at both ends",
+            "{} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends",
             quoted(text)
         )));
     }
     Ok(text.to_owned())
 }
 
-/// What a service that comes to an end has otherwise: Swarm refuses no restart policy for it, and reads `any` as this.
+/// Applies the rules for jobs. As in Swarm, the restart condition `any` is treated as `on-failure`.
+/// Update and rollback configs produce a warning.
 fn job(root: &Field<'_>, mut spec: ServiceSpec, warnings: &mut Vec<String>) -> Result<ServiceSpec, SpecError> {
     if spec.task.restart.condition == RestartCondition::Any {
         spec.task.restart.condition = RestartCondition::OnFailure;
@@ -154,9 +162,9 @@ fn mode(field: &Field<'_>) -> Result<Mode, SpecError> {
         }
     }
     if let [(first, _), (second, _), ..] = &given[..] {
-        return Err(field.bad(format!("both {first} and {second}: want one of them")));
+        return Err(field.bad(format!("both {first} and {second}: expected one of them")));
     }
-    // MAX_REPLICAS fits.
+    // MAX_REPLICAS fits in a u32.
     let count = |field: Field<'_>| -> Result<Option<u32>, SpecError> {
         Ok(field.some_count(MAX_REPLICAS)?.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))
     };
@@ -212,13 +220,16 @@ fn resources(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<Resources,
     })
 }
 
-/// As in Swarm a service asks for a number, never for a certain one by its name.
+/// Parses reservations of generic resources. As in Swarm, a service reserves a number of units and
+/// cannot request a unit by name.
 fn generic(field: &Field<'_>) -> Result<Generic, SpecError> {
     let mut generic = Generic::new();
     for item in field.items()? {
         let named = item.at("NamedResourceSpec")?;
         if named.says_something() {
-            return Err(named.bad("a service reserves a number of a resource: want DiscreteResourceSpec"));
+            return Err(
+                named.bad("a service reserves a number of units, not a named unit: expected DiscreteResourceSpec")
+            );
         }
         let discrete = item.at("DiscreteResourceSpec")?;
         let value = discrete.at("Value")?.count(MAX_SIGNED)?;
@@ -230,14 +241,14 @@ fn generic(field: &Field<'_>) -> Result<Generic, SpecError> {
 fn nano_cpus(field: &Field<'_>) -> Result<u64, SpecError> {
     match field.count(MAX_SIGNED)? {
         n if n == 0 || n >= MIN_NANO_CPUS => Ok(n),
-        n => Err(field.bad(format!("{n} is too little: want 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"))),
+        n => Err(field.bad(format!("{n} is too little: expected 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"))),
     }
 }
 
 fn memory(field: &Field<'_>) -> Result<u64, SpecError> {
     match field.count(MAX_SIGNED)? {
         n if n == 0 || n >= MIN_MEMORY_BYTES => Ok(n),
-        n => Err(field.bad(format!("{n} is too little: want 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"))),
+        n => Err(field.bad(format!("{n} is too little: expected 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"))),
     }
 }
 
@@ -258,14 +269,14 @@ fn restart(field: &Field<'_>) -> Result<RestartPolicy, SpecError> {
 fn log_driver(field: &Field<'_>) -> Result<Option<LogDriver>, SpecError> {
     let name = field.at("Name")?;
     let options = field.at("Options")?.text_map()?;
-    // Options without a name are for the engine's own driver.
+    // Options without a driver name apply to the engine's default driver.
     let name = name.some_text()?.unwrap_or_default();
     Ok((!name.is_empty() || !options.is_empty()).then_some(LogDriver { name, options }))
 }
 
-/// As in Docker, `Parallelism` counts as 0 (all at once) in a config that is given without it, and as 1 only
-/// where the whole config is absent. Docker's clients leave `Monitor` out for its default, so a 0 that is
-/// written out is meant.
+/// Parses an update or rollback config. As in Docker, `Parallelism` is 1 if the whole config is
+/// absent, and 0 (all at once) if only that field is absent. Docker's clients omit `Monitor` to get
+/// the default, so an explicit 0 means zero.
 fn update(field: &Field<'_>) -> Result<UpdateConfig, SpecError> {
     let default = UpdateConfig::default();
     if !field.is_present() {
@@ -287,7 +298,8 @@ fn update(field: &Field<'_>) -> Result<UpdateConfig, SpecError> {
     })
 }
 
-/// A rollback isn't rolled back. Swarm takes the word and pauses, so we do and say it.
+/// Parses a rollback config. A rollback cannot be rolled back. Like Swarm, this accepts the failure
+/// action `rollback` and pauses instead. It also adds a warning.
 fn rollback(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<UpdateConfig, SpecError> {
     let mut config = update(field)?;
     if config.failure_action == FailureAction::Rollback {
@@ -347,7 +359,7 @@ fn port_number(field: &Field<'_>, least: u16) -> Result<u16, SpecError> {
     u16::try_from(number)
         .ok()
         .filter(|n| *n >= least)
-        .ok_or_else(|| field.bad(format!("{number} is out of range: want {least} to 65535")))
+        .ok_or_else(|| field.bad(format!("{number} is out of range: expected {least} to 65535")))
 }
 
 #[cfg(test)]

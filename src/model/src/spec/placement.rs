@@ -1,5 +1,7 @@
-//! Where tasks may run: constraints, spread preferences, platforms. The grammar is that of
-//! moby/swarmkit manager/constraint; what can never match there is refused here.
+//! Parser for placement rules: constraints, spread preferences and platforms.
+//!
+//! The grammar is that of moby/swarmkit (`manager/constraint`). A constraint that can never match
+//! in Swarm is rejected here.
 
 use super::read::{Field, quoted};
 use super::{Constraint, NodeAttribute, Placement, SpecError};
@@ -7,6 +9,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+/// Parses `TaskTemplate.Placement`.
 pub(super) fn placement(field: &Field<'_>) -> Result<Placement, SpecError> {
     let mut out = Placement { max_replicas: field.at("MaxReplicas")?.count(u64::MAX)?, ..Placement::default() };
     for item in field.at("Constraints")?.items()? {
@@ -16,7 +19,9 @@ pub(super) fn placement(field: &Field<'_>) -> Result<Placement, SpecError> {
         let spread = item.at("Spread")?;
         let descriptor = spread.at("SpreadDescriptor")?;
         if descriptor.text()?.is_empty() {
-            return Err(descriptor.bad("missing: want a node attribute to spread over, as node.labels.zone"));
+            return Err(
+                descriptor.bad("missing: expected a node attribute to spread over, for example node.labels.zone")
+            );
         }
         out.spread.push(descriptor.text()?.parse().map_err(|why: String| descriptor.bad(why))?);
     }
@@ -35,7 +40,7 @@ impl FromStr for Constraint {
             .filter_map(|(sign, equal)| Some((text.find(sign)?, equal)))
             .min_by_key(|(at, _)| *at);
         let Some((at, equal)) = operator else {
-            return Err(format!("constraint {} has no operator: want == or !=", quoted(text)));
+            return Err(format!("constraint {} has no operator: expected == or !=", quoted(text)));
         };
         let attribute = text[..at].trim().parse()?;
         let value = text[at + 2..].trim();
@@ -49,20 +54,20 @@ fn check_value(attribute: &NodeAttribute, value: &str) -> Result<(), String> {
         return Err("nothing to compare with".to_owned());
     }
     if value.contains('=') || value.chars().any(char::is_control) {
-        return Err(format!("{} is no value to compare with", quoted(value)));
+        return Err(format!("{} is not a valid value: it must not contain = or control characters", quoted(value)));
     }
     match attribute {
         NodeAttribute::Ip if parse_network(value).is_none() => {
-            Err(format!("{} is neither an IP address nor a network as 10.0.0.0/8", quoted(value)))
+            Err(format!("{} is neither an IP address nor a network such as 10.0.0.0/8", quoted(value)))
         }
         NodeAttribute::Role if !["manager", "worker"].iter().any(|role| value.eq_ignore_ascii_case(role)) => {
-            Err(format!("unknown role {}: want manager or worker", quoted(value)))
+            Err(format!("unknown role {}: expected manager or worker", quoted(value)))
         }
         _ => Ok(()),
     }
 }
 
-/// "10.1.2.3" or "10.0.0.0/8" as an address and the number of leading bits that count.
+/// Parses "10.1.2.3" or "10.0.0.0/8" into an address and a prefix length.
 fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
     let (address, bits) = match text.split_once('/') {
         Some((address, bits)) => (address, Some(bits)),
@@ -74,7 +79,8 @@ fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
     (bits <= width).then_some((address, bits))
 }
 
-/// False for what is no network, too.
+/// Returns true if `address` is in `network`, which is an IP address or a CIDR block. Returns false
+/// if `network` is invalid.
 pub fn is_within(address: IpAddr, network: &str) -> bool {
     let Some((base, bits)) = parse_network(network) else { return false };
     match (address.to_canonical(), base) {
@@ -104,7 +110,7 @@ const ENGINE_LABELS: &str = "engine.labels.";
 impl FromStr for NodeAttribute {
     type Err = String;
 
-    /// Names match without regard to case, keys of labels with it.
+    /// Parses an attribute. Attribute names ignore case. Label keys are case-sensitive.
     fn from_str(text: &str) -> Result<Self, String> {
         if let Some((_, attribute)) = ATTRIBUTES.iter().find(|(name, _)| text.eq_ignore_ascii_case(name)) {
             return Ok(attribute.clone());
@@ -121,7 +127,7 @@ impl FromStr for NodeAttribute {
         }
         let known: Vec<&str> = ATTRIBUTES.iter().map(|(name, _)| *name).collect();
         Err(format!(
-            "unknown node attribute {}: want {}, {NODE_LABELS}KEY or {ENGINE_LABELS}KEY",
+            "unknown node attribute {}: expected {}, {NODE_LABELS}KEY or {ENGINE_LABELS}KEY",
             quoted(text),
             known.join(", ")
         ))
@@ -181,10 +187,10 @@ mod tests {
             ("==x", "unknown node attribute \"\""),
             ("node.labels.==x", "unknown node attribute"),
             ("node.labels.a b==x", "unknown node attribute"),
-            ("node.color==red", "want node.id, node.hostname, node.ip"),
-            ("node.role==leader", "want manager or worker"),
+            ("node.color==red", "expected node.id, node.hostname, node.ip"),
+            ("node.role==leader", "expected manager or worker"),
             ("node.ip==10.0.0.0/33", "neither an IP address nor a network"),
-            ("node.labels.a==b==c", "is no value"),
+            ("node.labels.a==b==c", "is not a valid value"),
             ("é==x", "unknown node attribute"),
         ] {
             let found = text.parse::<Constraint>().unwrap_err();

@@ -1,49 +1,61 @@
-//! What a published port asks of the mesh beyond Docker's fields: `protocol=http,sticky=source`. They stand in labels of
-//! the service, so that every client of Docker's API can set them and the spec's stored form stays Docker's:
-//! `peer.port.80` for the published port 80, `peer.port.target.8080` for every published port with that target (one whose
-//! number is chosen by the cluster has no other name). The number's own label goes before its target's, whole.
+//! Mesh options of a published port that Docker's spec has no fields for, such as
+//! `protocol=http,sticky=source`.
+//!
+//! The options are stored in service labels, so every API client can set them and the stored spec
+//! stays in Docker's format. `peer.port.80` applies to published port 80. `peer.port.target.8080`
+//! applies to every published port with target port 8080, which is the only way to name a port
+//! whose number the cluster assigns. If both labels exist, only the label for the published port is
+//! used.
 
 use super::{PublishMode, PublishedPort};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// What the labels begin with.
+/// Prefix of the labels that hold port options.
 pub const LABEL: &str = "peer.port.";
 const BY_TARGET: &str = "target.";
-/// What anybody could mean takes less.
+/// Maximum length of a label value. Every valid combination of options is shorter.
 const MAX_TEXT_BYTES: usize = 256;
 
+/// Load balancing options of one published port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct PortOptions {
+    /// The application protocol.
     pub protocol: AppProtocol,
-    /// All connections of one client address go to one replica while it is routable.
+    /// If true, all connections from one client address go to the same replica while it is
+    /// routable.
     pub sticky_source: bool,
-    /// A replica on the node that took the connection goes before all others.
+    /// If true, a replica on the node that accepted the connection is preferred.
     pub prefer_local: bool,
-    /// Connections to a replica begin with this header, which tells it the client's address.
+    /// If set, each connection to a replica starts with a PROXY protocol header that contains the
+    /// client's address.
     pub proxy_protocol: Option<ProxyProtocol>,
 }
 
-/// What is spoken on a port, as far as the mesh is to know.
+/// The application protocol that the mesh assumes for a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub enum AppProtocol {
-    /// Bytes, balanced by connection.
+    /// An opaque byte stream, balanced per connection.
     #[default]
     Tcp,
-    /// HTTP/1.1 and h2c from clients, HTTP/1.1 to replicas; balanced by request.
+    /// HTTP/1.1 or h2c from clients, and HTTP/1.1 to replicas. Balanced per request.
     Http,
-    /// The same clients, h2c (prior knowledge) to replicas, as gRPC servers speak it.
+    /// HTTP/1.1 or h2c from clients, and h2c with prior knowledge to replicas, as gRPC servers
+    /// require. Balanced per request.
     H2c,
 }
 
+/// Version of the PROXY protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProxyProtocol {
+    /// The text format.
     V1,
+    /// The binary format.
     V2,
 }
 
 impl PortOptions {
-    /// `key=value` pairs separated by commas, each key once.
+    /// Parses comma-separated `key=value` pairs. Fails on unknown, repeated or conflicting options.
     pub fn parse(text: &str) -> Result<Self, String> {
         if text.len() > MAX_TEXT_BYTES {
             return Err(format!("{} bytes, more than the {MAX_TEXT_BYTES} allowed", text.len()));
@@ -51,13 +63,13 @@ impl PortOptions {
         let mut options = Self::default();
         let mut seen = Vec::new();
         for pair in text.split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
-            let (key, value) = pair.split_once('=').ok_or_else(|| format!("{pair:?}: want key=value"))?;
+            let (key, value) = pair.split_once('=').ok_or_else(|| format!("{pair:?}: expected key=value"))?;
             let (key, value) = (key.trim(), value.trim());
             if seen.contains(&key) {
                 return Err(format!("{key} is given twice"));
             }
             seen.push(key);
-            let bad = |want: &str| Err(format!("invalid {key} {value:?}: want {want}"));
+            let bad = |want: &str| Err(format!("invalid {key} {value:?}: expected {want}"));
             match (key, value) {
                 ("protocol", "tcp") => options.protocol = AppProtocol::Tcp,
                 ("protocol", "http") => options.protocol = AppProtocol::Http,
@@ -73,27 +85,30 @@ impl PortOptions {
                 ("proxy-protocol", "v2") => options.proxy_protocol = Some(ProxyProtocol::V2),
                 ("proxy-protocol", "none") => options.proxy_protocol = None,
                 ("proxy-protocol", _) => return bad("v1, v2 or none"),
-                _ => return Err(format!("unknown option {key:?}: want protocol, sticky, prefer or proxy-protocol")),
+                _ => {
+                    return Err(format!("unknown option {key:?}: expected protocol, sticky, prefer or proxy-protocol"));
+                }
             }
         }
         if options.is_http() && options.proxy_protocol.is_some() {
-            return Err("proxy-protocol doesn't go with an HTTP-aware port, whose connections to replicas carry the \
-                 requests of many clients: X-Forwarded-For tells the address"
+            return Err("proxy-protocol can't be used with an HTTP port, because clients share its connections to replicas: use the X-Forwarded-For header instead"
                 .to_owned());
         }
         Ok(options)
     }
 
+    /// Returns true if the mesh balances individual HTTP requests.
     pub fn is_http(&self) -> bool {
         self.protocol != AppProtocol::Tcp
     }
 
-    /// The label that gives a port its options.
+    /// Returns the label key for a port's options. The key uses `target` if `published` is 0.
     pub fn label(published: u16, target: u16) -> String {
         if published == 0 { format!("{LABEL}{BY_TARGET}{target}") } else { format!("{LABEL}{published}") }
     }
 
-    /// Those of one port among a service's labels. What can't be read counts as nothing: it was refused at the edge.
+    /// Returns the options of `port` from a service's labels. An invalid label gives the defaults,
+    /// but the spec parser rejects such labels.
     pub fn of(labels: &BTreeMap<String, String>, port: &PublishedPort) -> Self {
         if !labels.keys().any(|label| label.starts_with(LABEL)) {
             return Self::default();
@@ -103,17 +118,18 @@ impl PortOptions {
         label.and_then(|text| Self::parse(text).ok()).unwrap_or_default()
     }
 
-    /// Of one label: whether it is well-formed and fits what is published; an error names what to mend, a warning says that it
-    /// has no effect.
+    /// Validates one service label against the published ports. Returns an error if it is an
+    /// invalid port label, and a warning if it has no effect.
     pub(super) fn check(key: &str, value: &str, ports: &[PublishedPort]) -> Result<Option<String>, String> {
         let Some(name) = key.strip_prefix(LABEL) else { return Ok(None) };
         let (number, by_target) = match name.strip_prefix(BY_TARGET) {
             Some(number) => (number, true),
             None => (name, false),
         };
-        // As it is written, so that no two labels mean one port.
+        // Require the canonical spelling of the number, so that two labels cannot name the same
+        // port.
         let number = number.parse::<u16>().ok().filter(|n| *n > 0 && n.to_string() == number).ok_or_else(|| {
-            format!("want {LABEL}80 for the published port 80, or {LABEL}{BY_TARGET}80 for ports with that target")
+            format!("expected {LABEL}80 for the published port 80, or {LABEL}{BY_TARGET}80 for ports with that target")
         })?;
         let options = Self::parse(value)?;
         let named = |p: &&PublishedPort| if by_target { p.target == number } else { p.published == number };
@@ -130,7 +146,7 @@ impl PortOptions {
     }
 }
 
-/// What differs from the defaults, as [`PortOptions::parse`] reads it.
+/// Formats the non-default options in the form that [`PortOptions::parse`] reads.
 impl fmt::Display for PortOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let protocol = match self.protocol {
@@ -162,10 +178,10 @@ mod tests {
         assert_eq!(all.to_string(), "sticky=source,prefer=local,proxy-protocol=v2");
         assert_eq!(PortOptions::parse("").unwrap(), PortOptions::default());
         for (text, word) in [
-            ("protocol=smtp", "want tcp, http or h2c"),
+            ("protocol=smtp", "expected tcp, http or h2c"),
             ("colour=red", "unknown option \"colour\""),
-            ("sticky=cookie", "want source or none"),
-            ("prefer", "want key=value"),
+            ("sticky=cookie", "expected source or none"),
+            ("prefer", "expected key=value"),
             ("sticky=source,sticky=none", "given twice"),
             ("protocol=http,proxy-protocol=v1", "X-Forwarded-For"),
             (&"x".repeat(257), "more than the 256"),
@@ -201,7 +217,7 @@ mod tests {
         assert_eq!(check("peer.port.53", "sticky=source"), Ok(None));
         for key in ["peer.port.", "peer.port.http", "peer.port.080", "peer.port.0", "peer.port.70000", "peer.port.+80"]
         {
-            assert!(check(key, "prefer=local").unwrap_err().contains("want peer.port.80"), "{key}");
+            assert!(check(key, "prefer=local").unwrap_err().contains("expected peer.port.80"), "{key}");
         }
     }
 
@@ -226,7 +242,7 @@ mod tests {
             prop_assert!(read.is_err() || read == Ok(options));
         }
 
-        /// Words that are nearly right.
+        /// The generated keys and values include near misses.
         #[test]
         fn only_known_words_are_taken(
             key in "protocol|sticky|prefer|proxy-protocol|proxy|Protocol", value in "http|h2c|tcp|source|local|v1|v2|none|HTTP|"

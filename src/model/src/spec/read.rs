@@ -1,26 +1,31 @@
-//! A cursor over JSON that knows where it stands, so that every complaint names its field as Docker's API does.
+//! A JSON cursor that tracks its path, so that every error names the field as Docker's API does.
 //!
-//! The rules are those of Go's decoder, which Docker's clients were written against: null is absent, absent is
-//! the zero value, unknown keys are ignored, and keys match without regard to case when none matches exactly
-//! (`HealthCheck` is `Healthcheck`).
+//! It follows the rules of Go's JSON decoder, which Docker's clients rely on:
+//!
+//! - Null is the same as absent, and an absent field has its zero value.
+//! - Unknown keys are ignored.
+//! - If no key matches exactly, keys match regardless of case (`HealthCheck` matches
+//!   `Healthcheck`).
 
 use super::SpecError;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+/// A position in a JSON document: its path, and its value if there is one. The accessors return an
+/// error if the value has the wrong type.
 pub(super) struct Field<'j> {
     path: String,
     value: Option<&'j Value>,
 }
 
-/// `key` in `map` as Go's decoder would find it.
+/// Finds `key` in `map` as Go's decoder does: an exact match first, then a case-insensitive one.
 pub(super) fn find_key<'m>(map: &'m Map<String, Value>, key: &str) -> Option<&'m str> {
     let exact = map.get_key_value(key).map(|(key, _)| key);
     exact.or_else(|| map.keys().find(|k| k.eq_ignore_ascii_case(key))).map(String::as_str)
 }
 
-/// Somebody's text in an error: quoted, and cut where it is long.
+/// Quotes user input for an error message and truncates it to 80 characters.
 pub(super) fn quoted(text: &str) -> String {
     const SHOWN: usize = 80;
     match text.char_indices().nth(SHOWN) {
@@ -41,6 +46,7 @@ fn kind(value: &Value) -> &'static str {
 }
 
 impl<'j> Field<'j> {
+    /// Returns a cursor at the root of a document.
     pub fn root(value: &'j Value) -> Self {
         Self::new(String::new(), Some(value))
     }
@@ -49,30 +55,33 @@ impl<'j> Field<'j> {
         Self { path, value: value.filter(|v| !v.is_null()) }
     }
 
+    /// Returns an error for this field.
     pub fn bad(&self, why: impl Into<String>) -> SpecError {
         let field = if self.path.is_empty() { "ServiceSpec".to_owned() } else { self.path.clone() };
         SpecError { field, why: why.into() }
     }
 
     fn wrong_kind(&self, want: &str) -> SpecError {
-        self.bad(format!("want {want}, found {}", self.value.map_or("nothing", kind)))
+        self.bad(format!("expected {want}, found {}", self.value.map_or("nothing", kind)))
     }
 
-    /// "path: text", for a warning.
+    /// Returns a warning for this field, in the form "path: text".
     pub fn note(&self, text: &str) -> String {
         format!("{}: {text}", self.path)
     }
 
+    /// Returns true if the field exists and is not null.
     pub fn is_present(&self) -> bool {
         self.value.is_some()
     }
 
-    /// There is an object here, be it empty: how Docker chooses one of several modes.
+    /// Returns true if the field is an object, even an empty one. Docker selects a service mode
+    /// this way.
     pub fn is_object(&self) -> Result<bool, SpecError> {
         Ok(self.object()?.is_some())
     }
 
-    /// It says more than the zero value of its type would.
+    /// Returns true if the value differs from the zero value of its type.
     pub fn says_something(&self) -> bool {
         match self.value {
             None | Some(Value::Null) => false,
@@ -84,7 +93,8 @@ impl<'j> Field<'j> {
         }
     }
 
-    /// Refuses what we would have to ignore at the user's expense.
+    /// Returns a "not supported yet" error if the field is set. `feature` must end with "is" or
+    /// "are".
     pub fn refuse_if_set(&self, what: &str) -> Result<(), SpecError> {
         if self.says_something() { Err(self.bad(format!("{what} not supported yet"))) } else { Ok(()) }
     }
@@ -97,13 +107,14 @@ impl<'j> Field<'j> {
         }
     }
 
-    /// The member `key`; absent where this object is absent.
+    /// Returns a cursor at the member `key`. The member is absent if this object is absent.
     pub fn at(&self, key: &str) -> Result<Field<'j>, SpecError> {
         let value = self.object()?.and_then(|map| map.get(find_key(map, key)?));
         let path = if self.path.is_empty() { key.to_owned() } else { [self.path.as_str(), ".", key].concat() };
         Ok(Field::new(path, value))
     }
 
+    /// Returns a cursor for each element of an array. An absent array is empty.
     pub fn items(&self) -> Result<Vec<Field<'j>>, SpecError> {
         match self.value {
             None => Ok(Vec::new()),
@@ -116,7 +127,8 @@ impl<'j> Field<'j> {
         }
     }
 
-    /// A string; empty where absent. No string of a spec may carry a NUL: no system call would take it.
+    /// Returns the string, which is empty if the field is absent. Rejects NUL characters, because
+    /// system calls do not accept them.
     pub fn text(&self) -> Result<&'j str, SpecError> {
         match self.value {
             None => Ok(""),
@@ -126,16 +138,17 @@ impl<'j> Field<'j> {
         }
     }
 
-    /// A string, or nothing where it is absent or empty.
+    /// Returns the string, or `None` if it is absent or empty.
     pub fn some_text(&self) -> Result<Option<String>, SpecError> {
         Ok(Some(self.text()?).filter(|t| !t.is_empty()).map(str::to_owned))
     }
 
+    /// Returns an array of strings.
     pub fn texts(&self) -> Result<Vec<String>, SpecError> {
         self.items()?.iter().map(|item| item.text().map(str::to_owned)).collect()
     }
 
-    /// A list of strings none of which is empty.
+    /// Returns an array of strings, and rejects empty strings.
     pub fn words(&self) -> Result<Vec<String>, SpecError> {
         for item in self.items()? {
             if item.text()?.is_empty() {
@@ -145,6 +158,7 @@ impl<'j> Field<'j> {
         self.texts()
     }
 
+    /// Returns an object with string values. Rejects empty keys and NUL characters.
     pub fn text_map(&self) -> Result<BTreeMap<String, String>, SpecError> {
         let mut out = BTreeMap::new();
         for (key, value) in self.object()?.into_iter().flatten() {
@@ -160,10 +174,12 @@ impl<'j> Field<'j> {
         Ok(out)
     }
 
+    /// Returns the boolean, or false if it is absent.
     pub fn flag(&self) -> Result<bool, SpecError> {
         Ok(self.some_flag()?.unwrap_or(false))
     }
 
+    /// Returns the boolean, or `None` if it is absent.
     pub fn some_flag(&self) -> Result<Option<bool>, SpecError> {
         match self.value {
             None => Ok(None),
@@ -172,76 +188,79 @@ impl<'j> Field<'j> {
         }
     }
 
+    /// Returns the signed integer, or `None` if it is absent.
     pub fn some_integer(&self) -> Result<Option<i64>, SpecError> {
         match self.value {
             None => Ok(None),
             Some(Value::Number(n)) => match n.as_i64() {
                 Some(i) => Ok(Some(i)),
-                None if n.is_u64() => Err(self.bad(format!("{n} is more than {} allows", i64::MAX))),
-                None => Err(self.bad(format!("want a whole number, found {n}"))),
+                None if n.is_u64() => Err(self.bad(format!("{n} is too large: the maximum is {}", i64::MAX))),
+                None => Err(self.bad(format!("expected a whole number, found {n}"))),
             },
             Some(_) => Err(self.wrong_kind("a whole number")),
         }
     }
 
-    /// A whole number from 0 to `max`.
+    /// Returns an integer from 0 to `max`, or `None` if it is absent.
     pub fn some_count(&self, max: u64) -> Result<Option<u64>, SpecError> {
         let Some(Value::Number(number)) = self.value else { return self.some_integer().map(|_| None) };
         match number.as_u64() {
             Some(n) if n <= max => Ok(Some(n)),
-            Some(n) => Err(self.bad(format!("{n} is too many: want at most {max}"))),
-            None if number.as_i64().is_some() => Err(self.bad(format!("{number} is negative: want 0 or more"))),
-            None => Err(self.bad(format!("want a whole number, found {number}"))),
+            Some(n) => Err(self.bad(format!("{n} is too many: expected at most {max}"))),
+            None if number.as_i64().is_some() => Err(self.bad(format!("{number} is negative: expected 0 or more"))),
+            None => Err(self.bad(format!("expected a whole number, found {number}"))),
         }
     }
 
+    /// Returns an integer from 0 to `max`, or 0 if it is absent.
     pub fn count(&self, max: u64) -> Result<u64, SpecError> {
         Ok(self.some_count(max)?.unwrap_or(0))
     }
 
+    /// Returns an integer that fits in a `u32`, or 0 if it is absent.
     pub fn count_u32(&self) -> Result<u32, SpecError> {
-        // The bound above keeps it in range.
+        // The limit passed to `count` ensures that the conversion succeeds.
         Ok(u32::try_from(self.count(u64::from(u32::MAX))?).unwrap_or(u32::MAX))
     }
 
-    /// A number from 0 to 1.
+    /// Returns a number from 0 to 1, or 0 if it is absent.
     pub fn ratio(&self) -> Result<f64, SpecError> {
         let Some(value) = self.value else { return Ok(0.0) };
         let ratio = value.as_f64().ok_or_else(|| self.wrong_kind("a number"))?;
         if (0.0..=1.0).contains(&ratio) {
             Ok(ratio)
         } else {
-            Err(self.bad(format!("{ratio} is out of range: want 0 to 1")))
+            Err(self.bad(format!("{ratio} is out of range: expected 0 to 1")))
         }
     }
 
-    /// Nanoseconds, as Go writes durations.
+    /// Returns a duration given in nanoseconds, as Go encodes it, or `None` if it is absent.
     pub fn some_duration(&self) -> Result<Option<Duration>, SpecError> {
         if let Some(Value::String(text)) = self.value {
-            return Err(self.bad(format!("want nanoseconds as a number, found {}", quoted(text))));
+            return Err(self.bad(format!("expected nanoseconds as a number, found {}", quoted(text))));
         }
         match self.some_integer()? {
             None => Ok(None),
             Some(ns) => match u64::try_from(ns) {
                 Ok(ns) => Ok(Some(Duration::from_nanos(ns))),
-                Err(_) => Err(self.bad(format!("{ns} ns is negative: want 0 or more"))),
+                Err(_) => Err(self.bad(format!("{ns} ns is negative: expected 0 or more"))),
             },
         }
     }
 
-    /// One of a few words; the first is what an absent or empty one means. As in Docker's own conversion
-    /// case doesn't matter, nor `_` for `-`.
+    /// Returns the value for one of the keywords in `choices`. An absent or empty string selects
+    /// the first. As in Docker, case is ignored and `_` matches `-`.
     pub fn keyword<T: Copy>(&self, words: &[(&str, T)]) -> Result<T, SpecError> {
         let text = self.text()?;
         let plain = text.to_ascii_lowercase().replace('_', "-");
         let found = words.iter().find(|(word, _)| plain == *word).or(words.first().filter(|_| text.is_empty()));
         found.map(|(_, value)| *value).ok_or_else(|| {
             let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-            self.bad(format!("unknown value {}: want {}", quoted(text), known.join(" or ")))
+            self.bad(format!("unknown value {}: expected {}", quoted(text), known.join(" or ")))
         })
     }
 
-    /// The value as it came.
+    /// Returns the unparsed value.
     pub fn raw(&self) -> Option<&'j Value> {
         self.value
     }

@@ -1,8 +1,11 @@
-//! The templates that Docker fills in per task, in environment variables, the hostname and mounts, and in the content of
-//! secrets and configs that were made with `--template-driver golang`: `{{.Service.Name}}`,
-//! `{{index .Service.Labels "x"}}`, `{{.Task.Slot}}` and the rest of [`FIELDS`].
+//! Per-task templates in a service spec, such as `{{.Service.Name}}`, `{{.Task.Slot}}` and `{{index
+//! .Service.Labels "x"}}`.
 //!
-//! Docker finds a mistake when the task starts; we know the fields and their types, and find it when the spec is parsed.
+//! As in Docker, templates are expanded in environment variables, the hostname and mounts. They are
+//! also expanded in secrets and configs that were created with `--template-driver golang`.
+//!
+//! Docker reports a template error when the task starts. Here the fields and their types are known
+//! in advance, so errors are reported when the spec is parsed.
 
 use super::read::quoted;
 use crate::ids::{NodeId, ServiceId, TaskId};
@@ -11,20 +14,28 @@ use go_template::{Data, Template};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// What the templates of one task stand for.
+/// The values that the templates of one task can use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TemplateContext {
+    /// `.Service.ID`
     pub service_id: ServiceId,
+    /// `.Service.Name`
     pub service_name: String,
+    /// `.Service.Labels`
     pub service_labels: BTreeMap<String, String>,
+    /// `.Node.ID`
     pub node_id: NodeId,
+    /// `.Node.Hostname`
     pub node_hostname: String,
+    /// `.Node.Platform.OS`
     pub node_os: String,
+    /// `.Node.Platform.Architecture`
     pub node_arch: String,
+    /// `.Task.ID`
     pub task_id: TaskId,
-    /// `service.slot.task`
+    /// `.Task.Name`, in the form `service.slot.task`.
     pub task_name: String,
-    /// Its number, or for a global service the node's id.
+    /// `.Task.Slot`: the replica number, or the node id for a global service.
     pub slot: Slot,
 }
 
@@ -39,19 +50,21 @@ const FIELDS: [&str; 9] = [
     ".Task.Name",
     ".Task.Slot",
 ];
-/// Not of one value.
+/// Field paths whose value is a map and not a string.
 const PARTS: [&str; 5] = [".Service", ".Service.Labels", ".Node", ".Node.Platform", ".Task"];
 const LABELS: &str = ".Service.Labels.";
 
-/// Swarm's own function, everywhere: `join SEPARATOR TEXT...`.
+/// Functions available in spec fields: Swarm's `join SEPARATOR TEXT...`.
 const JOIN: &[&str] = &["join"];
-/// And those in the content of secrets and configs: a secret or config of the same task by its target, and a variable.
+/// Functions available in the content of secrets and configs. `secret` and `config` read another
+/// file of the same task by its target. `env` reads an environment variable.
 const IN_CONTENT: &[&str] = &["join", "secret", "config", "env"];
 
-/// What `secret`, `config` and `env` (the first argument) mean for one task.
+/// Implements `secret`, `config` and `env` for one task. It receives the function name and its
+/// argument.
 pub type Lookup<'l> = &'l dyn Fn(&str, &str) -> Result<String, String>;
 
-/// `text` with its templates filled in.
+/// Expands the templates in a spec field.
 pub fn expand(text: &str, context: &TemplateContext) -> Result<String, String> {
     if !text.contains("{{") {
         return Ok(text.to_owned());
@@ -59,7 +72,7 @@ pub fn expand(text: &str, context: &TemplateContext) -> Result<String, String> {
     parsed(text, JOIN)?.render(&Data { top: &context.value(), nothing: "", strict: false, call: &join_alone })
 }
 
-/// Would [`expand`] understand it? The same answer for every context.
+/// Checks that [`expand`] can expand `text`. The result is the same for every task.
 pub fn check(text: &str) -> Result<(), String> {
     if !text.contains("{{") {
         return Ok(());
@@ -67,13 +80,13 @@ pub fn check(text: &str) -> Result<(), String> {
     parsed(text, JOIN)?.try_all(&Data { top: &sample(), nothing: "", strict: false, call: &join_alone })
 }
 
-/// The content of a secret or config with its templates filled in.
+/// Expands the templates in the content of a secret or config.
 pub fn expand_content(text: &str, context: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
     let call = |name: &str, args: &[Value]| call(name, args, lookup);
     parsed(text, IN_CONTENT)?.render(&Data { top: &context.value(), nothing: "", strict: false, call: &call })
 }
 
-/// Would [`expand_content`] understand it, given that all is there that it looks up?
+/// Checks that [`expand_content`] can expand `text`, assuming that all lookups succeed.
 pub fn check_content(text: &str) -> Result<(), String> {
     let call = |name: &str, args: &[Value]| call(name, args, &|_, _| Ok("sample".to_owned()));
     parsed(text, IN_CONTENT)?.try_all(&Data { top: &sample(), nothing: "", strict: false, call: &call })
@@ -83,7 +96,7 @@ fn parsed(text: &str, functions: &[&str]) -> Result<Template, String> {
     let template = Template::parse(text, functions)?;
     match template.unknown_field(&is_known) {
         Some(field) => Err(format!(
-            "unknown template {}: want {} or index .Service.Labels \"key\"",
+            "unknown template {}: expected {} or index .Service.Labels \"key\"",
             quoted(&format!("{{{{{field}}}}}")),
             FIELDS.join(", ")
         )),
@@ -105,16 +118,20 @@ fn call(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Result<Value, 
     match (name, args) {
         ("join", [Value::String(by), parts @ ..]) => {
             let parts: Option<Vec<&str>> = parts.iter().map(Value::as_str).collect();
-            Some(parts.map(|parts| parts.join(by).into()).ok_or_else(|| "want texts: join \",\" .A .B".to_owned()))
+            Some(
+                parts
+                    .map(|parts| parts.join(by).into())
+                    .ok_or_else(|| "expected strings, for example: join \",\" .A .B".to_owned()),
+            )
         }
-        ("join", _) => Some(Err("want texts: join \",\" .A .B".to_owned())),
+        ("join", _) => Some(Err("expected strings, for example: join \",\" .A .B".to_owned())),
         ("secret" | "config" | "env", [Value::String(of)]) => Some(lookup(name, of).map(Value::String)),
-        ("secret" | "config" | "env", _) => Some(Err(format!("want one name: {name} \"name\""))),
+        ("secret" | "config" | "env", _) => Some(Err(format!("expected one name: {name} \"name\""))),
         _ => None,
     }
 }
 
-/// Of the types that every context has.
+/// Returns sample data with the same types as a real context.
 fn sample() -> Value {
     json!({
         "Service": { "ID": "x", "Name": "x", "Labels": { "x": "x" } },
@@ -219,7 +236,7 @@ mod tests {
             assert!(check(text).is_err(), "{text}");
         }
         let why = check("{{.Task.Foo}}").unwrap_err();
-        assert!(why.starts_with(r#"unknown template "{{.Task.Foo}}": want .Service.ID, "#), "{why}");
+        assert!(why.starts_with(r#"unknown template "{{.Task.Foo}}": expected .Service.ID, "#), "{why}");
     }
 
     #[test]

@@ -1,38 +1,49 @@
-//! bincode 2 behind two bytes: the format, and the version of our types. All encoding and decoding of wire and
-//! disk bytes happens here, so that the format (bincode is unmaintained) can be replaced in one place.
+//! Binary codec for messages and stored records: a format byte, a version byte, then bincode 2.
+//!
+//! All encoding and decoding for the network and the disk happens here, so that bincode, which is
+//! unmaintained, can be replaced in one place.
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The first byte of everything we encode.
+/// Format byte, the first byte of every encoded value.
 const FORMAT_BINCODE2: u8 = 0xb2;
-/// The version of the types. Raised when old nodes could misread new bytes.
+/// Version of the encoded types. Increase it when older nodes could misread the new encoding.
 pub const VERSION: u8 = 1;
-/// Most of what we encode fits this.
+/// Initial buffer size. Most encoded values fit in it.
 const USUAL_BYTES: usize = 192;
 
+/// The reason why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
+    /// The input length (first field) exceeds the limit (second field).
     #[error("{0} bytes, more than the {1} allowed")]
     TooLarge(usize, usize),
-    #[error("cut short: {0} bytes")]
+    /// The input, of this length, is shorter than the two-byte header.
+    #[error("truncated input: {0} bytes")]
     TooShort(usize),
-    #[error("not our format (first byte {0:#04x})")]
+    /// The format byte has this unknown value.
+    #[error("unknown format (first byte {0:#04x})")]
     Format(u8),
+    /// The version byte has this unsupported value.
     #[error("version {0}, but this build reads only version {VERSION}: upgrade peer on this node")]
     Version(u8),
+    /// bincode could not decode the body.
     #[error("malformed: {0}")]
     Malformed(String),
-    #[error("{0} bytes after the end")]
+    /// This many bytes follow the decoded value.
+    #[error("{0} unexpected bytes after the value")]
     Trailing(usize),
 }
 
 const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
+/// Encodes `value` with the format and version header.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     append([FORMAT_BINCODE2, VERSION], value)
 }
 
-/// For the keys of a disk, which begin with a letter for what they are of.
+/// Encodes `value` like [`encode`], after a prefix byte. Disk keys use the prefix to identify their
+/// type.
 pub fn encode_behind<T: Serialize>(letter: u8, value: &T) -> Vec<u8> {
     append([letter, FORMAT_BINCODE2, VERSION], value)
 }
@@ -40,12 +51,14 @@ pub fn encode_behind<T: Serialize>(letter: u8, value: &T) -> Vec<u8> {
 fn append<const N: usize, T: Serialize>(head: [u8; N], value: &T) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(USUAL_BYTES);
     bytes.extend(head);
-    // Writing to a Vec can't fail, and our types have no serializer that refuses: no maps of unknown length, no flatten.
-    bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG).expect("encoding our own types into memory");
+    // This cannot fail: writing to a Vec always succeeds, and our types use nothing that bincode
+    // rejects (maps of unknown length, `flatten`).
+    bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG).expect("encoding into memory cannot fail");
     bytes
 }
 
-/// `max` is held against the length before anything is read; no allocation is larger than the input claims to be.
+/// Decodes a value that [`encode`] produced. Input longer than `max` bytes is rejected before it is
+/// read. Allocations are bounded, even if the input declares a huge length.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8], max: usize) -> Result<T, CodecError> {
     if bytes.len() > max {
         return Err(CodecError::TooLarge(bytes.len(), max));
@@ -64,23 +77,26 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], max: usize) -> Result<T, CodecE
     Ok(value)
 }
 
-/// Without format and version, for what travels inside of something that has them. Says how many bytes it took, or
-/// nothing if they don't fit.
+/// Encodes `value` without the header, for data nested in a message that has one. Returns the
+/// number of bytes written, or `None` if `buffer` is too small.
 pub fn write_bare<T: Serialize>(value: &T, into: &mut [u8]) -> Option<usize> {
     bincode::serde::encode_into_slice(value, into, CONFIG).ok()
 }
 
-/// Likewise; what is behind it is returned, too.
+/// Decodes a value without the header. Returns the value and the remaining bytes.
 pub fn read_bare<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
-    // The limit makes bincode refuse hostile lengths before it allocates.
+    // With the limit, bincode rejects a malicious length before it allocates.
     let config = CONFIG.with_limit::<{ 2 * crate::limits::MAX_MESSAGE_BYTES }>();
     let (value, used) =
         bincode::serde::decode_from_slice(bytes, config).map_err(|e| CodecError::Malformed(e.to_string()))?;
     Ok((value, bytes.get(used..).unwrap_or_default()))
 }
 
-/// A number or an address off the front of `bytes`: what [`read_bare`] would read, without the way through serde, which costs
-/// several times as much as so small a thing. (What is `Copy` allocates nothing, and needs no limit.)
+/// Decodes a number or an address from the start of `bytes` and advances the slice. Returns `None`
+/// if the input is invalid.
+///
+/// It reads the same encoding as [`decode_headerless`], but bypasses serde, which is several times
+/// slower for such small values. A `Copy` type does not allocate, so no limit is needed.
 #[inline(always)]
 pub fn take_plain<T: bincode::Decode<()> + Copy>(bytes: &mut &[u8]) -> Option<T> {
     let (value, used) = bincode::decode_from_slice(bytes, CONFIG).ok()?;
@@ -106,7 +122,7 @@ mod tests {
         assert_eq!(decode::<u32>(&long, 100), Err(CodecError::Trailing(1)));
     }
 
-    /// What earlier builds wrote with bincode 2: nothing of it may ever change.
+    /// The encoding must stay identical to what earlier builds wrote with bincode 2.
     #[test]
     fn the_form_is_that_of_the_first_versions() {
         let id = |n: u128| crate::ids::NodeId::from_u128(n);
@@ -138,7 +154,7 @@ mod tests {
         for length in [0usize, 1, 250, 251, 1_000, 70_000] {
             let bytes: Vec<u8> = (0..length).map(|n| n as u8).collect();
             let whole = encode(&Message::Gossip(bytes.clone()));
-            assert_eq!(whole.get(3..), encode(&bytes).get(2..), "behind the tag, {length} bytes");
+            assert_eq!(whole.get(3..), encode(&bytes).get(2..), "payload of {length} bytes");
             assert_eq!(decode::<Message>(&whole, whole.len()), Ok(Message::Gossip(bytes)));
         }
     }

@@ -1,5 +1,7 @@
-//! Every message between two members. Who sent it is known from the connection's certificate and never read
-//! from the message itself.
+//! All messages that cluster members exchange.
+//!
+//! The receiver identifies the sender by the connection's certificate, never by the content of a
+//! message.
 
 use crate::ids::{NodeId, TaskId};
 use crate::lease::Electorate;
@@ -8,160 +10,232 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-/// log -> the number up to which nothing of it is missing.
+/// A version vector. It maps each log to the highest record number up to which no record is
+/// missing.
 pub type Digest = BTreeMap<Log, u32>;
 
-/// What agents before the logs of lives counted by: author -> highest sequence number up to which nothing is missing.
+/// The version vector of early agent versions, which had one log for each author and no
+/// generations.
 pub type OldDigest = BTreeMap<NodeId, u64>;
 
-/// Which logs an exchange is about.
+/// The logs that an anti-entropy request or response covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
+    /// All logs.
     All,
-    /// Those whose digest comes with it. Nobody asks so any more: what one log lacks may be superseded by another's.
+    /// Only the logs in the accompanying version vector. Agents no longer request this scope,
+    /// because a record that is missing from one log may have been superseded by a record in
+    /// another log.
     Listed,
-    /// Those that fall into these of `of` buckets.
+    /// The logs that hash into the given buckets.
     Buckets {
+        /// Total number of buckets.
         of: u16,
+        /// Indexes of the selected buckets.
         which: Vec<u16>,
     },
 }
 
+/// A message from one member to another. The encoding uses the variant's position, so new variants
+/// must be added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// A foca packet.
+    /// A packet of foca, the library that implements the SWIM membership protocol.
     Gossip(#[serde(with = "serde_bytes")] Vec<u8>),
-    /// The sender's whole member table; `reply` asks for the receiver's in turn. The receiver's own entry and the sender's
-    /// alone: how the sender sees the receiver, who answers with its own. A third node's entry alone: with `reply`, "I
-    /// suspect it, can you reach it?", and without, what came of that.
+    /// Entries of the sender's member table. The meaning depends on the entries:
+    ///
+    /// - The whole table: push-pull synchronization.
+    /// - Only the receiver's and the sender's entries: the sender's view of the receiver, which
+    ///   responds with its own entry.
+    /// - Only a third node's entry: with `reply_requested`, a request to probe that suspected node;
+    ///   without it, the result of the probe.
     Members {
+        /// The entries.
         members: Vec<MemberEntry>,
+        /// True if the receiver should respond.
         reply: bool,
     },
-    /// The sender stops on purpose and means to be back within the restart grace; or leaves for good.
+    /// The sender is shutting down gracefully.
     Leaving {
+        /// True if the sender leaves the cluster. False if it expects to be back within the restart
+        /// grace period.
         for_good: bool,
     },
 
-    /// Of agents that knew no lives: not answered any more, nor are the two other `Old` ones.
+    /// Delta request of early agent versions. It is ignored, and exists only to keep the positions
+    /// of the other variants.
     OldAsk {
+        /// Request id.
         nonce: u64,
+        /// The sender's version vector.
         digest: OldDigest,
+        /// True if a request from the receiver triggered this request.
         in_return: bool,
     },
+    /// Delta of early agent versions. It is ignored.
     OldDelta {
+        /// Id of the request.
         nonce: u64,
+        /// Versions at which the delta starts.
         base: OldDigest,
+        /// The records.
         records: Vec<Record>,
+        /// Versions at which the delta ends.
         upto: OldDigest,
+        /// True if more pages follow.
         more: bool,
     },
-    /// New records, pushed as they are written: contiguous numbers per log.
+    /// New records, sent as soon as they are written.
     Push {
+        /// The records. Their numbers are contiguous within each log.
         records: Vec<Record>,
     },
+    /// Push acknowledgement of early agent versions. It is ignored.
     OldPushAck {
+        /// The sender's version vector.
         held: OldDigest,
     },
-    /// "Tell me when you hold `author`'s writes up to `seq` and your routes follow them."
+    /// Requests a `RoutesApplied` response once the receiver has all of `author`'s writes up to
+    /// `seq` and has updated its routes accordingly.
     SeenAsk {
+        /// The node that wrote the records.
         author: NodeId,
+        /// Sequence number of the last required record.
         seq: u64,
     },
+    /// Confirms that the sender's routes reflect all of `author`'s writes up to `seq`.
     Seen {
+        /// The node that wrote the records.
         author: NodeId,
+        /// Sequence number of the last confirmed record.
         seq: u64,
     },
 
+    /// A message of the lease protocol.
     Lease(LeaseMessage),
 
-    /// The hash of what the sender holds, durably. Answered with `Same`, or with what tells where the difference is.
+    /// Starts anti-entropy. The receiver responds with `HashMatch`, `HashMismatch` or
+    /// `DeltaRequest`.
     Compare {
+        /// Hash of the sender's durable version vector.
         hash: u64,
     },
-    /// The sender holds just what has this hash.
+    /// Response to `CompareHash`: both nodes have the same version vector.
     Same {
+        /// Hash of the sender's version vector.
         hash: u64,
     },
-    /// The sender holds something else than was asked about: the hash of each bucket of it.
+    /// Response to `CompareHash`: the version vectors differ.
     Differs {
+        /// Hash of each bucket of the sender's version vector.
         buckets: Vec<u64>,
     },
-    /// What the sender holds, durably, in this scope: the receiver answers with a `Delta`, and asks `in_return` if it
-    /// lacks something itself (a question in return is never returned).
+    /// Requests the records that the sender lacks. The receiver responds with a `Delta`. If the
+    /// receiver also lacks records, it sends a reverse request.
     Ask {
+        /// Request id, which the `Delta` repeats.
         nonce: u64,
+        /// The logs that the request covers.
         scope: Scope,
+        /// The sender's durable version vector within `scope`.
         digest: Digest,
+        /// True for a reverse request, which never triggers another reverse request.
         in_return: bool,
     },
-    /// Records of the scope above the digest of the question `nonce`, of which `base` is that part which they add to;
-    /// after merging, the asker holds all up to `upto`. Without `more`, `upto` is all that the sender holds in the
-    /// scope; with it, this is one page, and the asker asks on: it merges all pages at once. Of a later page `base` lists
-    /// all that the asker had read.
+    /// Response to `DeltaRequest` or `NextPageRequest`: one page of the records that the requester
+    /// lacks. The requester buffers the pages and merges all of them at once.
     Delta {
+        /// Id of the request.
         nonce: u64,
+        /// Scope of the request.
         scope: Scope,
+        /// The part of the requester's version vector that these records extend. On a later page it
+        /// lists everything that the requester has received so far.
         base: Digest,
+        /// Current records with numbers above `base`.
         records: Vec<Record>,
+        /// The versions that the requester has after merging. On the last page this is everything
+        /// that the sender has within `scope`.
         upto: Digest,
+        /// True if more pages follow. The requester then sends a `NextPageRequest`.
         more: bool,
     },
-    /// The sender holds, durably, everything of these logs up to these numbers.
+    /// Acknowledges a `Push` or a `Delta`.
     PushAck {
+        /// The sender has all records of these logs up to these numbers on disk.
         held: Digest,
     },
 
-    /// The sender's member table in short, one hash for each of so many buckets: the receiver shows, and asks for, those
-    /// in which its own differs.
+    /// Summary of the sender's member table. For the buckets that differ, the receiver sends its
+    /// own entries and requests the sender's.
     MembersHash {
+        /// Hash of each bucket of the table.
         buckets: Vec<u32>,
     },
-    /// All that the sender holds in these of `of` buckets; `reply` asks for what the receiver holds in them.
+    /// All entries of the sender's member table in the given buckets.
     MembersPart {
+        /// Total number of buckets.
         of: u8,
+        /// Indexes of the included buckets.
         buckets: BTreeSet<u8>,
+        /// The entries.
         members: Vec<MemberEntry>,
+        /// True if the receiver should respond with its own entries in these buckets.
         reply: bool,
     },
 
-    /// The tombstones at these places of a `Delta` were here and have been collected, or what took their place has.
+    /// Response to a `Delta`: the sender has already collected these tombstones, or the tombstones
+    /// that superseded them.
     Collected {
+        /// Log and record number of each tombstone.
         places: Vec<(Log, u32)>,
     },
-    /// For the next page of a `Delta` with `more`: what the asker has read of the scope so far, and doesn't hold yet.
+    /// Requests the next page after a `Delta` with `has_more`.
     AskOn {
+        /// Id of the original request.
         nonce: u64,
+        /// Scope of the original request.
         scope: Scope,
+        /// The versions that the sender has received so far. It has not stored them yet.
         read: Digest,
     },
 
-    /// To the lease holder, from a node with tasks that may run at most once: what may run there now, and what is to. It counts only
-    /// if it was sent in the receiver's time as the holder, which that one names `office`; 0 asks for the name. `number` rises.
+    /// Sent to the leader by a node with at-most-once tasks. It lists the tasks that may be running
+    /// on that node and the tasks that are waiting to start.
     PermitAsk {
+        /// Request number. It increases with each request.
         number: u64,
+        /// The id that the leader chose for its current period of leadership. The leader only acts
+        /// on a request with this id, which proves that the request was sent during that period. 0
+        /// requests the id.
         office: u64,
+        /// One entry for each task.
         wishes: Vec<Wish>,
     },
-    /// The answer to that question: these tasks may run.
+    /// The leader's response to `RequestPermits`.
     Permit {
+        /// Number of the request.
         number: u64,
+        /// The id of the leader's current period of leadership.
         office: u64,
+        /// The tasks that are permitted to run.
         tasks: Vec<TaskId>,
     },
 }
 
-/// A task that may run at most once, or one of which its node can't tell.
+/// Request for a permit to run one task. The task is an at-most-once task, or a running task whose
+/// record the node does not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wish {
+    /// The task.
     pub task: TaskId,
-    /// It may run at this moment, or be started without another word.
+    /// True if the task may be running now, or may start without another message from the leader.
     pub holds: bool,
-    /// And the leave for that has not run out.
+    /// True if `may_be_running` is set and the task's permit has not expired.
     pub valid: bool,
 }
 
-/// What an encoded message is about, read off its tag, for whoever counts: nothing is decoded.
+/// Returns the traffic category of an encoded message, for metrics. It reads only the variant tag.
 pub fn family(bytes: &[u8]) -> &'static str {
     match bytes.get(2) {
         Some(0..=2 | 16 | 17) => "membership",
@@ -172,79 +246,117 @@ pub fn family(bytes: &[u8]) -> &'static str {
     }
 }
 
-/// One member as membership knows it.
+/// One entry of the member table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberEntry {
+    /// The member's id.
     pub node: NodeId,
+    /// UDP address of the member's agent.
     pub addr: SocketAddr,
-    /// Which life of the node this is; only grows.
+    /// Identifies the run of the member's agent process. It only increases.
     pub bump: u64,
-    /// foca's own counter within that life.
+    /// SWIM incarnation number within the generation, maintained by foca.
     pub incarnation: u16,
+    /// The member's state.
     pub state: MemberState,
 }
 
+/// State of a member in the SWIM protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MemberState {
+    /// The member responds.
     Alive,
+    /// The member missed a probe.
     Suspect,
+    /// The member is considered failed.
     Down,
 }
 
-/// The lease protocol, "QL": PaxosLease (Trencseni, Gazso, Reinhardt 2012) with durable promises and a versioned electorate.
+/// A message of the lease protocol, which is PaxosLease (Trencseni, Gazso and Reinhardt, 2012) with
+/// durable promises and a versioned voter set.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseMessage {
+    /// Phase 1 request: a candidate requests a promise from a voter.
     Prepare {
+        /// The candidate's ballot.
         ballot: Term,
+        /// The candidate's voter set.
         electorate: Electorate,
     },
+    /// Phase 1 response: the voter will not accept a lower ballot.
     Promise {
+        /// The promised ballot.
         ballot: Term,
     },
-    /// Refused: this electorate is later than yours.
+    /// Rejection: the voter has a newer voter set than the candidate.
     Newer {
+        /// The newer voter set.
         electorate: Electorate,
     },
-    /// Refused: a grant to `holder` lives for about this much longer, or a higher ballot was promised.
+    /// Rejection: the voter has granted the lease to another node, or has promised a higher ballot.
     Held {
+        /// The highest ballot that the voter has promised.
         promised: Term,
+        /// The node that has the voter's unexpired grant, if any.
         holder: Option<NodeId>,
+        /// Remaining time of that grant in milliseconds, rounded up.
         remaining_ms: u32,
     },
+    /// Phase 2 request: a candidate or the leader requests a grant of the lease.
     Propose {
+        /// The sender's ballot.
         ballot: Term,
+        /// Proposal number, which the response repeats.
         seq: u64,
+        /// The proposed voter set.
         electorate: Electorate,
     },
+    /// Phase 2 response: the voter has granted the lease.
     Accepted {
+        /// The accepted ballot.
         ballot: Term,
+        /// Number of the accepted proposal.
         seq: u64,
     },
+    /// The sender releases the lease before it expires.
     Release {
+        /// The ballot under which the lease was granted.
         ballot: Term,
     },
-    /// From a voter that is new in this life: what is promised by now?
+    /// Sent by a recovering voter to learn which ballots have been promised so far.
     Recall {
+        /// Request id, which the response repeats.
         nonce: u64,
     },
-    /// The highest ballot that the sender promised or stands with; `sure`: it has nothing to ask itself.
+    /// Response to `RecoveryRequest`.
     Recalled {
+        /// Id of the request.
         nonce: u64,
+        /// The highest ballot that the sender has promised or is using itself.
         promised: Term,
+        /// The sender's voter set.
         electorate: Electorate,
+        /// True if the sender is not recovering itself.
         sure: bool,
     },
-    /// `Propose` in short, to a voter that has this electorate: the ballot is the sender's of this round, and so is the
-    /// electorate's term. Who has another one doesn't answer, and is told in full.
+    /// Compact form of `Propose`, for a voter that already has the voter set. The ballot and the
+    /// voter set's term both consist of `round` and the sender's id. A voter with a different voter
+    /// set does not respond, and the leader then sends a full `Propose`.
     Renew {
+        /// Round of the sender's ballot.
         round: u64,
+        /// Proposal number, which the response repeats.
         seq: u64,
+        /// Epoch of the voter set.
         epoch: u32,
+        /// Version of the voter set within the term.
         version: u32,
     },
-    /// `Accepted` in short: the ballot is the receiver's of this round.
+    /// Compact form of `Accepted`. The ballot consists of `round` and the receiver's id.
     Renewed {
+        /// Round of the accepted ballot.
         round: u64,
+        /// Number of the accepted proposal.
         seq: u64,
     },
 }

@@ -1,5 +1,7 @@
-//! What travels between nodes and onto disk: messages, and the one codec for both. Versioned from the first
-//! byte; whatever is not understood is refused by name.
+//! Messages between nodes, and the codec for the network and the disk.
+//!
+//! All encoded data starts with a format byte and a version byte. Decoding rejects an unknown
+//! format or version with a specific error.
 
 pub mod codec;
 pub mod message;

@@ -1,4 +1,4 @@
-//! Whatever happens to a service, in any order.
+//! Property tests that apply random sequences of events to a service.
 
 use super::*;
 use proptest::prelude::*;
@@ -80,8 +80,9 @@ fn policy() -> impl Strategy<Value = Deploy> {
         })
 }
 
-/// A case that fails is printed, shrunk, and kept in `proptest-regressions/service/tests/anything.txt`, which is tried first from then on.
-/// `PROPTEST_CASES` asks for more of them.
+/// Returns the proptest configuration. Set `PROPTEST_CASES` to run more cases.
+///
+/// Failing cases are shrunk, saved under `proptest-regressions/` and replayed first on later runs.
 fn config() -> ProptestConfig {
     match std::env::var_os("PROPTEST_CASES") {
         Some(_) => ProptestConfig::default(),
@@ -92,8 +93,8 @@ fn config() -> ProptestConfig {
 proptest! {
     #![proptest_config(config())]
 
-    /// Whatever happens, every plan keeps the laws of [`Stage::check`], and planning twice changes nothing. In a world
-    /// that is whole again the service gets to what is wanted.
+    /// Every plan satisfies [`Harness::check_invariants`] and is idempotent. The service converges
+    /// once all nodes have recovered.
     #[test]
     fn no_plan_breaks_a_law(policy in policy(), happenings in prop::collection::vec(happening(), 1..40)) {
         let mut stage = Stage::bare(3, &policy);
@@ -107,10 +108,10 @@ proptest! {
         }
         let last = Deploy { tag: "3", replicas: 3, ..policy };
         let revision = stage.deploy(&last);
-        stage.play_until("what was asked for last runs", |s| s.serving_of(revision) == 3 && s.serving().len() == 3);
+        stage.play_until("the last deployment is serving", |s| s.serving_of(revision) == 3 && s.serving().len() == 3);
     }
 
-    /// In an update or a drain without any failure no more is disrupted than the policy allows.
+    /// An update or drain without failures never exceeds the disruption budget.
     #[test]
     fn a_planned_change_keeps_to_the_budget(policy in policy(), drain in any::<bool>(), replicas in 1..7u32) {
         let deploy = |tag| Deploy { tag, replicas, ..policy };
@@ -129,7 +130,7 @@ proptest! {
         for _ in 0..100 {
             stage.play(1);
             let serve = stage.tasks.values().filter(|t| stage.serves(t)).map(|t| t.slot).collect::<BTreeSet<_>>().len();
-            prop_assert!(serve + allowed as usize >= replicas as usize, "{serve} of {replicas} serve, {allowed} may not");
+            prop_assert!(serve + allowed as usize >= replicas as usize, "{serve} of {replicas} are serving, but the budget is {allowed}");
         }
         prop_assert_eq!(stage.serving().len(), replicas as usize);
     }

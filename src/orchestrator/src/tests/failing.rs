@@ -1,4 +1,4 @@
-//! Tasks that fail and nodes that are lost: when and where what they ran is made anew, and what a rollout makes of it.
+//! Tests of task failures and node loss: rescheduling, and the effect on rollouts.
 
 use super::*;
 use peer_model::task::{CUT_OFF, ENDED_AWAY};
@@ -16,11 +16,14 @@ fn what_many_lost_nodes_ran_waits_for_a_moment_but_not_for_each_new_holder() {
         (stage, since)
     };
     let (one, _) = after_the_loss_of(1);
-    assert!(one.tasks.values().all(|t| !t.desired.is_live() || t.node != Some(lost[0])), "one is replaced at once");
+    assert!(
+        one.tasks.values().all(|t| !t.desired.is_live() || t.node != Some(lost[0])),
+        "the tasks of a single lost node are rescheduled immediately"
+    );
 
     let (mut two, since) = after_the_loss_of(2);
     assert!(!moved(&two));
-    two.play_until("they are replaced", moved);
+    two.play_until("the tasks are rescheduled", moved);
     let waited = two.mono.since(since);
     assert!(waited >= Duration::from_millis(500) && waited <= Duration::from_secs(1), "{waited:?}");
 
@@ -31,7 +34,7 @@ fn what_many_lost_nodes_ran_waits_for_a_moment_but_not_for_each_new_holder() {
     assert!(moved(&two));
 }
 
-/// One that had run for hours and was killed once turned a whole release back.
+/// Regression: killing a task that had run for hours rolled back the whole update.
 #[test]
 fn who_fails_long_after_the_monitor_period_fails_no_rollout() {
     let after = |ran: Duration| {
@@ -53,7 +56,7 @@ fn who_fails_long_after_the_monitor_period_fails_no_rollout() {
     assert_eq!(after(MONITOR / 4), Some(RolloutState::Paused));
 }
 
-/// On another node its attempts would be counted anew.
+/// Moving the task would reset its attempt count.
 #[test]
 fn what_may_be_tried_so_often_and_no_more_is_tried_where_it_is() {
     let moves = |most: u64, pinned: bool| {
@@ -63,7 +66,7 @@ fn what_may_be_tried_so_often_and_no_more_is_tried_where_it_is() {
             spec.task.placement.constraints = vec!["node.hostname==n1".parse().unwrap()];
         }
         let mut stage = Stage::of(3, spec);
-        stage.play_until("it serves", |s| s.serving().len() == 1);
+        stage.play_until("the task is serving", |s| s.serving().len() == 1);
         let task = stage.serving()[0].id;
         let status = stage.status.get_mut(&task).unwrap();
         (0..2).for_each(|_| begins_again(status));
@@ -75,32 +78,34 @@ fn what_may_be_tried_so_often_and_no_more_is_tried_where_it_is() {
     assert!(!moves(3, false) && !moves(0, true));
 }
 
-/// A process that hangs in the kernel, or one that AppArmor protects, held up its update for ever.
+/// Regression: a process that hung in the kernel or was protected by AppArmor blocked its update
+/// forever.
 #[test]
 fn what_cant_be_stopped_holds_up_its_slot_for_a_while_and_not_for_ever() {
     let mut stage = Stage::set(3, &Deploy { replicas: 2, ..Deploy::default() });
     let stuck = stage.serving()[0].id;
     stage.unstoppable.insert(stuck);
     let new = stage.deploy(&Deploy { tag: "2", replicas: 2, ..Deploy::default() });
-    stage.play_until("it is told to stop", |s| !s.tasks[&stuck].desired.is_live());
+    stage.play_until("the stuck task is shut down", |s| !s.tasks[&stuck].desired.is_live());
     let since = stage.mono;
     stage.play_until("the update is completed", |s| s.state() == Some(RolloutState::Completed));
     let waited = stage.mono.since(since);
     assert!(waited >= Duration::from_secs(70) && waited <= Duration::from_secs(90), "{waited:?}");
     assert_eq!(stage.serving_of(new), 2);
-    assert!(stage.tasks.contains_key(&stuck), "its worker still has to stop it");
+    assert!(stage.tasks.contains_key(&stuck), "the record is kept until the worker has stopped the task");
 
-    // Nor does a slot that is no longer wanted hold up the next update.
+    // An unstoppable task in a scaled-down slot does not block the next update either.
     stage.play_until("the rollout is over", |s| s.serving_of(new) == 2);
     let last = stage.serving().iter().max_by_key(|t| t.slot).unwrap().id;
     stage.unstoppable.insert(last);
     stage.deploy(&Deploy { tag: "3", replicas: 2, ..Deploy::default() });
-    stage.play_until("it is told to stop, too", |s| !s.tasks[&last].desired.is_live());
+    stage.play_until("the second stuck task is shut down", |s| !s.tasks[&last].desired.is_live());
     let newest = stage.deploy(&Deploy { tag: "4", replicas: 1, ..Deploy::default() });
-    stage.play_until("the one that is left is updated", |s| s.serving_of(newest) == 1);
+    stage.play_until("the remaining slot is updated", |s| s.serving_of(newest) == 1);
 }
 
-/// A node was down, one replica had nowhere to run, and a healthy release was turned back for that.
+/// Regression: a healthy update was rolled back because a node was down and one replica could not
+/// be placed.
 #[test]
 fn what_had_no_place_before_a_release_fails_none() {
     let one_a_node = |tag| {
@@ -118,7 +123,8 @@ fn what_had_no_place_before_a_release_fails_none() {
     assert_eq!(message, "update completed; 1 task not running");
 }
 
-/// Restarts that are used up after a long while: the rollout waited for that slot for ever.
+/// Regression: the rollout waited forever for a task that exhausted its restarts after the monitor
+/// period.
 #[test]
 fn what_has_proven_itself_and_ended_for_good_isnt_waited_for() {
     let mut spec = Deploy { tag: "2", replicas: 2, ..Deploy::default() }.spec();
@@ -134,7 +140,7 @@ fn what_has_proven_itself_and_ended_for_good_isnt_waited_for() {
     assert_eq!(stage.state(), Some(RolloutState::Completed));
 }
 
-/// It had crashed once, an hour ago, and the lease moved.
+/// Regression: after a leader change, a crash from an hour earlier counted as a rollout failure.
 #[test]
 fn what_an_earlier_holder_let_pass_fails_no_release_with_the_next() {
     let state_after = |crashes_again: bool| {
@@ -157,7 +163,8 @@ fn what_an_earlier_holder_let_pass_fails_no_release_with_the_next() {
     assert_eq!(state_after(true), Some(RolloutState::Paused));
 }
 
-/// One restart, weeks ago, and the node got no task any more while another one had room.
+/// Regression: after a single restart weeks earlier, a node received no tasks while any other node
+/// had capacity.
 #[test]
 fn a_node_is_forgiven_what_failed_there_long_ago() {
     let placed_after = |ago: Duration| {
@@ -172,8 +179,8 @@ fn a_node_is_forgiven_what_failed_there_long_ago() {
     assert_eq!((placed_after(Duration::from_secs(60)), placed_after(Duration::from_secs(3_600))), (2, 3));
 }
 
-/// Regression (a newcomer's trial): the containers that a power cut ended counted against their machines as if the image had failed
-/// there, and a rollback put all six replicas on the one node that had kept its power.
+/// Regression: containers stopped by a power cut counted as failures on their nodes. A rollback
+/// then placed all six replicas on the only node that had kept power.
 #[test]
 fn what_ended_with_its_machine_is_not_held_against_the_node() {
     for (error, fair) in [(ENDED_AWAY, true), (CUT_OFF, true), ("task: non-zero exit (1)", false)] {

@@ -1,4 +1,4 @@
-//! Stories of jobs, on the same stage.
+//! Tests of replicated and global jobs.
 
 use super::*;
 use proptest::prelude::*;
@@ -28,7 +28,7 @@ impl Stage {
         stage
     }
 
-    /// The tasks of the present run that have ended with success.
+    /// Returns the tasks of the current run that have completed successfully.
     fn done(&self) -> Vec<&Task> {
         let done = |t: &&Task| {
             let phase = self.status.get(&t.id).map(|s| s.phase);
@@ -57,7 +57,7 @@ fn each_slot_of_a_job_is_run_once_and_no_more_at_a_time_than_it_says() {
     let slots: Vec<Slot> = stage.done().into_iter().map(|t| t.slot).collect();
     assert_eq!(slots, (0..5).map(Slot::Replica).collect::<Vec<_>>());
     assert_eq!((stage.tasks.len(), &stage.rollout), (5, &None));
-    // Swarm's new leader runs them again (moby#53632).
+    // In Swarm, a new leader runs completed tasks again (moby#53632).
     for _ in 0..3 {
         stage.another_holder();
         stage.play(50);
@@ -75,11 +75,11 @@ fn an_update_runs_a_job_again_and_forgets_the_run_before() {
     stage.play(5);
     assert!(first.iter().all(|id| !stage.tasks.contains_key(id)), "{:#?}", stage.tasks);
     assert_eq!(stage.tasks.len(), 5);
-    // Also in the middle of a run.
+    // An update also restarts a run that is in progress.
     stage.deploy_spec(replicated("3", 1, 5));
-    stage.play_until("half of the third", |s| s.done_slots().len() == 2);
+    stage.play_until("part of the third run", |s| s.done_slots().len() == 2);
     stage.deploy_spec(replicated("4", 3, 3));
-    stage.play_until("the fourth", |s| s.done_slots().len() == 3);
+    stage.play_until("the fourth run", |s| s.done_slots().len() == 3);
     stage.play(5);
     assert_eq!((stage.tasks.len(), stage.busy()), (3, 0));
 }
@@ -88,7 +88,7 @@ fn an_update_runs_a_job_again_and_forgets_the_run_before() {
 fn what_a_lost_or_drained_node_has_not_finished_runs_elsewhere_and_what_it_has_does_not() {
     let mut stage = Stage::job(3, replicated("1", 6, 6));
     stage.play_until("some have ended", |s| !s.done().is_empty());
-    // From now on nothing ends by itself.
+    // From now on, tasks keep running.
     stage.fate = |_| Fate::Serves;
     stage.deploy_spec(replicated("2", 6, 6));
     stage.play_until("all run", |s| s.serving().len() == 6);
@@ -97,14 +97,14 @@ fn what_a_lost_or_drained_node_has_not_finished_runs_elsewhere_and_what_it_has_d
     (status.phase, status.standing) = (TaskPhase::Complete, Standing::GivenUp);
     stage.nodes.get_mut(&id(1)).unwrap().liveness = Liveness::Down;
     stage.nodes.get_mut(&id(2)).unwrap().policy.availability = Availability::Drain;
-    stage.play_until("the rest runs on the third", |s| {
+    stage.play_until("the unfinished slots run on the third node", |s| {
         s.serving().len() == 5 && s.serving().iter().all(|t| t.node == Some(id(3)))
     });
     assert_eq!(stage.done().iter().map(|t| t.id).collect::<Vec<_>>(), [finished]);
-    // The node returns: what ran there is stopped, and had ended there counts.
+    // The node returns. Its running tasks are stopped, and its completed task still counts.
     stage.nodes.get_mut(&id(1)).unwrap().liveness = Liveness::Alive;
     stage.fate = |_| Fate::Ends;
-    stage.play_until("the end", |s| s.done_slots().len() == 6 && s.busy() == 0);
+    stage.play_until("the job completes", |s| s.done_slots().len() == 6 && s.busy() == 0);
     stage.play(20);
     assert_eq!(stage.busy(), 0);
 }
@@ -117,7 +117,7 @@ fn a_slot_that_ended_on_a_node_taken_for_lost_is_not_run_twice_to_the_end() {
     let (first, node) = stage.serving().iter().map(|t| (t.id, t.node.unwrap())).next().unwrap();
     stage.nodes.get_mut(&node).unwrap().liveness = Liveness::Down;
     stage.play_until("it runs elsewhere", |s| s.serving().iter().any(|t| t.id != first));
-    // It had ended there before it heard that it was to stop.
+    // The task completed on the lost node before that node received the shutdown.
     stage.nodes.get_mut(&node).unwrap().liveness = Liveness::Alive;
     let status = stage.status.get_mut(&first).unwrap();
     (status.phase, status.standing) = (TaskPhase::Complete, Standing::GivenUp);
@@ -166,14 +166,14 @@ fn two_holders_tasks_of_one_slot_come_down_to_one() {
     stage.tasks.insert(other.id, other);
     stage.play(10);
     assert_eq!(stage.serving().len(), 2);
-    assert!(stage.tasks[&twin.id].desired.is_live(), "the one that had begun goes on");
+    assert!(stage.tasks[&twin.id].desired.is_live(), "the task that started first keeps running");
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// Nodes go, come back and are drained, holders change: every slot gets done, no more run at a time than may (beside
-    /// what is out of reach), and nothing runs once all is done.
+    /// Under node failures, drains and leader changes, every slot completes. Reachable tasks never
+    /// exceed the concurrency limit, and no task runs after completion.
     #[test]
     fn whatever_happens_a_job_comes_to_its_end(
         concurrent in 1..5_u32, total in 1..9_u32,

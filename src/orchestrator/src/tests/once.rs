@@ -1,4 +1,5 @@
-//! Slots that may run at most once: nobody takes one before its last task has surely stopped.
+//! Tests of at-most-once slots: a new task starts only after the previous one has certainly
+//! stopped.
 
 use super::*;
 use peer_model::wire::message::Wish;
@@ -10,7 +11,7 @@ fn once() -> ServiceSpec {
 }
 
 impl Stage {
-    /// The nodes that can be reached say what runs there.
+    /// Delivers a permit request from every reachable node, listing its running tasks.
     fn hear(&mut self) {
         let up = |node: &NodeInfo| node.liveness != Liveness::Down;
         let now = self.mono;
@@ -37,14 +38,14 @@ impl Stage {
 fn a_lost_nodes_task_is_replaced_when_it_must_have_stopped_itself() {
     let mut stage = Stage::of(3, once());
     stage.play_and_hear(20);
-    let [task] = stage.serving()[..] else { panic!("one serves") };
+    let [task] = stage.serving()[..] else { panic!("expected exactly one serving task") };
     let (first, home) = (task.id, task.node.unwrap());
     let lost = stage.mono;
     stage.nodes.get_mut(&home).unwrap().liveness = Liveness::Down;
     stage.play_and_hear(460);
-    assert!(stage.tasks.len() == 1 && stage.tasks[&first].desired == Desired::Running, "it may still run");
+    assert!(stage.tasks.len() == 1 && stage.tasks[&first].desired == Desired::Running, "the task may still be running");
     stage.play_and_hear(20);
-    let [task] = stage.serving()[..] else { panic!("one serves") };
+    let [task] = stage.serving()[..] else { panic!("expected exactly one serving task") };
     assert!(task.id != first && stage.mono.since(lost) < Duration::from_secs(49));
 }
 
@@ -56,7 +57,7 @@ fn an_update_waits_until_the_nodes_word_says_that_the_old_task_has_stopped() {
     let mut next = once();
     next.task.container.image = "web:2".to_owned();
     let new = stage.deploy_spec(next);
-    // Its status is here before its node's word on what runs.
+    // The final status arrives before the permit request that confirms the stop.
     stage.play(30);
     assert!(stage.status[&old].is_over() && stage.serving().is_empty());
     assert!(stage.tasks.values().filter(|t| t.revision == new).all(|t| t.desired == Desired::Ready));

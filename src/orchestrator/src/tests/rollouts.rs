@@ -1,11 +1,11 @@
-//! Updates, rollbacks and drains. Among them: the weaknesses that Swarm's updater shows in its code, each with the proof that ours
-//! has it not.
+//! Tests of rolling updates, rollbacks and drains.
+//!
+//! Several tests cover known weaknesses of Swarm's updater.
 
 use super::*;
 
-// ---- what Swarm's updater gets wrong (reference: moby/swarmkit manager/orchestrator/update/updater.go)
+// For Swarm's behavior, see manager/orchestrator/update/updater.go in moby/swarmkit.
 
-/// (a) Swarm writes "update completed" over a rollback that has paused.
 #[test]
 fn an_update_of_where_tasks_may_run_is_a_rollout_and_waits_for_a_node_that_fits() {
     let only_in_lyon = || {
@@ -19,13 +19,17 @@ fn an_update_of_where_tasks_may_run_is_a_rollout_and_waits_for_a_node_that_fits(
     stage.play(10);
     assert_eq!(stage.state(), Some(RolloutState::Updating));
     assert_eq!(stage.rollout.as_ref().unwrap().total, 2);
-    assert_eq!(stage.serving().iter().map(|t| t.id).collect::<Vec<_>>(), before, "nothing is stopped for nowhere");
+    assert_eq!(
+        stage.serving().iter().map(|t| t.id).collect::<Vec<_>>(),
+        before,
+        "no task is stopped while no node is suitable"
+    );
     let free = *stage.nodes.keys().find(|id| stage.serving().iter().all(|t| t.node != Some(**id))).unwrap();
     stage.nodes.get_mut(&free).unwrap().policy.labels.insert("place".to_owned(), "lyon".to_owned());
     stage.play_until("the update is completed", |s| s.state() == Some(RolloutState::Completed));
     assert!(stage.serving().iter().all(|t| t.node == Some(free) && t.revision == revision));
 
-    // A label that goes later moves tasks, and is nobody's update.
+    // Changing a node label later moves the tasks but does not start a rollout.
     let rollout = stage.rollout.clone();
     let policy = |stage: &mut Stage, id: NodeId, place: &str| {
         stage.nodes.get_mut(&id).unwrap().policy.labels.insert("place".to_owned(), place.to_owned());
@@ -37,7 +41,7 @@ fn an_update_of_where_tasks_may_run_is_a_rollout_and_waits_for_a_node_that_fits(
     assert_eq!(stage.rollout, rollout);
 }
 
-/// Of the seed `goes-back-to-what-was-cleared-away`.
+/// Regression found by the simulator: the rollback target's record had been deleted.
 #[test]
 fn a_rollback_to_what_is_no_longer_known_ends_in_a_paused_update() {
     let mut stage = Stage::set(4, &Deploy::default());
@@ -47,13 +51,14 @@ fn a_rollback_to_what_is_no_longer_known_ends_in_a_paused_update() {
     stage.play_until("the rollback", |s| s.state() == Some(RolloutState::RollbackStarted));
     let spec = stage.specs.remove(&old).unwrap();
     stage.play(90);
-    assert_eq!(stage.state(), Some(RolloutState::RollbackStarted), "its record may be on its way");
-    stage.play_until("nothing is waited for any more", |s| s.state() == Some(RolloutState::Paused));
+    assert_eq!(stage.state(), Some(RolloutState::RollbackStarted), "the record may only be delayed");
+    stage.play_until("the update pauses", |s| s.state() == Some(RolloutState::Paused));
     let message = stage.rollout.as_ref().unwrap().message.clone();
-    assert_eq!(message, "update paused: it failed, and what ran before is no longer known");
+    assert_eq!(message, "update paused: it failed, and the previous revision is no longer available");
     stage.play(100);
-    assert_eq!(stage.serving_of(old), 3, "what serves is left alone");
-    // Late, but there: nothing turns round once more. What is deployed next mends it.
+    assert_eq!(stage.serving_of(old), 3, "serving tasks are left alone");
+    // The rollback does not resume if the record arrives late. The next deployment recovers the
+    // service.
     stage.specs.insert(old, spec);
     stage.play(100);
     assert_eq!((stage.state(), stage.service.current), (Some(RolloutState::Paused), new));
@@ -61,11 +66,12 @@ fn a_rollback_to_what_is_no_longer_known_ends_in_a_paused_update() {
     stage.play_until("the update", |s| s.state() == Some(RolloutState::Completed));
 }
 
+/// Swarm overwrites the status of a paused rollback with "update completed".
 #[test]
 fn a_rollback_that_fails_pauses_and_stays_paused() {
     let mut stage = Stage::set(3, &Deploy::default());
     stage.deploy(&Deploy { tag: "2", action: "rollback", ..Deploy::default() });
-    // Nothing starts any more, the old version neither.
+    // All new tasks now crash, including those of the old revision.
     stage.fate = |_| Fate::Crashes;
     stage.play_until("the rollback pauses", |s| s.state() == Some(RolloutState::RollbackPaused));
     let message = stage.rollout.clone().unwrap().message;
@@ -77,8 +83,8 @@ fn a_rollback_that_fails_pauses_and_stays_paused() {
     assert_eq!(stage.state(), Some(RolloutState::RollbackPaused));
 }
 
-/// Regression (seed `rolled-back-to-what-never-ran`): while nobody led, a release that can't run was written, and a scale on
-/// top of it. The way back is to what runs, not to the first of the two writes.
+/// Regression found by the simulator: a broken update and then a scale were written while there was
+/// no leader. The rollback target must be the running revision, not the first of the two writes.
 #[test]
 fn two_writes_before_anybody_leads_are_rolled_back_to_what_runs() {
     let deploy = Deploy { replicas: 2, action: "rollback", order: "start-first", ..Deploy::default() };
@@ -91,8 +97,8 @@ fn two_writes_before_anybody_leads_are_rolled_back_to_what_runs() {
     assert_eq!((stage.serving_of(good), stage.serving().len()), (2, 2));
 }
 
-/// Found by the lab's chaos: a container was killed in one rollout, and its task, healthy since, paused every later one that
-/// asked for the same image.
+/// Regression: a container was killed during one rollout. Its task recovered, but paused every
+/// later rollout of the same image.
 #[test]
 fn what_failed_in_an_earlier_rollout_does_not_pause_a_later_one() {
     let deploy = Deploy { replicas: 3, ..Deploy::default() };
@@ -103,24 +109,25 @@ fn what_failed_in_an_earlier_rollout_does_not_pause_a_later_one() {
     let killed = stage.serving().iter().find(|t| t.revision == new).map(|t| t.id).unwrap();
     stage.fail(killed);
     stage.play_until("the pause", |s| s.state() == Some(RolloutState::Paused));
-    // Another release, half of it, and back to the one that was paused.
+    // Partly roll out a third image, then return to the image whose rollout was paused.
     stage.deploy(&Deploy { tag: "3", ..deploy });
-    stage.play_until("a task of the third", |s| s.serving_of(s.service.current) >= 1);
+    stage.play_until("a task of the third image", |s| s.serving_of(s.service.current) >= 1);
     let back = stage.deploy(&Deploy { tag: "2", ..deploy });
-    stage.play_until("the end", |s| {
+    stage.play_until("the rollout ends", |s| {
         s.state() != Some(RolloutState::Updating) && s.rollout.as_ref().is_some_and(|r| r.to == back)
     });
     assert_eq!(stage.state(), Some(RolloutState::Completed));
 }
 
-/// (b) With Swarm's new leader the count of failures begins again at none.
+/// In Swarm, a new leader resets the failure count.
 #[test]
 fn failures_are_counted_across_holders() {
     let deploy = |tag| Deploy { tag, replicas: 8, parallelism: 1, ratio: 0.3, ..Deploy::default() };
     let mut stage = Stage::set(4, &deploy("1"));
     stage.deploy(&deploy("2"));
     stage.fate = crashes_from_2_on;
-    // Two of eight failures are tolerated, whoever saw them; the third is one too many.
+    // Two failures out of eight are tolerated, regardless of which leader observed them. The third
+    // pauses the rollout.
     for failures in [1, 2] {
         stage.play_until("another failure", |s| s.rollout.as_ref().is_some_and(|r| r.failed.len() == failures));
         assert_eq!(stage.state(), Some(RolloutState::Updating));
@@ -131,7 +138,8 @@ fn failures_are_counted_across_holders() {
     assert_eq!(stage.serving().len(), 8 - 3, "no more slots were touched");
 }
 
-/// (c) Swarm's start-first, entered again, kills the healthy old task while the new one may still be pulling.
+/// When Swarm resumes a start-first update, it stops the healthy old task while the new one may
+/// still be pulling.
 #[test]
 fn start_first_keeps_the_old_task_until_the_new_one_serves_whoever_leads_and_whatever_is_changed() {
     let deploy = |tag, replicas| Deploy { tag, replicas, order: "start-first", parallelism: 2, ..Deploy::default() };
@@ -139,14 +147,14 @@ fn start_first_keeps_the_old_task_until_the_new_one_serves_whoever_leads_and_wha
     stage.fate = |tag| if tag == "1" { Fate::Serves } else { Fate::Hangs };
     stage.deploy(&deploy("2", 4));
     stage.play(5);
-    assert_eq!(stage.tasks.values().filter(|t| t.replaces.is_some()).count(), 2, "two have begun");
+    assert_eq!(stage.tasks.values().filter(|t| t.replaces.is_some()).count(), 2, "two replacements have started");
     stage.another_holder();
     stage.play(5);
     assert_eq!(stage.serving().len(), 4);
-    // A scale in the middle of it: another revision, with the same new image.
+    // Scale during the update. This creates another revision with the same new image.
     stage.deploy(&deploy("2", 5));
     stage.play(5);
-    assert_eq!(stage.serving().len(), 4, "the fifth hangs like the others; nobody was stopped");
+    assert_eq!(stage.serving().len(), 4, "the fifth task hangs too, and no old task was stopped");
     stage.another_holder();
     stage.play(50);
     assert_eq!(stage.serving().len(), 4);
@@ -154,7 +162,7 @@ fn start_first_keeps_the_old_task_until_the_new_one_serves_whoever_leads_and_wha
     stage.play_until("all are new", |s| s.serving().len() == 5 && s.serving().iter().all(|t| t.revision.hlc > Hlc(1)));
 }
 
-/// (d) Swarm makes what a lost node ran of the paused, bad spec.
+/// Swarm replaces the tasks of a lost node using the bad spec of the paused update.
 #[test]
 fn a_paused_release_does_not_spread_when_nodes_fail_or_are_drained() {
     let mut stage = Stage::set(4, &Deploy { replicas: 8, ..Deploy::default() });
@@ -165,15 +173,15 @@ fn a_paused_release_does_not_spread_when_nodes_fail_or_are_drained() {
     let live_bad = |s: &Stage| s.tasks.values().filter(|t| t.desired.is_live() && t.revision == bad).count();
     stage.nodes.get_mut(&id(1)).unwrap().liveness = Liveness::Down;
     stage.nodes.get_mut(&id(2)).unwrap().policy.availability = Availability::Drain;
-    stage.play_until("what ran there runs elsewhere", |s| {
+    stage.play_until("the tasks of both nodes are rescheduled", |s| {
         s.serving().len() == 8 && s.serving().iter().all(|t| t.node != Some(id(1)) && t.node != Some(id(2)))
     });
-    assert_eq!(stage.serving_of(old), 8, "all of what ran before, the failed slot too");
+    assert_eq!(stage.serving_of(old), 8, "every slot runs the old revision, including the failed one");
     assert_eq!(live_bad(&stage), 0);
     assert_eq!(stage.state(), Some(RolloutState::Paused));
 }
 
-/// It tried the bad release again, on a replica that served.
+/// Regression: scaling retried the bad revision on a serving replica.
 #[test]
 fn who_scales_a_paused_release_asks_for_no_other_try() {
     let mut stage = Stage::set(4, &Deploy { replicas: 5, ..Deploy::default() });
@@ -185,16 +193,16 @@ fn who_scales_a_paused_release_asks_for_no_other_try() {
     for replicas in [7, 4] {
         stage.deploy(&Deploy { tag: "2", replicas, ..Deploy::default() });
         let made = stage.ids;
-        stage.play_until("so many serve", |s| s.serving_of(old) == replicas as usize);
-        assert!(stage.ids - made <= 2, "only what is new is made");
+        stage.play_until("the requested replicas are serving", |s| s.serving_of(old) == replicas as usize);
+        assert!(stage.ids - made <= 2, "only the added replicas are created");
         assert_eq!(stage.state(), Some(RolloutState::Paused));
     }
     stage.deploy(&Deploy { tag: "2", replicas: 4, ..Deploy::default() });
     stage.play(1);
-    assert_eq!(stage.state(), Some(RolloutState::Updating), "the same once more is another try");
+    assert_eq!(stage.state(), Some(RolloutState::Updating), "deploying the same spec again retries the update");
 }
 
-/// Swarm's tasks, too, keep the policy that they were made with.
+/// As in Swarm, a task keeps the restart policy that it was created with.
 #[test]
 fn another_restart_policy_is_an_update() {
     let old = Deploy::default().spec();
@@ -203,13 +211,14 @@ fn another_restart_policy_is_an_update() {
     assert!(new.needs_replacement(&old));
 }
 
-/// (e) What the monitor period counts from is left in the dark by Swarm: here it is when the task first served.
+/// Swarm does not specify when the monitor period starts. Here it starts when the task first
+/// serves.
 #[test]
 fn the_monitor_period_begins_when_a_task_serves() {
     let updating = |delay: Duration| {
         let mut stage = Stage::set(2, &Deploy { replicas: 1, ..Deploy::default() });
         let new = stage.deploy(&Deploy { tag: "2", replicas: 1, ..Deploy::default() });
-        // However long it took to get there.
+        // The time spent preparing does not count.
         stage.fate = |tag| if tag == "1" { Fate::Serves } else { Fate::Hangs };
         stage.play(u32::try_from(2 * MONITOR.as_millis() / TICK.as_millis()).unwrap());
         assert_eq!(stage.state(), Some(RolloutState::Updating));
@@ -231,15 +240,15 @@ fn the_monitor_period_begins_when_a_task_serves() {
     assert_eq!(late.state(), Some(RolloutState::Completed));
     late.fail(task);
     late.play(1);
-    assert_eq!(late.state(), Some(RolloutState::Completed), "what fails later is no failure of the update");
+    assert_eq!(late.state(), Some(RolloutState::Completed), "a later failure does not affect the update");
 }
 
-/// Swarm waits for ever for a task that neither starts nor fails.
+/// Swarm waits forever for a task that neither starts nor fails.
 #[test]
 fn a_task_that_never_starts_is_a_failure_in_the_end() {
     let mut stage = Stage::set(2, &Deploy { replicas: 2, order: "start-first", ..Deploy::default() });
     stage.deploy(&Deploy { tag: "2", replicas: 2, order: "start-first", ..Deploy::default() });
-    // No node fits: it waits for one.
+    // No node is suitable, so the successor stays pending.
     for node in stage.nodes.values_mut() {
         node.policy.availability = Availability::Pause;
     }
@@ -251,8 +260,9 @@ fn a_task_that_never_starts_is_a_failure_in_the_end() {
     assert_eq!(stage.serving().len(), 2);
 }
 
-/// Regression (storm, seed 20275 at 600 s, U4): with the wall clock set back every new try was the oldest by its date and
-/// forgotten at once, so that the slot was tried again without a pause, and no other ever.
+/// Regression (simulator seed 20275, U4): after the wall clock was set back, each new attempt
+/// looked oldest and was deleted immediately. One slot was then retried without backoff, and the
+/// others starved.
 #[test]
 fn what_cannot_be_made_ready_is_not_tried_more_often_for_a_clock_that_was_set_back() {
     let tries = |set_back| {
@@ -266,7 +276,7 @@ fn what_cannot_be_made_ready_is_not_tried_more_often_for_a_clock_that_was_set_ba
         let before = stage.ids;
         stage.play_until("each slot was tried", |s| s.state() == Some(RolloutState::Completed));
         stage.play(1_000);
-        assert_eq!(stage.serving().len(), 2, "what can't be made ready replaces nothing");
+        assert_eq!(stage.serving().len(), 2, "a successor that cannot be prepared stops no task");
         stage.ids - before
     };
     let usual = tries(0);
@@ -274,8 +284,8 @@ fn what_cannot_be_made_ready_is_not_tried_more_often_for_a_clock_that_was_set_ba
     assert_eq!(tries(5_000_000), usual);
 }
 
-/// Regression (calm, seed 31576 at 600 s, U4): to find out took longer than a slot cools down, so that the first two slots
-/// took turns, and no other had one.
+/// Regression (simulator seed 31576, U4): a pull took longer to fail than a slot's backoff. The
+/// first two slots alternated, and the others starved.
 #[test]
 fn each_slot_has_its_turn_before_another_is_tried_again() {
     let deploy = |tag| Deploy { tag, replicas: 4, action: "continue", ..Deploy::default() };
@@ -287,7 +297,7 @@ fn each_slot_has_its_turn_before_another_is_tried_again() {
     assert!(stage.ids - before <= 5, "{} tries for 4 slots", stage.ids - before);
 }
 
-/// While one slot of a drained node is replaced the next one's successor is made ready, and waits for its turn.
+/// While one slot of a drained node is replaced, the next slot's successor is prepared and waits.
 #[test]
 fn a_drain_prepares_the_next_successor_meanwhile() {
     let mut spec = Deploy::default().spec();
@@ -307,13 +317,13 @@ fn a_drain_prepares_the_next_successor_meanwhile() {
     assert_eq!(
         (stage.serving().len(), ready(&stage)),
         (4, 1),
-        "the policy's delay is kept, however ready the next one is"
+        "the update delay applies even though the next successor is ready"
     );
     stage.play(3);
     assert_eq!(stage.serving().len(), 3);
 }
 
-/// It runs for a moment, and ends: the next slot must not be given the same by then.
+/// The new task fails right after it starts. The next slot must not have been updated by then.
 #[test]
 fn a_release_that_ends_as_soon_as_it_runs_takes_one_slot_alone() {
     let mut stage = Stage::set(3, &Deploy::default());
@@ -360,7 +370,8 @@ fn a_drain_keeps_to_the_update_policy() {
     }
 }
 
-/// What was to take over from a task that serves, and can't where it is, once held its place there for ever.
+/// Regression: a successor that kept failing on its node blocked the replacement of a serving task
+/// forever.
 #[test]
 fn a_drain_ends_though_nothing_starts_on_one_of_the_other_nodes() {
     for order in ["stop-first", "start-first", ""] {
@@ -373,7 +384,7 @@ fn a_drain_ends_though_nothing_starts_on_one_of_the_other_nodes() {
     }
 }
 
-/// Where one more does no harm so many are on their way at once, and no more; an update of others doesn't wait for them.
+/// A service that tolerates extra replicas moves at most `MAX_SURGE` tasks at a time.
 #[test]
 fn a_drain_starts_a_few_at_once_where_no_policy_says_how_many() {
     let mut stage = Stage::set(2, &Deploy { replicas: 20, order: "", ..Deploy::default() });
@@ -387,8 +398,9 @@ fn a_drain_starts_a_few_at_once_where_no_policy_says_how_many() {
     assert_eq!(most, 4);
 }
 
-/// Regression (calm, seed 20001 at 600 s, U1): two operators scale down and up within milliseconds, in the middle of an
-/// update. The slots that had just been stopped for it are let go and made anew, and the others wait for them.
+/// Regression (simulator seed 20001, U1): a service is scaled down and up within milliseconds
+/// during an update. The slots that were just stopped are removed and recreated, and the other
+/// slots must wait for them.
 #[test]
 fn slots_that_are_made_anew_in_the_middle_of_an_update_take_their_place_in_the_budget() {
     let deploy = |tag, replicas| Deploy { tag, replicas, parallelism: 2, ..Deploy::default() };
@@ -402,14 +414,14 @@ fn slots_that_are_made_anew_in_the_middle_of_an_update_take_their_place_in_the_b
     stage.settle();
     for _ in 0..100 {
         let serve = stage.tasks.values().filter(|t| stage.serves(t)).count();
-        assert!(serve >= 3, "{serve} of 5 serve, the budget is 2");
+        assert!(serve >= 3, "{serve} of 5 are serving, but the budget is 2");
         stage.play(1);
     }
     assert_eq!((stage.serving().len(), stage.serving_of(first)), (5, 0));
     assert_eq!(stage.state(), Some(RolloutState::Completed));
 }
 
-/// Their last word stood in `ps` for ever: "running", under the id of a node that nobody knows any more.
+/// Regression: `ps` showed these tasks as running forever, on a node that no longer existed.
 #[test]
 fn what_ran_on_a_removed_node_is_forgotten_and_what_failed_there_is_kept() {
     let mut stage = Stage::set(3, &Deploy { replicas: 3, ..Deploy::default() });
@@ -418,7 +430,8 @@ fn what_ran_on_a_removed_node_is_forgotten_and_what_failed_there_is_kept() {
     stage.fail(failed);
     let node = stage.nodes.get_mut(&id(1)).unwrap();
     (node.policy.removed, node.liveness) = (true, Liveness::Down);
-    // A task was told to stop and forgotten in one plan; the stage's own check is for nodes that are there.
+    // Apply the plans directly. The harness's invariant check rejects deleting an unfinished task,
+    // which is correct only for existing nodes.
     for _ in 0..50 {
         for change in stage.plan().changes {
             match change {

@@ -1,8 +1,11 @@
-//! Start-first where the nodes are full: a successor needs room beside what it replaces, and what only fails makes room for it.
+//! Tests of start-first updates on full nodes.
+//!
+//! A successor needs capacity next to the task that it replaces. Only a failing task is stopped
+//! first to free capacity.
 
 use super::*;
 
-/// Two nodes of four CPUs: four tasks fill them.
+/// Each node has four CPUs and each task reserves two, so four tasks fill the cluster.
 const NODES: u128 = 2;
 const ROOM: usize = 4;
 
@@ -13,7 +16,7 @@ fn filling(tag: &'static str, replicas: u32) -> ServiceSpec {
     spec
 }
 
-/// All nodes are full of tasks that fail, and one more waits for a place.
+/// Returns a cluster that is full of failing tasks, with one more task pending.
 fn full_of_failing() -> Stage {
     let mut stage = Stage::of(NODES, filling("bad", 5));
     stage.fate = |tag| if tag == "bad" { Fate::Crashes } else { Fate::Serves };
@@ -33,25 +36,25 @@ fn successor_of(stage: &Stage, old: TaskId) -> Option<&Task> {
     stage.tasks.values().find(|t| t.replaces == Some(old) && t.desired.is_live())
 }
 
-/// What fails has failed again and comes up once more, as its worker would have it.
+/// Simulates the worker restarting a failed task successfully.
 fn comes_up(stage: &mut Stage, task: TaskId) {
     let status = stage.status.get_mut(&task).unwrap();
     (status.phase, status.attempt) = (TaskPhase::Running, status.attempt + 1);
 }
 
-/// Regression (swarm, seed 34334 at 600 s, P6): failing tasks, and tasks that waited for a place, had all the room there was, and
-/// the update that would have mended them never got any.
+/// Regression (simulator seed 34334, P6): failing and pending tasks used all capacity, so the
+/// update that fixed them was never placed.
 #[test]
 fn what_only_fails_gives_its_own_room_to_the_update_that_mends_it() {
     let mut stage = full_of_failing();
     let mended = stage.deploy_spec(filling("2", 5));
-    stage.play_until("all that have room serve", |s| s.serving_of(mended) == ROOM);
+    stage.play_until("all tasks that fit are serving", |s| s.serving_of(mended) == ROOM);
     let waiting: Vec<&Task> = stage.tasks.values().filter(|t| t.desired.is_live() && t.node.is_none()).collect();
     assert_eq!(waiting.len(), 1);
     assert!(waiting[0].message.contains("insufficient CPUs"), "{}", waiting[0].message);
 }
 
-/// It had begun to wait while what it replaces still served.
+/// The successor became pending while the old task was still serving.
 #[test]
 fn a_successor_that_waits_for_a_place_gets_that_of_what_has_failed_since() {
     let mut stage = Stage::set(NODES, &Deploy { replicas: 0, ..Deploy::default() });
@@ -62,17 +65,18 @@ fn a_successor_that_waits_for_a_place_gets_that_of_what_has_failed_since() {
     assert_eq!(
         (stage.serving().len(), stage.serving_of(mended)),
         (ROOM, 0),
-        "what serves isn't stopped for want of room"
+        "a serving task is not stopped to free capacity"
     );
     let waits = stage.tasks.values().find(|t| t.replaces.is_some()).unwrap().clone();
     assert_eq!(waits.node, None);
     stage.fail(waits.replaces.unwrap());
     stage.play(20);
-    assert_eq!(stage.serving_of(mended), 1, "the one that failed, and no other");
+    assert_eq!(stage.serving_of(mended), 1, "only the failed task is replaced");
     assert_eq!(stage.serving().len(), ROOM);
 }
 
-/// Its successor has the only place in the budget, and waits for room beside what serves.
+/// A pending successor of a serving task uses the entire budget. A failing slot must still be
+/// replaced.
 #[test]
 fn no_slot_that_fails_is_held_up_by_one_that_waits_for_room_beside_what_serves() {
     let mut stage = Stage::set(NODES, &Deploy { replicas: 0, ..Deploy::default() });
@@ -85,7 +89,7 @@ fn no_slot_that_fails_is_held_up_by_one_that_waits_for_room_beside_what_serves()
     stage.fail(other);
     stage.play(20);
     assert_eq!((stage.serving().len(), stage.serving_of(mended)), (ROOM, 1));
-    assert!(stage.tasks[&waits.id].desired.is_live(), "it waits on");
+    assert!(stage.tasks[&waits.id].desired.is_live(), "the successor is still pending");
 }
 
 #[test]
@@ -101,23 +105,25 @@ fn what_serves_by_the_time_its_successor_is_ready_is_not_stopped_first() {
     stage.fate = |tag| if tag == "bad" { Fate::Crashes } else { Fate::Serves };
     stage.play(5);
     assert_eq!(stage.status[&first.id].phase, TaskPhase::Ready);
-    assert!(stage.tasks[&first.id].desired.is_live(), "what comes up may fail again in a moment");
-    assert!(stage.tasks[&old].desired.is_live(), "it serves");
+    assert!(stage.tasks[&first.id].desired.is_live(), "the old task may fail again soon");
+    assert!(stage.tasks[&old].desired.is_live(), "the old task is serving");
 
-    // It has proven itself: its successor waits for room beside it, as if it had never failed, and the others have their turn.
+    // After the monitor period, the fallback is cancelled. This slot waits for capacity again, and
+    // the other slots proceed.
     stage.play(u32::try_from(MONITOR.as_millis() / TICK.as_millis()).unwrap());
     assert!(!stage.tasks[&first.id].desired.is_live());
-    stage.play_until("the others are mended", |s| s.serving_of(mended) == ROOM - 1);
+    stage.play_until("the other slots are updated", |s| s.serving_of(mended) == ROOM - 1);
     assert!(stage.tasks[&old].desired.is_live());
     stage.play(200);
     assert!(stage.tasks[&old].desired.is_live());
 
-    // And when it fails in the end, that's the moment.
+    // When the old task fails again, it is replaced.
     stage.fail(old);
-    stage.play_until("all that have room serve", |s| s.serving_of(mended) == ROOM);
+    stage.play_until("all tasks that fit are serving", |s| s.serving_of(mended) == ROOM);
 }
 
-/// Between two attempts, with a successor that is made ready: it takes over at the next failure, not after another try.
+/// The old task recovers briefly while its successor is prepared. That same successor takes over at
+/// the next failure.
 #[test]
 fn what_comes_up_only_to_fail_again_is_replaced_by_the_successor_that_was_made_ready() {
     let mut stage = full_of_failing();
@@ -128,11 +134,14 @@ fn what_comes_up_only_to_fail_again_is_replaced_by_the_successor_that_was_made_r
     comes_up(&mut stage, old);
     stage.play(5);
     stage.fail(old);
-    stage.play_until("it has taken over", |s| s.status.get(&successor).is_some_and(|s| s.phase == TaskPhase::Running));
+    stage.play_until("the successor has taken over", |s| {
+        s.status.get(&successor).is_some_and(|s| s.phase == TaskPhase::Running)
+    });
     assert_eq!(stage.tasks[&successor].revision, mended);
 }
 
-/// A migration that has run held its memory until its service was removed.
+/// Regression: a completed migration task kept its memory reservation until its service was
+/// removed.
 #[test]
 fn what_has_ended_for_good_takes_no_room() {
     let mut stage = Stage::of(1, filling("once", 2));

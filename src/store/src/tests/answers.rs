@@ -1,4 +1,4 @@
-//! What two nodes say to each other until both hold the same: hashes, digests, and answers of several pages.
+//! Tests of anti-entropy: hash comparison, version vectors and paged deltas.
 
 use super::*;
 
@@ -20,7 +20,8 @@ fn a_big_state_travels_in_several_deltas() {
     assert_eq!(net.stores[&node(2)].len(), 5_000);
 }
 
-/// What two nodes say to each other until both are at rest, in messages and in bytes.
+/// Runs one anti-entropy round between two nodes. Returns the number of messages and their total
+/// size in bytes.
 fn cost(net: &mut Net) -> (usize, usize) {
     let (mut messages, mut bytes) = (0, 0);
     net.stores.get_mut(&node(1)).unwrap().compare(node(2));
@@ -61,13 +62,14 @@ fn of_most_peers_only_what_may_matter_is_remembered() {
     store.remember(BTreeSet::from([node(2)]));
     cost(&mut net);
     let store = net.stores.get_mut(&node(1)).unwrap();
-    assert_eq!(store.peers.len(), 1_000, "a voter's word on everything counts");
+    assert_eq!(store.peers.len(), 1_000, "all logs are tracked for a voter");
     store.remember(BTreeSet::new());
     assert_eq!(store.peers.len(), 0);
 }
 
-/// Seed 860528380047 of rewind: an answer that said "you have all of it" to a life whose disk was put back before it came. The next
-/// life believed that, too, and was never told what it lacked.
+/// Regression test for seed 860528380047 of the disk rollback profile. An empty delta arrived after
+/// the requester's disk was restored from a snapshot. The new generation accepted its versions and
+/// never received the records that it lacked.
 #[test]
 fn an_answer_to_a_life_whose_disk_was_put_back_tells_the_next_nothing() {
     let mut net = Net::new(2);
@@ -97,7 +99,7 @@ fn what_lies_behind_a_gap_waits_for_what_is_missing() {
     assert!(store.handle_push(node(3), vec![fact_of(1_000, 2, now)], now).is_empty());
     assert!(
         store.is_empty() && store.digest().is_empty(),
-        "its author may have lost the first: then nobody could pass on the second"
+        "the second record must be dropped: it could never be replicated if the first one is lost"
     );
     net.settle(node(1));
     let asked =
@@ -105,7 +107,8 @@ fn what_lies_behind_a_gap_waits_for_what_is_missing() {
     assert!(asked);
 }
 
-/// What one log lacks may be superseded by what a later page holds: until that is here nothing is claimed.
+/// A record that is missing from one log may be superseded by a record on a later page, so the
+/// version vector must not advance before the last page.
 #[test]
 fn an_answer_of_several_pages_is_taken_whole_or_not_at_all() {
     let mut net = Net::new(3);
@@ -116,7 +119,7 @@ fn an_answer_of_several_pages_is_taken_whole_or_not_at_all() {
     net.settle(first);
     net.wires.retain(|(_, to, _)| *to == second);
     net.deliver_all();
-    // Half of what the first wrote is superseded by the second's.
+    // The second node supersedes half of the first node's writes.
     let now = net.now();
     net.stores.get_mut(&second).unwrap().write(policies(0..most / 2), Term::ZERO, now);
     net.stores.get_mut(&second).unwrap().write(policies(most..most * 2), Term::ZERO, now);
@@ -126,12 +129,12 @@ fn an_answer_of_several_pages_is_taken_whole_or_not_at_all() {
         net.stores.get_mut(&node(3)).unwrap().ask(second, 7);
         net.settle(node(3));
         for _ in 0..pages {
-            // The question, and the page.
+            // Deliver the request, then the page.
             net.deliver(0);
             net.deliver(0);
         }
     };
-    // The second page is lost, twice: nothing of the first is here.
+    // Lose the second page twice. Nothing from the first page may be stored.
     for _ in 0..2 {
         read_pages(&mut net, 1);
         assert!(net.stores[&node(3)].is_empty() && net.stores[&node(3)].digest().is_empty());
@@ -146,7 +149,8 @@ fn an_answer_of_several_pages_is_taken_whole_or_not_at_all() {
     assert!(net.stores[&second].peer_holds(node(3), second, last));
 }
 
-/// Whoever wrote more often than the reading of all took was never read to the end.
+/// Regression test: a paged delta never completed if its sender wrote again before the last page
+/// was delivered.
 #[test]
 fn a_long_answer_isnt_begun_anew_by_what_its_sender_says_meanwhile() {
     let mut net = Net::new(2);
@@ -163,7 +167,7 @@ fn a_long_answer_isnt_begun_anew_by_what_its_sender_says_meanwhile() {
         net.deliver(0);
         if is_page {
             answers += 1;
-            assert!(answers < 40, "it was begun anew");
+            assert!(answers < 40, "the delta was restarted");
             net.write(writer, &answers.to_string());
             net.stores.get_mut(&writer).unwrap().compare(reader);
             net.settle(writer);
@@ -173,7 +177,8 @@ fn a_long_answer_isnt_begun_anew_by_what_its_sender_says_meanwhile() {
     net.assert_equal();
 }
 
-/// A page that comes once more, or late, neither breaks what is being read nor claims anything by itself.
+/// A duplicated or delayed page must neither disturb the current delta nor advance the version
+/// vector.
 #[test]
 fn a_late_page_is_no_answer() {
     let mut net = Net::new(3);
@@ -190,16 +195,16 @@ fn a_late_page_is_no_answer() {
         net.deliver(0);
         if let Message::Delta { more, .. } = message {
             late.push((from, to, message));
-            // The page before this one, once more.
+            // Deliver the previous page again.
             if let ([_, .., before, _], true) = (late.as_slice(), more) {
                 net.wires.push(before.clone());
                 net.deliver(net.wires.len() - 1);
             }
         }
     }
-    assert_eq!(late.len(), 4, "no page was asked for again");
+    assert_eq!(late.len(), 4, "no page may be requested twice");
     assert_eq!(net.stores[&node(3)].digest(), net.stores[&node(1)].digest());
-    // In a node that holds nothing of what they rest on they do nothing.
+    // Later pages have no effect on a node that lacks their base.
     net.disks.get_mut(&node(3)).unwrap().clear();
     net.restart(node(3));
     for page in &late[1..] {
@@ -209,7 +214,8 @@ fn a_late_page_is_no_answer() {
     }
 }
 
-/// They carry their data: a newcomer once got none of them, since each answer was longer than a message may be.
+/// Regression test: a new node never received large configs, because each page exceeded the message
+/// size limit.
 #[test]
 fn big_configs_travel_in_answers_that_fit_a_message() {
     let mut net = Net::new(2);
@@ -236,7 +242,8 @@ fn big_configs_travel_in_answers_that_fit_a_message() {
     net.assert_equal();
 }
 
-/// Of more than thirty nodes each passes on what is new to it, back to its author, too.
+/// In a large cluster, each node forwards new records to other nodes, which can include their
+/// author.
 #[test]
 fn who_passes_on_what_we_wrote_is_not_taken_to_hold_what_we_wrote_since() {
     let mut net = Net::new(2);
@@ -255,7 +262,8 @@ fn who_passes_on_what_we_wrote_is_not_taken_to_hold_what_we_wrote_since() {
     assert!(!store.peer_holds(voter, author, store.own_seq()));
 }
 
-/// No honest node gives two records one number. If one does, the disk must not end with the one that lost.
+/// A correct node never gives two records the same number. If one does, the disk must store the
+/// winning version.
 #[test]
 fn of_two_records_in_one_place_the_disk_gets_the_one_that_is_held() {
     let mut net = Net::new(2);

@@ -1,8 +1,9 @@
-//! Records that are refused, and what a node that refused one may claim to hold.
+//! Tests of rejected records, and of the versions that a node may acknowledge after rejecting one.
 
 use super::*;
 
-/// Node 1 writes something while its clock is so far ahead that the others refuse it. Returns what the clock shows.
+/// Writes a record on node 1 with a timestamp so far ahead that other nodes reject it. Returns the
+/// time of the write.
 fn write_ahead(net: &mut Net) -> Now {
     let late = at(limits::MAX_CLOCK_DRIFT.as_millis() as u64 + 10_000);
     let change = (Key::Cluster, Some(Value::Cluster(ClusterSettings { created: Wall(0), join_secret: "x".into() })));
@@ -20,12 +21,16 @@ fn a_record_from_the_far_future_is_refused() {
     assert_eq!(other.get(&Key::Cluster), None);
     assert!(other.refused() > 0);
     let (one, seq) = (&net.stores[&node(1)], net.stores[&node(1)].own_seq());
-    assert!(!other.holds(node(1), seq) && !one.peer_holds(node(2), node(1), seq), "it isn't said to be held, either");
+    assert!(
+        !other.holds(node(1), seq) && !one.peer_holds(node(2), node(1), seq),
+        "a rejected record must not be acknowledged"
+    );
     net.exchange();
     assert!(!net.stores[&node(1)].peer_holds(node(2), node(1), seq));
 }
 
-/// A holder waits for this word of its voters before it changes the electorate, as it must to be rid of the one that is ahead.
+/// The leader needs this acknowledgement from its voters before it changes the voter set, which it
+/// must do to remove the voter whose clock is ahead.
 #[test]
 fn a_log_that_only_refused_records_supersede_is_still_said_to_be_held() {
     for author in [node(2), node(1)] {
@@ -49,7 +54,8 @@ fn a_log_that_only_refused_records_supersede_is_still_said_to_be_held() {
     }
 }
 
-/// A machine that starts with its clock at 1970 refuses all that others wrote. It must not say that it holds it.
+/// A machine that starts with its clock at 1970 rejects all records from other nodes. It must not
+/// acknowledge them.
 #[test]
 fn who_has_a_clock_far_behind_holds_nothing_until_it_is_set() {
     let mut net = Net::new(3);
@@ -89,13 +95,14 @@ fn who_has_a_clock_far_behind_holds_nothing_until_it_is_set() {
     let seq = net.stores[&node(1)].own_seq();
     assert!(net.stores[&node(1)].peer_holds(node(3), node(1), seq));
     assert!(!net.stores[&node(1)].peer_holds(node(2), node(1), seq) && net.stores[&node(2)].is_empty());
-    // Set right, it gets it all.
+    // After its clock is corrected, the node receives all records.
     net.exchange();
     net.assert_equal();
     assert!(net.stores[&node(1)].peer_holds(node(2), node(1), seq));
 }
 
-/// Seed 63 of one: the answer of a node whose clock is ahead hasn't what its refused record superseded.
+/// Regression test for seed 63 of the profile `one`. The delta from a node whose clock is ahead
+/// lacks the record that its rejected record superseded.
 #[test]
 fn what_a_refused_record_superseded_is_not_claimed() {
     let mut net = Net::new(3);
@@ -112,8 +119,11 @@ fn what_a_refused_record_superseded_is_not_claimed() {
     net.settle(node(2));
     net.deliver_all();
     let two = &net.stores[&node(2)];
-    assert!(two.holds(node(1), second - 1), "what joins on is taken");
-    assert!(!two.holds(node(1), second), "the settings of the second write were superseded, and not by what is here");
+    assert!(two.holds(node(1), second - 1), "consecutive records are accepted");
+    assert!(
+        !two.holds(node(1), second),
+        "the second write was superseded by a rejected record, so it must not be covered"
+    );
     net.stores.get_mut(&node(2)).unwrap().ask(node(3), 2);
     net.settle(node(2));
     net.deliver_all();
@@ -122,7 +132,8 @@ fn what_a_refused_record_superseded_is_not_claimed() {
     assert_eq!(settings.join_secret, "second");
 }
 
-/// A holder whose clock is behind has read nothing of what it refuses. One node that is ahead keeps no holder from its work.
+/// A leader whose own clock is behind has not caught up, because it rejects valid records. But a
+/// single node whose clock is ahead must not block the leader.
 #[test]
 fn an_answer_is_whole_unless_others_have_taken_what_is_refused() {
     let mut net = Net::new(3);
@@ -140,9 +151,9 @@ fn an_answer_is_whole_unless_others_have_taken_what_is_refused() {
         let delta = Delta { nonce, scope, base, records, upto, more };
         net.stores.get_mut(&node(2)).unwrap().handle_delta(from, delta, now)
     };
-    assert!(is_whole(node(1), at(1)), "its author is ahead");
-    assert!(!is_whole(node(3), at(1)), "two have taken it: this clock is behind");
-    assert!(is_whole(node(3), late), "until it is set");
+    assert!(is_whole(node(1), at(1)), "only the author's clock is ahead");
+    assert!(!is_whole(node(3), at(1)), "two nodes accepted the record, so the local clock is behind");
+    assert!(is_whole(node(3), late), "the local clock is correct now");
 }
 
 #[test]
@@ -175,13 +186,14 @@ fn nobody_else_writes_a_nodes_status_and_a_removal_is_final() {
     assert_eq!(store.status(TaskId::from_u128(1)), None);
 }
 
-/// Of an answer with a refused record only what joins on is taken: a holder that planned by the rest would miss what others wrote.
+/// If a delta contains a rejected record, only consecutive records are merged. A leader that
+/// treated it as complete would plan without some writes of other nodes.
 #[test]
 fn an_answer_of_which_something_was_passed_over_is_not_whole() {
     let mut net = Net::new(3);
     net.write(node(2), "first");
     net.deliver_all();
-    // A gap in the log of node 2: its second write is superseded by its third.
+    // Create a gap in node 2's log: its third write supersedes its second.
     net.write(node(2), "second");
     net.write(node(2), "third");
     net.wires.retain(|(_, to, _)| *to == node(1));
@@ -201,6 +213,6 @@ fn an_answer_of_which_something_was_passed_over_is_not_whole() {
     let now = net.now();
     let third = net.stores[&node(2)].own_seq();
     let three = net.stores.get_mut(&node(3)).unwrap();
-    assert!(!three.handle_delta(from, delta, now), "what node 2 wrote last is not here");
+    assert!(!three.handle_delta(from, delta, now), "the last write of node 2 is missing");
     assert!(!three.holds(node(2), third));
 }

@@ -1,4 +1,4 @@
-//! What becomes of tombstones: when they go, and what that does to those who keep them yet.
+//! Tests of tombstone collection, and of its effect on nodes that still have the tombstone.
 
 use super::*;
 
@@ -15,20 +15,24 @@ fn tombstones_go_only_when_old_and_seen_by_all() {
     assert_eq!(
         store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later),
         0,
-        "node 2 has not said that it has it"
+        "node 2 has not acknowledged the tombstone"
     );
     net.deliver_all();
     let store = net.stores.get_mut(&node(1)).unwrap();
-    assert_eq!(store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, now), 0, "too young");
+    assert_eq!(
+        store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, now),
+        0,
+        "the tombstone has not expired"
+    );
     assert_eq!(
         store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later),
         0,
-        "what node 2 said before may be under way"
+        "older messages from node 2 may still be in flight"
     );
     let later = Now { mono: later.mono + UNDER_WAY, ..later };
     assert_eq!(store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later), 1);
     net.settle(node(1));
-    // It doesn't come back from whoever has not yet collected it.
+    // The tombstone does not return from a node that has not collected it yet.
     let store = net.stores.get_mut(&node(2)).unwrap();
     assert_eq!(store.collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later), 0);
     net.exchange();
@@ -36,20 +40,22 @@ fn tombstones_go_only_when_old_and_seen_by_all() {
     assert_eq!(
         net.stores.get_mut(&node(2)).unwrap().collect_tombstones(&members, limits::TOMBSTONE_RETENTION, later),
         1,
-        "it was told that node 1 had it"
+        "node 1 reported that it collected the tombstone"
     );
     net.settle(node(2));
     net.exchange();
     assert!(net.stores.values().all(|s| s.records.is_empty() && s.digest().is_empty()));
 }
 
-/// What is collected from `now` on, once nothing of before is under way any more.
+/// Collects tombstones at `now`, and again after the maximum message delay. Returns the total
+/// number collected.
 fn collect_in_the_end(store: &mut Store, members: &[NodeId], now: Now) -> usize {
     let later = Now { mono: now.mono + UNDER_WAY, ..now };
     [now, later].map(|now| store.collect_tombstones(members, limits::TOMBSTONE_RETENTION, now)).iter().sum()
 }
 
-/// Node 1 had everybody's word; node 3, who gave it, is gone for good, and node 2 has started since.
+/// Node 1 has acknowledgements from all members. Node 3 then fails permanently, and node 2 restarts
+/// and loses its acknowledgements.
 #[test]
 fn one_that_collected_a_tombstone_is_enough_for_whoever_keeps_it_yet() {
     let mut net = Net::new(3);
@@ -68,17 +74,17 @@ fn one_that_collected_a_tombstone_is_enough_for_whoever_keeps_it_yet() {
     net.stores.remove(&node(3));
     net.restart(node(2));
     net.exchange();
-    assert_eq!(collect(&mut net, 2, later), 0, "nobody says that node 3 had it");
+    assert_eq!(collect(&mut net, 2, later), 0, "node 2 has no acknowledgement from node 3");
     assert_eq!(collect(&mut net, 1, later), 1);
     net.exchange();
-    assert_eq!(collect(&mut net, 2, now), 0, "too young by its own clock");
+    assert_eq!(collect(&mut net, 2, now), 0, "the tombstone has not expired on the local clock");
     assert_eq!(collect(&mut net, 2, later), 1);
     assert!(net.stores.values().all(|s| s.records.is_empty() && s.digest().is_empty() && s.buried.len() <= 1));
     assert_eq!(collect(&mut net, 2, later), 0);
     assert!(net.stores[&node(2)].buried.is_empty());
 }
 
-/// More than one message's worth of them, and what comes behind them in the same log.
+/// The tombstones need more than one page, and newer records follow them in the same log.
 #[test]
 fn what_was_collected_does_not_keep_the_rest_of_its_log_from_travelling() {
     let mut net = Net::new(2);

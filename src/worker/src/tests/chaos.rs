@@ -1,10 +1,13 @@
-//! Random days: engines that come and go, lie late and lose answers, agents that die, operators at work. The rig
-//! holds every output against the laws; once the trouble ends, everything must come to what was ordered.
+//! Randomized tests with engine outages, stale listings, lost responses, agent crashes and operator
+//! commands.
+//!
+//! The harness checks every output against the invariants. After the faults end, every task must
+//! reach its desired state.
 
 use super::*;
 use peer_model::container::Health;
 
-/// SplitMix64: a seed is the whole story.
+/// SplitMix64 random number generator. The seed determines the whole scenario.
 struct Dice(u64);
 
 impl Dice {
@@ -23,7 +26,7 @@ impl Dice {
 
 fn random_spec(id: u128, dice: &mut Dice) -> ServiceSpec {
     let mut spec = if dice.coin() { publishing(80) } else { spec() };
-    // The rig tells by it whose pull it is.
+    // The fake engine uses the tag to attribute a pull to its task.
     spec.task.container.image = format!("web:{}", task_id(id));
     spec
 }
@@ -35,7 +38,7 @@ fn meddle(rig: &mut Rig, dice: &mut Dice) {
     let runs = rig.engine.is_running(&victim);
     let trouble = || Err(OpError::Refused("no".into()));
     match dice.roll(22) {
-        // A task's id never returns.
+        // A removed task's id is never reused.
         0..=3 if !rig.forgotten.contains(&task_id(id)) => {
             let desired = [Desired::Ready, Desired::Running, Desired::Running, Desired::Shutdown, Desired::Remove];
             let desired = desired[dice.roll(5) as usize];
@@ -47,7 +50,7 @@ fn meddle(rig: &mut Rig, dice: &mut Dice) {
         4 if rig.orders.contains_key(&task_id(id)) => rig.forget(id),
         5 => rig.restart_agent(),
         6 => {
-            // Its operations may have been done, their records not.
+            // The agent may have completed operations without storing their statuses.
             (0..6).filter(|_| dice.coin()).for_each(|id| rig.lose_record(id));
             rig.restart_agent();
         }
@@ -86,9 +89,9 @@ fn check_outcome(rig: &Rig, seed: u64) {
         let Some(order) = rig.orders.get(&task_id(id)) else {
             continue;
         };
-        let status = rig.worker.status(task_id(id)).unwrap_or_else(|| panic!("seed {seed}: task {id} says nothing"));
-        let at = format!("seed {seed}: task {id} wants {:?}: {status:?}", order.task.desired);
-        // One may be kept for the logs of the attempt before.
+        let status = rig.worker.status(task_id(id)).unwrap_or_else(|| panic!("seed {seed}: task {id} has no status"));
+        let at = format!("seed {seed}: task {id} has desired state {:?}: {status:?}", order.task.desired);
+        // The previous attempt's container may be kept for its logs.
         assert!(kept <= 2, "{at}");
         match order.task.desired {
             Desired::Ready => assert!(running(id) == 0 && status.phase >= TaskPhase::Ready, "{at}"),
@@ -98,12 +101,12 @@ fn check_outcome(rig: &Rig, seed: u64) {
         }
     }
     let known: usize = rig.orders.len();
-    assert_eq!(rig.worker.tasks.len(), known, "seed {seed}: forgotten tasks go");
+    assert_eq!(rig.worker.tasks.len(), known, "seed {seed}: removed tasks must be dropped");
     assert!(rig.worker.statuses().all(|s| s.retry_at.is_none()), "seed {seed}");
 }
 
 fn one_day(seed: u64) {
-    // Shown when a law is broken on the way.
+    // The test runner shows this output if an invariant is violated.
     println!("seed {seed}");
     let mut dice = Dice(seed);
     let mut rig = Rig::cold();
@@ -113,12 +116,12 @@ fn one_day(seed: u64) {
         rig.run(Duration::from_millis(1 + dice.roll(pause)));
     }
     heal(&mut rig);
-    // Long enough for the longest wait there is: an answer to a pull that was lost.
+    // Run longer than the longest timeout, which is that of a pull with a lost response.
     rig.run(secs(4_000));
     check_outcome(&rig, seed);
     let (asked, said) = (rig.ops.len(), rig.statuses.len());
     rig.run(secs(4_000));
-    assert_eq!((rig.ops.len(), rig.statuses.len()), (asked, said), "seed {seed}: a settled node is quiet");
+    assert_eq!((rig.ops.len(), rig.statuses.len()), (asked, said), "seed {seed}: a converged worker must be idle");
 }
 
 #[test]

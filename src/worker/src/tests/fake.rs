@@ -1,4 +1,4 @@
-//! An engine that does what engines do, late, wrongly or not at all, on virtual time.
+//! Fake Docker Engine on virtual time, with configurable delays, errors and lost responses.
 
 use super::*;
 use peer_model::generic::NAMES;
@@ -11,13 +11,13 @@ pub(super) struct Behaviour {
     pub start: Result<(), OpError>,
     pub stop: Result<(), OpError>,
     pub remove: Result<(), OpError>,
-    /// What a container reports when it has just started.
+    /// The health that a container reports right after it starts.
     pub health: Health,
-    /// Its port accepts connections.
+    /// Whether container ports accept connections.
     pub accepts: bool,
-    /// Containers exit with this as soon as they have started.
+    /// If set, containers exit with this code immediately after they start.
     pub exits: Option<i64>,
-    /// Effects happen, answers don't come.
+    /// If set, operations take effect but their responses are lost.
     pub mute: bool,
 }
 
@@ -42,7 +42,7 @@ struct Pending {
     what: EngineOp,
     done: Mono,
     within: Mono,
-    /// The agent that asked is still there to hear the answer.
+    /// Whether the agent that sent the operation is still running to receive the response.
     heard: bool,
 }
 
@@ -53,9 +53,9 @@ pub(super) struct FakeEngine {
     pub containers: BTreeMap<String, ObservedContainer>,
     pending: Vec<Pending>,
     events: VecDeque<(Mono, EngineEvent)>,
-    /// How old an observation is when it arrives.
+    /// The age of a container listing when it is delivered.
     pub observation_delay: Duration,
-    /// Changes are reported by themselves.
+    /// If set, operations do not trigger a listing. The worker must request one.
     pub quiet: bool,
     born: u64,
 }
@@ -77,7 +77,8 @@ impl FakeEngine {
         self.tell(now, seen);
     }
 
-    /// What was under way is answered with an error, if at all; its effect comes, or not.
+    /// Disconnects the engine. Pending operations take effect if `apply_effects` is set, and return
+    /// an error if `send_errors` is set.
     pub fn disconnect(&mut self, now: Mono, effects: bool, answers: bool) {
         self.up = false;
         let pending = std::mem::take(&mut self.pending);
@@ -102,7 +103,7 @@ impl FakeEngine {
         if !self.up {
             assert!(
                 self.events.iter().any(|(_, e)| matches!(e, EngineEvent::Unreachable(_))),
-                "asked while away: {what:?}"
+                "operation sent while the engine is unreachable: {what:?}"
             );
             return;
         }
@@ -120,7 +121,7 @@ impl FakeEngine {
         self.pending.push(Pending { op, what, done: now + took, within: now + within, heard: true });
     }
 
-    /// When it next does something.
+    /// Returns the time of the next operation result or event.
     pub fn next(&self) -> Option<Mono> {
         self.pending.iter().map(|p| p.done).chain(self.events.front().map(|(at, _)| *at)).min()
     }
@@ -219,7 +220,7 @@ impl FakeEngine {
         Ok(())
     }
 
-    // What happens to containers by itself.
+    // ---- Container changes that the worker did not request
 
     pub fn exit(&mut self, name: &str, code: i64, now: Mono) {
         if let Some(container) = self.containers.get_mut(name) {
@@ -265,7 +266,8 @@ fn gone(name: &str) -> OpError {
     OpError::Refused(format!("no such container: {name}"))
 }
 
-/// Container names carry the task's id, images in the chaos test too.
+/// Returns the task of an operation. Container names contain the task id, and so do image tags in
+/// the chaos test.
 pub(super) fn task_of(what: &EngineOp) -> Option<TaskId> {
     let text = match what {
         EngineOp::Create(plan) => return Some(plan.task),

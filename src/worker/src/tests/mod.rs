@@ -1,4 +1,4 @@
-//! Stories of one node's tasks, told with a fake engine on virtual time, and chaos that must end well.
+//! Test harness for the worker, with a fake engine on virtual time.
 
 mod chaos;
 mod fake;
@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 pub(super) const ME: NodeId = NodeId::from_u128(7);
 pub(super) const OWNER: Owner = Owner { cluster: ClusterId::from_u128(1), node: ME };
-/// Wall time when the monotonic clock shows zero.
+/// The wall-clock time at which the monotonic clock is zero.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
 pub(super) fn task_id(n: u128) -> TaskId {
@@ -86,13 +86,13 @@ pub(super) fn order(id: u128, desired: Desired, spec: ServiceSpec) -> Assignment
     }
 }
 
-/// A worker, its engine and the clock. Holds every output against the laws as it comes.
+/// A worker with a fake engine and a virtual clock. Checks every output against the invariants.
 struct Rig {
     pub worker: Worker,
     pub engine: FakeEngine,
     pub mono: Mono,
     pub orders: BTreeMap<TaskId, Assignment>,
-    /// What the node has recorded: survives the worker.
+    /// The stored statuses. They survive an agent restart.
     pub recorded: BTreeMap<TaskId, TaskStatus>,
     pub forgotten: BTreeSet<TaskId>,
     pub statuses: Vec<TaskStatus>,
@@ -100,17 +100,17 @@ struct Rig {
     pub withdraws: Vec<(Mono, TaskId)>,
     pub drains: Vec<(Mono, TaskId)>,
     pub states: Vec<EngineState>,
-    /// When this life of the agent began.
+    /// The start of the current generation of the agent.
     born: Mono,
-    /// What a record said before its last change, in case that was not durable yet.
+    /// The previous value of each stored status, used to simulate a lost write.
     before: BTreeMap<TaskId, Option<TaskStatus>>,
-    /// Routing follows at once.
+    /// Whether deregistration and draining are confirmed immediately.
     pub routing_answers: bool,
     next_base: u64,
 }
 
 impl Rig {
-    /// An engine that answers, with nothing on it.
+    /// Creates a harness with a reachable engine and no containers.
     pub fn new() -> Self {
         let mut rig = Self::cold();
         rig.engine.connect(rig.mono);
@@ -118,7 +118,7 @@ impl Rig {
         rig
     }
 
-    /// An engine that has not been reached yet.
+    /// Creates a harness whose engine has not been reached yet.
     pub fn cold() -> Self {
         let mono = Mono(1_000_000);
         Self {
@@ -174,7 +174,7 @@ impl Rig {
         self.pump();
     }
 
-    /// The agent dies and starts again: the engine's answers to the old one are lost.
+    /// Restarts the agent. Responses to the previous agent's operations are lost.
     pub fn restart_agent(&mut self) {
         self.worker = Worker::new(OWNER, "host7".to_owned(), self.next_base, self.mono);
         self.next_base += 1 << 32;
@@ -190,7 +190,8 @@ impl Rig {
         self.pump();
     }
 
-    /// The last change of this record was lost with the agent.
+    /// Reverts the task's last stored status, as if the agent had died before the write was
+    /// durable.
     pub fn lose_record(&mut self, id: u128) {
         match self.before.remove(&task_id(id)) {
             Some(Some(old)) => _ = self.recorded.insert(task_id(id), old),
@@ -211,7 +212,10 @@ impl Rig {
                 self.worker.handle_engine(event, self.now());
             } else {
                 self.worker.handle_deadline(self.now());
-                assert!(self.worker.deadline().is_none_or(|at| at > self.mono), "a deadline that stays due");
+                assert!(
+                    self.worker.deadline().is_none_or(|at| at > self.mono),
+                    "the deadline is still due after it was handled"
+                );
             }
             self.pump();
         }
@@ -244,29 +248,30 @@ impl Rig {
         }
     }
 
-    /// What serves a published port is withdrawn and drained first.
+    /// Asserts that a serving task with a published port is deregistered and drained before it is
+    /// stopped.
     fn check_stop(&self, what: &EngineOp) {
         let EngineOp::Stop { .. } = what else { return };
         let Some((task, order)) = fake::task_of(what).and_then(|task| self.orders.get_key_value(&task)) else { return };
         if order.ingress && self.recorded[task].phase == TaskPhase::Running {
             let told = |list: &[(Mono, TaskId)]| list.iter().any(|(at, of)| of == task && *at >= self.born);
-            assert!(order.task.desired >= Desired::Shutdown, "stopped without an order");
-            assert!(told(&self.withdraws) && told(&self.drains), "stopped while others may route to it");
+            assert!(order.task.desired >= Desired::Shutdown, "stopped although its desired state is live");
+            assert!(told(&self.withdraws) && told(&self.drains), "stopped while other nodes may still route to it");
         }
     }
 
     fn record(&mut self, status: TaskStatus) {
-        assert!(self.orders.contains_key(&status.task), "says something of a forgotten task");
+        assert!(self.orders.contains_key(&status.task), "published a status for a removed task");
         if let Some(old) = self.recorded.get(&status.task) {
             assert!(invariants::status_moves_forward(old, &status), "{old:?} to {status:?}");
-            assert_ne!(old, &status, "says the same twice");
+            assert_ne!(old, &status, "published the same status twice");
         }
         let before = self.recorded.insert(status.task, status.clone());
         self.before.insert(status.task, before);
         self.statuses.push(status);
     }
 
-    // Questions.
+    // ---- Queries
 
     pub fn status(&self, id: u128) -> &TaskStatus {
         self.worker.status(task_id(id)).expect("the task has a status")
@@ -280,7 +285,7 @@ impl Rig {
         self.statuses.iter().filter(|s| s.task == task_id(id)).map(|s| (s.attempt, s.phase)).collect()
     }
 
-    /// The operations so far in short, listings left out.
+    /// Returns the names of all operations sent so far, except listings.
     pub fn asked(&self) -> Vec<&'static str> {
         self.ops.iter().filter_map(|(_, op)| word(op)).collect()
     }
@@ -297,7 +302,7 @@ impl Rig {
         plan::container_name("web", &order(id, Desired::Running, spec()).task, attempt)
     }
 
-    /// A started task whose container is seen running.
+    /// Creates a harness in which task 1 is running.
     pub fn running(spec: ServiceSpec) -> Self {
         let mut rig = Self::new();
         rig.assign(order(1, Desired::Running, spec));

@@ -1,4 +1,4 @@
-//! Tasks that may run at most once: with leave only, and not a moment longer.
+//! Tests of fencing: an at-most-once task runs only while it has a valid permit.
 
 use super::*;
 use peer_model::task::TaskPhase::{Ready, Running, Shutdown};
@@ -11,7 +11,7 @@ fn once() -> ServiceSpec {
 }
 
 impl Rig {
-    /// Leave on a question that was asked so long ago.
+    /// Grants a permit for a request that was sent `ago` before now.
     fn permit(&mut self, id: u128, ago: Duration) {
         self.worker.permit(task_id(id), self.mono - ago, self.now());
         self.pump();
@@ -29,23 +29,23 @@ fn it_starts_with_leave_and_stops_itself_when_that_runs_out() {
     rig.assign(order(1, Desired::Running, once()));
     rig.run(secs(100));
     assert_eq!((rig.asked(), rig.phase(1), rig.wish()), (vec!["pull", "create"], Ready, Some((false, false))));
-    assert!(rig.status(1).message.contains("waits for leave"));
+    assert!(rig.status(1).message.contains("waiting for a permit"));
     rig.permit(1, secs(16));
     rig.run(secs(1));
-    assert_eq!(rig.phase(1), Ready, "with less than half of it left nothing is started");
+    assert_eq!(rig.phase(1), Ready, "a permit with less than half of its lifetime left starts nothing");
     rig.permit(1, secs(0));
     let given = rig.mono;
     rig.run(secs(20));
     assert_eq!((rig.phase(1), rig.wish()), (Running, Some((true, true))));
-    // Asked five seconds ago: good for 25.
+    // The request was sent 5 s ago, so the permit is valid for another 25 s.
     rig.permit(1, secs(5));
     rig.run(secs(24));
     assert_eq!(rig.phase(1), Running);
     rig.run(secs(10));
     assert_eq!(rig.asked_at("stop"), Some(given + secs(45)));
     let status = rig.status(1).clone();
-    assert_eq!((status.attempt, status.phase), (1, Ready), "the next attempt is ready to go on");
-    assert_eq!(status.past[0].error, "stopped itself: no contact with the lease holder for 30 s");
+    assert_eq!((status.attempt, status.phase), (1, Ready), "the next attempt is prepared");
+    assert_eq!(status.past[0].error, "stopped itself: no contact with the leader for 30 s");
     assert_eq!(rig.wish(), Some((false, false)));
     rig.permit(1, secs(0));
     rig.run(secs(1));
@@ -60,7 +60,7 @@ fn one_that_is_told_to_stop_gives_its_leave_back() {
     rig.permit(1, secs(0));
     rig.run(secs(1));
     rig.want(1, Desired::Shutdown);
-    assert_eq!(rig.wish(), Some((true, true)), "until it has stopped");
+    assert_eq!(rig.wish(), Some((true, true)), "the permit is held until the task has stopped");
     rig.run(secs(15));
     assert_eq!((rig.phase(1), rig.wish()), (Shutdown, None));
     assert!(rig.worker.permits().is_empty());
@@ -79,14 +79,14 @@ fn a_container_that_outlives_its_agent_goes_on_with_what_was_left() {
         if remembered {
             rig.worker.remember_permit(task_id(1), until, rig.now());
         }
-        assert_eq!(rig.wish(), Some((true, remembered)), "what the engine has is not known yet");
+        assert_eq!(rig.wish(), Some((true, remembered)), "the containers have not been listed yet");
         rig.run(secs(60));
         (rig.asked_at("stop").unwrap(), until)
     };
     let (stopped, until) = start(true);
     assert_eq!(stopped, until);
     let (stopped, until) = start(false);
-    assert!(stopped < until - secs(19), "nobody knows whether another has its slot");
+    assert!(stopped < until - secs(19), "without a stored permit, another task may own the slot");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Stopping and forgetting: in the right order, within bounds, and only on an order.
+//! Tests of stopping and removing tasks: order of steps, timeouts, and the need for an explicit
+//! instruction.
 
 use super::*;
 use TaskPhase::*;
@@ -12,14 +13,14 @@ fn a_published_task_is_withdrawn_and_drained_before_it_is_stopped() {
     rig.run(secs(2));
     assert_eq!((rig.withdraws.len(), rig.drains.len(), rig.asked_at("stop")), (1, 0, None));
     rig.drained(1);
-    assert_eq!(rig.asked_at("stop"), None, "drained counts only after withdrawn");
+    assert_eq!(rig.asked_at("stop"), None, "a drain confirmation before deregistration is ignored");
     rig.withdrawn(1);
     rig.withdrawn(1);
     rig.run(secs(2));
     assert_eq!((rig.drains.len(), rig.asked_at("stop")), (1, None));
     rig.drained(1);
     assert_eq!(rig.asked_at("stop"), Some(rig.mono));
-    assert_eq!(rig.phase(1), Running, "it is not stopped before it is");
+    assert_eq!(rig.phase(1), Running, "the phase changes only after the container has stopped");
     rig.run(secs(1));
     assert_eq!((rig.phase(1), rig.status(1).exit_code), (Shutdown, Some(143)));
     assert!(rig.engine.containers.contains_key(&rig.name(1, 0)), "kept for its logs");
@@ -169,7 +170,7 @@ fn a_container_that_can_not_be_removed_does_not_hold_up_the_next() {
     assert_eq!((rig.status(1).attempt, rig.phase(1), rig.engine.containers.len()), (2, Running, 3));
     rig.engine.behaviour.remove = Ok(());
     rig.run(secs(30));
-    assert_eq!(rig.engine.containers.len(), 2, "the last that ended stays for its logs");
+    assert_eq!(rig.engine.containers.len(), 2, "the last exited container is kept for its logs");
 }
 
 #[test]
@@ -201,7 +202,7 @@ fn a_task_that_was_forgotten_while_the_agent_was_down_is_stopped_gracefully() {
     rig.orders.clear();
     rig.restart_agent();
     rig.run(secs(1));
-    assert_eq!(rig.worker.strays().len(), 1, "left alone until the order comes");
+    assert_eq!(rig.worker.strays().len(), 1, "the container is left alone until its task is removed");
     rig.routing_answers = false;
     rig.forget(1);
     rig.run(secs(1));
@@ -224,7 +225,7 @@ fn forgetting_the_unknown_is_no_work() {
     assert!(cold.worker.tasks.is_empty() && cold.ops.is_empty());
 }
 
-/// `peer node rm --force` on a live node once left its containers running without an owner.
+/// Regression: `peer node rm --force` on a live node left its containers running unmanaged.
 #[test]
 fn a_node_that_was_removed_stops_all_that_is_here_and_all_that_turns_up() {
     let mut rig = Rig::running(spec());
@@ -242,7 +243,11 @@ fn a_node_that_was_removed_stops_all_that_is_here_and_all_that_turns_up() {
     turns_up(&mut rig, "web.8.late", 98);
     rig.worker.assign(order, rig.now());
     rig.run(secs(60));
-    assert_eq!(rig.engine.containers.keys().collect::<Vec<_>>(), [""; 0], "nothing is left, nothing is begun");
+    assert_eq!(
+        rig.engine.containers.keys().collect::<Vec<_>>(),
+        [""; 0],
+        "all containers are removed and none is created"
+    );
     assert!(rig.worker.is_idle());
     assert_eq!(rig.asked().iter().filter(|what| **what == "stop").count(), 3, "{:?}", rig.asked());
 }
@@ -251,7 +256,7 @@ fn a_node_that_was_removed_stops_all_that_is_here_and_all_that_turns_up() {
 fn a_removed_node_is_not_done_before_it_has_seen_its_engine() {
     let mut rig = Rig::cold();
     rig.worker.abandon(rig.now());
-    assert!(!rig.worker.is_idle(), "what is there is not known yet");
+    assert!(!rig.worker.is_idle(), "the containers have not been listed yet");
     rig.worker.handle_engine(EngineEvent::Unreachable("gone".into()), rig.now());
-    assert!(rig.worker.is_idle(), "it may never come back");
+    assert!(rig.worker.is_idle(), "an unreachable engine is not waited for");
 }

@@ -1,4 +1,4 @@
-//! The usual life of a task: up, down with its container, up again.
+//! Tests of the normal task lifecycle: start, readiness, exit and restart.
 
 use super::*;
 use TaskPhase::*;
@@ -10,7 +10,7 @@ fn a_task_is_pulled_created_started_and_runs() {
     rig.assign(order(1, Desired::Running, spec()));
     rig.run(secs(1));
     assert_eq!(rig.asked(), ["pull", "create", "start"]);
-    // Steps that follow at once are one status.
+    // Steps that happen within one call are published as one status.
     assert_eq!(rig.phases(1), [(0, Preparing), (0, Starting), (0, Running)]);
     let status = rig.status(1);
     assert_eq!((status.container_id.as_deref(), status.pid), (Some("c1"), Some(4_711)));
@@ -75,10 +75,10 @@ fn named_pieces_of_a_resource_go_to_one_task_each() {
     wants.task.resources.reserve_generic = [("tpu".to_owned(), 2), ("ssd".to_owned(), 1)].into();
     rig.assign(order(1, Desired::Running, wants.clone()));
     rig.run(secs(1));
-    // Only one is left: what two holders gave too much of isn't shared.
+    // Only one TPU is left. It is not shared, even if two leaders overcommitted the node.
     rig.assign(order(2, Desired::Running, wants.clone()));
     rig.run(secs(1));
-    assert!(rig.status(2).error.contains("2 tpu are reserved, and 1 of 3 are free"), "{:?}", rig.status(2));
+    assert!(rig.status(2).error.contains("cannot allocate 2 tpu: only 1 of 3 are free"), "{:?}", rig.status(2));
     let given = |rig: &Rig| -> Vec<String> {
         let plans =
             rig.ops.iter().filter_map(|(_, op)| if let EngineOp::Create(plan) = op { Some(plan) } else { None });
@@ -86,7 +86,7 @@ fn named_pieces_of_a_resource_go_to_one_task_each() {
     };
     assert_eq!(given(&rig), ["DOCKER_RESOURCE_SSD=1 DOCKER_RESOURCE_TPU=UUID1,UUID2"]);
     assert_eq!(rig.status(1).message, "started with tpu=UUID1,tpu=UUID2");
-    // The next life of the agent knows by the container who has what.
+    // After a restart, the agent restores the allocations from the container labels.
     rig.restart_agent();
     wants.task.resources.reserve_generic = [("tpu".to_owned(), 1)].into();
     rig.assign(order(3, Desired::Running, wants));
@@ -113,7 +113,7 @@ fn desired_raised_while_pulling_is_followed_without_a_second_pull() {
     rig.run(secs(10));
     rig.want(1, Desired::Running);
     rig.want(1, Desired::Running);
-    // A stale copy of the assignment lowers nothing.
+    // A stale assignment does not move the desired state backward.
     rig.want(1, Desired::Ready);
     rig.run(secs(100));
     assert_eq!((rig.asked(), rig.phase(1)), (vec!["pull", "create", "start"], Running));
@@ -163,7 +163,7 @@ fn a_port_that_stays_closed_fails_the_attempt_and_stops_it() {
     let status = rig.status(1);
     assert_eq!(status.phase, Failed);
     assert!(status.error.starts_with("port 5000 did not accept a connection within 60 s"), "{}", status.error);
-    assert_eq!(status.exit_code, Some(143), "filled in once it is known");
+    assert_eq!(status.exit_code, Some(143), "the exit code is added once it is observed");
     assert!(status.retry_at.is_some());
     assert!(!rig.engine.is_running(&rig.name(1, 0)));
 }
@@ -285,7 +285,7 @@ fn a_crash_loop_backs_off_and_keeps_a_short_past() {
     let gaps: Vec<u64> = starts.windows(2).map(|w| w[1].since(w[0]).as_secs()).collect();
     assert_eq!(gaps[..8], [5, 5, 5, 10, 20, 40, 60, 60]);
     assert_eq!(rig.status(1).past.len(), peer_model::limits::MAX_PAST_ATTEMPTS);
-    assert_eq!(rig.engine.containers.len(), 2, "this one and, for its logs, the one before");
+    assert_eq!(rig.engine.containers.len(), 2, "the current container, and the previous one for its logs");
     rig.want(1, Desired::Remove);
     rig.run(secs(10));
     assert!(rig.engine.containers.is_empty());
@@ -303,7 +303,7 @@ fn attempts_used_up_are_given_up() {
     assert_eq!((status.attempt, status.phase, status.is_given_up()), (2, Failed, true));
     assert_eq!(rig.worker.deadline(), None);
     assert!(rig.engine.containers.contains_key(&rig.name(1, 2)), "kept for its logs");
-    // Another life of the agent doesn't change its mind.
+    // The task stays failed after an agent restart.
     rig.restart_agent();
     rig.run(secs(600));
     assert_eq!((rig.status(1).attempt, rig.asked().iter().filter(|w| **w == "start").count()), (2, 3));
@@ -331,7 +331,7 @@ fn what_the_engine_refuses_is_rejected_in_its_words() {
         assert_eq!(
             rig.asked().iter().filter(|w| **w == "pull").count(),
             pulls,
-            "again where none was made of the image"
+            "the pull is repeated only if no container was created"
         );
     }
 }

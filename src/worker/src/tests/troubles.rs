@@ -1,10 +1,12 @@
-//! Lost replies, engines that go away, agents that die: in every step, and nothing is done twice or left behind.
+//! Tests of lost responses, engine outages and agent crashes.
+//!
+//! In every step, the worker must recover without duplicating or leaking a container.
 
 use super::*;
 use TaskPhase::*;
 use peer_model::task::ENDED_AWAY;
 
-/// Instants that fall into pull, create, start, the wait for the port, and running.
+/// Times in milliseconds that fall within the pull, create, start, probe and running steps.
 const STEPS_MS: [u64; 6] = [10, 25, 35, 45, 60, 1_000];
 
 #[test]
@@ -46,7 +48,7 @@ fn an_outage_in_any_step_fails_nothing() {
             rig.run(Duration::from_millis(1));
             let before = rig.phase(1);
             rig.run(secs(300));
-            assert_eq!(rig.phase(1), before, "statuses keep while the engine is away");
+            assert_eq!(rig.phase(1), before, "the status does not change during an engine outage");
             rig.engine.connect(rig.mono);
             rig.run(secs(5));
             let status = rig.status(1);
@@ -56,7 +58,7 @@ fn an_outage_in_any_step_fails_nothing() {
     }
 }
 
-/// Who places tasks must be able to tell it from a failure of the image.
+/// The orchestrator must be able to distinguish an outage from a failure of the image.
 #[test]
 fn what_ended_with_the_engine_says_so() {
     let mut rig = Rig::running(spec());
@@ -114,7 +116,7 @@ fn replies_lost_without_an_outage_are_settled_by_a_listing() {
         rig.engine.behaviour.mute = false;
         rig.run(secs(150));
         let (attempt, phase) = (rig.status(1).attempt, rig.phase(1));
-        // A pull's answer is worth waiting for longer.
+        // A pull has a longer timeout, so it is still pending.
         let pulling = at == 10;
         assert_eq!((attempt, phase), (0, if pulling { Preparing } else { Running }), "at {at} ms");
         assert!(rig.listings() > 0 || pulling);
@@ -127,7 +129,7 @@ fn an_engine_that_breaks_off_every_create_is_not_asked_for_ever() {
     rig.engine.behaviour.create = Err(OpError::Unreachable("broken pipe".into()));
     rig.assign(order(1, Desired::Running, spec()));
     rig.run(secs(60));
-    let first = rig.statuses.iter().find(|s| s.phase == Rejected).expect("rejected in the end");
+    let first = rig.statuses.iter().find(|s| s.phase == Rejected).expect("the task is eventually rejected");
     assert_eq!(first.error, "gave up after 5 tries: engine unreachable: broken pipe");
     assert!(rig.listings() >= 5);
 }
@@ -138,7 +140,7 @@ fn a_pull_that_takes_too_long_is_rejected() {
     rig.engine.behaviour.pull = Ok(secs(100_000));
     rig.assign(order(1, Desired::Running, spec()));
     rig.run(peer_model::limits::PULL_TIMEOUT + secs(1));
-    assert_eq!((rig.phase(1), rig.status(1).error.as_str()), (Rejected, "pull timed out: no answer from the engine"));
+    assert_eq!((rig.phase(1), rig.status(1).error.as_str()), (Rejected, "pull timed out: no response from the engine"));
 }
 
 #[test]
@@ -233,7 +235,7 @@ fn containers_that_died_with_their_engine_return_at_once() {
         rig.run(secs(20));
         rig.engine.connect(rig.mono);
         rig.run(Duration::from_millis(100));
-        assert!(rig.phases(1).contains(&(0, Failed)), "it is said that it failed");
+        assert!(rig.phases(1).contains(&(0, Failed)), "the failure is published");
         assert_eq!((rig.status(1).attempt, rig.phase(1)), (1, Running), "exit code {code}");
     }
 }
@@ -268,7 +270,7 @@ fn reboots_use_up_no_restarts() {
         rig.engine.exit(&rig.name(1, attempt), 1, rig.mono);
         rig.run(secs(20));
     }
-    assert!(rig.status(1).is_given_up(), "after two restarts of its own");
+    assert!(rig.status(1).is_given_up(), "two restarts after real failures exhaust the limit");
 }
 
 #[test]
@@ -287,7 +289,11 @@ fn a_container_that_was_removed_behind_our_back_is_replaced() {
     rig.engine.agent_died();
     rig.engine.connect(rig.mono);
     rig.run(secs(1));
-    assert_eq!((rig.status(1).attempt, rig.phase(1)), (1, Running), "gone while the agent was down: at once");
+    assert_eq!(
+        (rig.status(1).attempt, rig.phase(1)),
+        (1, Running),
+        "a container lost during agent downtime restarts immediately"
+    );
 }
 
 #[test]
@@ -351,7 +357,7 @@ fn an_engine_that_forgets_to_report_is_asked() {
     assert_eq!(rig.phase(1), Running);
 }
 
-/// Its port, its volume and its GPU were still the old one's.
+/// Regression: the successor started while the old container still held its port, volume and GPU.
 #[test]
 fn a_successor_starts_when_what_failed_before_it_has_stopped() {
     let mut rig = Rig::running(spec());
@@ -362,7 +368,7 @@ fn a_successor_starts_when_what_failed_before_it_has_stopped() {
     rig.engine.turns(&rig.name(1, 0), Health::Unhealthy, rig.mono);
     rig.run(secs(2));
     assert_eq!((rig.phase(1), rig.phase(2)), (Failed, Ready));
-    // For the holder it is over.
+    // The leader considers the old task ended and starts the successor.
     rig.want(2, Desired::Running);
     rig.want(1, Desired::Shutdown);
     rig.run(secs(2));

@@ -1,4 +1,5 @@
-//! A Compose file is refused with a reason, or is a stack.
+//! Fuzz target for the Compose loader. Every input must load as a stack or fail with an error
+//! message.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -6,11 +7,12 @@ use peer_cli::stack::compose::{Source, Variables, load};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-static DIR: LazyLock<tempfile::TempDir> = LazyLock::new(|| tempfile::tempdir().expect("a directory to work in"));
+static DIR: LazyLock<tempfile::TempDir> =
+    LazyLock::new(|| tempfile::tempdir().expect("failed to create a temporary directory"));
 
 fuzz_target!(|data: &[u8]| {
     let file: PathBuf = DIR.path().join("compose.yml");
-    std::fs::write(&file, data).expect("a file to read");
+    std::fs::write(&file, data).expect("failed to write the Compose file");
     let source = Source { files: &[file], stack: "s", profiles: &[], environment: Variables::new(), env_files: &[] };
     if let Err(error) = load(&source) {
         assert!(!error.message().is_empty());

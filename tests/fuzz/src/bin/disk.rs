@@ -1,4 +1,5 @@
-//! A start from a disk that holds anything: it is refused, or the node lives on it.
+//! Fuzz target for booting from arbitrary disk contents. The node must reject the disk or run
+//! without a panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
-//! A hostile member: whatever it sends, whenever, the node that hears it goes on, and its disk can be started from.
+//! Fuzz target for messages from a malicious member. The receiving node must survive any messages
+//! with any timing, and must be able to restart from its disk afterwards.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -6,7 +7,8 @@ use peer_core::face::Event;
 use peer_fuzz::{Node, boot, frames, id};
 use std::time::Duration;
 
-/// An input that fills memory by its length alone shows nothing.
+/// Limits the events per input. Exhausting memory through input length alone would not indicate a
+/// bug.
 const MAX_EVENTS: usize = 200;
 
 fuzz_target!(|data: &[u8]| {
@@ -20,5 +22,5 @@ fuzz_target!(|data: &[u8]| {
             _ => node.feed(Event::Message { from: id(2), bytes: body.to_vec() }),
         }
     }
-    Node::start(boot(1, node.disk, None)).expect("it reads what it wrote itself");
+    Node::start(boot(1, node.disk, None)).expect("the node must boot from the disk that it wrote");
 });

@@ -1,4 +1,4 @@
-//! Headers of the PROXY protocol.
+//! Fuzz target for PROXY protocol headers. A decoded header must survive a round trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,4 +1,5 @@
-//! Bodies of the API: a specification is refused with a reason, or a lone node takes it and goes on.
+//! Fuzz target for API request bodies. A single node must reject or accept each spec and keep
+//! running.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -13,7 +14,7 @@ fuzz_target!(|data: &[u8]| {
     for (tag, body) in frames(data).take(8) {
         let Ok(spec_json) = String::from_utf8(body.to_vec()) else { continue };
         let service = node.core.services().first().map(|view| view.service.id);
-        node.ask(match (tag & 7, service) {
+        node.request(match (tag & 7, service) {
             (0, Some(id)) => Request::RollbackService { id, version: None, to: None },
             (1, Some(id)) => Request::RemoveService { id },
             (2 | 3, Some(id)) => Request::UpdateService { id, version: None, spec_json, auth: None },

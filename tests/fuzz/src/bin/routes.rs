@@ -1,5 +1,7 @@
-//! What a hostile member says of services, tasks and nodes makes routes: they lead to no place of this node but its own
-//! containers ([`peer_fuzz::check_routes`], which every target's node is held to).
+//! Fuzz target for routes built from a malicious member's service, task and node records.
+//!
+//! No route may point to a local destination other than the node's own containers.
+//! [`peer_fuzz::check_routes`] checks this for the nodes of all targets.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -14,7 +16,7 @@ const MAX_EVENTS: usize = 200;
 fuzz_target!(|data: &[u8]| {
     let mut node = Node::founder();
     node.wait(Duration::from_secs(5));
-    node.ask(Request::CreateService { spec_json: SPEC.to_owned(), auth: None });
+    node.request(Request::CreateService { spec_json: SPEC.to_owned(), auth: None });
     for (tag, body) in frames(data).take(MAX_EVENTS) {
         match tag & 3 {
             1 => node.wait(Duration::from_millis(body.len() as u64)),

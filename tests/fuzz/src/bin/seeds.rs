@@ -1,7 +1,9 @@
-//! Writes what the targets start from, `seeds DIR`: what two nodes said to each other, what one wrote, specifications.
+//! Generator of the seed corpus for the fuzz targets. Usage: `seeds DIR`.
+//!
+//! The seeds include recorded traffic between two nodes, the disk of one node, and sample specs.
 
 use peer_core::face::{Event, Request};
-use peer_fuzz::{Node, frame, id};
+use peer_fuzz::{Node, id, push_frame};
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -52,35 +54,36 @@ fn main() -> io::Result<()> {
         std::fs::create_dir_all(&dir)?;
         std::fs::write(dir.join(name), bytes)
     };
-    let (heard, disk) = conversation();
-    for (number, (_, bytes)) in heard.iter().enumerate() {
+    let (received, disk) = record_traffic();
+    for (number, (_, bytes)) in received.iter().enumerate() {
         write("wire", &number.to_string(), bytes)?;
     }
-    // The whole of it, and the first words alone.
-    for (name, words) in [("hello", 4), ("half", heard.len() / 2), ("all", heard.len())] {
+    // Use the whole recording and two prefixes of it.
+    for (name, count) in [("hello", 4), ("half", received.len() / 2), ("all", received.len())] {
         let mut input = Vec::new();
-        for (waited, bytes) in heard.iter().take(words).filter(|(_, bytes)| bytes.len() < usize::from(u16::MAX)) {
-            frame(&mut input, 1, &vec![0; waited.as_millis() as usize]);
-            frame(&mut input, 4, bytes);
+        for (waited, bytes) in received.iter().take(count).filter(|(_, bytes)| bytes.len() < usize::from(u16::MAX)) {
+            push_frame(&mut input, 1, &vec![0; waited.as_millis() as usize]);
+            push_frame(&mut input, 4, bytes);
         }
         write("member", name, &input)?;
         write("routes", name, &input)?;
     }
     let mut input = Vec::new();
     for (key, value) in disk {
-        frame(&mut input, u8::try_from(key.len()).map_err(io::Error::other)?, &[key, value].concat());
+        push_frame(&mut input, u8::try_from(key.len()).map_err(io::Error::other)?, &[key, value].concat());
     }
     write("disk", "all", &input)?;
     for (number, spec) in SPECS.iter().enumerate() {
         let mut input = Vec::new();
-        frame(&mut input, if number == 3 { 5 } else { 6 }, spec.as_bytes());
-        frame(&mut input, 2, spec.replace("nginx", "caddy").as_bytes());
-        frame(&mut input, 0, b"");
-        frame(&mut input, 1, b"");
+        push_frame(&mut input, if number == 3 { 5 } else { 6 }, spec.as_bytes());
+        push_frame(&mut input, 2, spec.replace("nginx", "caddy").as_bytes());
+        push_frame(&mut input, 0, b"");
+        push_frame(&mut input, 1, b"");
         write("request", &number.to_string(), &input)?;
     }
     write("compose", "all", COMPOSE.as_bytes())?;
-    // Kind, task, target, and two datagrams: `peer_mesh::fuzz` publishes this one.
+    // Each seed has the tunnel kind, task id, target port and two datagrams. The mesh's fuzz
+    // harness publishes this task and port.
     for kind in [1_u8, 3, 5] {
         let header = [&[kind][..], &0x7065_6572_u128.to_be_bytes(), &80_u16.to_be_bytes()].concat();
         write("tunnel", &kind.to_string(), &[&header[..], &[0, 3], b"one", &[0, 0]].concat())?;
@@ -91,32 +94,33 @@ fn main() -> io::Result<()> {
     write("token", "good", token.as_bytes())
 }
 
-/// What the founder heard of a second node while services came and went, and after which wait; and its disk at the end.
-fn conversation() -> (Vec<(Duration, Vec<u8>)>, peer_fuzz::Disk) {
+/// Runs two nodes while the second creates services. Returns the messages that the founder
+/// received, each with the delay since the previous one, and the founder's final disk.
+fn record_traffic() -> (Vec<(Duration, Vec<u8>)>, peer_fuzz::Disk) {
     let step = Duration::from_millis(50);
-    let (mut one, mut two) = (Node::founder(), Node::joined());
-    let (mut heard, mut waited) = (Vec::new(), Duration::ZERO);
+    let (mut founder, mut joiner) = (Node::founder(), Node::joined());
+    let (mut received, mut waited) = (Vec::new(), Duration::ZERO);
     for round in 0..400 {
-        one.wait(step);
-        two.wait(step);
+        founder.wait(step);
+        joiner.wait(step);
         waited += step;
         if let Some(spec) = (round % 100 == 50).then(|| SPECS.get(round / 100)).flatten() {
-            two.ask(Request::CreateService { spec_json: (*spec).to_owned(), auth: None });
+            joiner.request(Request::CreateService { spec_json: (*spec).to_owned(), auth: None });
         }
-        // Answers come within the round.
+        // Deliver requests and their responses within the same round.
         for _ in 0..8 {
-            for (to, bytes) in std::mem::take(&mut two.sent) {
+            for (to, bytes) in std::mem::take(&mut joiner.sent) {
                 if to == id(1) {
-                    heard.push((std::mem::take(&mut waited), bytes.clone()));
-                    one.feed(Event::Message { from: id(2), bytes });
+                    received.push((std::mem::take(&mut waited), bytes.clone()));
+                    founder.feed(Event::Message { from: id(2), bytes });
                 }
             }
-            for (to, bytes) in std::mem::take(&mut one.sent) {
+            for (to, bytes) in std::mem::take(&mut founder.sent) {
                 if to == id(2) {
-                    two.feed(Event::Message { from: id(1), bytes });
+                    joiner.feed(Event::Message { from: id(1), bytes });
                 }
             }
         }
     }
-    (heard, one.disk)
+    (received, founder.disk)
 }

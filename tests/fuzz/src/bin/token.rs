@@ -1,4 +1,4 @@
-//! Join tokens: what is taken for one says the same again.
+//! Fuzz target for join tokens. A token that parses must format back to the same text.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

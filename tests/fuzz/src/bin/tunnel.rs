@@ -1,4 +1,5 @@
-//! The mesh's tunnels, their headers and datagrams: a hostile member gets to a published target or nowhere.
+//! Fuzz target for the headers and datagrams of mesh tunnels. A malicious member must not reach
+//! anything but a published target.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -7,7 +8,7 @@ use std::sync::LazyLock;
 use tokio::runtime::{Builder, Runtime};
 
 static RUNTIME: LazyLock<Runtime> =
-    LazyLock::new(|| Builder::new_current_thread().enable_all().build().expect("a runtime"));
+    LazyLock::new(|| Builder::new_current_thread().enable_all().build().expect("failed to build the runtime"));
 
 fuzz_target!(|data: &[u8]| {
     RUNTIME.block_on(async {

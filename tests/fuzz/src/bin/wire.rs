@@ -1,4 +1,5 @@
-//! The decoder of messages: it ends, takes no more memory than it may, and what it reads it writes the same again.
+//! Fuzz target for the message decoder. Decoding must terminate within its memory limit, and a
+//! decoded message must survive a round trip.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -8,7 +9,8 @@ use peer_model::wire::message::Message;
 
 fuzz_target!(|data: &[u8]| {
     if let Ok(message) = codec::decode::<Message>(data, MAX_MESSAGE_BYTES) {
-        let again = codec::decode::<Message>(&codec::encode(&message), usize::MAX).expect("what we wrote ourselves");
-        assert_eq!(again, message);
+        let decoded =
+            codec::decode::<Message>(&codec::encode(&message), usize::MAX).expect("an encoded message must decode");
+        assert_eq!(decoded, message);
     }
 });

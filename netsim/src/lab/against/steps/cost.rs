@@ -1,4 +1,5 @@
-//! What users and machines pay: requests that fail while a service changes, and what a node at rest takes.
+//! Benchmark steps for overhead: failed requests during changes, and the resource use of idle
+//! nodes.
 
 use super::seconds;
 use super::update::another_edition;
@@ -15,17 +16,18 @@ use std::time::{Duration, Instant};
 
 const SERVICE: &str = "served";
 const PORT: u16 = 9_000;
-/// A load goes on for so long before anything happens, and after everything has.
+/// How long the load runs before and after the measured action.
 const MARGIN: Duration = Duration::from_secs(2);
-/// Of each client: about a hundred requests a second at each node.
+/// Pause between the requests of one client. Gives about 100 requests per second per node.
 const REST: Duration = Duration::from_millis(10);
-/// The load of a drain goes on for so long after it began.
+/// How long requests are counted after a drain starts.
 const DRAIN_LASTS: Duration = Duration::from_secs(10);
-/// What was just started settles before it counts as idle.
+/// Wait after startup before the idle measurement begins.
 const SETTLE: Duration = Duration::from_secs(15);
 const IDLE: Duration = Duration::from_secs(30);
 
-/// Five replicas behind a port: `host` is the port of each replica's own node, `ingress` any node's.
+/// Returns a spec with five replicas and a published port. `mode` is `host` (only on a replica's
+/// node) or `ingress` (on every node).
 fn published(cluster: &Cluster, mode: &str) -> Value {
     let mut spec = service(SERVICE, cluster.image(), 5);
     let port = json!({"Protocol": "tcp", "TargetPort": 5000, "PublishedPort": PORT, "PublishMode": mode});
@@ -34,14 +36,14 @@ fn published(cluster: &Cluster, mode: &str) -> Value {
     spec
 }
 
-/// How many requests failed of a hundred a second, each on a new connection, at each node while something happened; how
-/// long that took.
+/// Runs `action` under load and returns the number of failed requests and the action's duration.
+/// Each node receives about 100 requests per second, each on a new connection.
 fn failed_during(cluster: &Cluster, mode: &str, act: impl FnOnce() -> Result<()>) -> Result<(f64, Duration)> {
     cluster.create(&published(cluster, mode))?;
     let target = |node: usize| Ok(SocketAddr::new(address(node).parse()?, PORT));
     let targets = (1..=cluster.nodes).map(target).collect::<Result<Vec<_>>>()?;
     for target in &targets {
-        cluster.until("the port answers", super::PATIENCE, |_| {
+        cluster.until("the port responds", super::PATIENCE, |_| {
             let probe = load(vec![*target])?;
             while probe.made() == 0 {
                 std::thread::sleep(Duration::from_millis(5));
@@ -67,8 +69,9 @@ fn load(targets: Vec<SocketAddr>) -> Result<Load> {
     Load::start(LoadConfig { targets, mode: Mode::New, clients: 1, patience, rest: REST, expect })
 }
 
+/// Counts failed requests during a rolling update and during a drain.
 pub fn requests(cluster: &Cluster) -> Result<Vec<Figure>> {
-    // Without the kernel's module Swarm's mesh takes the port and answers nobody.
+    // Swarm's ingress mesh needs the `ip_vs` kernel module. Without it the port never responds.
     let best = match cluster.side {
         Orchestrator::Swarm => "host",
         Orchestrator::Peer => "ingress",
@@ -99,7 +102,7 @@ pub fn requests(cluster: &Cluster) -> Result<Vec<Figure>> {
     ])
 }
 
-/// Of the engine and what orchestrates beside it.
+/// Combined resource use of a node's engine and agent.
 #[derive(Clone, Copy)]
 struct Taken {
     rss_mb: f64,
@@ -117,7 +120,8 @@ fn taken(lab: &Lab, node: usize) -> Result<Taken> {
     Ok(sum)
 }
 
-/// For each node: memory at the end, and processor seconds and bytes a minute.
+/// Measures each idle node. Returns its final memory in MB, CPU seconds per minute and kB of
+/// traffic per minute.
 fn watch(lab: &Lab) -> Result<Vec<(f64, f64, f64)>> {
     std::thread::sleep(SETTLE);
     let look = || (1..=lab.config.nodes).map(|node| taken(lab, node)).collect::<Result<Vec<_>>>();
@@ -131,7 +135,7 @@ fn watch(lab: &Lab) -> Result<Vec<(f64, f64, f64)>> {
     Ok(before.into_iter().zip(look()?).map(difference).collect())
 }
 
-/// Fresh engines alone, then the same engines as an empty cluster.
+/// Measures what an empty cluster adds to the resource use of freshly started engines.
 pub fn idle(cluster: &Cluster) -> Result<Vec<Figure>> {
     let (lab, side) = (cluster.lab, cluster.side);
     let fresh = || {
@@ -146,7 +150,7 @@ pub fn idle(cluster: &Cluster) -> Result<Vec<Figure>> {
     let formed = watch(lab)?;
     let (leader, worker) = (cluster.leader()?, cluster.worker()?);
     let added = |node: usize| -> Result<[f64; 3]> {
-        let (before, after) = alone.get(node - 1).zip(formed.get(node - 1)).context("a node that wasn't watched")?;
+        let (before, after) = alone.get(node - 1).zip(formed.get(node - 1)).context("the node was not measured")?;
         Ok([after.0 - before.0, after.1 - before.1, after.2 - before.2])
     };
     let named = [

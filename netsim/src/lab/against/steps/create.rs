@@ -1,10 +1,11 @@
-//! Services made, scaled and removed.
+//! Benchmark steps that create, scale and remove services.
 
 use super::seconds;
 use crate::lab::against::cluster::{Cluster, service};
 use crate::lab::against::rows::{self, Figure};
 use anyhow::Result;
 
+/// Times the creation of services with 1, 5 and 50 replicas, and the removal of the largest.
 pub fn create(cluster: &Cluster) -> Result<Vec<Figure>> {
     let mut figures = Vec::new();
     for (row, replicas) in [(rows::CREATE_1, 1), (rows::CREATE_5, 5), (rows::CREATE_50, 50)] {
@@ -21,6 +22,7 @@ pub fn create(cluster: &Cluster) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
+/// Times scaling from 5 to 20, to 50, and back to 5 replicas.
 pub fn scale(cluster: &Cluster) -> Result<Vec<Figure>> {
     cluster.create(&service("scaled", cluster.image(), 5))?;
     let to_20 = cluster.scale("scaled", 20)?;

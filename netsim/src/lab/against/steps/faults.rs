@@ -1,5 +1,6 @@
-//! What takes nodes away: a drain, a power cut, an engine or a whole node that dies, the leader's loss, a partition, and the
-//! loss of most managers. Each is timed from the moment at which it has happened.
+//! Benchmark steps that lose nodes: drains, power cuts, crashes, partitions and loss of quorum.
+//!
+//! Timing starts when the fault has taken effect.
 
 use super::{PATIENCE, seconds};
 use crate::lab::Lab;
@@ -12,13 +13,14 @@ use serde_json::json;
 use std::time::{Duration, Instant};
 
 const SERVICE: &str = "hit";
-/// Runs on one node alone, so that a change of it tells whether scheduling goes on.
+/// A service pinned to one surviving node. Scaling it shows whether scheduling still works.
 const CANARY: &str = "canary";
-/// Tries at a cluster that may never take a change.
+/// How long to keep trying a write on a cluster without a quorum.
 const TRIES: Duration = Duration::from_secs(45);
-/// A change that was taken may be forgotten.
+/// How long to wait for an accepted change to be applied. Swarm may never apply it.
 const CARRIED_OUT_WITHIN: Duration = Duration::from_secs(90);
 
+/// Times the drain of a node with 8 tasks, and records the largest number of missing replicas.
 pub fn drain(cluster: &Cluster) -> Result<Vec<Figure>> {
     let replicas = 8 * cluster.nodes;
     cluster.create(&service(SERVICE, cluster.image(), replicas))?;
@@ -42,7 +44,8 @@ pub fn drain(cluster: &Cluster) -> Result<Vec<Figure>> {
     Ok(vec![(rows::DRAIN, seconds(took)), (rows::DRAIN_MISSING, Some((replicas - lowest) as f64))])
 }
 
-/// Ten replicas, two on each node; what happens to a worker, and how long its two take to run elsewhere.
+/// Starts ten replicas, two per node, injects a fault into a worker, and times the rescheduling of
+/// its tasks. `inject_fault` returns the time of the fault.
 fn lose_worker(cluster: &Cluster, row: Row, lose: impl FnOnce(&Lab, usize) -> Result<Instant>) -> Result<Vec<Figure>> {
     cluster.create(&service(SERVICE, cluster.image(), 10))?;
     let node = cluster.worker()?;
@@ -52,10 +55,12 @@ fn lose_worker(cluster: &Cluster, row: Row, lose: impl FnOnce(&Lab, usize) -> Re
     Ok(vec![(row, seconds(began.elapsed()))])
 }
 
+/// Times the recovery after a worker loses power.
 pub fn worker_power(cluster: &Cluster) -> Result<Vec<Figure>> {
     lose_worker(cluster, rows::WORKER_POWER, cut_power)
 }
 
+/// Times the recovery after a worker's engine is killed.
 pub fn worker_engine(cluster: &Cluster) -> Result<Vec<Figure>> {
     lose_worker(cluster, rows::WORKER_ENGINE, |lab, node| {
         lab.kill_engine(node)?;
@@ -63,6 +68,7 @@ pub fn worker_engine(cluster: &Cluster) -> Result<Vec<Figure>> {
     })
 }
 
+/// Times the recovery after a worker's engine and agent are killed while its link stays up.
 pub fn worker_crash(cluster: &Cluster) -> Result<Vec<Figure>> {
     lose_worker(cluster, rows::WORKER_CRASH, |lab, node| {
         kill(lab, node)?;
@@ -70,7 +76,8 @@ pub fn worker_crash(cluster: &Cluster) -> Result<Vec<Figure>> {
     })
 }
 
-/// The cable first: nobody hears of it. When it was.
+/// Cuts a node's power and returns the time of the cut. The link goes down first, so other nodes do
+/// not see connections close.
 fn cut_power(lab: &Lab, node: usize) -> Result<Instant> {
     lab.set_link(node, false)?;
     let began = Instant::now();
@@ -87,7 +94,7 @@ fn power_on(cluster: &Cluster, node: usize) -> Result<()> {
     }
 }
 
-/// Everything that runs there, at once.
+/// Kills a node's agent, engine and containers.
 fn kill(lab: &Lab, node: usize) -> Result<()> {
     if lab.agent_runs(node) {
         lab.kill_agent(node)?;
@@ -95,16 +102,19 @@ fn kill(lab: &Lab, node: usize) -> Result<()> {
     lab.kill_engine(node)
 }
 
+/// Times the recovery after the leader loses power.
 pub fn leader_power(cluster: &Cluster) -> Result<Vec<Figure>> {
     lose_leader(cluster, true, [rows::LEADER_UPDATE, rows::LEADER_SCHEDULE, rows::LEADER_TASKS])
 }
 
+/// Times the recovery after the leader's engine and agent are killed while its link stays up.
 pub fn leader_crash(cluster: &Cluster) -> Result<Vec<Figure>> {
     let rows = [rows::LEADER_CRASH_UPDATE, rows::LEADER_CRASH_SCHEDULE, rows::LEADER_CRASH_TASKS];
     lose_leader(cluster, false, rows)
 }
 
-/// A change taken by another manager, a task that it scheduled, and the leader's own tasks elsewhere.
+/// Fails the leader and measures three times: until another manager accepts a change, until that
+/// change is applied, and until the leader's tasks run elsewhere.
 fn lose_leader(cluster: &Cluster, unplug: bool, rows: [Row; 3]) -> Result<Vec<Figure>> {
     cluster.create(&service(SERVICE, cluster.image(), 10))?;
     let (leader, worker) = (cluster.leader()?, cluster.worker()?);
@@ -113,20 +123,21 @@ fn lose_leader(cluster: &Cluster, unplug: bool, rows: [Row; 3]) -> Result<Vec<Fi
     let others = cluster.managers_but(leader);
     match unplug {
         true => cluster.lab.set_link(leader, false)?,
-        // Or it might still take the change, and take it along.
+        // Kill it before the first attempt. Otherwise it could accept the change and then lose it.
         false => kill(cluster.lab, leader)?,
     }
     let began = Instant::now();
-    // What runs there ends while the others are asked already: that takes a while.
+    // Killing the unplugged node's processes takes time, so do it in parallel with the write
+    // attempts.
     let taken = std::thread::scope(|scope| {
         let killer = scope.spawn(|| if unplug { kill(cluster.lab, leader) } else { Ok(()) });
         let taken = cluster.until_taken(others.clone(), PATIENCE, CANARY, 2);
         killer.join().unwrap_or_else(|_| bail!("a thread panicked"))?;
-        taken?.context("no change was ever taken")
+        taken?.context("no node accepted the change")
     })?;
     let cluster = cluster.at(others.clone().next().context("no other manager")?);
     let (mut carried_out, mut elsewhere) = (None, None);
-    cluster.until("the leader's tasks run elsewhere, and the change is carried out or forgotten", PATIENCE, |c| {
+    cluster.until("the leader's tasks run elsewhere, and the change is applied or has timed out", PATIENCE, |c| {
         if carried_out.is_none() && c.running(CANARY)?.len() == 2 {
             carried_out = Some(began.elapsed());
         }
@@ -139,7 +150,8 @@ fn lose_leader(cluster: &Cluster, unplug: bool, rows: [Row; 3]) -> Result<Vec<Fi
     Ok(rows.into_iter().zip(figures).collect())
 }
 
-/// As for an upgrade of it: told to end, and started again.
+/// Gracefully restarts the orchestrator on a worker, as an upgrade would. Counts the containers
+/// that stop and times the recovery.
 pub fn restart(cluster: &Cluster) -> Result<Vec<Figure>> {
     cluster.create(&service(SERVICE, cluster.image(), 10))?;
     let (node, lab) = (cluster.worker()?, cluster.lab);
@@ -155,9 +167,10 @@ pub fn restart(cluster: &Cluster) -> Result<Vec<Figure>> {
             lab.start_agent(node, None)?;
         }
     }
-    cluster
-        .until("all is as it was", PATIENCE, |c| Ok(c.ready()?.len() == c.nodes && c.running(SERVICE)?.len() == 10))?;
-    // A manager may still believe what it knew before.
+    cluster.until("all nodes are ready and all replicas run", PATIENCE, |c| {
+        Ok(c.ready()?.len() == c.nodes && c.running(SERVICE)?.len() == 10)
+    })?;
+    // A manager's view may be stale, so also check the engines.
     cluster.until_containers(10)?;
     let took = began.elapsed();
     let after = containers_running(lab, node)?;
@@ -171,13 +184,14 @@ fn create_canary(cluster: &Cluster, node: usize) -> Result<()> {
     cluster.create(&canary).map(drop)
 }
 
-/// The leader and a worker on one side, two managers and a worker on the other.
+/// Partitions the leader and one worker from the other three nodes, then heals the partition. Times
+/// the recovery from both events.
 pub fn partition(cluster: &Cluster) -> Result<Vec<Figure>> {
     cluster.create(&service(SERVICE, cluster.image(), 10))?;
     let (leader, worker) = (cluster.leader()?, cluster.worker()?);
     let minority = [leader, worker];
     let majority: Vec<usize> = (1..=cluster.nodes).filter(|node| !minority.contains(node)).collect();
-    let stays = *majority.last().context("nobody is left")?;
+    let stays = *majority.last().context("the majority side is empty")?;
     create_canary(cluster, stays)?;
     let lost = [cluster.id(leader)?, cluster.id(worker)?];
     for (a, b) in minority.iter().flat_map(|a| majority.iter().map(move |b| (*a, *b))) {
@@ -185,7 +199,7 @@ pub fn partition(cluster: &Cluster) -> Result<Vec<Figure>> {
     }
     let began = Instant::now();
     let others = cluster.managers_but(leader);
-    cluster.until_taken(others.clone(), PATIENCE, CANARY, 2)?.context("no change was ever taken")?;
+    cluster.until_taken(others.clone(), PATIENCE, CANARY, 2)?.context("no node accepted the change")?;
     let taken = began.elapsed();
     let cluster = cluster.at(others.clone().next().context("no other manager")?);
     cluster.until("the minority's tasks run elsewhere", PATIENCE, |c| Ok(c.running_off(SERVICE, &lost)? == 10))?;
@@ -194,7 +208,7 @@ pub fn partition(cluster: &Cluster) -> Result<Vec<Figure>> {
     cluster.lab.heal()?;
     cluster.until("all nodes are ready again", PATIENCE, |c| Ok(c.ready()?.len() == c.nodes))?;
     let ready = began.elapsed();
-    // Ten and the canary's two.
+    // Ten replicas of the service and two of the canary.
     cluster.until_containers(12)?;
     Ok(vec![
         (rows::PARTITION_UPDATE, seconds(taken)),
@@ -204,7 +218,8 @@ pub fn partition(cluster: &Cluster) -> Result<Vec<Figure>> {
     ])
 }
 
-/// Of a cluster of three managers the leader and another one lose their power; then the leader gets it back.
+/// Cuts the power of the leader and one other of three managers, then restores the leader. Times
+/// how soon a change is accepted and applied.
 pub fn two_lost(cluster: &Cluster) -> Result<Vec<Figure>> {
     let leader = cluster.leader()?;
     let mut others = cluster.managers_but(leader);
@@ -219,10 +234,10 @@ pub fn two_lost(cluster: &Cluster) -> Result<Vec<Figure>> {
     let began = Instant::now();
     power_on(cluster, leader)?;
     if taken.is_none() {
-        cluster.until_taken(alone(), PATIENCE, CANARY, 2)?.context("no change was ever taken")?;
+        cluster.until_taken(alone(), PATIENCE, CANARY, 2)?.context("no node accepted the change")?;
     }
     let survivor = cluster.at(survivor);
-    survivor.until("the change is carried out", PATIENCE, |c| Ok(c.running(CANARY)?.len() == 2))?;
+    survivor.until("the change is applied", PATIENCE, |c| Ok(c.running(CANARY)?.len() == 2))?;
     Ok(vec![
         (rows::TWO_LOST_UPDATE, taken.map(|took| took.as_secs_f64())),
         (rows::TWO_LOST_RETURN, seconds(began.elapsed())),

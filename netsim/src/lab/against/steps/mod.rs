@@ -1,4 +1,4 @@
-//! One function for each thing that is measured, the same for both sides.
+//! The steps of the benchmark. Each step is one function that runs on both orchestrators.
 
 mod cost;
 mod create;
@@ -10,13 +10,15 @@ use super::rows::Figure;
 use anyhow::Result;
 use std::time::Duration;
 
+/// One benchmark step, which produces samples of one or more metrics.
 pub struct Step {
-    /// For `--steps`.
+    /// The name that selects this step in `--steps`.
     pub name: &'static str,
-    /// Of the cluster that it wants.
+    /// Required cluster size.
     pub nodes: usize,
-    /// The cluster is of no use afterwards.
+    /// True if the cluster cannot be reused after this step.
     pub spoils: bool,
+    /// Runs the step.
     pub take: fn(&Cluster) -> Result<Vec<Figure>>,
 }
 
@@ -28,7 +30,7 @@ const fn spoiling(name: &'static str, nodes: usize, take: fn(&Cluster) -> Result
     Step { name, nodes, spoils: true, take }
 }
 
-/// In the order in which they are taken.
+/// All steps, in execution order.
 pub const ALL: &[Step] = &[
     step("create", create::create),
     step("scale", create::scale),

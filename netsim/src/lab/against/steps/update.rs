@@ -1,4 +1,6 @@
-//! Rolling updates of an image that exits at once, a rollback, and how long the commands themselves take.
+//! Benchmark steps for rolling updates, rollbacks and CLI commands.
+//!
+//! The image exits immediately on SIGTERM, so stop time does not affect the results.
 
 use super::seconds;
 use crate::lab::against::cluster::{Cluster, service};
@@ -14,7 +16,7 @@ const SERVICE: &str = "rolled";
 struct Policy {
     parallelism: usize,
     order: &'static str,
-    /// `None`: what it is by default.
+    /// `None` uses the orchestrator's default.
     monitor_ms: Option<u64>,
 }
 
@@ -22,26 +24,28 @@ const ONE_BY_ONE: Policy = Policy { parallelism: 1, order: "stop-first", monitor
 
 fn policy(of: Policy) -> Value {
     let mut policy = json!({"Parallelism": of.parallelism, "Order": of.order, "FailureAction": "pause"});
-    // Left out it is five seconds on both sides; 0 is the same to Swarm, and none to peer.
+    // If omitted, both orchestrators use five seconds. Swarm treats 0 as the default, while peer
+    // treats it as no monitoring.
     if let Some(ms) = of.monitor_ms {
         policy["Monitor"] = json!(ms * 1_000_000);
     }
     policy
 }
 
-/// Changes what every replica is started with: all must be replaced.
+/// Changes an environment variable, which forces the replacement of every task.
 pub fn another_edition(spec: &mut Value) {
     spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["EDITION=1"]);
 }
 
-/// How long it takes until all are replaced, and until the update counts as completed.
+/// Runs a rolling update. Returns the time until all tasks are replaced and the time until the
+/// update is reported as completed.
 fn roll(cluster: &Cluster, replicas: usize, of: Policy) -> Result<(Duration, Duration)> {
     let mut spec = service(SERVICE, cluster.image(), replicas);
     spec["UpdateConfig"] = policy(of);
     cluster.create(&spec)?;
     let began = Instant::now();
     cluster.change(SERVICE, another_edition)?;
-    cluster.until("all are replaced", super::PATIENCE, |c| {
+    cluster.until("all tasks are replaced", super::PATIENCE, |c| {
         Ok(c.running_new(SERVICE)?.len() == replicas && c.running(SERVICE)?.len() == replicas)
     })?;
     let replaced = began.elapsed();
@@ -55,6 +59,7 @@ fn completed(cluster: &Cluster, row: Row, replicas: usize, of: Policy) -> Result
     Ok((row, seconds(roll(cluster, replicas, of)?.1)))
 }
 
+/// Times rolling updates with several sizes and update policies.
 pub fn rolling(cluster: &Cluster) -> Result<Vec<Figure>> {
     let start_first = Policy { order: "start-first", ..ONE_BY_ONE };
     Ok(vec![
@@ -67,9 +72,10 @@ pub fn rolling(cluster: &Cluster) -> Result<Vec<Figure>> {
     ])
 }
 
+/// Times the rollback of five replicas, one at a time.
 pub fn rollback(cluster: &Cluster) -> Result<Vec<Figure>> {
     let mut spec = service(SERVICE, cluster.image(), 5);
-    // There fast, and back in steps.
+    // Only the rollback is timed, so the update replaces all tasks at once.
     spec["UpdateConfig"] = policy(Policy { parallelism: 5, ..ONE_BY_ONE });
     spec["RollbackConfig"] = policy(ONE_BY_ONE);
     cluster.create(&spec)?;
@@ -85,7 +91,8 @@ pub fn rollback(cluster: &Cluster) -> Result<Vec<Figure>> {
     Ok(vec![(rows::ROLLBACK, seconds(took))])
 }
 
-/// In the foreground, as they are by default.
+/// Times the CLI commands `service create` and `service update`, which by default wait for
+/// convergence.
 pub fn commands(cluster: &Cluster) -> Result<Vec<Figure>> {
     let tagged = image("exit");
     let create = |more: &[&'static str]| {

@@ -1,4 +1,5 @@
-//! The `deploy` section of a service, and the older keys that say the same.
+//! Conversion of a service's `deploy` section and the equivalent legacy keys (`scale`, `restart`,
+//! `mem_limit` and others).
 
 use super::Report;
 use super::field::Field;
@@ -19,6 +20,8 @@ const KNOWN: [&str; 9] = [
     "rollback_config",
 ];
 
+/// Writes the mode, resources, placement, endpoint mode and the restart, update and rollback
+/// policies to `spec`.
 pub fn deploy(service: &Field<'_>, spec: &mut Object, report: &mut Report) -> Result<(), CliError> {
     let none = Value::Object(Object::new());
     let deploy = service.get("deploy").unwrap_or(Field::of(format!("{}.deploy", service.at), &none));
@@ -52,11 +55,14 @@ fn mode(service: &Field<'_>, deploy: &Field<'_>, spec: &mut Object) -> Result<()
             json!({ "ReplicatedJob": { "MaxConcurrent": number, "TotalCompletions": number } })
         }
         name @ ("global" | "global-job") if replicas.is_some() => {
-            return Err(deploy.bad(format!("replicas can't be said of mode {name}")));
+            return Err(deploy.bad(format!("replicas cannot be used with mode {name}")));
         }
         "global" => json!({ "Global": {} }),
         "global-job" => json!({ "GlobalJob": {} }),
-        other => return Err(deploy.bad(format!("mode {other:?} is not known: want replicated or global"))),
+        other => {
+            return Err(deploy
+                .bad(format!("unknown mode {other:?}: expected replicated, global, replicated-job or global-job")));
+        }
     };
     put(spec, "Mode", mode);
     Ok(())
@@ -94,13 +100,14 @@ fn resources(service: &Field<'_>, deploy: &Field<'_>, task: &mut Object, report:
     Ok(())
 }
 
-/// `- discrete_resource_spec: {kind: gpu, value: 2}`
+/// Converts `generic_resources`, whose entries look like `discrete_resource_spec: {kind: gpu,
+/// value: 2}`.
 fn generic(list: &Field<'_>, report: &mut Report) -> Result<Vec<Value>, CliError> {
     let mut out = Vec::new();
     for entry in list.items()? {
         entry.check(&["discrete_resource_spec"], &[], report)?;
         let Some(spec) = entry.get("discrete_resource_spec") else {
-            return Err(entry.bad("want discrete_resource_spec: {kind: gpu, value: 2}"));
+            return Err(entry.bad("expected discrete_resource_spec: {kind: gpu, value: 2}"));
         };
         spec.check(&["kind", "value"], &[], report)?;
         let part = |key: &str| spec.get(key).ok_or_else(|| spec.bad(format!("{key} is missing")));
@@ -129,7 +136,7 @@ fn restart(service: &Field<'_>, deploy: &Field<'_>, task: &mut Object, report: &
         return Ok(());
     }
     let Some(restart) = service.get("restart") else { return Ok(()) };
-    // YAML's `no` is a truth.
+    // An unquoted `no` is a boolean in YAML 1.1.
     let text = if restart.value == &Value::Bool(false) { "no".to_owned() } else { restart.text()? };
     let (condition, attempts) = match text.split_once(':').unwrap_or((&text, "")) {
         ("no", "") => ("none", None),
@@ -137,9 +144,9 @@ fn restart(service: &Field<'_>, deploy: &Field<'_>, task: &mut Object, report: &
         ("on-failure", "") => ("on-failure", None),
         ("on-failure", attempts) => {
             let attempts = attempts.parse::<u64>();
-            ("on-failure", Some(attempts.map_err(|_| restart.bad(format!("{text:?}: want on-failure:NUMBER")))?))
+            ("on-failure", Some(attempts.map_err(|_| restart.bad(format!("{text:?}: expected on-failure:NUMBER")))?))
         }
-        _ => return Err(restart.bad(format!("{text:?}: want no, always, unless-stopped or on-failure[:NUMBER]"))),
+        _ => return Err(restart.bad(format!("{text:?}: expected no, always, unless-stopped or on-failure[:NUMBER]"))),
     };
     put(child(task, "RestartPolicy"), "Condition", condition);
     if let Some(attempts) = attempts {
@@ -181,7 +188,8 @@ fn update(config: &Field<'_>, report: &mut Report) -> Result<Value, CliError> {
             put(&mut to, name, time.parsed::<Nanos>()?.0);
         }
     }
-    // Said even where the file doesn't: the cluster tells them back so, and a deploy compares.
+    // Set the defaults explicitly. The cluster returns them, so omitting them would look like a
+    // change on the next deploy.
     for (key, name, usual) in [("failure_action", "FailureAction", "pause"), ("order", "Order", "stop-first")] {
         put(&mut to, name, config.get(key).map_or(Ok(usual.to_owned()), |text| text.text())?);
     }

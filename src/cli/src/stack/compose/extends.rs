@@ -1,15 +1,18 @@
-//! `extends`: a service that begins as another one, of this file or of a file beside it.
+//! The `extends` key, with which a service inherits from another service in the same or another
+//! file.
 
 use super::{Report, Variables, fill, merge, read};
 use crate::error::CliError;
 use serde_json::Value;
 use std::path::Path;
 
-/// One that extends one that extends one.
+/// Maximum length of an `extends` chain. This also stops cycles.
 const MAX_DEPTH: usize = 8;
-/// What isn't taken over, as Compose has it.
+/// Keys that are not inherited, as in Docker Compose.
 const OWN: [&str; 1] = ["depends_on"];
 
+/// Replaces each service that has `extends` with the merged definition. `path` is the location of
+/// `file`.
 pub fn resolve(file: &mut Value, path: &Path, variables: &Variables, report: &mut Report) -> Result<(), CliError> {
     let Some(services) = file.get("services").and_then(Value::as_object) else { return Ok(()) };
     let names: Vec<String> =
@@ -31,15 +34,15 @@ fn extended(
 ) -> Result<Value, CliError> {
     let at = format!("{}: services.{name}.extends", path.display());
     let Some(mut own) = file.get("services").and_then(|services| services.get(name)).cloned() else {
-        return Err(CliError::new(format!("{at}: there is no service {name}")));
+        return Err(CliError::new(format!("{at}: undefined service {name}")));
     };
     let Some(extends) = own.as_object_mut().and_then(|own| own.remove("extends")) else { return Ok(own) };
     if depth >= MAX_DEPTH {
-        return Err(CliError::new(format!("{at}: more than {MAX_DEPTH} deep")));
+        return Err(CliError::new(format!("{at}: nested more than {MAX_DEPTH} deep; check for a cycle")));
     }
     let word = |key: &str| extends.get(key).and_then(Value::as_str);
     let Some(of) = word("service").or(extends.as_str()) else {
-        return Err(CliError::new(format!("{at}: want the service's name")));
+        return Err(CliError::new(format!("{at}: expected the name of a service")));
     };
     let mut base = match word("file") {
         None => extended(file, of, path, variables, report, depth + 1)?,
@@ -62,7 +65,8 @@ fn extended(
     Ok(base)
 }
 
-/// What it names by a relative path lies beside its own file, not beside the one that extends it.
+/// Makes the service's relative paths absolute. They are relative to `dir`, the directory of the
+/// file that defines the service.
 fn anchor(service: &mut Value, dir: &Path) {
     let absolute = |path: &mut Value| {
         if let Some(text) = path.as_str().filter(|text| !text.starts_with(['/', '~']))

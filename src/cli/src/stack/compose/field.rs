@@ -1,5 +1,7 @@
-//! Reading a Compose file's values, each with the place where it stands, so that an error or a warning can name it. Compose
-//! takes numbers and truths as texts too, since they may come from variables.
+//! Typed access to the values of a Compose file.
+//!
+//! Each value carries its path for errors and warnings. Numbers and booleans may also be strings,
+//! because they can come from variables.
 
 use super::Report;
 use crate::error::CliError;
@@ -8,54 +10,61 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::str::FromStr;
 
+/// A value in a Compose file and its location.
 #[derive(Debug, Clone)]
 pub struct Field<'a> {
-    /// As `services.web.deploy`.
+    /// Path of the value, such as `services.web.deploy`.
     pub at: String,
+    /// The value, after variable interpolation.
     pub value: &'a Value,
 }
 
 impl<'a> Field<'a> {
+    /// Creates a field for the value at `path`.
     pub fn of(at: impl Into<String>, value: &'a Value) -> Self {
         Self { at: at.into(), value }
     }
 
+    /// Returns an error that starts with this field's path.
     pub fn bad(&self, why: impl std::fmt::Display) -> CliError {
         CliError::new(format!("{}: {why}", self.at))
     }
 
-    /// What stands under the key, unless it is nothing.
+    /// Returns the value under `key`, or `None` if it is missing or null.
     pub fn get(&self, key: &str) -> Option<Field<'a>> {
         let value = self.value.get(key).filter(|value| !value.is_null())?;
         Some(Self { at: format!("{}.{key}", self.at), value })
     }
 
+    /// Returns the value as a mapping.
     pub fn map(&self) -> Result<&'a Map<String, Value>, CliError> {
-        self.value.as_object().ok_or_else(|| self.bad("want a mapping"))
+        self.value.as_object().ok_or_else(|| self.bad("expected a mapping"))
     }
 
-    /// The entries of a mapping, by name.
+    /// Returns the entries of a mapping, sorted by key.
     pub fn entries(&self) -> Result<Vec<(&'a str, Field<'a>)>, CliError> {
         let entry =
             |(key, value): (&'a String, &'a Value)| (key.as_str(), Self::of(format!("{}.{key}", self.at), value));
         Ok(self.map()?.iter().map(entry).collect())
     }
 
+    /// Returns the items of a list.
     pub fn items(&self) -> Result<Vec<Field<'a>>, CliError> {
-        let list = self.value.as_array().ok_or_else(|| self.bad("want a list"))?;
+        let list = self.value.as_array().ok_or_else(|| self.bad("expected a list"))?;
         Ok(list.iter().enumerate().map(|(n, value)| Self::of(format!("{}[{n}]", self.at), value)).collect())
     }
 
-    /// A text, or a number or truth as one.
+    /// Returns a string, number or boolean as a string.
     pub fn text(&self) -> Result<String, CliError> {
         match self.value {
             Value::String(text) => Ok(text.clone()),
             Value::Number(number) => Ok(number.to_string()),
             Value::Bool(truth) => Ok(truth.to_string()),
-            _ => Err(self.bad("want a text")),
+            _ => Err(self.bad("expected a string")),
         }
     }
 
+    /// Parses the value with [`FromStr`], ignoring surrounding whitespace.
     pub fn parsed<T: FromStr>(&self) -> Result<T, CliError>
     where
         T::Err: std::fmt::Display,
@@ -64,24 +73,29 @@ impl<'a> Field<'a> {
         text.trim().parse().map_err(|why| self.bad(format!("{text:?}: {why}")))
     }
 
+    /// Returns the value as a non-negative integer.
     pub fn number(&self) -> Result<u64, CliError> {
         let text = self.text()?;
-        text.trim().parse().map_err(|_| self.bad(format!("{text:?} is not a whole number, 0 or more")))
+        text.trim().parse().map_err(|_| self.bad(format!("{text:?} is not a non-negative integer")))
     }
 
-    /// A file's: in octal, as Compose's files have it, also in quotes. (What YAML reads as a number is one.)
+    /// Returns a file mode. A string is parsed as octal, as in Docker Compose. A YAML number is
+    /// used unchanged.
     pub fn mode(&self) -> Result<u64, CliError> {
         let Value::String(text) = self.value else { return self.number() };
         let digits = text.trim().trim_start_matches("0o");
-        u64::from_str_radix(digits, 8).map_err(|_| self.bad(format!("{text:?} is no file mode: want octal, as 0440")))
+        u64::from_str_radix(digits, 8)
+            .map_err(|_| self.bad(format!("{text:?} is not a valid file mode: expected an octal number such as 0440")))
     }
 
+    /// Returns the value as a finite, non-negative number.
     pub fn ratio(&self) -> Result<f64, CliError> {
         let text = self.text()?;
         let parsed = text.trim().parse().ok().filter(|number: &f64| number.is_finite() && *number >= 0.0);
-        parsed.ok_or_else(|| self.bad(format!("{text:?} is not a number, 0 or more")))
+        parsed.ok_or_else(|| self.bad(format!("{text:?} is not a non-negative number")))
     }
 
+    /// Returns the value as a boolean. Also accepts `yes`, `no`, `on`, `off`, `y` and `n`.
     pub fn truth(&self) -> Result<bool, CliError> {
         match (self.value, self.text()?.to_ascii_lowercase().as_str()) {
             (Value::Bool(truth), _) => Ok(*truth),
@@ -91,7 +105,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// A list of texts, or one alone.
+    /// Returns a list of strings. A single value becomes a list with one item.
     pub fn texts(&self) -> Result<Vec<String>, CliError> {
         match self.value {
             Value::Array(_) => self.items()?.iter().map(Field::text).collect(),
@@ -99,7 +113,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// `[A=1, B]` or `{A: 1, B: null}`.
+    /// Returns the key-value pairs of `[A=1, B]` or `{A: 1, B: null}`.
     pub fn pairs(&self) -> Result<BTreeMap<String, Option<String>>, CliError> {
         if self.value.is_object() {
             let pair = |(key, field): (&str, Field<'_>)| match field.value {
@@ -118,12 +132,13 @@ impl<'a> Field<'a> {
         self.items()?.iter().map(pair).collect()
     }
 
-    /// Likewise, nothing being the empty text.
+    /// Like [`Self::pairs`], but a missing value becomes the empty string.
     pub fn labels(&self) -> Result<BTreeMap<String, String>, CliError> {
         Ok(self.pairs()?.into_iter().map(|(key, value)| (key, value.unwrap_or_default())).collect())
     }
 
-    /// Every key must be known; what is `ignored` is told, what isn't known is an error in the end.
+    /// Records keys in `ignored` as warnings and unknown keys as errors in `report`. Keys that
+    /// start with `x-` are allowed. Fails only if the value is not a mapping.
     pub fn check(&self, known: &[&str], ignored: &[&str], report: &mut Report) -> Result<(), CliError> {
         for (key, value) in self.map()? {
             if known.contains(&key.as_str()) || key.starts_with("x-") {
@@ -140,17 +155,19 @@ impl<'a> Field<'a> {
     }
 }
 
-/// The known key that was probably meant.
+/// Returns the known key that is closest to a misspelled one, if any is close enough.
 pub fn meant(key: &str, known: &[&str]) -> Option<String> {
     let most = if key.chars().count() < 4 { 1 } else { 2 };
     let near = known.iter().map(|known| (typos(key, known), *known)).filter(|(typos, _)| *typos <= most);
     near.min().map(|(_, known)| known.to_owned())
 }
 
-/// How many letters were put in, left out, taken for others, or swapped with their neighbours.
+/// Returns the number of insertions, deletions, substitutions and adjacent swaps that turn `input`
+/// into `target`.
 fn typos(typed: &str, meant: &str) -> usize {
     let (typed, meant): (Vec<char>, Vec<char>) = (typed.chars().collect(), meant.chars().collect());
-    // The rows of the table that are needed: what it takes to make each beginning of `meant` of so much of `typed`.
+    // Only the last two rows of the distance matrix are kept. Entry `m` of a row is the distance
+    // from the input read so far to the first `m` characters of `target`.
     let mut before: Vec<usize> = Vec::new();
     let mut row: Vec<usize> = (0..=meant.len()).collect();
     for (n, letter) in typed.iter().enumerate() {

@@ -1,5 +1,7 @@
-//! `devices`, `privileged`, `shm_size` and GPUs of a Compose file, which Docker's stacks pass over: labels of the service, as
-//! [`peer_model::spec::hardware`] reads them.
+//! Conversion of `devices`, `privileged`, `shm_size` and GPU requests.
+//!
+//! `docker stack` ignores these keys. `peer` stores them as service labels, which
+//! `peer_model::spec::devices` parses.
 
 use super::Report;
 use super::field::Field;
@@ -8,6 +10,7 @@ use crate::go::Bytes;
 use peer_model::spec::hardware::{DEVICES, Device, GPUS, Gpus, PRIVILEGED, SHM_SIZE, list as list_of};
 use serde_json::Value;
 
+/// Returns the service labels that represent the service's hardware settings.
 pub fn labels(service: &Field<'_>, report: &mut Report) -> Result<Vec<(String, String)>, CliError> {
     let mut labels = Vec::new();
     if let Some(list) = service.get("devices") {
@@ -26,7 +29,7 @@ pub fn labels(service: &Field<'_>, report: &mut Report) -> Result<Vec<(String, S
     Ok(labels.into_iter().filter(|(_, value)| !value.is_empty()).map(|(key, value)| (key.to_owned(), value)).collect())
 }
 
-/// `/dev/a:/dev/b:rwm`, or `{source: /dev/a, target: /dev/b, permissions: rwm}`.
+/// Parses `/dev/a:/dev/b:rwm` or `{source: /dev/a, target: /dev/b, permissions: rwm}`.
 fn device(entry: &Field<'_>, report: &mut Report) -> Result<Device, CliError> {
     if !entry.value.is_object() {
         return entry.text()?.parse().map_err(|why: String| entry.bad(why));
@@ -39,7 +42,8 @@ fn device(entry: &Field<'_>, report: &mut Report) -> Result<Device, CliError> {
     format!("{source}:{target}:{permissions}").parse().map_err(|why: String| entry.bad(why))
 }
 
-/// `gpus: all`, `gpus: [{count: 2}]`, or the older `deploy.resources.reservations.devices`.
+/// Returns the GPU label value for `gpus: all`, `gpus: [{count: 2}]` or the older
+/// `deploy.resources.reservations.devices`.
 fn gpus(service: &Field<'_>, report: &mut Report) -> Result<Option<String>, CliError> {
     if let Some(gpus) = service.get("gpus") {
         if !gpus.value.is_array() {
@@ -60,7 +64,11 @@ fn gpus(service: &Field<'_>, report: &mut Report) -> Result<Option<String>, CliE
 fn one(list: &Field<'_>, must_say: bool, report: &mut Report) -> Result<Option<String>, CliError> {
     let items = list.items()?;
     let [entry] = items.as_slice() else {
-        return if items.is_empty() { Ok(None) } else { Err(list.bad("more than one request for devices: want one")) };
+        return if items.is_empty() {
+            Ok(None)
+        } else {
+            Err(list.bad("more than one request for devices is not supported"))
+        };
     };
     entry.check(&["count", "device_ids", "capabilities"], &["driver", "options"], report)?;
     let capabilities = entry.get("capabilities").map(|list| list.texts()).transpose()?.unwrap_or_default();
@@ -68,7 +76,7 @@ fn one(list: &Field<'_>, must_say: bool, report: &mut Report) -> Result<Option<S
         return Err(entry.bad("capabilities: only [gpu] is supported"));
     }
     let text = match (entry.get("count"), entry.get("device_ids")) {
-        (Some(_), Some(_)) => return Err(entry.bad("both count and device_ids: want one of them")),
+        (Some(_), Some(_)) => return Err(entry.bad("count and device_ids cannot be used together")),
         (Some(count), None) => match count.value {
             Value::Number(n) if n.as_i64() == Some(-1) => "all".to_owned(),
             _ => count.text()?,

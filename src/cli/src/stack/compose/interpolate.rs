@@ -1,16 +1,20 @@
-//! `${VAR}` in a Compose file's values, and the `.env` files that variables come from.
+//! Variable interpolation (`${VAR}`) in Compose files, and the parser for `.env` files.
 
 use std::collections::BTreeMap;
 
+/// Variable values by name.
 pub type Variables = BTreeMap<String, String>;
 
-/// Fills in `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR-default}`, `${VAR:?error}`, `${VAR?error}`, `${VAR:+instead}` and
-/// `${VAR+instead}`, whose words may hold variables themselves; `$$` is a dollar. Names that are unset are added to `unset`.
+/// Expands the variables in `text`, and appends the names of unset variables to `unset`.
+///
+/// Supports `$VAR`, `${VAR}`, `${VAR:-default}`, `${VAR-default}`, `${VAR:?error}`, `${VAR?error}`,
+/// `${VAR:+replacement}` and `${VAR+replacement}`. Defaults and replacements may contain variables.
+/// `$$` is a literal dollar sign.
 pub fn interpolate(text: &str, variables: &Variables, unset: &mut Vec<String>) -> Result<String, String> {
     fill(text, variables, unset, 0)
 }
 
-/// Defaults within defaults; more is somebody's mistake.
+/// Maximum nesting of variables inside defaults and replacements.
 const MAX_DEPTH: usize = 16;
 
 fn fill(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize) -> Result<String, String> {
@@ -25,14 +29,16 @@ fn fill(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize
             out.push('$');
             rest = tail;
         } else if let Some(braced) = after.strip_prefix('{') {
-            let end = closing(braced).ok_or_else(|| format!("{text:?} has a ${{ without its }}"))?;
+            let end = closing(braced).ok_or_else(|| format!("{text:?} has a ${{ without a closing }}"))?;
             out.push_str(&braced_value(&braced[..end], variables, unset, depth)?);
             rest = &braced[end + 1..];
         } else {
             let end = after.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(after.len());
             let name = &after[..end];
             if !is_name(name) {
-                return Err(format!("{text:?} has a $ that is no variable: write $$ for a dollar"));
+                return Err(format!(
+                    "{text:?} has a $ that does not start a variable: write $$ for a literal dollar sign"
+                ));
             }
             out.push_str(&value(name, variables, unset));
             rest = &after[end..];
@@ -42,7 +48,7 @@ fn fill(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize
     Ok(out)
 }
 
-/// Where the brace that was opened before is closed.
+/// Returns the offset of the `}` that matches a `{` just before `text`.
 fn closing(text: &str) -> Option<usize> {
     let mut open = 1;
     for (at, c) in text.char_indices() {
@@ -62,7 +68,7 @@ fn braced_value(inside: &str, variables: &Variables, unset: &mut Vec<String>, de
     let end = inside.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(inside.len());
     let (name, rest) = inside.split_at(end);
     if !is_name(name) {
-        return Err(format!("${{{inside}}}: {name:?} is not a variable's name"));
+        return Err(format!("${{{inside}}}: {name:?} is not a valid variable name"));
     }
     let (colon, rest) = rest.strip_prefix(':').map_or((false, rest), |rest| (true, rest));
     let set = variables.get(name).filter(|value| !(colon && value.is_empty()));
@@ -71,7 +77,7 @@ fn braced_value(inside: &str, variables: &Variables, unset: &mut Vec<String>, de
         Some(operator @ ('-' | '?' | '+')) => (operator, &rest[1..]),
         _ => {
             return Err(format!(
-                "${{{inside}}} is not understood: want ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or ${{VAR:+instead}}"
+                "invalid syntax in ${{{inside}}}: expected ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or ${{VAR:+replacement}}"
             ));
         }
     };
@@ -97,9 +103,14 @@ fn is_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with(|c: char| c.is_ascii_digit())
 }
 
-/// The lines of a `.env` or `env_file`: NAME=VALUE, with or without `export`, quotes as a shell has them; in double quotes
-/// and without any, variables of what came before and of `around` are filled in. A value that names one which isn't set stays as it is
-/// written: passwords have dollars in them, too. A mere NAME takes its value from there.
+/// Parses a `.env` file or an `env_file`.
+///
+/// Each line is `NAME=VALUE`, with an optional `export` and shell-style quotes. A line with only
+/// `NAME` takes its value from `environment`.
+///
+/// Unquoted and double-quoted values are interpolated with `environment` and the earlier lines. A
+/// value that refers to an unset variable is kept unchanged, because passwords can contain dollar
+/// signs.
 pub fn dotenv(text: &str, around: &Variables) -> Result<Vec<(String, String)>, String> {
     let mut found: Vec<(String, String)> = Vec::new();
     let mut known = around.clone();
@@ -118,7 +129,7 @@ pub fn dotenv(text: &str, around: &Variables) -> Result<Vec<(String, String)>, S
         };
         let name = name.trim();
         if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(bad(format!("{name:?} is not a variable's name")));
+            return Err(bad(format!("{name:?} is not a valid variable name")));
         }
         let value = unquoted(raw.trim(), &known).map_err(bad)?;
         known.insert(name.to_owned(), value.clone());
@@ -148,7 +159,7 @@ fn unquoted(raw: &str, known: &Variables) -> Result<String, String> {
         }
         return filled(&text, known);
     }
-    // A comment behind a value needs a space before it.
+    // A `#` starts a trailing comment only after a space.
     let end = raw.find(" #").unwrap_or(raw.len());
     filled(raw[..end].trim_end(), known)
 }
@@ -212,7 +223,7 @@ mod tests {
             found,
             [("B", "2"), ("C", "x 2\n"), ("D", "$B"), ("E", "a b"), ("A", "1"), ("F", ""), ("G", "abc$def")]
         );
-        assert_eq!(dotenv("x\n=1", &Variables::new()).unwrap_err(), "line 2: \"\" is not a variable's name");
+        assert_eq!(dotenv("x\n=1", &Variables::new()).unwrap_err(), "line 2: \"\" is not a valid variable name");
         assert!(dotenv("A=\"x", &Variables::new()).unwrap_err().starts_with("line 1"));
     }
 }

@@ -1,5 +1,7 @@
-//! Compose files: read, merged, their variables filled in, and made into what the cluster's API takes. Whatever they say
-//! that has no counterpart here is named: what Docker's own stacks pass over is a warning, everything else an error.
+//! Compose file loader: reads, interpolates and merges the files, and converts them to API specs.
+//!
+//! Unsupported keys are reported. A key that `docker stack` also ignores causes a warning, and any
+//! other causes an error.
 
 mod deploy;
 mod extends;
@@ -22,64 +24,82 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// A file of a stack may have so much.
+/// Maximum size of a Compose file or an environment file.
 const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// What isn't supported, by its place.
+/// Problems collected during loading, which become warnings and errors at the end.
 #[derive(Debug, Default)]
 pub struct Report {
+    /// Paths of keys that are valid but have no effect in a cluster.
     pub ignored: Vec<String>,
-    /// With the key that was probably meant.
+    /// Paths of unknown keys, each with a suggested correction if there is one.
     pub unknown: Vec<(String, Option<String>)>,
-    /// Services that would be built here, if anything were.
+    /// Paths of services whose `build` section is ignored.
     pub built: Vec<String>,
-    /// Variables that had no value.
+    /// Names of variables that were used but not set.
     pub unset: Vec<String>,
 }
 
-/// A stack as its files describe it. Names are the cluster's, with the stack's before them.
+/// A stack loaded from Compose files.
 #[derive(Debug)]
 pub struct Stack {
+    /// Networks that at least one service uses.
     pub networks: Vec<Network>,
+    /// Secrets that at least one service uses.
     pub secrets: Vec<FileObject>,
+    /// Configs that at least one service uses.
     pub configs: Vec<FileObject>,
+    /// Services, each after the services that it depends on.
     pub services: Vec<Service>,
+    /// Warnings to show to the user.
     pub warnings: Vec<String>,
 }
 
+/// A service of a stack.
 #[derive(Debug)]
 pub struct Service {
-    /// As the file has it.
+    /// Name in the Compose file.
     pub short: String,
+    /// Name in the cluster, which includes the stack prefix.
     pub name: String,
-    /// Docker's ServiceSpec. Secrets and configs stand in it by name alone until their ids are known.
+    /// Docker's `ServiceSpec`. It refers to secrets and configs by name only; the deploy adds their
+    /// ids.
     pub spec: Object,
+    /// Short names of the services that must converge first.
     pub depends_on: BTreeSet<String>,
 }
 
+/// Inputs of [`load`].
 pub struct Source<'a> {
+    /// Compose files, or `-` for stdin. Later files override earlier ones.
     pub files: &'a [PathBuf],
+    /// Stack name.
     pub stack: &'a str,
+    /// Enabled profiles.
     pub profiles: &'a [String],
-    /// The process's own variables.
+    /// Environment variables of the process.
     pub environment: Variables,
-    /// Instead of the `.env` beside the first file.
+    /// Files to read instead of the `.env` next to the first Compose file.
     pub env_files: &'a [PathBuf],
 }
 
-/// What the conversions need to know beside the value at hand.
+/// Settings shared by all conversions of one stack.
 pub struct Context<'a> {
+    /// Stack name.
     pub stack: &'a str,
+    /// Directory of the first Compose file.
     pub dir: &'a Path,
+    /// Variables from the process and the environment files.
     pub variables: &'a Variables,
 }
 
 impl Context<'_> {
+    /// Prefixes a name with the stack name.
     pub fn scoped(&self, name: &str) -> String {
         format!("{}_{name}", self.stack)
     }
 
-    /// Relative to the first Compose file; `~` is the user's.
+    /// Resolves a path relative to the first Compose file. A leading `~/` expands to `$HOME`.
     pub fn path(&self, text: &str) -> PathBuf {
         match text.strip_prefix("~/").zip(self.variables.get("HOME")) {
             Some((rest, home)) => Path::new(home).join(rest),
@@ -88,9 +108,12 @@ impl Context<'_> {
     }
 }
 
+/// Label with the name of the stack that owns an object.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
+/// Service label with the image as written in the Compose file, before it is pinned to a digest.
 pub const IMAGE: &str = "com.docker.stack.image";
 
+/// Loads a stack. Fails if a file is unreadable, has unknown keys or has invalid values.
 pub fn load(source: &Source<'_>) -> Result<Stack, CliError> {
     let mut report = Report::default();
     let first = source.files.first().ok_or_else(|| CliError::misuse("no Compose file"))?;
@@ -107,7 +130,7 @@ pub fn load(source: &Source<'_>) -> Result<Stack, CliError> {
     }
     let context = Context { stack: source.stack, dir: &dir, variables: &variables };
     let stack = convert(&whole, source.profiles, &context, &mut report);
-    // First of all: what is missing elsewhere may be missing because of a key that is mistyped.
+    // Report unknown keys first, because a misspelled key often causes the other errors.
     unknown(&report.unknown)?;
     Ok(finish(stack?, report))
 }
@@ -117,7 +140,7 @@ fn parent(file: &Path) -> PathBuf {
     std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned())
 }
 
-/// Keys that Compose has and a cluster has no use for, or no way to do.
+/// Valid Compose keys that `peer` does not support.
 const NOT_SUPPORTED: [&str; 8] = [
     "include",
     "volumes_from",
@@ -129,7 +152,7 @@ const NOT_SUPPORTED: [&str; 8] = [
     "blkio_config",
 ];
 
-/// All of them in one error.
+/// Returns one error that lists all unknown keys, if there are any.
 fn unknown(keys: &[(String, Option<String>)]) -> Result<(), CliError> {
     if keys.is_empty() {
         return Ok(());
@@ -143,25 +166,29 @@ fn unknown(keys: &[(String, Option<String>)]) -> Result<(), CliError> {
     };
     let them = if keys.len() == 1 { "it" } else { "them" };
     one_error(keys.iter().map(line).collect())
-        .map_err(|error| error.hint(format!("correct {them}, take {them} out, or begin {them} with x-")))
+        .map_err(|error| error.hint(format!("correct {them}, remove {them}, or prefix {them} with x-")))
 }
 
 fn finish(mut stack: Stack, mut report: Report) -> Stack {
     for place in &report.built {
         stack.warnings.push(format!(
-            "{place}.build: not supported, nothing is built: the nodes run {place}.image as the registry has it"
+            "{place}.build: not supported: nothing is built, and the nodes pull {place}.image from the registry"
         ));
     }
     if !report.ignored.is_empty() {
-        stack.warnings.push(format!("passed over, as a cluster has no use for it: {}", report.ignored.join(", ")));
+        stack
+            .warnings
+            .push(format!("ignoring options that have no effect in a cluster: {}", report.ignored.join(", ")));
     }
     report.unset.sort();
     report.unset.dedup();
-    stack.warnings.extend(report.unset.iter().map(|name| format!("the variable {name} is not set: taken as empty")));
+    stack
+        .warnings
+        .extend(report.unset.iter().map(|name| format!("the variable {name} is not set: using an empty string")));
     stack
 }
 
-/// Those of the process win over those of the `.env`.
+/// Loads the variables for interpolation. The process environment overrides the environment files.
 fn variables(source: &Source<'_>, dir: &Path) -> Result<Variables, CliError> {
     let mut files: Vec<PathBuf> = source.env_files.to_vec();
     if files.is_empty() && dir.join(".env").is_file() {
@@ -178,7 +205,7 @@ fn variables(source: &Source<'_>, dir: &Path) -> Result<Variables, CliError> {
     Ok(variables)
 }
 
-/// A file's text, within bounds; `-` is standard input.
+/// Reads a text file, or stdin for `-`. Fails if it is larger than [`MAX_FILE_BYTES`].
 pub fn text_of(file: &Path) -> Result<String, CliError> {
     let mut text = String::new();
     let read = if file == Path::new("-") {
@@ -188,7 +215,7 @@ pub fn text_of(file: &Path) -> Result<String, CliError> {
     };
     read.map_err(|error| CliError::new(format!("{}: {error}", file.display())))?;
     if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(CliError::new(format!("{}: longer than the {MAX_FILE_BYTES} bytes allowed", file.display())));
+        return Err(CliError::new(format!("{}: exceeds the size limit of {MAX_FILE_BYTES} bytes", file.display())));
     }
     Ok(text)
 }
@@ -196,19 +223,22 @@ pub fn text_of(file: &Path) -> Result<String, CliError> {
 fn read(file: &Path) -> Result<Value, CliError> {
     let text = text_of(file).map_err(|error| {
         CliError::new(format!("--compose-file {error}"))
-            .hint("name a Compose file: --compose-file FILE (-c), or - for standard input")
+            .hint("specify a Compose file: --compose-file FILE (-c), or - for standard input")
     })?;
     parse(&text, file)
 }
 
-/// As docker reads YAML: 0400 is octal, and yes, no, on, off, y and n are texts. Bounds on depth and aliases are the parser's.
+/// Parses the YAML of a Compose file. `file` is used in error messages.
+///
+/// As in Docker, `0400` is octal, and `yes`, `no`, `on`, `off`, `y` and `n` are strings. The parser
+/// limits nesting depth and alias expansion.
 pub fn parse(text: &str, file: &Path) -> Result<Value, CliError> {
     let options = serde_saphyr::options! { legacy_octal_numbers: true, strict_booleans: true, with_snippet: false };
     let error = match serde_saphyr::from_str_with_options::<Value>(text, options) {
         Ok(value @ Value::Object(_)) => return Ok(value),
         Ok(_) => {
             return Err(CliError::new(format!(
-                "{}: not a Compose file: want a mapping with services in it",
+                "{}: not a Compose file: expected a mapping with a services key",
                 file.display()
             )));
         }
@@ -225,7 +255,7 @@ pub fn parse(text: &str, file: &Path) -> Result<Value, CliError> {
     }))
 }
 
-/// In all texts, wherever they stand.
+/// Interpolates all strings in `value` recursively. `path` tracks the location for errors.
 fn fill(value: &mut Value, variables: &Variables, report: &mut Report, at: &mut String) -> Result<(), String> {
     match value {
         Value::String(text) if text.contains('$') => {
@@ -253,14 +283,16 @@ fn fill(value: &mut Value, variables: &Variables, report: &mut Report, at: &mut 
     Ok(())
 }
 
-/// Keys whose value is a mapping, or a list that says the same: `[A=1, B]` for `{A: 1, B: null}`.
+/// Keys that accept either a mapping or the equivalent list: `{A: 1, B: null}` or `[A=1, B]`.
 const PAIRS: [&str; 5] = ["environment", "labels", "sysctls", "networks", "depends_on"];
 
-/// Those of them whose values are texts, or nothing.
+/// The subset of [`LIST_OR_MAP_KEYS`] whose values are strings or null.
 const TEXTS: [&str; 3] = ["environment", "labels", "sysctls"];
 
-/// A later file over an earlier one: mappings by key, lists one after the other, everything else replaced. Commands are
-/// wholes.
+/// Merges an overriding value into `into`. `key` is the key that both values are stored under.
+///
+/// Mappings are merged by key, and lists are concatenated without duplicates. Commands and all
+/// other values are replaced.
 pub fn merge(into: &mut Value, mut from: Value, key: &str) {
     if into.is_object() != from.is_object() && PAIRS.contains(&key) {
         [&mut *into, &mut from].into_iter().for_each(pair_up);
@@ -269,14 +301,15 @@ pub fn merge(into: &mut Value, mut from: Value, key: &str) {
         (Value::Object(into), Value::Object(from)) => {
             for (name, value) in from {
                 match into.get_mut(&name) {
-                    // A key without anything under it says nothing; a variable without a value does.
+                    // A null value changes nothing, except in string maps, where it means a name
+                    // without a value.
                     Some(_) if value.is_null() && !TEXTS.contains(&key) => {}
                     Some(known) => merge(known, value, &name),
                     None => drop(into.insert(name, value)),
                 }
             }
         }
-        // What is mounted in one place is one volume.
+        // A volume replaces an earlier one with the same target path.
         (Value::Array(into), Value::Array(from)) if key == "volumes" => {
             into.retain(|old| !from.iter().any(|new| mounted_at(new) == mounted_at(old)));
             into.extend(from);
@@ -295,14 +328,14 @@ fn mounted_at(volume: &Value) -> Option<&str> {
     }
 }
 
-/// A list of texts becomes the mapping that it stands for.
+/// Converts a list of `KEY=VALUE` strings to the equivalent mapping.
 fn pair_up(value: &mut Value) {
     let Value::Array(list) = value else { return };
     let pair = |item: &Value| match item.as_str()?.split_once('=') {
         Some((key, value)) => Some((key.to_owned(), Value::from(value))),
         None => Some((item.as_str()?.to_owned(), Value::Null)),
     };
-    // One with anything else in it is refused where it is read.
+    // A list with other items is left unchanged, and is validated when it is converted.
     if let Some(map) = list.iter().map(pair).collect::<Option<Object>>() {
         *value = Value::Object(map);
     }
@@ -336,11 +369,10 @@ fn convert(whole: &Value, profiles: &[String], context: &Context<'_>, report: &m
     }
     one_error(failed)?;
     if services.is_empty() {
-        return Err(
-            CliError::new("there is no service to deploy").hint("are they all in profiles? name one: --profile NAME")
-        );
+        return Err(CliError::new("no services to deploy")
+            .hint("if all services belong to profiles, enable one with --profile NAME"));
     }
-    // What no service uses isn't made.
+    // Unused resources are not created.
     networks.retain(|network| used.networks.contains(&network.short));
     secrets.retain(|file| used.secrets.contains(&file.short));
     configs.retain(|file| used.configs.contains(&file.short));
@@ -348,13 +380,13 @@ fn convert(whole: &Value, profiles: &[String], context: &Context<'_>, report: &m
         services.iter().map(|s| (s.short.clone(), s.depends_on.clone())).collect();
     for service in &services {
         if let Some(missing) = service.depends_on.iter().find(|name| !known.contains_key(*name)) {
-            return Err(CliError::new(format!("services.{}.depends_on: there is no service {missing}", service.short)));
+            return Err(CliError::new(format!("services.{}.depends_on: undefined service {missing}", service.short)));
         }
     }
     Ok(Stack { networks, secrets, configs, services: in_order(services)?, warnings: Vec::new() })
 }
 
-/// Each after those that it depends on; otherwise by name.
+/// Sorts the services by name, except that each comes after its dependencies. Fails on a cycle.
 fn in_order(mut left: Vec<Service>) -> Result<Vec<Service>, CliError> {
     left.sort_by(|a, b| a.short.cmp(&b.short));
     let mut done: Vec<Service> = Vec::new();
@@ -362,7 +394,7 @@ fn in_order(mut left: Vec<Service>) -> Result<Vec<Service>, CliError> {
         let ready = left.iter().position(|s| s.depends_on.iter().all(|name| done.iter().any(|d| d.short == *name)));
         let Some(at) = ready else {
             let names: Vec<&str> = left.iter().map(|service| service.short.as_str()).collect();
-            return Err(CliError::new(format!("depends_on goes round in a circle: {}", names.join(", "))));
+            return Err(CliError::new(format!("depends_on contains a cycle: {}", names.join(", "))));
         };
         done.push(left.remove(at));
     }

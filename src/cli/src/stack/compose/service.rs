@@ -1,4 +1,5 @@
-//! One service of a Compose file as Docker's ServiceSpec, with the names and labels that `docker stack` gives it.
+//! Conversion of a Compose service to Docker's `ServiceSpec`, with the same names and labels as
+//! `docker stack`.
 
 use super::field::Field;
 use super::interpolate::dotenv;
@@ -15,19 +16,26 @@ use peer_model::spec::{HOST_NETWORK, PortOptions};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What the file's other parts give to services.
+/// The top-level resources that a service can refer to.
 pub struct Given<'a> {
+    /// Named volumes by short name.
     pub volumes: &'a BTreeMap<String, Volume>,
+    /// Top-level secrets.
     pub secrets: &'a [FileObject],
+    /// Top-level configs.
     pub configs: &'a [FileObject],
+    /// Top-level networks, including `default`.
     pub networks: &'a [Network],
 }
 
-/// What of it some service uses.
+/// The top-level resources that at least one service refers to.
 #[derive(Default)]
 pub struct Used {
+    /// Short names of the networks.
     pub networks: BTreeSet<String>,
+    /// Short names of the secrets.
     pub secrets: BTreeSet<String>,
+    /// Short names of the configs.
     pub configs: BTreeSet<String>,
 }
 
@@ -83,7 +91,8 @@ const KNOWN: &[&str] = &[
     "gpus",
     "network_mode",
 ];
-/// Docker's stacks pass over these, too, or they speak of this machine alone.
+/// Keys that are ignored with a warning. `docker stack` ignores them too, or they only apply to a
+/// single host.
 const IGNORED: &[&str] = &[
     "cgroup_parent",
     "cgroup",
@@ -110,14 +119,15 @@ fn image(short: &str, field: &Field<'_>, report: &mut Report) -> Result<String, 
             image.text()
         }
         (None, Some(build)) => Err(build.bad("not supported: a cluster runs images from a registry").hint(format!(
-            "build it and push it (docker build --push -t REGISTRY/{short} ...), then name it: image: REGISTRY/{short}"
+            "build and push the image (docker build --push -t REGISTRY/{short} ...), then set image: REGISTRY/{short}"
         ))),
         (None, None) => Err(field
             .bad("image is missing")
-            .hint("a cluster runs images from a registry: build it, push it, and name it here")),
+            .hint("a cluster runs images from a registry: build and push one, then set the image key")),
     }
 }
 
+/// Converts one service, and adds the resources that it refers to to `used`.
 pub fn service(
     short: &str,
     field: &Field<'_>,
@@ -128,7 +138,8 @@ pub fn service(
 ) -> Result<Service, CliError> {
     field.check(KNOWN, IGNORED, report)?;
     let name = context.scoped(short);
-    // Without one the rest is read all the same: there may be more to be told.
+    // An image error is returned last, so that unknown keys in the rest of the service are still
+    // found.
     let image = image(short, field, report);
     let named = image.as_deref().unwrap_or_default();
     let mut spec = Object::new();
@@ -168,13 +179,14 @@ pub fn service(
     if !ports.is_empty() {
         put(child(&mut spec, "EndpointSpec"), "Ports", ports.iter().map(Port::json).collect::<Vec<_>>());
     }
-    // A port that asks for nothing leaves alone what `deploy.labels` says of it.
+    // A port without options must not overwrite options that `deploy.labels` sets for it.
     ports.iter().filter(|port| port.options != PortOptions::default()).for_each(|port| port.put_options(&mut spec));
     let depends_on = depends_on(field, report)?;
     image.map(|_| Service { short: short.to_owned(), name, spec, depends_on })
 }
 
-/// A text is split as a shell would; a list stays as it is.
+/// Returns the arguments of a command. A string is split by shell rules, and a list is used
+/// unchanged.
 fn words(field: &Field<'_>) -> Result<Vec<String>, CliError> {
     match field.value {
         Value::Array(_) => field.texts(),
@@ -209,7 +221,8 @@ fn process(field: &Field<'_>, container: &mut Object) -> Result<(), CliError> {
     Ok(())
 }
 
-/// `environment` wins over `env_file`; a name without a value takes the process's, if it has one.
+/// Sets the container's environment. `environment` overrides `env_file`. A name without a value
+/// takes its value from the interpolation variables.
 fn environment(field: &Field<'_>, container: &mut Object, context: &Context<'_>) -> Result<(), CliError> {
     let mut environment: BTreeMap<String, Option<String>> = BTreeMap::new();
     let entries = match field.get("env_file") {
@@ -233,7 +246,7 @@ fn environment(field: &Field<'_>, container: &mut Object, context: &Context<'_>)
     if let Some(own) = field.get("environment") {
         environment.extend(own.pairs()?);
     }
-    // A name alone takes the variable away from what the image sets, as with `docker stack deploy`.
+    // A name that still has no value unsets the image's variable, as with `docker stack deploy`.
     let lines: Vec<String> = environment
         .into_iter()
         .map(|(name, value)| match value.or_else(|| context.variables.get(&name).cloned()) {
@@ -255,7 +268,7 @@ fn names(field: &Field<'_>, container: &mut Object) -> Result<(), CliError> {
             let split = |text: &String| {
                 let pair = text.split_once('=').or_else(|| text.split_once(':'));
                 pair.map(|(name, ip)| (name.to_owned(), ip.to_owned()))
-                    .ok_or_else(|| hosts.bad(format!("{text:?}: want NAME:IP")))
+                    .ok_or_else(|| hosts.bad(format!("{text:?}: expected NAME:IP")))
             };
             hosts.texts()?.iter().map(split).collect::<Result<_, _>>()?
         };
@@ -371,7 +384,7 @@ fn files(
                 None => entry.text()?,
             };
             let found = known.iter().find(|object| object.short == source).ok_or_else(|| {
-                entry.bad(format!("there is no {source}")).hint(format!("add it at the top, under {key}"))
+                entry.bad(format!("{source} is not defined")).hint(format!("define it in the top-level {key} section"))
             })?;
             used.insert(source.clone());
             let file = json!({
@@ -398,7 +411,7 @@ fn networks(
 ) -> Result<Vec<Value>, CliError> {
     match field.get("network_mode").map(|mode| mode.text()).transpose()?.as_deref() {
         Some(HOST_NETWORK) if field.get("networks").is_none() => return Ok(vec![json!({ "Target": HOST_NETWORK })]),
-        Some(HOST_NETWORK) => return Err(field.bad("network_mode: host and networks: want one of them")),
+        Some(HOST_NETWORK) => return Err(field.bad("network_mode: host cannot be combined with networks")),
         Some(_) => report.ignored.push(format!("{}.network_mode", field.at)),
         None => {}
     }
@@ -427,8 +440,8 @@ fn networks(
     for (name, mut aliases) in wanted {
         let found = given.networks.iter().find(|network| network.short == name).ok_or_else(|| {
             field
-                .bad(format!("there is no network {name}"))
-                .hint(format!("add it at the top: networks: {{{name}: {{}}}}"))
+                .bad(format!("undefined network {name}"))
+                .hint(format!("define it at the top level: networks: {{{name}: {{}}}}"))
         })?;
         used.networks.insert(name);
         if found.name != HOST_NETWORK {
@@ -436,7 +449,8 @@ fn networks(
         }
         networks.push((&found.name, aliases));
     }
-    // In docker's order, so that a service stays as it is whichever of the two deploys the file.
+    // Use Docker's order, so that `docker stack deploy` and `peer stack deploy` produce the same
+    // spec.
     networks.sort();
     Ok(networks.into_iter().map(|(name, aliases)| json!({ "Target": name, "Aliases": aliases })).collect())
 }
@@ -470,12 +484,13 @@ fn depends_on(field: &Field<'_>, report: &mut Report) -> Result<BTreeSet<String>
         Some(map) if map.value.is_object() => {
             for (_, of) in map.entries()? {
                 if of.value.is_object() {
-                    // Whatever is asked for: one is waited for until it has converged, health checks and all.
+                    // All conditions behave the same: the deploy waits until the dependency has
+                    // converged, including health checks.
                     of.check(&["condition", "restart", "required"], &[], report)?;
                     if let Some(condition) = of.get("condition")
                         && !CONDITIONS.contains(&condition.text()?.as_str())
                     {
-                        return Err(condition.bad(format!("want {}", CONDITIONS.join(", "))));
+                        return Err(condition.bad(format!("expected one of {}", CONDITIONS.join(", "))));
                     }
                 }
             }

@@ -1,3 +1,4 @@
+//! Tests of the Compose file loader.
 use super::*;
 use crate::json::text;
 use serde_json::json;
@@ -79,12 +80,12 @@ fn a_whole_file_becomes_what_docker_stack_makes_of_it() {
     ]);
     let stack = files.load(&["compose.yml"]).unwrap();
     let names: Vec<&str> = stack.services.iter().map(|service| service.name.as_str()).collect();
-    assert_eq!(names, ["st_db", "st_web"], "what is depended on comes first");
+    assert_eq!(names, ["st_db", "st_web"], "dependencies come first");
     assert_eq!(
         stack.warnings,
         [
-            "services.db.build: not supported, nothing is built: the nodes run services.db.image as the registry has it",
-            "passed over, as a cluster has no use for it: services.db.userns_mode"
+            "services.db.build: not supported: nothing is built, and the nodes pull services.db.image from the registry",
+            "ignoring options that have no effect in a cluster: services.db.userns_mode"
         ]
     );
     let web = spec(&stack, "web");
@@ -120,8 +121,8 @@ fn a_whole_file_becomes_what_docker_stack_makes_of_it() {
     );
     assert_eq!(spec(&stack, "db")["Mode"], json!({ "Global": {} }));
     let networks: Vec<(&str, bool)> = stack.networks.iter().map(|n| (n.name.as_str(), n.create.is_some())).collect();
-    assert_eq!(networks, [("st_front", true), ("st_default", true)], "db is on the default one");
-    assert_eq!(stack.secrets.len(), 1, "what nobody uses isn't made");
+    assert_eq!(networks, [("st_front", true), ("st_default", true)], "db uses the default network");
+    assert_eq!(stack.secrets.len(), 1, "unused secrets are not created");
     assert_eq!(stack.configs[0].content.as_ref().unwrap().data, b"hi $you");
 }
 
@@ -140,23 +141,23 @@ fn every_key_that_is_not_known_is_named_in_one_error() {
          error: services.a.healthcheck.tset: unknown key; did you mean test?\n\
          error: services.a.deploy.replcas: unknown key; did you mean replicas?"
     );
-    assert_eq!(error.hint_text(), Some("correct them, take them out, or begin them with x-"));
+    assert_eq!(error.hint_text(), Some("correct them, remove them, or prefix them with x-"));
 }
 
-/// A newcomer's `imag:` was told as an image that is missing, and his `build:` likewise.
+/// Regression test: both `imag:` and `build:` were reported as a missing image.
 #[test]
 fn a_key_is_named_and_not_what_is_missing_because_of_it() {
     let load = |file: &str| Files::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
     let error = load("services: {web: {imag: nginx}}");
     assert_eq!(error.message(), "services.web.imag: unknown key; did you mean image?");
-    assert_eq!(error.hint_text(), Some("correct it, take it out, or begin it with x-"));
+    assert_eq!(error.hint_text(), Some("correct it, remove it, or prefix it with x-"));
     let error = load("services: {web: {image: nginx, imag: }}");
     assert!(error.message().starts_with("services.web.imag: unknown key"), "{error}");
     let error = load("service: {web: {image: nginx}}");
     assert_eq!(error.message(), "service: unknown key; did you mean services?");
     let error = load("services: {web: {build: .}}");
     assert_eq!(error.message(), "services.web.build: not supported: a cluster runs images from a registry");
-    assert!(error.hint_text().unwrap().ends_with("then name it: image: REGISTRY/web"), "{error:?}");
+    assert!(error.hint_text().unwrap().ends_with("then set image: REGISTRY/web"), "{error:?}");
 }
 
 #[test]
@@ -196,7 +197,7 @@ fn later_files_lie_over_earlier_ones_and_services_extend_others() {
     let container = &web["TaskTemplate"]["ContainerSpec"];
     assert_eq!((&container["Image"], &container["Args"]), (&json!("x:2"), &json!(["b"])));
     assert_eq!((&container["Hostname"], &container["User"]), (&json!("h"), &json!("u")));
-    assert_eq!(container["Env"], json!(["A=1", "B=2"]), "a mapping and a list say the same");
+    assert_eq!(container["Env"], json!(["A=1", "B=2"]), "a list merges with a mapping");
     assert_eq!(web["EndpointSpec"]["Ports"].as_array().unwrap().len(), 2);
     assert_eq!(web["Mode"]["Replicated"]["Replicas"], 2);
 }
@@ -259,27 +260,27 @@ fn what_makes_no_sense_is_told_with_its_place() {
     for (file, place) in [
         ("services: {a: {}}", "services.a: image is missing"),
         ("services: {a: {image: x, deploy: {replicas: many}}}", "services.a.deploy.replicas: \"many\""),
-        ("services: {a: {image: x, volumes: ['data:/d']}}", "services.a.volumes[0]: there is no volume data"),
-        ("services: {a: {image: x, networks: [n]}}", "services.a: there is no network n"),
-        ("services: {a: {image: x, secrets: [s]}}", "services.a.secrets[0]: there is no s"),
-        ("services: {a: {image: x, depends_on: [b]}}", "services.a.depends_on: there is no service b"),
+        ("services: {a: {image: x, volumes: ['data:/d']}}", "services.a.volumes[0]: undefined volume data"),
+        ("services: {a: {image: x, networks: [n]}}", "services.a: undefined network n"),
+        ("services: {a: {image: x, secrets: [s]}}", "services.a.secrets[0]: s is not defined"),
+        ("services: {a: {image: x, depends_on: [b]}}", "services.a.depends_on: undefined service b"),
         (
             "services: {a: {image: x, depends_on: {b: {condition: service_helthy}}}, b: {image: x}}",
-            "services.a.depends_on.b.condition: want service_started, service_healthy",
+            "services.a.depends_on.b.condition: expected one of service_started, service_healthy",
         ),
-        ("services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}", "in a circle: a, b"),
-        ("services: {a: {image: '${V:?say V}'}}", "services.a.image: the variable V is missing: say V"),
+        ("services: {a: {image: x, depends_on: [b]}, b: {image: x, depends_on: [a]}}", "contains a cycle: a, b"),
+        ("services: {a: {image: '${V:?set V}'}}", "services.a.image: the variable V is missing: set V"),
         ("services: {a: {image: x, extends: {service: a}}}", "more than 8 deep"),
         ("services: {a: {image: x, env_file: nothing.env}}", "services.a.env_file"),
         ("services: {a: {image: x, ports: ['99999:1']}}", "services.a.ports[0]"),
-        ("secrets: {s: {}}\nservices: {a: {image: x}}", "secrets.s: want file"),
+        ("secrets: {s: {}}\nservices: {a: {image: x}}", "secrets.s: expected file"),
         ("- a\n- b\n", "not a Compose file"),
         ("services: [", "c.yml"),
     ] {
         let error = Files::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
         assert!(error.message().contains(place), "{file}: {error}");
     }
-    // Aliases of aliases: the parser's bounds hold.
+    // The parser must reject exponentially nested aliases ("billion laughs").
     let mut bomb = "a0: &a0 [x,x,x,x,x,x,x,x,x]\n".to_owned();
     for n in 1..20 {
         let before = format!("*a{},", n - 1).repeat(9);
@@ -320,10 +321,10 @@ configs: {app: {content: "{{.Service.Name}}", template_driver: golang}}
     assert_eq!(model["TaskTemplate"]["Networks"], json!([{ "Target": "host", "Aliases": [] }]));
     assert_eq!(stack.configs[0].content.as_ref().unwrap().templating(), json!({ "Name": "golang" }));
     for (service, why) in [
-        ("devices: [fuse]", "devices[0]: device \"fuse\": want absolute paths"),
-        ("gpus: some", "gpus: GPUs \"some\": want all"),
+        ("devices: [fuse]", "devices[0]: device \"fuse\": expected absolute paths"),
+        ("gpus: some", "gpus: GPUs \"some\": expected all"),
         ("gpus: [{count: 1}, {count: 2}]", "more than one request"),
-        ("network_mode: host, networks: [default]", "want one of them"),
+        ("network_mode: host, networks: [default]", "cannot be combined with networks"),
         ("deploy: {resources: {reservations: {devices: [{capabilities: [tpu]}]}}}", "only [gpu]"),
     ] {
         let file = format!("services: {{ a: {{ image: x, {service} }} }}");

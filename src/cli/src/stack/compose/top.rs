@@ -7,38 +7,48 @@ use crate::json::{Object, put};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
+/// A top-level network.
 #[derive(Debug)]
 pub struct Network {
-    /// As the file has it.
+    /// Name in the Compose file.
     pub short: String,
+    /// Name in the cluster.
     pub name: String,
-    /// Docker's request to make it; nothing for one that must be there.
+    /// Body of the create request. `None` for an external network, which must already exist.
     pub create: Option<Value>,
 }
 
+/// The type of a [`FileObject`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
+    /// A secret.
     Secret,
+    /// A config. Unlike a secret, it may have inline `content`.
     Config,
 }
 
 /// A secret or a config.
 pub struct FileObject {
+    /// Name in the Compose file.
     pub short: String,
+    /// Name in the cluster, without a version suffix.
     pub name: String,
-    /// Nothing for one that must be there.
+    /// `None` for an external object, which must already exist.
     pub content: Option<Content>,
 }
 
+/// The data and metadata from which a secret or config is created.
 pub struct Content {
+    /// Labels, including the stack's namespace label.
     pub labels: BTreeMap<String, String>,
+    /// The raw content.
     pub data: Vec<u8>,
-    /// What fills in a content that is a template.
+    /// The template driver, if the content is a template.
     pub template_driver: Option<String>,
 }
 
 impl Content {
-    /// As in Docker's spec.
+    /// Returns the `Templating` field of Docker's spec, which is null without a driver.
     pub fn templating(&self) -> Value {
         self.template_driver.as_ref().map_or(Value::Null, |name| json!({ "Name": name }))
     }
@@ -50,11 +60,12 @@ impl std::fmt::Debug for FileObject {
     }
 }
 
-/// Of something that is external, or has a name of its own.
+/// Returns a resource's name in the cluster and whether it is external. The stack prefix is added
+/// unless it is external or sets `name`.
 pub fn name_of(short: &str, field: &Field<'_>, context: &Context<'_>) -> Result<(String, bool), CliError> {
     let own = field.get("name").map(|name| name.text()).transpose()?;
     match field.get("external") {
-        // The old form: external: {name: x}.
+        // Legacy syntax: `external: {name: x}`.
         Some(external) if external.value.is_object() => {
             let name = external.get("name").map(|name| name.text()).transpose()?;
             Ok((name.or(own).unwrap_or_else(|| short.to_owned()), true))
@@ -64,12 +75,14 @@ pub fn name_of(short: &str, field: &Field<'_>, context: &Context<'_>) -> Result<
     }
 }
 
+/// Returns the resource's labels plus the stack's namespace label.
 pub fn labelled(field: &Field<'_>, context: &Context<'_>) -> Result<BTreeMap<String, String>, CliError> {
     let mut labels = field.get("labels").map(|labels| labels.labels()).transpose()?.unwrap_or_default();
     labels.insert(NAMESPACE.to_owned(), context.stack.to_owned());
     Ok(labels)
 }
 
+/// Converts the `networks` section, adding the `default` network if it is not declared.
 pub fn networks(section: &Field<'_>, context: &Context<'_>, report: &mut Report) -> Result<Vec<Network>, CliError> {
     let none = Value::Object(Object::new());
     let mut networks = Vec::new();
@@ -128,6 +141,7 @@ fn ipam(field: &Field<'_>, report: &mut Report) -> Result<Value, CliError> {
     Ok(json!({ "Driver": driver.unwrap_or_else(|| "default".to_owned()), "Config": configs }))
 }
 
+/// Converts the `secrets` or `configs` section and reads the content of each entry.
 pub fn files(
     section: &Field<'_>,
     kind: Kind,
@@ -167,6 +181,6 @@ fn content(field: &Field<'_>, kind: Kind, context: &Context<'_>) -> Result<Vec<u
     }
     match field.get("content").filter(|_| kind == Kind::Config) {
         Some(content) => Ok(content.text()?.into_bytes()),
-        None => Err(field.bad("want file, environment or external to say where its content is")),
+        None => Err(field.bad("expected file, environment or external to specify the content")),
     }
 }

@@ -1,4 +1,4 @@
-//! Volumes: the named ones of the file, and where a service mounts them, directories of the node, or memory.
+//! Conversion of top-level volumes and of a service's volume, bind and tmpfs mounts.
 
 use super::field::Field;
 use super::top::{labelled, name_of};
@@ -9,12 +9,14 @@ use crate::json::{Object, child, put, put_true};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// What the cluster calls it, and how a node makes it where it isn't there.
+/// A named volume: its name in the cluster, and the options with which a node creates it if it is
+/// missing.
 pub struct Volume {
     name: String,
     options: Object,
 }
 
+/// Converts the `volumes` section. The result is keyed by the names in the Compose file.
 pub fn volumes(
     section: &Field<'_>,
     context: &Context<'_>,
@@ -41,7 +43,7 @@ pub fn volumes(
     Ok(volumes)
 }
 
-/// One entry of a service's `volumes`.
+/// Converts one entry of a service's `volumes` to a Docker mount.
 pub fn mount(
     field: &Field<'_>,
     volumes: &BTreeMap<String, Volume>,
@@ -53,16 +55,16 @@ pub fn mount(
         if field.value.is_object() { long(field, &mut mount, report)? } else { short(field, &mut mount)? };
     put(&mut mount, "Type", kind.as_str());
     match (kind.as_str(), source.as_str()) {
-        ("bind", "") => return Err(field.bad("source is missing: the path on the node")),
+        ("bind", "") => return Err(field.bad("source is missing: a bind mount requires a path on the node")),
         ("bind", path) => put(&mut mount, "Source", context.path(path).display().to_string()),
         ("tmpfs", "") => {}
-        ("tmpfs", _) => return Err(field.bad("a tmpfs has no source")),
+        ("tmpfs", _) => return Err(field.bad("a tmpfs mount cannot have a source")),
         ("volume", "") => {}
         ("volume", name) => {
             let known = volumes.get(name).ok_or_else(|| {
                 field
-                    .bad(format!("there is no volume {name}"))
-                    .hint(format!("add it at the top: volumes: {{{name}: {{}}}}"))
+                    .bad(format!("undefined volume {name}"))
+                    .hint(format!("define it at the top level: volumes: {{{name}: {{}}}}"))
             })?;
             put(&mut mount, "Source", known.name.as_str());
             let options = child(&mut mount, "VolumeOptions");
@@ -71,7 +73,7 @@ pub fn mount(
                 mount.remove("VolumeOptions");
             }
         }
-        (other, _) => return Err(field.bad(format!("type {other:?} is not supported: want bind, volume or tmpfs"))),
+        (other, _) => return Err(field.bad(format!("type {other:?} is not supported: expected bind, volume or tmpfs"))),
     }
     Ok(Value::Object(mount))
 }
@@ -83,17 +85,17 @@ fn short(field: &Field<'_>, mount: &mut Object) -> Result<(String, String), CliE
         [target] => ("", target, ""),
         [source, target] => (source, target, ""),
         [source, target, options] => (source, target, options),
-        _ => return Err(field.bad(format!("{text:?}: want SOURCE:TARGET[:OPTIONS]"))),
+        _ => return Err(field.bad(format!("{text:?}: expected SOURCE:TARGET[:OPTIONS]"))),
     };
     if !target.starts_with('/') {
-        return Err(field.bad(format!("{target:?}: want an absolute path in the container")));
+        return Err(field.bad(format!("{target:?}: expected an absolute path in the container")));
     }
     put(mount, "Target", target);
     let is_path = source.starts_with(['.', '/', '~']);
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
             "ro" => put_true(mount, "ReadOnly", true),
-            // Labels of SELinux are the engine's own affair.
+            // Read-write is the default. SELinux labelling is left to the engine.
             "rw" | "z" | "Z" => {}
             "nocopy" => put_true(child(mount, "VolumeOptions"), "NoCopy", true),
             "rprivate" | "private" | "rshared" | "shared" | "rslave" | "slave" if is_path => {
@@ -109,7 +111,7 @@ fn long(field: &Field<'_>, mount: &mut Object, report: &mut Report) -> Result<(S
     let known = ["type", "source", "target", "read_only", "consistency", "bind", "volume", "tmpfs"];
     field.check(&known, &[], report)?;
     let text = |key: &str| field.get(key).map(|value| value.text()).transpose();
-    let kind = text("type")?.ok_or_else(|| field.bad("type is missing: bind, volume or tmpfs"))?;
+    let kind = text("type")?.ok_or_else(|| field.bad("type is missing: expected bind, volume or tmpfs"))?;
     put(mount, "Target", text("target")?.ok_or_else(|| field.bad("target is missing"))?);
     if let Some(read_only) = field.get("read_only") {
         put_true(mount, "ReadOnly", read_only.truth()?);
@@ -147,7 +149,7 @@ fn long(field: &Field<'_>, mount: &mut Object, report: &mut Report) -> Result<(S
     Ok((kind, text("source")?.unwrap_or_default()))
 }
 
-/// `tmpfs: /run:size=64m,mode=1777`.
+/// Converts a `tmpfs` entry such as `/run:size=64m,mode=1777` to a Docker mount.
 pub fn tmpfs(field: &Field<'_>) -> Result<Value, CliError> {
     let text = field.text()?;
     let (target, options) = text.split_once(':').unwrap_or((&text, ""));
@@ -161,10 +163,11 @@ pub fn tmpfs(field: &Field<'_>) -> Result<Value, CliError> {
                 put(child(&mut mount, "TmpfsOptions"), "SizeBytes", size.0);
             }
             Some(("mode", mode)) => {
-                let mode = u32::from_str_radix(mode, 8).map_err(|_| field.bad("mode: want an octal mode, as 1777"))?;
+                let mode =
+                    u32::from_str_radix(mode, 8).map_err(|_| field.bad("mode: expected an octal mode such as 1777"))?;
                 put(child(&mut mount, "TmpfsOptions"), "Mode", mode);
             }
-            _ => return Err(field.bad(format!("unknown option {option:?}: want size or mode"))),
+            _ => return Err(field.bad(format!("unknown option {option:?}: expected size or mode"))),
         }
     }
     Ok(Value::Object(mount))

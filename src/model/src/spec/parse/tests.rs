@@ -1,3 +1,4 @@
+//! Tests of the service spec parser.
 use super::*;
 use crate::object::ObjectKind;
 use crate::spec::{MountKind, NodeAttribute};
@@ -9,12 +10,13 @@ const RICH: &str = include_str!("../testdata/create-rich.json");
 const UPDATE: &str = include_str!("../testdata/update-options.json");
 const STACK: &str = include_str!("../testdata/stack-web.json");
 
-/// The smallest spec that is accepted, with `value` put at `path` ("A.B[0].C" without the brackets: "A.B.C").
+/// Returns the smallest valid spec.
 fn minimal() -> Value {
     json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}})
 }
 
-/// Swarm's ids go a little further than 128 bits; here they begin with a 0 to be ours.
+/// Replaces the first digit of each secret and config id with 0. The recorded Swarm ids can exceed
+/// 128 bits.
 fn ours(text: &str) -> String {
     let mut spec: Value = serde_json::from_str(text).unwrap();
     let container = &mut spec["TaskTemplate"]["ContainerSpec"];
@@ -27,6 +29,7 @@ fn ours(text: &str) -> String {
     spec.to_string()
 }
 
+/// Returns the minimal spec with `value` set at the dotted `path`.
 fn with(path: &str, value: Value) -> String {
     let mut spec = minimal();
     let mut at = &mut spec;
@@ -147,9 +150,9 @@ fn recorded_stack_service() {
     let files: Vec<_> = spec.task.container.files.iter().map(|f| (f.target.as_str(), f.mode)).collect();
     assert_eq!(files, [("/run/secrets/token", 0o444), ("/etc/motd", 0o444)]);
     assert_eq!(spec.task.container.networks[0].aliases, ["web"]);
-    assert_eq!(spec.update.monitor, Duration::from_secs(5), "a stack sends none");
+    assert_eq!(spec.update.monitor, Duration::from_secs(5), "the stack omits this field");
     assert_eq!(spec.task.restart.delay, Duration::from_secs(5));
-    assert_eq!(spec.ports[0].protocol, Protocol::Tcp, "a stack sends none");
+    assert_eq!(spec.ports[0].protocol, Protocol::Tcp, "the stack omits this field");
     let warnings = warnings(&ours(STACK));
     assert!(warnings[0].starts_with("TaskTemplate.Networks: names resolve only"), "{warnings:?}");
     assert!(warnings[1].starts_with("EndpointSpec.Mode: dnsrr"), "{warnings:?}");
@@ -183,7 +186,7 @@ fn a_job_runs_as_many_as_it_says_and_is_never_restarted_after_a_success() {
     assert_eq!(mode(json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 7}})), replicated(2, 7));
     assert_eq!(mode(json!({"GlobalJob": {}})), Mode::GlobalJob);
     let job = parse(&with("Mode", json!({"GlobalJob": {}}))).unwrap();
-    assert_eq!(job.task.restart.condition, RestartCondition::OnFailure, "Swarm reads `any` so");
+    assert_eq!(job.task.restart.condition, RestartCondition::OnFailure, "Swarm treats `any` as `on-failure` for jobs");
     for (bad, says) in [
         (json!({"ReplicatedJob": {}, "GlobalJob": {}}), "both ReplicatedJob and GlobalJob"),
         (json!({"Replicated": {}, "ReplicatedJob": {}}), "both Replicated and ReplicatedJob"),
@@ -244,63 +247,63 @@ fn every_bad_value_names_its_field() {
         json!([mount])
     };
     let table: Vec<(String, Value, String, &str)> = [
-        ("Name", json!(""), "", "missing: want a name"),
+        ("Name", json!(""), "", "missing: expected a name"),
         ("Name", json!("-web"), "", "not a valid name"),
         ("Name", json!("web_"), "", "not a valid name"),
         ("Name", json!("we b"), "", "not a valid name"),
         ("Name", json!("wéb"), "", "not a valid name"),
         ("Name", json!("a".repeat(64)), "", "longer than 63 characters"),
-        ("Name", json!(7), "", "want a string, found a number"),
-        ("Labels", json!([]), "", "want an object, found a list"),
-        ("Labels", json!({"a.b": 1}), "[\"a.b\"]", "want a string, found a number"),
-        ("Mode", json!("replicated"), "", "want an object, found a string"),
-        ("Mode", json!({"Replicated": {}, "Global": {}}), "", "want one of them"),
-        ("Mode.Global", json!(true), "", "want an object, found a boolean"),
+        ("Name", json!(7), "", "expected a string, found a number"),
+        ("Labels", json!([]), "", "expected an object, found a list"),
+        ("Labels", json!({"a.b": 1}), "[\"a.b\"]", "expected a string, found a number"),
+        ("Mode", json!("replicated"), "", "expected an object, found a string"),
+        ("Mode", json!({"Replicated": {}, "Global": {}}), "", "expected one of them"),
+        ("Mode.Global", json!(true), "", "expected an object, found a boolean"),
         ("Mode.Replicated.Replicas", json!(-1), "", "-1 is negative"),
-        ("Mode.Replicated.Replicas", json!(50_001), "", "50001 is too many: want at most 50000"),
-        ("Mode.Replicated.Replicas", json!(1.5), "", "want a whole number, found 1.5"),
-        ("Mode.Replicated.Replicas", json!("2"), "", "want a whole number, found a string"),
+        ("Mode.Replicated.Replicas", json!(50_001), "", "50001 is too many: expected at most 50000"),
+        ("Mode.Replicated.Replicas", json!(1.5), "", "expected a whole number, found 1.5"),
+        ("Mode.Replicated.Replicas", json!("2"), "", "expected a whole number, found a string"),
         ("UpdateConfig.Parallelism", json!(-1), "", "negative"),
         ("UpdateConfig.Parallelism", json!(1u64 << 40), "", "too many"),
         ("UpdateConfig.Delay", json!(-5), "", "-5 ns is negative"),
-        ("UpdateConfig.Delay", json!("10s"), "", "want nanoseconds as a number, found \"10s\""),
+        ("UpdateConfig.Delay", json!("10s"), "", "expected nanoseconds as a number, found \"10s\""),
         ("UpdateConfig.Monitor", json!(-5), "", "negative"),
-        ("UpdateConfig.MaxFailureRatio", json!(1.1), "", "1.1 is out of range: want 0 to 1"),
+        ("UpdateConfig.MaxFailureRatio", json!(1.1), "", "1.1 is out of range: expected 0 to 1"),
         ("UpdateConfig.MaxFailureRatio", json!(-0.1), "", "out of range"),
-        ("UpdateConfig.FailureAction", json!("explode"), "", "want pause or continue or rollback"),
-        ("UpdateConfig.Order", json!("random"), "", "want stop-first or start-first"),
+        ("UpdateConfig.FailureAction", json!("explode"), "", "expected pause or continue or rollback"),
+        ("UpdateConfig.Order", json!("random"), "", "expected stop-first or start-first"),
         ("RollbackConfig.Order", json!("x"), "", "unknown value \"x\""),
-        ("TaskTemplate.RestartPolicy.Condition", json!("always"), "", "want any or on-failure or none"),
+        ("TaskTemplate.RestartPolicy.Condition", json!("always"), "", "expected any or on-failure or none"),
         ("TaskTemplate.RestartPolicy.Delay", json!(-1), "", "negative"),
         ("TaskTemplate.RestartPolicy.Window", json!(-1), "", "negative"),
         ("TaskTemplate.RestartPolicy.MaxAttempts", json!(-1), "", "negative"),
         ("TaskTemplate.ForceUpdate", json!(-1), "", "negative"),
-        ("TaskTemplate.LogDriver.Options", json!({"a": null, "b": 1}), "[\"b\"]", "want a string"),
-        ("EndpointSpec.Mode", json!("dns"), "", "want vip or dnsrr"),
+        ("TaskTemplate.LogDriver.Options", json!({"a": null, "b": 1}), "[\"b\"]", "expected a string"),
+        ("EndpointSpec.Mode", json!("dns"), "", "expected vip or dnsrr"),
     ]
     .into_iter()
     .map(|(path, value, rest, why)| (path.to_owned(), value, rest.to_owned(), why))
     .chain(
         [
-            (C, "Image", json!(""), "", "missing: want an image"),
+            (C, "Image", json!(""), "", "missing: expected an image"),
             (C, "Image", json!("a b"), "", "\"a b\" is not an image reference"),
             (C, "Image", json!("Nginx"), "", "lower case"),
-            (C, "Env", json!(["A=1", "=x"]), "[1]", "has no name: want KEY=VALUE"),
+            (C, "Env", json!(["A=1", "=x"]), "[1]", "has no name: expected KEY=VALUE"),
             (C, "Env", json!([""]), "[0]", "has no name"),
             (C, "Env", json!(["A=\u{0}"]), "[0]", "NUL"),
             (C, "Env", json!(["A={{.Task.Nope}}"]), "[0]", "unknown template"),
-            (C, "Hostname", json!("{{.Task"), "", "template without an end"),
+            (C, "Hostname", json!("{{.Task"), "", "unclosed template action"),
             (C, "Dir", json!("srv"), "", "not absolute"),
-            (C, "StopSignal", json!("SIGNOPE"), "", "is no signal"),
+            (C, "StopSignal", json!("SIGNOPE"), "", "is not a signal"),
             (C, "StopGracePeriod", json!(-1), "", "negative"),
-            (C, "Hosts", json!(["db 10.0.0.9"]), "[0]", "want IP_ADDRESS HOSTNAME"),
+            (C, "Hosts", json!(["db 10.0.0.9"]), "[0]", "expected IP_ADDRESS HOSTNAME"),
             (C, "DNSConfig", json!({"Nameservers": ["dns.example"]}), ".Nameservers[0]", "not an IP address"),
             (C, "Ulimits", json!([{"Name": "nofile", "Soft": 9, "Hard": 8}]), "[0].Soft", "more than the hard limit"),
             (C, "Ulimits", json!([{"Soft": 9}]), "[0].Name", "missing"),
             (C, "OomScoreAdj", json!(1001), "", "out of range"),
             (C, "CapabilityAdd", json!([""]), "[0]", "empty"),
-            (C, "Healthcheck", json!({"Test": ["RUN", "x"]}), ".Test", "want NONE, CMD or CMD-SHELL"),
-            (C, "Healthcheck", json!({"Test": ["CMD"]}), ".Test", "want a command"),
+            (C, "Healthcheck", json!({"Test": ["RUN", "x"]}), ".Test", "expected NONE, CMD or CMD-SHELL"),
+            (C, "Healthcheck", json!({"Test": ["CMD"]}), ".Test", "expected a command"),
             (C, "Healthcheck", json!({"Interval": 10}), ".Interval", "10 ns is too short"),
             (C, "Healthcheck", json!({"Timeout": -1}), ".Timeout", "negative"),
             (C, "Healthcheck", json!({"Retries": -1}), ".Retries", "negative"),
@@ -309,14 +312,14 @@ fn every_bad_value_names_its_field() {
             (C, "Mounts", mount(json!({"Target": "/./"})), "[0].Target", "root"),
             (C, "Mounts", mount(json!({"Source": "/srv"})), "[0].Source", "a mount of type bind for a path"),
             (C, "Mounts", mount(json!({"Source": "v-{{.Task.Slto}}"})), "[0].Source", "unknown template"),
-            (C, "Mounts", mount(json!({"Target": "/data/{{.Task"})), "[0].Target", "template without an end"),
-            (C, "Mounts", mount(json!({"Type": "bind", "Source": "srv"})), "[0].Source", "a bind wants a path"),
-            (C, "Mounts", mount(json!({"Type": "bind", "Source": null})), "[0].Source", "a bind wants a path"),
-            (C, "Mounts", mount(json!({"Type": "tmpfs"})), "[0].Source", "want none"),
+            (C, "Mounts", mount(json!({"Target": "/data/{{.Task"})), "[0].Target", "unclosed template action"),
+            (C, "Mounts", mount(json!({"Type": "bind", "Source": "srv"})), "[0].Source", "a bind mount needs an absolute path"),
+            (C, "Mounts", mount(json!({"Type": "bind", "Source": null})), "[0].Source", "a bind mount needs an absolute path"),
+            (C, "Mounts", mount(json!({"Type": "tmpfs"})), "[0].Source", "must not have a source"),
             (C, "Mounts", mount(json!({"Type": "npipe"})), "[0].Type", "npipe are not supported yet"),
             (C, "Mounts", mount(json!({"Type": "cluster"})), "[0].Type", "cluster are not supported yet"),
             (C, "Mounts", mount(json!({"Type": "nfs"})), "[0].Type", "unknown value \"nfs\""),
-            (C, "Mounts", mount(json!({"VolumeOptions": 1})), "[0].VolumeOptions", "want an object"),
+            (C, "Mounts", mount(json!({"VolumeOptions": 1})), "[0].VolumeOptions", "expected an object"),
             (
                 C,
                 "Mounts",
@@ -324,7 +327,7 @@ fn every_bad_value_names_its_field() {
                 "[1].Target",
                 "mounted twice",
             ),
-            (P, "Constraints", json!(["node.role==worker", "node.role=worker"]), "[1]", "want == or !="),
+            (P, "Constraints", json!(["node.role==worker", "node.role=worker"]), "[1]", "expected == or !="),
             (P, "Constraints", json!(["node.color==red"]), "[0]", "unknown node attribute"),
             (P, "Preferences", json!([{}]), "[0].Spread.SpreadDescriptor", "missing"),
             (P, "Preferences", json!([{"Spread": {"SpreadDescriptor": "zone"}}]), "[0].Spread.SpreadDescriptor", "unknown"),
@@ -335,13 +338,13 @@ fn every_bad_value_names_its_field() {
             (R, "Limits", json!({"Pids": -1}), ".Pids", "negative"),
             (R, "Reservations", json!({"NanoCPUs": 10}), ".NanoCPUs", "at least 1000000"),
             (R, "Reservations", json!({"MemoryBytes": 10}), ".MemoryBytes", "at least 4194304"),
-            ("EndpointSpec", "Ports", json!({}), "", "want a list"),
-            ("EndpointSpec", "Ports", port(json!({"TargetPort": 0})), "[0].TargetPort", "want 1 to 65535"),
-            ("EndpointSpec", "Ports", port(json!({"TargetPort": null})), "[0].TargetPort", "want 1 to 65535"),
-            ("EndpointSpec", "Ports", port(json!({"TargetPort": 65_536})), "[0].TargetPort", "want 1 to 65535"),
-            ("EndpointSpec", "Ports", port(json!({"PublishedPort": -1})), "[0].PublishedPort", "want 0 to 65535"),
-            ("EndpointSpec", "Ports", port(json!({"Protocol": "icmp"})), "[0].Protocol", "want tcp or udp or sctp"),
-            ("EndpointSpec", "Ports", port(json!({"PublishMode": "x"})), "[0].PublishMode", "want ingress or host"),
+            ("EndpointSpec", "Ports", json!({}), "", "expected a list"),
+            ("EndpointSpec", "Ports", port(json!({"TargetPort": 0})), "[0].TargetPort", "expected 1 to 65535"),
+            ("EndpointSpec", "Ports", port(json!({"TargetPort": null})), "[0].TargetPort", "expected 1 to 65535"),
+            ("EndpointSpec", "Ports", port(json!({"TargetPort": 65_536})), "[0].TargetPort", "expected 1 to 65535"),
+            ("EndpointSpec", "Ports", port(json!({"PublishedPort": -1})), "[0].PublishedPort", "expected 0 to 65535"),
+            ("EndpointSpec", "Ports", port(json!({"Protocol": "icmp"})), "[0].Protocol", "expected tcp or udp or sctp"),
+            ("EndpointSpec", "Ports", port(json!({"PublishMode": "x"})), "[0].PublishMode", "expected ingress or host"),
             (
                 "EndpointSpec",
                 "Ports",
@@ -357,7 +360,7 @@ fn every_bad_value_names_its_field() {
     for (path, value, rest, why) in table {
         let error = parse(&with(&path, value)).expect_err(&path);
         assert_eq!(error.field, format!("{path}{rest}"), "{error}");
-        assert!(error.why.contains(why), "{error} (wanted: {why})");
+        assert!(error.why.contains(why), "{error} (expected: {why})");
     }
 }
 
@@ -415,7 +418,7 @@ fn options_of_another_mount_type_are_left_out_aloud() {
     assert_eq!(mount.options.keys().collect::<Vec<_>>(), ["BindOptions"]);
     assert_eq!(
         warnings(&text),
-        ["TaskTemplate.ContainerSpec.Mounts[0].VolumeOptions: ignored: the mount is of another type"]
+        ["TaskTemplate.ContainerSpec.Mounts[0].VolumeOptions: ignored: the mount has a different type"]
     );
 }
 
@@ -429,7 +432,7 @@ fn broken_text_says_where() {
     let error = parse("{\n \"Name\": \"web\",\n}").unwrap_err();
     assert_eq!(error.field, "ServiceSpec");
     assert!(error.why.contains("line 3 column 1"), "{error}");
-    assert_eq!(parse("[]").unwrap_err().to_string(), "ServiceSpec: want an object");
+    assert_eq!(parse("[]").unwrap_err().to_string(), "ServiceSpec: expected an object");
     let deep = "[".repeat(100_000);
     assert!(parse(&deep).unwrap_err().why.contains("recursion limit"));
 }
@@ -441,7 +444,7 @@ fn a_text_that_is_too_large_is_not_even_read() {
 }
 
 proptest::proptest! {
-    /// Any value at any place gives an answer.
+    /// The parser does not panic for any value at any position in the spec.
     #[test]
     fn no_value_panics(at in 0usize..40, number in proptest::prelude::any::<i64>(), text in ".{0,12}", kind in 0u8..6) {
         let mut spec: Value = serde_json::from_str(RICH).unwrap();
@@ -493,7 +496,7 @@ fn options_of_ports_are_checked_with_the_rest() {
     let (good, warnings) = spec(json!({"peer.port.80": "protocol=http,prefer=local"})).unwrap();
     assert!(good.options(&good.ports[0]).is_http() && warnings.is_empty());
     let error = spec(json!({"peer.port.80": "protocol=smtp"})).unwrap_err();
-    assert_eq!(error.to_string(), "Labels.peer.port.80: invalid protocol \"smtp\": want tcp, http or h2c");
+    assert_eq!(error.to_string(), "Labels.peer.port.80: invalid protocol \"smtp\": expected tcp, http or h2c");
     let (_, warnings) = spec(json!({"peer.port.81": "protocol=http"})).unwrap();
     assert_eq!(warnings, ["Labels.peer.port.81: has no effect: no such port is published in ingress mode"]);
 }
@@ -525,11 +528,11 @@ fn on_the_nodes_network_there_is_no_other_and_no_mesh() {
         |published: u16, mode: &str| json!([{"TargetPort": 80, "PublishedPort": published, "PublishMode": mode}]);
     let spec = on(host(), port(80, "host")).unwrap();
     assert!(spec.task.container.host_network && spec.task.container.networks.is_empty());
-    assert_eq!(spec.host_ports().count(), 1, "it counts in placement");
+    assert_eq!(spec.host_ports().count(), 1, "the scheduler needs the host port");
     for (networks, ports, field, why) in [
         (host(), port(80, "ingress"), "EndpointSpec.Ports[0].PublishMode", "can't be reached through the mesh"),
-        (host(), port(8080, "host"), "EndpointSpec.Ports[0].PublishedPort", "want 80, found 8080"),
-        (host(), port(0, "host"), "EndpointSpec.Ports[0].PublishedPort", "want 80, found 0"),
+        (host(), port(8080, "host"), "EndpointSpec.Ports[0].PublishedPort", "expected 80, found 8080"),
+        (host(), port(0, "host"), "EndpointSpec.Ports[0].PublishedPort", "expected 80, found 0"),
         (json!([{"Target": "front"}, {"Target": "host"}]), json!([]), "TaskTemplate.Networks", "can't be on \"front\""),
     ] {
         let error = on(networks, ports).unwrap_err();
@@ -542,7 +545,7 @@ fn hardware_in_labels_is_part_of_the_container() {
     let plain = accepted("Labels", json!({}));
     let given = accepted("Labels", json!({"peer.privileged": "true", "peer.devices": "/dev/fuse"}));
     assert!(given.task.container.hardware.privileged);
-    assert!(given.needs_replacement(&plain), "unlike other labels these change what runs");
+    assert!(given.needs_replacement(&plain), "unlike other labels, these change the container");
     let error = parse(&with("Labels", json!({"peer.gpus": "many"}))).unwrap_err();
     assert_eq!(error.field, "Labels.peer.gpus");
 }
@@ -555,15 +558,15 @@ fn what_runs_at_most_once_says_after_how_long_it_stops() {
     assert_eq!(given.task.container.stop_after_disconnect, Some(std::time::Duration::from_secs(90)));
     assert!(
         given.needs_replacement(&plain) && plain.needs_replacement(&given),
-        "what runs was promised something else"
+        "adding or removing the label replaces the tasks"
     );
     let error = parse(&with("Labels", json!({"peer.stop-after-disconnect": "1s"}))).unwrap_err();
-    assert_eq!(error.to_string(), "Labels.peer.stop-after-disconnect: \"1s\" is out of range: want 10s to 1h");
+    assert_eq!(error.to_string(), "Labels.peer.stop-after-disconnect: \"1s\" is out of range: expected 10s to 1h");
     for config in ["UpdateConfig", "RollbackConfig"] {
         let mut spec: serde_json::Value = serde_json::from_str(&with("Labels", once.clone())).unwrap();
         spec[config] = json!({"Order": "start-first"});
         let error = parse(&spec.to_string()).unwrap_err();
-        assert!(error.field == format!("{config}.Order") && error.why.contains("want stop-first"), "{error}");
+        assert!(error.field == format!("{config}.Order") && error.why.contains("expected stop-first"), "{error}");
     }
 }
 
@@ -576,7 +579,7 @@ fn generic_resources_are_reserved_by_number() {
     for (value, field, why) in [
         (json!([gpu(1), gpu(2)]), "[1].DiscreteResourceSpec", "given twice"),
         (json!([gpu(-1)]), "[0].DiscreteResourceSpec.Value", "negative"),
-        (json!([{}]), "[0].DiscreteResourceSpec", "no kind of resource"),
+        (json!([{}]), "[0].DiscreteResourceSpec", "not a valid resource kind"),
         (json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}]), "[0].NamedResourceSpec", "reserves a number"),
     ] {
         let error = parse(&with(AT, value)).unwrap_err();
@@ -593,7 +596,7 @@ fn who_bears_one_replica_more_for_a_moment() {
     };
     let bears = |spec: &Value| parse(&spec.to_string()).unwrap().bears_one_more();
     assert!(bears(&with_replicas(2)));
-    assert!(!bears(&with_replicas(1)), "it may be meant to be alone");
+    assert!(!bears(&with_replicas(1)), "a single replica may require exclusivity");
     let container = "/TaskTemplate/ContainerSpec";
     let volume = |kind: &str, read_only: bool| json!([{"Type": kind, "Source": "/data", "Target": "/data", "ReadOnly": read_only}]);
     for (at, key, value, wanted) in [
