@@ -5,9 +5,9 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use peer_core::Core;
-use peer_core::face::{Accepted, Refused, Request};
+use peer_core::io::{Accepted, Refused, Request};
 use peer_demo::Demo;
-use peer_model::container::Owner;
+use peer_model::engine::Owner;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::node::{Availability, Liveness};
 use peer_model::rollout::{Rollout, RolloutState};

@@ -19,7 +19,7 @@ mod conformance;
 use conformance::engine::{Images, PORT, check, exit_code, health};
 use futures_util::StreamExt;
 use peer_engine::{DemoEngine, DockerEngine, Engine, EngineHandle, spawn};
-use peer_model::container::{
+use peer_model::engine::{
     ContainerPlan, ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpError, OpId, Owner,
 };
 use peer_model::ids::{ClusterId, NodeId, TaskId};

@@ -5,7 +5,7 @@
 mod page_support;
 
 use page_support::{PATIENCE, deploy};
-use peer_core::face::Request;
+use peer_core::io::Request;
 use peer_core::view::Since;
 use peer_demo::Demo;
 use peer_model::node::Availability;

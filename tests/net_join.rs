@@ -8,7 +8,7 @@ use peer_identity::{BadToken, DataDir, Identity, Token};
 use peer_model::ids::NodeId;
 use peer_model::wire::message::{MemberEntry, MemberState};
 use peer_runtime::clock::wall;
-use peer_transport::{JoinAsk, JoinError, JoinRefusal, JoinService, Joined, join};
+use peer_transport::{JoinAsk, JoinError, JoinRefusal, JoinService, Joined, join_client};
 use quinn::ConnectionError;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};

@@ -8,6 +8,6 @@
 //! - [`model_check`]: a bounded model checker for the lease protocol.
 
 pub mod lab;
-pub mod law;
-pub mod model;
+pub mod invariants;
+pub mod model_check;
 pub mod sim;

@@ -6,9 +6,9 @@
 mod conformance;
 
 use conformance::{disk, engine, net};
-use netsim::sim::rig::{Rig, Writes};
-use peer_core::face::{Event, PersistId};
-use peer_model::container::{EngineEvent, EngineOp, OpId};
+use netsim::sim::conformance::{Rig, Writes};
+use peer_core::io::{Event, PersistId};
+use peer_model::engine::{EngineEvent, EngineOp, OpId};
 use peer_model::ids::TaskId;
 
 /// Each scenario runs once with each of these seeds.

@@ -8,7 +8,7 @@ mod common;
 
 use common::peer_binary;
 use netsim::lab::Lab;
-use netsim::lab::against::{AgainstConfig, run};
+use netsim::lab::swarm_bench::{AgainstConfig, run};
 use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;

@@ -11,7 +11,7 @@ mod common;
 use common::Cluster;
 use netsim::lab::address;
 use netsim::lab::load::faults::{self, Fault};
-use netsim::lab::load::stories::{self, Story, StoryConfig};
+use netsim::lab::load::scenarios::{self, Story, StoryConfig};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -29,7 +29,7 @@ const FLOWS_REST: Duration = Duration::from_millis(3_200);
 fn none_fails(cluster: Option<Cluster>, tag: &str, told: &[Story]) {
     let Some(cluster) = cluster else { return };
     let config = StoryConfig { tag: tag.to_owned(), clients: 2, rest: REST, requests: 20_000, at_most: AT_MOST };
-    let rows = stories::run(&cluster.lab, told, &config).unwrap();
+    let rows = scenarios::run(&cluster.lab, told, &config).unwrap();
     let broken: Vec<String> = rows
         .iter()
         .filter(|row| row.is_broken())

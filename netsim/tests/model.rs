@@ -2,9 +2,9 @@
 //!
 //! A release build uses the same bounds as `netsim model`. A debug build uses smaller ones.
 
-use netsim::model::scenarios::{brief, closed, open};
-use netsim::model::walk::walk;
-use netsim::model::{Reach, search};
+use netsim::model_check::scenarios::{brief, closed, open};
+use netsim::model_check::random_walk::walk;
+use netsim::model_check::{Reach, search};
 
 fn holds(name: &str) {
     let scenarios = if cfg!(debug_assertions) { brief() } else { closed() };

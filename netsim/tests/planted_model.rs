@@ -2,7 +2,7 @@
 //!
 //! This is a single test because an injected bug affects the whole process.
 
-use netsim::model::hunt::{OF_THE_LEASE, hunt};
+use netsim::model_check::injected_bugs::{OF_THE_LEASE, hunt};
 use peer_model::injected_bugs::plant;
 
 #[test]

@@ -1,7 +1,7 @@
 //! Simulator tests: a few seeds of each profile, determinism, and the regression plans in `seeds/`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use netsim::sim::chaos::{Profile, Size, draw};
+use netsim::sim::generate::{Profile, Size, draw};
 use netsim::sim::plan::Plan;
 use netsim::sim::run::{Tell, run};
 use netsim::sim::scale::cluster::Cluster;

@@ -1,7 +1,7 @@
 //! Conformance suite for engine drivers. Operations are idempotent, errors contain the engine's
 //! message, and each container list reflects all operations that completed before it.
 
-use peer_model::container::{
+use peer_model::engine::{
     ContainerPlan, ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpError, OpId,
 };
 use peer_model::ids::{NodeId, ServiceId, TaskId};

@@ -1,7 +1,7 @@
 //! Test helpers for the dashboard: a minimal HTTP client and a reader of the update stream.
 #![allow(dead_code)]
 
-use peer_core::face::Request;
+use peer_core::io::Request;
 use peer_demo::Demo;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Join attempts with a rotated, truncated or guessed token.
 
-use crate::agents::{pair, start};
-use peer_core::face::Request;
+use crate::harness::{pair, start};
+use peer_core::io::Request;
 use peer_identity::Token;
 use peer_identity::token::generate_secret;
 use peer_transport::JoinError;

@@ -8,12 +8,12 @@
 #[path = "../net_support/mod.rs"]
 mod net_support;
 
-mod agents;
-mod crowd;
+mod harness;
+mod floods;
 mod joining;
-mod lies;
-mod names;
+mod forgery;
+mod path_traversal;
 mod process;
 mod removed;
 mod replay;
-mod requests;
+mod request_limits;

@@ -1,7 +1,7 @@
 //! Tests that other local users cannot get secrets or access from an agent's socket, files,
 //! arguments or memory.
 
-use crate::agents::{Process, command, spawn};
+use crate::harness::{Process, command, spawn};
 use crate::net_support::DEADLINE;
 use serde_json::json;
 use std::io::{Read, Write};

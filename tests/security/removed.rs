@@ -1,8 +1,8 @@
 //! Connection attempts with the certificate of a removed node or of another cluster's member.
 
-use crate::agents::{pair, start, without_a_core};
+use crate::harness::{pair, start, without_a_core};
 use crate::net_support::{Rogue, closed};
-use peer_core::face::Request;
+use peer_core::io::Request;
 use peer_identity::Identity;
 use peer_model::ids::NodeId;
 use peer_model::node::NodePolicy;

@@ -1,8 +1,8 @@
 //! Replay attacks: recorded datagrams that are sent again, and messages that a member repeats.
 
-use crate::agents::{Running, pair, without_a_core};
+use crate::harness::{Running, pair, without_a_core};
 use crate::net_support::{DEADLINE, founder, loopback, member_of, start, until};
-use peer_core::face::Request;
+use peer_core::io::Request;
 use peer_model::ids::NodeId;
 use peer_model::node::{Availability, NodePolicy};
 use peer_model::record::{Hlc, Key, Log, Record, Stamp, Term, Value};

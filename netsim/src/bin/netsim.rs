@@ -2,11 +2,11 @@
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use netsim::sim::chaos::{self, Profile, Size};
-use netsim::sim::picture;
+use netsim::sim::generate::{self, Profile, Size};
+use netsim::sim::timeline;
 use netsim::sim::plan::{MAX_NODES, MAX_SECS, Plan};
-use netsim::sim::probes::Probes;
-use netsim::sim::rates::Rates;
+use netsim::sim::coverage::Probes;
+use netsim::sim::detection_rates::Rates;
 use netsim::sim::run::{Outcome, Tell, run};
 use netsim::sim::scale;
 use netsim::sim::shrink::shrink;
@@ -168,7 +168,7 @@ enum Command {
         jobs: usize,
     },
     /// Model-check the lease protocol: explore every order of events within a bound
-    Model(netsim::model::cli::Cli),
+    Model(netsim::model_check::cli::Cli),
     /// Benchmark large simulated clusters and print a table
     Scale {
         /// Cluster sizes, each optionally with its own rows, for example 100,3000:idle+update
@@ -242,7 +242,7 @@ fn drawn(seed: u64, what: &What) -> Result<Plan> {
     let Some(profile) = Profile::parse(&what.profile) else {
         bail!("--profile {} only works with `netsim sweep`: choose a single profile", what.profile)
     };
-    Ok(chaos::draw(seed, profile, Size { nodes: what.nodes as usize, secs: what.secs }))
+    Ok(generate::draw(seed, profile, Size { nodes: what.nodes as usize, secs: what.secs }))
 }
 
 fn verdict(outcome: &Outcome) -> String {
@@ -309,7 +309,7 @@ fn main() -> Result<()> {
             if let Some(name) = &model.plant {
                 inject_bug(name)?;
             }
-            finish(netsim::model::cli::run(&model)?)
+            finish(netsim::model_check::cli::run(&model)?)
         }
         Command::Scale { nodes, rows, seed, hours, crashes, holders, losses, json } => {
             measure(&nodes, &scale::Options { seed, rows, hours, crashes, holders, losses }, json)
@@ -326,7 +326,7 @@ fn main() -> Result<()> {
             let (name, plan) = (plan.clone(), plan_of(&plan, &what)?);
             let outcome = run(&plan, Tell::Story);
             let title = format!("netsim {name}, profile {}, {} nodes", plan.profile, plan.nodes);
-            let page = picture::draw(&outcome.story, &title, &verdict(&outcome), outcome.violation.is_some());
+            let page = timeline::draw(&outcome.story, &title, &verdict(&outcome), outcome.violation.is_some());
             use std::io::Write as _;
             std::fs::File::create(path)?.write_all(page.as_bytes())?;
             Ok(())
@@ -375,7 +375,7 @@ fn measure(sizes: &[scale::Size], options: &scale::Options, json: bool) -> Resul
 /// status, because no known seed triggers it.
 fn sought() -> impl Iterator<Item = peer_model::injected_bugs::Bug> {
     use peer_model::injected_bugs::Bug::{NoDoubt, NoInsisting};
-    let elsewhere = |bug| netsim::model::hunt::is_the_model_checks(bug) || matches!(bug, NoDoubt | NoInsisting);
+    let elsewhere = |bug| netsim::model_check::injected_bugs::is_the_model_checks(bug) || matches!(bug, NoDoubt | NoInsisting);
     peer_model::injected_bugs::Bug::ALL.iter().copied().filter(move |bug| !elsewhere(*bug))
 }
 

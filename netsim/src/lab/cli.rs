@@ -1,11 +1,11 @@
 //! Command line of the lab, available as `lab` and as `netsim lab`.
 
-use super::against::{self, AgainstConfig};
+use super::swarm_bench::{self, AgainstConfig};
 use super::bench::{self, BenchConfig};
 use super::chaos::{self, ChaosConfig};
 use super::faults::{self as fault_scenarios, FaultsConfig, Scenario};
 use super::load::faults::{self, Fault};
-use super::load::stories::{self, Story, StoryConfig};
+use super::load::scenarios::{self, Story, StoryConfig};
 use super::load::{self, Load, LoadConfig, Mode};
 use super::mesh_bench::{self, MeshBenchConfig};
 use super::{Lab, LabConfig, address, image};
@@ -130,7 +130,7 @@ pub enum Task {
         #[arg(long, value_enum, conflicts_with_all = ["nodes", "replicas", "idle", "json"])]
         against: Option<Against>,
         /// With --against: steps to run (default: all); other rows keep their previous results
-        #[arg(long, requires = "against", value_delimiter = ',', value_parser = PossibleValuesParser::new(against::step_names()))]
+        #[arg(long, requires = "against", value_delimiter = ',', value_parser = PossibleValuesParser::new(swarm_bench::step_names()))]
         steps: Vec<String>,
         /// With --against: directory of benchmarks.md and benchmarks.json
         #[arg(long, requires = "against", default_value = "docs")]
@@ -378,7 +378,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         return Ok(());
     }
     if let Task::Bench { against: Some(Against::Swarm), steps, docs, rounds, peer, .. } = command {
-        return against::run(&AgainstConfig { dir, peer: binary(peer)?, rounds, steps, docs });
+        return swarm_bench::run(&AgainstConfig { dir, peer: binary(peer)?, rounds, steps, docs });
     }
     if let Task::Bench { nodes, replicas, rounds, idle, peer, json, .. } = command {
         let (peer, idle) = (binary(peer)?, Duration::from_secs(idle));
@@ -395,7 +395,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         let config = StoryConfig { tag, clients, rest, requests, at_most };
         ensure!(nodes >= 2, "--nodes {nodes}: must be at least 2");
         let mut lab = Lab::up_on(LabConfig { nodes, dir, peer: Some(binary(peer)?) }, &mesh)?;
-        let rows = stories::run(&lab, &stories, &config)?;
+        let rows = scenarios::run(&lab, &stories, &config)?;
         lab.down()?;
         let broken = rows.iter().filter(|row| row.is_broken()).count();
         ensure!(broken == 0, "requests failed in {broken} of {} loads", rows.len());
@@ -473,7 +473,7 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         | Task::Guard => {}
         Task::Load { nodes, port, idle: Some(count), .. } => {
             let node = nodes.first().copied().unwrap_or(1);
-            let (before, after) = stories::idle(&lab, node, port, count)?;
+            let (before, after) = scenarios::idle(&lab, node, port, count)?;
             let grown = after.saturating_sub(before);
             println!(
                 "node {node}: {count} idle connections: resident memory grew from {before} KiB to {after} KiB (+{grown} KiB)"

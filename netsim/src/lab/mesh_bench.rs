@@ -7,7 +7,7 @@
 
 use super::bench::{BusyTime, median};
 use super::http::{ask, json};
-use super::load::stories::{is_userspace, until_ready};
+use super::load::scenarios::{is_userspace, until_ready};
 use super::{Lab, LabConfig, address, image, namespace, wait_until};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};

@@ -14,17 +14,17 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-pub mod against;
+pub mod swarm_bench;
 mod agent;
 pub mod bench;
 pub mod chaos;
 pub mod cli;
 mod clock;
 mod disk;
-mod down;
+mod teardown;
 mod engine;
 pub mod faults;
-mod guard;
+mod watchdog;
 mod http;
 mod images;
 pub mod load;
@@ -37,7 +37,7 @@ pub use images::image;
 pub use process::wait_until;
 
 use anyhow::{Result, bail, ensure};
-use guard::Guard;
+use watchdog::Guard;
 use process::{MARK, search_path, sh_ok};
 use state::State;
 use std::collections::{BTreeMap, BTreeSet};

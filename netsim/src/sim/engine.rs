@@ -15,8 +15,8 @@
 use super::rng::Rng;
 use super::trace::Mark;
 use super::world::{Ev, MS, SECOND, World};
-use peer_core::face::Event;
-use peer_model::container::*;
+use peer_core::io::Event;
+use peer_model::engine::*;
 use peer_model::ids::TaskId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

@@ -5,10 +5,10 @@ use super::plan::{Clogging, Fault};
 use super::trace::Mark;
 use super::world::{Ev, MS, SECOND, World};
 use peer_core::Core;
-use peer_core::face::{Event, Request, RequestId};
-use peer_core::witness::OnDisk;
+use peer_core::io::{Event, Request, RequestId};
+use peer_core::inspect::OnDisk;
 use peer_model::ids::NodeId;
-use peer_model::lease::Electorate;
+use peer_model::voter_set::Electorate;
 use peer_model::record::{Key, Value};
 
 /// Time after a fault during which the cluster does not yet count as fault-free.

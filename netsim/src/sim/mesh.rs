@@ -5,7 +5,7 @@
 //! connections are tracked for draining.
 
 use super::world::{Ev, MS, SECOND, World};
-use peer_core::face::{Event, MeshEvent};
+use peer_core::io::{Event, MeshEvent};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::Protocol;
 use peer_routing::RouteTable;

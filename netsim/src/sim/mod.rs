@@ -7,8 +7,8 @@
 //! convergence phase, the faults have ended and the cluster must reach its desired state. "True
 //! time" is the simulator's own clock, in microseconds; each node sees a skewed version of it.
 
-mod agenda;
-pub mod chaos;
+mod event_queue;
+pub mod generate;
 mod check;
 mod clock;
 mod disk;
@@ -17,12 +17,12 @@ mod faults;
 pub(crate) mod hash;
 mod mesh;
 mod net;
-mod operator;
-pub mod picture;
+mod workload;
+pub mod timeline;
 pub mod plan;
-pub mod probes;
-pub mod rates;
-pub mod rig;
+pub mod coverage;
+pub mod detection_rates;
+pub mod conformance;
 pub(crate) mod rng;
 pub mod run;
 pub mod scale;

@@ -6,10 +6,10 @@
 //! peer has stopped.
 
 use super::rng::Rng;
-use super::scale::gauge::{self, Traffic};
+use super::scale::metrics::{self, Traffic};
 use super::trace::Mark;
 use super::world::{Ev, MS, SECOND, World};
-use peer_core::face::Event;
+use peer_core::io::Event;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, Message};
@@ -164,7 +164,7 @@ impl World {
     pub fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {
         self.net.sent += 1;
         self.net.bytes += bytes.len() as u64;
-        gauge::count(&mut self.net.traffic, &bytes);
+        metrics::count(&mut self.net.traffic, &bytes);
         if self.nodes[from].banned.contains(&self.nodes[to].id) {
             return;
         }

@@ -1,7 +1,7 @@
 //! Runs a plan and collects the result.
 
 use super::plan::Plan;
-use super::probes::Probes;
+use super::coverage::Probes;
 use super::trace::Trace;
 use super::world::World;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -4,17 +4,17 @@
 //! no lock and never awaits while it handles an event.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod first;
-mod fresh;
+mod bootstrap;
+mod preflight;
 mod options;
-mod plane;
-mod remote;
+mod data_plane;
+mod api_tls;
 mod run;
 #[cfg(test)]
 mod tests;
 pub mod trace;
 
-pub use fresh::{Before, answers};
+pub use preflight::{Before, answers};
 pub use options::{AgentConfig, Dashboard, EngineChoice, Join, MeshChoice, MeshTransport, StartOptions};
 pub use run::run;
 
@@ -25,8 +25,8 @@ use peer_api::events::Events;
 use peer_api::logs::{self, LogSource, Logs};
 use peer_api::{Api, Front};
 use peer_core::Core;
-use peer_core::face::{Boot, Effect, Event, MeshEvent, Notice, Reply, Request, RequestId};
-use peer_core::witness::OnDisk;
+use peer_core::io::{Boot, Effect, Event, MeshEvent, Notice, Reply, Request, RequestId};
+use peer_core::inspect::OnDisk;
 use peer_dashboard::node_stats::{self, Vitals};
 use peer_dashboard::{Counters, Measured, Page, Sources};
 use peer_engine::{AnyEngine, Bridges, EngineHandle};
@@ -34,7 +34,7 @@ use peer_identity::secret_cipher::Vault;
 use peer_identity::token::same_secret;
 use peer_identity::{DataDir, Identity, random};
 use peer_mesh::{DataPlane, TunnelFuture, Tunnels};
-use peer_model::container::{EngineEvent, OpId, Owner};
+use peer_model::engine::{EngineEvent, OpId, Owner};
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
 use peer_runtime::clock::Clock;
@@ -121,20 +121,20 @@ impl Agent {
     ) -> anyhow::Result<Self> {
         let clock = Clock::new();
         let dir = DataDir::open(&config.data_dir)?;
-        let start = first::identity(&dir, &config, clock.now().wall).await?;
+        let start = bootstrap::identity(&dir, &config, clock.now().wall).await?;
         let (first_start, path) = (start.first_start, dir.path().to_owned());
         let started = Self::start_in(dir, start, clock, config, engine, front).await;
         if started.is_err() && first_start {
             // The node has not announced itself yet, so the next attempt can be a clean first
             // start.
-            first::undo(&path);
+            bootstrap::undo(&path);
         }
         started
     }
 
     async fn start_in(
         dir: DataDir,
-        start: first::Start,
+        start: bootstrap::Start,
         clock: Clock,
         config: AgentConfig,
         engine: AnyEngine,
@@ -144,17 +144,17 @@ impl Agent {
         let (disk_events, disk_queue) = mpsc::unbounded_channel();
         let report = move |event| drop(disk_events.send(event));
         if !start.first_start {
-            first::check_state(&dir)?;
+            bootstrap::check_state(&dir)?;
         }
         let (disk, durable) = Disk::open(dir.state_path(), report)?;
         let addr = start.addr;
         let first =
-            if start.first.is_none() && durable.is_empty() { first::again(&dir, &config)? } else { start.first };
+            if start.first.is_none() && durable.is_empty() { bootstrap::again(&dir, &config)? } else { start.first };
         if first.is_none() {
-            first::is_over(&dir)?;
+            bootstrap::is_over(&dir)?;
         }
         let (first_start, founded) = (first.is_some(), first.as_ref().is_some_and(|first| first.members.is_none()));
-        let plane = plane::choose(&config, addr).await?;
+        let plane = data_plane::choose(&config, addr).await?;
         let promised = durable.lease().map_or(Term::ZERO, |lease| lease.promised);
         let boot = Boot {
             cluster: identity.cluster(),
@@ -173,7 +173,7 @@ impl Agent {
             .with_context(|| format!("cannot load {}; it was not modified", dir.state_path().display()))?;
         core.keep_chronicle(clock.now());
         if !first_start
-            && let Some(unheeded) = core.node(identity.node()).and_then(|me| first::unheeded(&config, &me.policy))
+            && let Some(unheeded) = core.node(identity.node()).and_then(|me| bootstrap::unheeded(&config, &me.policy))
         {
             tracing::warn!("{unheeded}");
         }
@@ -225,7 +225,7 @@ impl Agent {
                 (mesh.clone(), carried_by, bridges),
             );
             let api = Api::of_agent(&config.api_config(), handle.clone(), extra, stop.clone());
-            remote::open(&config, addr, &identity, clock.clone(), api.clone(), stop.clone()).await?;
+            api_tls::open(&config, addr, &identity, clock.clone(), api.clone(), stop.clone()).await?;
             match front {
                 Some(front) => front.member(api),
                 None => serve_api(&config, api).await?,
@@ -429,7 +429,7 @@ fn join_service(agent: AgentHandle) -> JoinService {
     Arc::new(move |ask: JoinAsk| {
         let agent = agent.clone();
         Box::pin(async move {
-            let stopping = |e: peer_core::face::Refused| JoinRefusal::Other(e.to_string());
+            let stopping = |e: peer_core::io::Refused| JoinRefusal::Other(e.to_string());
             let (cluster, taken, members) = agent
                 .query(move |core| (core.cluster(), core.node(ask.node).is_some(), core.member_table()))
                 .await
@@ -556,7 +556,7 @@ impl Driver {
     /// Renews the certificate if it is due. Otherwise peers would reject an agent that runs for a
     /// year without a restart.
     fn renew_certificate(&mut self) {
-        let renewed = first::renew(&self.dir, &self.identity, self.clock.now().wall, true).and_then(|renewed| {
+        let renewed = bootstrap::renew(&self.dir, &self.identity, self.clock.now().wall, true).and_then(|renewed| {
             let Some(renewed) = renewed.map(Arc::new) else { return Ok(()) };
             self.net.replace_identity(renewed.clone())?;
             tracing::info!("this node's certificate has been renewed");
@@ -571,7 +571,7 @@ impl Driver {
     fn on_disk(&mut self, event: DiskEvent) {
         if self.first_life && matches!(event, DiskEvent::Done(_)) {
             self.first_life = false;
-            if let Err(error) = first::is_over(&self.dir) {
+            if let Err(error) = bootstrap::is_over(&self.dir) {
                 tracing::warn!(%error, "cannot remove the bootstrap file after the first start");
             }
         }

@@ -5,7 +5,7 @@
 
 use anyhow::Context;
 use peer_api::ApiConfig;
-use peer_core::face::Timing;
+use peer_core::io::Timing;
 use peer_identity::DataDir;
 use peer_model::node::Availability;
 use peer_transport::DEFAULT_PORT;

@@ -26,7 +26,7 @@ fn config(dir: &Path) -> AgentConfig {
         mesh_transport: MeshTransport::Auto,
         dashboard: Dashboard::None,
         api: None,
-        timing: peer_core::face::Timing::default(),
+        timing: peer_core::io::Timing::default(),
         trace_file: None,
     }
 }
@@ -111,7 +111,7 @@ async fn a_first_start_cut_short_before_its_state_was_written_is_done_again() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let held = DataDir::open(&config.data_dir).unwrap();
-    let first = first::identity(&held, &config, Clock::new().now().wall).await.unwrap();
+    let first = bootstrap::identity(&held, &config, Clock::new().now().wall).await.unwrap();
     drop(held);
     let agent = start(&config).await.unwrap();
     assert!(agent.founded);
@@ -140,12 +140,12 @@ fn flags_of_the_first_start_that_come_too_late_are_told() {
     };
     let mut policy = NodePolicy::new(NodeId::from_u128(1));
     policy.labels.insert("ssd".into(), String::new());
-    let told = first::unheeded(&said, &policy).unwrap();
+    let told = bootstrap::unheeded(&said, &policy).unwrap();
     assert!(told.starts_with("--label zone=east --availability drain applies only at a node's first start"), "{told}");
     assert!(told.ends_with("peer node update --label-add zone=east --availability drain one"), "{told}");
     // Flags that match the node's spec cause no warning.
     policy.labels.insert("zone".into(), "east".into());
     policy.availability = Availability::Drain;
-    assert_eq!(first::unheeded(&said, &policy), None);
-    assert_eq!(first::unheeded(&config(Path::new("/tmp")), &policy), None);
+    assert_eq!(bootstrap::unheeded(&said, &policy), None);
+    assert_eq!(bootstrap::unheeded(&config(Path::new("/tmp")), &policy), None);
 }

@@ -6,8 +6,8 @@
 
 use anyhow::Context;
 use peer_core::Core;
-use peer_core::face::Effect;
-use peer_core::witness::{Look, Seen, Witness};
+use peer_core::io::Effect;
+use peer_core::inspect::{Look, Seen, Witness};
 use peer_model::record::Term;
 use peer_model::time::Now;
 use std::fs::File;

@@ -1,7 +1,7 @@
 //! Channel handle to the agent loop, for write requests and read-only queries.
 
 use peer_core::Core;
-use peer_core::face::{Refused, Reply, Request};
+use peer_core::io::{Refused, Reply, Request};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Span;
 

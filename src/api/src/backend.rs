@@ -6,7 +6,7 @@
 use crate::agent_handle::AgentHandle;
 use futures_util::future::BoxFuture;
 use peer_core::Core;
-use peer_core::face::{Refused, Reply, Request};
+use peer_core::io::{Refused, Reply, Request};
 use peer_core::view::{ClusterView, NodeView, ObjectView, RevisionView, ServiceView, TaskView};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::object::ObjectKind;

@@ -6,7 +6,7 @@
 //! Invariants: the log is bounded, a listener never slows down the agent, and a slow listener
 //! receives the number of events that it missed.
 
-use peer_core::chronicle::Happening;
+use peer_core::cluster_events::Happening;
 use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -173,7 +173,7 @@ impl Listener {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_core::chronicle::Kind;
+    use peer_core::cluster_events::Kind;
     use peer_model::time::Wall;
     use std::collections::BTreeMap;
 

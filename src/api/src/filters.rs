@@ -4,8 +4,8 @@
 //! must match. A key matches if any of its values does, except for labels, where all values must
 //! match.
 
-use super::incoming::Query;
-use super::reply::Failure;
+use super::request::Query;
+use super::response::Failure;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 

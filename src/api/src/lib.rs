@@ -9,18 +9,18 @@
 
 pub mod agent_handle;
 mod backend;
-mod dispatch;
-mod engine;
+mod router;
+mod passthrough;
 pub mod events;
 mod filters;
-mod front;
-mod handle;
-mod incoming;
+mod mode_switch;
+mod handlers;
+mod request;
 pub mod logs;
 mod lookup;
-pub mod remote;
+pub mod tls_listener;
 mod render;
-mod reply;
+mod response;
 pub mod request_id;
 mod socket;
 mod standby;
@@ -32,13 +32,13 @@ use crate::events::Events;
 use crate::logs::LogSource;
 use backend::Backend;
 pub use backend::{Snapshot, Want};
-use engine::Engine;
-pub use front::Front;
+use passthrough::Engine;
+pub use mode_switch::Front;
 use peer_api_types::escaped;
 use peer_engine::Bridges;
 use peer_identity::secret_cipher::Vault;
 use peer_mesh::DataPlane;
-pub use reply::{Answer, Failure, ok};
+pub use response::{Answer, Failure, ok};
 pub use standby::{Ask, Begin, What};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -107,7 +107,7 @@ pub async fn bind(
 
 async fn serve(socket: socket::Socket, api: Arc<Api>) -> anyhow::Result<()> {
     let stop = api.stop.clone();
-    serve_on(socket, axum::Router::new().fallback(dispatch::entry).with_state(api), stop).await
+    serve_on(socket, axum::Router::new().fallback(router::entry).with_state(api), stop).await
 }
 
 async fn serve_on(socket: socket::Socket, router: axum::Router, stop: CancellationToken) -> anyhow::Result<()> {

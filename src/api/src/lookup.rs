@@ -1,7 +1,7 @@
 //! Resolution of object references. The order is: full id, full name, unique id prefix.
 
 use super::backend::Snapshot;
-use super::reply::Failure;
+use super::response::Failure;
 use peer_core::view::{NodeView, ServiceView};
 
 /// Maximum number of ids listed in the error for an ambiguous reference.

@@ -3,11 +3,11 @@
 //! `swarm init` and `swarm join` are sent to the agent as a [`StandbyRequest`]. Requests that are
 //! unrelated to swarms are forwarded to the local engine.
 
-use super::front::Front;
-use super::handle::system;
-use super::incoming::{self, Call};
-use super::reply::{self, Answer, Failure};
-use super::{API_VERSION, ApiVersion, dispatch};
+use super::mode_switch::Front;
+use super::handlers::system;
+use super::request::{self, Call};
+use super::response::{self, Answer, Failure};
+use super::{API_VERSION, ApiVersion, router};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
@@ -61,24 +61,24 @@ pub struct Begin {
 /// Handles one request on a node on standby.
 pub async fn entry(front: &Front, request: Request) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    let segments = incoming::segments(request.uri());
+    let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let ours = segments.first().is_some_and(|first| dispatch::OURS.contains(first));
+    let ours = segments.first().is_some_and(|first| router::OURS.contains(first));
     let answer = match &front.engine {
         Some(engine) if !ours => engine.pass(request).await.unwrap_or_else(Failure::into_response),
         _ => {
             let answer = if ours {
                 answer(front, &segments, request).await
             } else {
-                incoming::discard(request.into_body()).await;
+                request::discard(request.into_body()).await;
                 match &segments[..] {
                     // There is no cluster and no engine, so there are no events.
                     ["events"] => Ok(silent_stream(front.stop.clone())),
-                    _ => dispatch::without_engine(&method, &segments),
+                    _ => router::without_engine(&method, &segments),
                 }
             };
             let mut response = answer.unwrap_or_else(Failure::into_response);
-            dispatch::stamp(api_version(front), &front.agent_version, response.headers_mut());
+            router::stamp(api_version(front), &front.agent_version, response.headers_mut());
             response
         }
     };
@@ -99,7 +99,7 @@ fn api_version(front: &Front) -> ApiVersion {
 async fn answer(front: &Front, segments: &[&str], request: Request) -> Answer {
     let method = request.method().clone();
     let call = Call::read(request).await?;
-    dispatch::check_version(&call)?;
+    router::check_version(&call)?;
     match (method.as_str(), segments) {
         ("GET" | "HEAD", ["_ping"]) => system::ping(front.engine.as_ref(), "inactive").await,
         ("GET", ["version"]) => {
@@ -108,16 +108,16 @@ async fn answer(front: &Front, segments: &[&str], request: Request) -> Answer {
         ("GET", ["info"]) => info(front).await,
         ("POST", ["swarm", "init"]) => {
             let node = begin(front, init(&call)?).await?;
-            reply::ok(&node.to_string())
+            response::ok(&node.to_string())
         }
         ("POST", ["swarm", "join"]) => {
             begin(front, join(&call)?).await?;
-            reply::ok(&json!({}))
+            response::ok(&json!({}))
         }
         ("POST", ["swarm", "leave" | "unlock"]) => Err(Failure::unavailable(NOT_PART)),
         ("POST", ["peer", "stop"]) => {
             ask(front, What::Stop).await?.map_err(Failure::unavailable)?;
-            reply::ok(&json!({}))
+            response::ok(&json!({}))
         }
         (_, ["peer", ..]) => Err(Failure::unavailable(format!(
             "{ON_STANDBY}: it is in no cluster; create one with `docker swarm init`, or join one with `docker swarm \
@@ -141,7 +141,7 @@ async fn info(front: &Front) -> Answer {
         json!({ "NodeID": "", "NodeAddr": "", "LocalNodeState": "inactive", "ControlAvailable": false, "Error": "",
             "RemoteManagers": null }),
     );
-    reply::ok(&info)
+    response::ok(&info)
 }
 
 async fn begin(front: &Front, what: Begin) -> Result<NodeId, Failure> {
@@ -181,7 +181,7 @@ struct InitRequest {
 }
 
 fn init(call: &Call) -> Result<Begin, Failure> {
-    let said: InitRequest = incoming::json(&call.body)?;
+    let said: InitRequest = request::json(&call.body)?;
     let refuse = |what: &str, why: &str| Err(Failure::unsupported(format!("{what}: {why}")));
     if said.force_new_cluster {
         return refuse(
@@ -243,7 +243,7 @@ struct JoinRequest {
 }
 
 fn join(call: &Call) -> Result<Begin, Failure> {
-    let said: JoinRequest = incoming::json(&call.body)?;
+    let said: JoinRequest = request::json(&call.body)?;
     let remotes = said.remote_addrs.unwrap_or_default();
     let token = said.join_token.unwrap_or_default();
     if remotes.is_empty() || remotes.iter().any(|addr| addr.trim().is_empty()) {

@@ -3,7 +3,7 @@
 use super::client::{ApiError, Client, escaped, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::go;
+use super::units;
 use super::json::{flag, items, text};
 use super::list::{self, ListArgs, Row};
 use super::service::tell_warnings;
@@ -90,7 +90,7 @@ async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(
     let row = |found: &Value| {
         let name = text(found, "/Name").to_owned();
         let status = if flag(found, "/Revoked") { "revoked" } else { "valid" };
-        let ago = |at: &str| go::ago(text(found, at), console.now());
+        let ago = |at: &str| units::ago(text(found, at), console.now());
         let cells = vec![name.clone(), status.to_owned(), ago("/CreatedAt"), ago("/UpdatedAt")];
         Row::new(name, &["Name", "Status", "Created", "Changed"], cells)
     };

@@ -3,7 +3,7 @@
 use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
-use super::go;
+use super::units;
 use super::json::{flag, is_there, list, number, text, texts};
 use super::service::{object, tell_warnings};
 use super::template;
@@ -150,7 +150,7 @@ fn page(status: &Value, now: jiff::Timestamp) -> String {
             format!(
                 "{}, created {}",
                 text(status, "/ClusterID"),
-                go::ago(text(status, "/CreatedAt"), now).to_lowercase()
+                units::ago(text(status, "/CreatedAt"), now).to_lowercase()
             ),
         ),
         ("This node", format!("{} at {}, {}", named("/Node"), text(status, "/Node/Addr"), text(status, "/Node/State"))),

@@ -3,7 +3,7 @@
 use super::client::{Client, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::go::{Since, since};
+use super::units::{Since, since};
 use super::json::{number, text};
 use super::list::{filters, key_value};
 use super::template;

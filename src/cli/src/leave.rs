@@ -5,7 +5,7 @@
 use super::client::{Answer, ApiError, Client, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::go::Nanos;
+use super::units::Nanos;
 use super::json::{items, number, put, text};
 use super::{node, progress, service};
 use clap::Args;

@@ -16,26 +16,26 @@
 mod cert;
 pub mod client;
 mod cluster;
-mod compare;
-mod complete;
+mod spec_diff;
+mod completer;
 pub mod console;
 mod error;
 mod events;
 #[cfg(test)]
 mod fixtures;
-mod go;
+mod units;
 pub mod json;
 mod leave;
 mod list;
 mod mesh;
 mod node;
-mod object;
+mod secret_config;
 mod progress;
-mod reason;
-mod refused;
+mod task_error;
+mod unsupported_flags;
 mod remote;
 mod service;
-mod shell;
+mod completions;
 pub mod stack;
 mod table;
 mod tasks;
@@ -93,9 +93,9 @@ enum Command {
     #[command(subcommand)]
     Stack(stack::StackCommand),
     #[command(subcommand)]
-    Secret(object::SecretCommand),
+    Secret(secret_config::SecretCommand),
     #[command(subcommand)]
-    Config(object::ConfigCommand),
+    Config(secret_config::ConfigCommand),
     Token(cluster::TokenArgs),
     Status(cluster::StatusArgs),
     Dashboard(cluster::DashboardArgs),
@@ -106,8 +106,8 @@ enum Command {
     Cert(cert::CertCommand),
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    Completions(shell::CompletionsArgs),
-    Man(shell::ManArgs),
+    Completions(completions::CompletionsArgs),
+    Man(completions::ManArgs),
 }
 
 /// Runs the command in `args`, whose first item is the program name.
@@ -119,7 +119,7 @@ pub fn run<L: Subcommand>(
     run_local: impl FnOnce(L) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let args: Vec<OsString> = args.into_iter().collect();
-    if complete::answered(&args, command::<L>).unwrap_or_else(|error| error.exit()) {
+    if completer::answered(&args, command::<L>).unwrap_or_else(|error| error.exit()) {
         return Ok(());
     }
     let (cli, host) = match parsed_or_refused(args) {
@@ -133,8 +133,8 @@ pub fn run<L: Subcommand>(
         AnyCommand::Client(client_command) => client_command,
     };
     match client_command {
-        Command::Completions(args) => shell::completions(&args, &mut console),
-        Command::Man(args) => shell::man(&args, command::<L>(), &mut console),
+        Command::Completions(args) => completions::completions(&args, &mut console),
+        Command::Man(args) => completions::man(&args, command::<L>(), &mut console),
         command => {
             let client = Client::of_host(host.as_ref())?;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -152,8 +152,8 @@ async fn ask(command: Command, client: &Client, console: &mut Console) -> Result
         Command::Node(command) => node::run(command, client, console).await,
         Command::Mesh(command) => mesh::run(command, client, console).await,
         Command::Stack(command) => stack::run(&command, client, console).await,
-        Command::Secret(command) => object::secret(&command, client, console).await,
-        Command::Config(command) => object::config(&command, client, console).await,
+        Command::Secret(command) => secret_config::secret(&command, client, console).await,
+        Command::Config(command) => secret_config::config(&command, client, console).await,
         Command::Token(args) => cluster::token(&args, client, console).await,
         Command::Dashboard(_) => cluster::dashboard(client, console).await,
         Command::Events(args) => events::events(&args, client, console).await,
@@ -177,7 +177,7 @@ fn parsed_or_refused<L: Subcommand>(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<Parsed<L>, Result<CliError, clap::Error>> {
     let args: Vec<OsString> = args.into_iter().collect();
-    parse(args.iter().cloned()).map_err(|error| refused::by_name(&error, &Cli::<L>::command(), &args).ok_or(error))
+    parse(args.iter().cloned()).map_err(|error| unsupported_flags::by_name(&error, &Cli::<L>::command(), &args).ok_or(error))
 }
 
 fn parse<L: Subcommand>(args: impl IntoIterator<Item = OsString>) -> Result<Parsed<L>, clap::Error> {

@@ -4,10 +4,10 @@
 use super::client::{Client, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::go::{ago, capital};
+use super::units::{ago, capital};
 use super::json::{items, list, number, text};
 use super::list::{self as listing, ListArgs, Row, short};
-use super::reason;
+use super::task_error;
 use super::service::image::familiar;
 use super::table::natural;
 use clap::Args;
@@ -104,7 +104,7 @@ fn row(task: &Value, name: String, node: String, no_trunc: bool, now: Timestamp)
 }
 
 fn error(task: &Value, no_trunc: bool) -> String {
-    let shown = reason::short(text(task, "/Status/Err"), if no_trunc { usize::MAX } else { MAX_ERROR_CHARS });
+    let shown = task_error::short(text(task, "/Status/Err"), if no_trunc { usize::MAX } else { MAX_ERROR_CHARS });
     if shown.is_empty() { shown } else { format!("\"{shown}\"") }
 }
 

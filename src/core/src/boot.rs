@@ -1,8 +1,8 @@
 //! Startup of the core, either from persisted state or as a new node.
 
-use super::face::{Boot, Effect};
+use super::io::{Boot, Effect};
 use super::*;
-use peer_model::lease::Electorate;
+use peer_model::voter_set::Electorate;
 use peer_model::record::ClusterSettings;
 use peer_model::wire::message::MemberEntry;
 use rand::SeedableRng;
@@ -84,7 +84,7 @@ impl Core {
             joined,
             blocked_ports: BTreeMap::new(),
         };
-        let owner = peer_model::container::Owner { cluster: boot.cluster, node: me };
+        let owner = peer_model::engine::Owner { cluster: boot.cluster, node: me };
         let mut core = Self {
             cluster: boot.cluster,
             me,
@@ -100,22 +100,22 @@ impl Core {
             leading: None,
             specs: BTreeMap::new(),
             statuses: Vec::new(),
-            deliveries: deliveries::Deliveries::new(boot.delivers, seed),
+            deliveries: node_ports::Deliveries::new(boot.delivers, seed),
             pending: Vec::new(),
-            word_takes: word::WordTakes::at_most(timing.probe_rtt),
-            withdrawals: withdraw::Withdrawals::default(),
-            questions: permits::Questions::default(),
+            word_takes: quorum_probe::WordTakes::at_most(timing.probe_rtt),
+            withdrawals: deregister::Withdrawals::default(),
+            questions: fencing::Questions::default(),
             routes: routing::Routes::new(me),
             removed: BTreeSet::new(),
             turned_away_by: BTreeSet::new(),
             ban_due: false,
             tombstone_retention: timing.tombstone_retention,
-            steady: steady::Steady::new(now),
-            strays: strays::Strays::default(),
+            steady: clock_jump::Steady::new(now),
+            strays: orphans::Strays::default(),
             members_persisted: Vec::new(),
             passing: replication::Passing::default(),
             greeted: (now.mono, 0),
-            next_exchange: now.mono + rest::EXCHANGE_EVERY,
+            next_exchange: now.mono + idle_backoff::EXCHANGE_EVERY,
             young_until: now.mono + YOUTH,
             started: now.wall,
             next_tidy: now.mono + TIDY_EVERY,
@@ -124,7 +124,7 @@ impl Core {
             refuted: 0,
             chronicle: None,
             changes: 0,
-            stir: rest::Stir::new(now.mono),
+            stir: idle_backoff::Stir::new(now.mono),
             liveness_dirty: true,
             liveness_news: BTreeSet::new(),
             told_of_all: None,
@@ -141,7 +141,7 @@ impl Core {
         bump: u64,
         durable: peer_lease::Durable,
         members: Vec<MemberEntry>,
-        first: Option<face::FirstBoot>,
+        first: Option<io::FirstBoot>,
         permits: BTreeMap<TaskId, u64>,
         now: Now,
     ) {

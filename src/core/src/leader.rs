@@ -44,7 +44,7 @@ pub(super) struct Leading {
     /// the new voters.
     baseline: Option<Digest>,
     pub(super) memory: Memory,
-    pub(super) desk: permits::Desk,
+    pub(super) desk: fencing::Desk,
     /// Cached scheduling information about all nodes. Cleared when any node changes.
     nodes: Option<BTreeMap<NodeId, NodeInfo>>,
 }
@@ -102,7 +102,7 @@ impl Core {
             rest_until: Mono(0),
             baseline: None,
             memory: Memory::since(now.mono, down),
-            desk: permits::Desk::new(self.rng.random_range(1..u64::MAX)),
+            desk: fencing::Desk::new(self.rng.random_range(1..u64::MAX)),
             nodes: None,
         }));
     }

@@ -9,34 +9,34 @@
 //! consumers, the worker's statuses become records, and the leader plans.
 
 mod boot;
-pub mod chronicle;
-mod deliveries;
-pub mod face;
+pub mod cluster_events;
+mod node_ports;
+pub mod io;
 mod leader;
 mod objects;
 mod outbox;
-mod permits;
+mod fencing;
 mod replication;
 mod requests;
-mod rest;
+mod idle_backoff;
 mod routing;
-mod steady;
-mod strays;
+mod clock_jump;
+mod orphans;
 #[cfg(test)]
 mod tests;
 pub mod view;
-mod views;
-mod withdraw;
-pub mod witness;
-mod word;
+mod queries;
+mod deregister;
+pub mod inspect;
+mod quorum_probe;
 
 pub use boot::BootError;
 
-use face::{Effect, Event, MeshEvent, Notice, PersistId};
+use io::{Effect, Event, MeshEvent, Notice, PersistId};
 use outbox::Outbox;
 use peer_lease::Lease;
 use peer_membership::Membership;
-use peer_model::container::{EngineEvent, EngineInfo};
+use peer_model::engine::{EngineEvent, EngineInfo};
 use peer_model::ids::{ClusterId, NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_planted};
 use peer_model::limits;
@@ -93,19 +93,19 @@ pub struct Core {
     specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
     /// Statuses of local tasks that are not yet written to the store.
     statuses: Vec<TaskStatus>,
-    deliveries: deliveries::Deliveries,
+    deliveries: node_ports::Deliveries,
     pending: Vec<requests::PendingWrite>,
-    word_takes: word::WordTakes,
-    withdrawals: withdraw::Withdrawals,
-    questions: permits::Questions,
+    word_takes: quorum_probe::WordTakes,
+    withdrawals: deregister::Withdrawals,
+    questions: fencing::Questions,
     routes: routing::Routes,
     removed: BTreeSet<NodeId>,
     /// Members that rejected this node as removed. Each of them has stored the removal record.
     turned_away_by: BTreeSet<NodeId>,
     ban_due: bool,
     tombstone_retention: Duration,
-    steady: steady::Steady,
-    strays: strays::Strays,
+    steady: clock_jump::Steady,
+    strays: orphans::Strays,
     members_persisted: Vec<u8>,
     passing: replication::Passing,
     /// The start of the current one-second window, and the number of newly live nodes selected for
@@ -127,10 +127,10 @@ pub struct Core {
     suspicions: u64,
     refuted: u64,
     /// `None` unless event recording is enabled.
-    chronicle: Option<chronicle::Chronicle>,
+    chronicle: Option<cluster_events::Chronicle>,
     /// See [`Core::change_count`].
     changes: u64,
-    stir: rest::Stir,
+    stir: idle_backoff::Stir,
     /// The time of the latest event. Queries use it as the current time.
     last_now: Now,
 }

@@ -3,7 +3,7 @@
 //! An object cannot be removed while a service uses it. A service cannot refer to an object that
 //! does not exist.
 
-use super::face::Refused;
+use super::io::Refused;
 use super::requests::Decision;
 use super::view::ObjectView;
 use super::*;

@@ -7,8 +7,8 @@
 //! A failed write is merged with all later writes and retried until it succeeds. Until then,
 //! effects stay held back and this node promises nothing.
 
-use super::face::{Effect, PersistId};
-use peer_model::container::EngineOp;
+use super::io::{Effect, PersistId};
+use peer_model::engine::EngineOp;
 use peer_model::injected_bugs::{Bug, is_planted};
 use peer_model::limits::{self, MAX_GATED_EFFECTS};
 use peer_model::time::Mono;
@@ -230,8 +230,8 @@ fn latest(writes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>) -> Write
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::face::Notice;
-    use peer_model::container::OpId;
+    use crate::io::Notice;
+    use peer_model::engine::OpId;
 
     fn effect(n: u32) -> Effect {
         Effect::Notice(Notice::Warning(n.to_string()))

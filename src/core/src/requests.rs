@@ -4,9 +4,9 @@
 //! The reply is sent once a majority of the voters has the write on disk. If that does not happen
 //! soon, the reply carries a "pending" warning.
 
-use super::face::{Accepted, Refused, Reply, Request, RequestId};
+use super::io::{Accepted, Refused, Reply, Request, RequestId};
 use super::objects::object_exists;
-use super::word::LEAST_SILENCE;
+use super::quorum_probe::LEAST_SILENCE;
 use super::*;
 use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::node::Availability;

@@ -1,7 +1,7 @@
 //! Incremental maintenance of the route table. Only services whose inputs have changed are
 //! recomputed.
 
-use super::deliveries::Target;
+use super::node_ports::Target;
 use super::*;
 use peer_model::ids::ServiceId;
 use peer_model::spec::{PortOptions, PublishedPort};

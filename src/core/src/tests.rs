@@ -1,9 +1,9 @@
 //! Tests of a single core with a disk that the test controls. The simulator tests whole clusters.
 
-use super::witness::OnDisk;
+use super::inspect::OnDisk;
 use super::*;
-use crate::face::{Boot, FirstBoot, Refused, Reply, Request, RequestId, Timing};
-use peer_model::container::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpId};
+use crate::io::{Boot, FirstBoot, Refused, Reply, Request, RequestId, Timing};
+use peer_model::engine::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpId};
 use peer_model::ids::{ClusterId, ObjectId, ServiceId};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
@@ -88,7 +88,7 @@ impl Alone {
                     self.writes.push((id, writes.into_iter().map(|(key, _)| key).collect()));
                 }
                 Effect::Reply { id, reply } => self.replies.push((id, reply)),
-                Effect::Notice(face::Notice::Warning(text)) => self.warnings.push(text),
+                Effect::Notice(io::Notice::Warning(text)) => self.warnings.push(text),
                 Effect::Send { .. } => self.sent += 1,
                 Effect::Engine { op, what } => self.ops.push((op, what)),
                 Effect::Stopped => self.stopped = true,
@@ -273,7 +273,7 @@ fn a_refused_request_changes_nothing() {
     alone.feed(Event::Request { id: RequestId(4), request: stale });
     assert!(matches!(
         &alone.replies[2..],
-        [(_, Err(face::Refused::Invalid(_))), (_, Err(face::Refused::OutOfSequence))]
+        [(_, Err(io::Refused::Invalid(_))), (_, Err(io::Refused::OutOfSequence))]
     ));
     assert_eq!(alone.core.changes(), changes);
 }
@@ -287,7 +287,7 @@ fn a_node_that_is_turned_away_as_removed_stops_its_containers_and_then_ends() {
     assert_eq!(alone.ops, [], "an unknown container is left running");
     alone.feed(Event::TurnedAway { by: NodeId::from_u128(2) });
     alone.create(1);
-    assert!(matches!(&alone.replies[..], [(_, Err(face::Refused::Unavailable(_)))]), "{:?}", alone.replies);
+    assert!(matches!(&alone.replies[..], [(_, Err(io::Refused::Unavailable(_)))]), "{:?}", alone.replies);
     let mut asked = Vec::new();
     // Allow for the grace period in which connections drain.
     for _ in 0..20 {
@@ -442,7 +442,7 @@ fn a_port_in_host_mode_and_one_in_ingress_mode_do_not_meet() {
     let first = alone.publish("a", "9901/tcp/host").unwrap().id;
     let refused = alone.publish("b", "9901/tcp/ingress").unwrap_err();
     let says = format!("port '9901' is already in use by service 'a' ({first}) as a host-published port");
-    assert!(matches!(&refused, face::Refused::Invalid(why) if why.contains(&says)), "{refused}");
+    assert!(matches!(&refused, io::Refused::Invalid(why) if why.contains(&says)), "{refused}");
     alone.publish("c", "9901/tcp/host").expect("the scheduler resolves conflicts between host ports");
     alone.publish("d", "9902/tcp/ingress").unwrap();
     for mode in ["host", "ingress"] {
@@ -502,7 +502,7 @@ fn a_service_made_anew_under_an_old_name_has_no_history() {
     assert_eq!(revisions.len(), 1, "{revisions:?}");
     assert!(revisions[0].current && revisions[0].revision.spec_json.contains("9902"));
     let rollback = Request::RollbackService { id: service, version: None, to: Some(before) };
-    assert!(matches!(alone.ask(rollback), Err(face::Refused::Invalid(_))));
+    assert!(matches!(alone.ask(rollback), Err(io::Refused::Invalid(_))));
     alone.wait(Duration::from_secs(10));
     assert_eq!(alone.core.revisions(service).len(), 1);
 }
@@ -698,9 +698,9 @@ fn refreshed_credentials_are_no_new_revision() {
 
 fn voters_are(alone: &mut Alone, voters: &[NodeId], version: u32) {
     let term = Term { round: 9, node: NodeId::from_u128(2) };
-    let id = peer_model::lease::ElectorateId { epoch: 1, term, version };
+    let id = peer_model::voter_set::ElectorateId { epoch: 1, term, version };
     let voters = voters.iter().copied().collect();
-    alone.core.lease.learn(peer_model::lease::Electorate { id, voters }, alone.mono);
+    alone.core.lease.learn(peer_model::voter_set::Electorate { id, voters }, alone.mono);
 }
 
 #[test]

@@ -8,16 +8,16 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod act;
-mod guard;
-mod live;
-mod look;
-mod measured;
+mod actions;
+mod auth;
+mod stream;
+mod details;
+mod histograms;
 mod metrics;
 pub mod node_stats;
-mod picture;
+mod snapshot;
 
-pub use measured::Measured;
+pub use histograms::Measured;
 pub use metrics::Counters;
 
 use crate::node_stats::Vitals;
@@ -31,10 +31,10 @@ use axum::http::header::{
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use guard::Guard;
+use auth::Guard;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use live::Watch;
+use stream::Watch;
 use peer_api::agent_handle::AgentHandle;
 use peer_api::events::Events;
 use peer_api::logs::LogSource;
@@ -120,12 +120,12 @@ pub async fn serve(addr: SocketAddr, token: String, sources: Sources, stop: Canc
         .route("/", get(|| asset("text/html; charset=utf-8", include_str!("assets/page.html"))))
         .route("/page.css", get(|| asset("text/css; charset=utf-8", include_str!("assets/page.css"))))
         .route("/page.js", get(|| asset("text/javascript; charset=utf-8", include_str!("assets/page.js"))))
-        .route("/stream", get(live::stream))
+        .route("/stream", get(stream::stream))
         .route("/metrics", get(metrics::serve))
-        .route("/actions", post(act::act))
-        .route("/history/{service}", get(act::history))
-        .route("/logs/{service}", get(look::logs))
-        .route("/network/{node}", get(look::network))
+        .route("/actions", post(actions::act))
+        .route("/history/{service}", get(actions::history))
+        .route("/logs/{service}", get(details::logs))
+        .route("/network/{node}", get(details::network))
         .layer(middleware::from_fn(named))
         .with_state(shared);
     tokio::spawn(answer(listener, router, stop));

@@ -8,7 +8,7 @@ use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use peer_api::{Answer, Snapshot, Want};
-use peer_core::face::Notice;
+use peer_core::io::Notice;
 use peer_core::view::{HealthView, ServiceView};
 use peer_mesh::{PortView, View};
 use peer_model::ids::NodeId;

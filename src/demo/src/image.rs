@@ -6,7 +6,7 @@
 //! when the demo ends.
 
 use super::greeter::{Greeter, PORT};
-use super::program::Program;
+use super::self_bundle::Program;
 use super::tar::Tar;
 use anyhow::{Context, bail, ensure};
 use bollard::Docker;
@@ -18,7 +18,7 @@ use bollard::query_parameters::{
 };
 use futures_util::StreamExt;
 use futures_util::future::join_all;
-use peer_model::container::LABEL_CLUSTER;
+use peer_model::engine::LABEL_CLUSTER;
 use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -7,12 +7,12 @@
 
 pub mod greeter;
 pub mod image;
-mod program;
+mod self_bundle;
 mod tar;
 
 use anyhow::{Context, bail};
 use peer_agent::{Agent, AgentConfig, Dashboard, EngineChoice, Join, MeshChoice, MeshTransport};
-use peer_core::face::Timing;
+use peer_core::io::Timing;
 use peer_engine::{AnyEngine, DemoEngine};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};

@@ -13,10 +13,10 @@
 pub mod demo;
 pub mod docker;
 pub mod logs;
-mod probe;
+mod readiness;
 pub mod runner;
 #[cfg(test)]
-mod stories;
+mod runner_tests;
 mod watch;
 
 pub use demo::DemoEngine;
@@ -26,7 +26,7 @@ pub use runner::{EngineHandle, spawn};
 
 use crate::logs::{LogAsk, LogItem};
 use futures_util::stream::BoxStream;
-use peer_model::container::{
+use peer_model::engine::{
     EngineInfo, EngineOp, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_TASK, ObservedContainer, OpError, Owner,
 };
 use peer_model::ids::TaskId;

@@ -6,7 +6,7 @@
 
 use super::Engine;
 use super::watch::Watcher;
-use peer_model::container::{EngineEvent, EngineOp, OpError, OpId, Owner};
+use peer_model::engine::{EngineEvent, EngineOp, OpError, OpId, Owner};
 use peer_model::limits::{CREATE_TIMEOUT, PULL_TIMEOUT, START_TIMEOUT};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::Duration;

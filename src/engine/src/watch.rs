@@ -7,7 +7,7 @@
 use super::runner::Shared;
 use super::{Changes, Engine};
 use futures_util::StreamExt;
-use peer_model::container::{EngineEvent, EngineInfo, ObservedContainer, OpError, OpId};
+use peer_model::engine::{EngineEvent, EngineInfo, ObservedContainer, OpError, OpId};
 use peer_runtime::clock::beat;
 use std::future::Future;
 use std::sync::Arc;

@@ -10,7 +10,7 @@
 mod functions;
 mod parse;
 mod render;
-mod scan;
+mod lexer;
 
 pub use functions::go_text;
 pub use render::Data;

@@ -1,11 +1,11 @@
 //! Template parser. It builds the syntax tree from the lexer's segments and tokens.
 
-use super::scan::{self, Piece, Word};
+use super::lexer::{self, Piece, Word};
 use super::{Call, MAX_DEPTH, Node, Pipe, Template, Term, functions};
 
 /// Parses `text`. `extra_functions` lists the allowed functions in addition to the built-in ones.
 pub fn template(text: &str, more: &[&str]) -> Result<Template, String> {
-    let pieces = scan::pieces(text)?;
+    let pieces = lexer::pieces(text)?;
     let mut parser = Parser { pieces: pieces.into_iter(), more, depth: 0 };
     let (body, end) = parser.block()?;
     match end {
@@ -47,7 +47,7 @@ impl<'t, I: Iterator<Item = Piece<'t>>> Parser<'t, I> {
                 }
                 Some(Piece::Action(action)) => action,
             };
-            let words = scan::words(action).map_err(|why| unknown(action, &why))?;
+            let words = lexer::words(action).map_err(|why| unknown(action, &why))?;
             match words.split_first() {
                 Some((Word::Name(name), [])) if name == "end" => break Stop::End,
                 Some((Word::Name(name), rest)) if name == "else" => break Stop::Else(rest.to_vec()),

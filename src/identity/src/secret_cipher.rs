@@ -7,7 +7,7 @@
 //! A sealed secret consists of a version byte, the nonce, the ciphertext and the tag.
 
 use crate::random::NoRandomness;
-use peer_model::container::{ContainerPlan, EngineOp};
+use peer_model::engine::{ContainerPlan, EngineOp};
 use peer_model::ids::ObjectId;
 use peer_model::object::{Content, ObjectKind};
 use peer_model::spec::{target_path, template};

@@ -10,7 +10,7 @@
 use super::{Durable, Lease, MAX_ROUND, Timing, is_sane};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_planted};
-use peer_model::lease::{Electorate, ElectorateId};
+use peer_model::voter_set::{Electorate, ElectorateId};
 use peer_model::record::Term;
 use peer_model::time::Mono;
 use peer_model::wire::message::LeaseMessage;

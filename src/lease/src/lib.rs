@@ -19,21 +19,21 @@
 //! - `fingerprint`: the state hash for the model checker.
 
 mod acceptor;
-mod doubt;
-mod electorate;
-mod outline;
+mod recovery;
+mod reconfiguration;
+mod fingerprint;
 mod proposer;
 #[cfg(test)]
-mod sim;
+mod harness;
 #[cfg(test)]
 mod tests;
 
 use acceptor::Grant;
-use doubt::Doubt;
-use electorate::Members;
+use recovery::Doubt;
+use reconfiguration::Members;
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_planted};
-use peer_model::lease::{Electorate, ElectorateId};
+use peer_model::voter_set::{Electorate, ElectorateId};
 use peer_model::node::Liveness;
 use peer_model::record::Term;
 use peer_model::time::Mono;
@@ -329,7 +329,7 @@ impl Lease {
             return Some((self.me, term));
         }
         // Recovery may leave a placeholder grant to `NO_NODE`, which does not identify a leader.
-        let held_by = |g: &Grant| g.expires > now && g.ballot.node != self.me && g.ballot.node != doubt::NOBODY;
+        let held_by = |g: &Grant| g.expires > now && g.ballot.node != self.me && g.ballot.node != recovery::NOBODY;
         let by_grant = self.grant.filter(held_by).map(|g| g.ballot);
         let by_hearsay = self.hearsay.filter(|(_, until)| *until > now).map(|(term, _)| term);
         // A non-voter receives no renewals, so it reports the author of the latest voter set.

@@ -11,7 +11,7 @@
 use super::{Lease, MAX_ROUND, Output, Timing};
 use peer_model::ids::NodeId;
 use peer_model::injected_bugs::{Bug, is_planted};
-use peer_model::lease::{Electorate, ElectorateId};
+use peer_model::voter_set::{Electorate, ElectorateId};
 use peer_model::record::Term;
 use peer_model::time::Mono;
 use peer_model::wire::message::LeaseMessage;

@@ -1,7 +1,7 @@
 //! Tests of the lease protocol: random faults, injected bugs and fixed scenarios.
 //!
 //! Most of them run on the discrete-event harness, which checks the invariants after every event.
-use super::sim::{MS, SECOND, Weather, World, node_id, timing};
+use super::harness::{MS, SECOND, Weather, World, node_id, timing};
 use super::*;
 use peer_model::injected_bugs::inject_in_thread;
 use std::collections::BTreeSet;

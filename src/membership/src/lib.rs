@@ -17,25 +17,25 @@
 //! `suspicion` decides when a suspect is down, `heartbeat` reduces probing, `rejoin` repairs
 //! partitions, and `timers` compensates for local stalls.
 
-mod heal;
+mod rejoin;
 mod identity;
-mod listen;
+mod heartbeat;
 #[cfg(test)]
-mod sim;
+mod harness;
 mod suspicion;
 #[cfg(test)]
-mod sweeps;
-mod swim;
-mod sync;
+mod statistical_tests;
+mod foca_adapter;
+mod push_pull;
 mod table;
 #[cfg(test)]
 mod tests;
 mod timers;
 
-use heal::Schedule;
+use rejoin::Schedule;
 use identity::{Identity, Member as FocaMember};
-use listen::Listener;
-pub use listen::Regulars;
+use heartbeat::Listener;
+pub use heartbeat::Regulars;
 use peer_model::ids::NodeId;
 use peer_model::limits::{self, MAX_MEMBERS, RESTART_GRACE};
 use peer_model::node::Liveness;
@@ -48,8 +48,8 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
 use suspicion::Docket;
-use swim::{Swim, Wanted};
-pub use sync::MembersPart;
+use foca_adapter::{Swim, Wanted};
+pub use push_pull::MembersPart;
 use table::{Change, Table};
 use timers::{Pending, Timers};
 
@@ -524,7 +524,7 @@ impl Membership {
         // If foca sends indirect probes, the member did not answer the direct probe.
         let silent = probed.filter(|_| !wanted.sends.is_empty());
         if probe {
-            self.judge_ourselves(wanted.timers.iter().any(|(_, timer)| swim::is_verdict(timer)));
+            self.judge_ourselves(wanted.timers.iter().any(|(_, timer)| foca_adapter::is_verdict(timer)));
         }
         self.settle(wanted, Scope::Nobody, None);
         if let Some(node) = silent {

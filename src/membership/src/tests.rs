@@ -1,6 +1,6 @@
 //! Membership scenarios for whole clusters on virtual time.
 
-use super::sim::{MS, Report, SEC, Sim, addr, id, list, timing};
+use super::harness::{MS, Report, SEC, Sim, addr, id, list, timing};
 use super::*;
 use peer_model::limits::RESTART_GRACE;
 use rand::RngExt;

@@ -4,7 +4,7 @@
 //! connections hold none. A slow receiver pauses reading. This applies backpressure to the sender
 //! and keeps memory use bounded.
 
-use super::table::Counted;
+use super::routing::Counted;
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;

@@ -1,8 +1,8 @@
 //! Fuzz entry points for the mesh's parsers. Each asserts a property that must hold for any input.
 
-use super::table::Shared;
+use super::routing::Shared;
 use super::tunnel::{self, Kind};
-use super::{datagrams, proxy_header};
+use super::{udp_framing, proxy_protocol};
 use peer_model::ids::TaskId;
 use peer_model::spec::{Protocol, ProxyProtocol};
 use peer_routing::RouteTable;
@@ -61,8 +61,8 @@ pub async fn tunnel(bytes: &[u8]) {
 /// Asserts that decoding framed datagrams and encoding them again reproduces the input.
 pub async fn framing(bytes: &[u8]) {
     let (mut from, mut datagram, mut again) = (bytes, Vec::new(), Vec::new());
-    while let Ok(true) = datagrams::read(&mut from, &mut datagram).await {
-        datagrams::write(&mut again, &datagram).await.expect("writing to a Vec cannot fail");
+    while let Ok(true) = udp_framing::read(&mut from, &mut datagram).await {
+        udp_framing::write(&mut again, &datagram).await.expect("writing to a Vec cannot fail");
     }
     assert!(bytes.starts_with(&again));
 }
@@ -70,11 +70,11 @@ pub async fn framing(bytes: &[u8]) {
 /// Asserts that a decoded PROXY protocol header yields the same addresses after it is encoded and
 /// decoded again.
 pub fn proxy_header(bytes: &[u8]) {
-    let Some((from, to, length)) = proxy_header::decode(bytes) else { return };
+    let Some((from, to, length)) = proxy_protocol::decode(bytes) else { return };
     assert!(length <= bytes.len());
     for version in [ProxyProtocol::V1, ProxyProtocol::V2] {
-        let header = proxy_header::encode(version, from, to);
-        let (same_from, same_to, length) = proxy_header::decode(&header).expect("an encoded header must decode");
+        let header = proxy_protocol::encode(version, from, to);
+        let (same_from, same_to, length) = proxy_protocol::decode(&header).expect("an encoded header must decode");
         let plain = |at: SocketAddr| (at.ip().to_canonical(), at.port());
         assert_eq!((plain(same_from), plain(same_to), length), (plain(from), plain(to), header.len()));
     }

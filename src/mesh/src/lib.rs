@@ -15,7 +15,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod copy;
-mod datagrams;
+mod udp_framing;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod http;
@@ -24,11 +24,11 @@ pub mod kernel;
 #[cfg(not(target_os = "linux"))]
 #[path = "no_kernel.rs"]
 pub mod kernel;
-mod pick;
-mod proxy;
-mod proxy_header;
-mod reach;
-mod table;
+mod load_balancer;
+mod userspace;
+mod proxy_protocol;
+mod connector;
+mod routing;
 #[cfg(test)]
 mod tests;
 mod tunnel;
@@ -36,7 +36,7 @@ mod udp;
 mod view;
 
 pub use copy::tune;
-pub use proxy::Userspace;
+pub use userspace::Userspace;
 pub use tunnel::{Kind as TunnelKind, TUNNEL_TIMEOUT, TunnelFuture, Tunnels};
 pub use view::{PortView, ReplicaState, ReplicaView, Totals, View};
 

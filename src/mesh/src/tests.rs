@@ -2,10 +2,10 @@
 //! member.
 
 use super::copy::{IDLE_TIMEOUT, copy_for};
-use super::reach::Ways;
-use super::table::Shared;
+use super::connector::Ways;
+use super::routing::Shared;
 use super::tunnel::Kind;
-use super::{DataPlane, ReplicaState, TunnelFuture, Tunnels, Userspace, datagrams, tunnel};
+use super::{DataPlane, ReplicaState, TunnelFuture, Tunnels, Userspace, udp_framing, tunnel};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol, ProxyProtocol};
 use peer_routing::MeshEvent;
@@ -278,12 +278,12 @@ async fn udp_replica(name: &'static str) -> u16 {
 /// Returns a connected socket, which accepts replies only from the address that it sends to.
 async fn udp_client(to: &str, port: u16) -> UdpSocket {
     let to = SocketAddr::new(to.parse().unwrap(), port);
-    datagrams::to(to).await.unwrap()
+    udp_framing::to(to).await.unwrap()
 }
 
 async fn say(client: &UdpSocket, words: &str) -> String {
     client.send(words.as_bytes()).await.unwrap();
-    let answer = datagrams::receive(client, |answer| String::from_utf8(answer.to_vec()).unwrap());
+    let answer = udp_framing::receive(client, |answer| String::from_utf8(answer.to_vec()).unwrap());
     within("a reply to a datagram", answer).await.unwrap()
 }
 

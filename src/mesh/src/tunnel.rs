@@ -6,8 +6,8 @@
 //! published targets of its own replicas, regardless of the header.
 
 use super::copy::copy;
-use super::datagrams;
-use super::table::Shared;
+use super::udp_framing;
+use super::routing::Shared;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::Protocol;
 use std::future::Future;
@@ -132,7 +132,7 @@ where
     };
     counted.hold(kind == Kind::Requests);
     if kind == Kind::Datagrams {
-        let Ok(socket) = datagrams::to(address).await else {
+        let Ok(socket) = udp_framing::to(address).await else {
             let _ = send.write_u8(REFUSED).await;
             return Ok(());
         };
@@ -140,7 +140,7 @@ where
             return Ok(());
         }
         let exchanged = tokio::select! {
-            exchanged = datagrams::exchange(&counted, &socket, &mut send, &mut recv) => exchanged,
+            exchanged = udp_framing::exchange(&counted, &socket, &mut send, &mut recv) => exchanged,
             () = shared.gone(task, target) => Err(io::ErrorKind::NotConnected.into()),
             () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
         };

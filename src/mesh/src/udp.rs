@@ -5,11 +5,11 @@
 //! first reply, the last datagram is resent to another replica. Otherwise, datagrams may be lost,
 //! as usual for UDP.
 
-use super::datagrams::{self, ANSWERED_FOR, MAX_BYTES, UNANSWERED_FOR};
+use super::udp_framing::{self, ANSWERED_FOR, MAX_BYTES, UNANSWERED_FOR};
 use super::http::Gate;
-use super::proxy::{EMPTY_WAIT, MAX_TRIES};
-use super::reach::Replica;
-use super::table::{Counted, Pick, QUIET_AFTER, Shared};
+use super::userspace::{EMPTY_WAIT, MAX_TRIES};
+use super::connector::Replica;
+use super::routing::{Counted, Pick, QUIET_AFTER, Shared};
 use super::tunnel::Kind;
 use peer_routing::{Backend, Port, Reach};
 use quinn::udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
@@ -342,7 +342,7 @@ async fn quiet_once_withdrawn(shared: &Shared, port: Port, backend: &Backend, co
     loop {
         let swap = shared.next_swap();
         if !shared.is_routed(port, backend.task) {
-            return datagrams::rest(counted, || QUIET_AFTER).await;
+            return udp_framing::rest(counted, || QUIET_AFTER).await;
         }
         swap.await;
     }
@@ -366,7 +366,7 @@ enum Way {
 impl Flow<'_> {
     async fn connect(&self, backend: &Backend, gate: &Gate) -> io::Result<Way> {
         match backend.reach {
-            Reach::Local(ip) => datagrams::to(SocketAddr::new(ip, backend.target)).await.map(Way::Near),
+            Reach::Local(ip) => udp_framing::to(SocketAddr::new(ip, backend.target)).await.map(Way::Near),
             Reach::Remote { .. } => gate.ways.connect(backend, Kind::Datagrams, true).await.map(Way::Far),
         }
     }
@@ -393,7 +393,7 @@ impl Flow<'_> {
         };
         let mut again = last.lock().unwrap_or_else(PoisonError::into_inner).take();
         let limit = || if answered.load(Ordering::Relaxed) { ANSWERED_FOR } else { UNANSWERED_FOR };
-        let rests = datagrams::rest(counted, limit);
+        let rests = udp_framing::rest(counted, limit);
         match way {
             Way::Near(socket) => {
                 let there = async {
@@ -405,7 +405,7 @@ impl Flow<'_> {
                 };
                 let back = async {
                     loop {
-                        datagrams::receive(&socket, answer).await?;
+                        udp_framing::receive(&socket, answer).await?;
                     }
                 };
                 tokio::select! { ended = there => ended, ended = back => ended, () = rests => Ok(()) }
@@ -415,13 +415,13 @@ impl Flow<'_> {
                 let there = async {
                     while let Some(datagram) = next(&mut again, said).await {
                         note(&datagram);
-                        datagrams::write(&mut to, &datagram).await?;
+                        udp_framing::write(&mut to, &datagram).await?;
                     }
                     Ok(())
                 };
                 let back = async {
                     let mut datagram = Vec::new();
-                    while datagrams::read(&mut from, &mut datagram).await? {
+                    while udp_framing::read(&mut from, &mut datagram).await? {
                         answer(&datagram);
                     }
                     Err(io::ErrorKind::UnexpectedEof.into())

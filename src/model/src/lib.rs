@@ -3,12 +3,12 @@
 //!
 //! This module contains only data and its validation. It has no scheduling or replication logic.
 
-pub mod container;
-pub mod generic;
+pub mod engine;
+pub mod generic_resources;
 pub mod ids;
 pub mod injected_bugs;
 pub mod invariants;
-pub mod lease;
+pub mod voter_set;
 pub mod limits;
 pub mod node;
 pub mod object;

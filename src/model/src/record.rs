@@ -7,7 +7,7 @@
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use crate::object::{Object, ObjectKind};
 use crate::time::Wall;
-use crate::{lease::Electorate, node::*, rollout::Rollout, service::*, task::*};
+use crate::{voter_set::Electorate, node::*, rollout::Rollout, service::*, task::*};
 use serde::{Deserialize, Serialize};
 
 /// A hybrid logical clock (HLC) timestamp.

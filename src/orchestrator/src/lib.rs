@@ -20,18 +20,18 @@
 //!   (start-first) or ready to start (stop-first).
 
 mod job;
-mod memory;
-mod permits;
-mod place;
-mod reap;
-mod replace;
-mod rollout;
+mod soft_state;
+mod fencing;
+mod placement;
+mod task_reaper;
+mod rolling_update;
+mod rollout_status;
 mod slots;
-mod tasks;
+mod task_overlay;
 #[cfg(test)]
 mod tests;
 
-pub use memory::Memory;
+pub use soft_state::Memory;
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_planted};
@@ -47,7 +47,7 @@ use peer_scheduler::{Demand, NodeInfo, Placer, Vacating};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tasks::Tasks;
+use task_overlay::Tasks;
 
 /// An engine that is unreachable for this long is treated like a down node. The value is close to
 /// the time needed to detect a node failure, and long enough for a quick engine restart that keeps
@@ -141,7 +141,7 @@ pub fn plan(view: &View, memory: &mut Memory, now: Now, new_id: &mut dyn FnMut()
         };
         out.wake = sooner(out.wake, wake);
     }
-    reap::orphans(view, memory, now, &mut out);
+    task_reaper::orphans(view, memory, now, &mut out);
     out
 }
 

@@ -12,12 +12,12 @@ use peer_model::time::Wall;
 use peer_scheduler::testing::{cluster, id};
 use serde_json::json;
 
-mod anything;
-mod failing;
+mod properties;
+mod failures;
 mod jobs;
-mod once;
-mod rollouts;
-mod room;
+mod at_most_once;
+mod rolling_updates;
+mod capacity;
 
 const TICK: Duration = Duration::from_millis(100);
 const LOOKED_FOR: Duration = Duration::from_secs(12);

@@ -12,24 +12,24 @@
 //! The scheduler is independent of slots, rollouts and time. A caller that places several tasks
 //! must call [`Scheduler::reserve`] after each placement.
 
-mod fit;
+mod filter;
 mod node;
-mod occupancy;
-mod rank;
+mod reservations;
+mod score;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use fit::{NoFit, Unfit};
+pub use filter::{NoFit, Unfit};
 pub use node::{NodeInfo, Unready};
 
-use fit::Misfit;
-use occupancy::{Along, Claim, Held, Seat};
+use filter::Misfit;
+use reservations::{Along, Claim, Held, Seat};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::{Availability, Liveness};
 use peer_model::spec::ServiceSpec;
-use rank::{Branches, Rank};
+use score::{Branches, Rank};
 use std::collections::BTreeMap;
 
 /// A request to find a node for one task.
@@ -124,11 +124,11 @@ impl<'a> Placer<'a> {
                 branch: branches.rank_of(at),
                 of_service: room.of_service,
                 load: seat.load_with(&room, &claim),
-                tie: rank::shuffle(demand.service, id),
+                tie: score::shuffle(demand.service, id),
             };
             // Comparing the score first avoids running the filters on most nodes.
             let is_better = best.as_ref().is_none_or(|(b, b_id)| branches.compare(&rank, id, b, *b_id).is_lt());
-            if is_better && fit::misfit(seat, &room, demand.spec, &claim).is_none() {
+            if is_better && filter::misfit(seat, &room, demand.spec, &claim).is_none() {
                 best = Some((rank, id));
             }
         }
@@ -142,7 +142,7 @@ impl<'a> Placer<'a> {
         let claim = Claim::of(demand.spec);
         let held = self.held.get(&demand.service).and_then(|on_nodes| on_nodes.get(&node));
         let room = self.seats[at].room(demand, held);
-        fit::misfit(&self.seats[at], &room, demand.spec, &claim).map_or(Ok(()), |m| Err(m.unfit(demand.spec)))
+        filter::misfit(&self.seats[at], &room, demand.spec, &claim).map_or(Ok(()), |m| Err(m.unfit(demand.spec)))
     }
 
     /// Checks that a task with a reservation on `node` may stay there.
@@ -157,7 +157,7 @@ impl<'a> Placer<'a> {
         let claim = Claim::of(spec);
         let seat = &self.seats[at];
         let misfit =
-            fit::lasting_misfit(seat.node, spec).or_else(|| fit::overdrawn(seat, &seat.others(&claim), &claim));
+            filter::lasting_misfit(seat.node, spec).or_else(|| filter::overdrawn(seat, &seat.others(&claim), &claim));
         misfit.map_or(Ok(()), |m| Err(m.unfit(spec)))
     }
 
@@ -171,7 +171,7 @@ impl<'a> Placer<'a> {
             !node.policy.removed
                 && node.policy.availability != Availability::Drain
                 && node.liveness != Liveness::Down
-                && fit::lasting_misfit(node, spec).is_none()
+                && filter::lasting_misfit(node, spec).is_none()
         };
         self.seats.iter().map(|seat| seat.node).filter(|node| stays(node)).map(|node| node.id).collect()
     }
@@ -190,7 +190,7 @@ impl<'a> Placer<'a> {
         let mut counts: BTreeMap<Misfit, u32> = BTreeMap::new();
         for seat in &self.seats {
             let room = seat.room(demand, held.at(seat.node.id));
-            if let Some(misfit) = fit::misfit(seat, &room, demand.spec, claim) {
+            if let Some(misfit) = filter::misfit(seat, &room, demand.spec, claim) {
                 *counts.entry(misfit).or_default() += 1;
             }
         }

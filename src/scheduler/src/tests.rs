@@ -88,7 +88,7 @@ fn several_reasons_come_with_the_most_frequent_first() {
 fn generic_resources_are_counted_where_a_node_names_them() {
     let nodes = cluster(3, |n, node| {
         if n < 3 {
-            node.fact.engine_labels.insert(peer_model::generic::LABEL.into(), format!("gpu={n},ssd=9"));
+            node.fact.engine_labels.insert(peer_model::generic_resources::LABEL.into(), format!("gpu={n},ssd=9"));
         }
     });
     let wanting = |gpus: u64| {

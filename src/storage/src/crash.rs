@@ -5,7 +5,7 @@
 //! be partially applied.
 
 use super::{Disk, DiskEvent, Opener, Reopen, Writes, builder, fill, read};
-use peer_core::face::PersistId;
+use peer_core::io::PersistId;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
 use redb::{Database, StorageBackend};

@@ -16,7 +16,7 @@ mod crash;
 mod overlay;
 
 use overlay::Overlay;
-use peer_core::face::PersistId;
+use peer_core::io::PersistId;
 use peer_identity::data_dir::{create_private_file, sync_dir};
 use redb::{Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition, TableError};
 use std::collections::BTreeMap;

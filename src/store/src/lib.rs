@@ -19,18 +19,18 @@
 //! vector. Its entry covers no record that another node needs, and old generations would otherwise
 //! accumulate.
 
-mod answer;
-mod exchange;
-mod held;
-mod peers;
+mod delta;
+mod anti_entropy;
+mod version_vector;
+mod peer_progress;
 mod records;
-pub use answer::Delta;
-pub use exchange::fits_one_message;
+pub use delta::Delta;
+pub use anti_entropy::fits_one_message;
 #[cfg(test)]
 mod tests;
 
-use answer::Reading;
-use held::Held;
+use delta::Reading;
+use version_vector::Held;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_planted};
 use peer_model::limits;
@@ -42,7 +42,7 @@ use peer_model::task::{Task, TaskStatus};
 use peer_model::time::{Mono, Now, Wall};
 use peer_model::wire::codec::{self, CodecError};
 use peer_model::wire::message::{Digest, Message};
-use peers::Peers;
+use peer_progress::Peers;
 use records::{Kind, Records};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Test harness for the store, and tests of replication, restarts and the disk format.
-mod answers;
-mod refused;
+mod deltas;
+mod rejected;
 mod tombstones;
 
 use super::*;

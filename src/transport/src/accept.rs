@@ -3,9 +3,9 @@
 //! Each connection passes the connection limiter and then the TLS handshake. Its ALPN protocol then
 //! selects the member hello or the join server. No application data is read before that.
 
-use super::reason::{self, close};
-use super::shared::{MAX_HANDSHAKES, Shared};
-use super::{dial, join_desk, tls, transport};
+use super::close_reason::{self, close};
+use super::state::{MAX_HANDSHAKES, Shared};
+use super::{dial, join_server, tls, quic_config};
 use peer_runtime::conn_limit::Place;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{Connection, Incoming};
@@ -39,16 +39,16 @@ async fn meet(shared: Arc<Shared>, incoming: Incoming, place: Place) {
     match protocol(&conn).as_deref() {
         Some(tls::ALPN_MEMBER) => {
             tokio::select! {
-                () = place.lost() => close(&conn, reason::BUSY),
+                () = place.lost() => close(&conn, close_reason::BUSY),
                 () = welcome(&shared, conn.clone(), from) => {}
             }
         }
         Some(tls::ALPN_JOIN) => {
             drop(place);
-            join_desk::serve(shared, conn, from).await;
+            join_server::serve(shared, conn, from).await;
         }
         // Unreachable in practice: TLS negotiates one of the two protocols or fails.
-        _ => close(&conn, reason::PROTOCOL),
+        _ => close(&conn, close_reason::PROTOCOL),
     }
 }
 
@@ -56,7 +56,7 @@ async fn handshake(shared: &Shared, incoming: Incoming, from: SocketAddr) -> Opt
     let shaken = async { incoming.accept()?.await };
     match timeout(shared.timing.handshake, shaken).await {
         Ok(Ok(conn)) => return Some(conn),
-        Ok(Err(e)) => shared.complain(from, &reason::explain(&e).to_string()),
+        Ok(Err(e)) => shared.complain(from, &close_reason::explain(&e).to_string()),
         Err(_) => tracing::debug!(%from, "handshake timed out"),
     }
     None
@@ -70,26 +70,26 @@ fn protocol(conn: &Connection) -> Option<Vec<u8>> {
 async fn welcome(shared: &Arc<Shared>, conn: Connection, from: SocketAddr) {
     let Some(node) = tls::proven_node(&conn) else {
         shared.complain(from, "the client presented no certificate");
-        return close(&conn, reason::NO_CERTIFICATE);
+        return close(&conn, close_reason::NO_CERTIFICATE);
     };
     if shared.banned.contains(node) {
         shared.complain(from, "the node was removed from the cluster");
-        return close(&conn, reason::BANNED);
+        return close(&conn, close_reason::BANNED);
     }
     if node == shared.us {
         shared.complain(from, "the client presented this node's own certificate; was the data directory copied?");
-        return close(&conn, reason::PROTOCOL);
+        return close(&conn, close_reason::PROTOCOL);
     }
-    transport::trust(&conn);
+    quic_config::trust(&conn);
     match timeout(shared.timing.handshake, dial::greet(&conn, shared.instance)).await {
         Ok(Ok(instance)) => shared.register(conn, node, node, instance),
         Ok(Err(why)) => {
             tracing::debug!(%from, %node, "hello exchange with a member failed: {why}");
-            close(&conn, reason::PROTOCOL);
+            close(&conn, close_reason::PROTOCOL);
         }
         Err(_) => {
             tracing::debug!(%from, %node, "timed out waiting for a member's hello");
-            close(&conn, reason::PROTOCOL);
+            close(&conn, close_reason::PROTOCOL);
         }
     }
 }

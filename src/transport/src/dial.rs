@@ -5,10 +5,10 @@
 //! client's certificate. The hello also identifies each side's agent process, so that restarts are
 //! detected.
 
-use super::knock;
+use super::port_probe;
 use super::links::Link;
-use super::reason::{Refusal, explain};
-use super::shared::Shared;
+use super::close_reason::{Refusal, explain};
+use super::state::Shared;
 use super::tls;
 use peer_identity::NodeName;
 use peer_model::ids::NodeId;
@@ -53,7 +53,7 @@ async fn dial(shared: &Shared, node: NodeId, addr: SocketAddr) -> Result<(Connec
         Ok((conn, instance))
     };
     let shut = async {
-        knock::until_shut(addr).await;
+        port_probe::until_shut(addr).await;
         Err(Refusal::Shut)
     };
     let either = async {

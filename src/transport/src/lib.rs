@@ -10,23 +10,23 @@
 //! implement joining a cluster.
 
 mod accept;
-mod care;
+mod maintenance;
 mod dial;
-mod guesses;
+mod join_rate_limit;
 pub mod interface;
-mod join;
-mod join_desk;
-mod knock;
+mod join_client;
+mod join_server;
+mod port_probe;
 mod links;
-mod pump;
-mod reason;
-mod serve;
-mod shared;
+mod send;
+mod close_reason;
+mod recv;
+mod state;
 mod timers;
 mod tls;
-mod transport;
+mod quic_config;
 
-pub use join::{JoinError, Joined, join};
+pub use join_client::{JoinError, Joined, join};
 pub use tls::TlsError;
 
 use bytes::Bytes;
@@ -37,7 +37,7 @@ use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::message::MemberEntry;
 use quinn::{Endpoint, RecvStream, SendStream};
-use shared::{Credentials, Parts, Shared, Way};
+use state::{Credentials, Parts, Shared, Way};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -240,7 +240,7 @@ impl Net {
         let server = server_config(&identity, &banned, &timing)?;
         let listen_error = |error| NetError::Listen { addr: listen, error };
         let socket = bind(listen).map_err(listen_error)?;
-        let endpoint = Endpoint::new(transport::endpoint(&identity), Some(server), socket, Arc::new(timers::Quiet))
+        let endpoint = Endpoint::new(quic_config::endpoint(&identity), Some(server), socket, Arc::new(timers::Quiet))
             .map_err(listen_error)?;
         let (events, receiver) = mpsc::channel(MAX_EVENTS);
         let (herald, heralded) = mpsc::unbounded_channel();
@@ -255,7 +255,7 @@ impl Net {
             join,
         }));
         shared.tasks.spawn(accept::run(shared.clone()));
-        tokio::spawn(care::run(Arc::downgrade(&shared)));
+        tokio::spawn(maintenance::run(Arc::downgrade(&shared)));
         tokio::spawn(pass_on(heralded, events));
         Ok((Self { shared }, receiver))
     }
@@ -270,7 +270,7 @@ impl Net {
         let bytes = Bytes::from(bytes);
         if datagram
             && let Some(link) = self.shared.link_at(to, addr)
-            && pump::try_datagram(&link, &bytes)
+            && send::try_datagram(&link, &bytes)
         {
             return;
         }
@@ -302,7 +302,7 @@ impl Net {
                     // If the link has just closed, the next iteration skips it.
                     Way::Link(link) => match link.conn.open_bi().await {
                         Ok(streams) => return Ok(streams),
-                        Err(e) => tracing::debug!(%to, "failed to open a stream: {}", reason::explain(&e)),
+                        Err(e) => tracing::debug!(%to, "failed to open a stream: {}", close_reason::explain(&e)),
                     },
                 }
             }
@@ -356,7 +356,7 @@ impl Net {
         };
         // Messages that are not delivered in time are lost.
         let _ = timeout(FLUSH_LIMIT, flushed).await;
-        self.shared.endpoint.close(reason::STOPPING, b"the agent is stopping");
+        self.shared.endpoint.close(close_reason::STOPPING, b"the agent is stopping");
         self.shared.tasks.close();
         let _ = timeout(GOODBYE_LIMIT, async {
             self.shared.endpoint.wait_idle().await;
@@ -392,8 +392,8 @@ async fn pass_on(mut heralded: mpsc::UnboundedReceiver<NetEvent>, events: mpsc::
 
 fn server_config(identity: &Identity, banned: &BanList, timing: &Timing) -> Result<quinn::ServerConfig, TlsError> {
     let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls::server(identity, banned)?));
-    config.transport_config(Arc::new(transport::stranger(timing)));
-    config.max_incoming(2 * shared::MAX_HANDSHAKES);
+    config.transport_config(Arc::new(quic_config::stranger(timing)));
+    config.max_incoming(2 * state::MAX_HANDSHAKES);
     config.incoming_buffer_size(INCOMING_BYTES).incoming_buffer_size_total(8 * INCOMING_BYTES);
     Ok(config)
 }

@@ -6,7 +6,7 @@
 //! opened by the node with the lower id is preferred for sending. The node that opened the other
 //! one closes it after it has been idle for a while.
 
-use super::reason::Refusal;
+use super::close_reason::Refusal;
 use bytes::Bytes;
 use peer_model::ids::NodeId;
 use quinn::Connection;

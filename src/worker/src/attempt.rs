@@ -2,8 +2,8 @@
 
 use super::World;
 use super::restart::{Ended, Verdict};
-use super::task::{Machine, Run, Step};
-use peer_model::container::ContainerState;
+use super::state_machine::{Machine, Run, Step};
+use peer_model::engine::ContainerState;
 use peer_model::limits::MAX_PAST_ATTEMPTS;
 use peer_model::task::{ENDED_AWAY, PastAttempt, Standing, TaskPhase, TaskStatus};
 use peer_model::time::Mono;

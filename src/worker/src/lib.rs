@@ -20,34 +20,34 @@
 //! routing.
 
 mod attempt;
-mod ops;
-mod permit;
-mod pieces;
-mod plan;
+mod engine_ops;
+mod fencing;
+mod named_resources;
+mod container_config;
 mod restart;
-mod resume;
+mod adopt;
 mod status;
 mod stop;
-mod task;
+mod state_machine;
 #[cfg(test)]
 mod tests;
 
-use peer_model::container::*;
-use peer_model::generic;
+use peer_model::engine::*;
+use peer_model::generic_resources;
 use peer_model::ids::TaskId;
 use peer_model::node::EngineState;
 use peer_model::object::{PlannedFile, PlannedNetwork};
 use peer_model::spec::ServiceSpec;
 use peer_model::task::{Task, TaskStatus};
 use peer_model::time::{Mono, Now, sooner};
-use pieces::Pieces;
-use plan::ThisNode;
+use named_resources::Pieces;
+use container_config::ThisNode;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use task::Machine;
+use state_machine::Machine;
 
 /// A container listing is requested again if there is no response within this time.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -405,7 +405,7 @@ impl Worker {
         if back || self.info.as_ref() != Some(&info) {
             (self.node.os, self.node.arch) = (info.os.clone(), info.arch.clone());
             self.pieces.here =
-                info.labels.get(generic::NAMES).map(|text| generic::parse_names(text)).unwrap_or_default();
+                info.labels.get(generic_resources::NAMES).map(|text| generic_resources::parse_names(text)).unwrap_or_default();
             self.info = Some(info);
             self.report_engine();
         }

@@ -3,9 +3,9 @@
 //! Phases only advance, texts have a bounded length, and an unchanged status is not published
 //! again. Several changes within one call are published as one status.
 
-use super::task::Machine;
+use super::state_machine::Machine;
 use super::{Output, World};
-use peer_model::container::ContainerState;
+use peer_model::engine::ContainerState;
 use peer_model::invariants;
 use peer_model::limits::MAX_ERROR_CHARS;
 use peer_model::task::TaskPhase;

@@ -3,10 +3,10 @@
 //! The order is: deregister the task from routing, drain its open connections, then send SIGTERM
 //! (see ARCHITECTURE.md). Each wait has a timeout. A container that never started is only removed.
 
-use super::ops::Kind;
-use super::task::{Machine, Step};
+use super::engine_ops::Kind;
+use super::state_machine::{Machine, Step};
 use super::{Output, World};
-use peer_model::container::*;
+use peer_model::engine::*;
 use peer_model::injected_bugs::{Bug, is_planted};
 use peer_model::limits::{DRAIN_GRACE, WITHDRAW_TIMEOUT};
 use peer_model::spec::{DEFAULT_STOP_GRACE, PublishMode};

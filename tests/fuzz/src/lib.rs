@@ -4,7 +4,7 @@
 extern crate libfuzzer_sys;
 
 use peer_core::Core;
-use peer_core::face::{Boot, Effect, Event, FirstBoot, PersistId, Reply, Request, RequestId, Timing};
+use peer_core::io::{Boot, Effect, Event, FirstBoot, PersistId, Reply, Request, RequestId, Timing};
 use peer_model::ids::{ClusterId, NodeId};
 use peer_model::limits::DELIVERY_PORTS;
 use peer_model::node::Availability;

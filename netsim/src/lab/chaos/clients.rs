@@ -1,6 +1,6 @@
 //! Clients that send rate-limited requests to the published ports, each on a new connection.
 
-use super::story::{locked, wall_ms};
+use super::event_log::{locked, wall_ms};
 use crate::lab::address;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};

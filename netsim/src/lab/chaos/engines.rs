@@ -3,9 +3,9 @@
 //! Every poll checks P2 and P5. The convergence check uses the same listing to verify that exactly
 //! the desired tasks run.
 
-use super::story::Story;
+use super::event_log::Story;
 use crate::lab::{Lab, http};
-use crate::law::tasks::runs_alone;
+use crate::invariants::tasks::runs_alone;
 use anyhow::{Context, Result};
 use peer_model::ids::TaskId;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

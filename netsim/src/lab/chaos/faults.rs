@@ -4,9 +4,9 @@
 //! failed.
 
 use super::plan::{Fault, Planned, Target};
-use super::story::{Story, locked};
+use super::event_log::{Story, locked};
 use crate::lab::{Lab, http};
-use crate::law::Breach;
+use crate::invariants::Breach;
 use anyhow::{Context, Result};
 use serde_json::Value;
 use std::sync::Mutex;

@@ -10,20 +10,20 @@ mod engines;
 mod faults;
 mod operators;
 mod plan;
-mod settle;
-mod story;
+mod convergence;
+mod event_log;
 mod traces;
-mod trial;
+mod harness;
 
 pub(super) use self::clients::request;
 pub(super) use self::engines::LIST_RUNNING;
 pub(super) use self::operators::{Answer, SERVICES};
-pub(super) use self::story::Story;
-pub(super) use self::trial::{PATIENCE, Trial};
+pub(super) use self::event_log::Story;
+pub(super) use self::harness::{PATIENCE, Trial};
 
 use super::agent::AgentSize;
 use super::{Agents, Lab, LabConfig};
-use crate::law::replay::Replay;
+use crate::invariants::replay::Replay;
 use crate::sim::rng::Rng;
 use anyhow::{Result, ensure};
 use std::ops::Range;

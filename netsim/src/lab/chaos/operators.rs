@@ -3,7 +3,7 @@
 //! The outcomes are recorded, so that the final check can verify that no accepted write was lost.
 
 use super::faults::Field;
-use super::story::{Story, locked};
+use super::event_log::{Story, locked};
 use crate::lab::{Lab, image};
 use crate::sim::rng::Rng;
 use std::collections::BTreeSet;

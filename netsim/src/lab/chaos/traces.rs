@@ -1,9 +1,9 @@
 //! Incremental reader of an agent's trace file.
 
 use crate::lab::Lab;
-use crate::law::seat::Seat;
+use crate::invariants::node_state::Seat;
 use anyhow::{Context, Result};
-use peer_core::witness::Look;
+use peer_core::inspect::Look;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ impl Trace {
                 },
             };
             for seen in &look.seen {
-                changed |= matches!(seen, peer_core::witness::Seen::Record { .. });
+                changed |= matches!(seen, peer_core::inspect::Seen::Record { .. });
                 self.seat.take(&look, seen);
             }
             self.looks.push(look);

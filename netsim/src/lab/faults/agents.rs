@@ -2,7 +2,7 @@
 
 use crate::lab::chaos::{PATIENCE, Trial};
 use crate::lab::wait_until;
-use crate::law::Breach;
+use crate::invariants::Breach;
 use crate::sim::rng::Rng;
 use anyhow::{Context, Result, ensure};
 use std::thread;

@@ -10,7 +10,7 @@ mod network;
 
 use super::chaos::{Story, Trial};
 use super::{Agents, Lab, LabConfig};
-use crate::law::Breach;
+use crate::invariants::Breach;
 use crate::sim::rng::Rng;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;

@@ -2,7 +2,7 @@
 //!
 //! It measures how many requests fail, and for how long after the fault new requests still fail.
 
-use super::stories::{Loads, SERVICE, StoryConfig, create, is_userspace, until_ready, until_replicas};
+use super::scenarios::{Loads, SERVICE, StoryConfig, create, is_userspace, until_ready, until_replicas};
 use super::{Mode, Report, header};
 use crate::lab::Lab;
 use crate::lab::http::{ask, json};

@@ -5,7 +5,7 @@
 
 mod client;
 pub mod faults;
-pub mod stories;
+pub mod scenarios;
 
 use anyhow::{Result, ensure};
 use std::collections::BTreeMap;

@@ -6,8 +6,8 @@
 use super::World;
 use crate::sim::disk::{Image, Writes};
 use peer_core::Core;
-use peer_core::face::PersistId;
-use peer_core::witness::OnDisk;
+use peer_core::io::PersistId;
+use peer_core::inspect::OnDisk;
 use std::collections::VecDeque;
 
 /// A reference model of one node's disk, built only from the issued and the acknowledged writes.

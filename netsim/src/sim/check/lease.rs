@@ -7,7 +7,7 @@
 use super::World;
 use crate::sim::trace::Mark;
 use peer_core::Core;
-use peer_core::witness::OnDisk;
+use peer_core::inspect::OnDisk;
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
 

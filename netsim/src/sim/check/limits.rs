@@ -5,8 +5,8 @@
 
 use super::World;
 use peer_core::Core;
-use peer_core::face::{PersistId, RequestId};
-use peer_model::container::OpId;
+use peer_core::io::{PersistId, RequestId};
+use peer_model::engine::OpId;
 use peer_model::limits::{MAX_GOSSIP_PACKET_BYTES, MAX_MESSAGE_BYTES, MAX_REVISIONS};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,10 +9,10 @@
 //! - S6: hybrid logical clock (HLC) timestamps are bounded.
 
 use super::World;
-use crate::law::Breach;
-use crate::law::records::{covers, goes_back, runs_ahead, version};
+use crate::invariants::Breach;
+use crate::invariants::records::{covers, goes_back, runs_ahead, version};
 use peer_core::Core;
-use peer_core::witness::OnDisk;
+use peer_core::inspect::OnDisk;
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_CLOCK_DRIFT;
 use peer_model::record::{Hlc, Key, Record, Stamp, Value};

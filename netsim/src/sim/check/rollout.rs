@@ -1,7 +1,7 @@
 //! Disruption budget checks (U1, U2, D2). See [`crate::invariants::rollout`].
 
 use super::World;
-use crate::law::rollout::is_replaced;
+use crate::invariants::rollout::is_replaced;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
 

@@ -10,12 +10,12 @@
 //! - U3: a paused update creates no new tasks, and a rollout's state only moves forward.
 
 use super::World;
-use crate::law::rollout::moves_forward_from_some;
-use crate::law::tasks::{Taken, goes_back_a_release, has_its_slot_alone, runs_alone, spreads_a_paused_release};
+use crate::invariants::rollout::moves_forward_from_some;
+use crate::invariants::tasks::{Taken, goes_back_a_release, has_its_slot_alone, runs_alone, spreads_a_paused_release};
 use crate::sim::engine::Container;
 use crate::sim::world::SECOND;
 use peer_core::Core;
-use peer_model::container::EngineOp;
+use peer_model::engine::EngineOp;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::{Availability, Liveness};
 use peer_model::record::{Key, Record, Term, Value};
@@ -227,7 +227,7 @@ fn misplaced(core: &Core, task: &Task, place: NodeId) -> Option<(&'static str, S
     }
     let spec = core.parsed(task.revision)?;
     let hostname = view.fact.as_ref().map_or("", |fact| fact.hostname.as_str());
-    if let Some(unmet) = crate::law::tasks::unmet_constraint(spec, hostname) {
+    if let Some(unmet) = crate::invariants::tasks::unmet_constraint(spec, hostname) {
         return Some(("P4", format!("{id:?} was assigned to {hostname}, which violates {unmet}")));
     }
     let mut taken = Taken::default();

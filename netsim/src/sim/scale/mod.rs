@@ -2,8 +2,8 @@
 //! results.
 
 pub mod cluster;
-pub(in crate::sim) mod gauge;
-mod placing;
+pub(in crate::sim) mod metrics;
+mod scheduler_bench;
 
 use super::plan::MAX_NODES;
 use cluster::{Cluster, Rest, Times};
@@ -70,7 +70,7 @@ pub struct Figure {
 /// process. Returns `None` if a core fails to boot.
 pub fn place(nodes: usize, cpu: fn() -> f64) -> Option<Figure> {
     let tasks = nodes * 50;
-    let placing = placing::place(nodes, tasks, cpu)?;
+    let placing = scheduler_bench::place(nodes, tasks, cpu)?;
     let text = format!(
         "{} tasks on {} nodes in {:.0} ms simulated, {:.2} CPU-s on the leader; planning again takes {:.0} ms",
         placing.placed, placing.nodes_used, placing.took_ms, placing.cpu_secs, placing.replan_ms

@@ -127,7 +127,7 @@ impl World {
             Notice::ElectorateChanged { voters } => self.probe_electorate(voters),
             Notice::RolloutState { state: "rollback_completed", .. } => self.probes.hit("a rollback completed"),
             Notice::RolloutState { state: "completed", .. } => self.probes.hit("an update completed"),
-            Notice::Warning(text) if text.contains("disk was restored") => self.probes.hit(crate::sim::probes::REWOUND),
+            Notice::Warning(text) if text.contains("disk was restored") => self.probes.hit(crate::sim::coverage::REWOUND),
             _ => {}
         }
     }

@@ -5,9 +5,9 @@
 //! state with the ground truth.
 
 mod effects;
-mod life;
+mod lifecycle;
 
-use super::agenda::Agenda;
+use super::event_queue::Agenda;
 use super::check::{Checks, Violation};
 use super::clock::Clock;
 use super::disk::{Disk, Writes};
@@ -15,15 +15,15 @@ use super::engine::{Engine, EngineEv};
 use super::hash::Hash;
 use super::mesh::{Clients, Mesh, MeshEv};
 use super::net::Net;
-use super::operator::Asked;
+use super::workload::Asked;
 use super::plan::Plan;
-use super::probes::Probes;
+use super::coverage::Probes;
 use super::rng::Rng;
-use super::scale::gauge::{self, Gauge};
+use super::scale::metrics::{self, Gauge};
 use super::trace::{Mark, Trace};
 use peer_core::Core;
-use peer_core::face::*;
-use peer_model::container::OpId;
+use peer_core::io::*;
+use peer_model::engine::OpId;
 use peer_model::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use peer_model::node::Availability;
 use peer_model::record::{Key, Stamp, Term};

@@ -10,7 +10,7 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 mod merge;
-mod node;
+mod local;
 mod remote;
 
 pub use merge::merge;
@@ -18,7 +18,7 @@ pub use peer_engine::logs::{LogAsk, LogItem, LogLine};
 pub use remote::KIND;
 
 use peer_engine::AnyEngine;
-use peer_model::container::Owner;
+use peer_model::engine::Owner;
 use peer_model::ids::NodeId;
 use peer_transport::Net;
 use std::net::SocketAddr;
@@ -73,7 +73,7 @@ impl Logs {
     }
 
     fn here(&self, ask: LogAsk) -> LogStream {
-        node::open(self.engine.clone(), self.owner, ask)
+        local::open(self.engine.clone(), self.owner, ask)
     }
 }
 

@@ -4,7 +4,7 @@
 //! `Peer`.
 
 pub mod cluster;
-pub mod fields;
+pub mod raw_object;
 pub mod mesh;
 pub mod node;
 pub mod object;

@@ -2,7 +2,7 @@
 
 use super::Version;
 use peer_core::view::NodeView;
-use peer_model::generic;
+use peer_model::generic_resources;
 use peer_model::node::{EngineState, Liveness, NodeFact};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -178,8 +178,8 @@ fn description<'a>(fact: Option<&'a NodeFact>, trust_root: &'a str) -> Descripti
 
 /// Returns one entry for each named resource, and a count for each other resource kind.
 fn generic_resources(labels: &BTreeMap<String, String>) -> Vec<GenericResource> {
-    let names = labels.get(generic::NAMES).map(|text| generic::parse_names(text)).unwrap_or_default();
-    let counted = generic::of_node(labels).into_iter().filter(|(kind, _)| !names.contains_key(kind));
+    let names = labels.get(generic_resources::NAMES).map(|text| generic_resources::parse_names(text)).unwrap_or_default();
+    let counted = generic_resources::of_node(labels).into_iter().filter(|(kind, _)| !names.contains_key(kind));
     let discrete = |(kind, value)| GenericResource {
         named_resource_spec: None,
         discrete_resource_spec: Some(Discrete { kind, value }),

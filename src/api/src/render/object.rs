@@ -1,7 +1,7 @@
 //! Docker's `Secret`, `Config` and `NetworkResource` objects.
 
 use super::Version;
-use super::fields::Fields;
+use super::raw_object::Fields;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_core::view::ObjectView;

@@ -1,6 +1,6 @@
 //! Docker's `Service` object.
 
-use super::fields::Fields;
+use super::raw_object::Fields;
 use super::{Port, Version, spec};
 use peer_core::view::ServiceView;
 use peer_model::rollout::RolloutState;

@@ -3,7 +3,7 @@
 //! The submitted spec is preserved, and the fields that Docker always sets are added.
 //! `insertDefaults` also adds the defaults from Swarm's api/defaults/service.go.
 
-use super::fields::Fields;
+use super::raw_object::Fields;
 use serde::Serialize;
 use serde_json::json;
 

@@ -4,7 +4,7 @@
 //! attempts. Each past attempt is therefore reported as a separate task with a derived id, and
 //! `service ps` lists it below the current one.
 
-use super::fields::Fields;
+use super::raw_object::Fields;
 use super::{Port, Version, spec};
 use peer_core::view::TaskView;
 use peer_model::ids::{ServiceId, TaskId};

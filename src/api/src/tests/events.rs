@@ -2,7 +2,7 @@
 
 use super::Server;
 use crate::events::Events;
-use peer_core::chronicle::{Happening, Kind};
+use peer_core::cluster_events::{Happening, Kind};
 use peer_model::time::Wall;
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -3,7 +3,7 @@
 use super::views;
 use crate::backend::{Backend, Snapshot, Want};
 use futures_util::future::{BoxFuture, ready};
-use peer_core::face::{Accepted, Refused, Reply, Request};
+use peer_core::io::{Accepted, Refused, Reply, Request};
 use peer_core::view::{ObjectView, RevisionView, ServiceView};
 use peer_model::ids::ServiceId;
 use peer_model::object::ObjectKind;

@@ -4,7 +4,7 @@ use super::{Server, views};
 use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use peer_core::face::{Accepted, Refused, Request as CoreRequest};
+use peer_core::io::{Accepted, Refused, Request as CoreRequest};
 use peer_core::view::NodeView;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_API_BODY_BYTES;

@@ -4,7 +4,7 @@ mod docker_cli;
 mod events;
 mod fake;
 mod http;
-mod passing;
+mod passthrough;
 pub mod views;
 mod visualizer;
 
@@ -15,7 +15,7 @@ use fake::Fake;
 use peer_engine::{Bridges, DockerEngine};
 use peer_identity::secret_cipher::Vault;
 use peer_mesh::{DataPlane, PortView, ReplicaState, ReplicaView, Totals, TunnelKind, View};
-use peer_model::container::Owner;
+use peer_model::engine::Owner;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol};
 use peer_routing::RouteTable;

@@ -12,7 +12,7 @@ macro_rules! outln {
 
 mod chaos;
 mod node;
-mod stage;
+mod cluster;
 mod tour;
 
 use super::start::{dashboard, failed, runtime};
@@ -21,7 +21,7 @@ use clap::Args;
 use peer_cli::CliError;
 use peer_cli::console::Console;
 use peer_demo::greeter::{self, Greeter};
-use stage::Stage;
+use cluster::Stage;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;

@@ -1,6 +1,6 @@
 //! `peer demo --tour`: a scripted tour that explains and runs ordinary `peer` commands.
 
-use super::stage::{SERVICE, Stage};
+use super::cluster::{SERVICE, Stage};
 use anyhow::{Context, ensure};
 use peer_cli::CliError;
 use peer_cli::client::Client;

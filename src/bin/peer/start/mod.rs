@@ -2,11 +2,11 @@
 //!
 //! All flags are validated before anything is changed on the machine.
 
-mod failed;
+mod errors;
 #[cfg(test)]
 mod tests;
 
-pub use failed::failed;
+pub use errors::failed;
 
 use crate::logging::{LogArgs, log_to_stderr};
 use clap::Args;

@@ -4,7 +4,7 @@ use super::{missing, path};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::go::{capital, long_time, size};
+use crate::units::{capital, long_time, size};
 use crate::json::{flag, is_there, list, number, pairs, text};
 use crate::service::{Shape, one_error, show};
 use clap::Args;

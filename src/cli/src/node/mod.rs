@@ -5,7 +5,7 @@ mod inspect;
 use super::client::{Answer, Client, escaped, no_such, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::go::capital;
+use super::units::capital;
 use super::json::{child, flag, index, is_there, items, put, text};
 use super::list::{self, ListArgs, Row};
 use super::service::{one_error, tell_warnings};

@@ -7,20 +7,20 @@
 //! a few polls. Keep our own progress lines within 80 columns, because the terminal cuts off longer
 //! lines.
 
-mod screen;
-mod tally;
+mod display;
+mod counts;
 
 use super::client::{ApiError, Client, escaped, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::go::{self, Nanos};
+use super::units::{self, Nanos};
 use super::json::{flag, items, number, text};
-use super::reason;
+use super::task_error;
 use super::service::{one_error, path};
-use screen::{OVERALL, Screen};
+use display::{OVERALL, Screen};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
-use tally::{Course, MAX_ERROR_CHARS, Tally};
+use counts::{Course, MAX_ERROR_CHARS, Tally};
 
 /// Default time between two polls.
 pub const POLL: Duration = Duration::from_millis(150);
@@ -326,7 +326,7 @@ impl<'a> Follow<'a> {
         let task = self.client.get(&format!("/tasks/{}", escaped(task))).await.unwrap_or_default();
         match text(&task, "/Status/Err") {
             "" => String::new(),
-            error => format!(" ({})", reason::short(error.strip_prefix("task: ").unwrap_or(error), MAX_ERROR_CHARS)),
+            error => format!(" ({})", task_error::short(error.strip_prefix("task: ").unwrap_or(error), MAX_ERROR_CHARS)),
         }
     }
 
@@ -413,7 +413,7 @@ impl<'a> Follow<'a> {
 /// Returns true if all running tasks started before the update completed. A task that started later
 /// has not passed its monitor period yet.
 fn covers(service: &Value, tally: &Tally, now: jiff::Timestamp) -> bool {
-    let since = go::age(text(service, "/UpdateStatus/CompletedAt"), now);
+    let since = units::age(text(service, "/UpdateStatus/CompletedAt"), now);
     since.is_none_or(|since| tally.running_for(now) >= since)
 }
 
@@ -442,7 +442,7 @@ fn monitor(service: &Value, rolling_back: bool) -> Duration {
 
 /// Returns how long a running task has been running.
 fn ran_for(task: &Value, now: jiff::Timestamp) -> Duration {
-    go::age(text(task, "/Status/Timestamp"), now).unwrap_or_default()
+    units::age(text(task, "/Status/Timestamp"), now).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -369,7 +369,7 @@ fn the_task_that_lags_counts_and_dead_nodes_dont() {
         task("done", 2, "a", "shutdown", "running"),
     ]);
     let tally = Tally::of(&service, &tasks, &nodes);
-    assert_eq!(tally::chosen(&tally), ["new", "done"]);
+    assert_eq!(counts::chosen(&tally), ["new", "done"]);
     assert!(!tally.converged());
 }
 

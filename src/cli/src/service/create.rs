@@ -2,14 +2,14 @@
 
 use super::mounts::Mount;
 use super::ports::Ports;
-use super::refs::Refs;
-use super::settings::{Settings, put_label};
+use super::references::Refs;
+use super::flags::{Settings, put_label};
 use super::values::{self, Ulimit};
 use crate::error::CliError;
 use crate::json::{Object, child, put, put_list, put_text, put_texts};
 use clap::Args;
 use peer_model::spec::PortOptions;
-use peer_model::spec::hardware::{self, Device};
+use peer_model::spec::devices::{self, Device};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
@@ -146,7 +146,7 @@ impl Create {
             }
         }
         if !self.device.is_empty() {
-            put_label(&mut spec, hardware::DEVICES, &hardware::list(&self.device));
+            put_label(&mut spec, devices::DEVICES, &devices::list(&self.device));
         }
         self.settings.apply(&mut spec)?;
         Ok(spec)

@@ -1,15 +1,15 @@
 //! `peer service history`: lists the revisions that a service can be rolled back to.
 
-use super::changes;
+use super::revision_summary;
 use super::image::familiar;
 use super::path;
 use crate::client::{Client, escaped};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::go;
+use crate::units;
 use crate::json::{flag, is_there, items, number, pending, text};
 use crate::list::{self, ListArgs, Row};
-use crate::reason;
+use crate::task_error;
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -93,9 +93,9 @@ fn row(revision: &Value, before: Option<&Value>, rollout: &str, no_trunc: bool, 
     let notes = [current, rollout, left, fallback, text(revision, "/Note")].into_iter().filter(|note| !note.is_empty());
     let note = notes.collect::<Vec<_>>().join(", ");
     let spec = |revision: &Value| revision.get("Spec").cloned().unwrap_or_default();
-    let changes = before.map(|before| changes::in_words(&spec(before), &spec(revision))).unwrap_or_default();
-    let changes = reason::short(&changes, if no_trunc { usize::MAX } else { MAX_CHANGES_CHARS });
-    let created = go::ago(text(revision, "/CreatedAt"), now);
+    let changes = before.map(|before| revision_summary::in_words(&spec(before), &spec(revision))).unwrap_or_default();
+    let changes = task_error::short(&changes, if no_trunc { usize::MAX } else { MAX_CHANGES_CHARS });
+    let created = units::ago(text(revision, "/CreatedAt"), now);
     Row::new(number_text.clone(), &FIELDS, vec![number_text, image, replicas, created, changes, note])
 }
 

@@ -5,7 +5,7 @@ use super::ports::options_of;
 use crate::client::{Client, no_such, with_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::go;
+use crate::units;
 use crate::json::{flag, indented, is_there, list, number, pairs, pending, text, texts};
 use crate::template;
 use clap::Args;
@@ -192,10 +192,10 @@ fn update_status(page: &mut Page, service: &Value, now: Timestamp) {
     page.line("UpdateStatus:");
     page.field(" State:\t\t", state);
     if is_there(service, "/UpdateStatus/StartedAt") {
-        page.field(" Started:\t", go::ago(text(service, "/UpdateStatus/StartedAt"), now));
+        page.field(" Started:\t", units::ago(text(service, "/UpdateStatus/StartedAt"), now));
     }
     if state == "completed" && is_there(service, "/UpdateStatus/CompletedAt") {
-        page.field(" Completed:\t", go::ago(text(service, "/UpdateStatus/CompletedAt"), now));
+        page.field(" Completed:\t", units::ago(text(service, "/UpdateStatus/CompletedAt"), now));
     }
     page.field(" Message:\t", text(service, "/UpdateStatus/Message"));
 }
@@ -228,11 +228,11 @@ fn pace(page: &mut Page, service: &Value, which: &str) {
     page.line(&format!("{which}Config:"));
     page.field(" Parallelism:\t", number(config, "/Parallelism"));
     if number(config, "/Delay") > 0 {
-        page.field(" Delay:\t\t", go::duration(number(config, "/Delay")));
+        page.field(" Delay:\t\t", units::duration(number(config, "/Delay")));
     }
     page.field(" On failure:\t", text(config, "/FailureAction"));
     if number(config, "/Monitor") > 0 {
-        page.field(" Monitoring Period: ", go::duration(number(config, "/Monitor")));
+        page.field(" Monitoring Period: ", units::duration(number(config, "/Monitor")));
     }
     page.field(" Max failure ratio: ", config.get("MaxFailureRatio").and_then(Value::as_f64).unwrap_or_default());
     let order = text(config, "/Order");
@@ -323,7 +323,7 @@ fn resources(page: &mut Page, service: &Value) {
             page.field("  CPU:\t\t", cpus as f64 / 1e9);
         }
         if memory > 0 {
-            page.field("  Memory:\t", go::size(memory));
+            page.field("  Memory:\t", units::size(memory));
         }
         if pids > 0 {
             page.field("  PIDs:\t\t", pids);
@@ -354,7 +354,7 @@ fn health(page: &mut Page, service: &Value) {
     let Some(check) = service.pointer("/Spec/TaskTemplate/ContainerSpec/Healthcheck").filter(|c| c.is_object()) else {
         return;
     };
-    let period = |key: &str| go::duration(number(check, key));
+    let period = |key: &str| units::duration(number(check, key));
     // Docker's template omits the newline after the ports. Here the newline is kept.
     if page.0.ends_with(" \n") {
         page.0.pop();

@@ -5,7 +5,7 @@ use super::path;
 use crate::client::{Client, escaped, with_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::go::{Since, since};
+use crate::units::{Since, since};
 use crate::json::{items, number, text};
 use crate::list::short;
 use clap::Args;

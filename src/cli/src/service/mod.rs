@@ -1,11 +1,11 @@
 //! `peer service`: command dispatch and the commands that modify services. Flag parsing and most
 //! read-only commands are in submodules.
 
-mod changes;
+mod revision_summary;
 mod create;
 pub mod csv;
-mod edit;
-mod flags;
+mod update;
+mod error_paths;
 mod history;
 pub mod image;
 mod inspect;
@@ -13,15 +13,15 @@ pub mod list;
 mod logs;
 mod mounts;
 pub mod ports;
-mod refs;
-mod settings;
+mod references;
+mod flags;
 #[cfg(test)]
 mod tests;
 pub mod values;
 
 #[cfg(test)]
-pub use flags::fields_with_flags;
-pub use flags::{entry_of, part_of};
+pub use error_paths::fields_with_flags;
+pub use error_paths::{entry_of, part_of};
 pub use inspect::{Shape, show};
 pub use values::pair;
 
@@ -32,9 +32,9 @@ use super::json::{Object, child, index, into_object, put, text, texts};
 use super::progress::{self, Doing, Limits};
 use super::tasks;
 use clap::{Args, Subcommand};
-use flags::By;
+use error_paths::By;
 use serde_json::Value;
-use settings::{How, Waiting};
+use flags::{How, Waiting};
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes. Each attempt
 /// reads the service again.
@@ -52,7 +52,7 @@ pub enum ServiceCommand {
     /// Display detailed information on one or more services
     Inspect(inspect::Inspect),
     /// Update a service and wait until the rollout is complete
-    Update(Box<edit::Update>),
+    Update(Box<update::Update>),
     /// Scale one or more replicated services
     Scale(Scale),
     /// Roll back a service to an earlier revision
@@ -172,7 +172,7 @@ async fn create(args: &create::Create, client: &Client, console: &mut Console) -
     let image = resolve_image(&mut spec, &args.settings.how, client).await?;
     let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned();
     let answer = client.post_with("/services/create", Some(&Value::Object(spec)), image.auth.as_deref()).await;
-    let answer = flags::warned(answer.map_err(|error| flags::refused(error, By::Create))?, By::Create);
+    let answer = error_paths::warned(answer.map_err(|error| error_paths::refused(error, By::Create))?, By::Create);
     image.tell(console);
     let held = tell_warnings(&answer, console);
     let id = text(&answer, "/ID").to_owned();
@@ -220,7 +220,7 @@ async fn resolve_image(spec: &mut Object, how: &How, client: &Client) -> Result<
     Ok(Resolved { auth: stored.filter(|_| send), warnings })
 }
 
-async fn update(args: &edit::Update, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn update(args: &update::Update, client: &Client, console: &mut Console) -> Result<(), CliError> {
     if args.rollback {
         let mut spec = read(&args.service, client).await?.1;
         let before = spec.clone();
@@ -265,9 +265,9 @@ async fn update(args: &edit::Update, client: &Client, console: &mut Console) -> 
         match client.post_with(&path, Some(&Value::Object(spec)), image.auth.as_deref()).await {
             Err(error) if error.is_out_of_sequence() && attempt < ATTEMPTS => {}
             answer => {
-                let answer = answer.map_err(|error| flags::refused(error, By::Update))?;
+                let answer = answer.map_err(|error| error_paths::refused(error, By::Update))?;
                 image.tell(console);
-                let held = tell_warnings(&flags::warned(answer, By::Update), console);
+                let held = tell_warnings(&error_paths::warned(answer, By::Update), console);
                 if unchanged && !is_held_up(&service) {
                     console.note(&format!("nothing to change: {} already matches the given flags", args.service));
                     args.targets_meant(&service).iter().for_each(|meant| console.note(meant));
@@ -365,7 +365,7 @@ async fn scale_one(
     let mut attempt = 1;
     loop {
         let (found, mut spec) = read(service, client).await?;
-        settings::set_replicas(child(&mut spec, "Mode"), replicas).map_err(|()| {
+        flags::set_replicas(child(&mut spec, "Mode"), replicas).map_err(|()| {
             CliError::new(format!("{service}: scale can only be used with replicated or replicated-job mode"))
         })?;
         let id = text(&found, "/ID").to_owned();

@@ -1,7 +1,7 @@
 //! Parser for `--mount type=bind|volume|tmpfs,source=,target=,readonly,...`.
 
 use super::csv;
-use crate::go::{Bytes, parse_bool};
+use crate::units::{Bytes, parse_bool};
 use crate::json::{Object, child, put, put_text, put_true};
 use serde_json::{Value, json};
 

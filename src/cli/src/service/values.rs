@@ -33,7 +33,7 @@ pub fn gpus(text: &str) -> Result<String, String> {
     if ["", "none"].contains(&text) {
         return Ok(String::new());
     }
-    text.parse::<peer_model::spec::hardware::Gpus>().map(|_| text.to_owned())
+    text.parse::<peer_model::spec::devices::Gpus>().map(|_| text.to_owned())
 }
 
 /// Validates `--stop-after-disconnect`, and returns "" for `none`.
@@ -46,7 +46,7 @@ pub fn disconnect(text: &str) -> Result<String, String> {
 
 /// Parses a generic resource: `KIND=NUMBER`, for example `gpu=2`.
 pub fn generic(text: &str) -> Result<(String, u64), String> {
-    let mut parsed = peer_model::generic::parse(text)?.into_iter();
+    let mut parsed = peer_model::generic_resources::parse(text)?.into_iter();
     match (parsed.next(), parsed.next()) {
         (Some(one), None) => Ok(one),
         _ => Err("expected KIND=NUMBER, for example gpu=2".to_owned()),

@@ -4,7 +4,7 @@
 //! updated if it differs.
 
 use super::compose::{self, FileObject, IMAGE, Stack};
-use super::keys::{self, refused, refused_at, tell_once};
+use super::error_paths::{self, refused, refused_at, tell_once};
 use super::{Files, Resolve, diff};
 use crate::client::{ApiError, Client, escaped, with_query};
 use crate::console::Console;
@@ -189,7 +189,7 @@ pub async fn service(
         console.line(&format!("Creating service {}", service.name))?;
         let answer = client.post_with("/services/create", Some(&Value::Object(spec)), auth.as_deref()).await;
         let answer = answer.map_err(|error| refused(error, &service.short))?;
-        let held = keys::tell_warnings(&answer, &service.short, console);
+        let held = error_paths::tell_warnings(&answer, &service.short, console);
         return Ok(done(text(&answer, "/ID"), held, true));
     };
     let (id, old_spec) = (text(old, "/ID"), old.get("Spec").unwrap_or(&Value::Null));
@@ -215,7 +215,7 @@ pub async fn service(
     let to = with_query(&format!("{}/update", path(id)), &parameters);
     let answer = client.post_with(&to, Some(&Value::Object(spec)), auth.as_deref()).await;
     let answer = answer.map_err(|error| refused(error, &service.short))?;
-    let held = keys::tell_warnings(&answer, &service.short, console);
+    let held = error_paths::tell_warnings(&answer, &service.short, console);
     Ok(done(id, held, true))
 }
 

@@ -4,7 +4,7 @@
 
 use super::{Diff, apply, compose, existing};
 use crate::client::{ApiError, Client, escaped, no_such};
-use crate::compare::{Difference, differences};
+use crate::spec_diff::{Difference, differences};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::json::{items, text};

@@ -7,7 +7,7 @@
 mod apply;
 pub mod compose;
 mod diff;
-mod keys;
+mod error_paths;
 mod rollback;
 
 pub use apply::STAMP;
@@ -15,7 +15,7 @@ pub use apply::STAMP;
 use super::client::{Client, escaped, no_such, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::go::Nanos;
+use super::units::Nanos;
 use super::json::{items, number, pairs, text};
 use super::list::{self, ListArgs, Row};
 use super::progress::{self, Doing, Limits, Wait};

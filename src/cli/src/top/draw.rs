@@ -3,7 +3,7 @@
 //! The screen shows all sections stacked, or only the selected one. Colour never carries
 //! information that the text lacks.
 
-use super::picture::{Mood, Part, Picture, Row};
+use super::model::{Mood, Part, Picture, Row};
 use jiff::Timestamp;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};

@@ -4,7 +4,7 @@
 //! text.
 
 mod draw;
-mod picture;
+mod model;
 mod screen;
 
 use super::client::{Client, with_query};
@@ -12,7 +12,7 @@ use super::console::Console;
 use super::error::CliError;
 use super::events::Lines;
 use clap::Args;
-use picture::Picture;
+use model::Picture;
 use screen::{Key, Screen};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};

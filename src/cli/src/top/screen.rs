@@ -3,7 +3,7 @@
 //! The terminal is restored on every exit path: a key, a signal, an error or a panic.
 
 use super::draw::{self, Press, State};
-use super::picture::Picture;
+use super::model::Picture;
 use crate::error::{CliError, wants_colours};
 use jiff::Timestamp;
 use ratatui::DefaultTerminal;

@@ -19,14 +19,14 @@
 
 pub mod greeter;
 mod log;
-mod world;
+mod containers;
 
-use super::probe::{Seen, probe};
+use super::readiness::{Seen, probe};
 use super::{Changes, Engine, refused};
 use crate::logs::{LogAsk, LogItem};
 use futures_util::{StreamExt, stream};
-use peer_model::container::{ContainerState, EngineInfo, EngineOp, ObservedContainer, OpError, Owner};
-use peer_model::generic;
+use peer_model::engine::{ContainerState, EngineInfo, EngineOp, ObservedContainer, OpError, Owner};
+use peer_model::generic_resources;
 use peer_model::ids::TaskId;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use world::{Reach, World};
+use containers::{Reach, World};
 
 // Slightly less than the latencies of a local Docker Engine.
 const PULL_TAKES: Duration = Duration::from_millis(60);
@@ -157,8 +157,8 @@ impl Engine for DemoEngine {
             nano_cpus: cpus.saturating_mul(1_000_000_000),
             memory_bytes: 8 << 30,
             labels: BTreeMap::from([
-                (generic::LABEL.to_owned(), "demo-slot=2,demo-unit=2".to_owned()),
-                (generic::NAMES.to_owned(), "demo-unit=north,demo-unit=south".to_owned()),
+                (generic_resources::LABEL.to_owned(), "demo-slot=2,demo-unit=2".to_owned()),
+                (generic_resources::NAMES.to_owned(), "demo-unit=north,demo-unit=south".to_owned()),
             ]),
         })
     }

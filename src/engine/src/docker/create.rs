@@ -5,11 +5,11 @@ use bollard::models::{
     ContainerCreateBody, DeviceMapping, DeviceRequest, EndpointSettings, HealthConfig, HostConfig, HostConfigLogConfig,
     NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
-use peer_model::container::{
+use peer_model::engine::{
     ContainerPlan, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_SERVICE, LABEL_TASK, OpError, Owner,
 };
 use peer_model::object::PlannedNetwork;
-use peer_model::spec::hardware::{Device, Gpus};
+use peer_model::spec::devices::{Device, Gpus};
 use peer_model::spec::{ContainerSpec, HOST_NETWORK, Healthcheck, Mount, MountKind, PublishedPort, Resources};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};

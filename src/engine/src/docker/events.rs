@@ -11,7 +11,7 @@ use bollard::models::{ContainerInspectResponse, EventMessage};
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, stream};
-use peer_model::container::{ContainerState, ObservedContainer, OpError, Owner};
+use peer_model::engine::{ContainerState, ObservedContainer, OpError, Owner};
 use peer_model::time::Wall;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

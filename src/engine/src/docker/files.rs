@@ -9,7 +9,7 @@
 
 use super::refused;
 use bollard::models::{Mount, MountType};
-use peer_model::container::{ContainerPlan, ObservedContainer, OpError, Owner};
+use peer_model::engine::{ContainerPlan, ObservedContainer, OpError, Owner};
 use peer_model::object::PlannedFile;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};

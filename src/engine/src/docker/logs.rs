@@ -6,7 +6,7 @@ use crate::logs::{LogAsk, LogItem, LogLine};
 use bollard::container::LogOutput;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures_util::StreamExt;
-use peer_model::container::{ContainerState, ObservedContainer, OpError};
+use peer_model::engine::{ContainerState, ObservedContainer, OpError};
 use peer_model::ids::TaskId;
 use tokio::sync::mpsc;
 

@@ -15,7 +15,7 @@ mod observe;
 mod ping;
 mod pull;
 
-use super::probe::{Seen, probe};
+use super::readiness::{Seen, probe};
 use super::{Changes, Engine, clip, not_ours, ours, refused};
 use bollard::Docker;
 use bollard::errors::Error;
@@ -27,8 +27,8 @@ use bollard::query_parameters::{
     StartContainerOptions, StopContainerOptionsBuilder, WaitContainerOptions,
 };
 use futures_util::StreamExt;
-use peer_model::container::{ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError, Owner};
-use peer_model::generic::{self, Generic, Names};
+use peer_model::engine::{ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError, Owner};
+use peer_model::generic_resources::{self, Generic, Names};
 use peer_model::limits::CREATE_TIMEOUT;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -310,11 +310,11 @@ impl Engine for DockerEngine {
         let resources = info.generic_resources.unwrap_or_default();
         let generic = counted(&resources);
         if !generic.is_empty() {
-            labels.insert(generic::LABEL.to_owned(), generic::text(&generic));
+            labels.insert(generic_resources::LABEL.to_owned(), generic_resources::text(&generic));
         }
         let names = named(&resources);
         if !names.is_empty() {
-            labels.insert(generic::NAMES.to_owned(), generic::names_text(&names));
+            labels.insert(generic_resources::NAMES.to_owned(), generic_resources::names_text(&names));
         }
         Ok(EngineInfo {
             version: info.server_version.unwrap_or_default(),
@@ -474,8 +474,8 @@ mod tests {
             discrete_resource_spec: None,
         };
         let all = [discrete("ssd", 3), named("gpu", "UUID1"), named("gpu", "UUID2"), discrete("bad", -1)];
-        assert_eq!(generic::text(&counted(&all)), "bad=0,gpu=2,ssd=3");
-        assert_eq!(generic::names_text(&super::named(&all)), "gpu=UUID1,gpu=UUID2");
+        assert_eq!(generic_resources::text(&counted(&all)), "bad=0,gpu=2,ssd=3");
+        assert_eq!(generic_resources::names_text(&super::named(&all)), "gpu=UUID1,gpu=UUID2");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use bollard::models::{
     NetworkInspect,
 };
 use bollard::query_parameters::{InspectNetworkOptions, ListContainersOptionsBuilder};
-use peer_model::container::{ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError, Owner};
+use peer_model::engine::{ContainerPlan, LABEL_CLUSTER, LABEL_NETWORK, LABEL_TASK, OpError, Owner};
 use peer_model::ids::ClusterId;
 use peer_model::object::PlannedNetwork;
 use serde::Deserialize;

@@ -10,14 +10,14 @@
 
 use super::{DockerEngine, failed, ours};
 use crate::clip;
-use crate::probe::Seen;
+use crate::readiness::Seen;
 use bollard::models::{
     ContainerInspectResponse, ContainerState as DockerState, ContainerStateStatusEnum as Status, ContainerSummary,
     ContainerSummaryStateEnum as ListState, EndpointSettings, HealthStatusEnum,
 };
 use bollard::query_parameters::ListContainersOptionsBuilder;
-use peer_model::container::{ContainerState, Health, LABEL_CLUSTER, LABEL_NODE, ObservedContainer, OpError, Owner};
-use peer_model::generic::NAMES;
+use peer_model::engine::{ContainerState, Health, LABEL_CLUSTER, LABEL_NODE, ObservedContainer, OpError, Owner};
+use peer_model::generic_resources::NAMES;
 use peer_model::spec::HOST_NETWORK;
 use peer_model::time::Wall;
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -3,7 +3,7 @@
 //! It runs every two seconds, so the HTTP request is written by hand. A full HTTP client took about
 //! 1 ms per ping, a sixth of an idle agent's CPU time.
 
-use peer_model::container::OpError;
+use peer_model::engine::OpError;
 use std::io::{Error, ErrorKind};
 use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -8,7 +8,7 @@ use super::{DockerEngine, failed, status};
 use bollard::query_parameters::{CreateImageOptions, CreateImageOptionsBuilder};
 use futures_util::StreamExt;
 use hyper::header::{HeaderName, HeaderValue};
-use peer_model::container::OpError;
+use peer_model::engine::OpError;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 use std::time::Duration;

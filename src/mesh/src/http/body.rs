@@ -1,7 +1,7 @@
 //! Request and response bodies of the HTTP proxy.
 
 use super::pool::Lease;
-use crate::table::{Counted, Meter};
+use crate::routing::{Counted, Meter};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use std::pin::Pin;

@@ -21,8 +21,8 @@ pub use forward::MAX_REPLAYS;
 pub use pool::Pool;
 
 use super::copy::{IDLE_TIMEOUT, break_off};
-use super::reach::Ways;
-use super::table::Shared;
+use super::connector::Ways;
+use super::routing::Shared;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;

@@ -5,8 +5,8 @@
 //! table change. No connection to a deregistered replica can therefore remain.
 
 use super::body::Outgoing;
-use crate::reach::Replica;
-use crate::table::Shared;
+use crate::connector::Replica;
+use crate::routing::Shared;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response};

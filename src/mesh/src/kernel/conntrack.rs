@@ -5,7 +5,7 @@
 
 use super::netlink::{Attributes, Netlink, be16, be32, put};
 use super::rules::{MARK, Target};
-use crate::table::QUIET_AFTER;
+use crate::routing::QUIET_AFTER;
 use peer_model::spec::Protocol;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};

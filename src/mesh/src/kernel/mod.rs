@@ -21,7 +21,7 @@ mod rules;
 mod tests;
 mod view;
 
-use super::table::Shared;
+use super::routing::Shared;
 use super::{DataPlane, Events, TunnelKind, Tunnels, Userspace, View};
 use conntrack::{Entry, Flow, Timeouts, Which};
 use futures_util::future::BoxFuture;

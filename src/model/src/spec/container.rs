@@ -1,7 +1,7 @@
 //! Parser for `TaskTemplate.ContainerSpec`.
 
-use super::files::files;
-use super::read::{Field, quoted};
+use super::references::files;
+use super::json_cursor::{Field, quoted};
 use super::{ContainerSpec, Dns, Hardware, Healthcheck, Mount, MountKind, SpecError, Ulimit, image, template};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

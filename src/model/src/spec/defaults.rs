@@ -3,7 +3,7 @@
 //! All other content stays as the client sent it. Text that is not a JSON object is returned
 //! unchanged, although `parse` never accepts such text.
 
-use super::read::find_key;
+use super::json_cursor::find_key;
 use crate::ids::ObjectId;
 use crate::object::ObjectKind;
 use serde_json::{Map, Value, json};

@@ -6,24 +6,24 @@
 
 mod container;
 mod defaults;
-mod files;
-pub mod hardware;
+mod references;
+pub mod devices;
 mod image;
-mod once;
+mod at_most_once;
 mod parse;
 mod placement;
 mod port_options;
-mod read;
+mod json_cursor;
 pub mod template;
 pub use defaults::{is_unnamed, resolve_defaults, resolve_minimum, with_files_of, with_name};
-pub use files::{HOST_NETWORK, NETWORKS_ARE_LOCAL, target_path};
-pub use hardware::Hardware;
-pub use once::{STOP_AFTER_DISCONNECT, parse_disconnect};
+pub use references::{HOST_NETWORK, NETWORKS_ARE_LOCAL, target_path};
+pub use devices::Hardware;
+pub use at_most_once::{STOP_AFTER_DISCONNECT, parse_disconnect};
 pub use parse::{SpecError, parse, parse_with_warnings, warnings};
 pub use placement::is_within;
 pub use port_options::{AppProtocol, PortOptions, ProxyProtocol};
 
-use crate::generic::Generic;
+use crate::generic_resources::Generic;
 use crate::object::{FileRef, NetworkRef};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

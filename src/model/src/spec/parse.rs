@@ -7,15 +7,15 @@
 //! and returned.
 
 use super::container::container;
-use super::files::networks;
-use super::once::stop_after_disconnect;
+use super::references::networks;
+use super::at_most_once::stop_after_disconnect;
 use super::placement::placement;
-use super::read::{Field, quoted};
+use super::json_cursor::{Field, quoted};
 use super::{
     FailureAction, Hardware, LogDriver, Mode, Order, PortOptions, Protocol, PublishMode, PublishedPort, Resources,
     RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
 };
-use crate::generic::{self, Generic};
+use crate::generic_resources::{self, Generic};
 use crate::limits::{MAX_REPLICAS, MAX_SPEC_BYTES};
 use std::collections::BTreeSet;
 
@@ -233,7 +233,7 @@ fn generic(field: &Field<'_>) -> Result<Generic, SpecError> {
         }
         let discrete = item.at("DiscreteResourceSpec")?;
         let value = discrete.at("Value")?.count(MAX_SIGNED)?;
-        generic::add(&mut generic, discrete.at("Kind")?.text()?, value).map_err(|why| discrete.bad(why))?;
+        generic_resources::add(&mut generic, discrete.at("Kind")?.text()?, value).map_err(|why| discrete.bad(why))?;
     }
     Ok(generic)
 }

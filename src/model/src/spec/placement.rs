@@ -3,7 +3,7 @@
 //! The grammar is that of moby/swarmkit (`manager/constraint`). A constraint that can never match
 //! in Swarm is rejected here.
 
-use super::read::{Field, quoted};
+use super::json_cursor::{Field, quoted};
 use super::{Constraint, NodeAttribute, Placement, SpecError};
 use std::fmt;
 use std::net::IpAddr;

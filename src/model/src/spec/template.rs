@@ -7,7 +7,7 @@
 //! Docker reports a template error when the task starts. Here the fields and their types are known
 //! in advance, so errors are reported when the spec is parsed.
 
-use super::read::quoted;
+use super::json_cursor::quoted;
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::task::Slot;
 use go_template::{Data, Template};

@@ -4,7 +4,7 @@
 //! message.
 
 use crate::ids::{NodeId, TaskId};
-use crate::lease::Electorate;
+use crate::voter_set::Electorate;
 use crate::record::{Log, Record, Term};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,7 +5,7 @@
 //! reach its desired state.
 
 use super::*;
-use peer_model::container::Health;
+use peer_model::engine::Health;
 
 /// SplitMix64 random number generator. The seed determines the whole scenario.
 struct Dice(u64);
@@ -70,7 +70,7 @@ fn meddle(rig: &mut Rig, dice: &mut Dice) {
 }
 
 fn heal(rig: &mut Rig) {
-    rig.engine.behaviour = fake::Behaviour::default();
+    rig.engine.behaviour = fake_engine::Behaviour::default();
     rig.engine.observation_delay = Duration::ZERO;
     rig.routing_answers = true;
     if !rig.engine.up {

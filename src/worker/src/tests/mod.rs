@@ -1,14 +1,14 @@
 //! Test harness for the worker, with a fake engine on virtual time.
 
 mod chaos;
-mod fake;
-mod permits;
-mod stops;
-mod stories;
-mod troubles;
+mod fake_engine;
+mod fencing;
+mod shutdown;
+mod lifecycle;
+mod failures;
 
 use super::*;
-use fake::FakeEngine;
+use fake_engine::FakeEngine;
 use peer_model::ids::{ClusterId, NodeId, ServiceId};
 use peer_model::invariants;
 use peer_model::limits::DRAIN_GRACE;
@@ -252,7 +252,7 @@ impl Rig {
     /// stopped.
     fn check_stop(&self, what: &EngineOp) {
         let EngineOp::Stop { .. } = what else { return };
-        let Some((task, order)) = fake::task_of(what).and_then(|task| self.orders.get_key_value(&task)) else { return };
+        let Some((task, order)) = fake_engine::task_of(what).and_then(|task| self.orders.get_key_value(&task)) else { return };
         if order.ingress && self.recorded[task].phase == TaskPhase::Running {
             let told = |list: &[(Mono, TaskId)]| list.iter().any(|(at, of)| of == task && *at >= self.born);
             assert!(order.task.desired >= Desired::Shutdown, "stopped although its desired state is live");
@@ -299,7 +299,7 @@ impl Rig {
     }
 
     pub fn name(&self, id: u128, attempt: u32) -> String {
-        plan::container_name("web", &order(id, Desired::Running, spec()).task, attempt)
+        container_config::container_name("web", &order(id, Desired::Running, spec()).task, attempt)
     }
 
     /// Creates a harness in which task 1 is running.

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer_core::face::Event;
+use peer_core::io::Event;
 use peer_fuzz::{Node, boot, frames, id};
 use std::time::Duration;
 

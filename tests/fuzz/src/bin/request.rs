@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer_core::face::Request;
+use peer_core::io::Request;
 use peer_model::object::ObjectKind;
 use peer_fuzz::{Node, frames};
 use std::time::Duration;

@@ -5,7 +5,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use peer_core::face::{Event, Request};
+use peer_core::io::{Event, Request};
 use peer_fuzz::{Node, frames, id};
 use std::time::Duration;
 

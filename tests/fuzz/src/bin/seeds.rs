@@ -2,7 +2,7 @@
 //!
 //! The seeds include recorded traffic between two nodes, the disk of one node, and sample specs.
 
-use peer_core::face::{Event, Request};
+use peer_core::io::{Event, Request};
 use peer_fuzz::{Node, id, push_frame};
 use std::io;
 use std::path::Path;

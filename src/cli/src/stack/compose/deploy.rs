@@ -4,7 +4,7 @@
 use super::Report;
 use super::field::Field;
 use crate::error::CliError;
-use crate::go::{Bytes, NanoCpus, Nanos};
+use crate::units::{Bytes, NanoCpus, Nanos};
 use crate::json::{Object, child, put};
 use serde_json::{Value, json};
 

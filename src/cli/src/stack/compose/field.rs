@@ -5,7 +5,7 @@
 
 use super::Report;
 use crate::error::CliError;
-use crate::go::parse_bool;
+use crate::units::parse_bool;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::str::FromStr;

@@ -6,14 +6,14 @@
 mod deploy;
 mod extends;
 mod field;
-mod hardware;
+mod devices;
 mod interpolate;
 mod service;
-mod top;
+mod resources;
 mod volumes;
 
 pub use interpolate::Variables;
-pub use top::{FileObject, Network};
+pub use resources::{FileObject, Network};
 
 use crate::error::CliError;
 use crate::json::Object;
@@ -352,9 +352,9 @@ fn convert(whole: &Value, profiles: &[String], context: &Context<'_>, report: &m
     }
     let section = |key: &'static str| Field::of(key, whole.get(key).filter(|v| !v.is_null()).unwrap_or(&none));
     let volumes = volumes::volumes(&section("volumes"), context, report)?;
-    let mut secrets = top::files(&section("secrets"), top::Kind::Secret, context, report)?;
-    let mut configs = top::files(&section("configs"), top::Kind::Config, context, report)?;
-    let mut networks = top::networks(&section("networks"), context, report)?;
+    let mut secrets = resources::files(&section("secrets"), resources::Kind::Secret, context, report)?;
+    let mut configs = resources::files(&section("configs"), resources::Kind::Config, context, report)?;
+    let mut networks = resources::networks(&section("networks"), context, report)?;
     let given = service::Given { volumes: &volumes, secrets: &secrets, configs: &configs, networks: &networks };
     let (mut services, mut failed) = (Vec::new(), Vec::new());
     let mut used = service::Used::default();

@@ -3,11 +3,11 @@
 
 use super::field::Field;
 use super::interpolate::dotenv;
-use super::top::{FileObject, Network};
+use super::resources::{FileObject, Network};
 use super::volumes::{Volume, mount, tmpfs};
-use super::{Context, IMAGE, NAMESPACE, Report, Service, deploy, hardware, text_of};
+use super::{Context, IMAGE, NAMESPACE, Report, Service, deploy, devices, text_of};
 use crate::error::CliError;
-use crate::go::Nanos;
+use crate::units::Nanos;
 use crate::json::{Object, child, put};
 use crate::service::csv::Words;
 use crate::service::ports::{Port, Ports};
@@ -149,7 +149,7 @@ pub fn service(
     if let Some(of) = field.get("deploy").and_then(|deploy| deploy.get("labels")) {
         labels.extend(of.labels()?);
     }
-    labels.extend(hardware::labels(field, report)?);
+    labels.extend(devices::labels(field, report)?);
     put(&mut spec, "Labels", json!(labels));
     let task = child(&mut spec, "TaskTemplate");
     let container = child(task, "ContainerSpec");

@@ -1,10 +1,10 @@
 //! Conversion of top-level volumes and of a service's volume, bind and tmpfs mounts.
 
 use super::field::Field;
-use super::top::{labelled, name_of};
+use super::resources::{labelled, name_of};
 use super::{Context, Report};
 use crate::error::CliError;
-use crate::go::Bytes;
+use crate::units::Bytes;
 use crate::json::{Object, child, put, put_true};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -1,0 +1,145 @@
+//! Test harness that exposes the simulated drivers without the cores.
+//!
+//! The test receives the events that a core would receive. The suites in `tests/conformance` run
+//! against both the simulated and the real drivers, so that the two cannot diverge.
+
+use super::plan::{Plan, Weather};
+use super::world::{SECOND, World};
+use peer_core::io::{Event, PersistId};
+use peer_model::engine::{EngineOp, OpId};
+use peer_model::ids::NodeId;
+use std::collections::{BTreeMap, VecDeque};
+
+/// An atomic batch of disk writes. A value of `None` deletes the key.
+pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
+
+/// Maximum virtual time to wait for an event.
+const PATIENCE_US: u64 = 300 * SECOND;
+
+/// A simulated cluster in which the test takes the place of the cores. Nodes are addressed by
+/// index.
+pub struct Rig {
+    world: World,
+    heard: Vec<VecDeque<Event>>,
+}
+
+impl Rig {
+    /// Creates `nodes` nodes and runs until all have started.
+    pub fn new(seed: u64, nodes: usize) -> Self {
+        let weather = Weather {
+            floor_us: 200,
+            jitter_us: 400,
+            loss_permille: 20,
+            double_permille: 0,
+            disk_us: 2_000,
+            engine_us: 20_000,
+            drift_ppm: 100,
+            wall_off_ms: 0,
+            client_every_ms: 0,
+            leave_dead: false,
+            retention_s: None,
+        };
+        let plan = Plan {
+            seed,
+            profile: "rig".to_owned(),
+            story: String::new(),
+            guards: String::new(),
+            nodes,
+            // The fault phase never ends.
+            secs: u64::MAX / (2 * SECOND),
+            weather,
+            ops: Vec::new(),
+            faults: Vec::new(),
+        };
+        let mut world = World::new(plan);
+        world.tap = Some(Vec::new());
+        let mut rig = Self { world, heard: (0..nodes).map(|_| VecDeque::new()).collect() };
+        // The cores boot, but receive no events afterwards.
+        rig.advance_until(|rig| rig.world.live().count() == nodes);
+        rig
+    }
+
+    /// Runs until `done` returns true. Returns false on timeout.
+    fn advance_until(&mut self, done: impl Fn(&Self) -> bool) -> bool {
+        let end = self.world.now + PATIENCE_US;
+        while !done(self) {
+            if self.world.now > end || !self.world.advance() {
+                return false;
+            }
+            for (node, event) in self.world.tap.iter_mut().flat_map(|tap| tap.drain(..)) {
+                self.heard[node].push_back(event);
+            }
+        }
+        true
+    }
+
+    /// Returns the next event for this node's core, or `None` if none arrives within five minutes
+    /// of virtual time.
+    pub fn next(&mut self, node: usize) -> Option<Event> {
+        self.advance_until(|rig| !rig.heard[node].is_empty());
+        self.heard[node].pop_front()
+    }
+
+    /// Returns the id of a node.
+    pub fn id(&self, node: usize) -> NodeId {
+        self.world.nodes[node].id
+    }
+
+    /// Returns the index of the node with this id.
+    pub fn index_of(&self, node: NodeId) -> Option<usize> {
+        self.world.index_of(node)
+    }
+
+    /// Submits an operation to a node's engine.
+    pub fn engine(&mut self, node: usize, op: OpId, what: EngineOp) {
+        self.world.engine_ask(node, op, what);
+    }
+
+    /// Makes a node's engine unreachable, or reachable again. Its containers keep running.
+    pub fn engine_outage(&mut self, node: usize, down: bool) {
+        if down {
+            self.world.engine_down(node, PATIENCE_US, false);
+        } else {
+            self.world.nodes[node].engine_back_at = self.world.now;
+            self.world.engine_back(node);
+        }
+    }
+
+    /// Issues a batch of disk writes. `is_retry` marks the retry after a failed write.
+    pub fn persist(&mut self, node: usize, id: PersistId, writes: Writes, again: bool) {
+        self.world.persist(node, id, writes, again);
+    }
+
+    /// Makes a node's disk full, or frees it.
+    pub fn disk_full(&mut self, node: usize, full: bool) {
+        self.world.nodes[node].disk.full_until = if full { u64::MAX } else { 0 };
+    }
+
+    /// Returns the disk contents from which the node's agent would restart.
+    pub fn disk(&self, node: usize) -> BTreeMap<Vec<u8>, Vec<u8>> {
+        self.world.nodes[node].disk.image().to_map()
+    }
+
+    /// Sends a datagram or a reliable message.
+    pub fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: Vec<u8>) {
+        self.world.send(from, to, datagram, bytes);
+    }
+
+    /// Ends a node's process, either gracefully or by a crash. The machine keeps running.
+    pub fn end(&mut self, node: usize, goodbye: bool) {
+        self.world.end(node, goodbye, false);
+        self.heard[node].clear();
+    }
+
+    /// Starts a node's agent again.
+    pub fn start(&mut self, node: usize) {
+        self.world.start(node);
+    }
+
+    /// Makes node `by` reject all connections with `node`.
+    pub fn ban(&mut self, by: usize, node: usize) {
+        let banned = self.world.nodes[node].id;
+        self.world.nodes[by].banned.insert(banned);
+        self.world.close_banned(by);
+    }
+}

@@ -1,0 +1,194 @@
+//! Simulated operators. Each sends a planned request to one node, as the CLI would. Accepted writes
+//! are recorded so that the checks can verify their durability.
+
+use super::plan::Op;
+use super::spec;
+use super::world::{Ev, MS, World};
+use peer_core::io::{Event, Reply, Request, RequestId};
+use peer_model::ids::{NodeId, ServiceId};
+use peer_model::node::{Availability, Liveness};
+use peer_model::record::Key;
+
+/// An operator request that has no reply yet.
+#[derive(Debug, Clone)]
+pub struct Asked {
+    /// Index of the node that received the request.
+    pub node: usize,
+    /// Index of the operation in the plan.
+    pub op: usize,
+    /// True time at which the request was sent.
+    pub at: u64,
+    /// The key that the request writes.
+    pub key: Key,
+}
+
+impl World {
+    pub(super) fn operate(&mut self, number: usize) {
+        if self.healed {
+            return;
+        }
+        let planned = self.plan.ops[number].clone();
+        if planned.op == Op::Join {
+            return self.join(number);
+        }
+        let Some(node) = self.answering(planned.node) else { return };
+        let Some((request, key)) = self.request(node, &planned.op) else {
+            self.trace.say(self.now, Some(node), || format!("operator: nothing to do for {:?}", planned.op));
+            return;
+        };
+        if matches!(planned.op, Op::RemoveNode { .. }) {
+            if self.may_not_know_of_a_lost_voter(node) {
+                self.trace.say(self.now, Some(node), || {
+                    format!("operator: skips {:?}, because it could lose the quorum", planned.op)
+                });
+                return;
+            }
+            // Removing a node loses its replicas, so it counts as a fault.
+            self.disturb(0);
+        }
+        if let Some(after) = planned.again_ms {
+            self.repeats.insert(number, (request.clone(), key.clone()));
+            self.push_in(after * MS, Ev::Again(number));
+        }
+        self.trace.say(self.now, Some(node), || format!("operator: {:?}", planned.op));
+        self.ask(node, number, request, key);
+    }
+
+    /// Sends the same request again, to another node if possible.
+    pub(super) fn operate_again(&mut self, number: usize) {
+        let Some((request, key)) = self.repeats.remove(&number).filter(|_| !self.healed) else { return };
+        let Some(node) = self.answering(self.plan.ops[number].node + 1) else { return };
+        if matches!(request, Request::RemoveNode { .. }) {
+            if self.may_not_know_of_a_lost_voter(node) {
+                return;
+            }
+            self.disturb(0);
+        }
+        self.probes.hit("an operator retried a request");
+        self.trace.say(self.now, Some(node), || format!("operator: retries op {number}"));
+        self.ask(node, number, request, key);
+    }
+
+    /// Returns whether a node removal through `node` could lose the quorum without `node` detecting
+    /// that.
+    ///
+    /// A node refuses to remove a voter that the majority needs, but it can only use its own view.
+    /// That view is unreliable in three cases:
+    ///
+    /// - A voter's machine was just lost and still appears to be up. Losing a second voter before
+    ///   the first loss is detected is the same as losing both at once, and only `recover` can fix
+    ///   that (seed 20180, profile swarm, 600 s, four voters).
+    /// - The voter set has changed and `node` has not received the change. A removed node is banned
+    ///   immediately, so it can no longer vote (seed 31185, profile storm, 600 s, two voters).
+    /// - A node's writes are rejected because its clock was days ahead, so that node is about to be
+    ///   lost too.
+    fn may_not_know_of_a_lost_voter(&self, node: usize) -> bool {
+        let Some(core) = self.nodes[node].core.as_ref() else { return false };
+        let seems_there = |id: &NodeId| core.life(*id).is_some_and(|(_, liveness)| liveness <= Liveness::Suspect);
+        let is_behind = self.live().any(|(_, other)| other.electorate().id > core.electorate().id);
+        let is_another_due = self.nodes.iter().any(|node| node.is_refused);
+        is_behind
+            || is_another_due
+            || self.replaced.iter().any(|id| core.electorate().voters.contains(id) && seems_there(id))
+    }
+
+    fn ask(&mut self, node: usize, op: usize, request: Request, key: Key) {
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        self.asked.insert(id, Asked { node, op, at: self.now, key });
+        self.feed(node, Event::Request { id, request });
+    }
+
+    /// Returns the first node that can respond to a client, starting at index `from` and wrapping
+    /// around.
+    pub(super) fn answering(&self, from: usize) -> Option<usize> {
+        let count = self.nodes.len();
+        let reachable = |n: &usize| {
+            let node = &self.nodes[*n];
+            node.core.is_some() && node.paused_until <= self.now && node.back_at.is_none()
+        };
+        (0..count).map(|n| (from + n) % count).find(reachable)
+    }
+
+    /// Starts the next node that was not part of the initial cluster.
+    fn join(&mut self, number: usize) {
+        let earlier = self
+            .plan
+            .ops
+            .iter()
+            .enumerate()
+            .filter(|(n, o)| o.op == Op::Join && (o.at_ms, *n) < (self.plan.ops[number].at_ms, number));
+        let node = self.plan.nodes + earlier.count();
+        self.trace.say(self.now, Some(node), || "joins".to_owned());
+        self.probes.hit("a node joined a running cluster");
+        self.nodes[node].gone = false;
+        self.start_soon(node);
+    }
+
+    /// Builds the request for an operation from the node's current state, and returns it with the
+    /// key that it writes. Returns `None` if the operation does not apply.
+    fn request(&self, node: usize, op: &Op) -> Option<(Request, Key)> {
+        let core = self.nodes[node].core.as_ref()?;
+        let id = |name: &str| ServiceId::of_name(self.cluster, name);
+        let target = |n: usize| self.nodes.get(n).map(|node| node.id);
+        Some(match op {
+            Op::Create { service, spec } => {
+                let spec_json = spec::spec_json(service, spec);
+                (Request::CreateService { spec_json, auth: None }, Key::Service(id(service)))
+            }
+            Op::Update { service, change } => {
+                let view = core.service(id(service))?;
+                let spec_json = spec::changed(&view.spec_json, change)?;
+                let version = Some(view.index);
+                let id = id(service);
+                (Request::UpdateService { id, version, spec_json, auth: None }, Key::Service(id))
+            }
+            Op::Rollback { service } => {
+                let id = id(service);
+                (Request::RollbackService { id, version: None, to: None }, Key::Service(id))
+            }
+            Op::RemoveService { service } => {
+                let id = id(service);
+                (Request::RemoveService { id }, Key::Service(id))
+            }
+            Op::Availability { target: n, to } => {
+                let id = target(*n)?;
+                let availability: Availability = to.parse().ok()?;
+                let request = Request::UpdateNode { id, version: None, availability: Some(availability), labels: None };
+                (request, Key::NodePolicy(id))
+            }
+            Op::Join => return None,
+            Op::RemoveNode { target: n } => {
+                let id = target(*n)?;
+                (Request::RemoveNode { id, force: true }, Key::NodePolicy(id))
+            }
+        })
+    }
+
+    pub(super) fn answered(&mut self, node: usize, id: RequestId, reply: Reply) {
+        self.check_answered(node, id);
+        let Some(asked) = self.asked.remove(&id) else { return };
+        match reply {
+            Ok(accepted) => {
+                let pending = accepted.warnings.iter().any(|w| w.starts_with("pending"));
+                self.trace.say(self.now, Some(node), || {
+                    format!("op {} accepted, warnings: {:?}", asked.op, accepted.warnings)
+                });
+                if pending {
+                    self.probes.hit("a write was accepted as pending");
+                    self.kept(node, asked.key, accepted.index);
+                } else {
+                    if self.nodes[node].refused_at > asked.at {
+                        self.probes.hit("a write was acknowledged after a full disk had failed it");
+                    }
+                    self.promised(node, asked.key, accepted.index);
+                }
+            }
+            Err(refused) => {
+                self.probes.hit("a write was rejected");
+                let text = refused.to_string();
+                self.trace.say(self.now, Some(node), || format!("op {} rejected: {text}", asked.op));
+            }
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! Node bootstrap: loads the identity, or obtains one by creating or joining a cluster.
+//!
+//! At the first start, the bootstrap file is written before the identity. After a crash, the next
+//! start can therefore repeat the first start in full. The file is removed once the state is
+//! durable, so a state file that goes missing later is never mistaken for a first start.
+
+use super::{AgentConfig, Join, StartError};
+use anyhow::{Context, bail};
+use peer_core::io::FirstBoot;
+use peer_identity::data_dir::{ADDR as ADDR_FILE, FIRST as BOOTSTRAP_FILE};
+use peer_identity::{DataDir, Identity, Token, random};
+use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::node::{Availability, NodePolicy};
+use peer_model::time::Wall;
+use peer_model::wire::codec;
+use peer_model::wire::message::MemberEntry;
+use peer_transport::{DEFAULT_PORT, JoinError};
+use serde::{Deserialize, Serialize};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
+
+/// The identity and address that an agent starts with.
+pub(super) struct Start {
+    /// The loaded or newly created identity.
+    pub identity: Identity,
+    /// The address advertised to other nodes.
+    pub addr: SocketAddr,
+    /// The core's initial data, if the identity is new.
+    pub first: Option<FirstBoot>,
+    /// Whether the identity was created by this start.
+    pub first_start: bool,
+}
+
+/// Contents of the bootstrap file.
+#[derive(Serialize, Deserialize)]
+struct First {
+    members: Option<Vec<MemberEntry>>,
+    join_secret: String,
+}
+
+/// Loads the identity from `dir`. If there is none, joins or creates a cluster and saves the new
+/// identity.
+pub(super) async fn identity(dir: &DataDir, config: &AgentConfig, now: Wall) -> anyhow::Result<Start> {
+    if let Some(identity) = dir.load()? {
+        check_cluster(dir, &identity, config)?;
+        // Leave a not-yet-valid certificate to the running agent: right after a boot, the local
+        // clock may be wrong.
+        let renewed = renew(dir, &identity, now, false).unwrap_or_else(|error| {
+            tracing::warn!("cannot renew this node's certificate yet: {error:#}");
+            None
+        });
+        let identity = renewed.unwrap_or(identity);
+        let addr = address(dir, config, None).await?;
+        return Ok(Start { identity, addr, first: None, first_start: false });
+    }
+    let (identity, first, seen) = match &config.join {
+        Some(join) => join_cluster(join, config, now).await?,
+        None => (Identity::found(now)?, First { members: None, join_secret: random::secret()? }, None),
+    };
+    let addr = address(dir, config, seen).await?;
+    dir.write_private(BOOTSTRAP_FILE, &codec::encode(&first))?;
+    dir.save(&identity)?;
+    Ok(Start { identity, addr, first: Some(boot(first, config)), first_start: true })
+}
+
+/// Fails if `--join` names a different cluster, as identified by the token's CA digest.
+///
+/// `--join` for the node's own cluster is ignored, because a systemd unit passes it at every start.
+fn check_cluster(dir: &DataDir, identity: &Identity, config: &AgentConfig) -> Result<(), StartError> {
+    let token = config.join.as_ref().and_then(|join| Token::parse(&join.token).ok());
+    match (&config.join, token) {
+        (Some(join), Some(token)) if *token.ca() != identity.ca_digest() => Err(StartError {
+            why: format!(
+                "--join {}: {} belongs to a node of another cluster ({})",
+                join.host,
+                dir.path().display(),
+                identity.cluster()
+            ),
+            hint: "run `peer leave` to leave that cluster, or use a different --data-dir and --socket to keep both",
+        }),
+        _ => Ok(()),
+    }
+}
+
+fn boot(first: First, config: &AgentConfig) -> FirstBoot {
+    FirstBoot {
+        members: first.members,
+        join_secret: first.join_secret,
+        availability: config.availability.unwrap_or(Availability::Active),
+        labels: config.labels.clone(),
+    }
+}
+
+/// Reloads the bootstrap file after a crash that happened before any state was durable. The node
+/// had not sent any message yet, so it is safe to repeat the first start.
+pub(super) fn again(dir: &DataDir, config: &AgentConfig) -> anyhow::Result<Option<FirstBoot>> {
+    let Some(bytes) = dir.read_private(BOOTSTRAP_FILE)? else { return Ok(None) };
+    let first: First = codec::decode(&bytes, MAX_MESSAGE_BYTES)
+        .with_context(|| dir.path().join(BOOTSTRAP_FILE).display().to_string())?;
+    Ok(Some(boot(first, config)))
+}
+
+/// Returns a warning if `--label` or `--availability` differ from the node's spec.
+///
+/// These flags apply only at the first start, because an operator may have updated the node since
+/// then.
+pub(super) fn unheeded(config: &AgentConfig, policy: &NodePolicy) -> Option<String> {
+    let mut flags = Vec::new();
+    let mut update = Vec::new();
+    for (key, value) in config.labels.iter().filter(|(key, value)| policy.labels.get(*key) != Some(*value)) {
+        flags.push(format!("--label {key}={value}"));
+        update.push(format!("--label-add {key}={value}"));
+    }
+    if let Some(wanted) = config.availability.filter(|wanted| *wanted != policy.availability) {
+        flags.push(format!("--availability {}", wanted.as_str()));
+        update.push(format!("--availability {}", wanted.as_str()));
+    }
+    let (flags, update, name) = (flags.join(" "), update.join(" "), &config.hostname);
+    (!flags.is_empty()).then(|| {
+        format!("{flags} applies only at a node's first start and is ignored; to apply it, run: peer node update {update} {name}")
+    })
+}
+
+/// Removes the bootstrap file once the state is durable. From then on, a missing state file is an
+/// error.
+pub(super) fn is_over(dir: &DataDir) -> anyhow::Result<()> {
+    Ok(dir.remove_private(BOOTSTRAP_FILE)?)
+}
+
+/// Fails if the state file is missing after the first start. Without it, the node would lose its
+/// lease promises and the cluster's desired state.
+pub(super) fn check_state(dir: &DataDir) -> anyhow::Result<()> {
+    if dir.state_path().exists() || dir.read_private(BOOTSTRAP_FILE)?.is_some() {
+        return Ok(());
+    }
+    Err(StartError {
+        why: format!("{} is missing, but this data directory belongs to an existing node", dir.state_path().display()),
+        hint: "restore the file, or run `peer node rm` on another node and start here with an empty directory",
+    }
+    .into())
+}
+
+/// Removes the identity and state of a first start that failed before the node announced itself.
+pub(super) fn undo(path: &Path) {
+    let undo = || -> anyhow::Result<()> { Ok(DataDir::open(path)?.forget()?) };
+    if let Err(error) = undo() {
+        tracing::warn!("cannot clean up after the failed first start: {error:#}");
+    }
+}
+
+/// Renews and saves the certificate if it is due, and returns the new identity. See
+/// [`Identity::renewed`].
+pub(super) fn renew(dir: &DataDir, identity: &Identity, now: Wall, unbegun: bool) -> anyhow::Result<Option<Identity>> {
+    let renewed = identity.renewed(now, unbegun)?;
+    renewed.iter().try_for_each(|renewed| dir.save(renewed))?;
+    Ok(renewed)
+}
+
+async fn join_cluster(
+    join: &Join,
+    config: &AgentConfig,
+    now: Wall,
+) -> anyhow::Result<(Identity, First, Option<IpAddr>)> {
+    let token = Token::parse(&join.token)?;
+    let addrs = resolve(&join.host).await?;
+    let listen = config.advertise.unwrap_or(config.listen);
+    let joined = peer_transport::join(&addrs, &token, &config.hostname, listen, now).await?;
+    let first = First { members: Some(joined.members), join_secret: String::new() };
+    Ok((joined.identity, first, Some(joined.seen)))
+}
+
+async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
+    let has_port = host.parse::<SocketAddr>().is_ok()
+        || host
+            .rsplit_once(':')
+            .is_some_and(|(name, port)| port.parse::<u16>().is_ok() && (!name.contains(':') || name.ends_with(']')));
+    let target = match host.parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, DEFAULT_PORT).to_string(),
+        Err(_) if has_port => host.to_owned(),
+        Err(_) => format!("{host}:{DEFAULT_PORT}"),
+    };
+    let unknown = |why: String| JoinError::Unknown { host: host.to_owned(), why };
+    let addrs: Vec<SocketAddr> =
+        tokio::net::lookup_host(&target).await.map_err(|error| unknown(error.to_string()))?.collect();
+    match addrs.is_empty() {
+        true => Err(unknown("the name has no address".to_owned())),
+        false => Ok(addrs),
+    }
+}
+
+/// Marker in the address file: the address was assigned to a local interface.
+const OWN: &str = "own";
+/// How long to wait for a saved local address. After a boot, an interface may get its address later
+/// than the agent starts.
+const OWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Chooses the address to advertise. The first available one wins:
+///
+/// 1. `--advertise-addr`.
+/// 2. The listen address, unless it is a wildcard.
+/// 3. The saved address, unless it was a local address and no longer is.
+/// 4. The source address that the peer observed during the join.
+/// 5. The source address of the default route.
+/// 6. The address of any external interface.
+async fn address(dir: &DataDir, config: &AgentConfig, seen: Option<IpAddr>) -> anyhow::Result<SocketAddr> {
+    let port = config.listen.port();
+    let said = Some(config.listen.ip()).filter(|ip| !ip.is_unspecified()).map(|ip| SocketAddr::new(ip, port));
+    if let Some(addr) = config.advertise.or(said) {
+        if addr.ip().is_unspecified() {
+            bail!("--advertise-addr {addr}: other nodes cannot connect to a wildcard address");
+        }
+        keep(dir, addr);
+        return Ok(addr);
+    }
+    let text = dir.read_private(ADDR_FILE)?.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
+    let mut words = text.split_whitespace();
+    if let Some(last) = words.next().and_then(|word| word.parse::<SocketAddr>().ok()) {
+        if words.next() != Some(OWN) || comes_up(last.ip()).await {
+            return Ok(SocketAddr::new(last.ip(), port));
+        }
+        // Do not save the fallback: the interface may only be slow to come up.
+        let ip = outgoing_ip().or_else(some_ip).unwrap_or(last.ip());
+        tracing::warn!(
+            "this machine no longer has the address {}; advertising {ip} instead (to choose one: peer start --advertise-addr ADDR)",
+            last.ip()
+        );
+        return Ok(SocketAddr::new(ip, port));
+    }
+    let Some(ip) = seen.filter(|ip| !ip.is_unspecified()).or_else(outgoing_ip).or_else(some_ip) else {
+        // Do not save the loopback address: the machine may have a network at the next start.
+        return Ok(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port));
+    };
+    let addr = SocketAddr::new(ip, port);
+    keep(dir, addr);
+    Ok(addr)
+}
+
+fn keep(dir: &DataDir, addr: SocketAddr) {
+    let text = if is_here(addr.ip()) { format!("{addr} {OWN}") } else { addr.to_string() };
+    if let Err(error) = dir.write_private(ADDR_FILE, text.as_bytes()) {
+        tracing::warn!("cannot save this node's address: {error}");
+    }
+}
+
+async fn comes_up(ip: IpAddr) -> bool {
+    let until = tokio::time::Instant::now() + OWN_TIMEOUT;
+    while !is_here(ip) {
+        if tokio::time::Instant::now() >= until {
+            return false;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    true
+}
+
+/// Returns whether `ip` is assigned to a local interface.
+pub(super) fn is_here(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
+}
+
+/// Returns the address of an external interface, preferably IPv4. Skips loopback, link-local
+/// addresses and container bridges.
+fn some_ip() -> Option<IpAddr> {
+    let all = if_addrs::get_if_addrs().ok()?;
+    let bridges = ["docker", "br-", "veth", "virbr", "cni"];
+    let leads_on = |i: &&if_addrs::Interface| {
+        !i.is_loopback() && !i.is_link_local() && !bridges.iter().any(|bridge| i.name.starts_with(bridge))
+    };
+    let mut ips = all.iter().filter(leads_on).map(if_addrs::Interface::ip);
+    let first = ips.next()?;
+    Some(std::iter::once(first).chain(ips).find(IpAddr::is_ipv4).unwrap_or(first))
+}
+
+/// Returns the source address of the default route. Connecting a UDP socket sends no packet.
+fn outgoing_ip() -> Option<IpAddr> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
+    // An unused address that RFC 5737 reserves for documentation.
+    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
+    socket.local_addr().ok().map(|a| a.ip()).filter(|ip| !ip.is_unspecified())
+}

@@ -1,0 +1,95 @@
+//! Handlers for `/services`.
+
+use crate::backend::{Snapshot, Want};
+use crate::filters::Filters;
+use crate::request::Call;
+use crate::response::{self, Answer, Failure};
+use crate::{Api, handlers::network, lookup, render};
+use peer_core::io::Request as CoreRequest;
+use peer_core::view::ServiceView;
+use peer_identity::random;
+use peer_model::spec;
+
+const FILTERS: &[&str] = &["id", "label", "mode", "name", "runtime"];
+
+/// Handles `GET /services`.
+pub async fn list(api: &Api, call: &Call) -> Answer {
+    let query = &call.query;
+    let filters = Filters::of(query, FILTERS)?;
+    let snapshot = snapshot(api).await?;
+    let shown = snapshot.services.iter().filter(|view| matches(&filters, view));
+    let (status, defaults) = (query.flag("status"), query.flag("insertDefaults"));
+    response::ok(&shown.map(|view| render::service::service(view, status, defaults)).collect::<Vec<_>>())
+}
+
+fn matches(filters: &Filters, view: &ServiceView) -> bool {
+    filters.begins("id", &view.service.id.to_string())
+        && filters.begins("name", &view.service.name)
+        && filters.labels("label", &view.spec.labels)
+        && filters.equals("mode", view.spec.mode.as_str())
+        && filters.equals("runtime", "container")
+}
+
+async fn snapshot(api: &Api) -> Result<Snapshot, Failure> {
+    Ok(api.backend.snapshot(Want::SERVICES).await?)
+}
+
+/// Handles `GET /services/ID`.
+pub async fn inspect(api: &Api, service: &str, call: &Call) -> Answer {
+    let query = &call.query;
+    let snapshot = snapshot(api).await?;
+    let view = lookup::service(&snapshot, service)?;
+    response::ok(&render::service::service(view, query.flag("status"), query.flag("insertDefaults")))
+}
+
+/// Generates a name if the spec has none. The docker CLI leaves this to the server.
+fn name_it(spec_json: String) -> String {
+    const FIRST: [&str; 8] = ["brave", "calm", "eager", "gentle", "keen", "quiet", "swift", "witty"];
+    const LAST: [&str; 8] = ["curie", "darwin", "euler", "gauss", "hopper", "lovelace", "noether", "turing"];
+    if !spec::is_unnamed(&spec_json) {
+        return spec_json;
+    }
+    // If the random source fails, every name is the same and the second one is rejected as a
+    // duplicate.
+    let number = random::number().unwrap_or_default();
+    let pick = |list: [&'static str; 8], bits: u64| list[(bits % 8) as usize];
+    let name = format!("{}_{}_{:04x}", pick(FIRST, number), pick(LAST, number >> 8), (number >> 16) as u16);
+    spec::with_name(&spec_json, &name)
+}
+
+/// Handles `POST /services/create`.
+pub async fn create(api: &Api, call: &Call) -> Answer {
+    let auth = call.registry_auth()?;
+    let spec_json = network::by_id(api, name_it(call.json_object()?)).await?;
+    response::created(&api.backend.request(CoreRequest::CreateService { spec_json, auth }).await?)
+}
+
+/// Handles `POST /services/ID/update`. `registryAuthFrom` is ignored: a request without credentials
+/// always keeps the previous ones.
+pub async fn update(api: &Api, service: &str, call: &Call) -> Answer {
+    let query = &call.query;
+    let auth = call.registry_auth()?;
+    let rollback = match query.text("rollback") {
+        None => false,
+        Some("previous") => true,
+        Some(other) => return Err(Failure::invalid(format!("unrecognized rollback option {other}"))),
+    };
+    let snapshot = snapshot(api).await?;
+    let view = lookup::service(&snapshot, service)?;
+    let (id, version) = (view.service.id, Some(query.version("service", view.index)?));
+    let ask = if rollback {
+        // The body only repeats the current spec, so it is ignored.
+        CoreRequest::RollbackService { id, version, to: None }
+    } else {
+        let spec_json = network::by_id(api, call.json_object()?).await?;
+        CoreRequest::UpdateService { id, version, spec_json, auth }
+    };
+    response::updated(&api.backend.request(ask).await?)
+}
+
+/// Handles `DELETE /services/ID`.
+pub async fn remove(api: &Api, service: &str) -> Answer {
+    let snapshot = snapshot(api).await?;
+    let id = lookup::service(&snapshot, service)?.service.id;
+    response::updated(&api.backend.request(CoreRequest::RemoveService { id }).await?)
+}

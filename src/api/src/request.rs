@@ -1,0 +1,223 @@
+//! Request parsing: the path, the query and a body of limited size.
+
+use super::ApiVersion;
+use super::response::Failure;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use peer_model::limits::MAX_API_BODY_BYTES;
+use peer_model::record::Hlc;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Timeout for receiving the whole request body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// `X-Registry-Auth` is base64-encoded JSON with a user name and a token. Real tokens have up to a
+/// few kilobytes.
+const MAX_REGISTRY_AUTH_BYTES: usize = 64 * 1024;
+
+/// A request whose body has been read completely.
+pub struct Call {
+    /// The query parameters.
+    pub query: Query,
+    /// The body, at most [`MAX_API_BODY_BYTES`] long.
+    pub body: String,
+    /// The API version prefix of the path, if it has one.
+    pub version: Option<ApiVersion>,
+    headers: HeaderMap,
+}
+
+impl Call {
+    /// Reads a request. Fails if the query is invalid, or the body is too large, too slow or not
+    /// UTF-8.
+    pub async fn read(request: Request) -> Result<Self, Failure> {
+        let (parts, body) = request.into_parts();
+        let body = text(body).await?;
+        let version = parts.uri.path().split('/').find(|segment| !segment.is_empty()).and_then(version);
+        Ok(Self { query: Query::of(&parts.uri)?, body, version, headers: parts.headers })
+    }
+
+    /// Returns the body after checking that it is a JSON object.
+    pub fn json_object(&self) -> Result<String, Failure> {
+        json::<BTreeMap<String, IgnoredAny>>(&self.body)?;
+        Ok(self.body.clone())
+    }
+
+    /// Returns the `X-Registry-Auth` header unmodified. It contains credentials and must not be
+    /// logged.
+    pub fn registry_auth(&self) -> Result<Option<String>, Failure> {
+        let Some(value) = self.headers.get("x-registry-auth").filter(|value| !value.is_empty()) else {
+            return Ok(None);
+        };
+        match value.to_str() {
+            Ok(text) if text.len() <= MAX_REGISTRY_AUTH_BYTES => Ok(Some(text.to_owned())),
+            Ok(_) => Err(Failure::invalid(format!(
+                "X-Registry-Auth is longer than {MAX_REGISTRY_AUTH_BYTES} bytes (MAX_REGISTRY_AUTH_BYTES)"
+            ))),
+            Err(_) => Err(Failure::invalid("X-Registry-Auth isn't base64 text")),
+        }
+    }
+}
+
+/// Returns the percent-decoded path segments, without a version prefix such as `v1.47`.
+pub fn segments(uri: &Uri) -> Vec<String> {
+    let mut segments = uri.path().split('/').filter(|segment| !segment.is_empty()).peekable();
+    segments.next_if(|first| version(first).is_some());
+    segments.map(percent_decoded).collect()
+}
+
+fn version(segment: &str) -> Option<ApiVersion> {
+    segment.strip_prefix('v').and_then(ApiVersion::parse)
+}
+
+fn percent_decoded(text: &str) -> String {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let Some((first, tail)) = rest.split_first() {
+        let escaped = match tail {
+            [high, low, ..] if *first == b'%' => hex(*high).zip(hex(*low)),
+            _ => None,
+        };
+        match escaped {
+            Some((high, low)) => {
+                bytes.push(high << 4 | low);
+                rest = tail.get(2..).unwrap_or_default();
+            }
+            None => {
+                bytes.push(*first);
+                rest = tail;
+            }
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn hex(digit: u8) -> Option<u8> {
+    char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
+}
+
+/// Query parameters. If a key is repeated, the last value wins.
+#[derive(Debug, Default)]
+pub struct Query(BTreeMap<String, String>);
+
+impl Query {
+    /// Parses the query of `uri`.
+    pub fn of(uri: &Uri) -> Result<Self, Failure> {
+        axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri)
+            .map(|pairs| Self(pairs.0.into_iter().collect()))
+            .map_err(|error| Failure::invalid(format!("invalid query: {error}")))
+    }
+
+    /// Returns the value of `key`, or `None` if it is absent or empty.
+    pub fn text(&self, key: &str) -> Option<&str> {
+        self.0.get(key).map(String::as_str).filter(|value| !value.is_empty())
+    }
+
+    /// Parses a boolean as Docker does. Every value is true except "", "0", "no", "false" and
+    /// "none".
+    pub fn flag(&self, key: &str) -> bool {
+        let value = self.0.get(key).map(|value| value.trim().to_ascii_lowercase()).unwrap_or_default();
+        !matches!(value.as_str(), "" | "0" | "no" | "false" | "none")
+    }
+
+    /// Parses the required `version` parameter: the version of the object that the client last
+    /// read. `current` is the object's actual version, and `kind` names the object type in errors.
+    pub fn version(&self, what: &str, current: Hlc) -> Result<Hlc, Failure> {
+        let text = self.0.get("version").map_or("", String::as_str);
+        let version = text
+            .parse()
+            .map_err(|_| Failure::invalid(format!("invalid {what} version '{text}': expected its Version.Index")))?;
+        Ok(if rounded_by_javascript(text, version, current.0) { current } else { Hlc(version) })
+    }
+
+    /// Like [`Self::version`], but returns `None` if the parameter is absent. The write is then
+    /// unconditional.
+    pub fn optional_version(&self, what: &str, current: Hlc) -> Result<Option<Hlc>, Failure> {
+        self.text("version").map(|_| self.version(what, current)).transpose()
+    }
+}
+
+/// Returns whether `version` is `current` after rounding by a JavaScript client.
+///
+/// A version is a 57-bit hybrid logical clock value, but JavaScript numbers have 53 bits of
+/// precision, so a browser sends back the nearest double. It is accepted if it rounds to the same
+/// double as `current` and `text` is how JavaScript prints that double. At worst, such a client
+/// overwrites another write from the same millisecond.
+fn rounded_by_javascript(text: &str, version: u64, current: u64) -> bool {
+    let (sent, real) = (version as f64, current as f64);
+    version != current && sent.to_bits() == real.to_bits() && format!("{sent}") == text
+}
+
+/// Reads the whole body, up to [`MAX_API_BODY_BYTES`].
+async fn text(body: Body) -> Result<String, Failure> {
+    let reading = axum::body::to_bytes(body, MAX_API_BODY_BYTES);
+    let bytes = tokio::time::timeout(BODY_TIMEOUT, reading)
+        .await
+        .map_err(|_| Failure::new(StatusCode::REQUEST_TIMEOUT, "the request's body took too long to arrive"))?
+        .map_err(|error| match std::error::Error::source(&error) {
+            Some(source) if source.is::<http_body_util::LengthLimitError>() => Failure::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                format!("the request's body is larger than {MAX_API_BODY_BYTES} bytes (MAX_API_BODY_BYTES)"),
+            ),
+            _ => Failure::invalid(format!("can't read the request's body: {error}")),
+        })?;
+    String::from_utf8(bytes.into())
+        .map_err(|error| Failure::invalid(format!("the request's body isn't UTF-8: {error}")))
+}
+
+/// Parses JSON. The error includes the line and column.
+pub fn json<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
+    if text.trim().is_empty() {
+        return Err(Failure::invalid("invalid JSON: the request has no body"));
+    }
+    serde_json::from_str(text).map_err(|error| Failure::invalid(format!("invalid JSON: {error}")))
+}
+
+/// Reads and discards a body, within the usual limits, so that the client can receive the response.
+pub async fn discard(body: Body) {
+    // A read error does not change the response.
+    let _ = text(body).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_before_a_path_is_optional_and_only_that_is_taken_off() {
+        let of = |text: &str| segments(&text.parse().unwrap());
+        assert_eq!(of("/v1.41/services/web"), ["services", "web"]);
+        assert_eq!(of("/services/v1.41"), ["services", "v1.41"]);
+        assert_eq!(of("/volumes"), ["volumes"]);
+        assert_eq!(of("/nodes/a%2Fb%20%"), ["nodes", "a/b %"]);
+    }
+
+    #[test]
+    fn flags_are_read_as_docker_reads_them() {
+        let query = Query::of(&"/x?a=1&b=0&c=False&d=&e=yes".parse().unwrap()).unwrap();
+        assert_eq!(["a", "b", "c", "d", "e", "f"].map(|key| query.flag(key)), [true, false, false, false, true, false]);
+    }
+
+    #[test]
+    fn a_browser_can_send_back_an_index_that_its_numbers_cannot_hold() {
+        let current = Hlc(1_780_000_000_123 << 16 | 5);
+        let version =
+            |text: &str| Query::of(&format!("/x?version={text}").parse().unwrap()).unwrap().version("service", current);
+        let rounded = format!("{}", current.0 as f64);
+        assert_ne!(rounded, current.0.to_string());
+        assert_eq!(version(&rounded).unwrap(), current);
+        // A client with 64-bit integers must send the exact version.
+        assert_eq!(version(&(current.0 - 1).to_string()).unwrap(), Hlc(current.0 - 1));
+        assert_eq!(version(&current.0.to_string()).unwrap(), current);
+        assert!(version("").unwrap_err().message.contains("invalid service version"));
+    }
+
+    #[test]
+    fn bad_json_is_named_by_line_and_column() {
+        let failure = json::<IgnoredAny>("{\n \"a\": tru }").unwrap_err();
+        assert_eq!(failure.status, StatusCode::BAD_REQUEST);
+        assert!(failure.message.contains("line 2 column"), "{}", failure.message);
+        assert!(json::<IgnoredAny>("  ").unwrap_err().message.contains("no body"));
+    }
+}

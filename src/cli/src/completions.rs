@@ -1,0 +1,89 @@
+//! `peer completions` and `peer man`: shell completion scripts and man pages, generated from the
+//! command definitions.
+
+use super::completer;
+use super::console::Console;
+use super::error::CliError;
+use clap::{Args, ValueEnum};
+use std::path::PathBuf;
+
+/// Print a shell completion script
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Examples:\n  source <(peer completions bash)\n  peer completions zsh > ~/.zfunc/_peer\n  peer completions fish > ~/.config/fish/completions/peer.fish"
+)]
+pub struct CompletionsArgs {
+    #[arg(value_enum)]
+    shell: Shell,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Shell {
+    Bash,
+    Zsh,
+    Fish,
+}
+
+/// Generate a man page for each command
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  peer man /usr/local/share/man/man1\n  peer man . && man ./peer-service-create.1")]
+pub struct ManArgs {
+    /// Output directory, created if it does not exist
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+}
+
+/// Runs `peer completions`.
+pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<(), CliError> {
+    let shell = match args.shell {
+        Shell::Bash => "bash",
+        Shell::Zsh => "zsh",
+        Shell::Fish => "fish",
+    };
+    console.print(&completer::script(shell)?)
+}
+
+/// Runs `peer man` for `command` and its subcommands.
+pub fn man(args: &ManArgs, command: clap::Command, console: &mut Console) -> Result<(), CliError> {
+    let failed = |error: std::io::Error| CliError::new(format!("{}: {error}", args.dir.display()));
+    let is_new = !args.dir.exists();
+    std::fs::create_dir_all(&args.dir).map_err(failed)?;
+    let pages = pages(&command);
+    clap_mangen::generate_to(command, &args.dir).map_err(failed)?;
+    let made = if is_new { " (directory created)" } else { "" };
+    console.line(&format!("{pages} man pages written to {}{made}", args.dir.display()))
+}
+
+/// Counts `command` and all its visible subcommands, recursively. Each gets one man page.
+fn pages(command: &clap::Command) -> usize {
+    1 + command.get_subcommands().filter(|inner| !inner.is_hide_set()).map(pages).sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::console;
+
+    fn command() -> clap::Command {
+        crate::command::<crate::testing::NoLocalCommands>()
+    }
+
+    #[test]
+    fn every_command_has_a_page() {
+        let dir = tempfile::tempdir().unwrap();
+        let args = ManArgs { dir: dir.path().join("man") };
+        for made in [" (directory created)", ""] {
+            let (mut console, out, _) = console(false);
+            man(&args, command(), &mut console).unwrap();
+            let count = std::fs::read_dir(&args.dir).unwrap().count();
+            assert_eq!(out.text(), format!("{count} man pages written to {}{made}\n", args.dir.display()));
+        }
+        for page in
+            ["peer.1", "peer-service-create.1", "peer-stack-deploy.1", "peer-secret-update.1", "peer-cert-issue.1"]
+        {
+            let text = std::fs::read_to_string(dir.path().join("man").join(page)).unwrap();
+            assert!(text.contains("Examples") && text.contains(".TH"), "{page}");
+        }
+        assert!(!dir.path().join("man/peer-greeter.1").exists());
+    }
+}

@@ -1,0 +1,413 @@
+//! Inputs and outputs of the core. The agent and the simulator (the *drivers*) use the same
+//! interface.
+
+use peer_model::engine::{EngineEvent, EngineOp, OpId};
+use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
+use peer_model::limits;
+use peer_model::node::Availability;
+use peer_model::object::ObjectKind;
+use peer_model::record::{Hlc, RevisionId};
+use peer_model::wire::message::MemberEntry;
+pub use peer_routing::MeshEvent;
+use peer_routing::RouteTable;
+pub use peer_store::Keep;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The configuration and persisted state from which an agent generation starts.
+#[derive(Debug, Clone)]
+pub struct Boot {
+    /// The cluster that this node belongs to.
+    pub cluster: ClusterId,
+    /// This node's id.
+    pub node: NodeId,
+    /// A random id for this generation. It also seeds the core's random number generators.
+    pub boot: u64,
+    /// This node's hostname.
+    pub hostname: String,
+    /// The address at which other members reach this node.
+    pub addr: SocketAddr,
+    /// The version of the agent program.
+    pub agent_version: String,
+    /// Protocol intervals and timeouts.
+    pub timing: Timing,
+    /// True if the data plane accepts traffic from other nodes on the ports in
+    /// [`RouteTable::node_ports`].
+    pub delivers: bool,
+    /// All persisted keys and their values.
+    pub durable: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// Set only when the node starts for the first time.
+    pub first: Option<FirstBoot>,
+    /// Allocates stored records. Use `Arc::new`, unless many cores in one process should share
+    /// equal records.
+    pub keep: Keep,
+}
+
+/// Settings that apply only to a node's first start.
+#[derive(Debug, Clone)]
+pub struct FirstBoot {
+    /// The member table from the join response, or `None` to create a new cluster.
+    pub members: Option<Vec<MemberEntry>>,
+    /// The join secret of the new cluster. Ignored when joining.
+    pub join_secret: String,
+    /// The node's initial availability.
+    pub availability: Availability,
+    /// The node's initial labels.
+    pub labels: BTreeMap<String, String>,
+}
+
+/// Intervals and timeouts of the protocols. The defaults suit a LAN.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Timing {
+    /// The interval between probes of the failure detector.
+    pub probe_period: Duration,
+    /// How long a direct probe waits for an ack before indirect probes are sent.
+    pub probe_rtt: Duration,
+    /// How long a member stays suspect before it is marked down.
+    pub suspect_to_down: Duration,
+    /// How long a voter's grant of the lease lasts.
+    pub lease_acceptor: Duration,
+    /// How long the leader relies on a grant. Must be shorter than the grant by the margin for
+    /// clock drift.
+    pub lease_holder: Duration,
+    /// How often the leader renews its lease. Renewals are most of the idle traffic. A longer
+    /// interval also delays detecting a crashed voter.
+    pub lease_renew: Duration,
+    /// The minimum time that a tombstone is kept, even if all nodes have received it.
+    pub tombstone_retention: Duration,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        let peer_membership::Config { probe_period, probe_rtt, suspect_to_down } = peer_membership::Config::default();
+        Self {
+            probe_period,
+            probe_rtt,
+            suspect_to_down,
+            lease_acceptor: Duration::from_millis(3_000),
+            lease_holder: Duration::from_millis(2_700),
+            lease_renew: Duration::from_millis(1_250),
+            tombstone_retention: limits::TOMBSTONE_RETENTION,
+        }
+    }
+}
+
+/// Identifies one [`Effect::Persist`]. Ids increase within a generation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PersistId(pub u64);
+
+/// Matches a reply to its request. The driver chooses it, never a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestId(pub u64);
+
+/// An input to the core.
+#[derive(Debug)]
+pub enum Event {
+    /// A message arrived from a member.
+    Message {
+        /// The sender, authenticated by the connection.
+        from: NodeId,
+        /// The encoded message.
+        bytes: Vec<u8>,
+    },
+    /// A connection to or from a member was lost.
+    LinkLost {
+        /// The member at the other end.
+        node: NodeId,
+    },
+    /// A member's machine is up but its agent is not running. Its containers may still be running.
+    Unattended {
+        /// The member whose agent is stopped.
+        node: NodeId,
+    },
+    /// A member rejected a connection because this node was removed from the cluster. The member no
+    /// longer exchanges messages with this node, so the removal record may never arrive.
+    TurnedAway {
+        /// The member, authenticated by the connection.
+        by: NodeId,
+    },
+    /// The time returned by [`super::Core::deadline`] has been reached.
+    Wake,
+    /// An [`Effect::Persist`] is durable.
+    Persisted(PersistId),
+    /// An [`Effect::Persist`] failed. The core will retry it.
+    PersistFailed {
+        /// The write that failed.
+        id: PersistId,
+        /// The error message.
+        why: String,
+    },
+    /// A report from the container engine.
+    Engine(EngineEvent),
+    /// A report from the data plane.
+    Mesh(MeshEvent),
+    /// An operator's request. The core responds with one [`Effect::Reply`].
+    Request {
+        /// The id that the reply will carry.
+        id: RequestId,
+        /// The requested operation.
+        request: Request,
+    },
+}
+
+/// An output of the core, which the driver must carry out.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Effect {
+    /// Sends a message to a member. Delivery is best effort and at most once.
+    Send {
+        /// The recipient.
+        to: NodeId,
+        /// The recipient's last known address.
+        addr: SocketAddr,
+        /// True if order does not matter, so the message may be sent as a datagram if it fits in
+        /// one.
+        datagram: bool,
+        /// The encoded message.
+        bytes: Vec<u8>,
+    },
+    /// Writes to disk atomically and durably. The driver reports [`Event::Persisted`] or
+    /// [`Event::PersistFailed`], in order of id.
+    ///
+    /// After a write fails, every later write must fail too until one has `is_retry` set, even if
+    /// the disk has recovered.
+    Persist {
+        /// The id to report.
+        id: PersistId,
+        /// The keys to set (`Some`) or delete (`None`).
+        writes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+        /// True if this write repeats a failed one. It then also contains all writes issued since
+        /// the failure.
+        again: bool,
+    },
+    /// Runs an operation on the container engine.
+    Engine {
+        /// The id under which the result is reported.
+        op: OpId,
+        /// The operation to run.
+        what: EngineOp,
+    },
+    /// Installs a route table in the data plane, which then reports [`MeshEvent::Applied`].
+    Publish {
+        /// Increases with each table of this generation.
+        version: u64,
+        /// The complete table.
+        table: Arc<RouteTable>,
+    },
+    /// Requests a [`MeshEvent::Drained`] as soon as a task has no open connections through this
+    /// node.
+    AwaitDrained {
+        /// The task to drain.
+        task: TaskId,
+        /// True if all nodes have confirmed that they route no new connections to the task.
+        /// Otherwise a slow node may still open some.
+        everywhere: bool,
+    },
+    /// Responds to an [`Event::Request`].
+    Reply {
+        /// The id of the request.
+        id: RequestId,
+        /// The result.
+        reply: Reply,
+    },
+    /// Closes the connections to these nodes and rejects all future ones.
+    Ban(BTreeSet<NodeId>),
+    /// Reports something to the operator.
+    Notice(Notice),
+    /// The graceful shutdown is complete, and the agent can exit.
+    Stopped,
+}
+
+/// An occurrence that the driver should log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Notice {
+    /// A member became reachable.
+    NodeUp(NodeId),
+    /// A member was marked down.
+    NodeDown(NodeId),
+    /// This node became the leader.
+    LeaseAcquired {
+        /// The round number of the new term.
+        term: u64,
+    },
+    /// This node is no longer the leader.
+    LeaseLost {
+        /// The round number of the term that ended.
+        term: u64,
+    },
+    /// The voter set changed.
+    ElectorateChanged {
+        /// The new voters.
+        voters: Vec<NodeId>,
+    },
+    /// A local task's phase, attempt or error changed.
+    TaskStatus {
+        /// The task.
+        task: TaskId,
+        /// Docker's name for the task's state.
+        phase: &'static str,
+        /// The error message, or an empty string.
+        error: String,
+    },
+    /// This node, as the leader, changed the state of a rollout.
+    RolloutState {
+        /// The service being updated.
+        service: ServiceId,
+        /// Docker's name for the new state.
+        state: &'static str,
+        /// The rollout's status message.
+        message: String,
+    },
+    /// This node was removed from the cluster.
+    Removed,
+    /// A problem, or the end of one, described for the operator.
+    Warning(String),
+}
+
+/// An operation requested by an operator. The core validates its contents.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Request {
+    /// Creates a service.
+    CreateService {
+        /// Docker's `ServiceSpec` as JSON.
+        spec_json: String,
+        /// Registry credentials for pulling the image.
+        auth: Option<String>,
+    },
+    /// Replaces a service's spec.
+    UpdateService {
+        /// The service to update.
+        id: ServiceId,
+        /// The `Version.Index` that the client read. A stale version is rejected. `None` skips the
+        /// check.
+        version: Option<Hlc>,
+        /// Docker's `ServiceSpec` as JSON.
+        spec_json: String,
+        /// New registry credentials. `None` keeps the current ones.
+        auth: Option<String>,
+    },
+    /// Returns a service to an earlier revision.
+    RollbackService {
+        /// The service to roll back.
+        id: ServiceId,
+        /// The expected `Version.Index`. `None` skips the check.
+        version: Option<Hlc>,
+        /// The target revision. `None` selects the previous one.
+        to: Option<RevisionId>,
+    },
+    /// Removes a service and its tasks.
+    RemoveService {
+        /// The service to remove.
+        id: ServiceId,
+    },
+    /// Changes a node's availability or labels.
+    UpdateNode {
+        /// The node to update.
+        id: NodeId,
+        /// The expected `Version.Index`. `None` skips the check.
+        version: Option<Hlc>,
+        /// The new availability. `None` keeps the current one.
+        availability: Option<Availability>,
+        /// The complete new set of labels. `None` keeps the current ones.
+        labels: Option<BTreeMap<String, String>>,
+    },
+    /// Creates a secret, config, network or API client.
+    CreateObject {
+        /// The type of the object.
+        kind: ObjectKind,
+        /// Docker's spec as JSON, without `Data`.
+        spec_json: String,
+        /// The content of a config, or the encrypted content of a secret.
+        data: Vec<u8>,
+    },
+    /// Changes an object's labels. The name must stay the same.
+    UpdateObject {
+        /// The type of the object.
+        kind: ObjectKind,
+        /// The object to update.
+        id: ObjectId,
+        /// The expected `Version.Index`. `None` skips the check.
+        version: Option<Hlc>,
+        /// Docker's spec as JSON, without `Data`.
+        spec_json: String,
+    },
+    /// Creates a secret or config and substitutes it for older ones in every service that uses
+    /// them. The new object and the services' new revisions are written atomically. The old objects
+    /// are kept for rollbacks.
+    RenewObject {
+        /// The type of the object.
+        kind: ObjectKind,
+        /// The objects to replace.
+        old: BTreeSet<ObjectId>,
+        /// Docker's spec of the new object as JSON, without `Data`.
+        spec_json: String,
+        /// The content of a config, or the encrypted content of a secret.
+        data: Vec<u8>,
+    },
+    /// Removes an object. Fails while a service uses it.
+    RemoveObject {
+        /// The type of the object.
+        kind: ObjectKind,
+        /// The object to remove.
+        id: ObjectId,
+    },
+    /// Removes a node from the cluster permanently.
+    RemoveNode {
+        /// The node to remove.
+        id: NodeId,
+        /// Allows removing a node that is not down.
+        force: bool,
+    },
+    /// Replaces the join secret, which invalidates the old join token.
+    RotateToken {
+        /// The new secret.
+        secret: String,
+    },
+    /// Sets how many finished tasks each slot keeps.
+    KeepHistory {
+        /// At most [`peer_model::limits::MAX_TASK_HISTORY`].
+        tasks: usize,
+    },
+    /// Forms a new voter set from the live nodes. Used when a majority of the voters is permanently
+    /// lost.
+    Recover,
+    /// Shuts down gracefully, as on SIGTERM: releases the lease and notifies the other members.
+    /// Containers keep running.
+    Stop,
+}
+
+/// The result of a [`Request`].
+pub type Reply = Result<Accepted, Refused>;
+
+/// The result of an accepted request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Accepted {
+    /// The id of the object that was created or changed.
+    pub id: String,
+    /// The object's new `Version.Index`.
+    pub index: Hlc,
+    /// Warnings for the operator. One starts with "pending: " if a majority of the voters has not
+    /// yet stored the write.
+    pub warnings: Vec<String>,
+}
+
+/// The reason why a request failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Refused {
+    /// The object, or an object that it refers to, does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    /// The name is already in use, or no port is free.
+    #[error("{0}")]
+    Conflict(String),
+    /// The request is invalid. The message names the field and the problem.
+    #[error("{0}")]
+    Invalid(String),
+    /// The request was based on a stale version, or a concurrent write replaced it.
+    #[error("update out of sequence")]
+    OutOfSequence,
+    /// The request cannot be completed now. The message gives the reason and the remedy.
+    #[error("{0}")]
+    Unavailable(String),
+}

@@ -1,0 +1,128 @@
+//! Handlers for dashboard actions. Each action sends the same request to the agent as the
+//! equivalent CLI command.
+
+use super::Shared;
+use axum::Json;
+use axum::extract::rejection::JsonRejection;
+use axum::extract::{Path, State};
+use axum::http::HeaderMap;
+use peer_api::{Answer, Failure, ok};
+use peer_core::io::Request;
+use peer_core::view::ServiceView;
+use peer_model::ids::{NodeId, ServiceId};
+use peer_model::node::Availability;
+use peer_model::spec::resolve_minimum;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use std::sync::Arc;
+
+/// The body of `POST /actions`.
+#[derive(Debug, Deserialize)]
+#[serde(tag = "action", rename_all = "kebab-case", deny_unknown_fields)]
+pub enum Act {
+    /// Sets the replica count of a replicated service.
+    Scale {
+        /// The service to scale.
+        service: ServiceId,
+        /// The new replica count.
+        replicas: u32,
+    },
+    /// Changes the image of a service.
+    UpdateImage {
+        /// The service to update.
+        service: ServiceId,
+        /// The new image reference.
+        image: String,
+    },
+    /// Rolls a service back to its previous revision.
+    Rollback {
+        /// The service to roll back.
+        service: ServiceId,
+    },
+    /// Retries a paused update.
+    Resume {
+        /// The service whose update is paused.
+        service: ServiceId,
+    },
+    /// Sets the availability of a node.
+    Availability {
+        /// The node to update.
+        node: NodeId,
+        /// `active`, `pause` or `drain`.
+        availability: String,
+    },
+}
+
+/// Handles `POST /actions`. Requires the token.
+pub async fn act(
+    State(page): State<Arc<Shared>>,
+    headers: HeaderMap,
+    body: Result<Json<Act>, JsonRejection>,
+) -> Answer {
+    page.guard.may_act(&headers)?;
+    let Json(act) = body.map_err(|error| Failure::invalid(error.body_text()))?;
+    let request = match act {
+        Act::Scale { service, replicas } => {
+            let why = "only a replicated service can be scaled";
+            changed(&find(&page, service).await?, "/Mode/Replicated/Replicas", json!(replicas), why)?
+        }
+        Act::UpdateImage { service, image } => {
+            let why = "this service has no image";
+            changed(&find(&page, service).await?, "/TaskTemplate/ContainerSpec/Image", json!(image), why)?
+        }
+        Act::Rollback { service } => {
+            let view = find(&page, service).await?;
+            Request::RollbackService { id: service, version: Some(view.index), to: None }
+        }
+        // Submitting the same spec again restarts the rollout.
+        Act::Resume { service } => {
+            let ServiceView { service, index, spec_json, rollout, .. } = find(&page, service).await?;
+            if !rollout.is_some_and(|rollout| rollout.state.is_paused()) {
+                return Err(Failure::invalid(format!("the update of service {} isn't paused", service.name)));
+            }
+            Request::UpdateService { id: service.id, version: Some(index), spec_json, auth: None }
+        }
+        Act::Availability { node, availability } => {
+            let availability: Availability = availability.parse().map_err(Failure::invalid)?;
+            Request::UpdateNode { id: node, version: None, availability: Some(availability), labels: None }
+        }
+    };
+    let accepted = page.agent.request(request).await?;
+    ok(&json!({"id": accepted.id, "warnings": accepted.warnings}))
+}
+
+async fn find(page: &Shared, id: ServiceId) -> Result<ServiceView, Failure> {
+    let view = page.agent.query(move |core| core.service(id)).await?;
+    view.ok_or_else(|| Failure::not_found(format!("service {id} not found")))
+}
+
+/// Builds an update that replaces the spec's value at `pointer`. Fails with `reason` if the spec
+/// has no such value.
+fn changed(view: &ServiceView, pointer: &str, value: Value, why: &str) -> Result<Request, Failure> {
+    let spec = resolve_minimum(&view.spec_json);
+    let mut spec: Value = serde_json::from_str(&spec).map_err(|error| Failure::invalid(error.to_string()))?;
+    *spec.pointer_mut(pointer).ok_or_else(|| Failure::invalid(why))? = value;
+    let (id, version) = (view.service.id, Some(view.index));
+    Ok(Request::UpdateService { id, version, spec_json: spec.to_string(), auth: None })
+}
+
+/// Handles `GET /history/SERVICE`: returns the revisions, oldest first. Requires the token, because
+/// specs may contain secrets.
+pub async fn history(State(page): State<Arc<Shared>>, headers: HeaderMap, Path(service): Path<ServiceId>) -> Answer {
+    page.guard.may_act(&headers)?;
+    let revisions = page.agent.query(move |core| core.revisions(service)).await?;
+    if revisions.is_empty() {
+        return Err(Failure::not_found(format!("service {service} not found")));
+    }
+    let row = |r: &peer_core::view::RevisionView| {
+        let spec = serde_json::from_str::<Value>(&r.revision.spec_json).unwrap_or(Value::Null);
+        json!({
+            "number": r.revision.id.number(),
+            "current": r.current,
+            "rolledBack": r.rolled_back_from,
+            "created": r.revision.created.0,
+            "spec": spec,
+        })
+    };
+    ok(&revisions.iter().map(row).collect::<Vec<_>>())
+}

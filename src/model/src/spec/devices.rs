@@ -1,0 +1,241 @@
+//! Container settings that Swarm does not support: devices, privileged mode, the size of
+//! `/dev/shm`, and GPUs.
+//!
+//! Docker's spec has no fields for them, so they are stored in service labels, which every API
+//! client can set. For example: `peer.devices=/dev/ttyUSB0,/dev/fuse:/dev/fuse:rw`,
+//! `peer.privileged=true`, `peer.shm-size=256m` and `peer.gpus=all`. They are part of the container
+//! spec, so changing them replaces the tasks.
+
+use super::SpecError;
+use super::json_cursor::quoted;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Service label with a comma-separated list of [`Device`] mappings.
+pub const DEVICES: &str = "peer.devices";
+/// Service label that enables privileged mode: `true` or `false`.
+pub const PRIVILEGED: &str = "peer.privileged";
+/// Service label with the size of `/dev/shm`, such as `256m`.
+pub const SHM_SIZE: &str = "peer.shm-size";
+/// Service label that requests GPUs: `all`, a number, or `device=ID[,ID...]`.
+pub const GPUS: &str = "peer.gpus";
+
+/// Maximum number of devices or GPU ids in one label.
+const MAX_DEVICES: usize = 100;
+
+/// The devices and privileges that a container receives.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Hardware {
+    /// Host devices to map into the container.
+    pub devices: Vec<Device>,
+    /// True to run the container in privileged mode.
+    pub privileged: bool,
+    /// Size of `/dev/shm` in bytes. `None` uses the engine's default.
+    pub shm_bytes: Option<u64>,
+    /// GPUs to assign to the container.
+    pub gpus: Option<Gpus>,
+}
+
+/// A device mapping in the syntax of `docker run --device`: `HOST[:CONTAINER[:PERMISSIONS]]` or
+/// `HOST:PERMISSIONS`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Device {
+    /// Absolute path on the node.
+    pub host: String,
+    /// Absolute path in the container.
+    pub container: String,
+    /// A combination of `r` (read), `w` (write) and `m` (mknod).
+    pub permissions: String,
+}
+
+/// The GPUs that a container requests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Gpus {
+    /// All GPUs of the node.
+    All,
+    /// This number of GPUs.
+    Count(u32),
+    /// The GPUs with these ids or indexes, as their driver reports them.
+    Named(Vec<String>),
+}
+
+impl Hardware {
+    /// Parses the settings from a service's labels.
+    pub(super) fn of(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
+        fn read<T: std::str::FromStr<Err = String>>(
+            labels: &BTreeMap<String, String>,
+            key: &str,
+        ) -> Result<Option<T>, SpecError> {
+            let bad = |why| SpecError { field: format!("Labels.{key}"), why };
+            labels.get(key).map(|text| text.parse::<T>()).transpose().map_err(bad)
+        }
+        Ok(Self {
+            devices: read::<Devices>(labels, DEVICES)?.unwrap_or_default().0,
+            privileged: read::<Truth>(labels, PRIVILEGED)?.is_some_and(|truth| truth.0),
+            shm_bytes: read::<Size>(labels, SHM_SIZE)?.map(|size| size.0).filter(|bytes| *bytes > 0),
+            gpus: read(labels, GPUS)?,
+        })
+    }
+}
+
+#[derive(Default)]
+struct Devices(Vec<Device>);
+
+impl std::str::FromStr for Devices {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let entries = text.split(',').map(str::trim).filter(|entry| !entry.is_empty());
+        let devices = entries.map(str::parse).collect::<Result<Vec<Device>, _>>()?;
+        if devices.len() > MAX_DEVICES {
+            return Err(format!("{} devices, more than the {MAX_DEVICES} allowed", devices.len()));
+        }
+        for (n, device) in devices.iter().enumerate() {
+            if devices.iter().take(n).any(|other| other.container == device.container) {
+                return Err(format!("two devices are mapped to {} in the container", device.container));
+            }
+        }
+        Ok(Self(devices))
+    }
+}
+
+impl std::str::FromStr for Device {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let is_mode = |word: &str| {
+            (1..=3).contains(&word.len())
+                && word.chars().all(|c| "rwm".contains(c))
+                && word.chars().enumerate().all(|(n, c)| !word.chars().take(n).any(|before| before == c))
+        };
+        let bad = |why: &str| Err(format!("device {}: {why}", quoted(text)));
+        let parts: Vec<&str> = text.split(':').collect();
+        let (host, container, permissions) = match parts.as_slice() {
+            [host] => (*host, *host, "rwm"),
+            [host, mode] if is_mode(mode) => (*host, *host, *mode),
+            [host, container] => (*host, *container, "rwm"),
+            [host, container, mode] if is_mode(mode) => (*host, *container, *mode),
+            [_, _, _] => return bad("the permissions must be a combination of r, w and m, for example rw"),
+            _ => return bad("expected HOST[:CONTAINER[:PERMISSIONS]], for example /dev/ttyUSB0:/dev/modem:rw"),
+        };
+        if !host.starts_with('/') || !container.starts_with('/') || text.contains(',') {
+            return bad("expected absolute paths, for example /dev/ttyUSB0:/dev/modem");
+        }
+        Ok(Self { host: host.to_owned(), container: container.to_owned(), permissions: permissions.to_owned() })
+    }
+}
+
+/// Formats devices as the value of [`DEVICES_LABEL`].
+pub fn list(devices: &[Device]) -> String {
+    devices.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+impl fmt::Display for Device {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}:{}", self.host, self.container, self.permissions)
+    }
+}
+
+impl std::str::FromStr for Gpus {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let bad = || format!("GPUs {}: expected all, a number, or device=ID[,ID...]", quoted(text));
+        if text == "all" {
+            return Ok(Self::All);
+        }
+        if let Some(ids) = text.strip_prefix("device=") {
+            let ids: Vec<String> = ids.split(',').map(|id| id.trim().to_owned()).collect();
+            let all_there = ids.len() <= MAX_DEVICES && ids.iter().all(|id| !id.is_empty());
+            return if all_there { Ok(Self::Named(ids)) } else { Err(bad()) };
+        }
+        text.parse().ok().filter(|count| *count > 0).map(Self::Count).ok_or_else(bad)
+    }
+}
+
+struct Truth(bool);
+
+impl std::str::FromStr for Truth {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "true" => Ok(Self(true)),
+            "false" => Ok(Self(false)),
+            _ => Err(format!("{}: expected true or false", quoted(text))),
+        }
+    }
+}
+
+struct Size(u64);
+
+impl std::str::FromStr for Size {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let bad = || {
+            format!(
+                "{} is not a size: expected a whole number with an optional suffix b, k, m or g, for example 256m",
+                quoted(text)
+            )
+        };
+        let (number, shift) = match text.to_ascii_lowercase().chars().last() {
+            Some('b') => (&text[..text.len() - 1], 0),
+            Some('k') => (&text[..text.len() - 1], 10),
+            Some('m') => (&text[..text.len() - 1], 20),
+            Some('g') => (&text[..text.len() - 1], 30),
+            _ => (text, 0),
+        };
+        let bytes = number.parse::<u64>().ok().and_then(|n| n.checked_mul(1 << shift));
+        bytes.filter(|bytes| i64::try_from(*bytes).is_ok()).map(Self).ok_or_else(bad)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(key: &str, value: &str) -> Result<Hardware, String> {
+        Hardware::of(&BTreeMap::from([(key.to_owned(), value.to_owned())])).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn labels_become_what_a_container_is_given() {
+        let devices = |text: &str| -> Vec<String> {
+            read(DEVICES, text).unwrap().devices.iter().map(ToString::to_string).collect()
+        };
+        assert_eq!(devices("/dev/fuse, /dev/a:/dev/b"), ["/dev/fuse:/dev/fuse:rwm", "/dev/a:/dev/b:rwm"]);
+        assert_eq!(devices("/dev/a:r,/dev/c:/dev/d:mw"), ["/dev/a:/dev/a:r", "/dev/c:/dev/d:mw"]);
+        assert!(read(PRIVILEGED, "true").unwrap().privileged && !read(PRIVILEGED, "false").unwrap().privileged);
+        let shm = |text: &str| read(SHM_SIZE, text).unwrap().shm_bytes;
+        assert_eq!(
+            [shm("64m"), shm("1G"), shm("100"), shm("8kb".trim_end_matches('b')), shm("0")],
+            [Some(64 << 20), Some(1 << 30), Some(100), Some(8 << 10), None]
+        );
+        assert_eq!(read(GPUS, "all").unwrap().gpus, Some(Gpus::All));
+        assert_eq!(read(GPUS, "2").unwrap().gpus, Some(Gpus::Count(2)));
+        assert_eq!(read(GPUS, "device=0,GPU-1").unwrap().gpus, Some(Gpus::Named(vec!["0".into(), "GPU-1".into()])));
+        assert_eq!(Hardware::of(&BTreeMap::new()).unwrap(), Hardware::default());
+    }
+
+    #[test]
+    fn what_makes_no_sense_is_refused_by_its_label() {
+        for (key, value, why) in [
+            (DEVICES, "fuse", "absolute paths"),
+            (DEVICES, "/dev/a:/dev/b:x", "of r, w and m"),
+            (DEVICES, "/dev/a:/dev/b:rr", "of r, w and m"),
+            (DEVICES, "/a:/b:r:w", "expected HOST"),
+            (DEVICES, "/dev/a,/dev/b:/dev/a", "two devices are mapped to /dev/a"),
+            (PRIVILEGED, "yes", "expected true or false"),
+            (SHM_SIZE, "much", "is not a size"),
+            (SHM_SIZE, "99999999999g", "is not a size"),
+            (SHM_SIZE, "é", "is not a size"),
+            (GPUS, "0", "expected all"),
+            (GPUS, "", "expected all"),
+            (GPUS, "device=", "expected all"),
+        ] {
+            let error = read(key, value).unwrap_err();
+            assert!(error.starts_with(&format!("Labels.{key}: ")) && error.contains(why), "{key}={value}: {error}");
+        }
+    }
+}

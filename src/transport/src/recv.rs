@@ -1,0 +1,74 @@
+//! Receive loop for one link.
+//!
+//! Datagrams and complete unidirectional streams become messages. A bidirectional stream becomes a
+//! tunnel. A stream that is too large or too slow is stopped, and the link stays open. When the
+//! event queue is full, reading pauses and QUIC flow control slows down the sender.
+
+use super::NetEvent;
+use super::links::Link;
+use super::close_reason::{self, STREAM_TOO_LARGE, STREAM_TOO_SLOW};
+use super::state::Shared;
+use peer_model::limits::MAX_MESSAGE_BYTES;
+use quinn::{ConnectionError, ReadToEndError, RecvStream};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::time::timeout;
+
+/// Reads from `link` until it closes, and then unregisters it.
+pub async fn run(shared: Arc<Shared>, link: Arc<Link>) {
+    let error = read(&shared, &link).await;
+    tracing::debug!(node = %link.node, addr = %link.remote(), "link ended: {}", close_reason::explain(&error));
+    shared.unregister(&link);
+}
+
+async fn read(shared: &Arc<Shared>, link: &Arc<Link>) -> ConnectionError {
+    loop {
+        let arrived = tokio::select! {
+            datagram = link.conn.read_datagram() => datagram.map(|bytes| Some(message(link, bytes.to_vec()))),
+            stream = link.conn.accept_uni() => stream.map(|recv| {
+                link.touch();
+                link.busy.fetch_add(1, Ordering::Relaxed);
+                shared.tasks.spawn(read_message(shared.clone(), link.clone(), recv));
+                None
+            }),
+            stream = link.conn.accept_bi() => stream.map(|(send, recv)| {
+                link.tunnels.store(true, Ordering::Relaxed);
+                Some(NetEvent::Tunnel { from: link.node, send, recv })
+            }),
+        };
+        match arrived {
+            Ok(Some(event)) => {
+                // Sending fails only after the agent has stopped.
+                let _ = shared.events.send(event).await;
+            }
+            Ok(None) => {}
+            Err(error) => return error,
+        }
+    }
+}
+
+fn message(link: &Link, bytes: Vec<u8>) -> NetEvent {
+    link.touch();
+    NetEvent::Message { from: link.node, bytes }
+}
+
+async fn read_message(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream) {
+    let node = link.node;
+    match timeout(shared.timing.message, recv.read_to_end(MAX_MESSAGE_BYTES)).await {
+        Ok(Ok(bytes)) => {
+            let _ = shared.events.send(message(&link, bytes)).await;
+        }
+        Ok(Err(ReadToEndError::TooLong)) => {
+            tracing::warn!(%node, "refused a message of more than {MAX_MESSAGE_BYTES} bytes");
+            // This fails only if the stream has already ended.
+            let _ = recv.stop(STREAM_TOO_LARGE);
+        }
+        // The sender reset the stream, or the connection closed.
+        Ok(Err(ReadToEndError::Read(_))) => {}
+        Err(_) => {
+            tracing::warn!(%node, "timed out receiving a message");
+            let _ = recv.stop(STREAM_TOO_SLOW);
+        }
+    }
+    link.busy.fetch_sub(1, Ordering::Relaxed);
+}

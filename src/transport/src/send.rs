@@ -1,0 +1,89 @@
+//! Send loop for one peer.
+//!
+//! One task runs per peer while its queue is not empty. The task opens streams in order but does
+//! not wait for them to finish, so a slow message does not block later ones.
+
+use super::links::{Link, MAX_IN_FLIGHT_BYTES, Outgoing};
+use super::close_reason::STREAM_TOO_SLOW;
+use super::state::{Shared, Step};
+use bytes::Bytes;
+use peer_model::ids::NodeId;
+use quinn::SendStream;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+/// Minimum number of bytes that a message counts against the in-flight limit.
+const MIN_COST: usize = 4 * 1024;
+
+/// Sends the queued messages for `node`. Returns when the queue is empty or was dropped.
+pub async fn run(shared: Arc<Shared>, node: NodeId) {
+    loop {
+        match shared.next_step(node) {
+            Step::Done => return,
+            // This fails if the peer was banned. The next step detects that.
+            Step::Wait(mut changed) => drop(changed.changed().await),
+            Step::Send { link, item, in_flight } => send(&shared, link, item, in_flight).await,
+        }
+    }
+}
+
+/// Sends `bytes` as a datagram. Returns false if it is too large, the send buffer is full, or
+/// sending fails.
+pub fn try_datagram(link: &Link, bytes: &Bytes) -> bool {
+    let fits = link.conn.max_datagram_size().is_some_and(|max| bytes.len() <= max);
+    let room = link.conn.datagram_send_buffer_space() >= bytes.len();
+    let sent = fits && room && link.conn.send_datagram(bytes.clone()).is_ok();
+    if sent {
+        link.touch();
+    }
+    sent
+}
+
+async fn send(shared: &Arc<Shared>, link: Arc<Link>, item: Outgoing, in_flight: Arc<Semaphore>) {
+    if item.datagram && try_datagram(&link, &item.bytes) {
+        return;
+    }
+    let cost = u32::try_from(item.bytes.len().clamp(MIN_COST, MAX_IN_FLIGHT_BYTES)).unwrap_or(u32::MAX);
+    let open = async {
+        let permit = in_flight.acquire_many_owned(cost).await.ok()?;
+        Some((link.conn.open_uni().await.ok()?, permit))
+    };
+    match timeout(shared.timing.message, open).await {
+        Ok(Some((stream, permit))) => {
+            link.touch();
+            link.busy.fetch_add(1, Ordering::Relaxed);
+            shared.tasks.spawn(write(shared.clone(), link, stream, item.bytes, permit));
+        }
+        Ok(None) => shared.give_back(link.node, item),
+        Err(_) => tracing::warn!(node = %link.node, "dropped a message: timed out waiting for the peer to read"),
+    }
+}
+
+/// Writes one message. Holds the in-flight permit until the peer has acknowledged all of it.
+async fn write(
+    shared: Arc<Shared>,
+    link: Arc<Link>,
+    mut stream: SendStream,
+    bytes: Bytes,
+    _permit: OwnedSemaphorePermit,
+) {
+    let whole = async {
+        stream.write_all(&bytes).await.ok()?;
+        stream.finish().ok()?;
+        stream.stopped().await.ok()?
+    };
+    match timeout(shared.timing.message, whole).await {
+        Ok(Some(code)) => tracing::warn!(node = %link.node, code = code.into_inner(), "the peer rejected a message"),
+        // The peer received the message, or the connection closed.
+        Ok(None) => {}
+        Err(_) => {
+            tracing::warn!(node = %link.node, "timed out sending a message");
+            // This fails only if the stream has already ended.
+            let _ = stream.reset(STREAM_TOO_SLOW);
+        }
+    }
+    link.touch();
+    link.busy.fetch_sub(1, Ordering::Relaxed);
+}

@@ -1,0 +1,163 @@
+//! Builds a task's container configuration: name, labels, environment and expanded templates.
+//!
+//! The result is deterministic, so repeating a create operation produces the same container.
+
+use super::Assignment;
+use peer_model::engine::*;
+use peer_model::generic_resources::{self, Names};
+use peer_model::spec::template::{self, TemplateContext};
+use peer_model::spec::{ServiceSpec, TaskSpec};
+use peer_model::task::{Slot, Task};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The attributes of the local node that are used in labels and templates.
+#[derive(Debug, Clone)]
+pub(super) struct ThisNode {
+    /// The cluster and node ids that mark a container as managed by this agent.
+    pub owner: Owner,
+    /// The node's hostname.
+    pub hostname: String,
+    /// The operating system as Docker names it. Empty until the engine has been reached.
+    pub os: String,
+    /// The architecture as Docker names it. Empty until the engine has been reached.
+    pub arch: String,
+}
+
+/// Returns the task name that users see: `service.slot.task`.
+pub(super) fn task_name(service_name: &str, task: &Task) -> String {
+    format!("{service_name}.{}.{}", slot_text(task.slot), task.id)
+}
+
+/// Returns the container name for an attempt. Attempts after the first append their number to the
+/// task name.
+pub(super) fn container_name(service_name: &str, task: &Task, attempt: u32) -> String {
+    let name = task_name(service_name, task);
+    if attempt == 0 { name } else { format!("{name}.{attempt}") }
+}
+
+/// Builds the container configuration for one attempt. `named_resources` are the names allocated to
+/// the task.
+pub(super) fn plan(
+    order: &Assignment,
+    spec: &ServiceSpec,
+    attempt: u32,
+    node: &ThisNode,
+    pieces: &Names,
+) -> ContainerPlan {
+    let task = &order.task;
+    let context = TemplateContext {
+        service_id: task.service,
+        service_name: order.service_name.clone(),
+        service_labels: spec.labels.clone(),
+        node_id: node.owner.node,
+        node_hostname: node.hostname.clone(),
+        node_os: node.os.clone(),
+        node_arch: node.arch.clone(),
+        task_id: task.id,
+        task_name: task_name(&order.service_name, task),
+        slot: task.slot,
+    };
+    let container = &spec.task.container;
+    ContainerPlan {
+        name: container_name(&order.service_name, task, attempt),
+        service: task.service,
+        task: task.id,
+        attempt,
+        labels: labels(&container.labels, &context, attempt, node.owner, pieces),
+        spec: Arc::new(task_spec(&spec.task, &context)),
+        hostname: container.hostname.as_deref().map(|text| fill(text, &context)),
+        env: env(spec, &context, pieces),
+        host_ports: spec.host_ports().cloned().collect(),
+        files: order.files.clone(),
+        networks: order.networks.clone(),
+        context,
+    }
+}
+
+/// Returns the spec's environment plus one variable per reserved generic resource.
+///
+/// As in Swarm, the value is the allocated names or the count. These variables override those in
+/// the spec.
+fn env(spec: &ServiceSpec, context: &TemplateContext, pieces: &Names) -> Vec<String> {
+    let told = |kind: &String, count: &u64| pieces.get(kind).map_or_else(|| count.to_string(), |names| names.join(","));
+    let own: Vec<(String, String)> = spec
+        .task
+        .resources
+        .reserve_generic
+        .iter()
+        .map(|(kind, count)| (format!("{}{}", generic_resources::ENV, kind.to_uppercase()), told(kind, count)))
+        .collect();
+    let is_own = |text: &str| own.iter().any(|(name, _)| text.split('=').next() == Some(name));
+    let said = spec.task.container.env.iter().map(|text| fill(text, context)).filter(|text| !is_own(text));
+    said.chain(own.iter().map(|(name, told)| format!("{name}={told}"))).collect()
+}
+
+/// Returns a copy of `spec` with the templates in its mounts expanded.
+fn task_spec(spec: &TaskSpec, context: &TemplateContext) -> TaskSpec {
+    let mut spec = spec.clone();
+    for mount in &mut spec.container.mounts {
+        mount.target = fill(&mount.target, context);
+        if let Some(source) = &mut mount.source {
+            *source = fill(source, context);
+        }
+        // Swarm expands templates in these two volume options.
+        for at in ["/Labels", "/DriverConfig/Options"] {
+            let options = mount.options.get_mut("VolumeOptions").and_then(|options| options.pointer_mut(at));
+            let texts = options.and_then(Value::as_object_mut).into_iter().flat_map(|map| map.values_mut());
+            for text in texts {
+                if let Value::String(text) = text {
+                    *text = fill(text, context);
+                }
+            }
+        }
+    }
+    spec
+}
+
+/// Returns the container's labels. System labels override the spec's, so a spec cannot forge the
+/// container's owner.
+fn labels(
+    spec: &BTreeMap<String, String>,
+    context: &TemplateContext,
+    attempt: u32,
+    owner: Owner,
+    pieces: &Names,
+) -> BTreeMap<String, String> {
+    let mut labels = spec.clone();
+    let own = [
+        ("com.docker.swarm.task", String::new()),
+        ("com.docker.swarm.task.id", context.task_id.to_string()),
+        ("com.docker.swarm.task.name", context.task_name.clone()),
+        ("com.docker.swarm.node.id", context.node_id.to_string()),
+        ("com.docker.swarm.service.id", context.service_id.to_string()),
+        ("com.docker.swarm.service.name", context.service_name.clone()),
+        (LABEL_CLUSTER, owner.cluster.to_string()),
+        (LABEL_NODE, owner.node.to_string()),
+        (LABEL_TASK, context.task_id.to_string()),
+        (LABEL_ATTEMPT, attempt.to_string()),
+        (LABEL_SERVICE, context.service_id.to_string()),
+    ];
+    labels.extend(own.map(|(key, value)| (key.to_owned(), value)));
+    labels.remove(generic_resources::NAMES);
+    if !pieces.is_empty() {
+        labels.insert(generic_resources::NAMES.to_owned(), generic_resources::names_text(pieces));
+    }
+    labels
+}
+
+fn slot_text(slot: Slot) -> String {
+    match slot {
+        Slot::Replica(number) => number.to_string(),
+        Slot::Node(node) => node.to_string(),
+    }
+}
+
+/// Expands the template placeholders in `text`.
+///
+/// Invalid templates are rejected when the spec is parsed. A template that only a newer version
+/// supports is returned unchanged.
+fn fill(text: &str, context: &TemplateContext) -> String {
+    template::expand(text, context).unwrap_or_else(|_| text.to_owned())
+}
