@@ -16,16 +16,16 @@
 
 mod conformance;
 
-use conformance::engine::{Images, PORT, check, exit_code, health};
+use conformance::engine::{Images, PORT, exit_code, health, healthcheck};
 use futures_util::StreamExt;
 use peer_engine::{DemoEngine, DockerEngine, Engine, EngineHandle, spawn};
 use peer_model::engine::{
-    ContainerPlan, ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpError, OpId, Owner,
+    ContainerOwner, ContainerPlan, ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpError, OpId,
 };
 use peer_model::ids::{ClusterId, NodeId, TaskId};
 use peer_model::spec::{
-    ContainerSpec, Dns, Healthcheck, LogDriver, Mount, MountKind, Protocol, PublishMode, PublishedPort, Resources,
-    Ulimit,
+    ContainerSpec, DnsConfig, Healthcheck, LogDriver, Mount, MountKind, Protocol, PublishMode, PublishedPort,
+    Resources, Ulimit,
 };
 use std::future::Future;
 use std::path::PathBuf;
@@ -41,40 +41,40 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// Longer than any operation in these tests takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-type Outage = Box<dyn Fn(bool) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
+type OutageSwitch = Box<dyn Fn(bool) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
 
 /// An engine under test, with its engine-specific images and controls.
-struct Subject<E> {
+struct EngineFixture<E> {
     engine: E,
-    ok: String,
-    bad: String,
+    ok_image: String,
+    bad_image: String,
     healthy: (String, Healthcheck),
     unhealthy: (String, Healthcheck),
     /// Makes the engine unavailable (`true`) or available again (`false`).
-    outage: Outage,
-    owner: Owner,
+    outage: OutageSwitch,
+    owner: ContainerOwner,
 }
 
-fn unique() -> u128 {
+fn unique_id() -> u128 {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     let nanos = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_nanos();
     (nanos << 32) | (u128::from(std::process::id() as u16) << 16) | u128::from(NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-fn owner() -> Owner {
-    Owner { cluster: ClusterId::from_u128(unique()), node: NodeId::from_u128(unique()) }
+fn owner() -> ContainerOwner {
+    ContainerOwner { cluster: ClusterId::from_u128(unique_id()), node: NodeId::from_u128(unique_id()) }
 }
 
-fn demo() -> Option<Subject<DemoEngine>> {
+fn demo() -> Option<EngineFixture<DemoEngine>> {
     let engine = DemoEngine::new().on_host("node-1");
     let switch = engine.clone();
-    Some(Subject {
-        ok: "demo/greeter:1".into(),
-        bad: "demo/greeter:bad".into(),
-        healthy: ("demo/greeter:2".into(), check(&["CMD", "true"])),
-        unhealthy: ("demo/greeter:sick".into(), check(&[])),
+    Some(EngineFixture {
+        ok_image: "demo/greeter:1".into(),
+        bad_image: "demo/greeter:bad".into(),
+        healthy: ("demo/greeter:2".into(), healthcheck(&["CMD", "true"])),
+        unhealthy: ("demo/greeter:sick".into(), healthcheck(&[])),
         outage: Box::new(move |down| {
             switch.set_down(down);
             Box::pin(async {})
@@ -84,7 +84,7 @@ fn demo() -> Option<Subject<DemoEngine>> {
     })
 }
 
-fn docker() -> Option<Subject<DockerEngine>> {
+fn docker() -> Option<EngineFixture<DockerEngine>> {
     let var = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let (Some(socket), Some(ok), Some(bad)) =
         (var("PEER_TEST_DOCKER_SOCK"), var("PEER_TEST_IMAGE_OK"), var("PEER_TEST_IMAGE_BAD"))
@@ -95,58 +95,58 @@ fn docker() -> Option<Subject<DockerEngine>> {
         );
         return None;
     };
-    let door = Door::new(socket.into());
-    let path = door.path.clone();
-    Some(Subject {
+    let proxy = SocketProxy::new(socket.into());
+    let path = proxy.path.clone();
+    Some(EngineFixture {
         engine: DockerEngine::new(path),
-        healthy: (ok.clone(), check(&["CMD", "/greeter", "--check"])),
-        unhealthy: (ok.clone(), check(&["CMD", "/no-such-program"])),
-        outage: Box::new(move |down| Box::pin(door.clone().shut(down))),
+        healthy: (ok.clone(), healthcheck(&["CMD", "/greeter", "--check"])),
+        unhealthy: (ok.clone(), healthcheck(&["CMD", "/no-such-program"])),
+        outage: Box::new(move |down| Box::pin(proxy.clone().set_down(down))),
         owner: owner(),
-        ok,
-        bad,
+        ok_image: ok,
+        bad_image: bad,
     })
 }
 
 /// A proxy in front of the engine's socket. It simulates an outage by removing its own socket and
 /// closing all connections.
 #[derive(Clone)]
-struct Door {
+struct SocketProxy {
     engine: PathBuf,
     path: PathBuf,
     _dir: Arc<tempfile::TempDir>,
     open: Arc<watch::Sender<bool>>,
 }
 
-impl Door {
+impl SocketProxy {
     fn new(engine: PathBuf) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("docker.sock");
-        let door = Self { engine, path, _dir: Arc::new(dir), open: Arc::new(watch::Sender::new(true)) };
-        door.serve();
-        door
+        let proxy = Self { engine, path, _dir: Arc::new(dir), open: Arc::new(watch::Sender::new(true)) };
+        proxy.serve();
+        proxy
     }
 
     fn serve(&self) {
         let listener = UnixListener::bind(&self.path).unwrap();
         let (engine, mut open) = (self.engine.clone(), self.open.subscribe());
         tokio::spawn(async move {
-            let mut talks = tokio::task::JoinSet::new();
+            let mut connections = tokio::task::JoinSet::new();
             loop {
-                let mut inside = tokio::select! {
-                    Ok((inside, _)) = listener.accept() => inside,
+                let mut client = tokio::select! {
+                    Ok((client, _)) = listener.accept() => client,
                     _ = open.changed() => return,
                 };
                 let engine = engine.clone();
-                talks.spawn(async move {
-                    let mut outside = UnixStream::connect(engine).await.unwrap();
-                    let _ = tokio::io::copy_bidirectional(&mut inside, &mut outside).await;
+                connections.spawn(async move {
+                    let mut upstream = UnixStream::connect(engine).await.unwrap();
+                    let _ = tokio::io::copy_bidirectional(&mut client, &mut upstream).await;
                 });
             }
         });
     }
 
-    async fn shut(self, down: bool) {
+    async fn set_down(self, down: bool) {
         if down {
             std::fs::remove_file(&self.path).unwrap();
             self.open.send_replace(false);
@@ -157,46 +157,52 @@ impl Door {
 }
 
 fn plan(image: &str) -> ContainerPlan {
-    conformance::engine::plan(TaskId::from_u128(unique()), image)
+    conformance::engine::plan(TaskId::from_u128(unique_id()), image)
 }
 
 /// An engine behind the runner and the watcher, set up as in an agent.
-struct Driven {
+struct RunnerFixture {
     events: mpsc::Receiver<EngineEvent>,
     handle: EngineHandle,
     images: Images,
-    outage: Outage,
+    outage: OutageSwitch,
     runtime: Runtime,
 }
 
-impl Driven {
-    fn new<E: Engine + Clone>(make: impl FnOnce() -> Option<Subject<E>>) -> Option<Self> {
+impl RunnerFixture {
+    fn new<E: Engine + Clone>(make: impl FnOnce() -> Option<EngineFixture<E>>) -> Option<Self> {
         let runtime = Runtime::new().unwrap();
-        let inside = runtime.enter();
-        let subject = make()?;
+        let runtime_guard = runtime.enter();
+        let fixture = make()?;
         let (sender, events) = mpsc::channel(100);
         // The spawned tasks end when the runtime is dropped, so the token is never cancelled.
-        let handle = spawn(subject.engine.clone(), subject.owner, sender, CancellationToken::new());
+        let handle = spawn(fixture.engine.clone(), fixture.owner, sender, CancellationToken::new());
         // An address that refuses connections acts as the registry. The error text comes from the
         // engine, so only the address is expected in it.
         let missing = ("127.0.0.1:9/no/such-image:1".to_owned(), "127.0.0.1:9".to_owned());
-        let Subject { ok, bad, healthy, unhealthy, outage, .. } = subject;
-        drop(inside);
-        Some(Self { events, handle, images: Images { ok, bad, missing, healthy, unhealthy }, outage, runtime })
+        let EngineFixture { ok_image: ok, bad_image: bad, healthy, unhealthy, outage, .. } = fixture;
+        drop(runtime_guard);
+        Some(Self {
+            events,
+            handle,
+            images: Images { ok, crashing: bad, missing, healthy, unhealthy },
+            outage,
+            runtime,
+        })
     }
 }
 
-impl conformance::engine::Subject for Driven {
-    fn submit(&mut self, op: OpId, what: EngineOp) {
-        self.handle.submit(op, what);
+impl conformance::engine::EngineDriver for RunnerFixture {
+    fn submit(&mut self, op: OpId, operation: EngineOp) {
+        self.handle.submit(op, operation);
     }
 
     fn next(&mut self) -> EngineEvent {
-        let event = self.runtime.block_on(async { timeout(PATIENCE, self.events.recv()).await });
+        let event = self.runtime.block_on(async { timeout(TIMEOUT, self.events.recv()).await });
         event.expect("timed out waiting for an engine event").expect("the runner ended")
     }
 
-    fn outage(&mut self, down: bool) {
+    fn set_outage(&mut self, down: bool) {
         self.runtime.block_on(async { (self.outage)(down).await });
     }
 
@@ -205,14 +211,14 @@ impl conformance::engine::Subject for Driven {
     }
 
     fn new_task(&mut self) -> TaskId {
-        TaskId::from_u128(unique())
+        TaskId::from_u128(unique_id())
     }
 }
 
 macro_rules! shared_suite {
     ($module:ident: $make:path) => {
         mod $module {
-            crate::conformance::conformance_tests!(engine, crate::Driven::new($make));
+            crate::conformance::conformance_tests!(engine, crate::RunnerFixture::new($make));
         }
     };
 }
@@ -220,15 +226,15 @@ macro_rules! shared_suite {
 shared_suite!(demo_driven: crate::demo);
 shared_suite!(docker_driven: crate::docker);
 
-impl<E: Engine> Subject<E> {
+impl<E: Engine> EngineFixture<E> {
     async fn run(&self, op: EngineOp) -> Result<(), OpError> {
         self.run_for(self.owner, op).await
     }
 
-    async fn run_for(&self, owner: Owner, op: EngineOp) -> Result<(), OpError> {
-        let what = format!("{op:?}");
-        let result = timeout(PATIENCE, self.engine.execute(owner, op)).await;
-        result.unwrap_or_else(|_| panic!("{what} timed out"))
+    async fn run_for(&self, owner: ContainerOwner, op: EngineOp) -> Result<(), OpError> {
+        let operation = format!("{op:?}");
+        let result = timeout(TIMEOUT, self.engine.execute(owner, op)).await;
+        result.unwrap_or_else(|_| panic!("{operation} timed out"))
     }
 
     async fn create(&self, plan: &ContainerPlan) -> Result<(), OpError> {
@@ -239,7 +245,7 @@ impl<E: Engine> Subject<E> {
         self.run(EngineOp::Start { name: plan.name.clone() }).await
     }
 
-    async fn started(&self, plan: &ContainerPlan) {
+    async fn create_and_start(&self, plan: &ContainerPlan) {
         self.create(plan).await.unwrap();
         self.start(plan).await.unwrap();
     }
@@ -253,7 +259,7 @@ impl<E: Engine> Subject<E> {
     }
 
     async fn probe(&self, plan: &ContainerPlan, port: u16, within: Duration) -> Result<(), OpError> {
-        self.run(EngineOp::Probe { name: plan.name.clone(), port, within }).await
+        self.run(EngineOp::Probe { name: plan.name.clone(), port, timeout: within }).await
     }
 
     async fn list(&self) -> Vec<ObservedContainer> {
@@ -269,11 +275,11 @@ impl<E: Engine> Subject<E> {
     }
 
     /// Polls the container list until the container's state satisfies `predicate`.
-    async fn await_state(&self, plan: &ContainerPlan, wanted: impl Fn(&ContainerState) -> bool) -> ContainerState {
-        let deadline = Instant::now() + PATIENCE;
+    async fn await_state(&self, plan: &ContainerPlan, predicate: impl Fn(&ContainerState) -> bool) -> ContainerState {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let state = self.state(plan).await;
-            if let Some(state) = state.as_ref().filter(|state| wanted(state)) {
+            if let Some(state) = state.as_ref().filter(|state| predicate(state)) {
                 return state.clone();
             }
             assert!(Instant::now() < deadline, "timed out waiting for the expected state; last state: {state:?}");
@@ -282,60 +288,61 @@ impl<E: Engine> Subject<E> {
     }
 }
 
-async fn ask(at: std::net::IpAddr, port: u16) -> String {
-    let mut socket = TcpStream::connect((at, port)).await.unwrap();
+async fn http_get(ip: std::net::IpAddr, port: u16) -> String {
+    let mut socket = TcpStream::connect((ip, port)).await.unwrap();
     socket.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.unwrap();
+    response
 }
 
-async fn container_responds_at_its_address<E: Engine>(subject: Subject<E>) {
-    let plan = plan(&subject.ok);
-    subject.run(EngineOp::Pull { image: subject.ok.clone(), auth: None }).await.unwrap();
-    subject.started(&plan).await;
-    subject.probe(&plan, PORT, PATIENCE).await.unwrap();
-    let running = subject.find(&plan).await.unwrap();
-    let answer = ask(running.address.expect("a running container has an address"), PORT).await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("Hello from greeter"), "{answer}");
-    subject.stop(&plan, None, PATIENCE).await.unwrap();
-    let Some(ContainerState::Exited { at, .. }) = subject.state(&plan).await else {
+async fn container_responds_at_its_address<E: Engine>(fixture: EngineFixture<E>) {
+    let plan = plan(&fixture.ok_image);
+    fixture.run(EngineOp::Pull { image: fixture.ok_image.clone(), auth: None }).await.unwrap();
+    fixture.create_and_start(&plan).await;
+    fixture.probe(&plan, PORT, TIMEOUT).await.unwrap();
+    let running = fixture.find(&plan).await.unwrap();
+    let response = http_get(running.address.expect("a running container has an address"), PORT).await;
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("Hello from greeter"), "{response}");
+    fixture.stop(&plan, None, TIMEOUT).await.unwrap();
+    let Some(ContainerState::Exited { at, .. }) = fixture.state(&plan).await else {
         panic!("the container is still running")
     };
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64;
     assert!(now.abs_diff(at.0) < 60_000, "exited at {at:?}, now {now}");
-    subject.remove(&plan).await.unwrap();
+    fixture.remove(&plan).await.unwrap();
 }
 
 /// When two agents share an engine, neither can list or modify the other's containers.
-async fn containers_of_other_owners_are_hidden_and_protected<E: Engine>(subject: Subject<E>) {
-    let plan = plan(&subject.ok);
-    subject.started(&plan).await;
-    for foreign in [Owner { node: NodeId::from_u128(1), ..subject.owner }, owner()] {
-        assert_eq!(subject.engine.list(foreign).await.unwrap(), []);
+async fn containers_of_other_owners_are_hidden_and_protected<E: Engine>(fixture: EngineFixture<E>) {
+    let plan = plan(&fixture.ok_image);
+    fixture.create_and_start(&plan).await;
+    for foreign in [ContainerOwner { node: NodeId::from_u128(1), ..fixture.owner }, owner()] {
+        assert_eq!(fixture.engine.list(foreign).await.unwrap(), []);
         let name = plan.name.clone();
-        let touches = [
+        let operations = [
             EngineOp::Create(Box::new(plan.clone())),
             EngineOp::Start { name: name.clone() },
             EngineOp::Stop { name: name.clone(), signal: None, grace: Duration::from_secs(1) },
             EngineOp::Remove { name: name.clone() },
         ];
-        for op in touches {
-            let what = format!("{op:?}");
-            assert!(matches!(subject.run_for(foreign, op).await, Err(OpError::Refused(_))), "{what}");
+        for op in operations {
+            let operation = format!("{op:?}");
+            assert!(matches!(fixture.run_for(foreign, op).await, Err(OpError::Refused(_))), "{operation}");
         }
     }
-    assert_eq!(subject.state(&plan).await.as_ref().and_then(health), Some(Health::None));
-    subject.remove(&plan).await.unwrap();
+    assert_eq!(fixture.state(&plan).await.as_ref().and_then(health), Some(Health::None));
+    fixture.remove(&plan).await.unwrap();
 }
 
-async fn container_creation_triggers_change_notification<E: Engine>(subject: Subject<E>) {
-    let plan = plan(&subject.ok);
-    let mut changes = subject.engine.changes(subject.owner);
-    subject.create(&plan).await.unwrap();
-    let hint = timeout(PATIENCE, changes.next()).await.expect("no change notification after the container was created");
-    assert_eq!(hint, Some(Ok(())));
-    subject.remove(&plan).await.unwrap();
+async fn container_creation_triggers_change_notification<E: Engine>(fixture: EngineFixture<E>) {
+    let plan = plan(&fixture.ok_image);
+    let mut changes = fixture.engine.changes(fixture.owner);
+    fixture.create(&plan).await.unwrap();
+    let notification =
+        timeout(TIMEOUT, changes.next()).await.expect("no change notification after the container was created");
+    assert_eq!(notification, Some(Ok(())));
+    fixture.remove(&plan).await.unwrap();
 }
 
 macro_rules! conformance {
@@ -344,8 +351,8 @@ macro_rules! conformance {
             $(
                 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
                 async fn $scenario() {
-                    if let Some(subject) = super::$engine() {
-                        super::$scenario(subject).await;
+                    if let Some(fixture) = super::$engine() {
+                        super::$scenario(fixture).await;
                     }
                 }
             )*
@@ -367,27 +374,31 @@ for_each_engine!(
 );
 
 #[tokio::test]
-async fn docker_stops_the_deaf_and_by_any_signal() {
-    let Some(subject) = docker() else { return };
-    let deaf = ContainerPlan { env: vec!["DEAF=1".to_owned()], ..plan(&subject.ok) };
-    subject.started(&deaf).await;
-    subject.probe(&deaf, PORT, PATIENCE).await.unwrap();
-    let began = Instant::now();
-    subject.stop(&deaf, None, Duration::from_secs(1)).await.unwrap();
-    assert!(began.elapsed() >= Duration::from_secs(1), "the grace period was cut short: {:?}", began.elapsed());
-    assert_eq!(subject.state(&deaf).await.as_ref().and_then(exit_code), Some(137));
-    subject.start(&deaf).await.unwrap();
-    subject.probe(&deaf, PORT, PATIENCE).await.unwrap();
-    subject.stop(&deaf, Some("SIGUSR1"), Duration::from_secs(30)).await.unwrap();
-    assert_eq!(subject.state(&deaf).await.as_ref().and_then(exit_code), Some(0));
-    subject.remove(&deaf).await.unwrap();
+async fn docker_stop_kills_after_grace_period_and_supports_custom_signal() {
+    let Some(fixture) = docker() else { return };
+    let ignores_sigterm = ContainerPlan { env: vec!["DEAF=1".to_owned()], ..plan(&fixture.ok_image) };
+    fixture.create_and_start(&ignores_sigterm).await;
+    fixture.probe(&ignores_sigterm, PORT, TIMEOUT).await.unwrap();
+    let started_at = Instant::now();
+    fixture.stop(&ignores_sigterm, None, Duration::from_secs(1)).await.unwrap();
+    assert!(
+        started_at.elapsed() >= Duration::from_secs(1),
+        "the grace period was cut short: {:?}",
+        started_at.elapsed()
+    );
+    assert_eq!(fixture.state(&ignores_sigterm).await.as_ref().and_then(exit_code), Some(137));
+    fixture.start(&ignores_sigterm).await.unwrap();
+    fixture.probe(&ignores_sigterm, PORT, TIMEOUT).await.unwrap();
+    fixture.stop(&ignores_sigterm, Some("SIGUSR1"), Duration::from_secs(30)).await.unwrap();
+    assert_eq!(fixture.state(&ignores_sigterm).await.as_ref().and_then(exit_code), Some(0));
+    fixture.remove(&ignores_sigterm).await.unwrap();
 }
 
 /// A real engine accepts every field in the format that the driver sends. The published port is
 /// also reachable on this machine.
 #[tokio::test]
-async fn docker_takes_a_rich_spec() {
-    let Some(subject) = docker() else { return };
+async fn docker_accepts_spec_with_many_options() {
+    let Some(fixture) = docker() else { return };
     let strings = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
     let mount = |kind, target: &str, options| Mount {
         kind,
@@ -396,15 +407,15 @@ async fn docker_takes_a_rich_spec() {
         read_only: false,
         options: serde_json::from_str(options).unwrap(),
     };
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let mut plan = plan(&subject.ok);
+    let free_port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let mut plan = plan(&fixture.ok_image);
     plan.hostname = Some("web-1".to_owned());
     plan.env = strings(&["A=1", "B=two words"]);
     plan.host_ports = vec![PublishedPort {
         name: String::new(),
         protocol: Protocol::Tcp,
         target: PORT,
-        published: free,
+        published: free_port,
         mode: PublishMode::Host,
     }];
     let spec = Arc::make_mut(&mut plan.spec);
@@ -422,9 +433,9 @@ async fn docker_takes_a_rich_spec() {
         ],
         stop_signal: Some("SIGUSR1".into()),
         stop_grace: Some(Duration::from_secs(3)),
-        healthcheck: Some(check(&["CMD", "/greeter", "--check"])),
+        healthcheck: Some(healthcheck(&["CMD", "/greeter", "--check"])),
         hosts: strings(&["10.0.0.9 db database"]),
-        dns: Dns { servers: strings(&["10.0.0.1"]), search: strings(&["lan"]), options: strings(&["ndots:1"]) },
+        dns: DnsConfig { servers: strings(&["10.0.0.1"]), search: strings(&["lan"]), options: strings(&["ndots:1"]) },
         sysctls: [("net.core.somaxconn".to_owned(), "256".to_owned())].into(),
         cap_add: strings(&["NET_ADMIN"]),
         cap_drop: strings(&["MKNOD"]),
@@ -432,63 +443,63 @@ async fn docker_takes_a_rich_spec() {
         oom_score_adj: 100,
         ..spec.container.clone()
     };
-    subject.started(&plan).await;
-    subject.probe(&plan, PORT, PATIENCE).await.unwrap();
-    assert!(ask(std::net::Ipv4Addr::LOCALHOST.into(), free).await.contains("Hello"));
-    subject.await_state(&plan, |state| health(state) == Some(Health::Healthy)).await;
+    fixture.create_and_start(&plan).await;
+    fixture.probe(&plan, PORT, TIMEOUT).await.unwrap();
+    assert!(http_get(std::net::Ipv4Addr::LOCALHOST.into(), free_port).await.contains("Hello"));
+    fixture.await_state(&plan, |state| health(state) == Some(Health::Healthy)).await;
 
-    let taken = ContainerPlan { name: format!("{}.taken", plan.name), attempt: 1, ..plan.clone() };
-    subject.create(&taken).await.unwrap();
-    let error = subject.start(&taken).await.unwrap_err();
-    assert!(matches!(&error, OpError::Refused(words) if words.contains("port is already allocated")), "{error:?}");
-    assert_eq!(subject.state(&taken).await, Some(ContainerState::Created));
+    let port_conflict = ContainerPlan { name: format!("{}.taken", plan.name), attempt: 1, ..plan.clone() };
+    fixture.create(&port_conflict).await.unwrap();
+    let error = fixture.start(&port_conflict).await.unwrap_err();
+    assert!(matches!(&error, OpError::Refused(message) if message.contains("port is already allocated")), "{error:?}");
+    assert_eq!(fixture.state(&port_conflict).await, Some(ContainerState::Created));
 
-    let mut bound = ContainerPlan { name: format!("{}.bound", plan.name), attempt: 2, ..plan.clone() };
-    let nowhere = Mount { source: Some("/no/such/path".into()), ..mount(MountKind::Bind, "/x", "{}") };
-    Arc::make_mut(&mut bound.spec).container.mounts = vec![nowhere];
-    let error = subject.create(&bound).await.unwrap_err();
-    assert!(matches!(&error, OpError::Refused(words) if words.contains("/no/such/path")), "{error:?}");
-    subject.remove(&taken).await.unwrap();
-    subject.remove(&plan).await.unwrap();
+    let mut with_bad_bind = ContainerPlan { name: format!("{}.bound", plan.name), attempt: 2, ..plan.clone() };
+    let missing_source = Mount { source: Some("/no/such/path".into()), ..mount(MountKind::Bind, "/x", "{}") };
+    Arc::make_mut(&mut with_bad_bind.spec).container.mounts = vec![missing_source];
+    let error = fixture.create(&with_bad_bind).await.unwrap_err();
+    assert!(matches!(&error, OpError::Refused(message) if message.contains("/no/such/path")), "{error:?}");
+    fixture.remove(&port_conflict).await.unwrap();
+    fixture.remove(&plan).await.unwrap();
 }
 
 #[tokio::test]
-async fn docker_does_without_the_registry_where_the_image_is_here() {
-    let Some(subject) = docker() else { return };
-    subject.run(EngineOp::Pull { image: subject.ok.clone(), auth: None }).await.unwrap();
-    let again = Instant::now();
-    subject.run(EngineOp::Pull { image: subject.ok.clone(), auth: None }).await.unwrap();
+async fn docker_repeated_pull_of_local_image_skips_registry() {
+    let Some(fixture) = docker() else { return };
+    fixture.run(EngineOp::Pull { image: fixture.ok_image.clone(), auth: None }).await.unwrap();
+    let started_at = Instant::now();
+    fixture.run(EngineOp::Pull { image: fixture.ok_image.clone(), auth: None }).await.unwrap();
     // A pull that contacts an unresponsive registry waits five seconds for it.
     assert!(
-        again.elapsed() < Duration::from_secs(4),
+        started_at.elapsed() < Duration::from_secs(4),
         "the second pull must not contact the registry: {:?}",
-        again.elapsed()
+        started_at.elapsed()
     );
 }
 
 #[tokio::test]
-async fn the_demo_crashes_a_task_on_request_and_lets_others_live() {
-    let subject = demo().unwrap();
-    let (victim, other) = (plan(&subject.ok), plan(&subject.ok));
-    subject.started(&victim).await;
-    subject.started(&other).await;
-    let addresses: Vec<_> = subject.list().await.iter().map(|c| c.address.unwrap()).collect();
+async fn demo_kill_crashes_only_the_given_task() {
+    let fixture = demo().unwrap();
+    let (victim, other) = (plan(&fixture.ok_image), plan(&fixture.ok_image));
+    fixture.create_and_start(&victim).await;
+    fixture.create_and_start(&other).await;
+    let addresses: Vec<_> = fixture.list().await.iter().map(|c| c.address.unwrap()).collect();
     assert_ne!(addresses[0], addresses[1], "each container must have its own address");
-    assert!(subject.engine.kill(victim.task));
-    let state = subject.await_state(&victim, |state| exit_code(state).is_some()).await;
+    assert!(fixture.engine.kill(victim.task));
+    let state = fixture.await_state(&victim, |state| exit_code(state).is_some()).await;
     assert_eq!(exit_code(&state), Some(137));
-    assert!(!subject.engine.kill(victim.task), "the container has already exited");
-    assert!(subject.state(&other).await.as_ref().and_then(health).is_some());
+    assert!(!fixture.engine.kill(victim.task), "the container has already exited");
+    assert!(fixture.state(&other).await.as_ref().and_then(health).is_some());
 }
 
 #[tokio::test]
 async fn demo_containers_outlive_their_agent() {
-    let subject = demo().unwrap();
-    let plan = ContainerPlan { env: vec!["GREETING=Good morning".to_owned()], ..plan(&subject.ok) };
-    let agent = subject.engine.clone();
-    agent.execute(subject.owner, EngineOp::Create(Box::new(plan.clone()))).await.unwrap();
-    agent.execute(subject.owner, EngineOp::Start { name: plan.name.clone() }).await.unwrap();
+    let fixture = demo().unwrap();
+    let plan = ContainerPlan { env: vec!["GREETING=Good morning".to_owned()], ..plan(&fixture.ok_image) };
+    let agent = fixture.engine.clone();
+    agent.execute(fixture.owner, EngineOp::Create(Box::new(plan.clone()))).await.unwrap();
+    agent.execute(fixture.owner, EngineOp::Start { name: plan.name.clone() }).await.unwrap();
     drop(agent);
-    let answer = ask(subject.find(&plan).await.unwrap().address.unwrap(), PORT).await;
-    assert!(answer.ends_with("Good morning from greeter 1 (task web.1 on node-1)\n"), "{answer}");
+    let response = http_get(fixture.find(&plan).await.unwrap().address.unwrap(), PORT).await;
+    assert!(response.ends_with("Good morning from greeter 1 (task web.1 on node-1)\n"), "{response}");
 }

@@ -4,160 +4,160 @@ mod net_support;
 
 use net_support::*;
 use peer_identity::token::{generate_secret, same_secret};
-use peer_identity::{BadToken, DataDir, Identity, Token};
+use peer_identity::{DataDir, Identity, Token, TokenError};
 use peer_model::ids::NodeId;
 use peer_model::wire::message::{MemberEntry, MemberState};
 use peer_runtime::clock::wall;
-use peer_transport::{JoinAsk, JoinError, JoinRefusal, JoinService, Joined, join_client};
+use peer_transport::{JoinAttempt, JoinError, JoinOutcome, JoinRejection, JoinService, join};
 use quinn::ConnectionError;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::{Arc, Mutex};
 use tokio::time::timeout;
 
-const JOIN: &[u8] = b"peer-join/1";
+const ALPN_JOIN: &[u8] = b"peer-join/1";
 
 /// A founding node that admits any client with the correct secret and records all join attempts.
-struct Desk {
+struct JoinServer {
     node: Node,
     token: Token,
-    asked: Arc<Mutex<Vec<JoinAsk>>>,
+    attempts: Arc<Mutex<Vec<JoinAttempt>>>,
 }
 
-fn desk() -> Desk {
+fn start_join_server() -> JoinServer {
     let identity = founder();
     let secret = generate_secret().unwrap();
     let token = identity.token(&secret).unwrap();
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let (notes, us) = (asked.clone(), identity.node());
-    let service: JoinService = Arc::new(move |ask: JoinAsk| {
-        let right = same_secret(&ask.secret, &secret);
-        let taken = ask.hostname == "twin";
-        notes.lock().unwrap().push(ask);
+    let attempts = Arc::new(Mutex::new(Vec::new()));
+    let (recorded, local_id) = (attempts.clone(), identity.node());
+    let service: JoinService = Arc::new(move |attempt: JoinAttempt| {
+        let secret_matches = same_secret(&attempt.secret, &secret);
+        let is_duplicate = attempt.hostname == "twin";
+        recorded.lock().unwrap().push(attempt);
         let member = MemberEntry {
-            node: us,
+            node: local_id,
             addr: SocketAddr::from(([10, 0, 0, 1], 7373)),
-            bump: 3,
+            generation: 3,
             incarnation: 0,
             state: MemberState::Alive,
         };
         Box::pin(async move {
-            match (right, taken) {
-                (false, _) => Err(JoinRefusal::WrongToken),
-                (true, true) => Err(JoinRefusal::Other("there is a twin already".to_owned())),
+            match (secret_matches, is_duplicate) {
+                (false, _) => Err(JoinRejection::WrongToken),
+                (true, true) => Err(JoinRejection::Other("there is a twin already".to_owned())),
                 (true, false) => Ok(vec![member]),
             }
         })
     });
-    Desk { node: start_with(&identity, |_| {}, service), token, asked }
+    JoinServer { node: start_with(&identity, |_| {}, service), token, attempts }
 }
 
-async fn join_as(hostname: &str, addr: SocketAddr, token: &Token) -> Result<Joined, JoinError> {
+async fn join_as(hostname: &str, addr: SocketAddr, token: &Token) -> Result<JoinOutcome, JoinError> {
     let listen = SocketAddr::from(([0, 0, 0, 0], 7373));
     timeout(DEADLINE, join(&[addr], token, hostname, listen, wall())).await.expect("the join timed out")
 }
 
 #[tokio::test]
-async fn with_the_token_a_stranger_becomes_a_member() {
-    let mut desk = desk();
-    let joined = join_as("box", desk.node.addr, &desk.token).await.unwrap();
-    assert_eq!(joined.identity.cluster(), desk.node.identity.cluster());
+async fn valid_token_admits_node() {
+    let mut server = start_join_server();
+    let joined = join_as("box", server.node.addr, &server.token).await.unwrap();
+    assert_eq!(joined.identity.cluster(), server.node.identity.cluster());
     assert_eq!(joined.members.len(), 1);
-    assert_eq!(joined.members[0].node, desk.node.id());
-    assert_eq!(joined.seen, desk.node.addr.ip());
+    assert_eq!(joined.members[0].node, server.node.id());
+    assert_eq!(joined.observed_ip, server.node.addr.ip());
     {
-        let asked = desk.asked.lock().unwrap();
-        assert_eq!(asked[0].node, joined.identity.node());
-        assert_eq!(asked[0].hostname, "box");
+        let attempts = server.attempts.lock().unwrap();
+        assert_eq!(attempts[0].node, joined.identity.node());
+        assert_eq!(attempts[0].hostname, "box");
         // The client sent an unspecified address, so the server used the source address.
-        assert_eq!(asked[0].addr, SocketAddr::new(desk.node.addr.ip(), 7373));
+        assert_eq!(attempts[0].addr, SocketAddr::new(server.node.addr.ip(), 7373));
     }
     // The identity can be saved and loaded, can create tokens, and can connect as a member.
     let root = tempfile::tempdir().unwrap();
     let dir = DataDir::open(root.path().join("data")).unwrap();
     dir.save(&joined.identity).unwrap();
     let loaded = Arc::new(dir.load().unwrap().expect("saved"));
-    assert_eq!(loaded.token(desk.token.secret()), Ok(desk.token.clone()));
+    assert_eq!(loaded.token(server.token.secret()), Ok(server.token.clone()));
     let member = start(&loaded);
-    desk.node.heard_only(&member).await;
+    server.node.assert_receives_only_from(&member).await;
 }
 
 #[tokio::test]
-async fn a_wrong_secret_is_refused_in_words() {
-    let desk = desk();
-    let token = desk.node.identity.token(&generate_secret().unwrap()).unwrap();
-    match join_as("box", desk.node.addr, &token).await.unwrap_err() {
-        JoinError::Refused { addr, why } => {
-            assert_eq!(addr, desk.node.addr);
-            assert!(why.starts_with("wrong token"), "{why}");
+async fn wrong_secret_is_rejected_with_reason() {
+    let server = start_join_server();
+    let token = server.node.identity.token(&generate_secret().unwrap()).unwrap();
+    match join_as("box", server.node.addr, &token).await.unwrap_err() {
+        JoinError::Refused { addr, reason } => {
+            assert_eq!(addr, server.node.addr);
+            assert!(reason.starts_with("wrong token"), "{reason}");
         }
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_token_of_another_cluster_is_told_as_such_and_shows_the_secret_to_nobody() {
-    let desk = desk();
-    let token = Identity::found(wall()).unwrap().token(&generate_secret().unwrap()).unwrap();
-    let error = join_as("box", desk.node.addr, &token).await.unwrap_err();
-    assert_eq!(error, JoinError::OtherCluster { addr: desk.node.addr });
+async fn token_of_other_cluster_fails_without_sending_secret() {
+    let server = start_join_server();
+    let token = Identity::new_cluster(wall()).unwrap().token(&generate_secret().unwrap()).unwrap();
+    let error = join_as("box", server.node.addr, &token).await.unwrap_err();
+    assert_eq!(error, JoinError::OtherCluster { addr: server.node.addr });
     assert!(error.to_string().contains("this token belongs to another cluster"), "{error}");
-    assert!(desk.asked.lock().unwrap().is_empty());
+    assert!(server.attempts.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn a_token_cut_short_never_leaves_this_machine() {
-    let text = desk().token.to_string();
-    assert!(matches!(Token::parse(&text[..text.len() - 3]), Err(BadToken::Truncated { part: "secret", .. })));
-    assert!(matches!(Token::parse(&text[..30]), Err(BadToken::Truncated { part: "CA digest", .. })));
+async fn truncated_token_is_rejected_locally() {
+    let text = start_join_server().token.to_string();
+    assert!(matches!(Token::parse(&text[..text.len() - 3]), Err(TokenError::Truncated { part: "secret", .. })));
+    assert!(matches!(Token::parse(&text[..30]), Err(TokenError::Truncated { part: "CA digest", .. })));
 }
 
 #[tokio::test]
-async fn what_the_agent_says_reaches_the_joiner() {
-    let desk = desk();
-    let error = join_as("twin", desk.node.addr, &desk.token).await.unwrap_err();
-    assert_eq!(error.to_string(), format!("refused by {}: there is a twin already", desk.node.addr));
+async fn rejection_reason_reaches_joining_node() {
+    let server = start_join_server();
+    let error = join_as("twin", server.node.addr, &server.token).await.unwrap_err();
+    assert_eq!(error.to_string(), format!("refused by {}: there is a twin already", server.node.addr));
 }
 
 #[tokio::test]
-async fn who_guesses_is_shut_out_for_a_while_even_with_the_right_token() {
-    let desk = desk();
-    let wrong = desk.node.identity.token(&generate_secret().unwrap()).unwrap();
+async fn repeated_wrong_tokens_block_even_correct_token() {
+    let server = start_join_server();
+    let wrong_token = server.node.identity.token(&generate_secret().unwrap()).unwrap();
     for _ in 0..5 {
-        let error = join_as("box", desk.node.addr, &wrong).await.unwrap_err();
+        let error = join_as("box", server.node.addr, &wrong_token).await.unwrap_err();
         assert!(error.to_string().contains("wrong token"), "{error}");
     }
-    let error = join_as("box", desk.node.addr, &desk.token).await.unwrap_err();
+    let error = join_as("box", server.node.addr, &server.token).await.unwrap_err();
     assert!(error.to_string().contains("too many wrong tokens"), "{error}");
-    assert_eq!(desk.asked.lock().unwrap().len(), 5);
+    assert_eq!(server.attempts.lock().unwrap().len(), 5);
 }
 
 #[tokio::test]
-async fn a_silent_address_is_passed_over_and_alone_it_is_an_error() {
-    let desk = desk();
-    let silent = UdpSocket::bind(loopback()).unwrap();
-    let nobody = silent.local_addr().unwrap();
+async fn unreachable_address_is_skipped_unless_it_is_the_last() {
+    let server = start_join_server();
+    let silent_socket = UdpSocket::bind(loopback()).unwrap();
+    let silent_addr = silent_socket.local_addr().unwrap();
     let listen = SocketAddr::from(([127, 0, 0, 1], 7373));
-    let addrs = [nobody, desk.node.addr];
-    let (both, alone) = tokio::join!(
-        join(&addrs, &desk.token, "box", listen, wall()),
-        join(&addrs[..1], &desk.token, "box", listen, wall()),
+    let addrs = [silent_addr, server.node.addr];
+    let (with_fallback, without_fallback) = tokio::join!(
+        join(&addrs, &server.token, "box", listen, wall()),
+        join(&addrs[..1], &server.token, "box", listen, wall()),
     );
-    both.unwrap();
-    let error = alone.unwrap_err();
-    assert!(matches!(&error, JoinError::Unreachable { addr, .. } if *addr == nobody), "{error}");
-    drop(silent);
-    let shut = join(&addrs[..1], &desk.token, "box", listen, wall()).await.unwrap_err();
-    assert!(shut.to_string().contains("nothing listens"), "{shut}");
-    let nowhere = join(&[], &desk.token, "box", listen, wall()).await.unwrap_err();
-    assert_eq!(nowhere, JoinError::NoAddress);
+    with_fallback.unwrap();
+    let error = without_fallback.unwrap_err();
+    assert!(matches!(&error, JoinError::Unreachable { addr, .. } if *addr == silent_addr), "{error}");
+    drop(silent_socket);
+    let closed_port_error = join(&addrs[..1], &server.token, "box", listen, wall()).await.unwrap_err();
+    assert!(closed_port_error.to_string().contains("nothing listens"), "{closed_port_error}");
+    let no_address_error = join(&[], &server.token, "box", listen, wall()).await.unwrap_err();
+    assert_eq!(no_address_error, JoinError::NoAddress);
 }
 
 #[tokio::test]
-async fn many_join_at_once_and_each_becomes_somebody_else() {
-    let desk = desk();
+async fn concurrent_joins_get_distinct_node_ids() {
+    let server = start_join_server();
     let joins: Vec<_> = (0..20)
         .map(|n| {
-            let (addr, token) = (desk.node.addr, desk.token.clone());
+            let (addr, token) = (server.node.addr, server.token.clone());
             tokio::spawn(async move { join_as(&format!("box-{n}"), addr, &token).await })
         })
         .collect();
@@ -171,11 +171,11 @@ async fn many_join_at_once_and_each_becomes_somebody_else() {
 }
 
 #[tokio::test]
-async fn the_join_desk_takes_no_messages_no_garbage_and_no_novels() {
-    let mut desk = desk();
-    let rogue = Rogue::new(None, JOIN);
+async fn join_server_rejects_messages_and_malformed_or_oversized_requests() {
+    let mut server = start_join_server();
+    let rogue = RogueClient::new(None, ALPN_JOIN);
     // Messages and datagrams are ignored on a join connection.
-    let conn = rogue.connect(&desk.node).await.unwrap();
+    let conn = rogue.connect(&server.node).await.unwrap();
     let mut stream = conn.open_uni().await.unwrap();
     let _ = stream.write_all(b"a message").await;
     let _ = conn.send_datagram("a datagram".into());
@@ -183,15 +183,16 @@ async fn the_join_desk_takes_no_messages_no_garbage_and_no_novels() {
     let (mut send, mut recv) = conn.open_bi().await.unwrap();
     send.write_all(b"garbage").await.unwrap();
     send.finish().unwrap();
-    let answer = timeout(DEADLINE, recv.read_to_end(10_000)).await.expect("timed out waiting for a response").unwrap();
-    assert!(String::from_utf8_lossy(&answer).contains("can't read the request"), "{answer:?}");
+    let response =
+        timeout(DEADLINE, recv.read_to_end(10_000)).await.expect("timed out waiting for a response").unwrap();
+    assert!(String::from_utf8_lossy(&response).contains("can't read the request"), "{response:?}");
     conn.close(0u32.into(), b"");
     // An oversized request is not read completely.
-    let conn = rogue.connect(&desk.node).await.unwrap();
+    let conn = rogue.connect(&server.node).await.unwrap();
     let (mut send, _recv) = conn.open_bi().await.unwrap();
     let _ = timeout(DEADLINE, send.write_all(&[0; 200_000])).await.expect("the write timed out");
     assert!(matches!(closed(&conn).await, ConnectionError::ApplicationClosed(_)));
-    assert!(desk.asked.lock().unwrap().is_empty());
-    let friend = start(&member_of(&desk.node.identity));
-    desk.node.heard_only(&friend).await;
+    assert!(server.attempts.lock().unwrap().is_empty());
+    let member = start(&member_of(&server.node.identity));
+    server.node.assert_receives_only_from(&member).await;
 }

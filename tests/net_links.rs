@@ -4,9 +4,9 @@
 mod net_support;
 
 use net_support::*;
-use peer_identity::{Identity, NodeName, Pem, certs};
+use peer_identity::{Identity, NodeName, PemBundle, certs};
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use peer_model::wire::codec;
 use peer_runtime::clock::wall;
 use peer_transport::{NetConfig, NetEvent};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-const MEMBER: &[u8] = b"peer/1";
+const ALPN_MEMBER: &[u8] = b"peer/1";
 
 fn pair() -> (Node, Node) {
     let founder = founder();
@@ -25,7 +25,7 @@ fn pair() -> (Node, Node) {
 }
 
 #[tokio::test]
-async fn messages_go_both_ways_small_large_and_as_datagrams() {
+async fn messages_of_all_sizes_are_delivered_in_both_directions() {
     let (mut a, mut b) = pair();
     a.send(&b, "hello", false);
     assert_eq!(b.text_from(&a).await, "hello");
@@ -46,14 +46,14 @@ async fn messages_go_both_ways_small_large_and_as_datagrams() {
 }
 
 #[tokio::test]
-async fn a_message_beyond_the_limit_is_not_sent() {
+async fn oversized_message_is_not_sent() {
     let (a, mut b) = pair();
     a.net.send(b.id(), b.addr, vec![0; MAX_MESSAGE_BYTES + 1], false);
-    b.heard_only(&a).await;
+    b.assert_receives_only_from(&a).await;
 }
 
 #[tokio::test]
-async fn two_that_dial_each_other_at_once_lose_nothing_and_keep_one_connection() {
+async fn simultaneous_dial_loses_no_message_and_keeps_one_connection() {
     for _ in 0..5 {
         let (mut a, mut b) = pair();
         for n in 0..20 {
@@ -63,28 +63,29 @@ async fn two_that_dial_each_other_at_once_lose_nothing_and_keep_one_connection()
         let all: BTreeSet<String> = (0..20).map(|n: i32| n.to_string()).collect();
         let (a_id, b_id) = (a.id(), b.id());
         for (to, from) in [(&mut a, b_id), (&mut b, a_id)] {
-            let mut got = BTreeSet::new();
-            while got.len() < all.len() {
+            let mut received = BTreeSet::new();
+            while received.len() < all.len() {
                 match to.next("all messages").await {
                     NetEvent::Message { from: node, bytes } => {
                         assert_eq!(node, from);
-                        got.insert(String::from_utf8(bytes).unwrap());
+                        received.insert(String::from_utf8(bytes).unwrap());
                     }
                     NetEvent::LinkUp { node } => assert_eq!(node, from),
                     other => panic!("{other:?}"),
                 }
             }
-            assert_eq!(got, all);
+            assert_eq!(received, all);
         }
-        until("one connection is left", || a.net.connections(b.id()) == 1 && b.net.connections(a.id()) == 1).await;
+        until("one connection is left", || a.net.connection_count(b.id()) == 1 && b.net.connection_count(a.id()) == 1)
+            .await;
         // The remaining link works, and closing the duplicate did not emit `LinkLost`.
-        b.heard_only(&a).await;
-        a.heard_only(&b).await;
+        b.assert_receives_only_from(&a).await;
+        a.assert_receives_only_from(&b).await;
     }
 }
 
 #[tokio::test]
-async fn what_was_sent_before_a_graceful_close_arrives_and_the_loss_is_told_at_once() {
+async fn graceful_close_flushes_messages_and_reports_link_lost() {
     let (a, mut b) = pair();
     a.send(&b, "first", false);
     assert_eq!(b.text_from(&a).await, "first");
@@ -92,25 +93,25 @@ async fn what_was_sent_before_a_graceful_close_arrives_and_the_loss_is_told_at_o
         a.send(&b, &n.to_string(), false);
     }
     a.net.close().await;
-    let mut got = BTreeSet::new();
-    while got.len() < 50 {
-        got.insert(b.text_from(&a).await);
+    let mut received = BTreeSet::new();
+    while received.len() < 50 {
+        received.insert(b.text_from(&a).await);
     }
     b.link_lost(a.id()).await;
     assert!(!b.net.is_connected(a.id()));
 }
 
 #[tokio::test]
-async fn a_restart_without_a_goodbye_is_noticed_long_before_the_idle_timeout() {
+async fn restart_after_crash_is_detected_before_idle_timeout() {
     let founder = founder();
     let identity = member_of(&founder);
     let mut a = start(&founder);
-    let (life, mut b) = start_mortal(&identity, loopback());
+    let (runtime, mut b) = start_killable(&identity, loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
     let addr = b.addr;
-    drop((life, b));
-    let (_life, mut b) = start_mortal(&identity, addr);
+    drop((runtime, b));
+    let (_runtime, mut b) = start_killable(&identity, addr);
     // Any packet on the old connection makes the restarted agent send a stateless reset.
     a.send(&b, "lost in the old connection", true);
     a.link_lost(b.id()).await;
@@ -121,16 +122,16 @@ async fn a_restart_without_a_goodbye_is_noticed_long_before_the_idle_timeout() {
 }
 
 #[tokio::test]
-async fn a_restarted_node_that_calls_replaces_its_dead_connection() {
+async fn dial_from_restarted_node_replaces_old_connection() {
     let founder = founder();
     let identity = member_of(&founder);
     let mut a = start(&founder);
-    let (life, mut b) = start_mortal(&identity, loopback());
+    let (runtime, mut b) = start_killable(&identity, loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
-    drop((life, b));
+    drop((runtime, b));
     // Restart on another port, so that the old address sends no stateless reset.
-    let (_life, mut b) = start_mortal(&identity, loopback());
+    let (_runtime, mut b) = start_killable(&identity, loopback());
     b.send(&a, "here I am", false);
     assert_eq!(a.text_from(&b).await, "here I am");
     assert_eq!(a.net.remote_addr(b.id()), Some(b.addr));
@@ -139,15 +140,15 @@ async fn a_restarted_node_that_calls_replaces_its_dead_connection() {
 }
 
 #[tokio::test]
-async fn a_node_that_moved_is_found_at_its_new_address_though_its_old_link_seems_alive() {
+async fn new_address_is_dialed_while_old_link_looks_alive() {
     let founder = founder();
     let identity = member_of(&founder);
     let a = start(&founder);
-    let (life, mut b) = start_mortal(&identity, loopback());
+    let (runtime, mut b) = start_killable(&identity, loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
-    drop((life, b));
-    let (_life, mut b) = start_mortal(&identity, loopback());
+    drop((runtime, b));
+    let (_runtime, mut b) = start_killable(&identity, loopback());
     until("a found b", || {
         a.send(&b, "are you there", true);
         a.net.remote_addr(b.id()) == Some(b.addr)
@@ -157,94 +158,94 @@ async fn a_node_that_moved_is_found_at_its_new_address_though_its_old_link_seems
 }
 
 #[tokio::test]
-async fn a_killed_agent_on_a_living_machine_is_noticed_long_before_the_idle_timeout() {
+async fn killed_agent_on_running_host_is_detected_before_idle_timeout() {
     let founder = founder();
     let mut a = start(&founder);
-    let (life, mut b) = start_mortal(&member_of(&founder), loopback());
+    let (runtime, mut b) = start_killable(&member_of(&founder), loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
     let (id, addr) = (b.id(), b.addr);
-    drop((life, b));
+    drop((runtime, b));
     a.net.send(id, addr, b"ping".to_vec(), true);
     a.link_lost(id).await;
     // A new dial also fails before the handshake timeout, because the host reports the closed port.
     let error = a.net.open_tunnel(id, addr).await.unwrap_err();
-    assert!(error.why.contains("nothing listens"), "{error}");
+    assert!(error.reason.contains("nothing listens"), "{error}");
 }
 
 #[tokio::test]
-async fn a_dead_peer_is_told_by_silence_in_the_end() {
+async fn silent_peer_is_detected_by_idle_timeout() {
     let founder = founder();
-    let quick = |config: &mut NetConfig| {
+    let short_timeouts = |config: &mut NetConfig| {
         config.timing.keep_alive = Duration::from_millis(200);
         config.timing.idle = Duration::from_millis(800);
     };
-    let mut a = start_with(&founder, quick, nobody_joins());
-    let (life, mut b) = start_mortal(&member_of(&founder), loopback());
+    let mut a = start_with(&founder, short_timeouts, reject_all_joins());
+    let (runtime, mut b) = start_killable(&member_of(&founder), loopback());
     a.send(&b, "before", false);
     assert_eq!(b.text_from(&a).await, "before");
     let (id, addr) = (b.id(), b.addr);
-    drop((life, b));
+    drop((runtime, b));
     // Keep the port open, so that the host sends no ICMP error.
-    let mut mute = Err(std::io::ErrorKind::NotFound.into());
+    let mut silent_socket = Err(std::io::ErrorKind::NotFound.into());
     until("the dead node's port can be bound", || {
-        mute = UdpSocket::bind(addr);
-        mute.is_ok()
+        silent_socket = UdpSocket::bind(addr);
+        silent_socket.is_ok()
     })
     .await;
     a.link_lost(id).await;
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_is_refused_by_both_sides() {
-    let (mut a, friend) = pair();
-    let mut stranger = start(&founder());
-    stranger.send(&a, "let me in", false);
-    let (by, removed, why) = stranger.refused().await;
+async fn node_of_other_cluster_is_rejected_by_both_sides() {
+    let (mut a, member) = pair();
+    let mut outsider = start(&founder());
+    outsider.send(&a, "let me in", false);
+    let (by, removed, reason) = outsider.refused().await;
     assert_eq!((by, removed), (a.id(), false));
-    assert!(why.contains("another cluster"), "{why}");
+    assert!(reason.contains("another cluster"), "{reason}");
     // The server also rejects a client that does not verify the server's certificate.
-    let rogue = Rogue::new(Some(&stranger.identity), MEMBER);
+    let rogue = RogueClient::new(Some(&outsider.identity), ALPN_MEMBER);
     let error = match rogue.connect(&a).await {
         Ok(conn) => closed(&conn).await,
         Err(error) => error,
     };
     assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
-    a.heard_only(&friend).await;
+    a.assert_receives_only_from(&member).await;
 }
 
 #[tokio::test]
-async fn a_certificate_signed_by_a_ca_that_borrows_our_names_is_refused() {
-    let (mut a, friend) = pair();
+async fn certificate_from_forged_ca_is_rejected() {
+    let (mut a, member) = pair();
     // The node id and the cluster id are correct, but the CA is different.
-    let name = friend.identity.name();
+    let name = member.identity.name();
     let ca = certs::new_ca(name.cluster, &certs::new_key().unwrap(), wall()).unwrap();
-    let forger = Identity::found(wall()).unwrap();
-    let pem = Pem { ca: ca.cert_pem, ca_key: ca.key_pem, ..forger.pem().clone() };
+    let forger = Identity::new_cluster(wall()).unwrap();
+    let pem = PemBundle { ca: ca.cert_pem, ca_key: ca.key_pem, ..forger.pem().clone() };
     let key = certs::new_key().unwrap();
     let issuer = rcgen::Issuer::from_ca_cert_pem(&pem.ca, rcgen::KeyPair::from_pem(&pem.ca_key).unwrap()).unwrap();
     let cert = certs::issue(name, &key, &issuer, wall()).unwrap();
-    let forged = Identity::assemble(name, wall(), Pem { cert, key: key.serialize_pem(), ..pem }).unwrap();
-    let rogue = Rogue::new(Some(&forged), MEMBER);
+    let forged = Identity::from_parts(name, wall(), PemBundle { cert, key: key.serialize_pem(), ..pem }).unwrap();
+    let rogue = RogueClient::new(Some(&forged), ALPN_MEMBER);
     let error = match rogue.connect(&a).await {
         Ok(conn) => closed(&conn).await,
         Err(error) => error,
     };
     assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
-    a.heard_only(&friend).await;
+    a.assert_receives_only_from(&member).await;
 }
 
 #[tokio::test]
-async fn a_stranger_without_a_certificate_gets_a_reason_and_nothing_else() {
-    let (mut a, friend) = pair();
-    let conn = Rogue::new(None, MEMBER).connect(&a).await.unwrap();
+async fn client_without_certificate_is_rejected_with_reason() {
+    let (mut a, member) = pair();
+    let conn = RogueClient::new(None, ALPN_MEMBER).connect(&a).await.unwrap();
     // Data that is sent before the rejection must not be delivered.
-    let hurried = async {
+    let early_write = async {
         let mut stream = conn.open_uni().await.ok()?;
         stream.write_all(&codec::encode(&(7u64,))).await.ok()?;
         stream.finish().ok()
     };
-    let _ = timeout(DEADLINE, hurried).await.expect("the write timed out");
+    let _ = timeout(DEADLINE, early_write).await.expect("the write timed out");
     let _ = conn.send_datagram("psst".into());
     match closed(&conn).await {
         ConnectionError::ApplicationClosed(close) => {
@@ -253,34 +254,34 @@ async fn a_stranger_without_a_certificate_gets_a_reason_and_nothing_else() {
         }
         other => panic!("{other:?}"),
     }
-    a.heard_only(&friend).await;
+    a.assert_receives_only_from(&member).await;
 }
 
 #[tokio::test]
-async fn another_protocol_is_refused_in_the_handshake() {
-    let (mut a, friend) = pair();
-    let error = Rogue::new(Some(&friend.identity), b"peer/2").connect(&a).await.unwrap_err();
+async fn unknown_alpn_is_rejected_in_handshake() {
+    let (mut a, member) = pair();
+    let error = RogueClient::new(Some(&member.identity), b"peer/2").connect(&a).await.unwrap_err();
     assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
-    a.heard_only(&friend).await;
+    a.assert_receives_only_from(&member).await;
 }
 
 #[tokio::test]
-async fn a_banned_node_loses_its_connections_and_gets_no_new_one() {
+async fn banned_node_is_disconnected_and_cannot_reconnect() {
     let founder = founder();
-    let (mut a, mut b, friend) = (start(&founder), start(&member_of(&founder)), start(&member_of(&founder)));
+    let (mut a, mut b, member) = (start(&founder), start(&member_of(&founder)), start(&member_of(&founder)));
     b.send(&a, "hello", false);
     assert_eq!(a.text_from(&b).await, "hello");
-    let rogue = Rogue::new(Some(&b.identity), MEMBER);
-    let rogues = rogue.connect_as_member(&a).await;
-    a.net.ban(&set(b.id()));
+    let rogue = RogueClient::new(Some(&b.identity), ALPN_MEMBER);
+    let rogue_conn = rogue.connect_as_member(&a).await;
+    a.net.ban(&node_set(b.id()));
     a.link_lost(b.id()).await;
     b.link_lost(a.id()).await;
-    assert!(matches!(closed(&rogues).await, ConnectionError::ApplicationClosed(_)));
+    assert!(matches!(closed(&rogue_conn).await, ConnectionError::ApplicationClosed(_)));
     // The banned node receives the reason when it reconnects.
     b.send(&a, "hello?", false);
-    let (by, removed, why) = b.refused().await;
+    let (by, removed, reason) = b.refused().await;
     assert_eq!((by, removed), (a.id(), true));
-    assert!(why.contains("removed"), "{why}");
+    assert!(reason.contains("removed"), "{reason}");
     // Reuse the client configuration that succeeded before. Session resumption must not bypass the
     // ban.
     let error = match rogue.connect(&a).await {
@@ -291,64 +292,64 @@ async fn a_banned_node_loses_its_connections_and_gets_no_new_one() {
     // The banning node does not dial the banned node either.
     a.send(&b, "gone", false);
     a.send(&b, "gone", true);
-    assert!(a.net.open_tunnel(b.id(), b.addr).await.unwrap_err().why.contains("removed"));
-    assert_eq!(a.net.connections(b.id()), 0);
-    a.heard_only(&friend).await;
+    assert!(a.net.open_tunnel(b.id(), b.addr).await.unwrap_err().reason.contains("removed"));
+    assert_eq!(a.net.connection_count(b.id()), 0);
+    a.assert_receives_only_from(&member).await;
 }
 
 /// A removed node must stop its containers, so it needs the reason even if it does not reconnect.
 #[tokio::test]
-async fn a_banned_node_is_told_why_by_what_closes_its_connection() {
+async fn banned_node_receives_reason_in_close_code() {
     let founder = founder();
     let (mut a, mut b) = (start(&founder), start(&member_of(&founder)));
     b.send(&a, "hello", false);
     assert_eq!(a.text_from(&b).await, "hello");
-    a.net.ban(&set(b.id()));
+    a.net.ban(&node_set(b.id()));
     b.link_lost(a.id()).await;
     let (by, removed, _) = b.refused().await;
     assert_eq!((by, removed), (a.id(), true));
 }
 
 #[tokio::test]
-async fn who_is_banned_at_the_start_never_gets_in() {
+async fn node_banned_at_startup_cannot_connect() {
     let founder = founder();
     let mut b = start(&member_of(&founder));
     let id = b.id();
-    let a = start_with(&founder, |config| config.banned = set(id), nobody_joins());
+    let a = start_with(&founder, |config| config.banned = node_set(id), reject_all_joins());
     b.send(&a, "hello", false);
     assert!(b.refused().await.1);
     assert!(!a.net.is_connected(id));
 }
 
 #[tokio::test]
-async fn another_node_at_the_address_is_not_taken_for_the_one_meant() {
+async fn unexpected_node_at_address_is_rejected() {
     let founder = founder();
     let (mut a, mut b) = (start(&founder), start(&member_of(&founder)));
-    let elsewhere = member_of(&founder);
-    a.net.send(elsewhere.node(), b.addr, b"for you alone".to_vec(), false);
-    let (by, _, why) = a.refused().await;
-    assert_eq!(by, elsewhere.node());
-    assert!(why.contains("different node") && why.contains(&b.id().to_string()), "{why}");
-    let error = a.net.open_tunnel(elsewhere.node(), b.addr).await.unwrap_err();
-    assert!(error.why.contains("different node"), "{error}");
-    b.heard_only(&a).await;
+    let expected_node = member_of(&founder);
+    a.net.send(expected_node.node(), b.addr, b"for you alone".to_vec(), false);
+    let (by, _, reason) = a.refused().await;
+    assert_eq!(by, expected_node.node());
+    assert!(reason.contains("different node") && reason.contains(&b.id().to_string()), "{reason}");
+    let error = a.net.open_tunnel(expected_node.node(), b.addr).await.unwrap_err();
+    assert!(error.reason.contains("different node"), "{error}");
+    b.assert_receives_only_from(&a).await;
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_until_it_is_renewed() {
+async fn expired_certificate_is_rejected_until_renewed() {
     let founder = founder();
     let b = start(&member_of(&founder));
-    let long_ago = Wall(wall().0 - 400 * 24 * 60 * 60 * 1_000);
+    let long_ago = WallTime(wall().0 - 400 * 24 * 60 * 60 * 1_000);
     let key = certs::new_key().unwrap();
-    let node = certs::node_of_key(&rcgen::PublicKeyData::subject_public_key_info(&key));
+    let node = certs::node_id_from_key(&rcgen::PublicKeyData::subject_public_key_info(&key));
     let name = NodeName { node, cluster: founder.cluster() };
-    let cert = founder.admit(name.node, &certs::request(name, &key).unwrap(), long_ago).unwrap();
-    let pem = Pem { cert, key: key.serialize_pem(), ..founder.pem().clone() };
-    let old = Arc::new(Identity::assemble(name, long_ago, pem).unwrap());
+    let cert = founder.admit(name.node, &certs::signing_request(name, &key).unwrap(), long_ago).unwrap();
+    let pem = PemBundle { cert, key: key.serialize_pem(), ..founder.pem().clone() };
+    let old = Arc::new(Identity::from_parts(name, long_ago, pem).unwrap());
     let mut a = start(&old);
     a.send(&b, "hello", false);
-    let (_, _, why) = a.refused().await;
-    assert!(why.contains("not valid"), "{why}");
+    let (_, _, reason) = a.refused().await;
+    assert!(reason.contains("not valid"), "{reason}");
     let renewed = Arc::new(old.renewed(wall(), false).unwrap().expect("due"));
     a.net.replace_identity(renewed).unwrap();
     until("the renewed certificate is accepted", || {
@@ -360,13 +361,13 @@ async fn an_expired_certificate_is_refused_until_it_is_renewed() {
     let mut c = start(&member_of(&founder));
     c.send(&a, "hello", false);
     assert_eq!(a.text_from(&c).await, "hello");
-    c.heard_only(&a).await;
+    c.assert_receives_only_from(&a).await;
 }
 
 #[tokio::test]
-async fn a_message_too_long_is_stopped_and_the_link_lives_on() {
-    let (mut a, friend) = pair();
-    let conn = Rogue::new(Some(&member_of(&friend.identity)), MEMBER).connect_as_member(&a).await;
+async fn oversized_stream_is_stopped_and_link_stays_open() {
+    let (mut a, member) = pair();
+    let conn = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER).connect_as_member(&a).await;
     let mut stream = conn.open_uni().await.unwrap();
     let flood = vec![0; 4 * MAX_MESSAGE_BYTES];
     let error = timeout(DEADLINE, stream.write_all(&flood))
@@ -382,11 +383,11 @@ async fn a_message_too_long_is_stopped_and_the_link_lives_on() {
 }
 
 #[tokio::test]
-async fn a_message_too_slow_is_stopped_and_holds_up_nobody() {
+async fn slow_stream_is_stopped_without_blocking_other_messages() {
     let founder = founder();
-    let quick = |config: &mut NetConfig| config.timing.message = Duration::from_millis(400);
-    let mut a = start_with(&founder, quick, nobody_joins());
-    let conn = Rogue::new(Some(&member_of(&founder)), MEMBER).connect_as_member(&a).await;
+    let short_timeouts = |config: &mut NetConfig| config.timing.message = Duration::from_millis(400);
+    let mut a = start_with(&founder, short_timeouts, reject_all_joins());
+    let conn = RogueClient::new(Some(&member_of(&founder)), ALPN_MEMBER).connect_as_member(&a).await;
     let mut slow = conn.open_uni().await.unwrap();
     slow.write_all(b"and then").await.unwrap();
     send_uni(&conn, b"quick").await;
@@ -399,8 +400,8 @@ async fn a_message_too_slow_is_stopped_and_holds_up_nobody() {
 }
 
 #[tokio::test]
-async fn garbage_on_the_socket_and_in_the_hello_harms_nobody() {
-    let (mut a, friend) = pair();
+async fn malformed_packets_and_hellos_do_not_affect_other_links() {
+    let (mut a, member) = pair();
     let socket = UdpSocket::bind(loopback()).unwrap();
     for len in [0, 1, 20, 1_199, 1_200, 1_400, 9_000] {
         let bytes: Vec<u8> = (0..len).map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
@@ -408,7 +409,7 @@ async fn garbage_on_the_socket_and_in_the_hello_harms_nobody() {
         let initial = [&[0xc3, 0, 0, 0, 1, 8], bytes.as_slice()].concat();
         socket.send_to(&initial, a.addr).unwrap();
     }
-    let rogue = Rogue::new(Some(&member_of(&friend.identity)), MEMBER);
+    let rogue = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER);
     for hello in [&b""[..], b"garbage", &[0xb2, 1], &[0xb2, 9, 7], &[0; 5_000]] {
         let conn = rogue.connect(&a).await.unwrap();
         let mut stream = conn.open_uni().await.unwrap();
@@ -420,26 +421,26 @@ async fn garbage_on_the_socket_and_in_the_hello_harms_nobody() {
             "{error:?}"
         );
     }
-    a.heard_only(&friend).await;
+    a.assert_receives_only_from(&member).await;
 }
 
 #[tokio::test]
-async fn a_member_that_says_no_hello_is_shown_out() {
+async fn member_without_hello_is_disconnected() {
     let founder = founder();
-    let quick = |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(300);
-    let a = start_with(&founder, quick, nobody_joins());
-    let rogue = Rogue::new(Some(&member_of(&founder)), MEMBER);
+    let short_timeouts = |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(300);
+    let a = start_with(&founder, short_timeouts, reject_all_joins());
+    let rogue = RogueClient::new(Some(&member_of(&founder)), ALPN_MEMBER);
     let conn = rogue.connect(&a).await.unwrap();
     assert!(matches!(closed(&conn).await, ConnectionError::ApplicationClosed(_)));
 }
 
 #[tokio::test]
-async fn a_tunnel_carries_bytes_both_ways_and_says_who_opened_it() {
+async fn tunnel_is_bidirectional_and_identifies_its_opener() {
     let (a, mut b) = pair();
-    let (to, at) = (b.id(), b.addr);
+    let (to, addr) = (b.id(), b.addr);
     let net = a.net.clone();
     let opened = tokio::spawn(async move {
-        let (mut send, mut recv) = net.open_tunnel(to, at).await.unwrap();
+        let (mut send, mut recv) = net.open_tunnel(to, addr).await.unwrap();
         send.write_all(b"ping").await.unwrap();
         send.finish().unwrap();
         recv.read_to_end(100).await.unwrap()
@@ -458,10 +459,10 @@ async fn a_tunnel_carries_bytes_both_ways_and_says_who_opened_it() {
 }
 
 #[tokio::test]
-async fn nobody_at_the_address_is_an_error_for_a_tunnel_and_nothing_for_a_message() {
+async fn unreachable_node_fails_tunnel_and_drops_messages_silently() {
     let founder = founder();
-    let quick = |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(500);
-    let mut a = start_with(&founder, quick, nobody_joins());
+    let short_timeouts = |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(500);
+    let mut a = start_with(&founder, short_timeouts, reject_all_joins());
     let absent = member_of(&founder).node();
     let silent = UdpSocket::bind(loopback()).unwrap();
     let addr = silent.local_addr().unwrap();
@@ -470,6 +471,6 @@ async fn nobody_at_the_address_is_an_error_for_a_tunnel_and_nothing_for_a_messag
     }
     let error = a.net.open_tunnel(absent, addr).await.unwrap_err();
     assert!(error.to_string().contains("no response"), "{error}");
-    let friend = start(&member_of(&founder));
-    a.heard_only(&friend).await;
+    let member = start(&member_of(&founder));
+    a.assert_receives_only_from(&member).await;
 }

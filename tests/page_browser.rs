@@ -9,9 +9,9 @@ mod browser;
 mod page_support;
 
 use browser::Browser;
-use page_support::{deploy, http, link_of};
-use peer_agent::Dashboard;
-use peer_demo::Demo;
+use page_support::{dashboard_link, deploy, http};
+use peer_agent::DashboardChoice;
+use peer_demo::DemoCluster;
 use serde_json::{Map, Value, json};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,28 +23,28 @@ const TAB: &str = "\u{E004}";
 const ENTER: &str = "\u{E007}";
 
 /// Returns a JavaScript expression that counts the task cards matching the CSS suffix.
-fn cards(more: &str) -> String {
-    format!("document.querySelectorAll('.task{more}').length")
+fn card_count(css_suffix: &str) -> String {
+    format!("document.querySelectorAll('.task{css_suffix}').length")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_story_from_empty_to_drained() {
+async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     let Some(browser) = Browser::start(1280, 900).await else { return };
-    let demo = Demo::start(3).await.unwrap();
+    let demo = DemoCluster::start(3).await.unwrap();
     demo.wait_formed(3).await.unwrap();
-    let (addr, token) = link_of(&demo, 1);
+    let (addr, token) = dashboard_link(&demo, 1);
     browser.open(&format!("http://{addr}/#token={token}")).await;
 
-    browser.until("three ready nodes", "document.querySelectorAll('.node[data-status=ready]').length === 3").await;
+    browser.wait_until("three ready nodes", "document.querySelectorAll('.node[data-status=ready]').length === 3").await;
     browser
-        .until(
+        .wait_until(
             "the hint for an empty cluster",
             "document.querySelector('.empty').innerText.includes('peer service create')",
         )
         .await;
     assert_eq!(browser.eval("return location.hash").await, "#/", "the token must be removed from the address bar");
     browser
-        .until(
+        .wait_until(
             "one leader",
             "[...document.querySelectorAll('.mark')].filter(m => m.innerText === 'leader').length === 1",
         )
@@ -52,54 +52,56 @@ async fn the_story_from_empty_to_drained() {
     browser.screenshot("1-empty").await;
 
     deploy(&demo, 3).await;
-    browser.until("three running cards", &format!("{} === 3", cards("[data-state=running]"))).await;
-    browser.until("no empty state", "document.querySelector('.empty').offsetParent === null").await;
+    browser.wait_until("three running cards", &format!("{} === 3", card_count("[data-state=running]"))).await;
+    browser.wait_until("no empty state", "document.querySelector('.empty').offsetParent === null").await;
     browser.screenshot("2-running").await;
 
     // Scale from the service view, which also shows the equivalent command.
     browser.click("nav a[data-view=services]").await;
-    browser.until("the table", "document.querySelector('tbody tr')?.innerText.includes('3/3')").await;
+    browser.wait_until("the table", "document.querySelector('tbody tr')?.innerText.includes('3/3')").await;
     browser.click("tbody a").await;
-    browser.until("the service view", "document.querySelector('form[aria-label=Scale]')").await;
-    browser.enter("form[aria-label=Scale] input", "5").await;
+    browser.wait_until("the service view", "document.querySelector('form[aria-label=Scale]')").await;
+    browser.type_text("form[aria-label=Scale] input", "5").await;
     browser
-        .until(
+        .wait_until(
             "the command",
             "document.querySelector('form[aria-label=Scale] code').innerText === 'peer service scale greeters=5'",
         )
         .await;
     browser.click("form[aria-label=Scale] button").await;
     browser
-        .until(
+        .wait_until(
             "five tasks run",
             "[...document.querySelectorAll('tbody .state-good')].filter(c => c.innerText === 'running').length === 5",
         )
         .await;
 
     // Update the image using only the keyboard, starting in the image field.
-    browser.enter("form[aria-label='Update the image'] input", "demo/greeter:2").await;
+    browser.type_text("form[aria-label='Update the image'] input", "demo/greeter:2").await;
     browser.press(TAB).await;
-    browser.until("the button has the focus", "document.activeElement.innerText === 'Update'").await;
+    browser.wait_until("the button has the focus", "document.activeElement.innerText === 'Update'").await;
     browser.press(ENTER).await;
-    browser.until("the service has the new image", "model.service.values().next().value.image.endsWith(':2')").await;
+    browser
+        .wait_until("the service has the new image", "model.service.values().next().value.image.endsWith(':2')")
+        .await;
     browser.open(&format!("http://{addr}/#/")).await;
-    let new = "[...document.querySelectorAll('.task')].filter(t => t.dataset.state === 'running' && t.innerText.includes('greeter:2')).length === 5";
-    browser.until("five updated tasks run", new).await;
+    let five_updated = "[...document.querySelectorAll('.task')].filter(t => t.dataset.state === 'running' && t.innerText.includes('greeter:2')).length === 5";
+    browser.wait_until("five updated tasks run", five_updated).await;
     browser.screenshot("3-updated").await;
 
     // A broken image pauses the rollout, and the dashboard shows the reason.
     browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    browser.until("the form", "document.querySelector(\"form[aria-label='Update the image'] input\")").await;
-    browser.enter("form[aria-label='Update the image'] input", "demo/greeter:bad").await;
+    browser.wait_until("the form", "document.querySelector(\"form[aria-label='Update the image'] input\")").await;
+    browser.type_text("form[aria-label='Update the image'] input", "demo/greeter:bad").await;
     browser.click("form[aria-label='Update the image'] button").await;
     browser
-        .until(
+        .wait_until(
             "paused, with the reason",
             "document.querySelector('[data-part=about]').innerText.includes('paused: update paused due to failure')",
         )
         .await;
     browser
-        .until(
+        .wait_until(
             "the task's error message",
             "document.querySelector('[data-part=tasks]').innerText.includes('non-zero exit')",
         )
@@ -113,31 +115,35 @@ async fn the_story_from_empty_to_drained() {
     );
     let started = browser.eval("return model.service.values().next().value.rollout.started").await;
     browser.click(&format!("{resume} button")).await;
-    let again = format!(
+    let paused_again = format!(
         "(({{ state, started }}) => state === 'paused' && started !== {started})(model.service.values().next().value.rollout || {{}})"
     );
-    browser.until("paused once more", &again).await;
-    let paused = |within: &str| {
-        format!("/paused: .* of 5 slots done, [1-9]\\d* failures?/.test(document.querySelector('{within}')?.innerText)")
+    browser.wait_until("paused once more", &paused_again).await;
+    let shows_paused = |selector: &str| {
+        format!(
+            "/paused: .* of 5 slots done, [1-9]\\d* failures?/.test(document.querySelector('{selector}')?.innerText)"
+        )
     };
     browser.open(&format!("http://{addr}/#/services")).await;
-    browser.until("the paused state in the table", &paused("tbody .state-bad")).await;
+    browser.wait_until("the paused state in the table", &shows_paused("tbody .state-bad")).await;
     browser.open(&format!("http://{addr}/#/")).await;
-    browser.until("the paused state in the overview", &paused(".rollouts .state-bad")).await;
+    browser.wait_until("the paused state in the overview", &shows_paused(".rollouts .state-bad")).await;
     browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    browser.until("the forms", "document.querySelector(\"form[aria-label='Roll back'] button\")").await;
+    browser.wait_until("the forms", "document.querySelector(\"form[aria-label='Roll back'] button\")").await;
     browser.click("form[aria-label='Roll back'] button").await;
-    browser.until("rolled back", "document.querySelector('[data-part=about]').innerText.includes('demo/greeter:2') && document.querySelector('[data-part=about]').innerText.includes('completed')").await;
-    browser.until("nothing to resume", &format!("document.querySelector(\"{resume}\").offsetParent === null")).await;
+    browser.wait_until("rolled back", "document.querySelector('[data-part=about]').innerText.includes('demo/greeter:2') && document.querySelector('[data-part=about]').innerText.includes('completed')").await;
+    browser
+        .wait_until("nothing to resume", &format!("document.querySelector(\"{resume}\").offsetParent === null"))
+        .await;
     browser.click("[data-part=history] button").await;
     browser
-        .until(
+        .wait_until(
             "the difference between revisions",
             "[...document.querySelectorAll('[data-part=history] pre')].some(p => /Image: .*:1[^]*Image: .*:2/.test(p.innerText))",
         )
         .await;
     browser
-        .until(
+        .wait_until(
             "the revision that was rolled back",
             "[...document.querySelectorAll('[data-part=history] h3')].filter(h => h.innerText.includes('(rolled back)')).length === 1",
         )
@@ -145,22 +151,25 @@ async fn the_story_from_empty_to_drained() {
 
     // Drain a node.
     browser.open(&format!("http://{addr}/#/node/node3")).await;
-    browser.until("the node view", "document.querySelector(\"form[aria-label='Set availability to drain']\")").await;
+    browser
+        .wait_until("the node view", "document.querySelector(\"form[aria-label='Set availability to drain']\")")
+        .await;
     browser.click("form[aria-label='Set availability to drain'] button").await;
     browser.open(&format!("http://{addr}/#/")).await;
     let drained = "[...document.querySelectorAll('.node')].some(n => n.dataset.availability === 'drain' && n.querySelectorAll('.task').length === 0)";
-    browser.until("an empty, drained node", drained).await;
-    browser.until("five run elsewhere", new).await;
+    browser.wait_until("an empty, drained node", drained).await;
+    browser.wait_until("five run elsewhere", five_updated).await;
     browser.screenshot("5-drained").await;
 
     // The service's events and logs.
     browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    let event = |text: &str| format!("document.querySelector('[data-part=events]')?.innerText.includes('{text}')");
-    browser.until("the task events of the drain", &event("task create")).await;
-    browser.until("the rollback, as an event", &event("rollout")).await;
+    let shows_event =
+        |text: &str| format!("document.querySelector('[data-part=events]')?.innerText.includes('{text}')");
+    browser.wait_until("the task events of the drain", &shows_event("task create")).await;
+    browser.wait_until("the rollback, as an event", &shows_event("rollout")).await;
     browser.click("[data-part=logs] button").await;
     browser
-        .until(
+        .wait_until(
             "the latest log lines",
             r"/greeters\.\d.* \| ./.test(document.querySelector('[data-part=logs] pre')?.innerText)",
         )
@@ -168,18 +177,18 @@ async fn the_story_from_empty_to_drained() {
     browser.screenshot("6-service").await;
 
     // One dashboard shows each node's own report of its peers.
-    let heard = "[...document.querySelectorAll('[data-part=network] tbody tr')].filter(r => r.innerText.includes('ms') && r.innerText.includes('none'))";
+    let peer_rows = "[...document.querySelectorAll('[data-part=network] tbody tr')].filter(r => r.innerText.includes('ms') && r.innerText.includes('none'))";
     for (node, others) in [("node2", ["node1", "node3"]), ("node1", ["node2", "node3"]), ("node3", ["node1", "node2"])]
     {
         browser.open(&format!("http://{addr}/#/node/{node}")).await;
-        let names = format!("{heard}.map(r => r.children[0].innerText).sort().join() === '{}'", others.join(","));
-        browser.until("recent contact with both peers", &names).await;
-        let word =
+        let names = format!("{peer_rows}.map(r => r.children[0].innerText).sort().join() === '{}'", others.join(","));
+        browser.wait_until("recent contact with both peers", &names).await;
+        let shows_source =
             format!("document.querySelector('[data-part=network]').innerText.includes('Peers as reported by {node}')");
-        browser.until("the name of the reporting node", &word).await;
+        browser.wait_until("the name of the reporting node", &shows_source).await;
     }
     browser
-        .until(
+        .wait_until(
             "the last contact with the local node",
             "document.querySelector('[data-part=network]').innerText.includes('node2, which serves this dashboard, last saw it')",
         )
@@ -189,25 +198,27 @@ async fn the_story_from_empty_to_drained() {
     // CPU and memory usage of each node.
     browser.open(&format!("http://{addr}/#/")).await;
     if cfg!(target_os = "linux") {
-        let says = |what: &str| {
+        let shows_stats = |pattern: &str| {
             format!(
-                "[...document.querySelectorAll('.node .head')].filter(h => /{what}/.test(h.innerText)).length === 3"
+                "[...document.querySelectorAll('.node .head')].filter(h => /{pattern}/.test(h.innerText)).length === 3"
             )
         };
-        browser.until("memory in use", &says(r"memory [\d.]+ [MG]iB used of (the machine's )?[\d.]+ GiB")).await;
-        browser.until("processors in use", &says(r"cpu [\d.]+ used of (the machine's )?[\d.]+")).await;
+        browser
+            .wait_until("memory in use", &shows_stats(r"memory [\d.]+ [MG]iB used of (the machine's )?[\d.]+ GiB"))
+            .await;
+        browser.wait_until("processors in use", &shows_stats(r"cpu [\d.]+ used of (the machine's )?[\d.]+")).await;
     }
 
     // The voters, the leader, the start of its lease and the leader changes.
     browser.click("nav a[data-view=voters]").await;
     browser
-        .until(
+        .wait_until(
             "the leader",
             "/has been the leader since .*:.*, term \\d+/.test(document.querySelector('main').innerText)",
         )
         .await;
     browser
-        .until(
+        .wait_until(
             "the lease events",
             "/lease (acquire|reconfigure)/.test(document.querySelector('[data-part=events]').innerText)",
         )
@@ -215,24 +226,24 @@ async fn the_story_from_empty_to_drained() {
     browser.screenshot("8-voters").await;
 
     // Without the token, the dashboard is read-only.
-    let (other, _) = link_of(&demo, 0);
+    let (other, _) = dashboard_link(&demo, 0);
     browser.open(&format!("http://{other}/#/service/greeters")).await;
     browser
-        .until(
+        .wait_until(
             "the hint on how to get a token",
             "document.querySelector('[data-part=actions]')?.innerText.includes('peer dashboard')",
         )
         .await;
-    let presses = "[...document.querySelectorAll('form button')]";
-    assert_eq!(browser.eval(&format!("return {presses}.length > 2 && {presses}.every(b => b.disabled)")).await, true);
-    assert_eq!(browser.errors(None).await, Vec::<String>::new());
-    assert_eq!(findings(&browser).await, Vec::<String>::new());
-    demo.end().await;
+    let buttons = "[...document.querySelectorAll('form button')]";
+    assert_eq!(browser.eval(&format!("return {buttons}.length > 2 && {buttons}.every(b => b.disabled)")).await, true);
+    assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
+    assert_eq!(accessibility_violations(&browser).await, Vec::<String>::new());
+    demo.shutdown().await;
 }
 
 /// Returns the WCAG 2.2 AA violations that a script can detect in the current view: names, roles,
 /// structure, contrast and target sizes.
-async fn findings(browser: &Browser) -> Vec<String> {
+async fn accessibility_violations(browser: &Browser) -> Vec<String> {
     let script = r#"
         const violations = [];
         const accessibleName = (e) => (e.innerText || e.getAttribute("aria-label") || e.closest("label")?.innerText || "").trim();
@@ -290,14 +301,14 @@ async fn findings(browser: &Browser) -> Vec<String> {
         }
         return violations;
     "#;
-    let mut found: Vec<String> = serde_json::from_value(browser.eval(script).await).unwrap();
+    let mut violations: Vec<String> = serde_json::from_value(browser.eval(script).await).unwrap();
     // Also check the browser's accessibility tree, which screen readers use.
     browser.devtools("Accessibility.enable", json!({})).await;
     let tree = browser.devtools("Accessibility.getFullAXTree", json!({})).await;
     for node in tree["nodes"].as_array().unwrap().iter().filter(|node| node["ignored"] != true) {
         let role = node["role"]["value"].as_str().unwrap_or_default();
         let name = node["name"]["value"].as_str().unwrap_or_default();
-        let speaks = [
+        let roles_needing_name = [
             "button",
             "link",
             "textbox",
@@ -308,16 +319,16 @@ async fn findings(browser: &Browser) -> Vec<String> {
             "columnheader",
             "region",
         ];
-        if speaks.contains(&role) && name.trim().is_empty() && role != "columnheader" {
-            found.push(format!("a {role} has no accessible name: {node}"));
+        if roles_needing_name.contains(&role) && name.trim().is_empty() && role != "columnheader" {
+            violations.push(format!("a {role} has no accessible name: {node}"));
         }
     }
-    found
+    violations
 }
 
 /// Returns the source of axe-core, which `scripts/test` downloads. Prints `SKIPPED` and returns
 /// `None` if the file is missing.
-fn axe() -> Option<String> {
+fn load_axe() -> Option<String> {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("axe").join("package/axe.min.js");
     let source = std::fs::read_to_string(&path).ok();
     if source.is_none() {
@@ -327,22 +338,22 @@ fn axe() -> Option<String> {
 }
 
 /// Returns all violations that axe-core reports, of any impact.
-async fn axe_findings(browser: &Browser, axe: &str) -> Vec<String> {
-    let run = "return axe.run(document, { resultTypes: ['violations'] }).then((results) => results.violations.map(
+async fn axe_violations(browser: &Browser, axe: &str) -> Vec<String> {
+    let script = "return axe.run(document, { resultTypes: ['violations'] }).then((results) => results.violations.map(
         (v) => `${v.impact} ${v.id}: ${v.help}: ` + v.nodes.map((node) => node.html.slice(0, 120)).slice(0, 3).join(' ')))";
-    serde_json::from_value(browser.eval(&format!("{axe};\n{run}")).await).unwrap()
+    serde_json::from_value(browser.eval(&format!("{axe};\n{script}")).await).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_view_can_be_read_and_used_in_light_and_dark_on_a_phone_and_without_a_mouse() {
+async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
     let Some(browser) = Browser::start(1280, 900).await else { return };
-    let demo = Demo::start(2).await.unwrap();
+    let demo = DemoCluster::start(2).await.unwrap();
     demo.wait_formed(2).await.unwrap();
     deploy(&demo, 2).await;
-    let (addr, token) = link_of(&demo, 1);
+    let (addr, token) = dashboard_link(&demo, 1);
     browser.open(&format!("http://{addr}/#token={token}")).await;
-    browser.until("two running cards", &format!("{} === 2", cards("[data-state=running]"))).await;
-    let axe = axe();
+    browser.wait_until("two running cards", &format!("{} === 2", card_count("[data-state=running]"))).await;
+    let axe = load_axe();
     let views = [
         ("", "document.querySelector('.task')"),
         ("services", "document.querySelector('tbody a')"),
@@ -354,16 +365,19 @@ async fn every_view_can_be_read_and_used_in_light_and_dark_on_a_phone_and_withou
     for scheme in ["light", "dark"] {
         let feature = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
         browser.devtools("Emulation.setEmulatedMedia", feature).await;
-        for (view, drawn) in views {
+        for (view, is_rendered) in views {
             browser.eval(&format!("location.hash = '#/{view}'")).await;
-            browser.until(view, drawn).await;
+            browser.wait_until(view, is_rendered).await;
             // New cards fade in, so wait for the animations to finish.
             browser
-                .until("all animations to finish", "document.getAnimations().every((a) => a.playState !== 'running')")
+                .wait_until(
+                    "all animations to finish",
+                    "document.getAnimations().every((a) => a.playState !== 'running')",
+                )
                 .await;
-            assert_eq!(findings(&browser).await, Vec::<String>::new(), "{scheme} #/{view}");
+            assert_eq!(accessibility_violations(&browser).await, Vec::<String>::new(), "{scheme} #/{view}");
             if let Some(axe) = &axe {
-                assert_eq!(axe_findings(&browser, axe).await, Vec::<String>::new(), "{scheme} #/{view}");
+                assert_eq!(axe_violations(&browser, axe).await, Vec::<String>::new(), "{scheme} #/{view}");
             }
         }
     }
@@ -371,11 +385,11 @@ async fn every_view_can_be_read_and_used_in_light_and_dark_on_a_phone_and_withou
     // horizontally.
     let phone = json!({"width": 320, "height": 640, "deviceScaleFactor": 1, "mobile": true});
     browser.devtools("Emulation.setDeviceMetricsOverride", phone).await;
-    for (view, drawn) in views {
+    for (view, is_rendered) in views {
         browser.eval(&format!("location.hash = '#/{view}'")).await;
-        browser.until(view, drawn).await;
-        let wide = browser.eval("return document.documentElement.scrollWidth - window.innerWidth").await;
-        assert!(wide.as_i64().unwrap() <= 0, "#/{view} is {wide} pixels too wide for a phone");
+        browser.wait_until(view, is_rendered).await;
+        let overflow = browser.eval("return document.documentElement.scrollWidth - window.innerWidth").await;
+        assert!(overflow.as_i64().unwrap() <= 0, "#/{view} is {overflow} pixels too wide for a phone");
         browser.screenshot(&format!("phone-{}", view.replace('/', "-"))).await;
     }
     browser.devtools("Emulation.clearDeviceMetricsOverride", json!({})).await;
@@ -383,7 +397,7 @@ async fn every_view_can_be_read_and_used_in_light_and_dark_on_a_phone_and_withou
     // Reload first, because switching views moves the focus to the new view's content.
     browser.open("about:blank").await;
     browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    browser.until("the forms", "document.querySelector('form[aria-label=Scale] button')").await;
+    browser.wait_until("the forms", "document.querySelector('form[aria-label=Scale] button')").await;
     browser.eval("document.activeElement.blur(); window.reached = []").await;
     let count = browser
         .eval("return [...document.querySelectorAll('a[href], button, input, [tabindex=\"0\"]')].filter((e) => e.getClientRects().length).length")
@@ -392,11 +406,11 @@ async fn every_view_can_be_read_and_used_in_light_and_dark_on_a_phone_and_withou
         .unwrap();
     for _ in 0..count {
         browser.press(TAB).await;
-        let shown = browser
+        let has_outline = browser
             .eval("const e = document.activeElement; window.reached.push(e); return getComputedStyle(e).outlineStyle !== 'none'")
             .await;
         assert_eq!(
-            shown,
+            has_outline,
             true,
             "no focus outline on: {}",
             browser.eval("return document.activeElement.outerHTML").await
@@ -409,55 +423,60 @@ async fn every_view_can_be_read_and_used_in_light_and_dark_on_a_phone_and_withou
     );
     let ordered = "window.reached.every((e, i) => !i || window.reached[i - 1].compareDocumentPosition(e) & 4 || e.matches('.skip'))";
     assert_eq!(browser.eval(&format!("return {ordered}")).await, true, "the focus should follow document order");
-    assert_eq!(browser.errors(None).await, Vec::<String>::new());
-    demo.end().await;
+    assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
+    demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_page_finds_its_agent_again_after_a_restart() {
+async fn dashboard_reconnects_after_agent_restart() {
     let Some(browser) = Browser::start(800, 700).await else { return };
-    let mut demo = Demo::start(2).await.unwrap();
+    let mut demo = DemoCluster::start(2).await.unwrap();
     demo.wait_formed(2).await.unwrap();
-    let (addr, token) = link_of(&demo, 1);
-    demo.configs[1].dashboard = Dashboard::On(addr);
+    let (addr, token) = dashboard_link(&demo, 1);
+    demo.configs[1].dashboard = DashboardChoice::On(addr);
     browser.open(&format!("http://{addr}/#token={token}")).await;
-    browser.until("two nodes", "document.querySelectorAll('.node[data-status=ready]').length === 2").await;
+    browser.wait_until("two nodes", "document.querySelectorAll('.node[data-status=ready]').length === 2").await;
     demo.kill(1).await;
-    let says = "/showing data as of .*:.*; reconnecting/.test(document.getElementById('link').innerText)";
+    let shows_disconnected = "/showing data as of .*:.*; reconnecting/.test(document.getElementById('link').innerText)";
     browser
-        .until("the disconnect notice with its time", &format!("document.body.dataset.link === 'lost' && {says}"))
+        .wait_until(
+            "the disconnect notice with its time",
+            &format!("document.body.dataset.link === 'lost' && {shows_disconnected}"),
+        )
         .await;
     deploy(&demo, 2).await;
     demo.restart(1).await.unwrap();
-    browser.until("the reconnect", "document.getElementById('link').dataset.state === 'live'").await;
-    browser.until("the changes made while disconnected", &format!("{} === 2", cards("[data-state=running]"))).await;
+    browser.wait_until("the reconnect", "document.getElementById('link').dataset.state === 'live'").await;
+    browser
+        .wait_until("the changes made while disconnected", &format!("{} === 2", card_count("[data-state=running]")))
+        .await;
     // The restart invalidated the old token.
-    let (same, fresh) = link_of(&demo, 1);
-    assert!(same == addr && fresh != token);
+    let (new_addr, new_token) = dashboard_link(&demo, 1);
+    assert!(new_addr == addr && new_token != token);
     browser.open(&format!("http://{addr}/#/service/greeters")).await;
-    browser.until("the hint on how to get a token", "document.body.innerText.includes('peer dashboard')").await;
-    browser.open(&format!("http://{addr}/#token={fresh}")).await;
+    browser.wait_until("the hint on how to get a token", "document.body.innerText.includes('peer dashboard')").await;
+    browser.open(&format!("http://{addr}/#token={new_token}")).await;
     browser.open(&format!("http://{addr}/#/service/greeters")).await;
     // The form from before the new token may remain briefly, with a disabled button.
-    browser.until("the form", "document.querySelector('form[aria-label=Scale] button:enabled')").await;
-    browser.enter("form[aria-label=Scale] input", "1").await;
+    browser.wait_until("the form", "document.querySelector('form[aria-label=Scale] button:enabled')").await;
+    browser.type_text("form[aria-label=Scale] input", "1").await;
     browser.click("form[aria-label=Scale] button").await;
     browser
-        .until(
+        .wait_until(
             "the scale to one replica",
             "document.querySelector('[data-part=about]').innerText.includes('1 of 1 running')",
         )
         .await;
-    assert_eq!(browser.errors(Some("/stream")).await, Vec::<String>::new());
-    demo.end().await;
+    assert_eq!(browser.console_errors(Some("/stream")).await, Vec::<String>::new());
+    demo.shutdown().await;
 }
 
 const NODES: usize = 200;
 const TASKS: usize = 5_000;
 
 /// Returns a snapshot with three nodes and an updating service that has a task in each state.
-fn small_world() -> Map<String, Value> {
-    let mut world = Map::from_iter([(
+fn small_snapshot() -> Map<String, Value> {
+    let mut snapshot = Map::from_iter([(
         "cluster".to_owned(),
         json!({"id": "c", "self": "n0", "created": 0, "leader": {"node": "n0", "term": 1}, "leaderSince": 0, "voters": ["n0"], "epoch": 1, "quorum": true, "diskError": null}),
     )]);
@@ -465,15 +484,15 @@ fn small_world() -> Map<String, Value> {
         let node = json!({"id": format!("n{n}"), "name": format!("node{n}"), "status": status, "lastSeen": (n > 0).then_some(1_700_000_000_000u64),
             "availability": if n == 0 { "active" } else { "drain" }, "addr": "10.0.0.1:7373", "engine": "28.0", "agent": "0.1.0", "engineError": null,
             "cpus": 8_000_000_000u64, "memory": 16u64 << 30, "labels": {"zone": format!("z{n}")}, "blockedPorts": {}, "joined": 0, "leader": n == 0, "voter": n == 0});
-        world.insert(format!("node/n{n}"), node);
+        snapshot.insert(format!("node/n{n}"), node);
     }
-    world.insert("usage/n0".to_owned(), json!({"cpu": [2_500, 8_000], "memory": [5u64 << 30, 16u64 << 30]}));
+    snapshot.insert("usage/n0".to_owned(), json!({"cpu": [2_500, 8_000], "memory": [5u64 << 30, 16u64 << 30]}));
     // This engine is limited to a part of its machine, for example in a container.
-    world.insert("usage/n1".to_owned(), json!({"cpu": null, "memory": [6u64 << 30, 64u64 << 30]}));
+    snapshot.insert("usage/n1".to_owned(), json!({"cpu": null, "memory": [6u64 << 30, 64u64 << 30]}));
     let rollout = json!({"state": "updating", "message": "update in progress", "total": 8, "failed": 1, "started": 0});
     let service = json!({"id": "s0", "name": "web", "mode": "replicated", "replicas": 8, "running": 3, "desired": 8, "image": "shop:2", "ports": [],
         "rollout": rollout, "pending": null, "previous": true, "parallelism": 1, "order": "stop-first", "cpu": 500_000_000, "memory": 1u64 << 30, "updated": 0});
-    world.insert("service/s0".to_owned(), service);
+    snapshot.insert("service/s0".to_owned(), service);
     let states = [
         ("running", "preparing"),
         ("running", "starting"),
@@ -482,56 +501,56 @@ fn small_world() -> Map<String, Value> {
         ("running", "failed"),
     ];
     for (slot, (desired, phase)) in states.into_iter().enumerate() {
-        let mut task = big_task(slot, phase);
+        let mut task = fake_task(slot, phase);
         task["service"] = json!("s0");
         task["node"] = json!("n0");
         task["slot"] = json!(slot + 1);
         task["desired"] = json!(desired);
         task["current"] = json!(slot != 3);
         task["image"] = json!(if slot == 3 { "shop:1" } else { "shop:2" });
-        world.insert(format!("task/t{slot}"), task);
+        snapshot.insert(format!("task/t{slot}"), task);
     }
-    world
+    snapshot
 }
 
-fn big_world() -> Map<String, Value> {
-    let mut world = Map::from_iter([(
+fn large_snapshot() -> Map<String, Value> {
+    let mut snapshot = Map::from_iter([(
         "cluster".to_owned(),
         json!({"id": "c", "self": "n0", "created": 0, "leader": {"node": "n0", "term": 1}, "leaderSince": 0, "voters": ["n0"], "epoch": 1, "quorum": true, "diskError": null}),
     )]);
     for n in 0..NODES {
-        world.insert(
+        snapshot.insert(
             format!("usage/n{n}"),
             json!({"cpu": [100 * (n % 80), 8_000], "memory": [(n as u64 % 16) << 30, 16u64 << 30]}),
         );
         let node = json!({"id": format!("n{n}"), "name": format!("node{n}"), "status": "ready", "lastSeen": null, "availability": "active", "addr": "10.0.0.1:7373",
             "engine": "28.0", "agent": "0.1.0", "engineError": null, "cpus": 8_000_000_000u64, "memory": 17_179_869_184u64, "labels": {}, "blockedPorts": {},
             "joined": 0, "leader": n == 0, "voter": n == 0});
-        world.insert(format!("node/n{n}"), node);
+        snapshot.insert(format!("node/n{n}"), node);
     }
     for s in 0..50 {
         let service = json!({"id": format!("s{s}"), "name": format!("service{s}"), "mode": "replicated", "replicas": 100, "running": 100, "desired": 100,
             "image": "demo/greeter:1", "ports": [], "rollout": null, "pending": null, "previous": false, "parallelism": 1, "order": "stop-first",
             "cpu": 100_000_000, "memory": 0, "updated": 0});
-        world.insert(format!("service/s{s}"), service);
+        snapshot.insert(format!("service/s{s}"), service);
     }
-    for t in 0..TASKS {
-        world.insert(format!("task/t{t}"), big_task(t, "running"));
+    for index in 0..TASKS {
+        snapshot.insert(format!("task/t{index}"), fake_task(index, "running"));
     }
-    world
+    snapshot
 }
 
-fn big_task(t: usize, phase: &str) -> Value {
-    json!({"id": format!("t{t}"), "service": format!("s{}", t % 50), "slot": t / 50 + 1, "node": format!("n{}", t % NODES), "image": "demo/greeter:1",
+fn fake_task(index: usize, phase: &str) -> Value {
+    json!({"id": format!("t{index}"), "service": format!("s{}", index % 50), "slot": index / 50 + 1, "node": format!("n{}", index % NODES), "image": "demo/greeter:1",
         "desired": "running", "phase": phase, "attempt": 0, "error": null, "note": null, "since": 0, "current": true})
 }
 
 /// Serves the dashboard's assets and a fake update stream. The stream sends `snapshot`. Then the
 /// first `changing_tasks` tasks fail and recover in turn.
-async fn serve_world(listener: TcpListener, world: Map<String, Value>, changing: usize) {
+async fn serve_fake_dashboard(listener: TcpListener, snapshot: Map<String, Value>, changing_tasks: usize) {
     loop {
         let (mut socket, _) = listener.accept().await.unwrap();
-        let world = world.clone();
+        let snapshot = snapshot.clone();
         tokio::spawn(async move {
             let mut request = [0u8; 4096];
             let count = socket.read(&mut request).await.unwrap_or(0);
@@ -542,24 +561,25 @@ async fn serve_world(listener: TcpListener, world: Map<String, Value>, changing:
                     text.len()
                 )
             };
-            let answer = match line.split(' ').nth(1) {
+            let response = match line.split(' ').nth(1) {
                 Some("/") => file("text/html; charset=utf-8", include_str!("../src/dashboard/src/assets/page.html")),
                 Some("/page.css") => file("text/css", include_str!("../src/dashboard/src/assets/page.css")),
                 Some("/page.js") => file("text/javascript", include_str!("../src/dashboard/src/assets/page.js")),
                 Some("/stream") => {
                     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\n";
-                    let picture = format!("{head}event: snapshot\ndata: {}\n\n", Value::Object(world));
-                    if socket.write_all(picture.as_bytes()).await.is_err() {
+                    let snapshot_event = format!("{head}event: snapshot\ndata: {}\n\n", Value::Object(snapshot));
+                    if socket.write_all(snapshot_event.as_bytes()).await.is_err() {
                         return;
                     }
                     // Each change carries the time at which it was sent.
-                    for t in (0..changing).cycle() {
+                    for index in (0..changing_tasks).cycle() {
                         for phase in ["failed", "running"] {
                             let sent =
                                 std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis();
-                            let mut task = big_task(t, phase);
+                            let mut task = fake_task(index, phase);
                             task["error"] = json!(format!("sent at {sent}"));
-                            let change = format!("event: change\ndata: {}\n\n", json!({format!("task/t{t}"): task}));
+                            let change =
+                                format!("event: change\ndata: {}\n\n", json!({format!("task/t{index}"): task}));
                             if socket.write_all(change.as_bytes()).await.is_err() {
                                 return;
                             }
@@ -572,46 +592,46 @@ async fn serve_world(listener: TcpListener, world: Map<String, Value>, changing:
                 }
                 _ => "HTTP/1.1 404 Not Found\r\nConnection: close\r\nContent-Length: 0\r\n\r\n".to_owned(),
             };
-            let _ = socket.write_all(answer.as_bytes()).await;
+            let _ = socket.write_all(response.as_bytes()).await;
         });
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_state_of_a_node_and_of_a_task_is_told_apart_also_without_colour() {
+async fn node_and_task_states_are_distinguishable_without_colour() {
     let Some(browser) = Browser::start(1280, 900).await else { return };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr: SocketAddr = listener.local_addr().unwrap();
-    tokio::spawn(serve_world(listener, small_world(), 0));
+    tokio::spawn(serve_fake_dashboard(listener, small_snapshot(), 0));
     browser.open(&format!("http://{addr}/")).await;
-    browser.until("all cards", &format!("{} === 5", cards(""))).await;
+    browser.wait_until("all cards", &format!("{} === 5", card_count(""))).await;
     // Each state has its own label and its own animation.
-    let mut motions = std::collections::BTreeSet::new();
+    let mut animations = std::collections::BTreeSet::new();
     for state in ["preparing", "starting", "running", "draining", "failed"] {
         let card = format!("document.querySelector('.task[data-state={state}]')");
         let text = browser.eval(&format!("return {card}.innerText")).await;
         assert!(text.as_str().unwrap().contains(state), "{state}: {text}");
         let style = format!("const s = getComputedStyle({card}); return s.animationName + ' ' + s.animationDuration");
         assert!(
-            motions.insert(browser.eval(&style).await.as_str().unwrap().to_owned()),
-            "{state} has the same animation as another state: {motions:?}"
+            animations.insert(browser.eval(&style).await.as_str().unwrap().to_owned()),
+            "{state} has the same animation as another state: {animations:?}"
         );
     }
     // Cards distinguish the old version from the new one.
     for (age, tag, count) in [("old", "shop:1 (old)", 1), ("new", "shop:2 (new)", 4)] {
-        let cards = format!(
+        let matching_cards = format!(
             "[...document.querySelectorAll('.task[data-age={age}]')].filter(t => t.innerText.includes('{tag}')).length"
         );
-        assert_eq!(browser.eval(&format!("return {cards}")).await, count, "{age}");
+        assert_eq!(browser.eval(&format!("return {matching_cards}")).await, count, "{age}");
     }
-    let head = |n: usize| {
+    let node_header = |n: usize| {
         let browser = &browser;
         async move {
             let text = browser.eval(&format!("return document.querySelectorAll('.node .head')[{n}].innerText")).await;
             text.as_str().unwrap().to_owned()
         }
     };
-    let (first, second, third) = (head(0).await, head(1).await, head(2).await);
+    let (first, second, third) = (node_header(0).await, node_header(1).await, node_header(2).await);
     for text in [
         "leader",
         "this node",
@@ -629,25 +649,25 @@ async fn every_state_of_a_node_and_of_a_task_is_told_apart_also_without_colour()
     assert!(second.contains("memory 6.0 GiB used of the machine's 64.0 GiB") && !second.contains("cpu "), "{second}");
     assert!(!third.contains("used"), "{third}");
     browser.screenshot("states").await;
-    assert_eq!(browser.errors(None).await, Vec::<String>::new());
-    assert_eq!(findings(&browser).await, Vec::<String>::new());
+    assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
+    assert_eq!(accessibility_violations(&browser).await, Vec::<String>::new());
 }
 
 /// Timings are printed but not asserted, because the machine may be busy.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_hundred_nodes_with_five_thousand_tasks_are_shown_and_kept_up_with() {
+async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
     let Some(browser) = Browser::start(1600, 1200).await else { return };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr: SocketAddr = listener.local_addr().unwrap();
-    tokio::spawn(serve_world(listener, big_world(), TASKS));
+    tokio::spawn(serve_fake_dashboard(listener, large_snapshot(), TASKS));
     assert_eq!(http(addr, "GET", "/nothing", None, None).await.0, 404);
     browser.open(&format!("http://{addr}/")).await;
-    browser.until("all cards", &format!("{} === {TASKS}", cards(""))).await;
+    browser.wait_until("all cards", &format!("{} === {TASKS}", card_count(""))).await;
     assert_eq!(browser.eval("return document.querySelectorAll('.node').length").await, NODES);
     let paint = browser.eval("return performance.getEntriesByName('first-contentful-paint')[0]?.startTime").await;
     // Measure the latency from sending a change to rendering it, and the render time alone, over 40
     // changes.
-    let watch = r#"
+    let instrumentation = r#"
         window.latencies = [];
         window.renderTimes = [];
         const originalRender = render;
@@ -671,29 +691,30 @@ async fn two_hundred_nodes_with_five_thousand_tasks_are_shown_and_kept_up_with()
             }
         }).observe(document.querySelector("main"), { childList: true, characterData: true, subtree: true });
     "#;
-    browser.eval(watch).await;
-    browser.until("forty changes", "window.latencies.length >= 40").await;
-    let measured = |name: &'static str| {
+    browser.eval(instrumentation).await;
+    browser.wait_until("forty changes", "window.latencies.length >= 40").await;
+    let median_and_max = |name: &'static str| {
         let browser = &browser;
         async move {
-            let all = browser.eval(&format!("return window.{name}.sort((a, b) => a - b)")).await;
-            let all: Vec<f64> = serde_json::from_value(all).unwrap();
-            (all[all.len() / 2], all[all.len() - 1])
+            let samples = browser.eval(&format!("return window.{name}.sort((a, b) => a - b)")).await;
+            let samples: Vec<f64> = serde_json::from_value(samples).unwrap();
+            (samples[samples.len() / 2], samples[samples.len() - 1])
         }
     };
-    let (took, drew, late) = (measured("latencies").await, measured("renderTimes").await, measured("timerLags").await);
+    let (latency, render_time, timer_lag) =
+        (median_and_max("latencies").await, median_and_max("renderTimes").await, median_and_max("timerLags").await);
     println!(
         "{NODES} nodes, {TASKS} tasks: first paint {paint} ms; change latency median {} ms, max {} ms; render time median {:.1} ms, max {:.1} ms; timer lag max {:.0} ms",
-        took.0, took.1, drew.0, drew.1, late.1
+        latency.0, latency.1, render_time.0, render_time.1, timer_lag.1
     );
     browser.screenshot("9-big").await;
     // Rendering is incremental, so check that no change was lost: every card must match the
     // client's state.
     browser
-        .until(
+        .wait_until(
             "all cards to match the state",
             "[...model.task.values()].every((t) => document.querySelector(`[data-key=\"${t.id}\"]`).dataset.state === t.phase)",
         )
         .await;
-    assert_eq!(browser.errors(None).await, Vec::<String>::new());
+    assert_eq!(browser.console_errors(None).await, Vec::<String>::new());
 }

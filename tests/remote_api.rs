@@ -5,7 +5,7 @@
 //! skipped.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer_agent::{Agent, AgentConfig, Join};
+use peer_agent::{Agent, AgentConfig, JoinTarget};
 use peer_demo::{address, config};
 use peer_engine::{AnyEngine, DemoEngine};
 use std::net::TcpListener;
@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn start(dir: &Path, number: usize, join: Option<Join>) -> (AgentConfig, Agent) {
+async fn start(dir: &Path, number: usize, join: Option<JoinTarget>) -> (AgentConfig, Agent) {
     let ip = address(number);
     let api = TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap();
     let config = AgentConfig { join, api: Some(api), ..config(dir, number).unwrap() };
@@ -25,11 +25,11 @@ async fn start(dir: &Path, number: usize, join: Option<Join>) -> (AgentConfig, A
     (config, agent)
 }
 
-async fn said(program: &str, dir: &Path, args: &[&str]) -> (bool, String) {
+async fn run(program: &str, dir: &Path, args: &[&str]) -> (bool, String) {
     let mut command = Command::new(program);
     command.env("DOCKER_CONFIG", dir).env_remove("DOCKER_CONTEXT").env_remove("DOCKER_HOST").env_remove("PEER_HOST");
     command.args(args).current_dir(dir).kill_on_drop(true);
-    let output = tokio::time::timeout(PATIENCE, command.output()).await;
+    let output = tokio::time::timeout(TIMEOUT, command.output()).await;
     let output = output.unwrap_or_else(|_| panic!("{program} {args:?} timed out")).unwrap();
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     println!("$ {program} {args:?}\n{text}");
@@ -43,8 +43,8 @@ struct Clients<'a> {
 impl Clients<'_> {
     /// Runs `docker` against the node's TCP API. `certs` is the directory with `ca.pem`, `cert.pem`
     /// and `key.pem`, or `None` to connect without TLS.
-    async fn docker(&self, on: &AgentConfig, certs: Option<&str>, command: &str) -> (bool, String) {
-        let host = format!("tcp://{}", on.api.unwrap());
+    async fn docker(&self, node: &AgentConfig, certs: Option<&str>, command: &str) -> (bool, String) {
+        let host = format!("tcp://{}", node.api.unwrap());
         let mut args = vec!["--host".to_owned(), host];
         if let Some(certs) = certs {
             args.push("--tlsverify".to_owned());
@@ -54,116 +54,120 @@ impl Clients<'_> {
         }
         args.extend(command.split(' ').map(str::to_owned));
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        said("docker", self.dir, &args).await
+        run("docker", self.dir, &args).await
     }
 
     /// Runs `peer` against the node's TCP API, with the same TLS flags as `docker`.
-    async fn peer_from_afar(&self, on: &AgentConfig, certs: &str, command: &str) -> (bool, String) {
-        let host = format!("tcp://{}", on.api.unwrap());
+    async fn peer_over_tcp(&self, node: &AgentConfig, certs: &str, command: &str) -> (bool, String) {
+        let host = format!("tcp://{}", node.api.unwrap());
         let files = ["ca.pem", "cert.pem", "key.pem"].map(|file| format!("{certs}/{file}"));
         let mut args = vec!["--tlsverify", "--tlscacert", &files[0], "--tlscert", &files[1], "--tlskey", &files[2]];
         args.extend(["-H", host.as_str()]);
         args.extend(command.split(' '));
-        said(env!("CARGO_BIN_EXE_peer"), self.dir, &args).await
+        run(env!("CARGO_BIN_EXE_peer"), self.dir, &args).await
     }
 
-    async fn peer(&self, on: &AgentConfig, command: &str) -> (bool, String) {
-        let host = on.socket.display().to_string();
+    async fn peer(&self, node: &AgentConfig, command: &str) -> (bool, String) {
+        let host = node.socket.display().to_string();
         let args: Vec<&str> = ["--host", host.as_str()].into_iter().chain(command.split(' ')).collect();
-        said(env!("CARGO_BIN_EXE_peer"), self.dir, &args).await
+        run(env!("CARGO_BIN_EXE_peer"), self.dir, &args).await
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_come_in_by_certificate_and_stay_out_once_it_is_revoked() {
+async fn tcp_api_accepts_client_certificate_until_it_is_revoked() {
     if !Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success()) {
         println!("SKIPPED: the TCP API test needs the docker CLI in PATH");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let (one, first) = start(dir.path(), 1, None).await;
-    let join = Join { host: first.addr.to_string(), token: first.token().await.unwrap() };
-    let (two, second) = start(dir.path(), 2, Some(join)).await;
+    let (config1, agent1) = start(dir.path(), 1, None).await;
+    let join = JoinTarget { host: agent1.addr.to_string(), token: agent1.token().await.unwrap() };
+    let (config2, agent2) = start(dir.path(), 2, Some(join)).await;
     let clients = Clients { dir: dir.path() };
-    let issued = clients.peer(&one, "cert issue --client ann --out ann").await;
+    let issued = clients.peer(&config1, "cert issue --client ann --out ann").await;
     assert!(issued.0 && issued.1.contains("ann/key.pem"), "{issued:?}");
     let key = std::fs::metadata(dir.path().join("ann/key.pem")).unwrap();
     assert_eq!(std::os::unix::fs::PermissionsExt::mode(&key.permissions()) & 0o777, 0o600);
-    assert!(!clients.peer(&one, "cert issue --client ann --out ann").await.0, "existing files must not be overwritten");
-    assert!(clients.peer(&one, "cert issue --client Ann_1 --out x").await.1.contains("not a valid client name"));
+    assert!(
+        !clients.peer(&config1, "cert issue --client ann --out ann").await.0,
+        "existing files must not be overwritten"
+    );
+    assert!(clients.peer(&config1, "cert issue --client Ann_1 --out x").await.1.contains("not a valid client name"));
 
-    let unknown = clients.peer(&two, "cert revoke nosuch").await;
+    let unknown = clients.peer(&config2, "cert revoke nosuch").await;
     assert!(
         !unknown.0 && unknown.1.contains("no such client: nosuch") && unknown.1.contains("peer cert ls"),
         "{unknown:?}"
     );
 
     // One certificate is valid on every node, and commands work as they do on the Unix socket.
-    for node in [&one, &two] {
-        let (works, text) = clients.docker(node, Some("ann"), "node ls").await;
-        assert!(works && text.contains("node1"), "{text}");
+    for node in [&config1, &config2] {
+        let (success, text) = clients.docker(node, Some("ann"), "node ls").await;
+        assert!(success && text.contains("node1"), "{text}");
     }
-    let (works, text) = clients.docker(&two, Some("ann"), "service create -q --detach --name web demo/greeter:1").await;
-    assert!(works, "{text}");
-    assert!(clients.docker(&one, Some("ann"), "service ls").await.1.contains("web"));
+    let (success, text) =
+        clients.docker(&config2, Some("ann"), "service create -q --detach --name web demo/greeter:1").await;
+    assert!(success, "{text}");
+    assert!(clients.docker(&config1, Some("ann"), "service ls").await.1.contains("web"));
 
-    let (works, text) = clients.peer_from_afar(&two, "ann", "service ls").await;
-    assert!(works && text.contains("web"), "{text}");
-    let (works, text) = clients.peer_from_afar(&two, "ann", "service logs --tail 1 web").await;
-    assert!(works, "a streamed response failed: {text}");
-    let bare = ["-H", &format!("tcp://{}", one.api.unwrap()), "node", "ls"];
-    let (works, text) = said(env!("CARGO_BIN_EXE_peer"), dir.path(), &bare).await;
-    assert!(!works && text.contains("--tlscacert is missing") && text.contains("peer cert issue"), "{text}");
+    let (success, text) = clients.peer_over_tcp(&config2, "ann", "service ls").await;
+    assert!(success && text.contains("web"), "{text}");
+    let (success, text) = clients.peer_over_tcp(&config2, "ann", "service logs --tail 1 web").await;
+    assert!(success, "a streamed response failed: {text}");
+    let args_without_tls = ["-H", &format!("tcp://{}", config1.api.unwrap()), "node", "ls"];
+    let (success, text) = run(env!("CARGO_BIN_EXE_peer"), dir.path(), &args_without_tls).await;
+    assert!(!success && text.contains("--tlscacert is missing") && text.contains("peer cert issue"), "{text}");
 
     // Other clients are rejected: without TLS or a certificate, with a node certificate, or with a
     // certificate from another CA.
-    assert!(!clients.docker(&one, None, "node ls").await.0);
-    let copy = |to: &str, cert: &Path, key: &Path| {
+    assert!(!clients.docker(&config1, None, "node ls").await.0);
+    let make_cert_dir = |to: &str, cert: &Path, key: &Path| {
         let to = dir.path().join(to);
         std::fs::create_dir_all(&to).unwrap();
         std::fs::copy(dir.path().join("ann/ca.pem"), to.join("ca.pem")).unwrap();
         std::fs::copy(cert, to.join("cert.pem")).unwrap();
         std::fs::copy(key, to.join("key.pem")).unwrap();
     };
-    copy("node", &one.data_dir.join("node.pem"), &one.data_dir.join("node-key.pem"));
+    make_cert_dir("node", &config1.data_dir.join("node.pem"), &config1.data_dir.join("node-key.pem"));
     assert!(
-        !clients.docker(&one, Some("node"), "node ls").await.0,
+        !clients.docker(&config1, Some("node"), "node ls").await.0,
         "a node certificate must not be accepted as a client certificate"
     );
-    let elsewhere = tempfile::tempdir().unwrap();
-    let (other, stranger) = start(elsewhere.path(), 3, None).await;
-    assert!(clients.peer(&other, "cert issue --client ann --out foreign").await.0);
-    let strange = dir.path().join("foreign");
-    copy("mixed", &strange.join("cert.pem"), &strange.join("key.pem"));
-    assert!(!clients.docker(&one, Some("mixed"), "node ls").await.0);
-    assert!(!clients.peer_from_afar(&one, "mixed", "node ls").await.0);
-    let (works, text) = clients.peer_from_afar(&one, "foreign", "node ls").await;
-    assert!(!works && text.contains("cannot verify that tcp://"), "{text}");
+    let foreign_dir = tempfile::tempdir().unwrap();
+    let (foreign_config, foreign_agent) = start(foreign_dir.path(), 3, None).await;
+    assert!(clients.peer(&foreign_config, "cert issue --client ann --out foreign").await.0);
+    let foreign_certs = dir.path().join("foreign");
+    make_cert_dir("mixed", &foreign_certs.join("cert.pem"), &foreign_certs.join("key.pem"));
+    assert!(!clients.docker(&config1, Some("mixed"), "node ls").await.0);
+    assert!(!clients.peer_over_tcp(&config1, "mixed", "node ls").await.0);
+    let (success, text) = clients.peer_over_tcp(&config1, "foreign", "node ls").await;
+    assert!(!success && text.contains("cannot verify that tcp://"), "{text}");
 
     // A revocation on one node applies to all nodes. A certificate that is issued later is valid.
-    assert!(clients.peer(&two, "cert revoke ann").await.0);
-    let deadline = Instant::now() + PATIENCE;
-    for node in [&one, &two] {
+    assert!(clients.peer(&config2, "cert revoke ann").await.0);
+    let deadline = Instant::now() + TIMEOUT;
+    for node in [&config1, &config2] {
         loop {
-            let (works, text) = clients.docker(node, Some("ann"), "node ls").await;
-            if !works {
+            let (success, text) = clients.docker(node, Some("ann"), "node ls").await;
+            if !success {
                 assert!(text.contains("was revoked"), "{text}");
-                let (works, text) = clients.peer_from_afar(node, "ann", "node ls").await;
-                assert!(!works && text.contains("was revoked"), "{text}");
+                let (success, text) = clients.peer_over_tcp(node, "ann", "node ls").await;
+                assert!(!success && text.contains("was revoked"), "{text}");
                 break;
             }
             assert!(Instant::now() < deadline, "timed out waiting for the revocation to reach every node");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    assert!(clients.peer(&two, "cert issue --client ann --out again").await.0);
-    assert!(clients.docker(&two, Some("again"), "node ls").await.0);
+    assert!(clients.peer(&config2, "cert issue --client ann --out again").await.0);
+    assert!(clients.docker(&config2, Some("again"), "node ls").await.0);
     // The revoked certificate is still rejected after the node restarts.
-    first.stop().await;
-    let engine = AnyEngine::Demo(DemoEngine::new().on_host(&one.hostname));
-    let first = Agent::start(one.clone(), engine).await.unwrap();
-    assert!(!clients.docker(&one, Some("ann"), "node ls").await.0);
-    for agent in [first, second, stranger] {
+    agent1.stop().await;
+    let engine = AnyEngine::Demo(DemoEngine::new().on_host(&config1.hostname));
+    let agent1 = Agent::start(config1.clone(), engine).await.unwrap();
+    assert!(!clients.docker(&config1, Some("ann"), "node ls").await.0);
+    for agent in [agent1, agent2, foreign_agent] {
         agent.kill().await;
     }
 }

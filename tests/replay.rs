@@ -5,7 +5,7 @@
 //! fields are allowed.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer_demo::Demo;
+use peer_demo::DemoCluster;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -13,10 +13,10 @@ use tokio::net::UnixStream;
 use tokio::time::Instant;
 
 const RECORDED: &str = include_str!("recorded/conversations.json");
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// JSON paths that `peer` omits on purpose, each with the reason.
-const LEFT_OUT: &[(&str, &str)] = &[
+const OMITTED_FIELDS: &[(&str, &str)] = &[
     // The demo engine is not Docker and has no plugins.
     ("Description.Engine.Plugins", "depends on the engine"),
     ("Description.TLSInfo", "nodes are authenticated by id, not by certificate subject"),
@@ -35,7 +35,7 @@ const LEFT_OUT: &[(&str, &str)] = &[
     ("Swarm.Cluster", "available from /swarm"),
 ];
 /// The fields of `/info` that are compared. The other fields come from the local engine.
-const OURS_OF_INFO: &[&str] = &[
+const COMPARED_INFO_FIELDS: &[&str] = &[
     "Swarm",
     "ID",
     "Name",
@@ -48,15 +48,15 @@ const OURS_OF_INFO: &[&str] = &[
     "SecurityOptions",
 ];
 
-struct Api {
-    demo: Demo,
+struct Replayer {
+    demo: DemoCluster,
     recorded: Vec<Value>,
-    wrong: Vec<String>,
+    mismatches: Vec<String>,
 }
 
-impl Api {
-    async fn ask(&self, method: &str, path: &str, body: Option<&Value>) -> (u64, Value) {
-        let asking = async {
+impl Replayer {
+    async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> (u64, Value) {
+        let round_trip = async {
             let mut stream = UnixStream::connect(self.demo.socket(0)).await.unwrap();
             let body = body.map(Value::to_string).unwrap_or_default();
             // With HTTP/1.0, the server closes the connection at the end of the response.
@@ -69,7 +69,8 @@ impl Api {
             stream.read_to_string(&mut text).await.unwrap();
             text
         };
-        let text = tokio::time::timeout(PATIENCE, asking).await.unwrap_or_else(|_| panic!("{method} {path} timed out"));
+        let text =
+            tokio::time::timeout(TIMEOUT, round_trip).await.unwrap_or_else(|_| panic!("{method} {path} timed out"));
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         (status, serde_json::from_str(body).unwrap_or(Value::Null))
@@ -77,25 +78,28 @@ impl Api {
 
     /// Returns the first exchange recorded for the CLI command `command` whose path starts with
     /// `path`.
-    fn recorded(&self, from: &str, path: &str) -> Value {
-        let is_it = |e: &&Value| e["from"] == from && e["path"].as_str().unwrap().starts_with(path);
-        self.recorded.iter().find(is_it).unwrap_or_else(|| panic!("{from} {path} was not recorded")).clone()
+    fn find_recorded(&self, command: &str, path: &str) -> Value {
+        let is_match = |e: &&Value| e["from"] == command && e["path"].as_str().unwrap().starts_with(path);
+        self.recorded.iter().find(is_match).unwrap_or_else(|| panic!("{command} {path} was not recorded")).clone()
     }
 
     /// Sends `request` to `path` with the recorded method and returns the response. Differences
     /// from the recorded response are added to `mismatches`.
-    async fn replay(&mut self, from: &str, path_then: &str, path: &str, request: Option<Value>) -> Value {
-        let then = self.recorded(from, path_then);
-        let (status, answer) = self.ask(then["method"].as_str().unwrap(), path, request.as_ref()).await;
-        if status != then["status"] {
-            self.wrong.push(format!("{from} {path}: expected status {}, got {status}: {answer}", then["status"]));
+    async fn replay(&mut self, command: &str, recorded_path: &str, path: &str, request: Option<Value>) -> Value {
+        let expected = self.find_recorded(command, recorded_path);
+        let (status, response) = self.send(expected["method"].as_str().unwrap(), path, request.as_ref()).await;
+        if status != expected["status"] {
+            self.mismatches
+                .push(format!("{command} {path}: expected status {}, got {status}: {response}", expected["status"]));
         }
-        compare(&then["answer"], &answer, "", &mut |what| self.wrong.push(format!("{from} {path}: {what}")));
-        answer
+        compare(&expected["answer"], &response, "", &mut |mismatch| {
+            self.mismatches.push(format!("{command} {path}: {mismatch}"))
+        });
+        response
     }
 }
 
-fn kind(value: &Value) -> &'static str {
+fn json_type(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "a boolean",
@@ -106,61 +110,64 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-fn compare(then: &Value, now: &Value, at: &str, wrong: &mut impl FnMut(String)) {
-    if LEFT_OUT.iter().any(|(place, _)| at.contains(place)) || then.is_null() {
+fn compare(expected: &Value, actual: &Value, json_path: &str, report: &mut impl FnMut(String)) {
+    if OMITTED_FIELDS.iter().any(|(omitted, _)| json_path.contains(omitted)) || expected.is_null() {
         return;
     }
-    match (then, now) {
-        (Value::Object(then), Value::Object(now)) => {
-            for (key, value) in then {
-                let at = if at.is_empty() { key.clone() } else { format!("{at}.{key}") };
+    match (expected, actual) {
+        (Value::Object(expected), Value::Object(actual)) => {
+            for (key, value) in expected {
+                let json_path = if json_path.is_empty() { key.clone() } else { format!("{json_path}.{key}") };
                 // The keys of these maps are user data, not schema fields, so they may be missing.
-                let free = ["Labels", "Options", "Sysctls"].iter().any(|map| at.contains(&format!("{map}.")));
-                match now.get(key) {
-                    Some(found) => compare(value, found, &at, wrong),
-                    None if free || value.is_null() => {}
-                    None => compare(value, &Value::Null, &at, wrong),
+                let is_map_entry =
+                    ["Labels", "Options", "Sysctls"].iter().any(|map| json_path.contains(&format!("{map}.")));
+                match actual.get(key) {
+                    Some(found) => compare(value, found, &json_path, report),
+                    None if is_map_entry || value.is_null() => {}
+                    None => compare(value, &Value::Null, &json_path, report),
                 }
             }
         }
-        (Value::Array(then), Value::Array(now)) => {
-            if let (Some(then), Some(now)) = (then.first(), now.first()) {
-                compare(then, now, &format!("{at}[]"), wrong);
-            } else if !then.is_empty() {
-                wrong(format!("{at} is empty"));
+        (Value::Array(expected), Value::Array(actual)) => {
+            if let (Some(expected), Some(actual)) = (expected.first(), actual.first()) {
+                compare(expected, actual, &format!("{json_path}[]"), report);
+            } else if !expected.is_empty() {
+                report(format!("{json_path} is empty"));
             }
         }
-        (then, now) if kind(then) == kind(now) => {}
-        (then, now) => wrong(format!("{at}: expected {}, got {}", kind(then), kind(now))),
+        (expected, actual) if json_type(expected) == json_type(actual) => {}
+        (expected, actual) => {
+            report(format!("{json_path}: expected {}, got {}", json_type(expected), json_type(actual)))
+        }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn recorded_conversations_are_answered_with_every_field_of_the_same_type() {
-    let demo = Demo::start(1).await.unwrap();
+async fn responses_match_recorded_swarm_status_fields_and_types() {
+    let demo = DemoCluster::start(1).await.unwrap();
     demo.wait_formed(1).await.unwrap();
     let recorded = serde_json::from_str(RECORDED).unwrap();
-    let mut api = Api { demo, recorded, wrong: Vec::new() };
+    let mut replayer = Replayer { demo, recorded, mismatches: Vec::new() };
 
     // Replay the requests that create the dependencies of the "rich" service, which uses many
     // options.
-    for (from, path) in [
+    for (command, path) in [
         ("29-secret-create", "/secrets/create"),
         ("32-config-create", "/configs/create"),
         ("34-network-create", "/networks/create"),
     ] {
-        let request = api.recorded(from, path)["request"].clone();
-        api.replay(from, path, path, Some(request)).await;
+        let request = replayer.find_recorded(command, path)["request"].clone();
+        replayer.replay(command, path, path, Some(request)).await;
     }
     let rich = "36-service-create-rich";
-    let network = api.replay(rich, "/networks/net1", "/networks/net1?scope=swarm", None).await;
+    let network = replayer.replay(rich, "/networks/net1", "/networks/net1?scope=swarm", None).await;
     let secrets =
-        api.replay(rich, "/secrets?", "/secrets?filters=%7B%22name%22%3A%7B%22token%22%3Atrue%7D%7D", None).await;
+        replayer.replay(rich, "/secrets?", "/secrets?filters=%7B%22name%22%3A%7B%22token%22%3Atrue%7D%7D", None).await;
     let configs =
-        api.replay(rich, "/configs?", "/configs?filters=%7B%22name%22%3A%7B%22motd%22%3Atrue%7D%7D", None).await;
+        replayer.replay(rich, "/configs?", "/configs?filters=%7B%22name%22%3A%7B%22motd%22%3Atrue%7D%7D", None).await;
 
     // Create the recorded service, but with an image that the demo engine has.
-    let mut spec = api.recorded(rich, "/services/create")["request"].clone();
+    let mut spec = replayer.find_recorded(rich, "/services/create")["request"].clone();
     let task = &mut spec["TaskTemplate"];
     task["ContainerSpec"]["Image"] = json!("demo/greeter:1");
     task["ContainerSpec"]["Secrets"][0]["SecretID"] = secrets[0]["ID"].clone();
@@ -173,67 +180,70 @@ async fn recorded_conversations_are_answered_with_every_field_of_the_same_type()
     spec["Mode"]["Replicated"]["Replicas"] = json!(1);
     spec["UpdateConfig"]["Order"] = json!("stop-first");
     spec["UpdateConfig"]["Monitor"] = json!(100_000_000);
-    api.replay(rich, "/services/create", "/services/create", Some(spec.clone())).await;
-    let deadline = Instant::now() + PATIENCE;
+    replayer.replay(rich, "/services/create", "/services/create", Some(spec.clone())).await;
+    let deadline = Instant::now() + TIMEOUT;
     let tasks = "/tasks?filters=%7B%22service%22%3A%7B%22rich%22%3Atrue%7D%7D";
     loop {
         let running = |task: &Value| task["Status"]["State"] == "running";
-        let (_, answer) = api.ask("GET", tasks, None).await;
-        if answer.as_array().is_some_and(|tasks| !tasks.is_empty() && tasks.iter().all(running)) {
+        let (_, response) = replayer.send("GET", tasks, None).await;
+        if response.as_array().is_some_and(|tasks| !tasks.is_empty() && tasks.iter().all(running)) {
             break;
         }
-        assert!(Instant::now() < deadline, "the service \"rich\" is not running: {answer}");
+        assert!(Instant::now() < deadline, "the service \"rich\" is not running: {response}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let service =
-        api.replay("37-service-inspect-rich", "/services/rich", "/services/rich?insertDefaults=true", None).await;
-    api.replay("38-service-ps-rich", "/tasks?", tasks, None).await;
-    api.replay("40-service-ls-two", "/services?", "/services?status=true", None).await;
+        replayer.replay("37-service-inspect-rich", "/services/rich", "/services/rich?insertDefaults=true", None).await;
+    replayer.replay("38-service-ps-rich", "/tasks?", tasks, None).await;
+    replayer.replay("40-service-ls-two", "/services?", "/services?status=true", None).await;
 
     // Update the service and compare its update status.
     spec["TaskTemplate"]["ForceUpdate"] = json!(1);
     let update = format!("/services/rich/update?version={}", service["Version"]["Index"]);
-    assert_eq!(api.ask("POST", &update, Some(&spec)).await.0, 200);
-    let deadline = Instant::now() + PATIENCE;
+    assert_eq!(replayer.send("POST", &update, Some(&spec)).await.0, 200);
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let (_, answer) = api.ask("GET", "/services/rich?insertDefaults=false", None).await;
-        if answer["UpdateStatus"]["State"] == "completed" {
+        let (_, response) = replayer.send("GET", "/services/rich?insertDefaults=false", None).await;
+        if response["UpdateStatus"]["State"] == "completed" {
             break;
         }
-        assert!(Instant::now() < deadline, "the update did not complete: {}", answer["UpdateStatus"]);
+        assert!(Instant::now() < deadline, "the update did not complete: {}", response["UpdateStatus"]);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let then = api.recorded("10-service-update-image", "/services/greeters")["answer"]["UpdateStatus"].clone();
-    let (_, now) = api.ask("GET", "/services/rich?insertDefaults=false", None).await;
-    compare(&then, &now["UpdateStatus"], "UpdateStatus", &mut |what| api.wrong.push(what));
+    let expected =
+        replayer.find_recorded("10-service-update-image", "/services/greeters")["answer"]["UpdateStatus"].clone();
+    let (_, actual) = replayer.send("GET", "/services/rich?insertDefaults=false", None).await;
+    compare(&expected, &actual["UpdateStatus"], "UpdateStatus", &mut |mismatch| replayer.mismatches.push(mismatch));
 
     // Compare the node and cluster endpoints.
-    let nodes = api.replay("03-node-ls", "/nodes", "/nodes", None).await;
+    let nodes = replayer.replay("03-node-ls", "/nodes", "/nodes", None).await;
     let node = format!("/nodes/{}", nodes[0]["ID"].as_str().unwrap());
-    api.replay("18-node-inspect", "/nodes/", &node, None).await;
-    api.replay("61-swarm-join-token", "/swarm", "/swarm", None).await;
-    for (from, path) in [("02-info", "/info"), ("01-version", "/version")] {
-        let then = api.recorded(from, path)["answer"].clone();
-        let (status, now) = api.ask("GET", path, None).await;
+    replayer.replay("18-node-inspect", "/nodes/", &node, None).await;
+    replayer.replay("61-swarm-join-token", "/swarm", "/swarm", None).await;
+    for (command, path) in [("02-info", "/info"), ("01-version", "/version")] {
+        let expected = replayer.find_recorded(command, path)["answer"].clone();
+        let (status, actual) = replayer.send("GET", path, None).await;
         assert_eq!(status, 200);
-        for (key, value) in then.as_object().unwrap() {
-            if path == "/version" || OURS_OF_INFO.contains(&key.as_str()) {
-                let mut told = |what| api.wrong.push(format!("{path}: {what}"));
+        for (key, value) in expected.as_object().unwrap() {
+            if path == "/version" || COMPARED_INFO_FIELDS.contains(&key.as_str()) {
+                let mut report = |mismatch| replayer.mismatches.push(format!("{path}: {mismatch}"));
                 match (path, key.as_str()) {
                     ("/version", "Components" | "BuildTime" | "GitCommit" | "GoVersion" | "Platform") => {}
-                    _ => compare(value, &now[key], key, &mut told),
+                    _ => compare(value, &actual[key], key, &mut report),
                 }
             }
         }
     }
 
     // Compare error responses and removals.
-    api.replay("41-service-create-duplicate", "/services/create", "/services/create", Some(spec)).await;
-    api.replay("44-service-inspect-missing", "/services/missing", "/services/missing?insertDefaults=true", None).await;
-    api.replay("51-node-rm-refused", "/nodes/", &node, None).await;
-    api.replay("70-swarm-leave-last-manager", "/swarm/leave", "/swarm/leave", None).await;
-    api.replay("28-service-rm", "/services/", "/services/rich", None).await;
-    api.replay("52-secret-rm", "/secrets/", "/secrets/token", None).await;
-    assert!(api.wrong.is_empty(), "{}", api.wrong.join("\n"));
-    api.demo.end().await;
+    replayer.replay("41-service-create-duplicate", "/services/create", "/services/create", Some(spec)).await;
+    replayer
+        .replay("44-service-inspect-missing", "/services/missing", "/services/missing?insertDefaults=true", None)
+        .await;
+    replayer.replay("51-node-rm-refused", "/nodes/", &node, None).await;
+    replayer.replay("70-swarm-leave-last-manager", "/swarm/leave", "/swarm/leave", None).await;
+    replayer.replay("28-service-rm", "/services/", "/services/rich", None).await;
+    replayer.replay("52-secret-rm", "/secrets/", "/secrets/token", None).await;
+    assert!(replayer.mismatches.is_empty(), "{}", replayer.mismatches.join("\n"));
+    replayer.demo.shutdown().await;
 }

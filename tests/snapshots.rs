@@ -3,7 +3,7 @@
 //! After an intended change, run the tests with `INSTA_UPDATE=always` and review the diff.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer_demo::Demo;
+use peer_demo::DemoCluster;
 use std::fmt::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -91,7 +91,7 @@ fn errors_without_agent_match_snapshot() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_from_agent_match_snapshot() {
-    let demo = Demo::start(1).await.unwrap();
+    let demo = DemoCluster::start(1).await.unwrap();
     demo.wait_formed(1).await.unwrap();
     let (dir, host) = (tempfile::tempdir().unwrap(), format!("unix://{}", demo.socket(0).display()));
     std::fs::write(dir.path().join("password"), "secret").unwrap();
@@ -135,5 +135,5 @@ async fn errors_from_agent_match_snapshot() {
     insta::with_settings!({ filters => vec![(r"\b[0-9a-z]{25}\b", "[id]")] }, {
         insta::assert_snapshot!("errors_from_agent", text);
     });
-    demo.end().await;
+    demo.shutdown().await;
 }

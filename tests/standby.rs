@@ -4,7 +4,7 @@
 //! socket. Without a Docker CLI in `PATH`, the test reports that it was skipped.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer_agent::{AgentConfig, Ended};
+use peer_agent::{AgentConfig, ExitReason};
 use peer_demo::config;
 use std::path::Path;
 use std::time::Duration;
@@ -13,31 +13,31 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Node {
     config: AgentConfig,
     stop: CancellationToken,
-    life: JoinHandle<anyhow::Result<Ended>>,
+    task: JoinHandle<anyhow::Result<ExitReason>>,
 }
 
-fn standby(dir: &Path, number: usize) -> AgentConfig {
+fn standby_config(dir: &Path, number: usize) -> AgentConfig {
     let mut config = AgentConfig { standby: true, ..config(dir, number).unwrap() };
     // The agent releases this port and binds it again during the test. Use a port below the
     // ephemeral range, so that the kernel does not assign it to another process in between.
-    let own = u16::try_from(std::process::id() % 6_000).unwrap() * 2 + u16::try_from(number).unwrap();
-    config.listen.set_port(20_000 + own);
+    let port_offset = u16::try_from(std::process::id() % 6_000).unwrap() * 2 + u16::try_from(number).unwrap();
+    config.listen.set_port(20_000 + port_offset);
     config
 }
 
 impl Node {
     async fn start(config: AgentConfig) -> Self {
         let stop = CancellationToken::new();
-        let life = tokio::spawn(peer_agent::run(config.clone(), stop.clone().cancelled_owned()));
-        let node = Self { config, stop, life };
-        let deadline = Instant::now() + PATIENCE;
+        let task = tokio::spawn(peer_agent::run(config.clone(), stop.clone().cancelled_owned()));
+        let node = Self { config, stop, task };
+        let deadline = Instant::now() + TIMEOUT;
         while !node.docker("info").await.0 {
-            assert!(!node.life.is_finished(), "the agent exited: {:?}", node.life.await);
+            assert!(!node.task.is_finished(), "the agent exited: {:?}", node.task.await);
             assert!(Instant::now() < deadline, "the agent does not respond");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -46,8 +46,8 @@ impl Node {
 
     async fn stop(self) -> AgentConfig {
         self.stop.cancel();
-        let ended = tokio::time::timeout(PATIENCE, self.life).await.expect("timed out waiting for the agent to stop");
-        assert_eq!(ended.unwrap().unwrap(), Ended::Stopped);
+        let result = tokio::time::timeout(TIMEOUT, self.task).await.expect("timed out waiting for the agent to stop");
+        assert_eq!(result.unwrap().unwrap(), ExitReason::Stopped);
         assert!(!self.config.socket.exists(), "the agent must remove its socket when it stops");
         self.config
     }
@@ -57,29 +57,29 @@ impl Node {
         command.env("DOCKER_CONFIG", self.config.data_dir.join("cli")).env_remove("DOCKER_CONTEXT");
         command.env_remove("DOCKER_HOST").kill_on_drop(true);
         command.arg("--host").arg(format!("unix://{}", self.config.socket.display())).args(args.split(' '));
-        let running = tokio::time::timeout(PATIENCE, command.output()).await;
-        let output = running.unwrap_or_else(|_| panic!("docker {args} timed out")).unwrap();
+        let result = tokio::time::timeout(TIMEOUT, command.output()).await;
+        let output = result.unwrap_or_else(|_| panic!("docker {args} timed out")).unwrap();
         let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         println!("{}$ docker {args}\n{text}", self.config.hostname);
         (output.status.success(), text)
     }
 
-    async fn works(&self, args: &str) -> String {
+    async fn expect_success(&self, args: &str) -> String {
         let (success, text) = self.docker(args).await;
         assert!(success, "docker {args}: {text}");
         text
     }
 
-    async fn refused(&self, args: &str, why: &str) {
+    async fn expect_failure(&self, args: &str, expected_error: &str) {
         let (success, text) = self.docker(args).await;
-        assert!(!success && text.contains(why), "docker {args} should fail with {why:?}: {text}");
+        assert!(!success && text.contains(expected_error), "docker {args} should fail with {expected_error:?}: {text}");
     }
 
-    async fn until(&self, args: &str, is_so: impl Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + PATIENCE;
+    async fn wait_for_output(&self, args: &str, predicate: impl Fn(&str) -> bool) -> String {
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let (success, text) = self.docker(args).await;
-            if success && is_so(&text) {
+            if success && predicate(&text) {
                 return text;
             }
             assert!(
@@ -92,66 +92,68 @@ impl Node {
 }
 
 /// Extracts the token and the address from the join command that `docker swarm init` prints.
-fn join_words(text: &str) -> (String, String) {
+fn parse_join_command(text: &str) -> (String, String) {
     let mut words = text.split_whitespace().skip_while(|word| *word != "--token").skip(1);
     (words.next().unwrap().to_owned(), words.next().unwrap().to_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_on_standby_becomes_a_member_and_leaves_as_docker_has_it() {
+async fn standby_node_joins_and_leaves_through_docker_cli() {
     if !Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success()) {
         println!("SKIPPED: the standby test needs the docker CLI in PATH");
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let one = Node::start(standby(dir.path(), 1)).await;
-    let two = Node::start(standby(dir.path(), 2)).await;
-    assert!(one.works("info").await.contains("Swarm: inactive"));
-    assert!(one.works("version").await.contains("peer"));
-    one.refused("node ls", "This node is not a swarm manager. Use \"docker swarm init\"").await;
-    one.refused("service create demo/greeter:1", "This node is not a swarm manager").await;
-    one.refused("swarm leave", "This node is not part of a swarm").await;
-    one.refused("swarm init --autolock", "has no lock").await;
-    one.refused("swarm init --cert-expiry 24h", "--cert-expiry: not supported").await;
-    one.refused("swarm init --force-new-cluster", "peer cluster recover").await;
-    one.refused("swarm init --advertise-addr nosuch0", "invalid advertise address").await;
-    one.refused("swarm join --token SWMTKN-1-a-b 127.0.0.1", "a token of Docker Swarm").await;
-    one.refused("swarm join --token nonsense 127.0.0.1", "token").await;
+    let node1 = Node::start(standby_config(dir.path(), 1)).await;
+    let node2 = Node::start(standby_config(dir.path(), 2)).await;
+    assert!(node1.expect_success("info").await.contains("Swarm: inactive"));
+    assert!(node1.expect_success("version").await.contains("peer"));
+    node1.expect_failure("node ls", "This node is not a swarm manager. Use \"docker swarm init\"").await;
+    node1.expect_failure("service create demo/greeter:1", "This node is not a swarm manager").await;
+    node1.expect_failure("swarm leave", "This node is not part of a swarm").await;
+    node1.expect_failure("swarm init --autolock", "has no lock").await;
+    node1.expect_failure("swarm init --cert-expiry 24h", "--cert-expiry: not supported").await;
+    node1.expect_failure("swarm init --force-new-cluster", "peer cluster recover").await;
+    node1.expect_failure("swarm init --advertise-addr nosuch0", "invalid advertise address").await;
+    node1.expect_failure("swarm join --token SWMTKN-1-a-b 127.0.0.1", "a token of Docker Swarm").await;
+    node1.expect_failure("swarm join --token nonsense 127.0.0.1", "token").await;
     // The address does not belong to this machine. The failed attempt must leave no state behind.
-    one.refused("swarm init --listen-addr 192.0.2.7:7373", "192.0.2.7").await;
-    assert!(one.works("info").await.contains("Swarm: inactive"));
-    assert!(!one.config.data_dir.join("member.json").exists() && !one.config.data_dir.join("identity.json").exists());
+    node1.expect_failure("swarm init --listen-addr 192.0.2.7:7373", "192.0.2.7").await;
+    assert!(node1.expect_success("info").await.contains("Swarm: inactive"));
+    assert!(
+        !node1.config.data_dir.join("member.json").exists() && !node1.config.data_dir.join("identity.json").exists()
+    );
 
-    let said = one.works(&format!("swarm init --advertise-addr {}", one.config.listen.ip())).await;
-    assert!(said.contains("is now a manager"), "{said}");
-    let (token, addr) = join_words(&said);
-    assert_eq!(addr, one.config.listen.to_string());
-    one.refused("swarm init", "already part of").await;
-    two.refused(&format!("swarm join --token {token}x {addr}"), "token").await;
-    let said = two.works(&format!("swarm join --availability drain --token {token} {addr}")).await;
-    assert!(said.contains("This node joined a swarm as a manager"), "{said}");
-    one.until("node ls", |text| text.contains("node2") && text.contains("Drain")).await;
+    let output = node1.expect_success(&format!("swarm init --advertise-addr {}", node1.config.listen.ip())).await;
+    assert!(output.contains("is now a manager"), "{output}");
+    let (token, addr) = parse_join_command(&output);
+    assert_eq!(addr, node1.config.listen.to_string());
+    node1.expect_failure("swarm init", "already part of").await;
+    node2.expect_failure(&format!("swarm join --token {token}x {addr}"), "token").await;
+    let output = node2.expect_success(&format!("swarm join --availability drain --token {token} {addr}")).await;
+    assert!(output.contains("This node joined a swarm as a manager"), "{output}");
+    node1.wait_for_output("node ls", |text| text.contains("node2") && text.contains("Drain")).await;
 
     // A cluster that was created through the API survives a restart of its agents.
-    let (one, two) = (one.stop().await, two.stop().await);
-    let (one, two) = (Node::start(one).await, Node::start(two).await);
-    one.until("node ls", |text| text.matches("Ready").count() == 2 && text.contains("Leader")).await;
+    let (node1, node2) = (node1.stop().await, node2.stop().await);
+    let (node1, node2) = (Node::start(node1).await, Node::start(node2).await);
+    node1.wait_for_output("node ls", |text| text.matches("Ready").count() == 2 && text.contains("Leader")).await;
 
     // A node that leaves returns to standby immediately and can join again.
-    two.works("swarm leave --force").await;
-    assert!(two.works("info").await.contains("Swarm: inactive"));
-    one.until("node ls", |text| !text.contains("node2")).await;
-    two.works(&format!("swarm join --token {token} {addr}")).await;
-    one.until("node ls", |text| text.contains("node2") && !text.contains("Drain")).await;
+    node2.expect_success("swarm leave --force").await;
+    assert!(node2.expect_success("info").await.contains("Swarm: inactive"));
+    node1.wait_for_output("node ls", |text| !text.contains("node2")).await;
+    node2.expect_success(&format!("swarm join --token {token} {addr}")).await;
+    node1.wait_for_output("node ls", |text| text.contains("node2") && !text.contains("Drain")).await;
 
     // A node that is removed also returns to standby. When the last node leaves, the cluster no
     // longer exists.
-    one.works("node rm --force node2").await;
-    two.until("info", |text| text.contains("Swarm: inactive")).await;
-    one.works("swarm leave --force").await;
-    let (again, _) = join_words(&one.works("swarm init").await);
-    assert_ne!(again, token, "the new cluster must have a different token");
-    assert!(!one.works("node ls").await.contains("node2"));
-    one.stop().await;
-    two.stop().await;
+    node1.expect_success("node rm --force node2").await;
+    node2.wait_for_output("info", |text| text.contains("Swarm: inactive")).await;
+    node1.expect_success("swarm leave --force").await;
+    let (new_token, _) = parse_join_command(&node1.expect_success("swarm init").await);
+    assert_ne!(new_token, token, "the new cluster must have a different token");
+    assert!(!node1.expect_success("node ls").await.contains("node2"));
+    node1.stop().await;
+    node2.stop().await;
 }

@@ -9,8 +9,8 @@
 
 mod page_support;
 
-use page_support::{PATIENCE, deploy};
-use peer_demo::Demo;
+use page_support::{WAIT_TIMEOUT, deploy};
+use peer_demo::DemoCluster;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
@@ -35,14 +35,14 @@ impl Terminal {
         }
         let dir = tempfile::tempdir().unwrap();
         let size = [width.to_string(), height.to_string()];
-        let start = dir.path().display().to_string();
+        let working_dir = dir.path().display().to_string();
         let terminal = Self { socket: dir.path().join("tmux"), _dir: dir };
         terminal.tmux(&[
             "-f",
             "/dev/null",
             "new-session",
             "-c",
-            &start,
+            &working_dir,
             "-d",
             "-x",
             &size[0],
@@ -50,7 +50,7 @@ impl Terminal {
             &size[1],
             "env PS1='$ ' sh",
         ]);
-        terminal.until("a prompt", |screen| screen.starts_with('$'));
+        terminal.wait_until("a prompt", |screen| screen.starts_with('$'));
         Some(terminal)
     }
 
@@ -65,10 +65,10 @@ impl Terminal {
     /// Types `line` and presses Enter.
     fn run(&self, line: &str) {
         self.tmux(&["send-keys", "-l", line]);
-        self.key("Enter");
+        self.press_key("Enter");
     }
 
-    fn key(&self, name: &str) {
+    fn press_key(&self, name: &str) {
         self.tmux(&["send-keys", name]);
     }
 
@@ -78,15 +78,15 @@ impl Terminal {
         lines.join("\n").trim_end().to_owned()
     }
 
-    fn until(&self, what: &str, is_so: impl Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + PATIENCE;
+    fn wait_until(&self, description: &str, predicate: impl Fn(&str) -> bool) -> String {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
             let screen = self.screen();
             // The terminal draws line by line. Two equal captures show that drawing has finished.
-            if is_so(&screen) && self.screen() == screen {
+            if predicate(&screen) && self.screen() == screen {
                 return screen;
             }
-            assert!(Instant::now() < deadline, "waited for {what}; the terminal shows:\n{screen}");
+            assert!(Instant::now() < deadline, "waited for {description}; the terminal shows:\n{screen}");
             std::thread::sleep(std::time::Duration::from_millis(50));
         }
     }
@@ -99,29 +99,29 @@ impl Drop for Terminal {
 }
 
 /// Asserts that `screen` equals the snapshot called `name`.
-fn looks_like(name: &str, screen: &str) {
+fn assert_snapshot(name: &str, screen: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/top").join(format!("{name}.txt"));
     if std::env::var_os("UPDATE_SNAPSHOTS").is_some() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, format!("{screen}\n")).unwrap();
     }
-    let known = std::fs::read_to_string(&path).unwrap_or_default();
+    let expected = std::fs::read_to_string(&path).unwrap_or_default();
     assert_eq!(
-        known.trim_end(),
+        expected.trim_end(),
         screen.trim_end(),
         "{} differs (set UPDATE_SNAPSHOTS=1 to regenerate it)",
         path.display()
     );
 }
 
-fn ago(seconds: i64) -> String {
+fn timestamp_ago(seconds: i64) -> String {
     let now = jiff::Timestamp::now();
     format!("{:.9}", now - jiff::SignedDuration::from_secs(seconds))
 }
 
 /// Returns the fake agent's response for an API path. The cluster has three nodes, one of them
 /// down, an updating service and a service with a paused update.
-fn answer(path: &str) -> Value {
+fn fake_response(path: &str) -> Value {
     let node = |n: u32, state: &str, leader: bool| {
         json!({
             "ID": format!("node{n}000000000000000000000"), "Version": {"Index": n},
@@ -144,9 +144,9 @@ fn answer(path: &str) -> Value {
     };
     let task = |n: u32, service: &str, slot: u32, node: u32, image: &str, desired: &str, state: &str, error: &str| {
         json!({
-            "ID": format!("task{n}00000000000000000000"), "ServiceID": service, "Slot": slot, "CreatedAt": ago(600),
+            "ID": format!("task{n}00000000000000000000"), "ServiceID": service, "Slot": slot, "CreatedAt": timestamp_ago(600),
             "NodeID": format!("node{node}000000000000000000000"), "Spec": {"ContainerSpec": {"Image": image}},
-            "DesiredState": desired, "Status": {"State": state, "Timestamp": ago(300), "Err": error},
+            "DesiredState": desired, "Status": {"State": state, "Timestamp": timestamp_ago(300), "Err": error},
         })
     };
     let tasks = vec![
@@ -169,7 +169,7 @@ fn answer(path: &str) -> Value {
                 "api:bad",
                 0,
                 1,
-                json!({"State": "paused", "StartedAt": ago(200),
+                json!({"State": "paused", "StartedAt": timestamp_ago(200),
                 "Message": "update paused due to failure or early termination of task task5"})
             ),
             service(
@@ -178,7 +178,7 @@ fn answer(path: &str) -> Value {
                 "shop:2",
                 2,
                 3,
-                json!({"State": "updating", "StartedAt": ago(130),
+                json!({"State": "updating", "StartedAt": timestamp_ago(130),
                 "Message": "update in progress"})
             ),
         ]),
@@ -192,7 +192,7 @@ fn answer(path: &str) -> Value {
 }
 
 /// Serves fake API responses until the process exits. Returns the socket's path.
-fn made_up_agent(dir: &Path) -> PathBuf {
+fn spawn_fake_agent(dir: &Path) -> PathBuf {
     let path = dir.join("peer.sock");
     let listener = UnixListener::bind(&path).unwrap();
     std::thread::spawn(move || {
@@ -200,9 +200,9 @@ fn made_up_agent(dir: &Path) -> PathBuf {
             let mut stream = stream.unwrap();
             std::thread::spawn(move || {
                 let mut lines = BufReader::new(stream.try_clone().unwrap()).lines();
-                let Some(Ok(first)) = lines.next() else { return };
+                let Some(Ok(request_line)) = lines.next() else { return };
                 while lines.next().is_some_and(|line| line.is_ok_and(|line| !line.is_empty())) {}
-                let path = first.split(' ').nth(1).unwrap();
+                let path = request_line.split(' ').nth(1).unwrap();
                 if path.starts_with("/events") {
                     // 2026-01-01 09:00:00 UTC.
                     let event = json!({
@@ -215,7 +215,7 @@ fn made_up_agent(dir: &Path) -> PathBuf {
                     let _ = lines.next();
                     return;
                 }
-                let body = answer(path).to_string();
+                let body = fake_response(path).to_string();
                 let head = format!(
                     "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
                     body.len()
@@ -228,25 +228,28 @@ fn made_up_agent(dir: &Path) -> PathBuf {
 }
 
 #[test]
-fn the_screen_the_tables_and_the_plain_text_look_as_they_did() {
+fn top_and_tables_match_snapshots() {
     let Some(terminal) = Terminal::open(110, 40) else { return };
     let dir = tempfile::tempdir().unwrap();
-    let host = format!("unix://{}", made_up_agent(dir.path()).display());
+    let host = format!("unix://{}", spawn_fake_agent(dir.path()).display());
     terminal.run(&format!("clear; export PEER_HOST={host}; alias p={PEER}; clear"));
     terminal.run("p top");
-    let screen = terminal.until("the whole screen", |screen| screen.contains("task update"));
-    looks_like("screen", &screen);
-    terminal.key("Tab");
-    terminal.until("the services pane to be selected", |screen| screen.contains(">Services"));
-    terminal.key("Enter");
-    looks_like("services-alone", &terminal.until("only the services pane", |screen| !screen.contains("Nodes")));
+    let screen = terminal.wait_until("the whole screen", |screen| screen.contains("task update"));
+    assert_snapshot("screen", &screen);
+    terminal.press_key("Tab");
+    terminal.wait_until("the services pane to be selected", |screen| screen.contains(">Services"));
+    terminal.press_key("Enter");
+    assert_snapshot(
+        "services-alone",
+        &terminal.wait_until("only the services pane", |screen| !screen.contains("Nodes")),
+    );
     terminal.tmux(&["resize-window", "-x", "60", "-y", "14"]);
-    terminal.key("Enter");
-    terminal.key("Tab");
-    terminal.key("Tab");
-    looks_like("small", &terminal.until("all panes in a small window", |screen| screen.contains(">Tasks")));
-    terminal.key("q");
-    terminal.until("the prompt again", |screen| screen.trim_end().ends_with('$'));
+    terminal.press_key("Enter");
+    terminal.press_key("Tab");
+    terminal.press_key("Tab");
+    assert_snapshot("small", &terminal.wait_until("all panes in a small window", |screen| screen.contains(">Tasks")));
+    terminal.press_key("q");
+    terminal.wait_until("the prompt again", |screen| screen.trim_end().ends_with('$'));
     terminal.tmux(&["resize-window", "-x", "160", "-y", "40"]);
     for (name, line) in [
         ("once", "p top --once"),
@@ -254,53 +257,53 @@ fn the_screen_the_tables_and_the_plain_text_look_as_they_did() {
         ("service-ls", "p service ls"),
         ("service-ps", "p service ps web"),
     ] {
-        let end = format!("end of {name}");
-        terminal.run(&format!("clear; {line} 2>&1 | cat; echo {end}"));
-        let screen = terminal.until("the table", |screen| screen.lines().any(|line| line == end));
-        looks_like(name, screen.split(&end).next().unwrap());
+        let end_marker = format!("end of {name}");
+        terminal.run(&format!("clear; {line} 2>&1 | cat; echo {end_marker}"));
+        let screen = terminal.wait_until("the table", |screen| screen.lines().any(|line| line == end_marker));
+        assert_snapshot(name, screen.split(&end_marker).next().unwrap());
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_real_cluster_is_shown_live_and_the_terminal_is_whole_afterwards() {
+async fn top_shows_live_cluster_and_restores_terminal_on_exit() {
     let Some(terminal) = Terminal::open(120, 40) else { return };
-    let demo = Demo::start(2).await.unwrap();
+    let demo = DemoCluster::start(2).await.unwrap();
     demo.wait_formed(2).await.unwrap();
     let host = format!("unix://{}", demo.socket(1).display());
     tokio::task::block_in_place(|| {
         terminal.run(&format!("clear; export PEER_HOST={host}; alias p={PEER}; stty -a > before; clear"));
         terminal.run("p top");
-        terminal.until("both nodes", |screen| screen.contains("2 of 2 nodes ready"));
-        terminal.until("the hint for an empty cluster", |screen| screen.contains("peer service create"));
+        terminal.wait_until("both nodes", |screen| screen.contains("2 of 2 nodes ready"));
+        terminal.wait_until("the hint for an empty cluster", |screen| screen.contains("peer service create"));
     });
     deploy(&demo, 2).await;
     tokio::task::block_in_place(|| {
-        terminal.until("the tasks", |screen| screen.contains("2 tasks running") && screen.contains("greeters.2"));
-        terminal.until("the creation event", |screen| screen.contains("service create"));
+        terminal.wait_until("the tasks", |screen| screen.contains("2 tasks running") && screen.contains("greeters.2"));
+        terminal.wait_until("the creation event", |screen| screen.contains("service create"));
         // Every way of exiting must restore the terminal.
         let before = terminal.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]);
         assert_eq!(before.trim(), "1 0", "top should use the alternate screen");
-        let outs: [(&str, &dyn Fn()); 3] = [
-            ("q", &|| terminal.key("q")),
-            ("Ctrl-C", &|| terminal.key("C-c")),
+        let exit_methods: [(&str, &dyn Fn()); 3] = [
+            ("q", &|| terminal.press_key("q")),
+            ("Ctrl-C", &|| terminal.press_key("C-c")),
             ("SIGTERM", &|| {
-                let children = terminal.tmux(&["display-message", "-p", "#{pane_pid}"]);
-                let of = Command::new("ps").args(["-o", "pid=", "--ppid", children.trim()]).output().unwrap();
-                let pid = String::from_utf8(of.stdout).unwrap();
+                let shell_pid = terminal.tmux(&["display-message", "-p", "#{pane_pid}"]);
+                let ps_output = Command::new("ps").args(["-o", "pid=", "--ppid", shell_pid.trim()]).output().unwrap();
+                let pid = String::from_utf8(ps_output.stdout).unwrap();
                 assert!(Command::new("kill").arg(pid.trim()).status().unwrap().success());
             }),
         ];
-        for (name, out) in outs {
-            terminal.until("top to be drawn", |screen| screen.contains("q quit"));
-            out();
-            terminal.until(name, |screen| !screen.contains("q quit") && screen.trim_end().ends_with('$'));
+        for (name, exit) in exit_methods {
+            terminal.wait_until("top to be drawn", |screen| screen.contains("q quit"));
+            exit();
+            terminal.wait_until(name, |screen| !screen.contains("q quit") && screen.trim_end().ends_with('$'));
             let flags = terminal.tmux(&["display-message", "-p", "#{alternate_on} #{cursor_flag}"]);
             assert_eq!(flags.trim(), "0 1", "after {name}");
             terminal.run("clear; stty -a > after; cmp before after && echo same");
-            terminal.until("the same settings", |screen| screen.contains("same"));
+            terminal.wait_until("the same settings", |screen| screen.contains("same"));
             terminal.run("clear; p top");
         }
-        terminal.key("q");
+        terminal.press_key("q");
     });
-    demo.end().await;
+    demo.shutdown().await;
 }

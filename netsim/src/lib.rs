@@ -7,7 +7,7 @@
 //! - [`invariants`]: the invariant checkers that the simulator and the lab share.
 //! - [`model_check`]: a bounded model checker for the lease protocol.
 
-pub mod lab;
 pub mod invariants;
+pub mod lab;
 pub mod model_check;
 pub mod sim;

@@ -6,7 +6,7 @@
 mod conformance;
 
 use conformance::{disk, engine, net};
-use netsim::sim::conformance::{Rig, Writes};
+use netsim::sim::conformance::{DriverHarness, Writes};
 use peer_core::io::{Event, PersistId};
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
 use peer_model::ids::TaskId;
@@ -15,41 +15,41 @@ use peer_model::ids::TaskId;
 const SEEDS: std::ops::Range<u64> = 1..13;
 
 struct SimEngine {
-    rig: Rig,
+    harness: DriverHarness,
     tasks: u128,
 }
 
 impl SimEngine {
     fn new(seed: u64) -> Self {
-        Self { rig: Rig::new(seed, 1), tasks: 0 }
+        Self { harness: DriverHarness::new(seed, 1), tasks: 0 }
     }
 }
 
-impl engine::Subject for SimEngine {
-    fn submit(&mut self, op: OpId, what: EngineOp) {
-        self.rig.engine(0, op, what);
+impl engine::EngineDriver for SimEngine {
+    fn submit(&mut self, op: OpId, operation: EngineOp) {
+        self.harness.engine(0, op, operation);
     }
 
     fn next(&mut self) -> EngineEvent {
         loop {
             // Skip other events. They result from the core's boot, which is not under test.
-            if let Event::Engine(event) = self.rig.next(0).expect("the engine should send an event") {
+            if let Event::Engine(event) = self.harness.next(0).expect("the engine should send an event") {
                 return event;
             }
         }
     }
 
-    fn outage(&mut self, down: bool) {
-        self.rig.engine_outage(0, down);
+    fn set_outage(&mut self, down: bool) {
+        self.harness.engine_outage(0, down);
     }
 
     fn images(&self) -> engine::Images {
         engine::Images {
             ok: "app:1".to_owned(),
-            bad: "app:1-bad".to_owned(),
+            crashing: "app:1-bad".to_owned(),
             missing: ("app:1-missing".to_owned(), "app:1-missing".to_owned()),
-            healthy: ("app:2".to_owned(), engine::check(&["CMD", "check"])),
-            unhealthy: ("app:2-sick".to_owned(), engine::check(&["CMD", "check"])),
+            healthy: ("app:2".to_owned(), engine::healthcheck(&["CMD", "check"])),
+            unhealthy: ("app:2-sick".to_owned(), engine::healthcheck(&["CMD", "check"])),
         }
     }
 
@@ -59,37 +59,39 @@ impl engine::Subject for SimEngine {
     }
 }
 
-mod the_engine {
+mod engine_suite {
     crate::conformance::conformance_tests!(engine, crate::SEEDS.map(crate::SimEngine::new));
 }
 
-struct SimDisk(Rig);
+struct SimDisk(DriverHarness);
 
 /// Offset for the suite's write ids, so that they are higher than those the core used during its
 /// boot.
-const FIRST: u64 = 1_000_000;
+const ID_OFFSET: u64 = 1_000_000;
 
 impl SimDisk {
     fn new(seed: u64) -> Self {
-        Self(Rig::new(seed, 1))
+        Self(DriverHarness::new(seed, 1))
     }
 }
 
-impl disk::Subject for SimDisk {
+impl disk::DiskDriver for SimDisk {
     fn persist(&mut self, id: PersistId, writes: Writes) {
-        self.0.persist(0, PersistId(FIRST + id.0), writes, false);
+        self.0.persist(0, PersistId(ID_OFFSET + id.0), writes, false);
     }
 
     fn persist_again(&mut self, id: PersistId, writes: Writes) {
-        self.0.persist(0, PersistId(FIRST + id.0), writes, true);
+        self.0.persist(0, PersistId(ID_OFFSET + id.0), writes, true);
     }
 
-    fn next(&mut self) -> disk::Report {
+    fn next(&mut self) -> disk::WriteResult {
         loop {
             match self.0.next(0).expect("the disk should report the write") {
-                Event::Persisted(PersistId(id)) if id > FIRST => return disk::Report::Done(PersistId(id - FIRST)),
+                Event::Persisted(PersistId(id)) if id > ID_OFFSET => {
+                    return disk::WriteResult::Done(PersistId(id - ID_OFFSET));
+                }
                 Event::PersistFailed { id: PersistId(id), .. } => {
-                    return disk::Report::Failed(PersistId(id - FIRST));
+                    return disk::WriteResult::Failed(PersistId(id - ID_OFFSET));
                 }
                 _ => {}
             }
@@ -97,10 +99,13 @@ impl disk::Subject for SimDisk {
     }
 
     fn crash(&mut self) -> disk::Contents {
-        self.0.end(0, false);
-        let left = self.0.disk(0);
+        self.0.stop(0, false);
+        let contents = self.0.disk(0);
         self.0.start(0);
-        left.into_iter().filter(|(key, _)| key.len() > 3 && (key.starts_with(b"key ") || suites_own(key))).collect()
+        contents
+            .into_iter()
+            .filter(|(key, _)| key.len() > 3 && (key.starts_with(b"key ") || is_suite_key(key)))
+            .collect()
     }
 
     fn set_full(&mut self, full: bool) {
@@ -109,11 +114,11 @@ impl disk::Subject for SimDisk {
 }
 
 /// Returns whether this is one of the suite's fixed keys, as opposed to a key that the core wrote.
-fn suites_own(key: &[u8]) -> bool {
+fn is_suite_key(key: &[u8]) -> bool {
     [b"last".as_slice(), b"with it"].contains(&key)
 }
 
-mod the_disk {
+mod disk_suite {
     crate::conformance::conformance_tests!(
         crate::conformance::disk,
         crate::SEEDS.map(crate::SimDisk::new),
@@ -125,43 +130,43 @@ mod the_disk {
     );
 }
 
-struct SimNet(Rig);
+struct SimNet(DriverHarness);
 
 /// Prefix of the suite's messages. It distinguishes them from the messages of the cores.
-const MARK: &[u8] = b"suite:";
+const PREFIX: &[u8] = b"suite:";
 
 impl SimNet {
     fn new(seed: u64) -> Self {
-        Self(Rig::new(seed, 3))
+        Self(DriverHarness::new(seed, 3))
     }
 }
 
-impl net::Subject for SimNet {
+impl net::NetDriver for SimNet {
     fn send(&mut self, from: usize, to: usize, datagram: bool, bytes: &[u8]) {
-        self.0.send(from, to, datagram, [MARK, bytes].concat());
+        self.0.send(from, to, datagram, [PREFIX, bytes].concat());
     }
 
-    fn next(&mut self, at: usize) -> net::Heard {
+    fn next(&mut self, at: usize) -> net::LinkEvent {
         loop {
             match self.0.next(at).unwrap_or_else(|| panic!("node {at} received no event")) {
                 Event::Message { from, bytes } => {
-                    if let Some(bytes) = bytes.strip_prefix(MARK) {
+                    if let Some(bytes) = bytes.strip_prefix(PREFIX) {
                         let from = self.0.index_of(from).unwrap();
-                        return net::Heard::Message { from, bytes: bytes.to_vec() };
+                        return net::LinkEvent::Message { from, bytes: bytes.to_vec() };
                     }
                 }
-                Event::LinkLost { node } => return net::Heard::Lost(self.0.index_of(node).unwrap()),
+                Event::LinkLost { node } => return net::LinkEvent::Lost(self.0.index_of(node).unwrap()),
                 _ => {}
             }
         }
     }
 
     fn close(&mut self, node: usize) {
-        self.0.end(node, true);
+        self.0.stop(node, true);
     }
 
     fn kill(&mut self, node: usize) {
-        self.0.end(node, false);
+        self.0.stop(node, false);
     }
 
     fn start(&mut self, node: usize) {
@@ -173,6 +178,6 @@ impl net::Subject for SimNet {
     }
 }
 
-mod the_net {
+mod net_suite {
     crate::conformance::conformance_tests!(net, crate::SEEDS.map(crate::SimNet::new));
 }

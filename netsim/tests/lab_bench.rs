@@ -8,33 +8,34 @@ mod common;
 
 use common::peer_binary;
 use netsim::lab::Lab;
-use netsim::lab::swarm_bench::{AgainstConfig, run};
+use netsim::lab::swarm_bench::{SwarmBenchConfig, run};
 use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
 
 #[test]
-fn both_sides_are_measured_and_the_page_is_written() {
+fn benchmark_measures_both_orchestrators_and_writes_reports() {
     let peer = peer_binary();
-    let missing = Lab::missing().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
-    if let Some(why) = missing {
-        eprintln!("SKIPPED: the comparison on real engines did not run: {why}");
+    let missing =
+        Lab::missing_prerequisite().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
+    if let Some(reason) = missing {
+        eprintln!("SKIPPED: the comparison on real engines did not run: {reason}");
         return;
     }
     let docs = tempfile::tempdir().unwrap();
     fs::write(docs.path().join("benchmarks.md"), "# Benchmarks\n\nwritten by hand\n").unwrap();
     let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
     let steps = vec!["rollback".to_owned()];
-    run(&AgainstConfig { dir, peer, rounds: 1, steps, docs: docs.path().to_owned() }).unwrap();
-    let figures: Value =
+    run(&SwarmBenchConfig { dir, peer, rounds: 1, steps, docs: docs.path().to_owned() }).unwrap();
+    let report: Value =
         serde_json::from_str(&fs::read_to_string(docs.path().join("benchmarks.json")).unwrap()).unwrap();
-    let rows = figures["rows"].as_array().unwrap();
-    for wanted in ["form a 5-node cluster", "rollback of 5"] {
-        let row = rows.iter().find(|row| row["name"].as_str().unwrap().starts_with(wanted));
-        let row = row.unwrap_or_else(|| panic!("no row {wanted:?} in {figures}"));
+    let rows = report["rows"].as_array().unwrap();
+    for label in ["form a 5-node cluster", "rollback of 5"] {
+        let row = rows.iter().find(|row| row["name"].as_str().unwrap().starts_with(label));
+        let row = row.unwrap_or_else(|| panic!("no row {label:?} in {report}"));
         assert!(row["swarm"].is_f64() && row["peer"].is_f64() && row["ratio"].is_f64(), "{row}");
     }
-    assert!(figures["versions"]["dockerd"].as_str().unwrap().starts_with("Docker version"), "{figures}");
-    let page = fs::read_to_string(docs.path().join("benchmarks.md")).unwrap();
-    assert!(page.contains("written by hand") && page.contains("| rollback of 5"), "{page}");
+    assert!(report["versions"]["dockerd"].as_str().unwrap().starts_with("Docker version"), "{report}");
+    let markdown = fs::read_to_string(docs.path().join("benchmarks.md")).unwrap();
+    assert!(markdown.contains("written by hand") && markdown.contains("| rollback of 5"), "{markdown}");
 }

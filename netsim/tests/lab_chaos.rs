@@ -11,30 +11,31 @@ use netsim::lab::chaos::{ChaosConfig, run};
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-fn hold(seed: u64) {
+fn assert_invariants_hold(seed: u64) {
     let peer = common::peer_binary();
-    let missing = Lab::missing().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
-    if let Some(why) = missing {
-        eprintln!("SKIPPED: the chaos test on real engines did not run: {why}");
+    let missing =
+        Lab::missing_prerequisite().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
+    if let Some(reason) = missing {
+        eprintln!("SKIPPED: the chaos test on real engines did not run: {reason}");
         return;
     }
     let before = common::clean_host_resources();
     let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
-    let config = ChaosConfig { dir, peer, nodes: 5, lasts: Duration::from_secs(60), seed, out: None };
-    let verdict = run(&config).unwrap();
+    let config = ChaosConfig { dir, peer, nodes: 5, duration: Duration::from_secs(60), seed, artifacts_dir: None };
+    let outcome = run(&config).unwrap();
     assert_eq!(common::host_resources(), before, "the lab left resources behind");
-    assert!(verdict.breaches.is_empty(), "seed {seed}: {:#?}", verdict.breaches);
+    assert!(outcome.violations.is_empty(), "seed {seed}: {:#?}", outcome.violations);
 }
 
 #[test]
-fn nothing_is_lost_with_a_fixed_seed() {
-    hold(1);
+fn invariants_hold_with_fixed_seed() {
+    assert_invariants_hold(1);
 }
 
 #[test]
-fn nothing_is_lost_with_a_fresh_seed() {
+fn invariants_hold_with_new_seed() {
     let fresh = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() % 1_000_000;
     let seed = std::env::var("PEER_CHAOS_SEED").map_or_else(|_| fresh(), |given| given.parse().unwrap());
     println!("PEER_CHAOS_SEED={seed}");
-    hold(seed);
+    assert_invariants_hold(seed);
 }

@@ -13,29 +13,30 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 #[test]
-fn the_lease_holder_is_killed_in_the_middle_of_an_update() {
+fn update_continues_when_leader_is_killed() {
     let Some(cluster) = Cluster::up(4) else { return };
-    let holder = cluster.leader(1).expect("the cluster should have a leader");
-    let [a, b, c] = [1, 2, 3, 4].into_iter().filter(|n| *n != holder).collect::<Vec<_>>()[..] else { panic!() };
+    let old_leader = cluster.leader(1).expect("the cluster should have a leader");
+    let [a, b, c] = [1, 2, 3, 4].into_iter().filter(|n| *n != old_leader).collect::<Vec<_>>()[..] else { panic!() };
     // Keep `greeters` off the leader, so that only the update replaces its tasks. `local` runs on
     // every node and must not restart.
-    let elsewhere = format!("node.hostname!=node{holder}");
+    let elsewhere = format!("node.hostname!=node{old_leader}");
     cluster.create(a, "greeters", 9000, &["--replicas", "6", "--constraint", &elsewhere]);
     cluster.create(a, "local", 9001, &["--mode", "global"]);
     cluster.wait_running(a, "local", "1", 4);
-    let kept = cluster.containers(holder, "local");
-    assert_eq!(kept.len(), 1);
+    let original_containers = cluster.containers(old_leader, "local");
+    assert_eq!(original_containers.len(), 1);
     for node in [a, b] {
         cluster.wait_response(node, 9000);
     }
 
     let loads = [start_load(a, 9000), start_load(b, 9000)];
     cluster.peer(b, &["service", "update", "-d", "--update-delay", "300ms", "--image", &image("2"), "greeters"]);
-    let new = || cluster.running(a, "greeters").iter().filter(|row| row.tag == "2").count();
-    cluster.wait_until(a, "the update has begun", || new() > 0);
-    cluster.lab.kill_agent(holder).unwrap();
-    assert!(new() < 6, "the leader should have died before the update finished");
-    cluster.wait_until(a, "another node is the leader", || cluster.leader(a).is_some_and(|leader| leader != holder));
+    let count_updated = || cluster.running(a, "greeters").iter().filter(|row| row.tag == "2").count();
+    cluster.wait_until(a, "the update has begun", || count_updated() > 0);
+    cluster.lab.kill_agent(old_leader).unwrap();
+    assert!(count_updated() < 6, "the leader should have died before the update finished");
+    cluster
+        .wait_until(a, "another node is the leader", || cluster.leader(a).is_some_and(|leader| leader != old_leader));
     cluster.wait_running(c, "greeters", "2", 6);
     for load in loads {
         load.stop();
@@ -48,36 +49,39 @@ fn the_lease_holder_is_killed_in_the_middle_of_an_update() {
     assert!(slots.len() == 6 && slots.values().all(|tasks| *tasks == 1), "{slots:?}");
 
     // The restarted agent adopts its existing container.
-    assert_eq!(cluster.containers(holder, "local"), kept, "containers outlive their agent");
-    cluster.lab.start_agent(holder, None).unwrap();
+    assert_eq!(cluster.containers(old_leader, "local"), original_containers, "containers outlive their agent");
+    cluster.lab.start_agent(old_leader, None).unwrap();
     cluster.wait_ready(a, 4);
-    cluster.wait_running(holder, "local", "1", 4);
-    assert_eq!(cluster.containers(holder, "local"), kept);
-    assert!(cluster.wait_response(holder, 9000).contains("greeter 2"));
+    cluster.wait_running(old_leader, "local", "1", 4);
+    assert_eq!(cluster.containers(old_leader, "local"), original_containers);
+    assert!(cluster.wait_response(old_leader, 9000).contains("greeter 2"));
     cluster.tear_down();
 }
 
 #[test]
-fn a_node_vanishes_and_returns() {
+fn tasks_move_when_node_is_isolated_and_duplicates_stop_on_return() {
     let Some(cluster) = Cluster::up(3) else { return };
     cluster.create(2, "greeters", 9000, &["--replicas", "5"]);
     cluster.wait_running(1, "greeters", "1", 5);
-    let kept: Vec<_> = [1, 2].map(|node| cluster.containers(node, "greeters")).into();
-    let lost = cluster.containers(3, "greeters");
-    assert!(!lost.is_empty());
+    let original_containers: Vec<_> = [1, 2].map(|node| cluster.containers(node, "greeters")).into();
+    let isolated_containers = cluster.containers(3, "greeters");
+    assert!(!isolated_containers.is_empty());
     cluster.lab.set_link(3, false).unwrap();
     cluster.wait_until(1, "five replicas run on the other two", || {
         let rows = cluster.running(1, "greeters");
         rows.len() == 5 && rows.iter().all(|row| row.node != "node3")
     });
-    assert_eq!(cluster.containers(3, "greeters"), lost, "an isolated node should keep its containers");
+    assert_eq!(cluster.containers(3, "greeters"), isolated_containers, "an isolated node should keep its containers");
     cluster.lab.heal().unwrap();
     cluster.wait_ready(1, 3);
     cluster
         .wait_until(1, "the returned node has stopped its duplicates", || cluster.containers(3, "greeters").is_empty());
     cluster.wait_running(3, "greeters", "1", 5);
-    for (node, kept) in [1, 2].into_iter().zip(kept) {
-        assert!(cluster.containers(node, "greeters").is_superset(&kept), "nothing else moved on node {node}");
+    for (node, original_containers) in [1, 2].into_iter().zip(original_containers) {
+        assert!(
+            cluster.containers(node, "greeters").is_superset(&original_containers),
+            "nothing else moved on node {node}"
+        );
     }
     // If only the agent is killed, it adopts its containers after the restart.
     let before = cluster.containers(2, "greeters");
@@ -92,33 +96,33 @@ fn a_node_vanishes_and_returns() {
 /// With `stop-after-disconnect`, a slot never has two containers, even while its node is
 /// unreachable.
 #[test]
-fn what_may_run_at_most_once_stops_where_it_is_cut_off_before_it_runs_elsewhere() {
+fn at_most_once_task_stops_on_isolated_node_before_replacement_starts() {
     let Some(cluster) = Cluster::up(3) else { return };
     cluster.wait_voters(1, 3);
     cluster.create(1, "once", 9000, &["--stop-after-disconnect", "10s"]);
     cluster.wait_running(1, "once", "1", 1);
-    let home: usize = cluster.running(1, "once")[0].node.trim_start_matches("node").parse().unwrap();
-    let others: Vec<usize> = (1..=3).filter(|node| *node != home).collect();
+    let original_node: usize = cluster.running(1, "once")[0].node.trim_start_matches("node").parse().unwrap();
+    let others: Vec<usize> = (1..=3).filter(|node| *node != original_node).collect();
     let count = |node: usize| cluster.containers(node, "once").len();
-    cluster.lab.set_link(home, false).unwrap();
-    let (cut, mut stopped) = (std::time::Instant::now(), None);
+    cluster.lab.set_link(original_node, false).unwrap();
+    let (isolated_at, mut stopped) = (std::time::Instant::now(), None);
     cluster.wait_until(others[0], "it runs on another node", || {
         // Count the original node first, then the others.
-        let (here, elsewhere) = (count(home), count(others[0]) + count(others[1]));
-        assert!(here + elsewhere <= 1, "{here} run on node {home}, {elsewhere} on others");
+        let (here, elsewhere) = (count(original_node), count(others[0]) + count(others[1]));
+        assert!(here + elsewhere <= 1, "{here} run on node {original_node}, {elsewhere} on others");
         if here == 0 {
-            stopped.get_or_insert(cut.elapsed());
+            stopped.get_or_insert(isolated_at.elapsed());
         }
         elsewhere == 1
     });
     println!(
         "stopped {:.1} s after the cut, ran elsewhere after {:.1} s",
         stopped.unwrap().as_secs_f64(),
-        cut.elapsed().as_secs_f64()
+        isolated_at.elapsed().as_secs_f64()
     );
     cluster.lab.heal().unwrap();
     cluster.wait_ready(others[0], 3);
-    cluster.wait_running(home, "once", "1", 1);
+    cluster.wait_running(original_node, "once", "1", 1);
     assert_eq!((1..=3).map(count).sum::<usize>(), 1);
     // An update also leaves exactly one container.
     cluster.peer(1, &["service", "update", "--image", &image("2"), "once"]);
@@ -127,58 +131,60 @@ fn what_may_run_at_most_once_stops_where_it_is_cut_off_before_it_runs_elsewhere(
 }
 
 /// Runs one scenario of `lab faults`, with few repetitions, and checks that it passes.
-fn holds(scenario: Scenario, old: Option<PathBuf>) {
+fn assert_scenario_passes(scenario: Scenario, old_binary: Option<PathBuf>) {
     let peer = common::peer_binary();
-    let missing = Lab::missing().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
-    if let Some(why) = missing {
-        eprintln!("SKIPPED: {} did not run on real engines: {why}", scenario.name());
+    let missing =
+        Lab::missing_prerequisite().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
+    if let Some(reason) = missing {
+        eprintln!("SKIPPED: {} did not run on real engines: {reason}", scenario.name());
         return;
     }
     let before = common::clean_host_resources();
     let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
-    let rows = run(&FaultsConfig { dir, peer, seed: 1, times: 20, old, out: None }, &[scenario]).unwrap();
+    let results =
+        run(&FaultsConfig { dir, peer, seed: 1, times: 20, old_binary, artifacts_dir: None }, &[scenario]).unwrap();
     assert_eq!(common::host_resources(), before, "the lab left resources behind");
-    assert!(rows.iter().all(|row| row.breaches.is_empty()), "{rows:#?}");
+    assert!(results.iter().all(|result| result.violations.is_empty()), "{results:#?}");
 }
 
 #[test]
-fn two_of_three_nodes_are_dead() {
-    holds(Scenario::Quorum, None);
+fn invariants_hold_when_quorum_is_lost() {
+    assert_scenario_passes(Scenario::Quorum, None);
 }
 
 #[test]
-fn agents_are_killed_at_any_instant() {
-    holds(Scenario::Kills, None);
+fn invariants_hold_when_agents_are_killed_at_random() {
+    assert_scenario_passes(Scenario::Kills, None);
 }
 
 /// Requires `PEER_OLD_BIN`, because building an older binary takes longer than all of these tests.
 #[test]
-fn agents_are_upgraded_under_load() {
+fn invariants_hold_when_agents_are_upgraded_under_load() {
     match std::env::var_os("PEER_OLD_BIN") {
-        Some(old) => holds(Scenario::Upgrade, Some(old.into())),
+        Some(old_binary) => assert_scenario_passes(Scenario::Upgrade, Some(old_binary.into())),
         None => eprintln!("SKIPPED: the upgrade test did not run: PEER_OLD_BIN is not set"),
     }
 }
 
 #[test]
-fn an_acknowledged_write_outlives_who_took_it_and_any_minority() {
+fn acknowledged_write_survives_loss_of_minority_with_receiver() {
     let Some(cluster) = Cluster::up(5) else { return };
     cluster.wait_voters(1, 5);
     let mut written = Vec::new();
     for (round, victims) in [[1, 2], [2, 4], [5, 3], [4, 1]].into_iter().enumerate() {
-        let taker = victims[0];
+        let receiver = victims[0];
         // The node may have just restarted. Until it reconnects, it can accept a write only as
         // pending.
-        cluster.wait_ready(taker, 5);
-        cluster.wait_voters(taker, 5);
+        cluster.wait_ready(receiver, 5);
+        cluster.wait_voters(receiver, 5);
         let (mut name, mut tries) = (String::new(), 0);
-        cluster.wait_until(taker, "a write is acknowledged", || {
+        cluster.wait_until(receiver, "a write is acknowledged", || {
             name = format!("written{round}-{tries}");
             tries += 1;
             let create = ["service", "create", "-d", "--replicas", "0", "--name", &name, &image("1")];
-            let answer = cluster.try_peer(taker, &create);
-            let warned = String::from_utf8_lossy(&answer.stderr).contains("pending");
-            assert!(answer.status.success() && (warned || answer.stderr.is_empty()), "{answer:?}");
+            let output = cluster.try_peer(receiver, &create);
+            let warned = String::from_utf8_lossy(&output.stderr).contains("pending");
+            assert!(output.status.success() && (warned || output.stderr.is_empty()), "{output:?}");
             !warned
         });
         // Immediately after the acknowledgement, kill the receiving node and one other. All five

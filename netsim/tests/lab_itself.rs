@@ -13,12 +13,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn can_run() -> bool {
-    let missing = Lab::missing();
-    if let Some(why) = &missing {
-        eprintln!("SKIPPED: the lab's own tests did not run: {why}");
+    let missing = Lab::missing_prerequisite();
+    if let Some(reason) = &missing {
+        eprintln!("SKIPPED: the lab's own tests did not run: {reason}");
     }
     missing.is_none()
 }
@@ -39,10 +39,10 @@ fn lab_ok(dir: &Path, args: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn lab_refuses(dir: &Path, args: &[&str], why: &str) {
+fn assert_lab_fails(dir: &Path, args: &[&str], reason: &str) {
     let output = lab(dir, args);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && said.contains(why), "lab {args:?}: {output:?}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success() && stderr.contains(reason), "lab {args:?}: {output:?}");
 }
 
 fn sh(command: &str) -> String {
@@ -52,20 +52,20 @@ fn sh(command: &str) -> String {
 }
 
 #[test]
-fn any_process_can_use_it_and_take_it_down() {
+fn detached_lab_can_be_controlled_and_removed_by_another_process() {
     if !can_run() {
         return;
     }
     let dir = dir("a");
-    let mine = common::host_resources();
-    Lab::up(LabConfig { nodes: 2, dir: dir.clone(), peer: None }).unwrap().keep();
+    let resources_before = common::host_resources();
+    Lab::up(LabConfig { nodes: 2, dir: dir.clone(), peer: None }).unwrap().detach();
 
-    lab_refuses(&dir, &["up", "--no-agents"], "exists: is a lab up already?");
-    lab_refuses(&self::dir("b"), &["up", "--no-agents"], "br-peerlab exists");
+    assert_lab_fails(&dir, &["up", "--no-agents"], "exists: is a lab up already?");
+    assert_lab_fails(&self::dir("b"), &["up", "--no-agents"], "br-peerlab exists");
     assert!(!self::dir("b").exists());
-    lab_refuses(&dir, &["kill", "3"], "there is no node 3: this lab has 1 to 2");
-    lab_refuses(&dir, &["start", "1"], "no agents");
-    lab_refuses(&dir, &["engine-start", "1"], "is already running");
+    assert_lab_fails(&dir, &["kill", "3"], "there is no node 3: this lab has 1 to 2");
+    assert_lab_fails(&dir, &["start", "1"], "no agents");
+    assert_lab_fails(&dir, &["engine-start", "1"], "is already running");
     assert_eq!(lab(&dir, &["exec", "1", "--", "sh", "-c", "exit 7"]).status.code(), Some(7));
 
     // Each node has its own engine and pulls images from the registry.
@@ -79,10 +79,10 @@ fn any_process_can_use_it_and_take_it_down() {
     let ping = |from: &str, to: usize| {
         lab(&dir, &["exec", from, "curl", "-s", "-m", "1", &format!("http://{}:1/", address(to))]).status.code()
     };
-    let (refused, silent) = (Some(7), Some(28));
+    let (refused, timed_out) = (Some(7), Some(28));
     assert_eq!((ping("1", 2), ping("2", 1), ping("1", 254)), (refused, refused, refused));
     lab_ok(&dir, &["cut", "1", "2"]);
-    assert_eq!((ping("1", 2), ping("2", 1), ping("1", 254)), (silent, silent, refused));
+    assert_eq!((ping("1", 2), ping("2", 1), ping("1", 254)), (timed_out, timed_out, refused));
     lab_ok(&dir, &["heal"]);
     assert_eq!((ping("1", 2), ping("2", 1)), (refused, refused));
 
@@ -100,20 +100,20 @@ fn any_process_can_use_it_and_take_it_down() {
 
     lab_ok(&dir, &["down"]);
     assert!(!dir.exists());
-    assert_eq!(common::host_resources(), mine);
-    lab_refuses(&dir, &["down"], "no lab in");
+    assert_eq!(common::host_resources(), resources_before);
+    assert_lab_fails(&dir, &["down"], "no lab in");
 }
 
 #[test]
-fn nothing_is_left_when_its_maker_is_ended() {
+fn nothing_is_left_when_creator_is_killed() {
     if !can_run() {
         return;
     }
     // Send the signal either immediately or while the engines are starting.
     for (signal, late) in [("INT", false), ("INT", true), ("KILL", true)] {
         let dir = dir("k");
-        let mine = common::host_resources();
-        let mut maker = Command::new(env!("CARGO_BIN_EXE_lab"))
+        let resources_before = common::host_resources();
+        let mut creator = Command::new(env!("CARGO_BIN_EXE_lab"))
             .arg("--dir")
             .arg(&dir)
             .args(["up", "--nodes", "2", "--no-agents"])
@@ -121,35 +121,40 @@ fn nothing_is_left_when_its_maker_is_ended() {
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
-        let sign = if late { dir.join("1/docker.sock") } else { dir.join("lab.json") };
-        wait_until("the lab is coming up", PATIENCE, || sign.exists()).unwrap();
-        sh(&format!("kill -{signal} {}", maker.id()));
-        assert!(!maker.wait().unwrap().success());
-        wait_until(&format!("{} is gone", dir.display()), PATIENCE, || !dir.exists()).unwrap();
-        assert_eq!(common::host_resources(), mine, "SIG{signal}, {}", if late { "late" } else { "at once" });
+        let progress_file = if late { dir.join("1/docker.sock") } else { dir.join("lab.json") };
+        wait_until("the lab is coming up", TIMEOUT, || progress_file.exists()).unwrap();
+        sh(&format!("kill -{signal} {}", creator.id()));
+        assert!(!creator.wait().unwrap().success());
+        wait_until(&format!("{} is gone", dir.display()), TIMEOUT, || !dir.exists()).unwrap();
+        assert_eq!(
+            common::host_resources(),
+            resources_before,
+            "SIG{signal}, {}",
+            if late { "late" } else { "at once" }
+        );
     }
 }
 
 #[test]
-fn a_lab_that_died_with_its_guard_is_buried_by_the_next() {
+fn orphaned_lab_is_removed_by_next_lab() {
     if !can_run() {
         return;
     }
-    let mine = common::host_resources();
+    let resources_before = common::host_resources();
     let up = |dir: &Path, nodes| Lab::up(LabConfig { nodes, dir: dir.to_owned(), peer: None });
-    for cleared in [false, true] {
+    for dir_deleted in [false, true] {
         let (dead, next) = (dir("d"), dir("n"));
-        up(&dead, 2).unwrap().keep();
+        up(&dead, 2).unwrap().detach();
         // Kill all of the lab's processes. In the second pass, also delete its directory.
         for pid in sh(&format!("grep -lzsx PEERLAB_DIR={} /proc/[0-9]*/environ", dead.display())).lines() {
             sh(&format!("kill -KILL {}", pid.split('/').nth(2).unwrap()));
         }
-        if cleared {
+        if dir_deleted {
             sh(&format!("umount -l {0}/cg; rm -rf --one-file-system {0}", dead.display()));
         }
         up(&next, 1).unwrap().down().unwrap();
         assert!(!dead.exists() && !next.exists());
-        assert_eq!(common::host_resources(), mine, "cleared: {cleared}");
+        assert_eq!(common::host_resources(), resources_before, "cleared: {dir_deleted}");
     }
 }
 
@@ -158,17 +163,17 @@ fn nothing_is_left_when_up_fails() {
     if !can_run() {
         return;
     }
-    let (dir, mine) = (dir("f"), common::host_resources());
+    let (dir, resources_before) = (dir("f"), common::host_resources());
     let Err(error) = Lab::up(LabConfig { nodes: 1, dir: dir.clone(), peer: Some("/bin/false".into()) }) else {
         panic!()
     };
     assert!(format!("{error:#}").contains("the agent of node 1 exited"), "{error:#}");
     assert!(!dir.exists());
-    assert_eq!(common::host_resources(), mine);
+    assert_eq!(common::host_resources(), resources_before);
 }
 
 #[test]
-fn what_it_did_not_make_stays() {
+fn foreign_resources_are_not_removed() {
     if !can_run() {
         return;
     }
@@ -176,17 +181,17 @@ fn what_it_did_not_make_stays() {
     let (foreign, dir) = (namespace(NODES_MAX), dir("s"));
     let config = || LabConfig { nodes: NODES_MAX, dir: dir.clone(), peer: None };
     sh(&format!("ip netns add {foreign}"));
-    let refused = Lab::up(config()).map(|_| ()).unwrap_err().to_string();
-    assert!(refused.contains(&format!("{foreign} exists")), "{refused}");
+    let error = Lab::up(config()).map(|_| ()).unwrap_err().to_string();
+    assert!(error.contains(&format!("{foreign} exists")), "{error}");
     assert!(sh("ip netns list").contains(&foreign) && !dir.exists());
 
     // A stale state file must not allow removing a resource that another lab created later.
     sh(&format!("ip -n {foreign} link set lo alias 'peerlab /tmp/another'"));
     fs::create_dir(&dir).unwrap();
-    lab_refuses(&dir, &["down"], "no lab in");
+    assert_lab_fails(&dir, &["down"], "no lab in");
     let state = format!(r#"{{"version": 1, "nodes": 2, "peer": null, "resources": ["{foreign}"]}}"#);
     fs::write(dir.join("lab.json"), state).unwrap();
-    lab_refuses(&dir, &["down"], &format!("{foreign} belongs to another lab"));
+    assert_lab_fails(&dir, &["down"], &format!("{foreign} belongs to another lab"));
     assert!(sh("ip netns list").contains(&foreign));
     sh(&format!("ip netns del {foreign}"));
     lab_ok(&dir, &["down"]);
@@ -196,7 +201,7 @@ fn what_it_did_not_make_stays() {
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join("precious"), "").unwrap();
     assert!(Lab::up(config()).map(|_| ()).unwrap_err().to_string().contains("exists"));
-    lab_refuses(&dir, &["down"], "no lab in");
+    assert_lab_fails(&dir, &["down"], "no lab in");
     assert!(dir.join("precious").exists());
     fs::remove_dir_all(&dir).unwrap();
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A Compose file. The test replaces `IMAGE` with the lab's image.
 const STACK: &str = r"
@@ -36,17 +36,18 @@ fn peer_binary() -> PathBuf {
     test.ancestors().nth(2).unwrap().join("peer")
 }
 
-struct Tools {
+struct DockerCli {
     lab: Lab,
     dir: tempfile::TempDir,
 }
 
-impl Tools {
+impl DockerCli {
     fn start(nodes: usize) -> Option<Self> {
         let peer = peer_binary();
-        let missing = Lab::missing().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
-        if let Some(why) = missing {
-            eprintln!("SKIPPED: the tests on real engines did not run: {why}");
+        let missing = Lab::missing_prerequisite()
+            .or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
+        if let Some(reason) = missing {
+            eprintln!("SKIPPED: the tests on real engines did not run: {reason}");
             return None;
         }
         let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
@@ -65,19 +66,19 @@ impl Tools {
     }
 
     fn run(&self, node: usize, args: &str) -> String {
-        let (worked, text) = self.command(&self.lab.socket(node), args);
-        assert!(worked, "docker {args} on node {node}: {text}");
+        let (succeeded, text) = self.command(&self.lab.socket(node), args);
+        assert!(succeeded, "docker {args} on node {node}: {text}");
         text
     }
 
-    fn until(&self, node: usize, args: &str, is_so: impl Fn(&str) -> bool) -> String {
+    fn wait_for_output(&self, node: usize, args: &str, condition: impl Fn(&str) -> bool) -> String {
         let mut last = String::new();
-        let looked = wait_until(args, PATIENCE, || {
-            let (worked, text) = self.command(&self.lab.socket(node), args);
+        let result = wait_until(args, TIMEOUT, || {
+            let (succeeded, text) = self.command(&self.lab.socket(node), args);
             last = text;
-            worked && is_so(&last)
+            succeeded && condition(&last)
         });
-        if let Err(error) = looked {
+        if let Err(error) = result {
             panic!("{error}: last output on node {node}: {last}");
         }
         last
@@ -96,29 +97,29 @@ fn curl_at(node: usize, port: u16) -> String {
 }
 
 #[test]
-fn a_stack_on_real_engines_from_deployment_to_removal() {
-    let Some(tools) = Tools::start(2) else { return };
+fn stack_deploys_updates_and_is_removed_completely() {
+    let Some(cli) = DockerCli::start(2) else { return };
     let stack = STACK.replace("IMAGE", &image("1"));
     for (name, content) in [("compose.yml", stack.as_str()), ("token", "hunter2"), ("motd", "hello")] {
-        fs::write(tools.dir.path().join(name), content).unwrap();
+        fs::write(cli.dir.path().join(name), content).unwrap();
     }
-    tools.until(1, "node ls", |table| table.matches(" Ready ").count() == 2);
+    cli.wait_for_output(1, "node ls", |table| table.matches(" Ready ").count() == 2);
     // `lab exec` points `docker` at the agent, or at the engine with `--engine`.
     let lab = |args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_lab"));
-        command.arg("--dir").arg(&tools.lab.config.dir).args(args).output().unwrap()
+        command.arg("--dir").arg(&cli.lab.config.dir).args(args).output().unwrap()
     };
     assert!(lab(&["exec", "2", "docker", "node", "ls"]).status.success());
     let on_engine = lab(&["exec", "--engine", "2", "docker", "node", "ls"]);
     assert!(String::from_utf8_lossy(&on_engine.stderr).contains("not a swarm manager"), "{on_engine:?}");
-    tools.run(1, DEPLOY);
-    tools.until(2, "stack services st", |table| table.contains("2/2"));
+    cli.run(1, DEPLOY);
+    cli.wait_for_output(2, "stack services st", |table| table.contains("2/2"));
 
     for node in [1, 2] {
         assert!(curl(node).starts_with("Hello from greeter 1"));
-        let id = tools.run(node, "ps -q --filter name=st_web");
+        let id = cli.run(node, "ps -q --filter name=st_web");
         let format = "{{range.Mounts}}{{.Source}}={{.Destination}}={{.RW}};{{end}}";
-        let mounts = tools.run(node, &format!("inspect --format {format} {}", id.trim()));
+        let mounts = cli.run(node, &format!("inspect --format {format} {}", id.trim()));
         let secret = mounts.split(';').find(|mount| mount.contains("=/run/secrets/tok=")).expect(&mounts);
         let (source, _) = secret.split_once('=').unwrap();
         assert!(secret.ends_with("=false"), "read only: {secret}");
@@ -128,72 +129,72 @@ fn a_stack_on_real_engines_from_deployment_to_removal() {
         let kind = Command::new("stat").args(["-f", "-c", "%T", source]).output().unwrap();
         assert_eq!(String::from_utf8_lossy(&kind.stdout).trim(), "tmpfs", "in memory");
         // These aliases make the engine's embedded DNS server resolve the names.
-        let networks = tools.run(node, &format!("inspect {}", id.trim()));
+        let networks = cli.run(node, &format!("inspect {}", id.trim()));
         assert!(networks.contains(r#""tasks.st_web""#) && networks.contains(r#""st_back""#), "{networks}");
     }
-    let (worked, refused) = tools.command(&tools.lab.socket(2), "secret rm st_token");
-    assert!(!worked && refused.contains("in use by the following service: st_web"), "{refused}");
+    let (succeeded, error) = cli.command(&cli.lab.socket(2), "secret rm st_token");
+    assert!(!succeeded && error.contains("in use by the following service: st_web"), "{error}");
     // Each network is listed once, as the overlay that the stack requested, although a bridge
     // implements it.
-    let networks = tools.run(1, "network ls --format {{.Name}}={{.Driver}}={{.Scope}}");
+    let networks = cli.run(1, "network ls --format {{.Name}}={{.Driver}}={{.Scope}}");
     assert_eq!(networks.matches("st_front=").count(), 1, "{networks}");
     assert!(networks.contains("st_front=overlay=swarm") && networks.contains("bridge=bridge=local"), "{networks}");
 
-    fs::write(tools.dir.path().join("compose.yml"), STACK.replace("IMAGE", &image("2"))).unwrap();
-    tools.run(2, DEPLOY);
+    fs::write(cli.dir.path().join("compose.yml"), STACK.replace("IMAGE", &image("2"))).unwrap();
+    cli.run(2, DEPLOY);
     assert!(curl(1).starts_with("Hello from greeter 2") && curl(2).starts_with("Hello from greeter 2"));
-    tools.run(1, "service rollback -q st_web");
+    cli.run(1, "service rollback -q st_web");
     assert!(curl(2).starts_with("Hello from greeter 1"));
 
-    tools.run(1, "stack rm st");
+    cli.run(1, "stack rm st");
     for node in [1, 2] {
         for list in ["ps -aq", "secret ls -q", "config ls -q", "network ls -q --filter name=st_"] {
-            tools.until(node, list, str::is_empty);
+            cli.wait_for_output(node, list, str::is_empty);
         }
         // The bridges must also be removed from the engine.
         let bridges = "network ls -q --filter label=peer.network";
-        let gone = || tools.command(&tools.lab.engine_socket(node), bridges) == (true, String::new());
-        wait_until("no bridge is left", PATIENCE, gone).unwrap();
+        let gone = || cli.command(&cli.lab.engine_socket(node), bridges) == (true, String::new());
+        wait_until("no bridge is left", TIMEOUT, gone).unwrap();
     }
 }
 
 /// Covers options that Swarm rejects, and templates. Inspects the resulting containers with the
 /// `docker` CLI.
 #[test]
-fn the_nodes_network_devices_and_templates_on_real_engines() {
-    let Some(tools) = Tools::start(2) else { return };
-    tools.until(1, "node ls", |table| table.matches(" Ready ").count() == 2);
-    fs::write(tools.dir.path().join("app"), r#"{{.Service.Name}} on {{.Node.Hostname}} {{secret "token"}}"#).unwrap();
-    fs::write(tools.dir.path().join("token"), "hunter2").unwrap();
-    tools.run(1, "secret create token token");
-    tools.run(1, "config create --template-driver golang app app");
+fn host_network_devices_and_templates_reach_containers() {
+    let Some(cli) = DockerCli::start(2) else { return };
+    cli.wait_for_output(1, "node ls", |table| table.matches(" Ready ").count() == 2);
+    fs::write(cli.dir.path().join("app"), r#"{{.Service.Name}} on {{.Node.Hostname}} {{secret "token"}}"#).unwrap();
+    fs::write(cli.dir.path().join("token"), "hunter2").unwrap();
+    cli.run(1, "secret create token token");
+    cli.run(1, "config create --template-driver golang app app");
     let flags = "--mode global --network host --publish mode=host,published=5000,target=5000 --update-monitor 500ms \
         --label peer.shm-size=96m --label peer.devices=/dev/null:/dev/other:rw --config source=app,target=/etc/app \
         --secret token --mount type=volume,source=data-{{.Node.Hostname}},target=/data --no-resolve-image";
     let flags = flags.split_whitespace().collect::<Vec<_>>().join(" ");
-    tools.run(1, &format!("service create -q --name web {flags} {}", image("1")));
-    assert!(tools.run(2, "service inspect --pretty web").contains("Networks: host"));
+    cli.run(1, &format!("service create -q --name web {flags} {}", image("1")));
+    assert!(cli.run(2, "service inspect --pretty web").contains("Networks: host"));
     for node in [1, 2] {
         assert!(curl_at(node, 5000).starts_with("Hello from greeter 1"), "on the node's own port");
-        let id = tools.run(node, "ps -q --filter name=web.");
-        let shown = tools.run(node, &format!("inspect {}", id.trim()));
-        let shown: serde_json::Value = serde_json::from_str(&shown).unwrap();
-        let host = &shown[0]["HostConfig"];
+        let id = cli.run(node, "ps -q --filter name=web.");
+        let inspected = cli.run(node, &format!("inspect {}", id.trim()));
+        let inspected: serde_json::Value = serde_json::from_str(&inspected).unwrap();
+        let host = &inspected[0]["HostConfig"];
         assert_eq!((&host["NetworkMode"], &host["ShmSize"]), (&"host".into(), &(96 << 20).into()));
         let device = serde_json::json!([
             { "PathOnHost": "/dev/null", "PathInContainer": "/dev/other", "CgroupPermissions": "rw" }
         ]);
         assert_eq!(host["Devices"], device);
-        let mounts = shown[0]["Mounts"].as_array().unwrap();
+        let mounts = inspected[0]["Mounts"].as_array().unwrap();
         let mount = |target: &str| mounts.iter().find(|mount| mount["Destination"] == target).unwrap();
-        let hostname = tools.run(node, "node inspect --format {{.Description.Hostname}} self");
+        let hostname = cli.run(node, "node inspect --format {{.Description.Hostname}} self");
         assert_eq!(mount("/data")["Name"], format!("data-{}", hostname.trim()));
         let app = fs::read_to_string(mount("/etc/app")["Source"].as_str().unwrap()).unwrap();
         assert_eq!(app, format!("web on {} hunter2", hostname.trim()));
     }
-    let (worked, refused) =
-        tools.command(&tools.lab.socket(1), &format!("service create --network host -p 80:5000 {}", image("1")));
-    assert!(!worked && refused.contains("can't be reached through the mesh"), "{refused}");
-    tools.run(2, "service rm web");
-    tools.until(1, "ps -aq", str::is_empty);
+    let (succeeded, error) =
+        cli.command(&cli.lab.socket(1), &format!("service create --network host -p 80:5000 {}", image("1")));
+    assert!(!succeeded && error.contains("can't be reached through the mesh"), "{error}");
+    cli.run(2, "service rm web");
+    cli.wait_for_output(1, "ps -aq", str::is_empty);
 }

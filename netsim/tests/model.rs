@@ -2,64 +2,64 @@
 //!
 //! A release build uses the same bounds as `netsim model`. A debug build uses smaller ones.
 
-use netsim::model_check::scenarios::{brief, closed, open};
-use netsim::model_check::random_walk::walk;
-use netsim::model_check::{Reach, search};
+use netsim::model_check::random_walk::run_walks;
+use netsim::model_check::scenarios::{exhaustive, large, quick};
+use netsim::model_check::{SearchLimits, search};
 
-fn holds(name: &str) {
-    let scenarios = if cfg!(debug_assertions) { brief() } else { closed() };
+fn check_scenario(name: &str) {
+    let scenarios = if cfg!(debug_assertions) { quick() } else { exhaustive() };
     let scenario = scenarios.into_iter().find(|s| s.name == name).unwrap();
-    let report = search(scenario, Reach::default());
+    let report = search(scenario, SearchLimits::default());
     println!("{report}");
     assert_eq!(report.violation, None);
     assert!(report.exhaustive);
-    assert!(report.never.is_empty(), "the search never reached these states: {:?}", report.never);
+    assert!(report.unreached.is_empty(), "the search never reached these states: {:?}", report.unreached);
     assert!(report.states > 10_000, "{} states", report.states);
 }
 
 #[test]
-fn every_order_of_elections_keeps_the_laws() {
-    holds("elections");
+fn invariants_hold_for_all_election_orders() {
+    check_scenario("elections");
 }
 
 #[test]
-fn every_order_of_renewals_keeps_the_laws() {
-    holds("renewals");
+fn invariants_hold_for_all_renewal_orders() {
+    check_scenario("renewals");
 }
 
 #[test]
-fn a_restart_at_any_moment_keeps_the_laws() {
-    holds("restarts");
+fn invariants_hold_with_restart_at_any_point() {
+    check_scenario("restarts");
 }
 
 #[test]
-fn an_electorate_that_grows_keeps_the_laws() {
-    holds("growth");
+fn invariants_hold_when_voter_set_grows() {
+    check_scenario("growth");
 }
 
 #[test]
-fn an_electorate_whose_voters_are_replaced_keeps_the_laws() {
-    holds("replacement");
+fn invariants_hold_when_voter_is_replaced() {
+    check_scenario("replacement");
 }
 
 #[test]
-fn an_electorate_that_shrinks_to_its_holder_keeps_the_laws() {
-    holds("shrinking");
+fn invariants_hold_when_voter_set_shrinks_to_leader() {
+    check_scenario("shrinking");
 }
 
 #[test]
-fn a_voter_left_behind_with_an_old_electorate_keeps_the_laws() {
-    holds("left-behind");
+fn invariants_hold_when_voter_has_outdated_voter_set() {
+    check_scenario("left-behind");
 }
 
 #[test]
-fn random_walks_keep_the_laws() {
-    let mut reigns = 0;
-    for scenario in open() {
-        let walked = walk(scenario, 10_000..10_200, None);
-        println!("{walked}");
-        assert_eq!(walked.violation, None);
-        reigns += walked.reigns;
+fn invariants_hold_in_random_walks() {
+    let mut terms = 0;
+    for scenario in large() {
+        let report = run_walks(scenario, 10_000..10_200, None);
+        println!("{report}");
+        assert_eq!(report.violation, None);
+        terms += report.terms;
     }
-    assert!(reigns > 200, "too few terms for a meaningful test: {reigns}");
+    assert!(terms > 200, "too few terms for a meaningful test: {terms}");
 }

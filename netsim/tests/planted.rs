@@ -8,10 +8,10 @@
 use std::process::Command;
 
 #[test]
-fn every_planted_bug_is_caught() {
+fn simulator_detects_every_injected_bug() {
     let output = Command::new(env!("CARGO_BIN_EXE_netsim")).args(["injected", "--seeds", "0", "--jobs", "2"]).output();
     let output = output.unwrap();
-    let told = String::from_utf8_lossy(&output.stdout);
-    println!("{told}");
-    assert!(output.status.success(), "{told}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    println!("{stdout}");
+    assert!(output.status.success(), "{stdout}");
 }

@@ -2,19 +2,19 @@
 //!
 //! This is a single test because an injected bug affects the whole process.
 
-use netsim::model_check::injected_bugs::{OF_THE_LEASE, hunt};
-use peer_model::injected_bugs::plant;
+use netsim::model_check::injected_bugs::{LEASE_BUGS, find_violation};
+use peer_model::injected_bugs::inject;
 
 #[test]
-fn every_planted_bug_of_the_lease_is_caught() {
+fn model_checker_detects_every_injected_lease_bug() {
     let mut missed = Vec::new();
-    for (bug, scenario) in OF_THE_LEASE {
-        plant(Some(*bug));
-        match hunt(scenario) {
-            Some((law, steps)) => println!("{}: {law}, {scenario}, {steps} steps", bug.name()),
+    for (bug, scenario) in LEASE_BUGS {
+        inject(Some(*bug));
+        match find_violation(scenario) {
+            Some((invariant, steps)) => println!("{}: {invariant}, {scenario}, {steps} steps", bug.name()),
             None => missed.push(bug.name()),
         }
     }
-    plant(None);
+    inject(None);
     assert!(missed.is_empty(), "not caught: {missed:?}");
 }

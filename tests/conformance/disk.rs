@@ -11,7 +11,7 @@ pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// The result of one batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Report {
+pub enum WriteResult {
     /// The batch is durable.
     Done(PersistId),
     /// The batch could not be written.
@@ -19,13 +19,13 @@ pub enum Report {
 }
 
 /// The storage driver under test.
-pub trait Subject {
+pub trait DiskDriver {
     /// Submits a batch.
     fn persist(&mut self, id: PersistId, writes: Writes);
     /// Submits a retry, which contains all writes since the failed one.
     fn persist_again(&mut self, id: PersistId, writes: Writes);
     /// Waits for the next result.
-    fn next(&mut self) -> Report;
+    fn next(&mut self) -> WriteResult;
     /// Kills the process immediately, even during a write, and returns what the next generation
     /// finds.
     fn crash(&mut self) -> Contents;
@@ -38,44 +38,44 @@ fn key(n: u64) -> Vec<u8> {
 }
 
 /// Returns batch `n`, which writes its own key and a key shared by all batches.
-fn group(n: u64) -> Writes {
+fn batch(n: u64) -> Writes {
     vec![(key(n), Some(n.to_be_bytes().to_vec())), (b"last".to_vec(), Some(n.to_be_bytes().to_vec()))]
 }
 
-fn last(contents: &Contents) -> u64 {
+fn last_batch(contents: &Contents) -> u64 {
     contents.get(b"last".as_slice()).map_or(0, |bytes| u64::from_be_bytes(bytes.as_slice().try_into().unwrap()))
 }
 
-fn await_done(disk: &mut impl Subject, ids: std::ops::RangeInclusive<u64>) {
+fn await_done(disk: &mut impl DiskDriver, ids: std::ops::RangeInclusive<u64>) {
     for id in ids {
-        assert_eq!(disk.next(), Report::Done(PersistId(id)));
+        assert_eq!(disk.next(), WriteResult::Done(PersistId(id)));
     }
 }
 
 /// Results arrive in the order of submission.
-pub fn writes_are_reported_in_their_order(disk: &mut impl Subject) {
+pub fn writes_are_reported_in_order(disk: &mut impl DiskDriver) {
     for n in 1..=200 {
-        disk.persist(PersistId(n), group(n));
+        disk.persist(PersistId(n), batch(n));
     }
     await_done(disk, 1..=200);
 }
 
 /// A crash keeps all reported batches, and a prefix of the others.
-pub fn what_was_reported_survives_and_of_the_rest_a_beginning(disk: &mut impl Subject) {
+pub fn crash_keeps_reported_writes_and_prefix_of_others(disk: &mut impl DiskDriver) {
     for n in 1..=300 {
-        disk.persist(PersistId(n), group(n));
+        disk.persist(PersistId(n), batch(n));
     }
     await_done(disk, 1..=40);
     let contents = disk.crash();
-    let kept = last(&contents);
-    assert!((40..=300).contains(&kept), "40 batches were reported as done, but {kept} are on disk");
+    let stored = last_batch(&contents);
+    assert!((40..=300).contains(&stored), "40 batches were reported as done, but {stored} are on disk");
     let numbers: Vec<Vec<u8>> = contents.keys().filter(|k| k.starts_with(b"key")).cloned().collect();
-    assert!(numbers.into_iter().eq((1..=kept).map(key)), "batches are complete and have no gaps");
+    assert!(numbers.into_iter().eq((1..=stored).map(key)), "batches are complete and have no gaps");
 }
 
 /// Overwrites and deletions are durable.
-pub fn what_is_replaced_or_deleted_stays_so(disk: &mut impl Subject) {
-    disk.persist(PersistId(1), group(1));
+pub fn overwrites_and_deletions_survive_crash(disk: &mut impl DiskDriver) {
+    disk.persist(PersistId(1), batch(1));
     disk.persist(PersistId(2), vec![(key(1), Some(b"another".to_vec())), (key(2), Some(b"x".to_vec()))]);
     disk.persist(PersistId(3), vec![(key(2), None), (key(3), None)]);
     await_done(disk, 1..=3);
@@ -85,45 +85,46 @@ pub fn what_is_replaced_or_deleted_stays_so(disk: &mut impl Subject) {
 }
 
 /// A restarted driver adds to the existing contents.
-pub fn the_next_life_goes_on_from_what_it_found(disk: &mut impl Subject) {
-    disk.persist(PersistId(1), group(1));
+pub fn restart_continues_from_stored_contents(disk: &mut impl DiskDriver) {
+    disk.persist(PersistId(1), batch(1));
     await_done(disk, 1..=1);
-    assert_eq!(last(&disk.crash()), 1);
+    assert_eq!(last_batch(&disk.crash()), 1);
     // Ids start again in each generation.
-    disk.persist(PersistId(1), group(2));
+    disk.persist(PersistId(1), batch(2));
     await_done(disk, 1..=1);
     let contents = disk.crash();
-    assert_eq!((last(&contents), contents.len()), (2, 3));
+    assert_eq!((last_batch(&contents), contents.len()), (2, 3));
 }
 
 /// Writes fail on a full disk, and a retry succeeds once there is space.
-pub fn a_full_disk_says_so_and_takes_writes_again_once_freed(disk: &mut impl Subject) {
-    disk.persist(PersistId(1), group(1));
+pub fn full_disk_fails_writes_until_space_is_freed(disk: &mut impl DiskDriver) {
+    disk.persist(PersistId(1), batch(1));
     await_done(disk, 1..=1);
     disk.set_full(true);
     let large = vec![(key(2), Some(vec![7; 4 << 20])), (b"with it".to_vec(), Some(vec![1]))];
     disk.persist(PersistId(2), large);
-    assert_eq!(disk.next(), Report::Failed(PersistId(2)));
+    assert_eq!(disk.next(), WriteResult::Failed(PersistId(2)));
     disk.set_full(false);
-    disk.persist_again(PersistId(3), group(3));
+    disk.persist_again(PersistId(3), batch(3));
     await_done(disk, 3..=3);
     let contents = disk.crash();
-    assert_eq!(last(&contents), 3);
+    assert_eq!(last_batch(&contents), 3);
     assert!(contents.contains_key(&key(1)), "earlier data is kept");
-    let (half, other) = (contents.contains_key(&key(2)), contents.contains_key(b"with it".as_slice()));
-    assert_eq!(half, other, "a failed batch is stored completely or not at all");
+    let (has_first_key, has_second_key) =
+        (contents.contains_key(&key(2)), contents.contains_key(b"with it".as_slice()));
+    assert_eq!(has_first_key, has_second_key, "a failed batch is stored completely or not at all");
 }
 
 /// A batch submitted before the core learned of a failure must fail too. It could contain a version
 /// vector that covers a lost record.
-pub fn nothing_overtakes_a_write_that_failed(disk: &mut impl Subject) {
-    disk.persist(PersistId(1), group(1));
+pub fn writes_after_failure_fail_until_retry(disk: &mut impl DiskDriver) {
+    disk.persist(PersistId(1), batch(1));
     await_done(disk, 1..=1);
     disk.set_full(true);
     disk.persist(PersistId(2), vec![(key(2), Some(vec![7; 4 << 20]))]);
-    assert_eq!(disk.next(), Report::Failed(PersistId(2)));
+    assert_eq!(disk.next(), WriteResult::Failed(PersistId(2)));
     disk.set_full(false);
-    disk.persist(PersistId(3), group(3));
-    assert_eq!(disk.next(), Report::Failed(PersistId(3)));
-    assert_eq!(last(&disk.crash()), 1);
+    disk.persist(PersistId(3), batch(3));
+    assert_eq!(disk.next(), WriteResult::Failed(PersistId(3)));
+    assert_eq!(last_batch(&disk.crash()), 1);
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// The port on which the test images listen.
 pub const PORT: u16 = 5000;
 /// A timeout that no operation in this suite should reach.
-pub const LONG: Duration = Duration::from_secs(30);
+pub const LONG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The test images for the engine under test.
 #[derive(Debug, Clone)]
@@ -23,7 +23,7 @@ pub struct Images {
     /// Serves on [`PORT`] and exits with code 0 immediately on SIGTERM.
     pub ok: String,
     /// Exits soon after it starts.
-    pub bad: String,
+    pub crashing: String,
     /// An image that no registry has, and a fragment of the expected error message.
     pub missing: (String, String),
     /// An image and a health check that passes on it.
@@ -33,13 +33,13 @@ pub struct Images {
 }
 
 /// The engine driver under test.
-pub trait Subject {
+pub trait EngineDriver {
     /// Starts an operation.
-    fn submit(&mut self, op: OpId, what: EngineOp);
+    fn submit(&mut self, op: OpId, operation: EngineOp);
     /// Waits for the next event.
     fn next(&mut self) -> EngineEvent;
     /// Makes the engine unreachable, or reachable again.
-    fn outage(&mut self, down: bool);
+    fn set_outage(&mut self, down: bool);
     /// Returns the images that this engine can run.
     fn images(&self) -> Images;
     /// Returns a task id that no earlier test has used.
@@ -85,9 +85,9 @@ pub fn plan(task: TaskId, image: &str) -> ContainerPlan {
 }
 
 /// Returns a health check that runs `test` at short intervals.
-pub fn check(test: &[&str]) -> Healthcheck {
+pub fn healthcheck(test: &[&str]) -> Healthcheck {
     Healthcheck {
-        test: test.iter().map(|word| (*word).to_owned()).collect(),
+        test: test.iter().map(|arg| (*arg).to_owned()).collect(),
         interval: Duration::from_millis(300),
         timeout: Duration::from_secs(5),
         retries: 2,
@@ -112,59 +112,59 @@ pub fn health(state: &ContainerState) -> Option<Health> {
 }
 
 /// A driver whose engine is reachable, with helpers that run operations to completion.
-struct Trial<'a, S> {
-    subject: &'a mut S,
+struct Harness<'a, S> {
+    driver: &'a mut S,
     images: Images,
-    ops: u64,
+    op_count: u64,
     /// The latest container list.
     observed: Vec<ObservedContainer>,
     /// The number of lists received.
-    lists: u64,
+    list_count: u64,
 }
 
-impl<'a, S: Subject> Trial<'a, S> {
-    fn begin(subject: &'a mut S) -> Self {
-        let images = subject.images();
-        let mut trial = Self { subject, images, ops: 0, observed: Vec::new(), lists: 0 };
-        trial.comes_up();
-        trial
+impl<'a, S: EngineDriver> Harness<'a, S> {
+    fn new(driver: &'a mut S) -> Self {
+        let images = driver.images();
+        let mut harness = Self { driver, images, op_count: 0, observed: Vec::new(), list_count: 0 };
+        harness.expect_reachable();
+        harness
     }
 
     /// Expects `Reachable`, followed directly by a container list.
-    fn comes_up(&mut self) {
-        match self.subject.next() {
+    fn expect_reachable(&mut self) {
+        match self.driver.next() {
             EngineEvent::Reachable(info) => {
                 assert!(!info.version.is_empty() && info.nano_cpus > 0 && info.memory_bytes > 0, "{info:?}");
             }
             other => panic!("expected Reachable, got {other:?}"),
         }
-        match self.subject.next() {
-            EngineEvent::Observed(all) => self.observed = all,
+        match self.driver.next() {
+            EngineEvent::Observed(containers) => self.observed = containers,
             other => panic!("expected a container list directly after Reachable, got {other:?}"),
         }
     }
 
-    fn submit(&mut self, what: EngineOp) -> OpId {
-        self.ops += 1;
-        self.subject.submit(OpId(self.ops), what);
-        OpId(self.ops)
+    fn submit(&mut self, operation: EngineOp) -> OpId {
+        self.op_count += 1;
+        self.driver.submit(OpId(self.op_count), operation);
+        OpId(self.op_count)
     }
 
     /// Processes one event. Returns it if it is the result of an operation.
     fn step(&mut self) -> Option<(OpId, Result<(), OpError>)> {
-        match self.subject.next() {
+        match self.driver.next() {
             EngineEvent::Done { op, result } => return Some((op, result)),
-            EngineEvent::Observed(all) => {
-                self.observed = all;
-                self.lists += 1;
+            EngineEvent::Observed(containers) => {
+                self.observed = containers;
+                self.list_count += 1;
             }
             other => panic!("unexpected event: {other:?}"),
         }
         None
     }
 
-    fn run(&mut self, what: EngineOp) -> Result<(), OpError> {
-        let op = self.submit(what);
+    fn run(&mut self, operation: EngineOp) -> Result<(), OpError> {
+        let op = self.submit(operation);
         loop {
             if let Some((done, result)) = self.step() {
                 assert_eq!(done, op, "result of an unexpected operation");
@@ -174,10 +174,10 @@ impl<'a, S: Subject> Trial<'a, S> {
     }
 
     fn plan(&mut self, image: &str) -> ContainerPlan {
-        plan(self.subject.new_task(), image)
+        plan(self.driver.new_task(), image)
     }
 
-    fn checked(&mut self, image: &str, check: &Healthcheck) -> ContainerPlan {
+    fn plan_with_healthcheck(&mut self, image: &str, check: &Healthcheck) -> ContainerPlan {
         let mut plan = self.plan(image);
         Arc::make_mut(&mut plan.spec).container.healthcheck = Some(check.clone());
         plan
@@ -195,7 +195,7 @@ impl<'a, S: Subject> Trial<'a, S> {
         self.run(EngineOp::Start { name: plan.name.clone() })
     }
 
-    fn started(&mut self, plan: &ContainerPlan) {
+    fn pull_and_start(&mut self, plan: &ContainerPlan) {
         self.pull(&plan.spec.container.image);
         self.create(plan).unwrap();
         self.start(plan).unwrap();
@@ -210,14 +210,14 @@ impl<'a, S: Subject> Trial<'a, S> {
     }
 
     fn probe(&mut self, plan: &ContainerPlan, port: u16, within: Duration) -> Result<(), OpError> {
-        self.run(EngineOp::Probe { name: plan.name.clone(), port, within })
+        self.run(EngineOp::Probe { name: plan.name.clone(), port, timeout: within })
     }
 
     /// Requests a fresh container list. The list must arrive before the operation's result.
     fn list(&mut self) -> Vec<ObservedContainer> {
-        let before = self.lists;
+        let before = self.list_count;
         self.run(EngineOp::List).unwrap();
-        assert!(self.lists > before, "the List operation completed before its list arrived");
+        assert!(self.list_count > before, "the List operation completed before its list arrived");
         self.observed.clone()
     }
 
@@ -230,10 +230,10 @@ impl<'a, S: Subject> Trial<'a, S> {
     }
 
     /// Waits until the driver reports a matching state without a `List` request.
-    fn await_state(&mut self, plan: &ContainerPlan, wanted: impl Fn(&ContainerState) -> bool) -> ContainerState {
+    fn await_state(&mut self, plan: &ContainerPlan, predicate: impl Fn(&ContainerState) -> bool) -> ContainerState {
         loop {
             let state = self.observed.iter().find(|c| c.name == plan.name).map(|c| &c.state);
-            if let Some(state) = state.filter(|state| wanted(state)) {
+            if let Some(state) = state.filter(|state| predicate(state)) {
                 return state.clone();
             }
             assert_eq!(self.step(), None, "result of an unexpected operation");
@@ -242,169 +242,177 @@ impl<'a, S: Subject> Trial<'a, S> {
 }
 
 /// Runs a container from pull to removal and repeats each operation.
-pub fn a_container_lives_and_goes(subject: &mut impl Subject) {
-    let mut trial = Trial::begin(subject);
-    let plan = trial.plan(&trial.images.ok.clone());
-    trial.pull(&plan.spec.container.image);
-    trial.create(&plan).unwrap();
-    trial.create(&plan).expect("create should be idempotent");
-    let all = trial.list();
-    assert_eq!(all.len(), 1, "{all:?}");
-    assert_eq!((all[0].task, all[0].attempt, &all[0].state), (plan.task, 0, &ContainerState::Created));
+pub fn container_lifecycle_operations_are_idempotent(driver: &mut impl EngineDriver) {
+    let mut harness = Harness::new(driver);
+    let plan = harness.plan(&harness.images.ok.clone());
+    harness.pull(&plan.spec.container.image);
+    harness.create(&plan).unwrap();
+    harness.create(&plan).expect("create should be idempotent");
+    let containers = harness.list();
+    assert_eq!(containers.len(), 1, "{containers:?}");
+    assert_eq!(
+        (containers[0].task, containers[0].attempt, &containers[0].state),
+        (plan.task, 0, &ContainerState::Created)
+    );
 
-    trial.start(&plan).unwrap();
-    trial.start(&plan).expect("start should be idempotent");
-    trial.probe(&plan, PORT, LONG).unwrap();
-    let running = trial.find(&plan).unwrap();
+    harness.start(&plan).unwrap();
+    harness.start(&plan).expect("start should be idempotent");
+    harness.probe(&plan, PORT, LONG_TIMEOUT).unwrap();
+    let running = harness.find(&plan).unwrap();
     assert_eq!(health(&running.state), Some(Health::None));
     assert!(running.pid.is_some_and(|pid| pid > 0) && running.address.is_some(), "{running:?}");
 
-    trial.stop(&plan, None, LONG).unwrap();
-    let stopped = trial.find(&plan).unwrap();
+    harness.stop(&plan, None, LONG_TIMEOUT).unwrap();
+    let stopped = harness.find(&plan).unwrap();
     assert_eq!(exit_code(&stopped.state), Some(0), "the list after a stop shows the exit: {stopped:?}");
     assert_eq!((stopped.pid, stopped.address), (None, None));
-    trial.stop(&plan, None, LONG).expect("stop should be idempotent");
+    harness.stop(&plan, None, LONG_TIMEOUT).expect("stop should be idempotent");
 
-    trial.remove(&plan).unwrap();
-    trial.remove(&plan).expect("remove should be idempotent");
-    trial.stop(&plan, None, LONG).expect("stopping a removed container should succeed");
-    assert_eq!(trial.list(), []);
-    assert!(matches!(trial.start(&plan), Err(OpError::Refused(_))));
+    harness.remove(&plan).unwrap();
+    harness.remove(&plan).expect("remove should be idempotent");
+    harness.stop(&plan, None, LONG_TIMEOUT).expect("stopping a removed container should succeed");
+    assert_eq!(harness.list(), []);
+    assert!(matches!(harness.start(&plan), Err(OpError::Refused(_))));
 }
 
 /// Pulling or creating a missing image fails with the engine's message.
-pub fn images_that_are_not_there_are_refused_with_words(subject: &mut impl Subject) {
-    let mut trial = Trial::begin(subject);
-    let (image, words_of_it) = trial.images.missing.clone();
-    let error = trial.run(EngineOp::Pull { image: image.clone(), auth: None }).unwrap_err();
-    assert!(matches!(&error, OpError::Refused(words) if words.contains(&words_of_it)), "{error:?}");
-    let plan = trial.plan(&image);
-    let error = trial.create(&plan).unwrap_err();
-    assert!(matches!(&error, OpError::Refused(words) if words.contains("No such image")), "{error:?}");
-    assert_eq!(trial.list(), []);
+pub fn missing_image_fails_with_engine_message(driver: &mut impl EngineDriver) {
+    let mut harness = Harness::new(driver);
+    let (image, expected) = harness.images.missing.clone();
+    let error = harness.run(EngineOp::Pull { image: image.clone(), auth: None }).unwrap_err();
+    assert!(matches!(&error, OpError::Refused(message) if message.contains(&expected)), "{error:?}");
+    let plan = harness.plan(&image);
+    let error = harness.create(&plan).unwrap_err();
+    assert!(matches!(&error, OpError::Refused(message) if message.contains("No such image")), "{error:?}");
+    assert_eq!(harness.list(), []);
 }
 
 /// A container that exits is reported with its exit code, and its probe fails.
-pub fn a_crash_is_seen_with_its_code(subject: &mut impl Subject) {
-    let mut trial = Trial::begin(subject);
-    let plan = trial.plan(&trial.images.bad.clone());
-    trial.started(&plan);
-    let error = trial.probe(&plan, PORT, LONG).unwrap_err();
-    let state = trial.await_state(&plan, |state| exit_code(state).is_some());
-    let told = format!("exited with {}", exit_code(&state).unwrap());
-    assert!(matches!(&error, OpError::Refused(words) if words.contains(&told)), "{error:?}, not {told}");
-    trial.start(&plan).expect("an exited container should start again");
-    trial.remove(&plan).unwrap();
+pub fn crash_is_reported_with_exit_code(driver: &mut impl EngineDriver) {
+    let mut harness = Harness::new(driver);
+    let plan = harness.plan(&harness.images.crashing.clone());
+    harness.pull_and_start(&plan);
+    let error = harness.probe(&plan, PORT, LONG_TIMEOUT).unwrap_err();
+    let state = harness.await_state(&plan, |state| exit_code(state).is_some());
+    let expected = format!("exited with {}", exit_code(&state).unwrap());
+    assert!(matches!(&error, OpError::Refused(message) if message.contains(&expected)), "{error:?}, not {expected}");
+    harness.start(&plan).expect("an exited container should start again");
+    harness.remove(&plan).unwrap();
 }
 
 /// SIGKILL and removal both end a running container.
-pub fn sigkill_and_removal_end_a_running_container(subject: &mut impl Subject) {
-    let mut trial = Trial::begin(subject);
-    let image = trial.images.ok.clone();
-    let (killed, removed) = (trial.plan(&image), trial.plan(&image));
-    trial.started(&killed);
-    trial.started(&removed);
-    trial.stop(&killed, Some("SIGKILL"), LONG).unwrap();
-    assert_eq!(trial.state(&killed).as_ref().and_then(exit_code), Some(137));
-    trial.remove(&removed).unwrap();
-    let left: Vec<String> = trial.list().into_iter().map(|c| c.name).collect();
-    assert_eq!(left, std::slice::from_ref(&killed.name));
-    trial.remove(&killed).unwrap();
+pub fn sigkill_and_removal_end_a_running_container(driver: &mut impl EngineDriver) {
+    let mut harness = Harness::new(driver);
+    let image = harness.images.ok.clone();
+    let (killed, removed) = (harness.plan(&image), harness.plan(&image));
+    harness.pull_and_start(&killed);
+    harness.pull_and_start(&removed);
+    harness.stop(&killed, Some("SIGKILL"), LONG_TIMEOUT).unwrap();
+    assert_eq!(harness.state(&killed).as_ref().and_then(exit_code), Some(137));
+    harness.remove(&removed).unwrap();
+    let remaining: Vec<String> = harness.list().into_iter().map(|c| c.name).collect();
+    assert_eq!(remaining, std::slice::from_ref(&killed.name));
+    harness.remove(&killed).unwrap();
 }
 
 /// A slow operation on one container does not delay operations on another.
-pub fn operations_of_different_containers_go_side_by_side(subject: &mut impl Subject) {
-    let mut trial = Trial::begin(subject);
-    let (image, never) = (trial.images.ok.clone(), 1);
-    let (waits, other) = (trial.plan(&image), trial.plan(&image));
-    trial.started(&waits);
-    let probe = trial.submit(EngineOp::Probe { name: waits.name.clone(), port: never, within: LONG * 4 });
-    let create = trial.submit(EngineOp::Create(Box::new(other.clone())));
+pub fn operations_on_different_containers_run_concurrently(driver: &mut impl EngineDriver) {
+    let mut harness = Harness::new(driver);
+    let (image, closed_port) = (harness.images.ok.clone(), 1);
+    let (slow, other) = (harness.plan(&image), harness.plan(&image));
+    harness.pull_and_start(&slow);
+    let probe =
+        harness.submit(EngineOp::Probe { name: slow.name.clone(), port: closed_port, timeout: LONG_TIMEOUT * 4 });
+    let create = harness.submit(EngineOp::Create(Box::new(other.clone())));
     let first = loop {
-        if let Some((op, result)) = trial.step() {
+        if let Some((op, result)) = harness.step() {
             result.unwrap();
             break op;
         }
     };
     assert_eq!(first, create, "the probe ({probe:?}) delayed the create");
-    let removal = trial.submit(EngineOp::Remove { name: waits.name.clone() });
-    let mut answers = BTreeMap::new();
-    while answers.len() < 2 {
-        if let Some((op, result)) = trial.step() {
-            answers.insert(op, result);
+    let removal = harness.submit(EngineOp::Remove { name: slow.name.clone() });
+    let mut results = BTreeMap::new();
+    while results.len() < 2 {
+        if let Some((op, result)) = harness.step() {
+            results.insert(op, result);
         }
     }
-    assert_eq!(answers.remove(&removal), Some(Ok(())));
+    assert_eq!(results.remove(&removal), Some(Ok(())));
     assert!(
-        matches!(answers.remove(&probe), Some(Err(OpError::Refused(_)))),
+        matches!(results.remove(&probe), Some(Err(OpError::Refused(_)))),
         "the probe fails when its container is removed"
     );
-    trial.remove(&other).unwrap();
+    harness.remove(&other).unwrap();
 }
 
 /// A probe of a closed port ends at its timeout.
-pub fn a_probe_gives_up_in_time(subject: &mut impl Subject) {
-    let mut trial = Trial::begin(subject);
-    let plan = trial.plan(&trial.images.ok.clone());
-    trial.started(&plan);
-    let error = trial.probe(&plan, 1, Duration::from_millis(300)).unwrap_err();
-    assert!(matches!(&error, OpError::TimedOut(words) if words.contains("port 1 ")), "{error:?}");
-    trial.remove(&plan).unwrap();
-    assert!(matches!(trial.probe(&plan, PORT, LONG), Err(OpError::Refused(_))));
+pub fn probe_of_closed_port_times_out(driver: &mut impl EngineDriver) {
+    let mut harness = Harness::new(driver);
+    let plan = harness.plan(&harness.images.ok.clone());
+    harness.pull_and_start(&plan);
+    let error = harness.probe(&plan, 1, Duration::from_millis(300)).unwrap_err();
+    assert!(matches!(&error, OpError::TimedOut(message) if message.contains("port 1 ")), "{error:?}");
+    harness.remove(&plan).unwrap();
+    assert!(matches!(harness.probe(&plan, PORT, LONG_TIMEOUT), Err(OpError::Refused(_))));
 }
 
 /// The results of health checks appear in the container list.
-pub fn health_checks_are_reported(subject: &mut impl Subject) {
-    let mut trial = Trial::begin(subject);
-    let images = trial.images.clone();
-    let healthy = trial.checked(&images.healthy.0, &images.healthy.1);
-    let unhealthy = trial.checked(&images.unhealthy.0, &images.unhealthy.1);
-    trial.started(&healthy);
-    assert_eq!(trial.state(&healthy).as_ref().and_then(health), Some(Health::Starting));
-    trial.started(&unhealthy);
-    trial.await_state(&healthy, |state| health(state) == Some(Health::Healthy));
-    trial.await_state(&unhealthy, |state| health(state) == Some(Health::Unhealthy));
-    trial.remove(&healthy).unwrap();
-    trial.remove(&unhealthy).unwrap();
+pub fn health_checks_are_reported(driver: &mut impl EngineDriver) {
+    let mut harness = Harness::new(driver);
+    let images = harness.images.clone();
+    let healthy = harness.plan_with_healthcheck(&images.healthy.0, &images.healthy.1);
+    let unhealthy = harness.plan_with_healthcheck(&images.unhealthy.0, &images.unhealthy.1);
+    harness.pull_and_start(&healthy);
+    assert_eq!(harness.state(&healthy).as_ref().and_then(health), Some(Health::Starting));
+    harness.pull_and_start(&unhealthy);
+    harness.await_state(&healthy, |state| health(state) == Some(Health::Healthy));
+    harness.await_state(&unhealthy, |state| health(state) == Some(Health::Unhealthy));
+    harness.remove(&healthy).unwrap();
+    harness.remove(&unhealthy).unwrap();
 }
 
 /// Creating a different attempt under an existing container name fails.
-pub fn another_attempt_under_the_same_name_is_a_conflict(subject: &mut impl Subject) {
-    let mut trial = Trial::begin(subject);
-    let first = trial.plan(&trial.images.ok.clone());
+pub fn new_attempt_with_same_name_conflicts(driver: &mut impl EngineDriver) {
+    let mut harness = Harness::new(driver);
+    let first = harness.plan(&harness.images.ok.clone());
     let second = ContainerPlan { attempt: 1, ..first.clone() };
-    trial.pull(&first.spec.container.image);
-    trial.create(&first).unwrap();
-    let error = trial.create(&second).unwrap_err();
-    assert!(matches!(&error, OpError::Refused(words) if words.contains("already in use")), "{error:?}");
-    trial.remove(&first).unwrap();
+    harness.pull(&first.spec.container.image);
+    harness.create(&first).unwrap();
+    let error = harness.create(&second).unwrap_err();
+    assert!(matches!(&error, OpError::Refused(message) if message.contains("already in use")), "{error:?}");
+    harness.remove(&first).unwrap();
 }
 
 /// An outage and the recovery are each reported once, and the container is listed again afterwards.
-pub fn an_outage_is_told_once_and_survived(subject: &mut impl Subject) {
-    let mut trial = Trial::begin(subject);
-    let plan = trial.plan(&trial.images.ok.clone());
-    trial.started(&plan);
-    trial.await_state(&plan, |state| health(state).is_some());
+pub fn outage_is_reported_once_and_driver_recovers(driver: &mut impl EngineDriver) {
+    let mut harness = Harness::new(driver);
+    let plan = harness.plan(&harness.images.ok.clone());
+    harness.pull_and_start(&plan);
+    harness.await_state(&plan, |state| health(state).is_some());
 
-    trial.subject.outage(true);
+    harness.driver.set_outage(true);
     loop {
-        match trial.subject.next() {
+        match harness.driver.next() {
             EngineEvent::Unreachable(_) => break,
             EngineEvent::Observed(_) => {}
             other => panic!("{other:?}"),
         }
     }
-    let op = trial.submit(EngineOp::Start { name: plan.name.clone() });
-    match trial.subject.next() {
-        EngineEvent::Done { op: answered, result: Err(OpError::Unreachable(_)) } => assert_eq!(answered, op),
+    let op = harness.submit(EngineOp::Start { name: plan.name.clone() });
+    match harness.driver.next() {
+        EngineEvent::Done { op: completed, result: Err(OpError::Unreachable(_)) } => assert_eq!(completed, op),
         other => panic!("expected an Unreachable error, got {other:?}"),
     }
 
-    trial.subject.outage(false);
-    trial.comes_up();
-    assert!(trial.observed.iter().any(|c| c.name == plan.name && health(&c.state).is_some()), "{:?}", trial.observed);
-    trial.remove(&plan).unwrap();
-    trial.lists = 0;
-    assert_eq!(trial.list(), []);
+    harness.driver.set_outage(false);
+    harness.expect_reachable();
+    assert!(
+        harness.observed.iter().any(|c| c.name == plan.name && health(&c.state).is_some()),
+        "{:?}",
+        harness.observed
+    );
+    harness.remove(&plan).unwrap();
+    harness.list_count = 0;
+    assert_eq!(harness.list(), []);
 }

@@ -1,6 +1,6 @@
 //! W3C WebDriver client that controls headless Chromium through chromedriver.
 
-use crate::page_support::{PATIENCE, http};
+use crate::page_support::{WAIT_TIMEOUT, http};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -48,20 +48,20 @@ impl Browser {
             "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--disable-background-networking",
                      format!("--window-size={width},{height}")],
         });
-        let wanted = json!({"capabilities": {"alwaysMatch": {
+        let capabilities = json!({"capabilities": {"alwaysMatch": {
             "browserName": "chrome", "goog:chromeOptions": options, "goog:loggingPrefs": {"browser": "ALL"},
         }}});
-        let session = browser.call("POST", "/session", wanted).await;
+        let session = browser.call("POST", "/session", capabilities).await;
         browser.session = format!("/session/{}", session["sessionId"].as_str().unwrap());
         Some(browser)
     }
 
     async fn call(&self, method: &str, path: &str, body: Value) -> Value {
-        let (status, answer) = http(self.addr, method, path, None, (method == "POST").then_some(body)).await;
-        let mut answer: Value =
-            serde_json::from_str(&answer).unwrap_or_else(|e| panic!("{method} {path}: {e}: {answer}"));
-        assert_eq!(status, 200, "{method} {path}: {answer}");
-        answer["value"].take()
+        let (status, response) = http(self.addr, method, path, None, (method == "POST").then_some(body)).await;
+        let mut response: Value =
+            serde_json::from_str(&response).unwrap_or_else(|e| panic!("{method} {path}: {e}: {response}"));
+        assert_eq!(status, 200, "{method} {path}: {response}");
+        response["value"].take()
     }
 
     pub async fn open(&self, url: &str) {
@@ -80,23 +80,26 @@ impl Browser {
     }
 
     /// Polls until the JavaScript expression is truthy. Panics after `WAIT_TIMEOUT`.
-    pub async fn until(&self, what: &str, expression: &str) {
-        let deadline = Instant::now() + PATIENCE;
+    pub async fn wait_until(&self, description: &str, expression: &str) {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let script = format!("return Boolean({expression})");
         while self.eval(&script).await != true {
             if Instant::now() > deadline {
                 let text = self.eval("return document.body.innerText").await;
-                panic!("timed out waiting for {what}; the dashboard shows:\n{}", text.as_str().unwrap_or_default());
+                panic!(
+                    "timed out waiting for {description}; the dashboard shows:\n{}",
+                    text.as_str().unwrap_or_default()
+                );
             }
             tokio::time::sleep(std::time::Duration::from_millis(20)).await;
         }
     }
 
     async fn element(&self, css: &str) -> String {
-        let found = self
+        let response = self
             .call("POST", &format!("{}/element", self.session), json!({"using": "css selector", "value": css}))
             .await;
-        let id = found.as_object().unwrap().values().next().unwrap().as_str().unwrap();
+        let id = response.as_object().unwrap().values().next().unwrap().as_str().unwrap();
         format!("{}/element/{id}", self.session)
     }
 
@@ -106,7 +109,7 @@ impl Browser {
     }
 
     /// Clears the input field and types `text` into it.
-    pub async fn enter(&self, css: &str, text: &str) {
+    pub async fn type_text(&self, css: &str, text: &str) {
         let element = self.element(css).await;
         self.call("POST", &format!("{element}/clear"), json!({})).await;
         self.call("POST", &format!("{element}/value"), json!({"text": text})).await;
@@ -131,11 +134,11 @@ impl Browser {
 
     /// Returns the console errors and warnings since the last call, except those that contain
     /// `ignored`.
-    pub async fn errors(&self, excused: Option<&str>) -> Vec<String> {
+    pub async fn console_errors(&self, ignored: Option<&str>) -> Vec<String> {
         let log = self.call("POST", &format!("{}/se/log", self.session), json!({"type": "browser"})).await;
         let severe =
             log.as_array().unwrap().iter().filter(|line| line["level"] == "SEVERE" || line["level"] == "WARNING");
         let lines = severe.map(|line| line["message"].as_str().unwrap_or_default().to_owned());
-        lines.filter(|line| excused.is_none_or(|excused| !line.contains(excused))).collect()
+        lines.filter(|line| ignored.is_none_or(|ignored| !line.contains(ignored))).collect()
     }
 }

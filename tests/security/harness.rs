@@ -1,7 +1,7 @@
 //! Test harness that runs real agents, either in this process or as child processes.
 
-use crate::net_support::{DEADLINE, Node, loopback, nobody_joins, patient};
-use peer_agent::{Agent, AgentConfig, Join};
+use crate::net_support::{DEADLINE, Node, long_timeouts, loopback, reject_all_joins};
+use peer_agent::{Agent, AgentConfig, JoinTarget};
 use peer_core::Core;
 use peer_core::io::{Reply, Request};
 use peer_demo::{address, config, free_udp_port};
@@ -10,7 +10,7 @@ use peer_identity::{Identity, Token};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_runtime::clock::wall;
-use peer_transport::{JoinError, Joined, Net, NetConfig};
+use peer_transport::{JoinError, JoinOutcome, Net, NetConfig};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -18,37 +18,38 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-pub struct Running {
+pub struct RunningAgent {
     pub config: AgentConfig,
     pub agent: Agent,
 }
 
-pub async fn start(dir: &Path, number: usize, join: Option<Join>) -> Running {
-    start_as(AgentConfig { join, ..config(dir, number).unwrap() }).await
+pub async fn start(dir: &Path, number: usize, join: Option<JoinTarget>) -> RunningAgent {
+    start_with_config(AgentConfig { join, ..config(dir, number).unwrap() }).await
 }
 
-pub async fn start_as(config: AgentConfig) -> Running {
+pub async fn start_with_config(config: AgentConfig) -> RunningAgent {
     let engine = AnyEngine::Demo(DemoEngine::new().on_host(&config.hostname));
     let agent = Agent::start(config.clone(), engine).await.unwrap();
-    Running { config, agent }
+    RunningAgent { config, agent }
 }
 
 /// Starts a two-node cluster. Returns when each node sees both nodes alive and a leader is elected.
-pub async fn pair(dir: &Path) -> (Running, Running) {
-    let one = start(dir, 1, None).await;
-    let two = start(dir, 2, Some(one.join().await)).await;
-    for agent in [&one, &two] {
+pub async fn start_pair(dir: &Path) -> (RunningAgent, RunningAgent) {
+    let node1 = start(dir, 1, None).await;
+    let node2 = start(dir, 2, Some(node1.join_config().await)).await;
+    for agent in [&node1, &node2] {
         agent
-            .until("both nodes are alive and a leader is elected", |core| {
-                let alive = core.nodes().iter().filter(|n| n.liveness == Liveness::Alive && n.fact.is_some()).count();
-                alive == 2 && core.cluster().holder.is_some() && !core.cluster().join_secret.is_empty()
+            .wait_until("both nodes are alive and a leader is elected", |core| {
+                let alive =
+                    core.nodes().iter().filter(|n| n.liveness == Liveness::Alive && n.description.is_some()).count();
+                alive == 2 && core.cluster().leader.is_some() && !core.cluster().join_secret.is_empty()
             })
             .await;
     }
-    (one, two)
+    (node1, node2)
 }
 
-impl Running {
+impl RunningAgent {
     pub fn id(&self) -> NodeId {
         self.agent.node
     }
@@ -57,61 +58,65 @@ impl Running {
         Token::parse(&self.agent.token().await.unwrap()).unwrap()
     }
 
-    pub async fn join(&self) -> Join {
-        Join { host: self.agent.addr.to_string(), token: self.agent.token().await.unwrap() }
+    pub async fn join_config(&self) -> JoinTarget {
+        JoinTarget { host: self.agent.addr.to_string(), token: self.agent.token().await.unwrap() }
     }
 
     /// Tries to join this agent's cluster as a new node with `token`.
-    pub async fn joined_with(&self, token: &Token) -> Result<Joined, JoinError> {
+    pub async fn try_join(&self, token: &Token) -> Result<JoinOutcome, JoinError> {
         let listen = SocketAddr::from(([0, 0, 0, 0], 7373));
         let addrs = [self.agent.addr];
         let joining = peer_transport::join(&addrs, token, "joiner", listen, wall());
         timeout(DEADLINE, joining).await.expect("the join timed out")
     }
 
-    pub async fn ask<T: Send + 'static>(&self, question: impl FnOnce(&Core) -> T + Send + 'static) -> T {
-        self.agent.handle.query(question).await.unwrap()
+    pub async fn query<T: Send + 'static>(&self, read: impl FnOnce(&Core) -> T + Send + 'static) -> T {
+        self.agent.handle.query(read).await.unwrap()
     }
 
     pub async fn request(&self, request: Request) -> Reply {
         self.agent.handle.request(request).await
     }
 
-    pub async fn until(&self, awaited: &str, is_so: impl Fn(&Core) -> bool + Send + Sync + Clone + 'static) {
+    pub async fn wait_until(
+        &self,
+        description: &str,
+        condition: impl Fn(&Core) -> bool + Send + Sync + Clone + 'static,
+    ) {
         let deadline = Instant::now() + DEADLINE;
         loop {
-            let is_so = is_so.clone();
-            if self.ask(move |core| is_so(core)).await {
+            let condition = condition.clone();
+            if self.query(move |core| condition(core)).await {
                 return;
             }
-            assert!(Instant::now() < deadline, "timed out waiting until {awaited}");
+            assert!(Instant::now() < deadline, "timed out waiting until {description}");
             sleep(Duration::from_millis(10)).await;
         }
     }
 
-    pub async fn again(self) -> Running {
+    pub async fn restart(self) -> RunningAgent {
         self.agent.kill().await;
-        start_as(AgentConfig { join: None, ..self.config }).await
+        start_with_config(AgentConfig { join: None, ..self.config }).await
     }
 }
 
 /// Starts a member's transport without a core, so that a test can send arbitrary messages.
-pub fn without_a_core(identity: Identity) -> Node {
+pub fn start_transport_only(identity: Identity) -> Node {
     let identity = Arc::new(identity);
     let mut config = NetConfig::new(loopback(), identity.clone());
-    config.timing = patient();
-    let (net, events) = Net::start(config, nobody_joins()).unwrap();
+    config.timing = long_timeouts();
+    let (net, events) = Net::start(config, reject_all_joins()).unwrap();
     let addr = net.local_addr().unwrap();
     Node { net, events, identity, addr }
 }
 
 /// An agent in a child process, which tests inspect from outside.
-pub struct Process {
+pub struct AgentProcess {
     pub child: Child,
     pub socket: PathBuf,
 }
 
-impl Drop for Process {
+impl Drop for AgentProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -120,20 +125,20 @@ impl Drop for Process {
 
 /// Builds a `peer start` command that uses the demo engine. `number` gives the agent its own
 /// address, socket and data directory.
-pub fn command(dir: &Path, number: usize, more: &[&str]) -> Command {
+pub fn command(dir: &Path, number: usize, extra_args: &[&str]) -> Command {
     let ip = address(number);
     let listen = SocketAddr::new(ip, free_udp_port(ip).unwrap()).to_string();
     let mut command = Command::new(env!("CARGO_BIN_EXE_peer"));
     command.args(["start", "--engine", "demo", "--mesh", "userspace", "--hostname", &format!("node{number}")]);
     command.args(["--listen-addr", &listen, "--publish-addr", &ip.to_string()]);
     command.arg("--socket").arg(dir.join(format!("{number}.sock")));
-    command.arg("--data-dir").arg(dir.join(format!("data{number}"))).args(more);
+    command.arg("--data-dir").arg(dir.join(format!("data{number}"))).args(extra_args);
     command.current_dir(dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     command
 }
 
-pub async fn spawn(mut command: Command, socket: PathBuf) -> Process {
-    let process = Process { child: command.spawn().unwrap(), socket };
+pub async fn spawn(mut command: Command, socket: PathBuf) -> AgentProcess {
+    let process = AgentProcess { child: command.spawn().unwrap(), socket };
     let deadline = Instant::now() + DEADLINE;
     while std::os::unix::net::UnixStream::connect(&process.socket).is_err() {
         assert!(Instant::now() < deadline, "timed out waiting for the agent's socket");
@@ -142,19 +147,19 @@ pub async fn spawn(mut command: Command, socket: PathBuf) -> Process {
     process
 }
 
-impl Process {
-    pub fn proc(&self, file: &str) -> String {
+impl AgentProcess {
+    pub fn proc_path(&self, file: &str) -> String {
         format!("/proc/{}/{file}", self.child.id())
     }
 
     pub fn resident_kib(&self) -> u64 {
-        let status = std::fs::read_to_string(self.proc("status")).unwrap();
+        let status = std::fs::read_to_string(self.proc_path("status")).unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
         line.trim().trim_end_matches(" kB").trim().parse().unwrap()
     }
 
     pub fn descriptors(&self) -> usize {
-        std::fs::read_dir(self.proc("fd")).unwrap().count()
+        std::fs::read_dir(self.proc_path("fd")).unwrap().count()
     }
 
     /// Runs the `peer` CLI against this agent. Returns whether it succeeded, and its stdout and
@@ -170,9 +175,9 @@ impl Process {
         use std::io::{Read, Write};
         let mut stream = std::os::unix::net::UnixStream::connect(&self.socket).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: peer\r\nConnection: close\r\n\r\n").unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        let (_, body) = answer.split_once("\r\n\r\n").unwrap();
-        serde_json::from_str(body.trim()).unwrap_or_else(|error| panic!("{path}: {error}: {answer}"))
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (_, body) = response.split_once("\r\n\r\n").unwrap();
+        serde_json::from_str(body.trim()).unwrap_or_else(|error| panic!("{path}: {error}: {response}"))
     }
 }

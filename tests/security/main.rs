@@ -8,10 +8,10 @@
 #[path = "../net_support/mod.rs"]
 mod net_support;
 
-mod harness;
 mod floods;
-mod joining;
 mod forgery;
+mod harness;
+mod joining;
 mod path_traversal;
 mod process;
 mod removed;

@@ -7,7 +7,7 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-const ELSEWHERE: [&str; 7] = ["../up", "..", "/etc/passwd", "a/../../b", "a/b", "a\\..\\b", "a\u{0}b"];
+const UNSAFE_NAMES: [&str; 7] = ["../up", "..", "/etc/passwd", "a/../../b", "a/b", "a\\..\\b", "a\u{0}b"];
 
 fn post(socket: &Path, path: &str, body: &Value) -> (u16, String) {
     let body = body.to_string();
@@ -15,9 +15,9 @@ fn post(socket: &Path, path: &str, body: &Value) -> (u16, String) {
     let head =
         format!("POST {path} HTTP/1.1\r\nHost: peer\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
     stream.write_all(format!("{head}{body}").as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    (answer[9..12].parse().unwrap(), answer.split_once("\r\n\r\n").unwrap().1.to_owned())
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    (response[9..12].parse().unwrap(), response.split_once("\r\n\r\n").unwrap().1.to_owned())
 }
 
 fn service(name: &str, container: Value) -> Value {
@@ -27,11 +27,11 @@ fn service(name: &str, container: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_name_leads_anywhere() {
+async fn names_with_path_traversal_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let agent = spawn(command(dir.path(), 1, &["--dashboard", "none"]), dir.path().join("1.sock")).await;
     let socket = &agent.socket;
-    for name in ELSEWHERE {
+    for name in UNSAFE_NAMES {
         for (path, body) in [
             ("/services/create", service(name, json!({}))),
             ("/secrets/create", json!({"Name": name, "Data": "eA=="})),
@@ -46,27 +46,27 @@ async fn no_name_leads_anywhere() {
             assert_eq!(status, 400, "{path} {body}: {text}");
         }
     }
-    let (status, made) = post(socket, "/secrets/create", &json!({"Name": "key", "Data": "eA=="}));
-    assert_eq!(status, 201, "{made}");
-    let id = serde_json::from_str::<Value>(&made).unwrap()["ID"].clone();
-    let as_file = |target: &str| {
+    let (status, created) = post(socket, "/secrets/create", &json!({"Name": "key", "Data": "eA=="}));
+    assert_eq!(status, 201, "{created}");
+    let id = serde_json::from_str::<Value>(&created).unwrap()["ID"].clone();
+    let service_with_secret_at = |target: &str| {
         let file = json!({"Name": target, "UID": "0", "GID": "0", "Mode": 292});
         service("web", json!({"Secrets": [{"SecretID": id, "SecretName": "key", "File": file}]}))
     };
     for target in ["../key", "a/../../key", "..", "/run/../etc/key", "key/"] {
-        let (status, text) = post(socket, "/services/create", &as_file(target));
+        let (status, text) = post(socket, "/services/create", &service_with_secret_at(target));
         assert!(status == 400 && text.contains(".."), "{target}: {status} {text}");
     }
     // Docker allows an absolute target inside the container.
-    assert_eq!(post(socket, "/services/create", &as_file("/etc/app/key")).0, 201);
+    assert_eq!(post(socket, "/services/create", &service_with_secret_at("/etc/app/key")).0, 201);
     let bind = service("binds", json!({"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}));
     assert_eq!(post(socket, "/services/create", &bind).0, 201, "a bind mount may use any path, as in Docker");
     for stack in ["../x", "a/b", ".."] {
-        let (done, text) = agent.peer(&["stack", "ps", stack]);
-        assert!(!done && text.contains("invalid value"), "{stack}: {text}");
+        let (success, text) = agent.peer(&["stack", "ps", stack]);
+        assert!(!success && text.contains("invalid value"), "{stack}: {text}");
     }
     for client in ["../x", "a/b", "a.b"] {
-        let (done, text) = agent.peer(&["cert", "issue", "--client", client, "--out", "certs"]);
-        assert!(!done && text.contains("not a valid client name"), "{client}: {text}");
+        let (success, text) = agent.peer(&["cert", "issue", "--client", client, "--out", "certs"]);
+        assert!(!success && text.contains("not a valid client name"), "{client}: {text}");
     }
 }

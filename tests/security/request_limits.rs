@@ -3,8 +3,8 @@
 //! `net_links.rs` and `net_join.rs` cover messages between members and before a handshake.
 //! `floods.rs` covers connection floods.
 
-use crate::harness::{Process, command, spawn, start, without_a_core};
-use crate::net_support::{DEADLINE, Rogue, until};
+use crate::harness::{AgentProcess, command, spawn, start, start_transport_only};
+use crate::net_support::{DEADLINE, RogueClient, until};
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
 use std::io::{Read, Write};
@@ -13,11 +13,11 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
 
-async fn agent(dir: &Path) -> Process {
+async fn start_agent(dir: &Path) -> AgentProcess {
     spawn(command(dir, 1, &["--dashboard", "none"]), dir.join("1.sock")).await
 }
 
-fn connect(agent: &Process) -> UnixStream {
+fn connect(agent: &AgentProcess) -> UnixStream {
     let stream = UnixStream::connect(&agent.socket).unwrap();
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     stream.set_write_timeout(Some(DEADLINE)).unwrap();
@@ -26,51 +26,54 @@ fn connect(agent: &Process) -> UnixStream {
 
 /// Sends `head`, then repeats `chunk` until the agent closes the connection. Returns the number of
 /// chunk bytes written and the response.
-fn endless(agent: &Process, head: &str, piece: &[u8]) -> (usize, String) {
-    const TOO_MUCH: usize = 256 * 1024 * 1024;
+fn send_endless_request(agent: &AgentProcess, head: &str, chunk: &[u8]) -> (usize, String) {
+    const MAX_BYTES: usize = 256 * 1024 * 1024;
     let mut stream = connect(agent);
     stream.write_all(head.as_bytes()).unwrap();
-    let mut taken = 0;
-    while !piece.is_empty() && taken < TOO_MUCH && stream.write_all(piece).is_ok() {
-        taken += piece.len();
+    let mut bytes_sent = 0;
+    while !chunk.is_empty() && bytes_sent < MAX_BYTES && stream.write_all(chunk).is_ok() {
+        bytes_sent += chunk.len();
     }
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // The read may fail, because the agent can close the connection with unread data.
-    let _ = stream.read_to_end(&mut answer);
-    (taken, String::from_utf8_lossy(&answer).into_owned())
+    let _ = stream.read_to_end(&mut response);
+    (bytes_sent, String::from_utf8_lossy(&response).into_owned())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_without_end_are_ended_and_others_are_served() {
+async fn endless_requests_are_aborted_and_other_clients_are_served() {
     const MIB: usize = 1024 * 1024;
     let dir = tempfile::tempdir().unwrap();
-    let agent = agent(dir.path()).await;
+    let agent = start_agent(dir.path()).await;
     let before = agent.resident_kib();
     let _silent: Vec<UnixStream> = (0..500).map(|_| connect(&agent)).collect();
-    let piece = vec![b'a'; 64 * 1024];
+    let filler = vec![b'a'; 64 * 1024];
 
-    let (taken, answer) = endless(&agent, "GET /", &piece);
-    assert!(taken < 8 * MIB, "the agent accepted a request line of {taken} bytes");
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 4"), "{answer}");
+    let (bytes_sent, response) = send_endless_request(&agent, "GET /", &filler);
+    assert!(bytes_sent < 8 * MIB, "the agent accepted a request line of {bytes_sent} bytes");
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{response}");
 
     let header: Vec<u8> = b"X-More: and more\r\n".repeat(1_000);
-    let (taken, answer) = endless(&agent, "GET /_ping HTTP/1.1\r\nHost: peer\r\n", &header);
-    assert!(taken < 8 * MIB, "the agent accepted {taken} bytes of headers");
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431"), "{answer}");
+    let (bytes_sent, response) = send_endless_request(&agent, "GET /_ping HTTP/1.1\r\nHost: peer\r\n", &header);
+    assert!(bytes_sent < 8 * MIB, "the agent accepted {bytes_sent} bytes of headers");
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 431"), "{response}");
 
-    let chunk = [b"10000\r\n", piece.as_slice(), b"\r\n"].concat();
-    let (taken, answer) =
-        endless(&agent, "POST /services/create HTTP/1.1\r\nHost: peer\r\nTransfer-Encoding: chunked\r\n\r\n", &chunk);
-    assert!(taken < 16 * MIB, "the agent accepted a body of {taken} bytes");
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 413"), "{answer}");
+    let chunk = [b"10000\r\n", filler.as_slice(), b"\r\n"].concat();
+    let (bytes_sent, response) = send_endless_request(
+        &agent,
+        "POST /services/create HTTP/1.1\r\nHost: peer\r\nTransfer-Encoding: chunked\r\n\r\n",
+        &chunk,
+    );
+    assert!(bytes_sent < 16 * MIB, "the agent accepted a body of {bytes_sent} bytes");
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 413"), "{response}");
 
     let head = format!("POST /services/create HTTP/1.1\r\nHost: peer\r\nContent-Length: {}\r\n\r\n", usize::MAX / 2);
-    let (taken, answer) = endless(&agent, &head, &piece);
-    assert!(taken < 16 * MIB, "the agent accepted a body of {taken} bytes");
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 413"), "{answer}");
+    let (bytes_sent, response) = send_endless_request(&agent, &head, &filler);
+    assert!(bytes_sent < 16 * MIB, "the agent accepted a body of {bytes_sent} bytes");
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 413"), "{response}");
 
-    let (_, answer) = endless(&agent, "\u{16}\u{3}\u{1}\u{2}\u{0} not HTTP at all\r\n\r\n", b"");
-    assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
+    let (_, response) = send_endless_request(&agent, "\u{16}\u{3}\u{1}\u{2}\u{0} not HTTP at all\r\n\r\n", b"");
+    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
 
     assert!(agent.peer(&["node", "ls"]).0);
     let growth = agent.resident_kib().saturating_sub(before);
@@ -78,11 +81,11 @@ async fn requests_without_end_are_ended_and_others_are_served() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tunnels_to_nowhere_end_and_hold_up_no_message() {
+async fn invalid_tunnels_are_closed_and_block_no_messages() {
     let dir = tempfile::tempdir().unwrap();
-    let one = start(dir.path(), 1, None).await;
-    let identity = one.joined_with(&one.token().await).await.unwrap().identity;
-    let conn = Rogue::new(Some(&identity), b"peer/1").call_as_member(one.id(), one.agent.addr).await;
+    let node = start(dir.path(), 1, None).await;
+    let identity = node.try_join(&node.token().await).await.unwrap().identity;
+    let conn = RogueClient::new(Some(&identity), b"peer/1").dial_as_member(node.id(), node.agent.addr).await;
     let mut streams = Vec::new();
     for kind in 0..=255u8 {
         // This stream never sends a header. QUIC opens it on the agent as soon as a later stream
@@ -97,16 +100,16 @@ async fn tunnels_to_nowhere_end_and_hold_up_no_message() {
         }
     }
     // The open streams must not block messages from other members.
-    let other = without_a_core(one.joined_with(&one.token().await).await.unwrap().identity);
-    let refused = one.ask(|core| core.cluster().refused_records).await;
-    other.net.send(one.id(), one.agent.addr, codec::encode(&Message::Compare { hash: 1 }), false);
-    until("the other member is connected", || other.net.is_connected(one.id())).await;
-    assert_eq!(one.ask(|core| core.cluster().refused_records).await, refused);
+    let other = start_transport_only(node.try_join(&node.token().await).await.unwrap().identity);
+    let rejected_before = node.query(|core| core.cluster().rejected_records).await;
+    other.net.send(node.id(), node.agent.addr, codec::encode(&Message::CompareHash { hash: 1 }), false);
+    until("the other member is connected", || other.net.is_connected(node.id())).await;
+    assert_eq!(node.query(|core| core.cluster().rejected_records).await, rejected_before);
     for (kind, _send, mut recv) in streams {
-        let ends = timeout(DEADLINE, recv.read_to_end(1_000));
-        let said = ends.await.unwrap_or_else(|_| panic!("the agent never closed a stream of kind {kind}"));
+        let read = timeout(DEADLINE, recv.read_to_end(1_000));
+        let result = read.await.unwrap_or_else(|_| panic!("the agent never closed a stream of kind {kind}"));
         // Some streams get a short error response, such as "no such replica" or "no such task".
-        assert!(said.is_err() || said.is_ok_and(|bytes| bytes.len() < 200), "kind {kind}");
+        assert!(result.is_err() || result.is_ok_and(|bytes| bytes.len() < 200), "kind {kind}");
     }
     assert!(timeout(Duration::from_millis(1), conn.closed()).await.is_err(), "the connection must stay open");
 }

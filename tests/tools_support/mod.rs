@@ -3,36 +3,36 @@
 
 use peer_core::Core;
 use peer_core::view::TaskView;
-use peer_demo::Demo;
+use peer_demo::DemoCluster;
 use peer_model::task::TaskPhase;
 use std::process::Output;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A demo cluster and the CLI program under test.
-pub struct Tools {
+pub struct CliHarness {
     program: &'static str,
-    pub demo: Demo,
+    pub demo: DemoCluster,
     /// The CLI's working directory, also used as `DOCKER_CONFIG`.
     pub dir: tempfile::TempDir,
 }
 
-impl Tools {
+impl CliHarness {
     pub async fn start(program: &'static str, nodes: usize) -> Self {
-        let demo = Demo::start(nodes).await.unwrap();
+        let demo = DemoCluster::start(nodes).await.unwrap();
         demo.wait_formed(nodes).await.unwrap();
         Self { program, demo, dir: tempfile::tempdir().unwrap() }
     }
 
-    pub fn file(&self, name: &str, content: &str) {
+    pub fn write_file(&self, name: &str, content: &str) {
         std::fs::write(self.dir.path().join(name), content).unwrap();
     }
 
     /// Builds a command that runs `program` against the given node. `args` is split at spaces.
-    pub fn command_of(&self, program: &str, node: usize, args: &str) -> Command {
+    pub fn command(&self, program: &str, node: usize, args: &str) -> Command {
         let mut command = Command::new(program);
         command.env("DOCKER_CONFIG", self.dir.path()).env_remove("DOCKER_CONTEXT").env_remove("DOCKER_HOST");
         command.env_remove("PEER_HOST").current_dir(self.dir.path()).kill_on_drop(true);
@@ -41,48 +41,49 @@ impl Tools {
     }
 
     pub async fn output(&self, node: usize, args: &str) -> Output {
-        let running = self.command_of(self.program, node, args).output();
-        tokio::time::timeout(PATIENCE, running).await.unwrap_or_else(|_| panic!("{args} timed out")).unwrap()
+        let pending_output = self.command(self.program, node, args).output();
+        tokio::time::timeout(WAIT_TIMEOUT, pending_output).await.unwrap_or_else(|_| panic!("{args} timed out")).unwrap()
     }
 
     /// Runs the CLI and returns whether it succeeded, its standard output and its standard error.
-    pub async fn said(&self, node: usize, args: &str) -> (bool, String, String) {
+    pub async fn try_run(&self, node: usize, args: &str) -> (bool, String, String) {
         let output = self.output(node, args).await;
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let (out, err) = (text(&output.stdout), text(&output.stderr));
-        println!("$ {args}\n{out}{err}");
-        (output.status.success(), out, err)
+        let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+        println!("$ {args}\n{stdout}{stderr}");
+        (output.status.success(), stdout, stderr)
     }
 
     /// Runs the CLI, asserts that it succeeds and returns its standard output.
     pub async fn run(&self, node: usize, args: &str) -> String {
-        let (success, out, err) = self.said(node, args).await;
-        assert!(success, "{args}: {out}{err}");
-        out
+        let (success, stdout, stderr) = self.try_run(node, args).await;
+        assert!(success, "{args}: {stdout}{stderr}");
+        stdout
     }
 
     /// Runs the CLI, asserts that it fails and returns its standard error.
-    pub async fn refused(&self, node: usize, args: &str) -> String {
-        let (success, out, err) = self.said(node, args).await;
-        assert!(!success, "{args} should fail: {out}");
-        err
+    pub async fn run_failing(&self, node: usize, args: &str) -> String {
+        let (success, stdout, stderr) = self.try_run(node, args).await;
+        assert!(!success, "{args} should fail: {stdout}");
+        stderr
     }
 
-    pub async fn ask<T: Send + 'static>(&self, node: usize, question: impl FnOnce(&Core) -> T + Send + 'static) -> T {
-        self.demo.agent(node).unwrap().handle.query(question).await.unwrap()
+    pub async fn query<T: Send + 'static>(&self, node: usize, query_fn: impl FnOnce(&Core) -> T + Send + 'static) -> T {
+        self.demo.agent(node).unwrap().handle.query(query_fn).await.unwrap()
     }
 
     /// Waits until the service has exactly `count` live tasks, all running, and returns them.
-    pub async fn running(&self, service: &'static str, count: usize) -> Vec<TaskView> {
-        let deadline = Instant::now() + PATIENCE;
+    pub async fn wait_for_running(&self, service: &'static str, count: usize) -> Vec<TaskView> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let tasks = self.ask(0, move |core| {
-                let of_it = core.tasks().into_iter().filter(|t| t.service_name == service && t.task.desired.is_live());
-                of_it.collect::<Vec<_>>()
+            let tasks = self.query(0, move |core| {
+                let live_tasks =
+                    core.tasks().into_iter().filter(|t| t.service_name == service && t.task.desired.is_live());
+                live_tasks.collect::<Vec<_>>()
             });
             let tasks = tasks.await;
-            let runs = |t: &&TaskView| t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running);
-            if tasks.len() == count && tasks.iter().filter(runs).count() == count {
+            let is_running = |t: &&TaskView| t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running);
+            if tasks.len() == count && tasks.iter().filter(is_running).count() == count {
                 return tasks;
             }
             assert!(Instant::now() < deadline, "{service}: {tasks:#?}");

@@ -2,14 +2,14 @@
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use netsim::sim::generate::{self, Profile, Size};
-use netsim::sim::timeline;
+use netsim::sim::coverage::Coverage;
+use netsim::sim::detection_rates::DetectionRates;
+use netsim::sim::generate::{self, Profile, RunSize};
 use netsim::sim::plan::{MAX_NODES, MAX_SECS, Plan};
-use netsim::sim::coverage::Probes;
-use netsim::sim::detection_rates::Rates;
-use netsim::sim::run::{Outcome, Tell, run};
+use netsim::sim::run::{Outcome, TraceLevel, run};
 use netsim::sim::scale;
 use netsim::sim::shrink::shrink;
+use netsim::sim::timeline;
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::ops::Range;
@@ -52,7 +52,7 @@ struct Cli {
 }
 
 #[derive(clap::Args, Clone)]
-struct What {
+struct PlanArgs {
     /// Which faults a plan generated from a seed contains
     ///
     /// calm:   no faults
@@ -75,11 +75,11 @@ struct What {
     secs: u64,
     /// Inject the known bug with this name (requires `--features inject-bugs`)
     #[arg(long, value_name = "BUG")]
-    plant: Option<String>,
+    inject: Option<String>,
 }
 
 #[derive(clap::Args)]
-struct Sweep {
+struct SweepArgs {
     /// Seeds to run, from A up to but not including B
     #[arg(long, value_name = "A..B", required_unless_present = "commit")]
     seeds: Option<String>,
@@ -87,7 +87,7 @@ struct Sweep {
     #[arg(long, conflicts_with = "seeds")]
     commit: Option<String>,
     #[command(flatten)]
-    what: What,
+    plan_args: PlanArgs,
     /// Number of threads
     #[arg(long, default_value_t = 1)]
     jobs: usize,
@@ -96,7 +96,7 @@ struct Sweep {
     cpu_secs: Option<f64>,
     /// Run every Nth seed twice to check determinism; 0 disables the check
     #[arg(long, value_name = "N", default_value_t = 50)]
-    twice: u64,
+    recheck_every: u64,
     /// Stop after this many failed runs
     #[arg(long, default_value_t = 10)]
     failures: u64,
@@ -104,7 +104,7 @@ struct Sweep {
     ///
     /// A regression usually fails many runs. One failure in thousands is probably an older bug.
     #[arg(long, default_value_t = 0)]
-    rare: u64,
+    allowed_failures: u64,
     /// Fail if a coverage probe (a named rare code path) was not reached in any run
     #[arg(long)]
     probes: bool,
@@ -117,16 +117,16 @@ enum Command {
         /// Seed from which the plan is generated
         seed: u64,
         #[command(flatten)]
-        what: What,
+        plan_args: PlanArgs,
     },
     /// Run many seeds and print statistics and coverage
-    Sweep(Sweep),
+    Sweep(SweepArgs),
     /// Run a seed or a plan file and print its event log
     Replay {
         /// A seed, or the path of a TOML plan file
         plan: String,
         #[command(flatten)]
-        what: What,
+        plan_args: PlanArgs,
         /// Also print each record write and each failed client request
         #[arg(long)]
         verbose: bool,
@@ -136,7 +136,7 @@ enum Command {
         /// A seed, or the path of a TOML plan file
         plan: String,
         #[command(flatten)]
-        what: What,
+        plan_args: PlanArgs,
         /// Write the reduced plan to this file instead of standard output
         #[arg(long)]
         out: Option<PathBuf>,
@@ -149,13 +149,13 @@ enum Command {
         /// A seed, or the path of a TOML plan file
         plan: String,
         #[command(flatten)]
-        what: What,
+        plan_args: PlanArgs,
         /// Run the plan and write its timeline to this self-contained HTML file
         #[arg(long)]
         html: Option<PathBuf>,
     },
     /// Inject each known bug and report how many seeds detect it (requires `--features inject-bugs`)
-    Planted {
+    Injected {
         /// Inject only the bug with this name
         #[arg(long)]
         bug: Option<String>,
@@ -173,7 +173,7 @@ enum Command {
     Scale {
         /// Cluster sizes, each optionally with its own rows, for example 100,3000:idle+update
         #[arg(long, value_delimiter = ',', default_value = "100,1000")]
-        nodes: Vec<scale::Size>,
+        nodes: Vec<scale::ClusterSize>,
         /// Measure only these rows (default: all)
         ///
         /// idle:            traffic of an idle cluster
@@ -197,7 +197,7 @@ enum Command {
         crashes: usize,
         /// Number of leader crashes for the failover row
         #[arg(long, default_value_t = 20)]
-        holders: usize,
+        leader_crashes: usize,
         /// Packet loss rates in permille, for the detect and false-positives rows
         #[arg(long, value_delimiter = ',', default_value = "0,10,50,100")]
         losses: Vec<u32>,
@@ -215,7 +215,7 @@ fn inject_bug(name: &str) -> Result<()> {
         .iter()
         .find(|b| b.name() == name)
         .with_context(|| format!("unknown bug name {name:?}"))?;
-    peer_model::injected_bugs::plant(Some(*bug));
+    peer_model::injected_bugs::inject(Some(*bug));
     Ok(())
 }
 
@@ -224,81 +224,81 @@ fn inject_bug(name: &str) -> Result<()> {
     bail!("cannot inject {name}: rebuild netsim with `--features inject-bugs`")
 }
 
-fn plan_of(text: &str, what: &What) -> Result<Plan> {
+fn load_plan(text: &str, plan_args: &PlanArgs) -> Result<Plan> {
     if let Ok(seed) = text.parse() {
-        return drawn(seed, what);
+        return generate_plan(seed, plan_args);
     }
-    if let Some(name) = &what.plant {
+    if let Some(name) = &plan_args.inject {
         inject_bug(name)?;
     }
     let read = || -> Result<Plan> { Ok(Plan::parse(&std::io::read_to_string(std::fs::File::open(text)?)?)?) };
     read().with_context(|| format!("{text} is neither a seed nor a readable plan file"))
 }
 
-fn drawn(seed: u64, what: &What) -> Result<Plan> {
-    if let Some(name) = &what.plant {
+fn generate_plan(seed: u64, plan_args: &PlanArgs) -> Result<Plan> {
+    if let Some(name) = &plan_args.inject {
         inject_bug(name)?;
     }
-    let Some(profile) = Profile::parse(&what.profile) else {
-        bail!("--profile {} only works with `netsim sweep`: choose a single profile", what.profile)
+    let Some(profile) = Profile::parse(&plan_args.profile) else {
+        bail!("--profile {} only works with `netsim sweep`: choose a single profile", plan_args.profile)
     };
-    Ok(generate::draw(seed, profile, Size { nodes: what.nodes as usize, secs: what.secs }))
+    Ok(generate::generate_plan(seed, profile, RunSize { nodes: plan_args.nodes as usize, secs: plan_args.secs }))
 }
 
-fn verdict(outcome: &Outcome) -> String {
+fn summarize(outcome: &Outcome) -> String {
     match &outcome.violation {
-        Some(v) => format!("VIOLATION {} at {:.6} s: {}", v.law, v.at_us as f64 / 1e6, v.text),
+        Some(v) => format!("VIOLATION {} at {:.6} s: {}", v.invariant, v.at_us as f64 / 1e6, v.message),
         None => format!(
             "ok: converged {} s after the faults ended; {} events, {} client requests served, {} unserved (allowed), {} messages",
-            outcome.settle_secs, outcome.events, outcome.requests, outcome.failed_requests, outcome.messages
+            outcome.convergence_secs, outcome.events, outcome.requests, outcome.failed_requests, outcome.messages
         ),
     }
 }
 
 /// Installs a panic hook that exits quietly when stdout is closed, as with `netsim ... | head`.
-fn end_with_the_reader() {
-    let tell = std::panic::take_hook();
+fn exit_on_closed_stdout() {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if panic.payload_as_str().is_some_and(|text| text.starts_with("failed printing to stdout")) {
             std::process::exit(1);
         }
-        tell(panic);
+        default_hook(panic);
     }));
 }
 
 fn main() -> Result<()> {
-    end_with_the_reader();
+    exit_on_closed_stdout();
     // The panic hook prints the location of a panic in a core. The violation contains only its
     // message.
     match Cli::parse().command {
-        Command::Run { seed, what } => {
-            let outcome = run(&drawn(seed, &what)?, Tell::Nothing);
-            println!("seed {seed} hash {:016x} {}", outcome.hash, verdict(&outcome));
-            finish(outcome.violation.is_none())
+        Command::Run { seed, plan_args } => {
+            let outcome = run(&generate_plan(seed, &plan_args)?, TraceLevel::Off);
+            println!("seed {seed} hash {:016x} {}", outcome.hash, summarize(&outcome));
+            exit_if_failed(outcome.violation.is_none())
         }
-        Command::Sweep(how) => sweep(&how),
-        Command::Replay { plan, what, verbose } => {
-            let tell = if verbose { Tell::Everything } else { Tell::Story };
-            let outcome = run(&plan_of(&plan, &what)?, tell);
-            print!("{}", outcome.trace);
-            println!("hash {:016x} {}", outcome.hash, verdict(&outcome));
-            finish(outcome.violation.is_none())
+        Command::Sweep(args) => sweep(&args),
+        Command::Replay { plan, plan_args, verbose } => {
+            let trace_level = if verbose { TraceLevel::Verbose } else { TraceLevel::Events };
+            let outcome = run(&load_plan(&plan, &plan_args)?, trace_level);
+            print!("{}", outcome.trace_text);
+            println!("hash {:016x} {}", outcome.hash, summarize(&outcome));
+            exit_if_failed(outcome.violation.is_none())
         }
-        Command::Shrink { plan, what, out, runs } => {
-            let plan = plan_of(&plan, &what)?;
-            let first = run(&plan, Tell::Nothing);
-            let Some(broken) = first.violation else { bail!("nothing to shrink: this plan violates no invariant") };
+        Command::Shrink { plan, plan_args, out, runs } => {
+            let plan = load_plan(&plan, &plan_args)?;
+            let first = run(&plan, TraceLevel::Off);
+            let Some(violation) = first.violation else { bail!("nothing to shrink: this plan violates no invariant") };
             // Create the file first, so that a bad path fails before minutes of work.
             let out =
                 out.map(|path| std::fs::File::create(&path).with_context(|| path.display().to_string())).transpose()?;
-            let mut tell = |p: &Plan| {
+            let mut on_progress = |p: &Plan| {
                 eprintln!("{} faults, {} operations, {} nodes, {} s", p.faults.len(), p.ops.len(), p.nodes, p.secs);
             };
-            let (mut small, took) = shrink(&plan, &broken.law, runs, &mut tell);
-            small.guards.clone_from(&broken.law);
-            small.story = run(&small, Tell::Nothing).violation.map(|v| v.text).unwrap_or_default();
-            eprintln!("{took} runs");
-            let text = small.to_toml()?;
+            let (mut shrunk, runs_used) = shrink(&plan, &violation.invariant, runs, &mut on_progress);
+            shrunk.invariant.clone_from(&violation.invariant);
+            shrunk.description = run(&shrunk, TraceLevel::Off).violation.map(|v| v.message).unwrap_or_default();
+            eprintln!("{runs_used} runs");
+            let text = shrunk.to_toml()?;
             match out {
                 Some(mut file) => std::io::Write::write_all(&mut file, text.as_bytes())?,
                 None => print!("{text}"),
@@ -306,66 +306,68 @@ fn main() -> Result<()> {
             Ok(())
         }
         Command::Model(model) => {
-            if let Some(name) = &model.plant {
+            if let Some(name) = &model.inject {
                 inject_bug(name)?;
             }
-            finish(netsim::model_check::cli::run(&model)?)
+            exit_if_failed(netsim::model_check::cli::run(&model)?)
         }
-        Command::Scale { nodes, rows, seed, hours, crashes, holders, losses, json } => {
-            measure(&nodes, &scale::Options { seed, rows, hours, crashes, holders, losses }, json)
+        Command::Scale { nodes, rows, seed, hours, crashes, leader_crashes, losses, json } => {
+            run_scale_benchmark(&nodes, &scale::Options { seed, rows, hours, crashes, leader_crashes, losses }, json)
         }
-        Command::Planted { bug: Some(bug), seeds, .. } => {
+        Command::Injected { bug: Some(bug), seeds, .. } => {
             inject_bug(&bug)?;
-            let rates = Rates::measure(seeds);
+            let rates = DetectionRates::measure(seeds);
             println!("{bug}: {rates}");
-            finish(rates.is_caught())
+            exit_if_failed(rates.is_detected())
         }
-        Command::Planted { bug: None, seeds, jobs } => planted(seeds, jobs),
+        Command::Injected { bug: None, seeds, jobs } => measure_detection_rates(seeds, jobs),
         Command::Lab(lab) => netsim::lab::cli::run(lab),
-        Command::Show { plan, what, html: Some(path) } => {
-            let (name, plan) = (plan.clone(), plan_of(&plan, &what)?);
-            let outcome = run(&plan, Tell::Story);
+        Command::Show { plan, plan_args, html: Some(path) } => {
+            let (name, plan) = (plan.clone(), load_plan(&plan, &plan_args)?);
+            let outcome = run(&plan, TraceLevel::Events);
             let title = format!("netsim {name}, profile {}, {} nodes", plan.profile, plan.nodes);
-            let page = timeline::draw(&outcome.story, &title, &verdict(&outcome), outcome.violation.is_some());
+            let html_page =
+                timeline::render_html(&outcome.trace, &title, &summarize(&outcome), outcome.violation.is_some());
             use std::io::Write as _;
-            std::fs::File::create(path)?.write_all(page.as_bytes())?;
+            std::fs::File::create(path)?.write_all(html_page.as_bytes())?;
             Ok(())
         }
-        Command::Show { plan, what, html: None } => {
-            print!("{}", plan_of(&plan, &what)?.to_toml()?);
+        Command::Show { plan, plan_args, html: None } => {
+            print!("{}", load_plan(&plan, &plan_args)?.to_toml()?);
             Ok(())
         }
     }
 }
 
-fn measure(sizes: &[scale::Size], options: &scale::Options, json: bool) -> Result<()> {
+fn run_scale_benchmark(sizes: &[scale::ClusterSize], options: &scale::Options, json: bool) -> Result<()> {
     let mut rows = sizes.iter().flat_map(|size| &size.rows).chain(&options.rows);
     if let Some(row) = rows.find(|row| !scale::ROWS.contains(&row.as_str())) {
         bail!("unknown row {row:?}; valid rows: {}", scale::ROWS.join(", "));
     }
-    let mut all = Vec::new();
-    for scale::Size { nodes, rows } in sizes {
+    let mut figures = Vec::new();
+    for scale::ClusterSize { nodes, rows } in sizes {
         let rows = if rows.is_empty() { &options.rows } else { rows };
         let options = &scale::Options { rows: rows.clone(), ..options.clone() };
-        let began = cpu_seconds();
-        let mut tell = |f: &scale::Figure| {
-            eprintln!("{:>7.1} CPU-s  {} nodes, {}: {}", cpu_seconds() - began, f.nodes, f.row, f.text);
+        let cpu_start = cpu_seconds();
+        let mut on_progress = |f: &scale::Measurement| {
+            eprintln!("{:>7.1} CPU-s  {} nodes, {}: {}", cpu_seconds() - cpu_start, f.nodes, f.row, f.text);
         };
         if options.rows.is_empty() || options.rows.iter().any(|row| row != "schedule") {
-            all.extend(scale::measure(*nodes, options, &mut tell));
+            figures.extend(scale::measure(*nodes, options, &mut on_progress));
         }
         if options.rows.is_empty() || options.rows.iter().any(|row| row == "schedule") {
-            let figure = scale::place(*nodes, cpu_seconds).context("scheduler benchmark: a core failed to boot")?;
-            tell(&figure);
-            all.push(figure);
+            let figure =
+                scale::measure_scheduling(*nodes, cpu_seconds).context("scheduler benchmark: a core failed to boot")?;
+            on_progress(&figure);
+            figures.push(figure);
         }
     }
     if json {
-        println!("{}", serde_json::to_string_pretty(&all)?);
+        println!("{}", serde_json::to_string_pretty(&figures)?);
     } else {
-        print!("{}", scale::table(&all));
+        print!("{}", scale::table(&figures));
     }
-    finish(all.iter().all(|figure| figure.row != "VIOLATION"))
+    exit_if_failed(figures.iter().all(|figure| figure.row != "VIOLATION"))
 }
 
 /// Returns the injected bugs that the simulator is expected to detect.
@@ -373,33 +375,36 @@ fn measure(sizes: &[scale::Size], options: &scale::Options, json: bool) -> Resul
 /// The model checker (`netsim model`) covers some lease bugs, and the lease's unit tests cover one
 /// more. The core's unit tests cover the bug in which a node does not republish a deleted task
 /// status, because no known seed triggers it.
-fn sought() -> impl Iterator<Item = peer_model::injected_bugs::Bug> {
-    use peer_model::injected_bugs::Bug::{NoDoubt, NoInsisting};
-    let elsewhere = |bug| netsim::model_check::injected_bugs::is_the_model_checks(bug) || matches!(bug, NoDoubt | NoInsisting);
-    peer_model::injected_bugs::Bug::ALL.iter().copied().filter(move |bug| !elsewhere(*bug))
+fn detectable_bugs() -> impl Iterator<Item = peer_model::injected_bugs::Bug> {
+    use peer_model::injected_bugs::Bug::{DeletedStatusNotRewritten, NoPromiseRecovery};
+    let is_covered_elsewhere = |bug| {
+        netsim::model_check::injected_bugs::needs_model_checker(bug)
+            || matches!(bug, NoPromiseRecovery | DeletedStatusNotRewritten)
+    };
+    peer_model::injected_bugs::Bug::ALL.iter().copied().filter(move |bug| !is_covered_elsewhere(*bug))
 }
 
 /// Measures the detection rate of each bug in a child process, because an injected bug is
 /// process-wide.
-fn planted(seeds: u64, jobs: usize) -> Result<()> {
+fn measure_detection_rates(seeds: u64, jobs: usize) -> Result<()> {
     if !cfg!(feature = "inject-bugs") {
         bail!("cannot inject bugs: rebuild netsim with `--features inject-bugs`");
     }
-    let me = std::env::current_exe()?;
-    let bugs = Mutex::new(sought());
+    let executable = std::env::current_exe()?;
+    let bugs = Mutex::new(detectable_bugs());
     let missed = AtomicU64::new(0);
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
                 while let Some(bug) = bugs.lock().unwrap_or_else(std::sync::PoisonError::into_inner).next() {
-                    let mut child = std::process::Command::new(&me);
+                    let mut child = std::process::Command::new(&executable);
                     child.args(["injected", "--bug", bug.name(), "--seeds", &seeds.to_string()]);
                     // Hide panic messages. A panic in a core is reported on stdout as a violation.
-                    let ended = child.stderr(std::process::Stdio::null()).output();
-                    let good = ended.as_ref().is_ok_and(|ended| ended.status.success());
-                    missed.fetch_add(u64::from(!good), Ordering::Relaxed);
-                    match ended {
-                        Ok(ended) => print!("{}", String::from_utf8_lossy(&ended.stdout)),
+                    let child_output = child.stderr(std::process::Stdio::null()).output();
+                    let success = child_output.as_ref().is_ok_and(|child_output| child_output.status.success());
+                    missed.fetch_add(u64::from(!success), Ordering::Relaxed);
+                    match child_output {
+                        Ok(child_output) => print!("{}", String::from_utf8_lossy(&child_output.stdout)),
                         Err(error) => println!("{}: {error}", bug.name()),
                     }
                 }
@@ -407,15 +412,15 @@ fn planted(seeds: u64, jobs: usize) -> Result<()> {
         }
     });
     let missed = missed.into_inner();
-    println!("{} bugs injected, {missed} not detected", sought().count());
-    finish(missed == 0)
+    println!("{} bugs injected, {missed} not detected", detectable_bugs().count());
+    exit_if_failed(missed == 0)
 }
 
-fn finish(good: bool) -> Result<()> {
-    if good { Ok(()) } else { std::process::exit(1) }
+fn exit_if_failed(success: bool) -> Result<()> {
+    if success { Ok(()) } else { std::process::exit(1) }
 }
 
-fn range(text: &str) -> Result<Range<u64>> {
+fn parse_seed_range(text: &str) -> Result<Range<u64>> {
     let (from, to) = text.split_once("..").context("--seeds must have the form A..B (B is excluded)")?;
     let seed = |text: &str| {
         text.parse::<u64>().with_context(|| format!("{text:?} is not a seed: --seeds must have the form A..B"))
@@ -428,26 +433,26 @@ fn range(text: &str) -> Result<Range<u64>> {
 }
 
 /// A sweep prints its progress once per this many runs.
-const PROGRESS: u64 = 100;
+const PROGRESS_INTERVAL_RUNS: u64 = 100;
 /// Number of seeds derived from a commit. `--cpu-secs` may end the sweep before all have run.
 const COMMIT_SEEDS: u64 = 500;
 
 #[derive(Default)]
-struct Total {
+struct SweepTotals {
     node_secs: u64,
     runs: u64,
-    probes: Probes,
-    slowest: (u64, u64),
-    settle: Vec<u64>,
+    probes: Coverage,
+    most_events: (u64, u64),
+    convergence_secs: Vec<u64>,
     /// For each invariant, the seconds it needed to hold again after the faults. Contains one entry
     /// per run in which it did not hold immediately.
-    pending: BTreeMap<&'static str, Vec<u64>>,
+    recovery_secs: BTreeMap<&'static str, Vec<u64>>,
     requests: u64,
     failed_requests: u64,
 }
 
 /// Derives a seed range from a commit hash. The range avoids the small seeds that tests use.
-fn slice_of(commit: &str) -> Result<Range<u64>> {
+fn seeds_for_commit(commit: &str) -> Result<Range<u64>> {
     let digits = commit.get(..12).filter(|_| commit.len() >= 40);
     let number = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
     let number = number.with_context(|| format!("{commit:?} is not a full commit hash: use `git rev-parse HEAD`"))?;
@@ -455,116 +460,124 @@ fn slice_of(commit: &str) -> Result<Range<u64>> {
     Ok(first..first + COMMIT_SEEDS)
 }
 
-fn sweep(how: &Sweep) -> Result<()> {
-    let range = match (&how.seeds, &how.commit) {
-        (Some(seeds), _) => range(seeds)?,
-        (None, Some(commit)) => slice_of(commit)?,
+fn sweep(args: &SweepArgs) -> Result<()> {
+    let range = match (&args.seeds, &args.commit) {
+        (Some(seeds), _) => parse_seed_range(seeds)?,
+        (None, Some(commit)) => seeds_for_commit(commit)?,
         (None, None) => bail!("no seeds given: pass --seeds or --commit"),
     };
-    let what = &how.what;
-    let profiles: Vec<String> = match what.profile.as_str() {
+    let plan_args = &args.plan_args;
+    let profiles: Vec<String> = match plan_args.profile.as_str() {
         "all" => Profile::ALL.iter().map(|p| p.name().to_owned()).collect(),
-        one => vec![one.to_owned()],
+        name => vec![name.to_owned()],
     };
-    let kinds: Vec<What> = profiles.iter().map(|p| What { profile: p.clone(), ..what.clone() }).collect();
-    drawn(0, &kinds[0])?;
+    let args_per_profile: Vec<PlanArgs> =
+        profiles.iter().map(|p| PlanArgs { profile: p.clone(), ..plan_args.clone() }).collect();
+    generate_plan(0, &args_per_profile[0])?;
     println!("seeds {}..{} (end excluded), profiles: {}", range.start, range.end, profiles.join(", "));
     let next = AtomicU64::new(0);
-    let runs = (range.end.saturating_sub(range.start)) * kinds.len() as u64;
+    let runs = (range.end.saturating_sub(range.start)) * args_per_profile.len() as u64;
     let failures = AtomicU64::new(0);
-    let strayed = AtomicU64::new(0);
-    let total = Mutex::new(Total::default());
-    let began = cpu_seconds();
+    let nondeterministic = AtomicU64::new(0);
+    let total = Mutex::new(SweepTotals::default());
+    let cpu_start = cpu_seconds();
     let work = || {
         loop {
             let number = next.fetch_add(1, Ordering::Relaxed);
-            let late = how.cpu_secs.is_some_and(|most| cpu_seconds() - began >= most);
-            if number >= runs || late || failures.load(Ordering::Relaxed) >= how.failures {
+            let out_of_time = args.cpu_secs.is_some_and(|max_secs| cpu_seconds() - cpu_start >= max_secs);
+            if number >= runs || out_of_time || failures.load(Ordering::Relaxed) >= args.failures {
                 return;
             }
-            let seed = range.start + number / kinds.len() as u64;
-            let what = &kinds[(number % kinds.len() as u64) as usize];
-            let Ok(plan) = drawn(seed, what) else { return };
-            let outcome = run(&plan, Tell::Nothing);
+            let seed = range.start + number / args_per_profile.len() as u64;
+            let plan_args = &args_per_profile[(number % args_per_profile.len() as u64) as usize];
+            let Ok(plan) = generate_plan(seed, plan_args) else { return };
+            let outcome = run(&plan, TraceLevel::Off);
             let replay = || {
-                let What { profile, nodes, secs, .. } = what;
+                let PlanArgs { profile, nodes, secs, .. } = plan_args;
                 format!("netsim replay {seed} --profile {profile} --nodes {nodes} --secs {secs}")
             };
             if outcome.violation.is_some() {
                 failures.fetch_add(1, Ordering::Relaxed);
-                println!("seed {seed} {} ({})", verdict(&outcome), replay());
+                println!("seed {seed} {} ({})", summarize(&outcome), replay());
             }
-            if how.twice > 0 && seed.is_multiple_of(how.twice) && run(&plan, Tell::Nothing).hash != outcome.hash {
-                strayed.fetch_add(1, Ordering::Relaxed);
+            if args.recheck_every > 0
+                && seed.is_multiple_of(args.recheck_every)
+                && run(&plan, TraceLevel::Off).hash != outcome.hash
+            {
+                nondeterministic.fetch_add(1, Ordering::Relaxed);
                 println!("seed {seed} is not deterministic: a second run had a different hash ({})", replay());
             }
             let mut total = total.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             total.runs += 1;
-            if total.runs.is_multiple_of(PROGRESS) && std::io::stderr().is_terminal() {
+            if total.runs.is_multiple_of(PROGRESS_INTERVAL_RUNS) && std::io::stderr().is_terminal() {
                 eprintln!("{} of {runs} runs, {} failed", total.runs, failures.load(Ordering::Relaxed));
             }
             total.node_secs += outcome.node_secs;
             total.requests += outcome.requests;
             total.failed_requests += outcome.failed_requests;
-            total.probes.add(&outcome.probes);
-            total.slowest = total.slowest.max((outcome.events, seed));
-            total.settle.push(outcome.settle_secs);
-            for (law, secs) in outcome.pending {
-                total.pending.entry(law).or_default().push(secs);
+            total.probes.add(&outcome.coverage);
+            total.most_events = total.most_events.max((outcome.events, seed));
+            total.convergence_secs.push(outcome.convergence_secs);
+            for (invariant, secs) in outcome.recovery_secs {
+                total.recovery_secs.entry(invariant).or_default().push(secs);
             }
         }
     };
-    if how.jobs <= 1 {
+    if args.jobs <= 1 {
         // The allocator is faster in a process that has never had a second thread.
         work();
     } else {
         std::thread::scope(|scope| {
-            for _ in 0..how.jobs {
+            for _ in 0..args.jobs {
                 scope.spawn(work);
             }
         });
     }
     let mut total = total.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
-    let cpu = (cpu_seconds() - began).max(0.01);
-    total.settle.sort_unstable();
-    let at = |share: f64| total.settle.get((total.settle.len() as f64 * share) as usize).copied().unwrap_or(0);
-    let (failed, strayed) = (failures.into_inner(), strayed.into_inner());
+    let cpu = (cpu_seconds() - cpu_start).max(0.01);
+    total.convergence_secs.sort_unstable();
+    let percentile = |share: f64| {
+        total.convergence_secs.get((total.convergence_secs.len() as f64 * share) as usize).copied().unwrap_or(0)
+    };
+    let (failed, nondeterministic) = (failures.into_inner(), nondeterministic.into_inner());
     println!(
         "{} runs of profile {}: {failed} failed; simulated {} node-seconds in {cpu:.1} CPU-seconds ({:.0} per CPU-second)",
         total.runs,
-        what.profile,
+        plan_args.profile,
         total.node_secs,
         total.node_secs as f64 / cpu
     );
     println!(
         "converged after {} s (p50), {} s (p99); {} client requests served, {} unserved (allowed); most events: seed {} with {}",
-        at(0.5),
-        at(0.99),
+        percentile(0.5),
+        percentile(0.99),
         total.requests,
         total.failed_requests,
-        total.slowest.1,
-        total.slowest.0
+        total.most_events.1,
+        total.most_events.0
     );
-    for (law, secs) in &mut total.pending {
+    for (invariant, secs) in &mut total.recovery_secs {
         secs.sort_unstable();
-        let (runs, half, most) = (secs.len(), secs[secs.len() / 2], secs[secs.len() - 1]);
-        println!("recovery time after the faults: {law} took {half} s (p50), {most} s (max) in {runs} runs");
+        let (runs, median, max_secs) = (secs.len(), secs[secs.len() / 2], secs[secs.len() - 1]);
+        println!(
+            "recovery time after the faults: {invariant} took {median} s (p50), {max_secs} s (max) in {runs} runs"
+        );
     }
     for (name, count) in &total.probes.0 {
         println!("{count:>8} {name}");
     }
-    let never = total.probes.never(profiles.iter().any(|p| p == "rewind"));
-    for name in &never {
+    let unreached = total.probes.unreached(profiles.iter().any(|p| p == "rewind"));
+    for name in &unreached {
         println!("       0 {name} (not reached; this fails the sweep only with --probes)");
     }
-    finish(failed <= how.rare && strayed == 0 && (never.is_empty() || !how.probes))
+    exit_if_failed(failed <= args.allowed_failures && nondeterministic == 0 && (unreached.is_empty() || !args.probes))
 }
 
 /// Returns the CPU time used by all threads of this process, or 0 if it cannot be read.
 fn cpu_seconds() -> f64 {
     let Ok(file) = std::fs::File::open("/proc/self/stat") else { return 0.0 };
     let Ok(text) = std::io::read_to_string(file) else { return 0.0 };
-    let after = text.rsplit(')').next().unwrap_or_default();
-    let ticks = |n: usize| after.split_whitespace().nth(n).and_then(|t| t.parse::<f64>().ok()).unwrap_or(0.0);
+    let fields = text.rsplit(')').next().unwrap_or_default();
+    let ticks = |n: usize| fields.split_whitespace().nth(n).and_then(|t| t.parse::<f64>().ok()).unwrap_or(0.0);
     (ticks(11) + ticks(12)) / 100.0
 }

@@ -5,24 +5,24 @@
 
 pub mod lease;
 pub mod members;
+pub mod node_state;
 pub mod records;
 pub mod replay;
 pub mod rollout;
-pub mod node_state;
 pub mod tasks;
 
 /// A violation of an invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Breach {
+pub struct Violation {
     /// Id of the invariant, such as `L1`.
-    pub law: &'static str,
+    pub invariant: &'static str,
     /// Human-readable description of what happened.
-    pub text: String,
+    pub message: String,
 }
 
-impl Breach {
+impl Violation {
     /// Creates a violation of the invariant with the given id.
-    pub fn of(law: &'static str, text: String) -> Self {
-        Self { law, text }
+    pub fn new(invariant: &'static str, message: String) -> Self {
+        Self { invariant, message }
     }
 }

@@ -1,7 +1,7 @@
 //! The state of one node, reconstructed from its trace: its records, lease and routes.
 
 use super::records::{Version, version};
-use peer_core::inspect::{Look, Seen};
+use peer_core::inspect::{TraceEntry, TraceEvent};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::rollout::Rollout;
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A record as one node stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
+pub struct StoredRecord {
     /// The record's version.
     pub version: Version,
     /// Whether the record is a deletion marker.
@@ -22,7 +22,7 @@ pub struct Held {
 
 /// The lease as its holder reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Holds {
+pub struct LeaseState {
     /// The term of the lease.
     pub term: Term,
     /// Expiry in microseconds, on the monotonic clock that timestamps the trace entries.
@@ -33,45 +33,45 @@ pub struct Holds {
 
 /// The state of one node after the trace events applied so far.
 #[derive(Debug, Default)]
-pub struct Seat {
+pub struct NodeState {
     /// The node's id. `None` before its first boot event.
     pub id: Option<NodeId>,
     /// The node's replica of the store.
-    pub records: BTreeMap<Key, Held>,
+    pub records: BTreeMap<Key, StoredRecord>,
     /// The lease, if this node last reported holding it. It may have expired since.
-    pub holds: Option<Holds>,
+    pub lease: Option<LeaseState>,
     /// The tasks to which this node routes traffic.
     pub routed: BTreeSet<TaskId>,
     /// The highest promise that this node has sent in any generation.
     pub promised: Option<Term>,
     /// Whether the trace reached its size limit, so that later events are missing.
-    pub full: bool,
+    pub is_truncated: bool,
 }
 
-impl Seat {
+impl NodeState {
     /// Applies one event of a trace entry.
-    pub fn take(&mut self, look: &Look, seen: &Seen) {
-        match seen {
-            Seen::Boot { node, .. } => {
+    pub fn apply(&mut self, entry: &TraceEntry, event: &TraceEvent) {
+        match event {
+            TraceEvent::Boot { node, .. } => {
                 // A machine that left and joined again has a new id, and its old promises no longer
                 // apply.
                 let promised = self.promised.filter(|_| self.id == Some(*node));
-                *self = Self { id: Some(*node), promised, full: self.full, ..Self::default() };
+                *self = Self { id: Some(*node), promised, is_truncated: self.is_truncated, ..Self::default() };
             }
-            Seen::Holds { term, until } => {
-                let until_wall = look.wall.0 + until.saturating_sub(look.at) / 1_000;
-                self.holds = Some(Holds { term: *term, until: *until, until_wall });
+            TraceEvent::LeaseHeld { term, until } => {
+                let until_wall = entry.wall.0 + until.saturating_sub(entry.at) / 1_000;
+                self.lease = Some(LeaseState { term: *term, until: *until, until_wall });
             }
-            Seen::Lost { .. } => self.holds = None,
-            Seen::Promised { ballot } => self.promised = self.promised.max(Some(*ballot)),
-            Seen::Record { key, stamp, tombstone, value } => {
+            TraceEvent::LeaseLost { .. } => self.lease = None,
+            TraceEvent::Promised { ballot } => self.promised = self.promised.max(Some(*ballot)),
+            TraceEvent::Record { key, stamp, tombstone, value } => {
                 let version = version(value.as_deref(), *stamp);
-                self.records.insert(key.clone(), Held { version, tombstone: *tombstone, value: value.clone() });
+                self.records.insert(key.clone(), StoredRecord { version, tombstone: *tombstone, value: value.clone() });
             }
-            Seen::Gone { key } => drop(self.records.remove(key)),
-            Seen::Routed { tasks } => self.routed.clone_from(tasks),
-            Seen::Full => self.full = true,
-            Seen::Accepted { .. } | Seen::Stops { .. } => {}
+            TraceEvent::RecordPurged { key } => drop(self.records.remove(key)),
+            TraceEvent::RoutesApplied { tasks } => self.routed.clone_from(tasks),
+            TraceEvent::SizeLimitReached => self.is_truncated = true,
+            TraceEvent::WriteAccepted { .. } | TraceEvent::StopRequested { .. } => {}
         }
     }
 
@@ -80,7 +80,7 @@ impl Seat {
     }
 
     fn values(&self) -> impl Iterator<Item = &Value> {
-        self.records.values().filter_map(|held| held.value.as_deref())
+        self.records.values().filter_map(|stored| stored.value.as_deref())
     }
 
     /// Returns the task with this id.
@@ -100,7 +100,7 @@ impl Seat {
     }
 
     /// Returns whether the task's status is `running`.
-    pub fn says_running(&self, id: TaskId) -> bool {
+    pub fn is_reported_running(&self, id: TaskId) -> bool {
         self.status(id).is_some_and(|s| s.phase == TaskPhase::Running)
     }
 
@@ -128,9 +128,9 @@ impl Seat {
     }
 
     /// Returns the first key whose version differs between the two nodes.
-    pub fn differs(&self, other: &Self) -> Option<Key> {
-        let all = self.records.keys().chain(other.records.keys());
-        let version = |seat: &Self, key: &Key| seat.records.get(key).map(|held| (held.version, held.tombstone));
-        all.into_iter().find(|key| version(self, key) != version(other, key)).cloned()
+    pub fn first_difference(&self, other: &Self) -> Option<Key> {
+        let keys = self.records.keys().chain(other.records.keys());
+        let version = |state: &Self, key: &Key| state.records.get(key).map(|stored| (stored.version, stored.tombstone));
+        keys.into_iter().find(|key| version(self, key) != version(other, key)).cloned()
     }
 }

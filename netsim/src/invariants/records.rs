@@ -6,13 +6,13 @@
 //! - S6: hybrid logical clock (HLC) timestamps are bounded by the node's wall clock.
 //! - P3: a task's status only moves forward.
 
-use super::Breach;
+use super::Violation;
 use foldhash::fast::FixedState;
 use indexmap::IndexMap;
 use peer_model::invariants::status_moves_forward;
 use peer_model::record::{Hlc, Key, Stamp, Value};
 use peer_model::task::TaskStatus;
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 
 /// A record's version in the store's order. The flag marks a node removal, which is final and so
 /// outranks every timestamp.
@@ -20,16 +20,16 @@ pub type Version = (bool, Stamp);
 
 /// Returns the version of a record with this value and stamp.
 pub fn version(value: Option<&Value>, stamp: Stamp) -> Version {
-    (matches!(value, Some(Value::NodePolicy(policy)) if policy.removed), stamp)
+    (matches!(value, Some(Value::NodeSpec(policy)) if policy.removed), stamp)
 }
 
 /// The latest version of each key seen on one node: either in memory during one generation, or on
 /// its disk.
 #[derive(Debug, Default)]
-pub struct Versions(IndexMap<Key, Seen, FixedState>);
+pub struct VersionHistory(IndexMap<Key, KeyState, FixedState>);
 
 #[derive(Debug)]
-struct Seen {
+struct KeyState {
     version: Version,
     /// Whether this version is a tombstone. It may be collected, but older versions must not
     /// reappear.
@@ -37,26 +37,31 @@ struct Seen {
     collected: bool,
 }
 
-impl Versions {
+impl VersionHistory {
     /// Records the node's current version of `key`, and checks that it has not decreased (S2, S4).
-    pub fn see(&mut self, key: &Key, now: Version, tombstone: bool) -> Option<Breach> {
-        let Some(seen) = self.0.get_mut(key) else {
-            self.0.insert(key.clone(), Seen { version: now, tombstone, collected: false });
+    pub fn observe(&mut self, key: &Key, current: Version, tombstone: bool) -> Option<Violation> {
+        let Some(state) = self.0.get_mut(key) else {
+            self.0.insert(key.clone(), KeyState { version: current, tombstone, collected: false });
             return None;
         };
-        let before = seen.version;
-        if before > now {
-            let law = if seen.tombstone && !tombstone { "S4" } else { "S2" };
-            return Some(Breach::of(law, format!("{key:?} went from {before:?} to {now:?}")));
+        let before = state.version;
+        if before > current {
+            let invariant = if state.tombstone && !tombstone { "S4" } else { "S2" };
+            return Some(Violation::new(invariant, format!("{key:?} went from {before:?} to {current:?}")));
         }
-        *seen = Seen { version: now, tombstone, collected: false };
+        *state = KeyState { version: current, tombstone, collected: false };
         None
     }
 
     /// Checks that `key`, which the node no longer has, was allowed to disappear. See
     /// [`VersionHistory::check_missing_keys`].
-    pub fn is_gone(&mut self, key: &Key, removed: Option<Stamp>, may_go: impl Fn(Stamp) -> bool) -> Option<Breach> {
-        self.0.get_mut(key).filter(|seen| !seen.collected)?.goes(key, removed, may_go)
+    pub fn check_missing_key(
+        &mut self,
+        key: &Key,
+        last_deletion: Option<Stamp>,
+        may_collect: impl Fn(Stamp) -> bool,
+    ) -> Option<Violation> {
+        self.0.get_mut(key).filter(|state| !state.collected)?.mark_collected(key, last_deletion, may_collect)
     }
 
     /// Checks that every key that the node no longer has was deleted (S2), and that its tombstone
@@ -64,16 +69,16 @@ impl Versions {
     ///
     /// `last_deletion` returns the stamp of the latest deletion of a key on any node. `may_collect`
     /// returns whether a tombstone has passed the retention period.
-    pub fn lost(
+    pub fn check_missing_keys(
         &mut self,
-        there: impl Fn(&Key) -> bool,
-        removed: impl Fn(&Key) -> Option<Stamp>,
-        may_go: impl Fn(Stamp) -> bool,
-    ) -> Option<Breach> {
-        for (key, seen) in self.0.iter_mut().filter(|(key, seen)| !seen.collected && !there(key)) {
-            let breach = seen.goes(key, removed(key), &may_go);
-            if breach.is_some() {
-                return breach;
+        is_present: impl Fn(&Key) -> bool,
+        last_deletion: impl Fn(&Key) -> Option<Stamp>,
+        may_collect: impl Fn(Stamp) -> bool,
+    ) -> Option<Violation> {
+        for (key, state) in self.0.iter_mut().filter(|(key, state)| !state.collected && !is_present(key)) {
+            let violation = state.mark_collected(key, last_deletion(key), &may_collect);
+            if violation.is_some() {
+                return violation;
             }
         }
         None
@@ -81,7 +86,7 @@ impl Versions {
 
     /// Returns the number of keys that were seen and have not been collected.
     pub fn len(&self) -> usize {
-        self.0.values().filter(|seen| !seen.collected).count()
+        self.0.values().filter(|state| !state.collected).count()
     }
 
     /// Returns whether every key that was seen has been collected.
@@ -96,13 +101,18 @@ impl Versions {
     }
 }
 
-impl Seen {
-    fn goes(&mut self, key: &Key, removed: Option<Stamp>, may_go: impl Fn(Stamp) -> bool) -> Option<Breach> {
-        let Some(stamp) = removed.filter(|stamp| *stamp >= self.version.1) else {
-            return Some(Breach::of(
+impl KeyState {
+    fn mark_collected(
+        &mut self,
+        key: &Key,
+        last_deletion: Option<Stamp>,
+        may_collect: impl Fn(Stamp) -> bool,
+    ) -> Option<Violation> {
+        let Some(stamp) = last_deletion.filter(|stamp| *stamp >= self.version.1) else {
+            return Some(Violation::new(
                 "S2",
                 format!(
-                    "{key:?} disappeared without a deletion: last version {:?}, last deletion {removed:?}",
+                    "{key:?} disappeared without a deletion: last version {:?}, last deletion {last_deletion:?}",
                     self.version
                 ),
             ));
@@ -110,34 +120,34 @@ impl Seen {
         // If the node had a tombstone, check the age of that one. A later tombstone may not have
         // reached this node yet.
         let stamp = if self.tombstone { self.version.1 } else { stamp };
-        if !may_go(stamp) {
-            return Some(Breach::of("S4", format!("the tombstone of {key:?} was collected too early")));
+        if !may_collect(stamp) {
+            return Some(Violation::new("S4", format!("the tombstone of {key:?} was collected too early")));
         }
-        *self = Seen { version: self.version.max((false, stamp)), tombstone: true, collected: true };
+        *self = KeyState { version: self.version.max((false, stamp)), tombstone: true, collected: true };
         None
     }
 }
 
 /// Checks S6: a node accepts no timestamp later than `limit`, the most that its own clock ever
 /// allowed.
-pub fn runs_ahead(key: &Key, stamp: Stamp, furthest: Wall) -> Option<Breach> {
-    let ahead = stamp.hlc.wall().since(furthest);
+pub fn check_timestamp_bound(key: &Key, stamp: Stamp, limit: WallTime) -> Option<Violation> {
+    let ahead = stamp.hlc.wall().since(limit);
     let text = || format!("{key:?} has a timestamp {} s beyond the allowed clock drift", ahead.as_secs());
-    (stamp.hlc.wall() > furthest).then(|| Breach::of("S6", text()))
+    (stamp.hlc.wall() > limit).then(|| Violation::new("S6", text()))
 }
 
 /// Checks P3 for two consecutive versions of a task's status.
-pub fn goes_back(old: &TaskStatus, new: &TaskStatus) -> Option<Breach> {
+pub fn check_status_progress(old: &TaskStatus, new: &TaskStatus) -> Option<Violation> {
     let text = || {
         let (before, after) = ((old.attempt, old.phase.as_str()), (new.attempt, new.phase.as_str()));
         format!("the status of {:?} went from {before:?} to {after:?}", new.task)
     };
-    (old.node == new.node && !status_moves_forward(old, new)).then(|| Breach::of("P3", text()))
+    (old.node == new.node && !status_moves_forward(old, new)).then(|| Violation::new("P3", text()))
 }
 
 /// Returns whether the `stored` version is the write acknowledged as `index`, or a later one.
-pub fn covers(held: Option<Version>, index: Hlc) -> bool {
-    held.is_some_and(|(removed, stamp)| removed || stamp.hlc >= index)
+pub fn covers(stored: Option<Version>, index: Hlc) -> bool {
+    stored.is_some_and(|(removed, stamp)| removed || stamp.hlc >= index)
 }
 
 #[cfg(test)]
@@ -146,47 +156,62 @@ mod tests {
     use peer_model::ids::{NodeId, ServiceId};
     use peer_model::record::Term;
 
-    fn at(hlc: u64) -> Version {
+    fn version_at(hlc: u64) -> Version {
         (false, Stamp { term: Term::ZERO, hlc: Hlc(hlc), author: NodeId::from_u128(1) })
     }
 
     #[test]
-    fn hybrid_time_is_bounded() {
-        let breach = |ms, furthest| {
-            let stamp = Stamp { hlc: Hlc::new(Wall(ms), 7), ..at(0).1 };
-            runs_ahead(&Key::Cluster, stamp, Wall(furthest)).map(|b| b.law)
+    fn timestamp_beyond_limit_violates_s6() {
+        let violation = |ms, limit| {
+            let stamp = Stamp { hlc: Hlc::new(WallTime(ms), 7), ..version_at(0).1 };
+            check_timestamp_bound(&Key::Cluster, stamp, WallTime(limit)).map(|b| b.invariant)
         };
-        assert_eq!(breach(1_000, 1_000), None);
-        assert_eq!(breach(1_001, 1_000), Some("S6"));
+        assert_eq!(violation(1_000, 1_000), None);
+        assert_eq!(violation(1_001, 1_000), Some("S6"));
     }
 
     #[test]
-    fn what_was_removed_stays_so_also_when_its_tombstone_is_gone() {
+    fn deleted_key_must_not_reappear_after_tombstone_collection() {
         let key = Key::Service(ServiceId::from_u128(1));
-        let law = |breach: Option<Breach>| breach.map(|b| b.law);
-        let removed = |_: &Key| Some(at(2).1);
-        let mut versions = Versions::default();
-        assert_eq!(law(versions.see(&key, at(1), false)), None);
-        assert_eq!(law(versions.lost(|_| false, |_| None, |_| true)), Some("S2"), "it was not removed");
-        assert_eq!(law(versions.see(&key, at(2), true)), None);
-        assert_eq!(law(versions.lost(|_| false, removed, |_| false)), Some("S4"), "too early");
-        assert_eq!(law(versions.lost(|_| false, removed, |_| true)), None);
+        let invariant_id = |violation: Option<Violation>| violation.map(|b| b.invariant);
+        let last_deletion = |_: &Key| Some(version_at(2).1);
+        let mut versions = VersionHistory::default();
+        assert_eq!(invariant_id(versions.observe(&key, version_at(1), false)), None);
+        assert_eq!(
+            invariant_id(versions.check_missing_keys(|_| false, |_| None, |_| true)),
+            Some("S2"),
+            "it was not removed"
+        );
+        assert_eq!(invariant_id(versions.observe(&key, version_at(2), true)), None);
+        assert_eq!(
+            invariant_id(versions.check_missing_keys(|_| false, last_deletion, |_| false)),
+            Some("S4"),
+            "too early"
+        );
+        assert_eq!(invariant_id(versions.check_missing_keys(|_| false, last_deletion, |_| true)), None);
         assert!(versions.is_empty());
-        assert_eq!(law(versions.see(&key, at(1), false)), Some("S4"), "the deleted version reappeared");
-        assert_eq!(law(versions.see(&key, at(3), false)), None, "created again");
+        assert_eq!(
+            invariant_id(versions.observe(&key, version_at(1), false)),
+            Some("S4"),
+            "the deleted version reappeared"
+        );
+        assert_eq!(invariant_id(versions.observe(&key, version_at(3), false)), None, "created again");
     }
 
     #[test]
-    fn a_tombstone_goes_by_its_own_age_and_not_by_that_of_a_later_one() {
+    fn tombstone_collection_is_checked_against_its_own_age() {
         let key = Key::Service(ServiceId::from_u128(1));
         let is_old = |stamp: Stamp| stamp.hlc <= Hlc(1);
-        let mut versions = Versions::default();
-        assert!(versions.see(&key, at(1), true).is_none());
-        assert!(versions.is_gone(&key, Some(at(3).1), is_old).is_none());
+        let mut versions = VersionHistory::default();
+        assert!(versions.observe(&key, version_at(1), true).is_none());
+        assert!(versions.check_missing_key(&key, Some(version_at(3).1), is_old).is_none());
         assert!(
-            versions.see(&key, at(2), false).is_none(),
+            versions.observe(&key, version_at(2), false).is_none(),
             "the key was created again in between, and that write arrives late"
         );
-        assert!(versions.is_gone(&key, Some(at(3).1), is_old).is_some(), "too early for the later one");
+        assert!(
+            versions.check_missing_key(&key, Some(version_at(3).1), is_old).is_some(),
+            "too early for the later one"
+        );
     }
 }

@@ -1,12 +1,12 @@
 //! Trace checker for the lab. It merges the traces of real agents in time order and checks the
 //! invariants.
 
-use super::records::{Versions, covers, goes_back};
-use super::rollout::{Budgets, is_replaced};
-use super::node_state::Seat;
-use super::tasks::spreads_a_paused_release;
-use super::{Breach, lease::Holders};
-use peer_core::inspect::{Look, Seen};
+use super::node_state::NodeState;
+use super::records::{VersionHistory, check_status_progress, covers};
+use super::rollout::{DisruptionBudgets, is_replaced};
+use super::tasks::uses_paused_revision;
+use super::{Violation, lease::LeaderHistory};
+use peer_core::inspect::{TraceEntry, TraceEvent};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Hlc, Key, Stamp, Term, Value};
 use peer_model::spec;
@@ -15,24 +15,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Maximum number of violations to report. One bug often causes many.
-const MAX_BREACHES: usize = 50;
-const FORGET_EVERY_US: u64 = 1_000_000;
+const MAX_VIOLATIONS: usize = 50;
+const PRUNE_INTERVAL_US: u64 = 1_000_000;
 
 /// The result of replaying the traces of all nodes.
 #[derive(Debug, Default)]
 pub struct Replay {
     /// Wall-clock periods, in milliseconds, without a fault or the recovery from one.
-    calm: Vec<Range<u64>>,
+    fault_free: Vec<Range<u64>>,
     /// Nodes whose disks were restored from a snapshot. They may have lost promises.
-    put_back: BTreeSet<usize>,
+    restored: BTreeSet<usize>,
     /// The reconstructed state of each node.
-    pub seats: Vec<Seat>,
-    versions: Vec<Versions>,
-    holders: Holders,
-    budgets: Budgets,
-    forgot_at: u64,
-    known: BTreeSet<TaskId>,
-    homes: BTreeMap<TaskId, NodeId>,
+    pub nodes: Vec<NodeState>,
+    versions: Vec<VersionHistory>,
+    leaders: LeaderHistory,
+    budgets: DisruptionBudgets,
+    pruned_at: u64,
+    known_tasks: BTreeSet<TaskId>,
+    task_nodes: BTreeMap<TaskId, NodeId>,
     /// Tasks that are being stopped permanently. They no longer serve, even if their status is
     /// still `running`.
     stopping: BTreeSet<TaskId>,
@@ -43,27 +43,31 @@ pub struct Replay {
     /// Number of running tasks that were stopped deliberately during fault-free periods.
     pub planned_stops: u64,
     /// The violations found, each with its wall-clock time in milliseconds.
-    pub breaches: Vec<(u64, Breach)>,
+    pub violations: Vec<(u64, Violation)>,
 }
 
 impl Replay {
     /// Replays one trace per node. `fault_free` lists the wall-clock periods without faults, in
     /// milliseconds.
-    pub fn of(traces: &[Vec<Look>], calm: Vec<Range<u64>>) -> Self {
-        Self::of_put_back(traces, calm, BTreeSet::new())
+    pub fn run(traces: &[Vec<TraceEntry>], fault_free: Vec<Range<u64>>) -> Self {
+        Self::run_with_restored_disks(traces, fault_free, BTreeSet::new())
     }
 
     /// Like [`Replay::run`], but the nodes with the zero-based indexes in `restored` had their
     /// disks restored from a snapshot.
-    pub fn of_put_back(traces: &[Vec<Look>], calm: Vec<Range<u64>>, put_back: BTreeSet<usize>) -> Self {
-        let mut replay = Self { calm, put_back, ..Self::default() };
+    pub fn run_with_restored_disks(
+        traces: &[Vec<TraceEntry>],
+        fault_free: Vec<Range<u64>>,
+        restored: BTreeSet<usize>,
+    ) -> Self {
+        let mut replay = Self { fault_free, restored, ..Self::default() };
         for _ in traces {
-            replay.seats.push(Seat::default());
-            replay.versions.push(Versions::default());
+            replay.nodes.push(NodeState::default());
+            replay.versions.push(VersionHistory::default());
         }
         let mut order: Vec<(u64, usize, usize)> = Vec::new();
-        for (n, looks) in traces.iter().enumerate() {
-            order.extend(looks.iter().enumerate().map(|(i, look)| (look.at, n, i)));
+        for (n, entries) in traces.iter().enumerate() {
+            order.extend(entries.iter().enumerate().map(|(i, entry)| (entry.at, n, i)));
         }
         order.sort_unstable();
         for (_, n, i) in order {
@@ -77,157 +81,169 @@ impl Replay {
         self.acknowledged.len()
     }
 
-    fn found(&mut self, look: &Look, breach: Option<Breach>) {
-        if let Some(breach) = breach
-            && self.breaches.len() < MAX_BREACHES
+    fn report(&mut self, entry: &TraceEntry, violation: Option<Violation>) {
+        if let Some(violation) = violation
+            && self.violations.len() < MAX_VIOLATIONS
         {
-            self.breaches.push((look.wall.0, breach));
+            self.violations.push((entry.wall.0, violation));
         }
     }
 
-    fn is_calm(&self, look: &Look) -> bool {
-        self.calm.iter().any(|range| range.contains(&look.wall.0))
+    fn is_fault_free(&self, entry: &TraceEntry) -> bool {
+        self.fault_free.iter().any(|range| range.contains(&entry.wall.0))
     }
 
-    fn step(&mut self, n: usize, look: &Look) {
-        for seen in &look.seen {
-            self.judge(n, look, seen);
-            self.seats[n].take(look, seen);
+    fn step(&mut self, n: usize, entry: &TraceEntry) {
+        for event in &entry.events {
+            self.check_event(n, entry, event);
+            self.nodes[n].apply(entry, event);
         }
-        self.judge_decisions(n, look);
-        if look.at >= self.forgot_at + FORGET_EVERY_US {
-            self.forgot_at = look.at;
+        self.check_new_tasks(n, entry);
+        if entry.at >= self.pruned_at + PRUNE_INTERVAL_US {
+            self.pruned_at = entry.at;
             let mut budgets = std::mem::take(&mut self.budgets);
-            budgets.forget(|service, slot| self.is_over(service, slot));
+            budgets.prune(|service, slot| self.is_disruption_over(service, slot));
             self.budgets = budgets;
         }
     }
 
-    fn judge(&mut self, n: usize, look: &Look, seen: &Seen) {
-        let breach = match seen {
-            Seen::Boot { node, promised, .. } => {
+    fn check_event(&mut self, n: usize, entry: &TraceEntry, event: &TraceEvent) {
+        let violation = match event {
+            TraceEvent::Boot { node, promised, .. } => {
                 self.versions[n].clear();
                 let sent =
-                    self.seats[n].promised.filter(|_| self.seats[n].id == Some(*node) && !self.put_back.contains(&n));
+                    self.nodes[n].promised.filter(|_| self.nodes[n].id == Some(*node) && !self.restored.contains(&n));
                 sent.filter(|sent| promised < sent).map(|sent| {
                     let (disk, sent) = (promised.round, sent.round);
-                    Breach::of(
+                    Violation::new(
                         "L4",
                         format!("n{n} promised round {sent}, but its disk has round {disk} after a restart"),
                     )
                 })
             }
-            Seen::Holds { term, .. } => self.judge_holder(n, look, *term),
-            Seen::Record { key, stamp, tombstone, value } => {
-                self.judge_record(n, key, *stamp, *tombstone, value.as_deref())
+            TraceEvent::LeaseHeld { term, .. } => self.check_leader(n, entry, *term),
+            TraceEvent::Record { key, stamp, tombstone, value } => {
+                self.check_record(n, key, *stamp, *tombstone, value.as_deref())
             }
-            Seen::Gone { key } => {
-                Some(Breach::of("S2", format!("n{n}: {key:?} disappeared without leaving a tombstone")))
+            TraceEvent::RecordPurged { key } => {
+                Some(Violation::new("S2", format!("n{n}: {key:?} disappeared without leaving a tombstone")))
             }
-            Seen::Accepted { index, pending } => {
+            TraceEvent::WriteAccepted { index, pending } => {
                 // A pending write is only on the disk of the node that accepted it, so a disk
                 // rollback may lose it.
-                if let Some(id) = self.seats[n].id.filter(|_| !pending || !self.put_back.contains(&n)) {
+                if let Some(id) = self.nodes[n].id.filter(|_| !pending || !self.restored.contains(&n)) {
                     self.acknowledged.insert((id, *index));
                 }
                 None
             }
-            Seen::Stops { task } => {
-                for breach in self.judge_stop(n, look, *task) {
-                    self.found(look, Some(breach));
+            TraceEvent::StopRequested { task } => {
+                for violation in self.check_stop(n, entry, *task) {
+                    self.report(entry, Some(violation));
                 }
                 None
             }
-            Seen::Full => {
-                Some(Breach::of("trace", format!("the trace of n{n} is full: later events were not checked")))
+            TraceEvent::SizeLimitReached => {
+                Some(Violation::new("trace", format!("the trace of n{n} is full: later events were not checked")))
             }
-            Seen::Lost { .. } | Seen::Promised { .. } | Seen::Routed { .. } => None,
+            TraceEvent::LeaseLost { .. } | TraceEvent::Promised { .. } | TraceEvent::RoutesApplied { .. } => None,
         };
-        self.found(look, breach);
+        self.report(entry, violation);
     }
 
-    fn judge_holder(&mut self, n: usize, look: &Look, term: Term) -> Option<Breach> {
-        if self.seats[n].holds.is_none_or(|holds| holds.term != term) {
-            self.terms.push((look.wall.0, n, term));
+    fn check_leader(&mut self, n: usize, entry: &TraceEntry, term: Term) -> Option<Violation> {
+        if self.nodes[n].lease.is_none_or(|lease| lease.term != term) {
+            self.terms.push((entry.wall.0, n, term));
         }
-        let holds = |(o, seat): (usize, &Seat)| Some((o, seat.holds.filter(|h| o != n && h.until > look.at)?.term));
-        let others: Vec<(usize, Term)> = self.seats.iter().enumerate().filter_map(holds).collect();
-        self.holders.begins(n, term, others)
+        let valid_lease =
+            |(o, state): (usize, &NodeState)| Some((o, state.lease.filter(|h| o != n && h.until > entry.at)?.term));
+        let others: Vec<(usize, Term)> = self.nodes.iter().enumerate().filter_map(valid_lease).collect();
+        self.leaders.check_acquired(n, term, others)
     }
 
-    fn judge_record(
+    fn check_record(
         &mut self,
         n: usize,
         key: &Key,
         stamp: Stamp,
         tombstone: bool,
         value: Option<&Value>,
-    ) -> Option<Breach> {
+    ) -> Option<Violation> {
         self.written.entry((stamp.author, stamp.hlc)).or_default().insert(key.clone());
         if let Some(Value::Revision(revision)) = value {
-            self.budgets.learn(revision.service, revision.id, &revision.spec_json);
+            self.budgets.add_revision(revision.service, revision.id, &revision.spec_json);
         }
-        let moved = match value {
+        let move_violation = match value {
             Some(Value::Task(task)) => task.node.and_then(|node| {
-                let home = *self.homes.entry(task.id).or_insert(node);
-                let text = format!("n{n} has {:?} on {node:?}, which was on {home:?}", task.id);
-                (home != node).then(|| Breach::of("P2", text))
+                let first_node = *self.task_nodes.entry(task.id).or_insert(node);
+                let text = format!("n{n} has {:?} on {node:?}, which was on {first_node:?}", task.id);
+                (first_node != node).then(|| Violation::new("P2", text))
             }),
             _ => None,
         };
-        let back = self.versions[n].see(key, super::records::version(value, stamp), tombstone);
-        let said = match (value, self.seats[n].records.get(key).and_then(|held| held.value.as_deref())) {
-            (Some(Value::TaskStatus(new)), Some(Value::TaskStatus(old))) => goes_back(old, new),
+        let version_violation = self.versions[n].observe(key, super::records::version(value, stamp), tombstone);
+        let status_violation = match (value, self.nodes[n].records.get(key).and_then(|stored| stored.value.as_deref()))
+        {
+            (Some(Value::TaskStatus(written_tasks)), Some(Value::TaskStatus(old))) => {
+                check_status_progress(old, written_tasks)
+            }
             _ => None,
         };
-        back.or(said).map(|Breach { law, text }| Breach::of(law, format!("n{n}: {text}"))).or(moved)
+        version_violation
+            .or(status_violation)
+            .map(|Violation { invariant, message: text }| Violation::new(invariant, format!("n{n}: {text}")))
+            .or(move_violation)
     }
 
     /// Checks E1 and the disruption budget when node `n` stops a task's container.
-    fn judge_stop(&mut self, n: usize, look: &Look, id: TaskId) -> Vec<Breach> {
-        let seat = &self.seats[n];
-        let Some(task) = seat.task(id).cloned() else { return Vec::new() };
-        if task.desired.is_live() || !self.stopping.insert(id) || !seat.says_running(id) {
+    fn check_stop(&mut self, n: usize, entry: &TraceEntry, id: TaskId) -> Vec<Violation> {
+        let state = &self.nodes[n];
+        let Some(task) = state.task(id).cloned() else { return Vec::new() };
+        if task.desired.is_live() || !self.stopping.insert(id) || !state.is_reported_running(id) {
             return Vec::new();
         }
-        let calm = self.is_calm(look);
-        let mut breaches = Vec::new();
-        if calm {
+        let fault_free = self.is_fault_free(entry);
+        let mut violations = Vec::new();
+        if fault_free {
             self.planned_stops += 1;
-            let leads = self.seats.iter().position(|seat| seat.routed.contains(&id));
-            breaches.extend(leads.map(|other| {
-                Breach::of("E1", format!("n{n} stops {id:?} while n{other} still routes to it: {}", task.message))
+            let routing_node = self.nodes.iter().position(|state| state.routed.contains(&id));
+            violations.extend(routing_node.map(|other| {
+                Violation::new("E1", format!("n{n} stops {id:?} while n{other} still routes to it: {}", task.message))
             }));
         }
-        let replaced = is_replaced(&task) && seat.service(task.service).is_some();
+        let replaced = is_replaced(&task) && state.service(task.service).is_some();
         if !is_replaced(&task) {
-            self.budgets.dropped(&task);
+            self.budgets.mark_not_replaced(&task);
         }
         let takes_over = |t: &Task| {
             let same = t.id != id && t.service == task.service && t.slot == task.slot;
-            same && t.desired.is_live() && seat.says_running(t.id)
+            same && t.desired.is_live() && state.is_reported_running(t.id)
         };
-        if !replaced || seat.tasks().any(takes_over) || self.is_served(task.service, task.slot) {
-            return breaches;
+        if !replaced || state.tasks().any(takes_over) || self.is_served(task.service, task.slot) {
+            return violations;
         }
         let mut budgets = std::mem::take(&mut self.budgets);
-        let found = budgets.stopped(&task, look.at, |service, slot| self.is_over(service, slot));
+        let budget_violations =
+            budgets.check_stop(&task, entry.at, |service, slot| self.is_disruption_over(service, slot));
         self.budgets = budgets;
-        if calm {
-            breaches.extend(found.into_iter().map(|Breach { law, text }| Breach::of(law, format!("n{n}: {text}"))));
+        if fault_free {
+            violations.extend(
+                budget_violations
+                    .into_iter()
+                    .map(|Violation { invariant, message: text }| Violation::new(invariant, format!("n{n}: {text}"))),
+            );
         }
-        breaches
+        violations
     }
 
     /// Returns whether a task of this slot is running, according to the task's own node.
     fn is_served(&self, service: ServiceId, slot: Slot) -> bool {
-        self.seats.iter().any(|seat| {
-            seat.tasks().any(|t| {
+        self.nodes.iter().any(|state| {
+            state.tasks().any(|t| {
                 t.service == service
                     && t.slot == slot
                     && t.node.is_some()
-                    && t.node == seat.id
-                    && seat.says_running(t.id)
+                    && t.node == state.id
+                    && state.is_reported_running(t.id)
                     && !self.stopping.contains(&t.id)
             })
         })
@@ -235,63 +251,63 @@ impl Replay {
 
     /// Returns whether a slot no longer counts against the disruption budget: it is served again,
     /// is no longer desired, or its replacement has failed or has no node.
-    fn is_over(&self, service: ServiceId, slot: Slot) -> bool {
+    fn is_disruption_over(&self, service: ServiceId, slot: Slot) -> bool {
         self.is_served(service, slot)
-            || self.seats.iter().any(|seat| {
-                let of_slot = |t: &&Task| t.service == service && t.slot == slot && t.desired.is_live();
+            || self.nodes.iter().any(|state| {
+                let is_in_slot = |t: &&Task| t.service == service && t.slot == slot && t.desired.is_live();
                 let failed =
-                    |t: &Task| t.node.is_none() || seat.status(t.id).is_some_and(|s| s.ever_failed() || s.is_over());
-                let mut live = seat.tasks().filter(of_slot).peekable();
+                    |t: &Task| t.node.is_none() || state.status(t.id).is_some_and(|s| s.ever_failed() || s.has_ended());
+                let mut live = state.tasks().filter(is_in_slot).peekable();
                 live.peek().is_none() || live.any(failed)
             })
     }
 
     /// Checks the tasks that node `n` has just created against that node's own state (U3).
-    fn judge_decisions(&mut self, n: usize, look: &Look) {
-        let seat = &self.seats[n];
-        let mut new = Vec::new();
-        let mut breaches = Vec::new();
-        for seen in &look.seen {
-            let Seen::Record { stamp, value: Some(value), .. } = seen else { continue };
+    fn check_new_tasks(&mut self, n: usize, entry: &TraceEntry) {
+        let state = &self.nodes[n];
+        let mut written_tasks = Vec::new();
+        let mut violations = Vec::new();
+        for event in &entry.events {
+            let TraceEvent::Record { stamp, value: Some(value), .. } = event else { continue };
             let Value::Task(task) = value.as_ref() else { continue };
-            new.push(task.id);
-            let own = Some(stamp.author) == seat.id && task.node.is_some() && task.desired.is_live();
-            if !own || self.known.contains(&task.id) {
+            written_tasks.push(task.id);
+            let is_own_assignment = Some(stamp.author) == state.id && task.node.is_some() && task.desired.is_live();
+            if !is_own_assignment || self.known_tasks.contains(&task.id) {
                 continue;
             }
-            let (rollout, service) = (seat.rollout(task.service), seat.service(task.service));
-            let spec = |revision| spec::parse(seat.spec_json(task.service, revision)?).ok();
-            if spreads_a_paused_release(task, rollout, service.map(|s| s.current), spec) {
+            let (rollout, service) = (state.rollout(task.service), state.service(task.service));
+            let spec = |revision| spec::parse(state.spec_json(task.service, revision)?).ok();
+            if uses_paused_revision(task, rollout, service.map(|s| s.current), spec) {
                 let text = format!("n{n} created {:?} from a revision whose rollout is paused", task.id);
-                breaches.push(Breach::of("U3", text));
+                violations.push(Violation::new("U3", text));
             }
         }
-        self.known.extend(new);
-        for breach in breaches {
-            self.found(look, Some(breach));
+        self.known_tasks.extend(written_tasks);
+        for violation in violations {
+            self.report(entry, Some(violation));
         }
     }
 
     /// Checks the final state: all nodes have the same records (S1), including every acknowledged
     /// write (S3).
-    pub fn at_the_end(&self) -> Vec<Breach> {
-        let mut breaches = Vec::new();
-        for (n, seat) in self.seats.iter().enumerate() {
-            if let Some(key) = self.seats.first().and_then(|first| first.differs(seat)) {
-                breaches.push(Breach::of("S1", format!("n0 and n{n} differ in {key:?}")));
+    pub fn check_final_state(&self) -> Vec<Violation> {
+        let mut violations = Vec::new();
+        for (n, state) in self.nodes.iter().enumerate() {
+            if let Some(key) = self.nodes.first().and_then(|first| first.first_difference(state)) {
+                violations.push(Violation::new("S1", format!("n0 and n{n} differ in {key:?}")));
             }
             for (author, index) in &self.acknowledged {
                 for key in self.written.get(&(*author, *index)).into_iter().flatten() {
-                    let held = seat.records.get(key).map(|held| held.version);
-                    if !covers(held, *index) {
-                        let text = format!("n{n} has {held:?} of {key:?}, but {index:?} was acknowledged");
-                        breaches.push(Breach::of("S3", text));
+                    let stored = state.records.get(key).map(|stored| stored.version);
+                    if !covers(stored, *index) {
+                        let text = format!("n{n} has {stored:?} of {key:?}, but {index:?} was acknowledged");
+                        violations.push(Violation::new("S3", text));
                     }
                 }
             }
         }
-        breaches.truncate(MAX_BREACHES);
-        breaches
+        violations.truncate(MAX_VIOLATIONS);
+        violations
     }
 }
 

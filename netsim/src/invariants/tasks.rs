@@ -8,7 +8,7 @@
 //! - U3: a paused update creates no new tasks, and only a rollback returns a slot to the old
 //!   revision.
 
-use super::Breach;
+use super::Violation;
 use peer_model::ids::TaskId;
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
@@ -18,21 +18,32 @@ use std::collections::BTreeSet;
 
 /// Checks P2 and P5 for a task that runs on node `n`. `container_nodes` lists the node of each
 /// running container of the task, including this one.
-pub fn runs_alone(task: TaskId, n: usize, places: impl IntoIterator<Item = usize>) -> Option<Breach> {
-    let (here, elsewhere): (Vec<usize>, Vec<usize>) = places.into_iter().partition(|place| *place == n);
+pub fn check_single_container(
+    task: TaskId,
+    n: usize,
+    container_nodes: impl IntoIterator<Item = usize>,
+) -> Option<Violation> {
+    let (here, elsewhere): (Vec<usize>, Vec<usize>) =
+        container_nodes.into_iter().partition(|container_node| *container_node == n);
     if here.len() > 1 {
-        return Some(Breach::of("P5", format!("n{n} runs {} containers of task {task:?}", here.len())));
+        return Some(Violation::new("P5", format!("n{n} runs {} containers of task {task:?}", here.len())));
     }
     let other = elsewhere.first()?;
-    Some(Breach::of("P2", format!("task {task:?} runs on n{n} and on n{other}")))
+    Some(Violation::new("P2", format!("task {task:?} runs on n{n} and on n{other}")))
 }
 
 /// Checks P8 after a container of `task` started on node `n` in an at-most-once slot. `others`
 /// lists the task and the node of each running container in that slot.
-pub fn has_its_slot_alone(task: TaskId, n: usize, others: impl IntoIterator<Item = (TaskId, usize)>) -> Option<Breach> {
-    let (other, place) = others.into_iter().find(|(other, _)| *other != task)?;
-    let text = format!("task {task:?} started on n{n} while {other:?} of the same at-most-once slot runs on n{place}");
-    Some(Breach::of("P8", text))
+pub fn check_at_most_once(
+    task: TaskId,
+    n: usize,
+    others: impl IntoIterator<Item = (TaskId, usize)>,
+) -> Option<Violation> {
+    let (other, container_node) = others.into_iter().find(|(other, _)| *other != task)?;
+    let text = format!(
+        "task {task:?} started on n{n} while {other:?} of the same at-most-once slot runs on n{container_node}"
+    );
+    Some(Violation::new("P8", text))
 }
 
 /// Returns whether `task` uses the revision of a paused rollout although the previous revision is
@@ -40,7 +51,7 @@ pub fn has_its_slot_alone(task: TaskId, n: usize, others: impl IntoIterator<Item
 ///
 /// `current` is the service's desired revision. `spec` returns the spec of a revision that still
 /// exists. Two revisions count as the same if switching between them would not replace containers.
-pub fn spreads_a_paused_release(
+pub fn uses_paused_revision(
     task: &Task,
     rollout: Option<&Rollout>,
     current: Option<RevisionId>,
@@ -60,7 +71,7 @@ pub fn spreads_a_paused_release(
 
 /// Returns whether `task` replaces a task of the rollout's target revision with the previous
 /// revision, although the rollout is neither paused nor rolling back (U3).
-pub fn goes_back_a_release(
+pub fn reverts_without_rollback(
     task: &Task,
     replaced: Option<&Task>,
     rollout: Option<&Rollout>,
@@ -78,42 +89,44 @@ pub fn goes_back_a_release(
 /// Returns the first hostname constraint that the node does not satisfy. Simulated services use no
 /// other constraints.
 pub fn unmet_constraint(spec: &ServiceSpec, hostname: &str) -> Option<String> {
-    let of_name = spec.task.placement.constraints.iter().filter(|c| c.attribute == NodeAttribute::Hostname);
-    let mut unmet = of_name.filter(|c| c.value.eq_ignore_ascii_case(hostname) != c.equal);
+    let hostname_constraints =
+        spec.task.placement.constraints.iter().filter(|c| c.attribute == NodeAttribute::Hostname);
+    let mut unmet = hostname_constraints.filter(|c| c.value.eq_ignore_ascii_case(hostname) != c.equal);
     unmet.next().map(|c| format!("node.hostname {} {}", if c.equal { "==" } else { "!=" }, c.value))
 }
 
 /// The resources and host ports that the tasks of one node reserve.
 #[derive(Debug, Default)]
-pub struct Taken {
+pub struct Reservations {
     nano_cpus: u64,
     memory: u64,
     ports: BTreeSet<(Protocol, u16)>,
-    twice: Option<u16>,
+    duplicate_port: Option<u16>,
 }
 
-impl Taken {
+impl Reservations {
     /// Adds the reservations of one task.
     pub fn add(&mut self, spec: &ServiceSpec) {
         self.nano_cpus += spec.task.resources.reserve_nano_cpus;
         self.memory += spec.task.resources.reserve_memory;
         for port in spec.host_ports().filter(|p| p.published != 0) {
             if !self.ports.insert((port.protocol, port.published)) {
-                self.twice = Some(port.published);
+                self.duplicate_port = Some(port.published);
             }
         }
     }
 
     /// Returns the invariant id and a message if a port is bound twice (E2) or the reservations
     /// exceed the capacity (P4). A capacity of 0 means unknown and is not checked.
-    pub fn breach(&self, nano_cpus: u64, memory: u64) -> Option<(&'static str, String)> {
-        if let Some(port) = self.twice {
+    pub fn check_capacity(&self, nano_cpus: u64, memory: u64) -> Option<(&'static str, String)> {
+        if let Some(port) = self.duplicate_port {
             return Some(("E2", format!("two tasks bind host port {port}")));
         }
-        let over = |what: &str, taken: u64, has: u64| {
-            (taken > has && has > 0).then(|| ("P4", format!("{taken} {what} are reserved, but the capacity is {has}")))
+        let exceeds = |unit: &str, reserved: u64, capacity: u64| {
+            (reserved > capacity && capacity > 0)
+                .then(|| ("P4", format!("{reserved} {unit} are reserved, but the capacity is {capacity}")))
         };
-        over("nano CPUs", self.nano_cpus, nano_cpus).or_else(|| over("bytes", self.memory, memory))
+        exceeds("nano CPUs", self.nano_cpus, nano_cpus).or_else(|| exceeds("bytes", self.memory, memory))
     }
 }
 
@@ -122,19 +135,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_has_one_container_on_one_node() {
-        let law = |places: &[usize]| {
-            runs_alone(TaskId::from_u128(1), places[0], places.iter().copied()).map(|breach| breach.law)
+    fn second_container_of_task_is_a_violation() {
+        let invariant_id = |container_nodes: &[usize]| {
+            check_single_container(TaskId::from_u128(1), container_nodes[0], container_nodes.iter().copied())
+                .map(|violation| violation.invariant)
         };
-        assert_eq!(law(&[3]), None);
-        assert_eq!(law(&[3, 3]), Some("P5"));
-        assert_eq!(law(&[3, 4]), Some("P2"));
+        assert_eq!(invariant_id(&[3]), None);
+        assert_eq!(invariant_id(&[3, 3]), Some("P5"));
+        assert_eq!(invariant_id(&[3, 4]), Some("P2"));
     }
 
     #[test]
-    fn a_slot_that_may_run_at_most_once_has_one_container() {
+    fn second_container_in_at_most_once_slot_violates_p8() {
         let task = TaskId::from_u128;
-        assert_eq!(has_its_slot_alone(task(1), 0, [(task(1), 0)]), None);
-        assert_eq!(has_its_slot_alone(task(1), 0, [(task(1), 0), (task(2), 3)]).map(|b| b.law), Some("P8"));
+        assert_eq!(check_at_most_once(task(1), 0, [(task(1), 0)]), None);
+        assert_eq!(check_at_most_once(task(1), 0, [(task(1), 0), (task(2), 3)]).map(|b| b.invariant), Some("P8"));
     }
 }

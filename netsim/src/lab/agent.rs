@@ -1,8 +1,8 @@
 //! Control of the lab's agents, of the `peer` client, and of each node's power.
 
-use super::http::ask;
-use super::process::{alive, kill, record, search_path, sh, wait_until};
-use super::{Lab, UP_LIMIT, address, namespace};
+use super::http::request;
+use super::process::{kill, running_pid, search_path, sh, wait_until, write_pid_file};
+use super::{Lab, STARTUP_TIMEOUT, address, namespace};
 use anyhow::{Context, Result, bail, ensure};
 use std::fmt;
 use std::fs;
@@ -12,7 +12,7 @@ use std::sync::PoisonError;
 
 /// Resources that one agent uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AgentSize {
+pub struct AgentUsage {
     /// Resident memory in MiB.
     pub resident_mib: u64,
     /// Number of open file descriptors.
@@ -21,7 +21,7 @@ pub struct AgentSize {
     pub disk_kib: u64,
 }
 
-impl fmt::Display for AgentSize {
+impl fmt::Display for AgentUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { resident_mib, open_files, disk_kib } = self;
         write!(f, "{resident_mib} MiB, {open_files} open files, {disk_kib} KiB on disk")
@@ -44,19 +44,19 @@ impl Lab {
     pub fn start_agent_on_standby(&self, node: usize) -> Result<()> {
         let mut command = self.agent_command(node)?;
         command.arg("--standby");
-        self.run_agent(node, command, || ask(&self.socket(node), "GET", "/_ping", None).is_ok())
+        self.run_agent(node, command, || request(&self.socket(node), "GET", "/_ping", None).is_ok())
     }
 
     /// Builds the command that starts an agent. Its output goes to [`Lab::log_file`].
     fn agent_command(&self, node: usize) -> Result<Command> {
-        let peer = self.program(node)?;
-        if alive(&self.agent_file(node)).is_some() {
+        let peer = self.agent_binary(node)?;
+        if running_pid(&self.agent_pid_file(node)).is_some() {
             bail!("the agent of node {node} is already running");
         }
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log_file(node))?;
-        let mut command = self.marked("ip");
+        let mut command = self.marked_command("ip");
         command.args(["netns", "exec", &namespace(node), "setsid"]).arg(peer).arg("start");
-        command.arg("--data-dir").arg(self.agent_data(node)).arg("--socket").arg(self.socket(node));
+        command.arg("--data-dir").arg(self.agent_data_dir(node)).arg("--socket").arg(self.socket(node));
         command.arg("--engine").arg(format!("unix://{}", self.engine_socket(node).display()));
         command.args(["--advertise-addr", &address(node), "--hostname", &format!("node{node}")]);
         // The agent persists this setting, so a later start without the flag keeps it.
@@ -66,42 +66,42 @@ impl Lab {
         if self.agents.traced {
             command.arg("--trace-file").arg(self.trace_file(node));
         }
-        if self.agents.clocks {
-            command.envs(self.clock_of(node));
+        if self.agents.adjustable_clocks {
+            command.envs(self.clock_env(node));
         }
         command.stdout(log.try_clone()?).stderr(log);
         Ok(command)
     }
 
-    fn program(&self, node: usize) -> Result<PathBuf> {
-        let programs = self.agents.programs.lock().unwrap_or_else(PoisonError::into_inner);
-        programs.get(&node).or(self.config.peer.as_ref()).cloned().context("this lab has no agents")
+    fn agent_binary(&self, node: usize) -> Result<PathBuf> {
+        let overrides = self.agents.binary_overrides.lock().unwrap_or_else(PoisonError::into_inner);
+        overrides.get(&node).or(self.config.peer.as_ref()).cloned().context("this lab has no agents")
     }
 
     /// Removes the node's binary override, so that its next start uses the lab's binary.
     pub fn upgrade(&self, node: usize) {
-        self.agents.programs.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
+        self.agents.binary_overrides.lock().unwrap_or_else(PoisonError::into_inner).remove(&node);
     }
 
     /// Starts an agent that is already a cluster member, without waiting for it.
     pub fn spawn_agent(&self, node: usize) -> Result<()> {
         let command = self.agent_command(node)?;
-        self.spawn(node, command)
+        self.spawn_agent_process(node, command)
     }
 
-    fn spawn(&self, node: usize, mut command: Command) -> Result<()> {
+    fn spawn_agent_process(&self, node: usize, mut command: Command) -> Result<()> {
         // `ip netns exec` and `setsid` exec the agent, so the child's pid is the agent's pid.
         let child = command.spawn()?;
-        record(&self.agent_file(node), child.id())?;
-        self.account(node, child.id())
+        write_pid_file(&self.agent_pid_file(node), child.id())?;
+        self.add_to_cpu_group(node, child.id())
     }
 
-    fn run_agent(&self, node: usize, command: Command, answers: impl Fn() -> bool) -> Result<()> {
-        self.spawn(node, command)?;
-        wait_until(&format!("the agent of node {node} responds"), UP_LIMIT, || {
-            answers() || alive(&self.agent_file(node)).is_none()
+    fn run_agent(&self, node: usize, command: Command, responds: impl Fn() -> bool) -> Result<()> {
+        self.spawn_agent_process(node, command)?;
+        wait_until(&format!("the agent of node {node} responds"), STARTUP_TIMEOUT, || {
+            responds() || running_pid(&self.agent_pid_file(node)).is_none()
         })?;
-        if alive(&self.agent_file(node)).is_none() {
+        if running_pid(&self.agent_pid_file(node)).is_none() {
             let log = fs::read_to_string(self.log_file(node)).unwrap_or_default();
             bail!("the agent of node {node} exited: {}", log.lines().last().unwrap_or("(empty log)"));
         }
@@ -110,12 +110,12 @@ impl Lab {
 
     /// Sends SIGKILL to the agent and waits for it to exit. The engine keeps running.
     pub fn kill_agent(&self, node: usize) -> Result<()> {
-        kill(&self.agent_file(node), "KILL").with_context(|| format!("the agent of node {node}"))
+        kill(&self.agent_pid_file(node), "KILL").with_context(|| format!("the agent of node {node}"))
     }
 
     /// Sends SIGTERM to the agent and waits for it to exit.
     pub fn stop_agent(&self, node: usize) -> Result<()> {
-        kill(&self.agent_file(node), "TERM").with_context(|| format!("the agent of node {node}"))
+        kill(&self.agent_pid_file(node), "TERM").with_context(|| format!("the agent of node {node}"))
     }
 
     /// Sends a signal, such as `STOP` or `CONT`, to the agent.
@@ -138,7 +138,7 @@ impl Lab {
     /// containers.
     pub fn power_off(&self, node: usize) -> Result<()> {
         self.set_link(node, false)?;
-        if alive(&self.agent_file(node)).is_some() {
+        if running_pid(&self.agent_pid_file(node)).is_some() {
             self.kill_agent(node)?;
         }
         self.kill_engine(node)
@@ -153,16 +153,16 @@ impl Lab {
     }
 
     /// Returns true if the node's agent process is running.
-    pub fn agent_runs(&self, node: usize) -> bool {
-        alive(&self.agent_file(node)).is_some()
+    pub fn is_agent_running(&self, node: usize) -> bool {
+        running_pid(&self.agent_pid_file(node)).is_some()
     }
 
     /// Returns the agent's data directory.
-    pub(super) fn agent_data(&self, node: usize) -> PathBuf {
+    pub(super) fn agent_data_dir(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("peer")
     }
 
-    fn agent_file(&self, node: usize) -> PathBuf {
+    fn agent_pid_file(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("peer.pid")
     }
 
@@ -173,7 +173,7 @@ impl Lab {
 
     /// Returns the agent's pid. Fails if the agent is not running.
     pub fn agent_pid(&self, node: usize) -> Result<u32> {
-        alive(&self.agent_file(node)).with_context(|| format!("the agent of node {node} is not running"))
+        running_pid(&self.agent_pid_file(node)).with_context(|| format!("the agent of node {node} is not running"))
     }
 
     /// Runs `peer ARGS` against a node's agent.
@@ -184,7 +184,7 @@ impl Lab {
     }
 
     /// Like [`Lab::peer`], but kills the command after `seconds`.
-    pub fn peer_within(&self, node: usize, seconds: u64, args: &[&str]) -> Result<Output> {
+    pub fn peer_with_timeout(&self, node: usize, seconds: u64, args: &[&str]) -> Result<Output> {
         let peer = self.config.peer.as_ref().context("this lab has no agents")?;
         let host = format!("unix://{}", self.socket(node).display());
         let mut command = Command::new("timeout");
@@ -208,30 +208,31 @@ impl Lab {
 
     /// Builds the command that [`Lab::exec`] would run.
     pub fn command(&self, node: usize, command: &[String]) -> Command {
-        let mut run = Command::new("ip");
-        run.args(["netns", "exec", &namespace(node)]).args(command);
-        let beside = self.config.peer.as_ref().and_then(|p| p.parent()).map(Path::display);
-        run.env("PATH", beside.map_or(search_path(), |beside| format!("{beside}:{}", search_path())));
-        run.env("PEER_HOST", format!("unix://{}", self.socket(node).display()));
-        run.env("DOCKER_HOST", format!("unix://{}", self.engine_socket(node).display()));
-        run
+        let mut process = Command::new("ip");
+        process.args(["netns", "exec", &namespace(node)]).args(command);
+        let binary_dir = self.config.peer.as_ref().and_then(|p| p.parent()).map(Path::display);
+        process.env("PATH", binary_dir.map_or(search_path(), |binary_dir| format!("{binary_dir}:{}", search_path())));
+        process.env("PEER_HOST", format!("unix://{}", self.socket(node).display()));
+        process.env("DOCKER_HOST", format!("unix://{}", self.engine_socket(node).display()));
+        process
     }
 
     /// Measures the resources that a running agent uses.
-    pub fn agent_size(&self, node: usize) -> Result<AgentSize> {
+    pub fn agent_usage(&self, node: usize) -> Result<AgentUsage> {
         let pid = self.agent_pid(node)?;
         let resident_mib = super::bench::memory_kib(pid, "Rss")? / 1024;
         let open_files = fs::read_dir(format!("/proc/{pid}/fd"))?.count() as u64;
-        Ok(AgentSize { resident_mib, open_files, disk_kib: self.disk_kib(node)? })
+        Ok(AgentUsage { resident_mib, open_files, disk_kib: self.disk_kib(node)? })
     }
 
     /// Returns one line per node with the state of its engine, agent and link.
     pub fn status(&self) -> String {
-        let runs = |pid: Result<u32>| pid.map_or("is not running".to_owned(), |pid| format!("is running (pid {pid})"));
+        let describe =
+            |pid: Result<u32>| pid.map_or("is not running".to_owned(), |pid| format!("is running (pid {pid})"));
         let line = |node: usize| {
-            let (engine, agent) = (runs(self.engine_pid(node)), runs(self.agent_pid(node)));
-            let cable = if self.is_plugged(node) { "up" } else { "down" };
-            format!("node {node} {}: engine {engine}, agent {agent}, link {cable}\n", address(node))
+            let (engine, agent) = (describe(self.engine_pid(node)), describe(self.agent_pid(node)));
+            let link_state = if self.is_link_up(node) { "up" } else { "down" };
+            format!("node {node} {}: engine {engine}, agent {agent}, link {link_state}\n", address(node))
         };
         (1..=self.config.nodes).map(line).collect()
     }

@@ -4,7 +4,7 @@
 //! the engines. It also measures one idle agent. Absolute times are noisy on a shared machine, so
 //! the rounds are interleaved and the result is a ratio.
 
-use super::http::{ask, json};
+use super::http::{request, request_json};
 use super::{Lab, LabConfig, image, wait_until};
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::{Value, json};
@@ -14,11 +14,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const SERVICE: &str = "bench";
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Polling interval while an operation is being timed.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Wait after startup before the idle measurement begins.
-const SETTLE: Duration = Duration::from_secs(10);
+const WARM_UP: Duration = Duration::from_secs(10);
 
 /// Settings of the overhead benchmark.
 #[derive(Debug, Clone)]
@@ -40,13 +40,13 @@ pub struct BenchConfig {
 /// Results of the overhead benchmark.
 pub struct Report {
     config: BenchConfig,
-    idle: Idle,
-    create: Vec<Round>,
-    foreign_cores: f64,
+    idle: IdleUsage,
+    create: Vec<RoundTimes>,
+    busy_cores: f64,
 }
 
 /// Resource use of an idle single-node cluster.
-struct Idle {
+struct IdleUsage {
     rss_kib: u64,
     pss_kib: u64,
     agent_cpu_s: f64,
@@ -57,7 +57,7 @@ struct Idle {
 }
 
 /// Seconds until all replicas run, without and with peer.
-struct Round {
+struct RoundTimes {
     alone_s: f64,
     peer_s: f64,
 }
@@ -66,82 +66,82 @@ struct Round {
 pub fn run(config: BenchConfig) -> Result<Report> {
     ensure!(config.rounds > 0 && config.replicas > 0, "--rounds and --replicas must be at least 1");
     let lab = |nodes| LabConfig { nodes, dir: config.dir.clone(), peer: Some(config.peer.clone()) };
-    let began = BusyTime::now()?;
+    let stopwatch = CpuStopwatch::start()?;
     eprintln!("Measuring one idle agent for {} s ...", config.idle.as_secs());
-    let mut alone = Lab::up(lab(1))?;
-    let idle = idle(&alone, config.idle)?;
-    alone.down()?;
+    let mut single_node = Lab::up(lab(1))?;
+    let idle = measure_idle(&single_node, config.idle)?;
+    single_node.down()?;
 
     eprintln!("{} replicas on {} nodes, {} rounds ...", config.replicas, config.nodes, config.rounds);
-    let mut many = Lab::up(lab(config.nodes))?;
+    let mut cluster = Lab::up(lab(config.nodes))?;
     let image = image("1");
-    wait_until("all nodes are ready", PATIENCE, || ready(&many).is_ok_and(|count| count == config.nodes))?;
+    wait_until("all nodes are ready", TIMEOUT, || count_ready(&cluster).is_ok_and(|count| count == config.nodes))?;
     let mut create = Vec::new();
     // Round 0 warms the caches and is discarded.
     for round in 0..=config.rounds {
         let (alone_s, peer_s) = if round % 2 == 0 {
-            let alone = engines_alone(&many, &image, config.replicas)?;
-            (alone, by_peer(&many, &image, config.replicas)?)
+            let alone = time_baseline(&cluster, &image, config.replicas)?;
+            (alone, time_peer(&cluster, &image, config.replicas)?)
         } else {
-            let peer = by_peer(&many, &image, config.replicas)?;
-            (engines_alone(&many, &image, config.replicas)?, peer)
+            let peer = time_peer(&cluster, &image, config.replicas)?;
+            (time_baseline(&cluster, &image, config.replicas)?, peer)
         };
         eprintln!("  round {round}: engines alone {alone_s:.3} s, peer {peer_s:.3} s");
         if round > 0 {
-            create.push(Round { alone_s, peer_s });
+            create.push(RoundTimes { alone_s, peer_s });
         }
     }
-    many.down()?;
-    Ok(Report { config, idle, create, foreign_cores: began.busy_cores_until_now()? })
+    cluster.down()?;
+    Ok(Report { config, idle, create, busy_cores: stopwatch.average_busy_cores()? })
 }
 
-fn ready(lab: &Lab) -> Result<usize> {
-    let nodes = json(&lab.socket(1), "GET", "/nodes", None)?;
+fn count_ready(lab: &Lab) -> Result<usize> {
+    let nodes = request_json(&lab.socket(1), "GET", "/nodes", None)?;
     Ok(nodes.as_array().into_iter().flatten().filter(|node| node["Status"]["State"] == "ready").count())
 }
 
 /// Returns the seconds that an ideal orchestrator with no scheduling delay would take. It sends the
 /// same requests as the agents, to all engines in parallel: inspect the image, pull it once, then
 /// create and start each container.
-fn engines_alone(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
-    forget(lab, image)?;
-    let took = start_on_engines(lab, image, replicas)?;
+fn time_baseline(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
+    remove_image(lab, image)?;
+    let elapsed = start_on_engines(lab, image, replicas)?;
     remove_containers(lab)?;
-    Ok(took)
+    Ok(elapsed)
 }
 
 /// Starts `replicas` more containers, spread evenly over the engines. Returns the elapsed seconds.
 pub(super) fn start_on_engines(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let nodes: Vec<_> = (1..=lab.config.nodes)
         .map(|node| {
             let (socket, image) = (lab.engine_socket(node), image.to_owned());
             let share = (replicas + lab.config.nodes - node) / lab.config.nodes;
-            thread::spawn(move || one_engine_alone(&socket, &image, share))
+            thread::spawn(move || start_on_engine(&socket, &image, share))
         })
         .collect();
-    let ended: Vec<Result<()>> = nodes.into_iter().map(joined).collect();
-    let took = began.elapsed().as_secs_f64();
-    ended.into_iter().collect::<Result<()>>()?;
-    Ok(took)
+    let results: Vec<Result<()>> = nodes.into_iter().map(join_thread).collect();
+    let elapsed = started_at.elapsed().as_secs_f64();
+    results.into_iter().collect::<Result<()>>()?;
+    Ok(elapsed)
 }
 
 pub(super) fn remove_containers(lab: &Lab) -> Result<()> {
     for node in 1..=lab.config.nodes {
         let socket = lab.engine_socket(node);
         for container in containers(lab, node)? {
-            ask(&socket, "DELETE", &format!("/containers/{container}?force=1"), None)?;
+            request(&socket, "DELETE", &format!("/containers/{container}?force=1"), None)?;
         }
     }
     Ok(())
 }
 
-fn one_engine_alone(socket: &Path, image: &str, share: usize) -> Result<()> {
+fn start_on_engine(socket: &Path, image: &str, share: usize) -> Result<()> {
     if share == 0 {
         return Ok(());
     }
-    if ask(socket, "GET", &format!("/images/{image}/json"), None).is_err() {
-        ask(socket, "POST", &format!("/images/create?fromImage={image}"), None)?;
+    if request(socket, "GET", &format!("/images/{image}/json"), None).is_err() {
+        request(socket, "POST", &format!("/images/create?fromImage={image}"), None)?;
     }
     let starts: Vec<_> = (0..share)
         .map(|_| {
@@ -149,78 +149,78 @@ fn one_engine_alone(socket: &Path, image: &str, share: usize) -> Result<()> {
             thread::spawn(move || start_on(&socket, &create_on(&socket, &image)?))
         })
         .collect();
-    starts.into_iter().try_for_each(joined)
+    starts.into_iter().try_for_each(join_thread)
 }
 
 fn create_on(socket: &Path, image: &str) -> Result<String> {
     let body = json!({"Image": image, "HostConfig": {"RestartPolicy": {"Name": "no"}}});
-    let created = json(socket, "POST", "/containers/create", Some(&body))?;
+    let created = request_json(socket, "POST", "/containers/create", Some(&body))?;
     created["Id"].as_str().map(str::to_owned).context("no id")
 }
 
 fn start_on(socket: &Path, container: &str) -> Result<()> {
-    ask(socket, "POST", &format!("/containers/{container}/start"), None).map(drop)
+    request(socket, "POST", &format!("/containers/{container}/start"), None).map(drop)
 }
 
 /// Imitates a drain of the last node and returns the elapsed seconds. Stops its containers one at a
 /// time, and after each starts a replacement that was already created on another node.
 pub(super) fn move_on_engines(lab: &Lab, image: &str) -> Result<f64> {
     let last = lab.config.nodes;
-    let moves = containers(lab, last)?.into_iter().enumerate().map(|(turn, old)| {
-        let socket = lab.engine_socket(1 + turn % (last - 1));
+    let moves = containers(lab, last)?.into_iter().enumerate().map(|(index, old)| {
+        let socket = lab.engine_socket(1 + index % (last - 1));
         let new = create_on(&socket, image)?;
         Ok((old, socket, new))
     });
     let moves = moves.collect::<Result<Vec<_>>>()?;
-    let began = Instant::now();
+    let started_at = Instant::now();
     for (old, socket, new) in moves {
-        ask(&lab.engine_socket(last), "POST", &format!("/containers/{old}/stop"), None)?;
+        request(&lab.engine_socket(last), "POST", &format!("/containers/{old}/stop"), None)?;
         start_on(&socket, &new)?;
     }
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started_at.elapsed().as_secs_f64())
 }
 
-fn joined(thread: thread::JoinHandle<Result<()>>) -> Result<()> {
+fn join_thread(thread: thread::JoinHandle<Result<()>>) -> Result<()> {
     thread.join().unwrap_or_else(|_| bail!("a thread panicked"))
 }
 
 /// Creates the service through the last node, which is normally not the leader. Returns the seconds
 /// until that node reports all replicas as running.
-fn by_peer(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
-    forget(lab, image)?;
+fn time_peer(lab: &Lab, image: &str, replicas: usize) -> Result<f64> {
+    remove_image(lab, image)?;
     let socket = lab.socket(lab.config.nodes);
     let spec = json!({
         "Name": SERVICE,
         "TaskTemplate": {"ContainerSpec": {"Image": image}},
         "Mode": {"Replicated": {"Replicas": replicas}},
     });
-    let began = Instant::now();
-    json(&socket, "POST", "/services/create", Some(&spec))?;
-    let mut took = None;
-    while took.is_none() {
-        let tasks = json(&socket, "GET", "/tasks", None)?;
+    let started_at = Instant::now();
+    request_json(&socket, "POST", "/services/create", Some(&spec))?;
+    let mut elapsed = None;
+    while elapsed.is_none() {
+        let tasks = request_json(&socket, "GET", "/tasks", None)?;
         let running = tasks.as_array().into_iter().flatten().filter(|task| task["Status"]["State"] == "running");
         if running.count() == replicas {
-            took = Some(began.elapsed().as_secs_f64());
-        } else if began.elapsed() > PATIENCE {
-            bail!("not running after {} s: {tasks}", PATIENCE.as_secs());
+            elapsed = Some(started_at.elapsed().as_secs_f64());
+        } else if started_at.elapsed() > TIMEOUT {
+            bail!("not running after {} s: {tasks}", TIMEOUT.as_secs());
         } else {
-            thread::sleep(LOOK_AGAIN);
+            thread::sleep(POLL_INTERVAL);
         }
     }
-    ask(&socket, "DELETE", &format!("/services/{SERVICE}"), None)?;
-    wait_until("the service's containers are gone", PATIENCE, || {
-        (1..=lab.config.nodes).all(|node| containers(lab, node).is_ok_and(|left| left.is_empty()))
+    request(&socket, "DELETE", &format!("/services/{SERVICE}"), None)?;
+    wait_until("the service's containers are gone", TIMEOUT, || {
+        (1..=lab.config.nodes).all(|node| containers(lab, node).is_ok_and(|remaining| remaining.is_empty()))
     })?;
-    took.context("not timed")
+    elapsed.context("not timed")
 }
 
 /// Removes the image from every node, so that the next start must pull it.
-fn forget(lab: &Lab, image: &str) -> Result<()> {
+fn remove_image(lab: &Lab, image: &str) -> Result<()> {
     for node in 1..=lab.config.nodes {
         let socket = lab.engine_socket(node);
-        if ask(&socket, "GET", &format!("/images/{image}/json"), None).is_ok() {
-            ask(&socket, "DELETE", &format!("/images/{image}"), None)?;
+        if request(&socket, "GET", &format!("/images/{image}/json"), None).is_ok() {
+            request(&socket, "DELETE", &format!("/images/{image}"), None)?;
         }
     }
     Ok(())
@@ -228,40 +228,40 @@ fn forget(lab: &Lab, image: &str) -> Result<()> {
 
 /// Returns the ids of all containers on a node, including stopped ones.
 pub(super) fn containers(lab: &Lab, node: usize) -> Result<Vec<String>> {
-    listed(lab, node, "/containers/json?all=1")
+    list_containers(lab, node, "/containers/json?all=1")
 }
 
 /// Returns the ids of the running containers on a node.
-pub(super) fn containers_running(lab: &Lab, node: usize) -> Result<Vec<String>> {
-    listed(lab, node, "/containers/json")
+pub(super) fn running_containers(lab: &Lab, node: usize) -> Result<Vec<String>> {
+    list_containers(lab, node, "/containers/json")
 }
 
-fn listed(lab: &Lab, node: usize, path: &str) -> Result<Vec<String>> {
-    let listed = json(&lab.engine_socket(node), "GET", path, None)?;
-    let ids = listed.as_array().context("no list")?.iter();
+fn list_containers(lab: &Lab, node: usize, path: &str) -> Result<Vec<String>> {
+    let response = request_json(&lab.engine_socket(node), "GET", path, None)?;
+    let ids = response.as_array().context("no list")?.iter();
     ids.map(|container| container["Id"].as_str().map(str::to_owned).context("no id")).collect()
 }
 
-fn idle(lab: &Lab, wall: Duration) -> Result<Idle> {
+fn measure_idle(lab: &Lab, wall: Duration) -> Result<IdleUsage> {
     let agent = lab.agent_pid(1)?;
-    let engine = engine_pid(lab, 1)?;
-    thread::sleep(SETTLE);
-    let (began, agent_before, engine_before) = (Instant::now(), cpu_s(agent)?, cpu_s(engine)?);
+    let engine = dockerd_pid(lab, 1)?;
+    thread::sleep(WARM_UP);
+    let (started_at, agent_before, engine_before) = (Instant::now(), cpu_s(agent)?, cpu_s(engine)?);
     thread::sleep(wall);
-    let wall_s = began.elapsed().as_secs_f64();
+    let wall_s = started_at.elapsed().as_secs_f64();
     let (agent_cpu_s, engine_cpu_s) = (cpu_s(agent)? - agent_before, cpu_s(engine)? - engine_before);
     let (rss_kib, pss_kib) = (memory_kib(agent, "Rss")?, memory_kib(agent, "Pss")?);
     lab.stop_agent(1)?;
     let before = cpu_s(engine)?;
     thread::sleep(wall);
-    Ok(Idle { rss_kib, pss_kib, agent_cpu_s, engine_cpu_s, engine_alone_cpu_s: cpu_s(engine)? - before, wall_s })
+    Ok(IdleUsage { rss_kib, pss_kib, agent_cpu_s, engine_cpu_s, engine_alone_cpu_s: cpu_s(engine)? - before, wall_s })
 }
 
 /// Returns the pid of dockerd, which is the child of the engine's init process.
-pub(super) fn engine_pid(lab: &Lab, node: usize) -> Result<u32> {
+pub(super) fn dockerd_pid(lab: &Lab, node: usize) -> Result<u32> {
     let init = lab.engine_pid(node)?;
     let children = fs::read_to_string(format!("/proc/{init}/task/{init}/children"))?;
-    children.split_whitespace().next().and_then(|word| word.parse().ok()).context("the engine has no process")
+    children.split_whitespace().next().and_then(|field| field.parse().ok()).context("the engine has no process")
 }
 
 /// Returns the user and system CPU seconds of a process, including threads that have exited.
@@ -273,7 +273,7 @@ pub(super) fn cpu_s(pid: u32) -> Result<f64> {
         .get(11..13)
         .context("/proc/PID/stat has too few fields")?
         .iter()
-        .filter_map(|word| word.parse::<u64>().ok())
+        .filter_map(|field| field.parse::<u64>().ok())
         .sum();
     // USER_HZ is 100 on every Linux platform that Docker supports.
     Ok(ticks as f64 / 100.0)
@@ -286,32 +286,32 @@ pub(super) fn memory_kib(pid: u32, key: &str) -> Result<u64> {
 }
 
 /// Stopwatch for the CPU time of the whole machine.
-pub(super) struct BusyTime {
-    at: Instant,
+pub(super) struct CpuStopwatch {
+    started_at: Instant,
     ticks: u64,
 }
 
-impl BusyTime {
-    pub(super) fn now() -> Result<Self> {
+impl CpuStopwatch {
+    pub(super) fn start() -> Result<Self> {
         let stat = fs::read_to_string("/proc/stat")?;
         let line = stat.lines().next().context("/proc/stat is empty")?;
-        let ticks: Vec<u64> = line.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
+        let ticks: Vec<u64> = line.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();
         // Count all states except idle and iowait.
         let busy = ticks.iter().take(8).sum::<u64>() - ticks.iter().skip(3).take(2).sum::<u64>();
-        Ok(Self { at: Instant::now(), ticks: busy })
+        Ok(Self { started_at: Instant::now(), ticks: busy })
     }
 
     /// Returns the CPU seconds used since the stopwatch started.
-    pub(super) fn spent(&self) -> Result<f64> {
-        Ok((Self::now()?.ticks - self.ticks) as f64 / 100.0)
+    pub(super) fn cpu_seconds(&self) -> Result<f64> {
+        Ok((Self::start()?.ticks - self.ticks) as f64 / 100.0)
     }
 
-    fn busy_cores_until_now(&self) -> Result<f64> {
-        Ok(self.spent()? / self.elapsed_s())
+    fn average_busy_cores(&self) -> Result<f64> {
+        Ok(self.cpu_seconds()? / self.elapsed_s())
     }
 
     pub(super) fn elapsed_s(&self) -> f64 {
-        self.at.elapsed().as_secs_f64()
+        self.started_at.elapsed().as_secs_f64()
     }
 }
 
@@ -326,7 +326,7 @@ pub(super) fn median(values: impl Iterator<Item = f64>) -> f64 {
 }
 
 impl Report {
-    fn figures(&self) -> [(&'static str, f64, &'static str, Option<f64>); 9] {
+    fn metrics(&self) -> [(&'static str, f64, &'static str, Option<f64>); 9] {
         let alone = median(self.create.iter().map(|round| round.alone_s));
         let peer = median(self.create.iter().map(|round| round.peer_s));
         let idle = &self.idle;
@@ -340,20 +340,20 @@ impl Report {
             ("idle_cpu_agent", percent(idle.agent_cpu_s), "% of a core", Some(0.5)),
             ("idle_cpu_engine_with_agent", percent(idle.engine_cpu_s), "% of a core", None),
             ("idle_cpu_engine_alone", percent(idle.engine_alone_cpu_s), "% of a core", None),
-            ("machine_busy", self.foreign_cores, "cores in total", None),
+            ("machine_busy", self.busy_cores, "cores in total", None),
         ]
     }
 
     /// Renders the results as a plain-text table.
     pub fn table(&self) -> String {
         let mut text = format!("{:<28} {:>9} {:<18} {}\n", "metric", "median", "unit", "goal");
-        for (what, value, unit, aim) in self.figures() {
-            let aim = match aim {
-                Some(aim) if value <= aim => format!("<= {aim} reached"),
-                Some(aim) => format!("<= {aim} MISSED"),
+        for (name, value, unit, goal) in self.metrics() {
+            let goal = match goal {
+                Some(goal) if value <= goal => format!("<= {goal} reached"),
+                Some(goal) => format!("<= {goal} MISSED"),
                 None => String::new(),
             };
-            text.push_str(format!("{what:<28} {value:>9.3} {unit:<18} {aim}").trim_end());
+            text.push_str(format!("{name:<28} {value:>9.3} {unit:<18} {goal}").trim_end());
             text.push('\n');
         }
         text
@@ -361,14 +361,14 @@ impl Report {
 
     /// Returns the results as JSON, including every round.
     pub fn json(&self) -> Value {
-        let figures: serde_json::Map<String, Value> =
-            self.figures().into_iter().map(|(what, value, unit, _)| (what.to_owned(), json!([value, unit]))).collect();
+        let metrics: serde_json::Map<String, Value> =
+            self.metrics().into_iter().map(|(name, value, unit, _)| (name.to_owned(), json!([value, unit]))).collect();
         json!({
             "nodes": self.config.nodes,
             "replicas": self.config.replicas,
             "idle_seconds": self.idle.wall_s,
             "rounds": self.create.iter().map(|round| json!({"alone_s": round.alone_s, "peer_s": round.peer_s})).collect::<Vec<_>>(),
-            "figures": figures,
+            "figures": metrics,
         })
     }
 }
@@ -378,14 +378,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn medians() {
+    fn median_handles_odd_even_and_empty_input() {
         assert_eq!(median([3.0, 1.0, 2.0].into_iter()), 2.0);
         assert_eq!(median([4.0, 1.0, 2.0, 3.0].into_iter()), 2.5);
         assert!(median(std::iter::empty()).is_nan());
     }
 
     #[test]
-    fn this_process_can_be_measured() {
+    fn memory_and_cpu_of_own_process_are_readable() {
         let pid = std::process::id();
         // RSS and PSS are not compared, because the process may grow between the two readings.
         assert!(memory_kib(pid, "Rss").unwrap() > 0 && memory_kib(pid, "Pss").unwrap() > 0);

@@ -1,13 +1,13 @@
 //! Command line of the lab, available as `lab` and as `netsim lab`.
 
-use super::swarm_bench::{self, AgainstConfig};
 use super::bench::{self, BenchConfig};
 use super::chaos::{self, ChaosConfig};
 use super::faults::{self as fault_scenarios, FaultsConfig, Scenario};
 use super::load::faults::{self, Fault};
-use super::load::scenarios::{self, Story, StoryConfig};
+use super::load::scenarios::{self, LoadScenario, ScenarioConfig};
 use super::load::{self, Load, LoadConfig, Mode};
 use super::mesh_bench::{self, MeshBenchConfig};
+use super::swarm_bench::{self, SwarmBenchConfig};
 use super::{Lab, LabConfig, address, image};
 use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const USUAL_DIR: &str = "/tmp/peerlab";
+const DEFAULT_DIR: &str = "/tmp/peerlab";
 
 /// Arguments of the `lab` program.
 #[derive(Debug, Parser)]
@@ -26,15 +26,15 @@ const USUAL_DIR: &str = "/tmp/peerlab";
 )]
 pub struct Cli {
     /// Directory for the lab's files (keep the path short: it contains Unix sockets)
-    #[arg(long, global = true, default_value = USUAL_DIR)]
+    #[arg(long, global = true, default_value = DEFAULT_DIR)]
     dir: PathBuf,
     #[command(subcommand)]
-    command: Task,
+    command: LabCommand,
 }
 
 /// Subcommands of the `lab` program.
 #[derive(Debug, Subcommand)]
-pub enum Task {
+pub enum LabCommand {
     /// Start a lab with N nodes, test images and agents
     Up {
         /// Number of nodes
@@ -66,7 +66,7 @@ pub enum Task {
     Check,
     /// Tear down the lab if the process that created it dies
     #[command(hide = true)]
-    Guard,
+    Watchdog,
     /// Show the state of each node's engine, agent and link
     Status,
     /// Cut a node's power: take its link down and kill its agent, engine and containers
@@ -128,7 +128,7 @@ pub enum Task {
         /// Compare with another orchestrator on the same engines; writes benchmarks.md and
         /// benchmarks.json
         #[arg(long, value_enum, conflicts_with_all = ["nodes", "replicas", "idle", "json"])]
-        against: Option<Against>,
+        against: Option<Competitor>,
         /// With --against: steps to run (default: all); other rows keep their previous results
         #[arg(long, requires = "against", value_delimiter = ',', value_parser = PossibleValuesParser::new(swarm_bench::step_names()))]
         steps: Vec<String>,
@@ -177,13 +177,13 @@ pub enum Task {
         idle: Option<usize>,
     },
     /// Run routine operations under load and check that no request fails (starts its own lab)
-    Stories {
+    Scenarios {
         /// Number of nodes
         #[arg(long, default_value_t = 3)]
         nodes: usize,
         /// Scenarios to run (default: all)
         #[arg(value_enum)]
-        stories: Vec<Story>,
+        scenarios: Vec<LoadScenario>,
         /// Image tag: "1" finishes requests on SIGTERM, "exit" exits immediately
         #[arg(long, default_value = "1")]
         tag: String,
@@ -198,7 +198,7 @@ pub enum Task {
         requests: u64,
         /// Pause after each response, in milliseconds; with 0 the load uses all available CPU
         #[arg(long, default_value_t = 0)]
-        rest: u64,
+        think_time: u64,
         /// Stop a scenario's load after this many seconds, even if --requests is not reached
         #[arg(long, default_value_t = 1_800)]
         at_most: u64,
@@ -223,7 +223,7 @@ pub enum Task {
         clients: usize,
         /// Pause after each response, in milliseconds
         #[arg(long, default_value_t = 5)]
-        rest: u64,
+        think_time: u64,
         /// Path of the peer binary (default: next to this program)
         #[arg(long, env = "PEER_BIN")]
         peer: Option<PathBuf>,
@@ -295,57 +295,57 @@ pub enum Task {
 
 /// An orchestrator to compare peer with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Against {
+pub enum Competitor {
     /// Docker Swarm
     Swarm,
 }
 
-impl Task {
+impl LabCommand {
     /// Returns the node numbers in the command's arguments, for validation.
     fn nodes(&self) -> Vec<usize> {
         match self {
-            Task::Exec { node, .. }
-            | Task::PowerOff { node }
-            | Task::PowerOn { node }
-            | Task::Start { node }
-            | Task::Stop { node }
-            | Task::Kill { node }
-            | Task::EngineKill { node }
-            | Task::EngineStart { node }
-            | Task::Link { node, .. } => vec![*node],
-            Task::Cut { a, b } => vec![*a, *b],
-            Task::Load { nodes, .. } => nodes.clone(),
-            Task::Up { .. }
-            | Task::Bench { .. }
-            | Task::Chaos { .. }
-            | Task::Faults { .. }
-            | Task::Stories { .. }
-            | Task::MeshFaults { .. }
-            | Task::MeshBench { .. }
-            | Task::Check
-            | Task::Guard
-            | Task::Status
-            | Task::Heal
-            | Task::Down => Vec::new(),
+            LabCommand::Exec { node, .. }
+            | LabCommand::PowerOff { node }
+            | LabCommand::PowerOn { node }
+            | LabCommand::Start { node }
+            | LabCommand::Stop { node }
+            | LabCommand::Kill { node }
+            | LabCommand::EngineKill { node }
+            | LabCommand::EngineStart { node }
+            | LabCommand::Link { node, .. } => vec![*node],
+            LabCommand::Cut { a, b } => vec![*a, *b],
+            LabCommand::Load { nodes, .. } => nodes.clone(),
+            LabCommand::Up { .. }
+            | LabCommand::Bench { .. }
+            | LabCommand::Chaos { .. }
+            | LabCommand::Faults { .. }
+            | LabCommand::Scenarios { .. }
+            | LabCommand::MeshFaults { .. }
+            | LabCommand::MeshBench { .. }
+            | LabCommand::Check
+            | LabCommand::Watchdog
+            | LabCommand::Status
+            | LabCommand::Heal
+            | LabCommand::Down => Vec::new(),
         }
     }
 }
 
 /// Returns the given `peer` binary, or by default the one next to this program. Fails if it does
 /// not exist.
-fn binary(named: Option<PathBuf>) -> Result<PathBuf> {
-    let peer = named.unwrap_or(std::env::current_exe()?.with_file_name("peer"));
+fn peer_binary(path: Option<PathBuf>) -> Result<PathBuf> {
+    let peer = path.unwrap_or(std::env::current_exe()?.with_file_name("peer"));
     ensure!(peer.exists(), "{} does not exist: build it, or pass its path with --peer", peer.display());
     Ok(peer)
 }
 
 /// Runs the watchdog. Tears down the lab if stdin closes before the creating process dismisses the
 /// watchdog.
-fn guard(dir: PathBuf) -> Result<()> {
-    let mut word = String::new();
+fn run_watchdog(dir: PathBuf) -> Result<()> {
+    let mut message = String::new();
     // A read error is treated like end of file.
-    let _ = std::io::stdin().read_line(&mut word);
-    if word != "dismissed\n" && dir.exists() {
+    let _ = std::io::stdin().read_line(&mut message);
+    if message != "dismissed\n" && dir.exists() {
         eprintln!("lab: the process that created the lab has exited; tearing the lab down");
         Lab::attach(dir)?.down()?;
     }
@@ -354,34 +354,41 @@ fn guard(dir: PathBuf) -> Result<()> {
 
 /// Returns the `--dir` argument that selects this lab, or an empty string for the default
 /// directory.
-fn place(dir: &Path) -> String {
-    if dir == Path::new(USUAL_DIR) { String::new() } else { format!(" --dir {}", dir.display()) }
+fn dir_arg(dir: &Path) -> String {
+    if dir == Path::new(DEFAULT_DIR) { String::new() } else { format!(" --dir {}", dir.display()) }
 }
 
 /// Runs a `lab` command.
 pub fn run(Cli { dir, command }: Cli) -> Result<()> {
-    if let Task::Chaos { nodes, minutes, seed, peer, out } = command {
-        let (peer, lasts) = (binary(peer)?, Duration::from_secs(60 * minutes));
-        let verdict = chaos::run(&ChaosConfig { dir, peer, nodes, lasts, seed, out })?;
-        ensure!(verdict.breaches.is_empty(), "{} invariant violations", verdict.breaches.len());
+    if let LabCommand::Chaos { nodes, minutes, seed, peer, out } = command {
+        let (peer, duration) = (peer_binary(peer)?, Duration::from_secs(60 * minutes));
+        let outcome = chaos::run(&ChaosConfig { dir, peer, nodes, duration, seed, artifacts_dir: out })?;
+        ensure!(outcome.violations.is_empty(), "{} invariant violations", outcome.violations.len());
         return Ok(());
     }
-    if let Task::Faults { scenarios, seed, times, old, peer, out } = command {
-        let named = |scenario: &Scenario| scenarios.is_empty() || scenarios.contains(scenario);
-        let can = |scenario: &Scenario| !scenarios.is_empty() || *scenario != Scenario::Upgrade || old.is_some();
-        let played: Vec<Scenario> =
-            Scenario::value_variants().iter().copied().filter(|scenario| named(scenario) && can(scenario)).collect();
-        let old = old.map(|old| binary(Some(old))).transpose()?;
-        let rows = fault_scenarios::run(&FaultsConfig { dir, peer: binary(peer)?, seed, times, old, out }, &played)?;
-        let breaches: usize = rows.iter().map(|row| row.breaches.len()).sum();
-        ensure!(breaches == 0, "{breaches} invariant violations");
+    if let LabCommand::Faults { scenarios, seed, times, old, peer, out } = command {
+        let is_selected = |scenario: &Scenario| scenarios.is_empty() || scenarios.contains(scenario);
+        let is_runnable =
+            |scenario: &Scenario| !scenarios.is_empty() || *scenario != Scenario::Upgrade || old.is_some();
+        let selected: Vec<Scenario> = Scenario::value_variants()
+            .iter()
+            .copied()
+            .filter(|scenario| is_selected(scenario) && is_runnable(scenario))
+            .collect();
+        let old = old.map(|old| peer_binary(Some(old))).transpose()?;
+        let results = fault_scenarios::run(
+            &FaultsConfig { dir, peer: peer_binary(peer)?, seed, times, old_binary: old, artifacts_dir: out },
+            &selected,
+        )?;
+        let violations: usize = results.iter().map(|result| result.violations.len()).sum();
+        ensure!(violations == 0, "{violations} invariant violations");
         return Ok(());
     }
-    if let Task::Bench { against: Some(Against::Swarm), steps, docs, rounds, peer, .. } = command {
-        return swarm_bench::run(&AgainstConfig { dir, peer: binary(peer)?, rounds, steps, docs });
+    if let LabCommand::Bench { against: Some(Competitor::Swarm), steps, docs, rounds, peer, .. } = command {
+        return swarm_bench::run(&SwarmBenchConfig { dir, peer: peer_binary(peer)?, rounds, steps, docs });
     }
-    if let Task::Bench { nodes, replicas, rounds, idle, peer, json, .. } = command {
-        let (peer, idle) = (binary(peer)?, Duration::from_secs(idle));
+    if let LabCommand::Bench { nodes, replicas, rounds, idle, peer, json, .. } = command {
+        let (peer, idle) = (peer_binary(peer)?, Duration::from_secs(idle));
         let report = bench::run(BenchConfig { dir, peer, nodes, replicas, rounds, idle })?;
         print!("{}", report.table());
         if let Some(path) = json {
@@ -389,32 +396,34 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         }
         return Ok(());
     }
-    if let Task::Stories { nodes, stories, tag, mesh, clients, requests, rest, at_most, peer } = command {
-        let stories = if stories.is_empty() { Story::ALL.to_vec() } else { stories };
-        let (rest, at_most) = (Duration::from_millis(rest), Duration::from_secs(at_most));
-        let config = StoryConfig { tag, clients, rest, requests, at_most };
+    if let LabCommand::Scenarios { nodes, scenarios, tag, mesh, clients, requests, think_time, at_most, peer } = command
+    {
+        let scenarios = if scenarios.is_empty() { LoadScenario::ALL.to_vec() } else { scenarios };
+        let (think_time, at_most) = (Duration::from_millis(think_time), Duration::from_secs(at_most));
+        let config = ScenarioConfig { tag, clients, think_time, requests, max_duration: at_most };
         ensure!(nodes >= 2, "--nodes {nodes}: must be at least 2");
-        let mut lab = Lab::up_on(LabConfig { nodes, dir, peer: Some(binary(peer)?) }, &mesh)?;
-        let rows = scenarios::run(&lab, &stories, &config)?;
+        let mut lab = Lab::up_with_mesh(LabConfig { nodes, dir, peer: Some(peer_binary(peer)?) }, &mesh)?;
+        let results = scenarios::run(&lab, &scenarios, &config)?;
         lab.down()?;
-        let broken = rows.iter().filter(|row| row.is_broken()).count();
-        ensure!(broken == 0, "requests failed in {broken} of {} loads", rows.len());
+        let failed = results.iter().filter(|result| result.has_unexpected_failures()).count();
+        ensure!(failed == 0, "requests failed in {failed} of {} loads", results.len());
         return Ok(());
     }
-    if let Task::MeshFaults { nodes, faults, mesh, clients, rest, peer } = command {
+    if let LabCommand::MeshFaults { nodes, faults, mesh, clients, think_time, peer } = command {
         ensure!(nodes >= 3, "--nodes {nodes}: must be at least 3");
         let faults = if faults.is_empty() { Fault::ALL.to_vec() } else { faults };
-        let rest = Duration::from_millis(rest);
-        let config = StoryConfig { tag: "1".to_owned(), clients, rest, requests: 0, at_most: Duration::ZERO };
-        let mut lab = Lab::up_on(LabConfig { nodes, dir, peer: Some(binary(peer)?) }, &mesh)?;
-        let rows = faults::run(&lab, &faults, &config)?;
+        let think_time = Duration::from_millis(think_time);
+        let config =
+            ScenarioConfig { tag: "1".to_owned(), clients, think_time, requests: 0, max_duration: Duration::ZERO };
+        let mut lab = Lab::up_with_mesh(LabConfig { nodes, dir, peer: Some(peer_binary(peer)?) }, &mesh)?;
+        let results = faults::run(&lab, &faults, &config)?;
         lab.down()?;
-        let missed = rows.iter().filter(|row| !row.is_reached()).count();
-        ensure!(missed == 0, "requests failed too late after the fault in {missed} of {} loads", rows.len());
+        let missed = results.iter().filter(|result| !result.meets_goal()).count();
+        ensure!(missed == 0, "requests failed too late after the fault in {missed} of {} loads", results.len());
         return Ok(());
     }
-    if let Task::MeshBench { mesh, rounds, requests, seconds, peer, json } = command {
-        let peer = binary(peer)?;
+    if let LabCommand::MeshBench { mesh, rounds, requests, seconds, peer, json } = command {
+        let peer = peer_binary(peer)?;
         let mut all = Vec::new();
         for mesh in mesh {
             let (dir, peer) = (dir.clone(), peer.clone());
@@ -428,83 +437,90 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
         }
         return Ok(());
     }
-    if let Task::Up { nodes, no_agents, mesh, peer } = command {
-        let peer = if no_agents { None } else { Some(binary(peer)?) };
+    if let LabCommand::Up { nodes, no_agents, mesh, peer } = command {
+        let peer = if no_agents { None } else { Some(peer_binary(peer)?) };
         println!("Starting {nodes} nodes in {} ...", dir.display());
-        let place = place(&dir);
+        let dir_arg = dir_arg(&dir);
         let config = LabConfig { nodes, dir, peer };
         let lab = match mesh {
-            Some(mesh) => Lab::up_on(config, &mesh)?,
+            Some(mesh) => Lab::up_with_mesh(config, &mesh)?,
             None => Lab::up(config)?,
         };
         let (images, has_agents, socket) = (image("1"), lab.config.peer.is_some(), lab.socket(1));
-        lab.keep();
-        let ask = if has_agents { "peer node ls" } else { "docker info" };
+        lab.detach();
+        let example = if has_agents { "peer node ls" } else { "docker info" };
         println!("The lab is up. Images: {images}, and the tags :2, :crash, :sick, :exit, :slow-stop.");
-        println!("Try: lab{place} exec 1 {ask}. To stop: lab{place} down");
+        println!("Try: lab{dir_arg} exec 1 {example}. To stop: lab{dir_arg} down");
         if has_agents {
             println!("To use a Docker client with node 1: export DOCKER_HOST=unix://{}", socket.display());
         }
         return Ok(());
     }
-    if let Task::Guard = command {
-        return guard(dir);
+    if let LabCommand::Watchdog = command {
+        return run_watchdog(dir);
     }
-    if let Task::Check = command {
-        if let Some(why) = Lab::missing() {
-            anyhow::bail!("the lab can't run here: {why}");
+    if let LabCommand::Check = command {
+        if let Some(reason) = Lab::missing_prerequisite() {
+            anyhow::bail!("the lab can't run here: {reason}");
         }
         println!("The lab can run here.");
         return Ok(());
     }
     let mut lab = Lab::attach(dir)?;
     for node in command.nodes() {
-        lab.check(node)?;
+        lab.check_node(node)?;
     }
     match command {
-        Task::Up { .. }
-        | Task::Bench { .. }
-        | Task::Chaos { .. }
-        | Task::Faults { .. }
-        | Task::Stories { .. }
-        | Task::MeshFaults { .. }
-        | Task::MeshBench { .. }
-        | Task::Check
-        | Task::Guard => {}
-        Task::Load { nodes, port, idle: Some(count), .. } => {
+        LabCommand::Up { .. }
+        | LabCommand::Bench { .. }
+        | LabCommand::Chaos { .. }
+        | LabCommand::Faults { .. }
+        | LabCommand::Scenarios { .. }
+        | LabCommand::MeshFaults { .. }
+        | LabCommand::MeshBench { .. }
+        | LabCommand::Check
+        | LabCommand::Watchdog => {}
+        LabCommand::Load { nodes, port, idle: Some(count), .. } => {
             let node = nodes.first().copied().unwrap_or(1);
-            let (before, after) = scenarios::idle(&lab, node, port, count)?;
-            let grown = after.saturating_sub(before);
+            let (before, after) = scenarios::measure_idle_connections(&lab, node, port, count)?;
+            let growth = after.saturating_sub(before);
             println!(
-                "node {node}: {count} idle connections: resident memory grew from {before} KiB to {after} KiB (+{grown} KiB)"
+                "node {node}: {count} idle connections: resident memory grew from {before} KiB to {after} KiB (+{growth} KiB)"
             );
         }
-        Task::Load { nodes, port, mode, clients, requests, idle: None } => {
+        LabCommand::Load { nodes, port, mode, clients, requests, idle: None } => {
             let nodes = if nodes.is_empty() { (1..=lab.config.nodes).collect() } else { nodes };
             let target = |node: &usize| Ok(SocketAddr::new(address(*node).parse()?, port));
             let targets = nodes.iter().map(target).collect::<Result<Vec<_>>>()?;
-            let (patience, expect) = (Duration::from_secs(10), "Hello from greeter ".to_owned());
-            let load = Load::start(LoadConfig { targets, mode, clients, patience, rest: Duration::ZERO, expect })?;
-            while load.made() < requests {
+            let (timeout, expected_prefix) = (Duration::from_secs(10), "Hello from greeter ".to_owned());
+            let load = Load::start(LoadConfig {
+                targets,
+                mode,
+                clients,
+                timeout,
+                think_time: Duration::ZERO,
+                expected_prefix,
+            })?;
+            while load.completed() < requests {
                 std::thread::sleep(Duration::from_millis(20));
             }
-            let report = load.end();
+            let report = load.stop();
             println!("{}\n{report}", load::header());
-            report.told.iter().for_each(|line| println!("    {line}"));
+            report.failure_messages.iter().for_each(|line| println!("    {line}"));
             ensure!(report.failures() == 0, "{} requests failed", report.failures());
         }
-        Task::Status => print!("{}", lab.status()),
-        Task::PowerOff { node } => lab.power_off(node)?,
-        Task::PowerOn { node } => lab.power_on(node)?,
-        Task::Exec { engine, node, command } => {
-            let mut run = lab.command(node, &command);
+        LabCommand::Status => print!("{}", lab.status()),
+        LabCommand::PowerOff { node } => lab.power_off(node)?,
+        LabCommand::PowerOn { node } => lab.power_on(node)?,
+        LabCommand::Exec { engine, node, command } => {
+            let mut process = lab.command(node, &command);
             if !engine && lab.config.peer.is_some() {
-                run.env("DOCKER_HOST", format!("unix://{}", lab.socket(node).display()));
+                process.env("DOCKER_HOST", format!("unix://{}", lab.socket(node).display()));
             }
-            let status = run.status()?;
+            let status = process.status()?;
             std::process::exit(status.code().unwrap_or(1));
         }
-        Task::Start { node } => {
+        LabCommand::Start { node } => {
             lab.start_agent(node, None)?;
             println!(
                 "The agent of node {node} is running (pid {}); log: {}",
@@ -512,11 +528,11 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
                 lab.log_file(node).display()
             );
         }
-        Task::Stop { node } => lab.stop_agent(node)?,
-        Task::Kill { node } => lab.kill_agent(node)?,
-        Task::EngineKill { node } => lab.kill_engine(node)?,
-        Task::EngineStart { node } => lab.start_engine(node)?,
-        Task::Link { node, state } => {
+        LabCommand::Stop { node } => lab.stop_agent(node)?,
+        LabCommand::Kill { node } => lab.kill_agent(node)?,
+        LabCommand::EngineKill { node } => lab.kill_engine(node)?,
+        LabCommand::EngineStart { node } => lab.start_engine(node)?,
+        LabCommand::Link { node, state } => {
             let up = match state.as_str() {
                 "up" => true,
                 "down" => false,
@@ -524,9 +540,9 @@ pub fn run(Cli { dir, command }: Cli) -> Result<()> {
             };
             lab.set_link(node, up)?;
         }
-        Task::Cut { a, b } => lab.cut(a, b)?,
-        Task::Heal => lab.heal()?,
-        Task::Down => lab.down().context("teardown was incomplete")?,
+        LabCommand::Cut { a, b } => lab.cut(a, b)?,
+        LabCommand::Heal => lab.heal()?,
+        LabCommand::Down => lab.down().context("teardown was incomplete")?,
     }
     Ok(())
 }
@@ -536,8 +552,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lab_elsewhere_is_named_in_what_to_try() {
-        assert_eq!(place(Path::new(USUAL_DIR)), "");
-        assert_eq!(place(Path::new("/tmp/other")), " --dir /tmp/other");
+    fn dir_arg_is_empty_only_for_default_dir() {
+        assert_eq!(dir_arg(Path::new(DEFAULT_DIR)), "");
+        assert_eq!(dir_arg(Path::new("/tmp/other")), " --dir /tmp/other");
     }
 }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 impl Lab {
     /// Compiles the preload library and sets every node's offset to zero.
-    pub(super) fn make_clocks(&self) -> Result<()> {
+    pub(super) fn set_up_clocks(&self) -> Result<()> {
         let build = self.config.dir.join("image");
         fs::write(build.join("clock.rs"), include_str!("../../images/clock.rs"))?;
         self.sh(&format!(
@@ -23,7 +23,7 @@ impl Lab {
     }
 
     /// Returns the environment variables that enable the library in a node's agent.
-    pub(super) fn clock_of(&self, node: usize) -> [(&'static str, PathBuf); 2] {
+    pub(super) fn clock_env(&self, node: usize) -> [(&'static str, PathBuf); 2] {
         [("LD_PRELOAD", self.config.dir.join("image/libclock.so")), ("PEERLAB_CLOCK", self.clock_file(node))]
     }
 
@@ -33,12 +33,12 @@ impl Lab {
 
     /// Sets an agent's wall clock `offset_secs` ahead of real time, with immediate effect. Requires
     /// [`AgentOptions::adjustable_clocks`](super::AgentOptions::adjustable_clocks).
-    pub fn set_clock(&self, node: usize, ahead_secs: i64) -> Result<()> {
+    pub fn set_clock(&self, node: usize, offset_secs: i64) -> Result<()> {
         let file = self.clock_file(node);
-        let open = File::options().write(true).open(&file);
-        let open =
-            open.with_context(|| format!("{}: were the agents started with adjustable clocks?", file.display()))?;
+        let handle = File::options().write(true).open(&file);
+        let handle =
+            handle.with_context(|| format!("{}: were the agents started with adjustable clocks?", file.display()))?;
         // Overwrite in place, because the agent has the file memory-mapped.
-        Ok(open.write_all_at(&ahead_secs.to_ne_bytes(), 0)?)
+        Ok(handle.write_all_at(&offset_secs.to_ne_bytes(), 0)?)
     }
 }

@@ -6,60 +6,60 @@ use anyhow::{Result, ensure};
 use std::path::PathBuf;
 
 /// Size of the small file system. Much larger than the data of a lab cluster.
-const SMALL_MIB: u64 = 48;
+const SMALL_DISK_MIB: u64 = 48;
 
 impl Lab {
     /// Moves the agent's data to its own small tmpfs. Fails if the agent is running.
     pub fn shrink_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.agent_runs(node), "the agent of node {node} is running: stop it before changing its disk");
-        let data = self.agent_data(node).display().to_string();
+        ensure!(!self.is_agent_running(node), "the agent of node {node} is running: stop it before changing its disk");
+        let data = self.agent_data_dir(node).display().to_string();
         self.sh(&format!(
-            "mv {data} {data}.was && mkdir -m 700 {data} && mount -t tmpfs -o size={SMALL_MIB}m,mode=700 peerlab {data} \
+            "mv {data} {data}.was && mkdir -m 700 {data} && mount -t tmpfs -o size={SMALL_DISK_MIB}m,mode=700 peerlab {data} \
              && cp -a {data}.was/. {data} && rm -r {data}.was"
         ))
     }
 
     /// Fills the file system that [`Lab::shrink_disk`] created.
     pub fn fill_disk(&self, node: usize) -> Result<()> {
-        let ballast = self.ballast(node).display().to_string();
+        let filler_file = self.filler_file(node).display().to_string();
         // Use page-sized blocks. Larger blocks could leave space for the agent's next write.
-        ensure!(!sh_ok(&format!("dd if=/dev/zero of={ballast} bs=4k")), "{ballast}: the disk doesn't fill up");
+        ensure!(!sh_ok(&format!("dd if=/dev/zero of={filler_file} bs=4k")), "{filler_file}: the disk doesn't fill up");
         Ok(())
     }
 
     /// Reverts [`Lab::fill_disk`].
     pub fn free_disk(&self, node: usize) -> Result<()> {
-        Ok(std::fs::remove_file(self.ballast(node))?)
+        Ok(std::fs::remove_file(self.filler_file(node))?)
     }
 
-    fn ballast(&self, node: usize) -> PathBuf {
-        self.agent_data(node).join("ballast")
+    fn filler_file(&self, node: usize) -> PathBuf {
+        self.agent_data_dir(node).join("ballast")
     }
 
     /// Saves a snapshot of the data directory. Fails if the agent is running.
-    pub fn copy_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.agent_runs(node), "the agent of node {node} is running: stop it before changing its disk");
-        let data = self.agent_data(node).display().to_string();
+    pub fn snapshot_disk(&self, node: usize) -> Result<()> {
+        ensure!(!self.is_agent_running(node), "the agent of node {node} is running: stop it before changing its disk");
+        let data = self.agent_data_dir(node).display().to_string();
         self.sh(&format!("rm -rf {data}.copy && cp -a {data} {data}.copy"))
     }
 
     /// Replaces the data directory with its snapshot. Fails if the agent is running.
-    pub fn rewind_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.agent_runs(node), "the agent of node {node} is running: stop it before changing its disk");
-        let data = self.agent_data(node).display().to_string();
+    pub fn restore_disk(&self, node: usize) -> Result<()> {
+        ensure!(!self.is_agent_running(node), "the agent of node {node} is running: stop it before changing its disk");
+        let data = self.agent_data_dir(node).display().to_string();
         self.sh(&format!("test -d {data}.copy && rm -rf {data} && cp -a {data}.copy {data}"))
     }
 
     /// Deletes the data directory, so that the agent can join as a new node. Fails if the agent is
     /// running.
     pub fn wipe_disk(&self, node: usize) -> Result<()> {
-        ensure!(!self.agent_runs(node), "the agent of node {node} is running: stop it before changing its disk");
-        Ok(std::fs::remove_dir_all(self.agent_data(node))?)
+        ensure!(!self.is_agent_running(node), "the agent of node {node} is running: stop it before changing its disk");
+        Ok(std::fs::remove_dir_all(self.agent_data_dir(node))?)
     }
 
     /// Returns the total size of the files in the data directory, in KiB.
     pub fn disk_kib(&self, node: usize) -> Result<u64> {
-        let entries = std::fs::read_dir(self.agent_data(node))?;
+        let entries = std::fs::read_dir(self.agent_data_dir(node))?;
         let sizes = entries.map(|entry| Ok(entry?.metadata()?.len())).collect::<Result<Vec<_>>>()?;
         Ok(sizes.iter().sum::<u64>() / 1024)
     }
@@ -67,7 +67,7 @@ impl Lab {
     /// Unmounts the small file systems during teardown.
     pub(super) fn unmount_disks(&self) {
         for node in 1..=self.config.nodes {
-            let data = self.agent_data(node).display().to_string();
+            let data = self.agent_data_dir(node).display().to_string();
             sh_ok(&format!("! mountpoint -q {data} || umount -l {data}"));
         }
     }

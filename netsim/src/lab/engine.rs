@@ -7,15 +7,15 @@
 //! - Two paths under `/run` are hard-coded, so each gets a private tmpfs.
 //! - tini runs as pid 1, so that one SIGKILL stops the engine and all of its containers.
 
-use super::process::{alive, kill, record, sh, sh_ok, wait_until};
-use super::{CGROUP, Lab, SUBNET, UP_LIMIT, http, namespace};
+use super::process::{kill, running_pid, sh, sh_ok, wait_until, write_pid_file};
+use super::{CGROUP, Lab, STARTUP_TIMEOUT, SUBNET, http, namespace};
 use anyhow::{Context, Result, bail};
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// An engine that is busy but not hung responds within this time.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 const CPU_GROUPS: &str = "/sys/fs/cgroup/cpuacct";
 
 fn cpu_group(node: usize) -> PathBuf {
@@ -30,10 +30,10 @@ impl Lab {
     }
 
     pub(super) fn spawn_engine(&self, node: usize) -> Result<()> {
-        if alive(&self.engine_file(node)).is_some() {
+        if running_pid(&self.engine_pid_file(node)).is_some() {
             bail!("the engine of node {node} is already running");
         }
-        let (at, root) = (self.node_dir(node).display().to_string(), self.config.dir.display().to_string());
+        let (node_dir, root) = (self.node_dir(node).display().to_string(), self.config.dir.display().to_string());
         fs::create_dir_all(self.node_dir(node).join("data"))?;
         let pid_file = self.node_dir(node).join("engine.init");
         // Remove the pid file of a previous start, so that it is not mistaken for the new one.
@@ -41,36 +41,36 @@ impl Lab {
         // The shell reads its pid before it mounts the new /proc, so it gets the pid in the host's
         // namespace. tini inherits that pid.
         let group = cpu_group(node).display().to_string();
-        let inside = format!(
+        let script = format!(
             "set -e; if [ -d {CPU_GROUPS} ]; then mkdir -p {group}; echo 0 > {group}/cgroup.procs; fi; hostname node{node}; read -r pid _ < /proc/self/stat; mount -t proc proc /proc; \
              mkdir -p /run/docker /run/containerd; mount -t tmpfs lab /run/docker; mount -t tmpfs lab /run/containerd; \
-             mount -t sysfs sysfs /sys; mount --rbind {root}/cg /sys/fs/cgroup; rm -rf {at}/exec {at}/dockerd.pid {at}/docker.sock; \
-             echo $pid > {at}/engine.init; \
-             exec tini -s -- dockerd --data-root {at}/data --exec-root {at}/exec --pidfile {at}/dockerd.pid \
-             -H unix://{at}/docker.sock --insecure-registry {SUBNET}.0/24 --cgroup-parent /{CGROUP}/{node}"
+             mount -t sysfs sysfs /sys; mount --rbind {root}/cg /sys/fs/cgroup; rm -rf {node_dir}/exec {node_dir}/dockerd.pid {node_dir}/docker.sock; \
+             echo $pid > {node_dir}/engine.init; \
+             exec tini -s -- dockerd --data-root {node_dir}/data --exec-root {node_dir}/exec --pidfile {node_dir}/dockerd.pid \
+             -H unix://{node_dir}/docker.sock --insecure-registry {SUBNET}.0/24 --cgroup-parent /{CGROUP}/{node}"
         );
         let log = fs::File::create(self.engine_log(node))?;
         let mut starter = self
-            .marked("setsid")
+            .marked_command("setsid")
             .args(["nsenter", &format!("--net=/var/run/netns/{}", namespace(node))])
             .args(["unshare", "-m", "-u", "-i", "-p", "-f", "--kill-child", "--propagation", "private"])
-            .args(["bash", "-c", &inside])
+            .args(["bash", "-c", &script])
             .stdout(log.try_clone()?)
             .stderr(log)
             .spawn()
             .context("starting dockerd")?;
         // Record the pid first, so that a teardown can find the process.
-        wait_until(&format!("the engine of node {node} has a process"), UP_LIMIT, || {
+        wait_until(&format!("the engine of node {node} has a process"), STARTUP_TIMEOUT, || {
             fs::read_to_string(&pid_file).is_ok_and(|text| text.ends_with('\n'))
                 || starter.try_wait().is_ok_and(|s| s.is_some())
         })?;
-        let pid = fs::read_to_string(&pid_file).map_err(|_| self.engine_trouble(node))?;
-        record(&self.engine_file(node), pid.trim().parse()?).map_err(|_| self.engine_trouble(node))
+        let pid = fs::read_to_string(&pid_file).map_err(|_| self.engine_exit_error(node))?;
+        write_pid_file(&self.engine_pid_file(node), pid.trim().parse()?).map_err(|_| self.engine_exit_error(node))
     }
 
     /// Adds a process to its node's CPU accounting group. Does nothing without cgroup v1. An engine
     /// joins the group in its start script.
-    pub(super) fn account(&self, node: usize, pid: u32) -> Result<()> {
+    pub(super) fn add_to_cpu_group(&self, node: usize, pid: u32) -> Result<()> {
         let group = cpu_group(node);
         if fs::metadata(CPU_GROUPS).is_err() {
             return Ok(());
@@ -90,17 +90,17 @@ impl Lab {
 
     pub(super) fn await_engine(&self, node: usize) -> Result<()> {
         let ping = format!("curl -sf -m 2 --unix-socket {} http://docker/_ping", self.engine_socket(node).display());
-        wait_until(&format!("the engine of node {node} responds"), UP_LIMIT, || {
-            sh_ok(&ping) || alive(&self.engine_file(node)).is_none()
+        wait_until(&format!("the engine of node {node} responds"), STARTUP_TIMEOUT, || {
+            sh_ok(&ping) || running_pid(&self.engine_pid_file(node)).is_none()
         })?;
-        if alive(&self.engine_file(node)).is_none() {
-            return Err(self.engine_trouble(node));
+        if running_pid(&self.engine_pid_file(node)).is_none() {
+            return Err(self.engine_exit_error(node));
         }
         Ok(())
     }
 
     /// Builds an error that quotes the end of the engine's log, because teardown deletes the log.
-    fn engine_trouble(&self, node: usize) -> anyhow::Error {
+    fn engine_exit_error(&self, node: usize) -> anyhow::Error {
         let log = fs::read_to_string(self.engine_log(node)).unwrap_or_default();
         let last: Vec<&str> = log.lines().rev().take(5).collect();
         anyhow::anyhow!("the engine of node {node} exited: {}", last.into_iter().rev().collect::<Vec<_>>().join("\n"))
@@ -108,13 +108,13 @@ impl Lab {
 
     /// Stops the engine with SIGTERM, as an upgrade would. Its containers stop too.
     pub fn stop_engine(&self, node: usize) -> Result<()> {
-        kill(&self.engine_file(node), "TERM").with_context(|| format!("the engine of node {node}"))
+        kill(&self.engine_pid_file(node), "TERM").with_context(|| format!("the engine of node {node}"))
     }
 
     /// Sends SIGKILL to the engine's pid 1. The kernel then kills every process in its namespace,
     /// including the containers.
     pub fn kill_engine(&self, node: usize) -> Result<()> {
-        kill(&self.engine_file(node), "KILL").with_context(|| format!("the engine of node {node}"))
+        kill(&self.engine_pid_file(node), "KILL").with_context(|| format!("the engine of node {node}"))
     }
 
     /// Sends a signal, such as `STOP` or `CONT`, to dockerd only. The containers keep running.
@@ -129,35 +129,37 @@ impl Lab {
 
     /// Saves the goroutine stacks of a hung engine in a file that survives a restart, and returns
     /// its path. Returns `None` if the engine responds.
-    pub fn engine_stacks(&self, node: usize) -> Result<Option<PathBuf>> {
-        if http::ask_within(ANSWERS_WITHIN, &self.engine_socket(node), "GET", "/info", None).is_ok() {
+    pub fn dump_stacks_if_hung(&self, node: usize) -> Result<Option<PathBuf>> {
+        if http::request_with_timeout(RESPONSE_TIMEOUT, &self.engine_socket(node), "GET", "/info", None).is_ok() {
             return Ok(None);
         }
         self.signal_engine(node, "USR1")?;
-        let written = || {
+        let dump_path = || {
             let log = fs::read_to_string(self.engine_log(node)).ok()?;
-            let told = log.lines().rev().find_map(|line| line.split_once("goroutine stacks written to "))?.1;
-            Some(PathBuf::from(told.trim_end_matches('"')))
+            let path = log.lines().rev().find_map(|line| line.split_once("goroutine stacks written to "))?.1;
+            Some(PathBuf::from(path.trim_end_matches('"')))
         };
-        wait_until(&format!("the engine of node {node} has written its stack dump"), UP_LIMIT, || written().is_some())?;
-        let kept = self.node_dir(node).join("engine-stacks.log");
-        fs::copy(written().context("the engine's log no longer names the stack dump")?, &kept)?;
-        Ok(Some(kept))
+        wait_until(&format!("the engine of node {node} has written its stack dump"), STARTUP_TIMEOUT, || {
+            dump_path().is_some()
+        })?;
+        let saved = self.node_dir(node).join("engine-stacks.log");
+        fs::copy(dump_path().context("the engine's log no longer names the stack dump")?, &saved)?;
+        Ok(Some(saved))
     }
 
     /// Renames the engine's socket so that clients cannot find it, or restores it if `hidden` is
     /// false.
-    pub fn move_socket(&self, node: usize, away: bool) -> Result<()> {
-        let (here, there) = (self.engine_socket(node), self.node_dir(node).join("docker.sock.away"));
-        let (from, to) = if away { (here, there) } else { (there, here) };
+    pub fn set_socket_hidden(&self, node: usize, hidden: bool) -> Result<()> {
+        let (normal_path, hidden_path) = (self.engine_socket(node), self.node_dir(node).join("docker.sock.away"));
+        let (from, to) = if hidden { (normal_path, hidden_path) } else { (hidden_path, normal_path) };
         fs::rename(&from, to).with_context(|| from.display().to_string())
     }
 
-    pub(super) fn engine_runs(&self, node: usize) -> bool {
-        alive(&self.engine_file(node)).is_some()
+    pub(super) fn is_engine_running(&self, node: usize) -> bool {
+        running_pid(&self.engine_pid_file(node)).is_some()
     }
 
-    fn engine_file(&self, node: usize) -> PathBuf {
+    fn engine_pid_file(&self, node: usize) -> PathBuf {
         self.node_dir(node).join("engine.pid")
     }
 
@@ -174,6 +176,6 @@ impl Lab {
     /// Returns the pid of the engine's init process, the ancestor of dockerd and all containers.
     /// Fails if the engine is not running.
     pub fn engine_pid(&self, node: usize) -> Result<u32> {
-        alive(&self.engine_file(node)).with_context(|| format!("the engine of node {node} is not running"))
+        running_pid(&self.engine_pid_file(node)).with_context(|| format!("the engine of node {node} is not running"))
     }
 }

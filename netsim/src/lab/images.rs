@@ -1,7 +1,7 @@
 //! The lab's image registry and test images. The registry listens on the bridge, so nodes perform
 //! real pulls.
 
-use super::process::{record, sh_ok, wait_until};
+use super::process::{sh_ok, wait_until, write_pid_file};
 use super::{Lab, SUBNET};
 use anyhow::{Context, Result, ensure};
 use std::fs;
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 const PORT: u16 = 5555;
-const UP_LIMIT: Duration = Duration::from_secs(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Tag, greeter arguments and extra Dockerfile lines of each test image.
 const IMAGES: [(&str, &[&str], &str); 6] = [
@@ -28,7 +28,7 @@ pub fn image(tag: &str) -> String {
 
 /// Starts the registry and waits until it responds. Its pid is saved in the lab's directory,
 /// because it may outlive this process.
-pub fn serve(lab: &Lab) -> Result<()> {
+pub fn start_registry(lab: &Lab) -> Result<()> {
     let (addr, dir) = (format!("{SUBNET}.254:{PORT}"), lab.config.dir.join("registry"));
     fs::create_dir_all(&dir)?;
     let config = format!(
@@ -39,16 +39,16 @@ pub fn serve(lab: &Lab) -> Result<()> {
     fs::write(&file, config)?;
     let log = fs::File::create(dir.join("log"))?;
     let process = lab
-        .marked("setsid")
+        .marked_command("setsid")
         .args(["docker-registry", "serve"])
         .arg(&file)
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
         .context("starting docker-registry")?;
-    record(&pid_file(lab), process.id())?;
+    write_pid_file(&pid_file(lab), process.id())?;
     let ping = format!("curl -sf -m 2 http://{addr}/v2/");
-    wait_until("the registry responds", UP_LIMIT, || sh_ok(&ping))
+    wait_until("the registry responds", STARTUP_TIMEOUT, || sh_ok(&ping))
 }
 
 fn pid_file(lab: &Lab) -> PathBuf {
@@ -56,7 +56,7 @@ fn pid_file(lab: &Lab) -> PathBuf {
 }
 
 /// Compiles the greeter as a static binary, because the lab cannot download a base image.
-pub fn compile(lab: &Lab) -> Result<()> {
+pub fn compile_greeter(lab: &Lab) -> Result<()> {
     let build = lab.config.dir.join("image");
     fs::create_dir_all(&build)?;
     fs::write(build.join("greeter.rs"), include_str!("../../images/greeter.rs"))?;
@@ -65,29 +65,29 @@ pub fn compile(lab: &Lab) -> Result<()> {
 }
 
 /// Builds the test images on node 1, pushes them to the registry, and removes the local copies.
-pub fn fill(lab: &Lab) -> Result<()> {
+pub fn build_and_push(lab: &Lab) -> Result<()> {
     let build = lab.config.dir.join("image");
-    let at = build.display();
+    let context_dir = build.display();
     let docker = format!("docker -H unix://{}", lab.engine_socket(1).display());
-    for (tag, args, more) in IMAGES {
+    for (tag, args, extra_lines) in IMAGES {
         let args = args.iter().map(|a| format!("\"{a}\"")).collect::<Vec<_>>().join(",");
         fs::write(
             build.join("Dockerfile"),
-            format!("FROM scratch\nCOPY greeter /greeter\n{more}ENTRYPOINT [\"/greeter\",{args}]\n"),
+            format!("FROM scratch\nCOPY greeter /greeter\n{extra_lines}ENTRYPOINT [\"/greeter\",{args}]\n"),
         )?;
         let image = image(tag);
-        lab.sh(&format!("DOCKER_BUILDKIT=0 {docker} build -q -t {image} {at} && {docker} push -q {image}"))?;
+        lab.sh(&format!("DOCKER_BUILDKIT=0 {docker} build -q -t {image} {context_dir} && {docker} push -q {image}"))?;
     }
-    forget(lab)
+    remove_from_engines(lab)
 }
 
 /// Removes all images from all engines, so that the next pull downloads every layer.
-pub fn forget(lab: &Lab) -> Result<()> {
+pub fn remove_from_engines(lab: &Lab) -> Result<()> {
     for node in 1..=lab.config.nodes {
         let docker = format!("docker -H unix://{}", lab.engine_socket(node).display());
         lab.sh(&format!("{docker} image prune -af"))?;
-        let left = sh_ok(&format!("test -n \"$({docker} image ls -q)\""));
-        ensure!(!left, "node {node} still has images that are in use");
+        let has_images = sh_ok(&format!("test -n \"$({docker} image ls -q)\""));
+        ensure!(!has_images, "node {node} still has images that are in use");
     }
     Ok(())
 }

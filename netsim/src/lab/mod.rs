@@ -14,17 +14,14 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-pub mod swarm_bench;
 mod agent;
 pub mod bench;
 pub mod chaos;
 pub mod cli;
 mod clock;
 mod disk;
-mod teardown;
 mod engine;
 pub mod faults;
-mod watchdog;
 mod http;
 mod images;
 pub mod load;
@@ -32,25 +29,28 @@ mod mesh_bench;
 mod network;
 mod process;
 mod state;
+pub mod swarm_bench;
+mod teardown;
+mod watchdog;
 
 pub use images::image;
 pub use process::wait_until;
 
 use anyhow::{Result, bail, ensure};
-use watchdog::Guard;
-use process::{MARK, search_path, sh_ok};
-use state::State;
+use process::{MARKER_ENV, search_path, sh_ok};
+use state::LabState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
+use watchdog::Watchdog;
 
 const SUBNET: &str = "10.77.0";
 const BRIDGE: &str = "br-peerlab";
 const CGROUP: &str = "peerlab";
-const UP_LIMIT: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of nodes in a lab.
 pub const NODES_MAX: usize = 20;
 /// A Unix socket path is limited to 107 bytes, and dockerd and containerd append up to 50.
@@ -70,33 +70,33 @@ pub struct LabConfig {
 
 /// Options for starting a lab's agents.
 #[derive(Debug, Default)]
-pub struct Agents {
+pub struct AgentOptions {
     /// Makes the agents write traces for invariant checking. See [`Lab::trace_file`].
     pub traced: bool,
     /// Value of the agents' `--mesh` flag, if any.
     pub mesh: Option<String>,
     /// Leaves starting the agents to the caller.
-    pub later: bool,
+    pub manual_start: bool,
     /// Enables [`Lab::set_clock`].
-    pub clocks: bool,
+    pub adjustable_clocks: bool,
     /// Binaries to use instead of [`LabConfig::peer`], by node number.
-    pub programs: Mutex<BTreeMap<usize, PathBuf>>,
+    pub binary_overrides: Mutex<BTreeMap<usize, PathBuf>>,
 }
 
 /// Handle to a running lab, which this process or another one started.
 pub struct Lab {
     /// The settings that the lab was started with.
     pub config: LabConfig,
-    agents: Agents,
-    made: BTreeSet<String>,
+    agents: AgentOptions,
+    resources: BTreeSet<String>,
     /// True if dropping this handle tears the lab down.
     owned: bool,
-    guard: Option<Guard>,
+    watchdog: Option<Watchdog>,
 }
 
 impl Lab {
     /// Returns the first prerequisite that this machine lacks, or `None` if a lab can run here.
-    pub fn missing() -> Option<String> {
+    pub fn missing_prerequisite() -> Option<String> {
         if !sh_ok("test \"$(id -u)\" = 0") {
             return Some("it needs root".to_owned());
         }
@@ -121,31 +121,31 @@ impl Lab {
 
     /// Starts a lab with default agent options.
     pub fn up(config: LabConfig) -> Result<Self> {
-        Self::up_with(config, Agents::default())
+        Self::up_with(config, AgentOptions::default())
     }
 
     /// Starts a lab with engines only. The caller can start agents later.
-    pub fn up_bare(config: LabConfig) -> Result<Self> {
-        Self::up_with(config, Agents { later: true, ..Agents::default() })
+    pub fn up_without_agents(config: LabConfig) -> Result<Self> {
+        Self::up_with(config, AgentOptions { manual_start: true, ..AgentOptions::default() })
     }
 
     /// Starts a lab whose agents use this data plane: `kernel` or `userspace`.
-    pub fn up_on(config: LabConfig, mesh: &str) -> Result<Self> {
-        Self::up_with(config, Agents { mesh: Some(mesh.to_owned()), ..Agents::default() })
+    pub fn up_with_mesh(config: LabConfig, mesh: &str) -> Result<Self> {
+        Self::up_with(config, AgentOptions { mesh: Some(mesh.to_owned()), ..AgentOptions::default() })
     }
 
     /// Starts a lab. Fails if a prerequisite is missing, the settings are invalid, or another lab
     /// is running. A partly started lab is torn down.
-    pub fn up_with(config: LabConfig, agents: Agents) -> Result<Self> {
-        if let Some(why) = Self::missing() {
-            bail!("the lab can't run here: {why}");
+    pub fn up_with(config: LabConfig, agents: AgentOptions) -> Result<Self> {
+        if let Some(reason) = Self::missing_prerequisite() {
+            bail!("the lab can't run here: {reason}");
         }
         ensure!((1..=NODES_MAX).contains(&config.nodes), "--nodes {}: must be 1 to {NODES_MAX}", config.nodes);
         let dir = config.dir.display();
         // The path is inserted into shell commands without quoting.
-        let plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+        let is_shell_safe = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
         ensure!(
-            config.dir.is_absolute() && dir.to_string().chars().all(plain),
+            config.dir.is_absolute() && dir.to_string().chars().all(is_shell_safe),
             "--dir {dir}: must be an absolute path with only letters, digits and /._-"
         );
         ensure!(
@@ -153,14 +153,14 @@ impl Lab {
             "--dir {dir}: too long for the Unix socket paths inside it"
         );
         ensure!(!config.dir.exists(), "{dir} exists: is a lab up already? Stop it with: lab down");
-        Self::bury_the_dead()?;
-        Self::check_names(config.nodes)?;
-        let made = Self::names(config.nodes).collect();
+        Self::remove_orphaned_labs()?;
+        Self::check_names_unused(config.nodes)?;
+        let resources = Self::resource_names(config.nodes).collect();
         fs::create_dir_all(&config.dir)?;
-        let state = State { nodes: config.nodes, peer: config.peer.clone(), made };
+        let state = LabState { nodes: config.nodes, peer: config.peer.clone(), resources };
         state.save(&config.dir)?;
-        let mut lab = Self { config, agents, made: state.made, owned: true, guard: None };
-        lab.guard = Some(Guard::post(&lab.config.dir)?);
+        let mut lab = Self { config, agents, resources: state.resources, owned: true, watchdog: None };
+        lab.watchdog = Some(Watchdog::spawn(&lab.config.dir)?);
         lab.build()?;
         Ok(lab)
     }
@@ -168,38 +168,38 @@ impl Lab {
     /// Returns a handle to the running lab in `dir`. Dropping the handle does not tear the lab
     /// down.
     pub fn attach(dir: PathBuf) -> Result<Self> {
-        let State { nodes, peer, made } = State::load(&dir)?;
+        let LabState { nodes, peer, resources } = LabState::load(&dir)?;
         let config = LabConfig { nodes, dir, peer };
-        Ok(Self { config, agents: Agents::default(), made, owned: false, guard: None })
+        Ok(Self { config, agents: AgentOptions::default(), resources, owned: false, watchdog: None })
     }
 
     /// Leaves the lab running after this handle is dropped and this process exits.
-    pub fn keep(mut self) {
+    pub fn detach(mut self) {
         self.owned = false;
-        if let Some(mut guard) = self.guard.take() {
-            guard.dismiss();
+        if let Some(mut watchdog) = self.watchdog.take() {
+            watchdog.dismiss();
         }
     }
 
     fn build(&self) -> Result<()> {
         let dir = self.config.dir.display();
-        self.make_bridge()?;
+        self.create_bridge()?;
         self.sh(&format!(
             "mkdir -p {dir}/cg && mount --rbind /sys/fs/cgroup {dir}/cg && mount --make-rprivate {dir}/cg"
         ))?;
         let nodes = 1..=self.config.nodes;
         for node in nodes.clone() {
-            self.make_node(node)?;
+            self.create_node_network(node)?;
             self.spawn_engine(node)?;
         }
-        images::serve(self)?;
-        images::compile(self)?;
+        images::start_registry(self)?;
+        images::compile_greeter(self)?;
         nodes.clone().try_for_each(|node| self.await_engine(node))?;
-        images::fill(self)?;
-        if self.agents.clocks {
-            self.make_clocks()?;
+        images::build_and_push(self)?;
+        if self.agents.adjustable_clocks {
+            self.set_up_clocks()?;
         }
-        if self.config.peer.is_some() && !self.agents.later {
+        if self.config.peer.is_some() && !self.agents.manual_start {
             self.start_agent(1, None)?;
             let token = self.peer_ok(1, &["token", "-q"])?;
             nodes.skip(1).try_for_each(|node| self.start_agent(node, Some(token.trim())))?;
@@ -208,7 +208,7 @@ impl Lab {
     }
 
     /// Fails if the lab has no node with this number.
-    pub fn check(&self, node: usize) -> Result<()> {
+    pub fn check_node(&self, node: usize) -> Result<()> {
         let count = self.config.nodes;
         ensure!((1..=count).contains(&node), "there is no node {node}: this lab has 1 to {count}");
         Ok(())
@@ -216,15 +216,15 @@ impl Lab {
 
     /// Returns a command with the lab's marker in its environment. Child processes inherit the
     /// marker.
-    fn marked(&self, program: &str) -> Command {
+    fn marked_command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
-        command.env(MARK, &self.config.dir).env("PATH", search_path()).stdin(Stdio::null());
+        command.env(MARKER_ENV, &self.config.dir).env("PATH", search_path()).stdin(Stdio::null());
         command
     }
 
     /// Runs a shell command with the lab's marker. Fails on a non-zero exit status.
     fn sh(&self, command: &str) -> Result<()> {
-        let output = self.marked("bash").args(["-c", command]).output()?;
+        let output = self.marked_command("bash").args(["-c", command]).output()?;
         ensure!(output.status.success(), "{command}: {}", String::from_utf8_lossy(&output.stderr).trim());
         Ok(())
     }
@@ -255,6 +255,6 @@ pub fn namespace(node: usize) -> String {
 }
 
 /// Returns the name of the host side of a node's veth pair.
-fn link(node: usize) -> String {
+fn veth_name(node: usize) -> String {
     format!("vpeerlab{node}")
 }

@@ -4,76 +4,79 @@
 //! with the lab's directory. Teardown removes only listed resources, and never one with another
 //! lab's alias.
 
-use super::process::{has_life, sh_ok, shell};
-use super::{Agents, BRIDGE, Lab, LabConfig, NODES_MAX, SUBNET, address, link, namespace};
+use super::process::{has_processes, sh_ok, shell};
+use super::{AgentOptions, BRIDGE, Lab, LabConfig, NODES_MAX, SUBNET, address, namespace, veth_name};
 use anyhow::{Result, ensure};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// Precedes the lab's directory in an interface alias.
-const MARKED: &str = "peerlab ";
+const ALIAS_PREFIX: &str = "peerlab ";
 
 /// Name of the nftables table that drops random packets.
-const LOSSES: &str = "peerlab";
+const LOSS_TABLE: &str = "peerlab";
 
 /// An existing network namespace or link.
-struct Thing {
+struct NetworkResource {
     is_namespace: bool,
     /// The link's alias. For a namespace, the alias of its loopback interface.
-    mark: Option<String>,
+    alias: Option<String>,
 }
 
 impl Lab {
     /// Returns the names of all namespaces and links of a lab of this size.
-    pub(super) fn names(nodes: usize) -> impl Iterator<Item = String> {
-        std::iter::once(BRIDGE.to_owned()).chain((1..=nodes).flat_map(|node| [namespace(node), link(node)]))
+    pub(super) fn resource_names(nodes: usize) -> impl Iterator<Item = String> {
+        std::iter::once(BRIDGE.to_owned()).chain((1..=nodes).flat_map(|node| [namespace(node), veth_name(node)]))
     }
 
     /// Fails if a namespace or link that the lab needs already exists.
-    pub(super) fn check_names(nodes: usize) -> Result<()> {
-        for name in Self::names(nodes) {
-            let there = Self::look_at(&name).is_some();
-            ensure!(!there, "{name} exists: another lab is up (stop it with: lab down), or another program created it");
+    pub(super) fn check_names_unused(nodes: usize) -> Result<()> {
+        for name in Self::resource_names(nodes) {
+            let exists = Self::find_resource(&name).is_some();
+            ensure!(
+                !exists,
+                "{name} exists: another lab is up (stop it with: lab down), or another program created it"
+            );
         }
         Ok(())
     }
 
     /// Removes the remains of labs that died together with their watchdogs, for example when all
     /// processes on the machine were killed. The remains would block every later lab.
-    pub fn bury_the_dead() -> Result<()> {
-        let names: Vec<String> = Self::names(NODES_MAX).collect();
-        let mark = |name: &String| Self::look_at(name)?.mark?.strip_prefix(MARKED).map(PathBuf::from);
-        let dirs: BTreeSet<PathBuf> = names.iter().filter_map(mark).collect();
-        for dir in dirs.into_iter().filter(|dir| !has_life(dir)) {
-            if let Ok(mut dead) = Self::attach(dir.clone()) {
-                dead.down()?;
+    pub fn remove_orphaned_labs() -> Result<()> {
+        let names: Vec<String> = Self::resource_names(NODES_MAX).collect();
+        let owner_dir = |name: &String| Self::find_resource(name)?.alias?.strip_prefix(ALIAS_PREFIX).map(PathBuf::from);
+        let dirs: BTreeSet<PathBuf> = names.iter().filter_map(owner_dir).collect();
+        for dir in dirs.into_iter().filter(|dir| !has_processes(dir)) {
+            if let Ok(mut orphan) = Self::attach(dir.clone()) {
+                orphan.down()?;
             } else {
                 // The state file is gone. Remove only the network resources that carry this lab's
                 // alias.
-                let made = names.iter().filter(|name| mark(name).as_ref() == Some(&dir)).cloned().collect();
+                let resources = names.iter().filter(|name| owner_dir(name).as_ref() == Some(&dir)).cloned().collect();
                 let config = LabConfig { nodes: 0, dir, peer: None };
-                let agents = Agents::default();
-                Self { config, agents, made, owned: false, guard: None }.remove_network()?;
+                let agents = AgentOptions::default();
+                Self { config, agents, resources, owned: false, watchdog: None }.remove_network()?;
             }
         }
         Ok(())
     }
 
     /// Looks up a namespace or link by name.
-    fn look_at(name: &str) -> Option<Thing> {
+    fn find_resource(name: &str) -> Option<NetworkResource> {
         let is_namespace = sh_ok(&format!("ip netns list | grep -qE '^{name}( |$)'"));
-        let look = if is_namespace { format!("ip -n {name} link show lo") } else { format!("ip link show {name}") };
-        let shown = shell(&look).ok()?;
-        let text = String::from_utf8_lossy(&shown.stdout);
-        let mark = text.lines().find_map(|line| line.trim().strip_prefix("alias ")).map(str::to_owned);
-        (is_namespace || shown.status.success()).then_some(Thing { is_namespace, mark })
+        let command = if is_namespace { format!("ip -n {name} link show lo") } else { format!("ip link show {name}") };
+        let output = shell(&command).ok()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let alias = text.lines().find_map(|line| line.trim().strip_prefix("alias ")).map(str::to_owned);
+        (is_namespace || output.status.success()).then_some(NetworkResource { is_namespace, alias })
     }
 
     fn alias(&self) -> String {
-        format!("{MARKED}{}", self.config.dir.display())
+        format!("{ALIAS_PREFIX}{}", self.config.dir.display())
     }
 
-    pub(super) fn make_bridge(&self) -> Result<()> {
+    pub(super) fn create_bridge(&self) -> Result<()> {
         let alias = self.alias();
         self.sh(&format!(
             "ip link add {BRIDGE} type bridge && ip link set {BRIDGE} alias '{alias}' \
@@ -81,8 +84,8 @@ impl Lab {
         ))
     }
 
-    pub(super) fn make_node(&self, node: usize) -> Result<()> {
-        let (ns, veth, alias) = (namespace(node), link(node), self.alias());
+    pub(super) fn create_node_network(&self, node: usize) -> Result<()> {
+        let (ns, veth, alias) = (namespace(node), veth_name(node), self.alias());
         self.sh(&format!(
             "ip netns add {ns} && ip -n {ns} link set lo alias '{alias}' up \
              && ip link add {veth} type veth peer name eth0 netns {ns} && ip link set {veth} alias '{alias}' \
@@ -95,10 +98,13 @@ impl Lab {
     /// Removes the lab's namespaces and links. Stops with an error at one that has another lab's
     /// alias.
     pub(super) fn remove_network(&self) -> Result<()> {
-        for name in &self.made {
-            let Some(Thing { is_namespace, mark }) = Self::look_at(name) else { continue };
+        for name in &self.resources {
+            let Some(NetworkResource { is_namespace, alias }) = Self::find_resource(name) else { continue };
             // A missing alias means that the creating process died before it could set the alias.
-            ensure!(mark.as_ref().is_none_or(|mark| *mark == self.alias()), "{name} belongs to another lab: {mark:?}");
+            ensure!(
+                alias.as_ref().is_none_or(|alias| *alias == self.alias()),
+                "{name} belongs to another lab: {alias:?}"
+            );
             sh_ok(&if is_namespace { format!("ip netns del {name}") } else { format!("ip link del {name}") });
         }
         Ok(())
@@ -106,47 +112,47 @@ impl Lab {
 
     /// Sets a node's link up or down.
     pub fn set_link(&self, node: usize, up: bool) -> Result<()> {
-        self.sh(&format!("ip link set {} {}", link(node), if up { "up" } else { "down" }))
+        self.sh(&format!("ip link set {} {}", veth_name(node), if up { "up" } else { "down" }))
     }
 
     /// Silently drops all packets between two nodes, in both directions.
     pub fn cut(&self, a: usize, b: usize) -> Result<()> {
         ensure!(a != b, "a node can't be cut from itself");
-        self.deafen(a, b)?;
-        self.deafen(b, a)
+        self.block_from(a, b)?;
+        self.block_from(b, a)
     }
 
     /// Silently drops the packets that `node` receives from `from`.
-    pub fn deafen(&self, node: usize, from: usize) -> Result<()> {
+    pub fn block_from(&self, node: usize, from: usize) -> Result<()> {
         // Insert the rule before dockerd's rules, for both local and forwarded packets.
         self.drop_rule("-I", node, from)
     }
 
     /// Reverts one call of [`Lab::block_from`].
-    pub fn undeafen(&self, node: usize, from: usize) -> Result<()> {
+    pub fn unblock_from(&self, node: usize, from: usize) -> Result<()> {
         self.drop_rule("-D", node, from)
     }
 
-    fn drop_rule(&self, change: &str, node: usize, from: usize) -> Result<()> {
+    fn drop_rule(&self, operation: &str, node: usize, from: usize) -> Result<()> {
         let rule = format!("-s {} -m comment --comment peerlab -j DROP", address(from));
         self.sh(&format!(
-            "for chain in INPUT FORWARD; do ip netns exec {} iptables -w {change} $chain {rule} || exit 1; done",
+            "for chain in INPUT FORWARD; do ip netns exec {} iptables -w {operation} $chain {rule} || exit 1; done",
             namespace(node)
         ))
     }
 
     /// Drops `percent` percent of the packets that `node` receives from other nodes. 0 disables the
     /// loss.
-    pub fn lose(&self, node: usize, percent: u32) -> Result<()> {
+    pub fn set_packet_loss(&self, node: usize, percent: u32) -> Result<()> {
         let nft = format!("ip netns exec {} nft", namespace(node));
-        self.sh(&format!("{nft} add table ip {LOSSES} && {nft} delete table ip {LOSSES}"))?;
+        self.sh(&format!("{nft} add table ip {LOSS_TABLE} && {nft} delete table ip {LOSS_TABLE}"))?;
         if percent == 0 {
             return Ok(());
         }
         // Drop before connection tracking and forwarding. Clients use the bridge's address and are
         // exempt.
         let rules = format!(
-            "table ip {LOSSES} {{ chain losses {{ type filter hook prerouting priority -350; \
+            "table ip {LOSS_TABLE} {{ chain losses {{ type filter hook prerouting priority -350; \
              ip saddr {SUBNET}.0/24 ip saddr != {SUBNET}.254 numgen random mod 100 < {percent} drop; }}; }}"
         );
         self.sh(&format!("{nft} '{rules}'"))
@@ -156,26 +162,26 @@ impl Lab {
     pub fn heal(&self) -> Result<()> {
         for node in 1..=self.config.nodes {
             let ns = namespace(node);
-            self.lose(node, 0)?;
+            self.set_packet_loss(node, 0)?;
             self.sh(&format!(
                 "ip netns exec {ns} iptables -w -S | grep -- '--comment peerlab' | sed 's/^-A/-D/' | \
                  while read -r rule; do ip netns exec {ns} iptables -w $rule; done; ip link set {} up",
-                link(node)
+                veth_name(node)
             ))?;
         }
         Ok(())
     }
 
     /// Returns the total bytes sent and received on a node's link.
-    pub(super) fn cable_bytes(&self, node: usize) -> Result<u64> {
+    pub(super) fn link_bytes(&self, node: usize) -> Result<u64> {
         let count = |name: &str| -> Result<u64> {
-            let text = std::fs::read_to_string(format!("/sys/class/net/{}/statistics/{name}", link(node)))?;
+            let text = std::fs::read_to_string(format!("/sys/class/net/{}/statistics/{name}", veth_name(node)))?;
             Ok(text.trim().parse()?)
         };
         Ok(count("rx_bytes")? + count("tx_bytes")?)
     }
 
-    pub(super) fn is_plugged(&self, node: usize) -> bool {
-        sh_ok(&format!("ip link show {} | grep -q 'state UP'", link(node)))
+    pub(super) fn is_link_up(&self, node: usize) -> bool {
+        sh_ok(&format!("ip link show {} | grep -q 'state UP'", veth_name(node)))
     }
 }

@@ -9,40 +9,40 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-const END_LIMIT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The contents of a pid file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Process {
+struct PidRecord {
     pid: u32,
     /// Start time, in clock ticks since boot.
-    started: u64,
+    start_ticks: u64,
 }
 
 /// Writes the pid file of a process. Fails if the process has already exited.
-pub fn record(file: &Path, pid: u32) -> Result<()> {
-    let started = started(pid).with_context(|| format!("process {pid} has already exited"))?;
-    Ok(fs::write(file, format!("{pid} {started}\n"))?)
+pub fn write_pid_file(file: &Path, pid: u32) -> Result<()> {
+    let start_ticks = start_time(pid).with_context(|| format!("process {pid} has already exited"))?;
+    Ok(fs::write(file, format!("{pid} {start_ticks}\n"))?)
 }
 
 /// Returns the pid in the pid file, if that process is still running.
-pub fn alive(file: &Path) -> Option<u32> {
+pub fn running_pid(file: &Path) -> Option<u32> {
     let text = fs::read_to_string(file).ok()?;
     let (pid, ticks) = text.trim().split_once(' ')?;
-    let process = Process { pid: pid.parse().ok()?, started: ticks.parse().ok()? };
-    (started(process.pid) == Some(process.started)).then_some(process.pid)
+    let process = PidRecord { pid: pid.parse().ok()?, start_ticks: ticks.parse().ok()? };
+    (start_time(process.pid) == Some(process.start_ticks)).then_some(process.pid)
 }
 
 /// Sends `signal` to the process in the pid file and waits for it to exit. Fails if it is not
 /// running.
 pub fn kill(file: &Path, signal: &str) -> Result<()> {
-    let pid = alive(file).with_context(|| format!("{}: the process is not running", file.display()))?;
+    let pid = running_pid(file).with_context(|| format!("{}: the process is not running", file.display()))?;
     sh(&format!("kill -{signal} {pid}"))?;
-    wait_until(&format!("process {pid} has exited"), END_LIMIT, || alive(file).is_none())
+    wait_until(&format!("process {pid} has exited"), EXIT_TIMEOUT, || running_pid(file).is_none())
 }
 
 /// Returns the start time of a process, or `None` if it does not exist or is a zombie.
-fn started(pid: u32) -> Option<u64> {
+fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // Skip the command name, which may contain any character.
     let fields: Vec<&str> = stat.rsplit(") ").next()?.split_whitespace().collect();
@@ -51,48 +51,48 @@ fn started(pid: u32) -> Option<u64> {
 
 /// Environment variable that marks every process of a lab, including descendants. Its value is the
 /// lab's directory.
-pub const MARK: &str = "PEERLAB_DIR";
+pub const MARKER_ENV: &str = "PEERLAB_DIR";
 
 /// Environment variable that marks a lab's watchdog. It differs from [`MARKER_ENV`], so that
 /// teardown does not kill the watchdog.
-pub const GUARD_MARK: &str = "PEERLAB_WATCHDOG";
+pub const WATCHDOG_ENV: &str = "PEERLAB_WATCHDOG";
 
 /// Returns true if any process of the lab in `dir`, or its watchdog, is running.
-pub fn has_life(dir: &Path) -> bool {
-    [MARK, GUARD_MARK].iter().any(|mark| !marked(&format!("{mark}={}", dir.display())).is_empty())
+pub fn has_processes(dir: &Path) -> bool {
+    [MARKER_ENV, WATCHDOG_ENV].iter().any(|marker| !marked_pids(&format!("{marker}={}", dir.display())).is_empty())
 }
 
 /// Kills every process with the lab's marker, including those that have no pid file yet.
-pub fn end_marked(dir: &Path) -> Result<()> {
-    let mark = format!("{MARK}={}", dir.display());
+pub fn kill_marked(dir: &Path) -> Result<()> {
+    let marker = format!("{MARKER_ENV}={}", dir.display());
     // A process may fork during a scan, so two consecutive scans must find nothing.
-    let mut empty_looks = 0;
-    wait_until(&format!("the processes of {} have exited", dir.display()), END_LIMIT, || {
-        let found = marked(&mark);
-        for pid in &found {
+    let mut empty_scans = 0;
+    wait_until(&format!("the processes of {} have exited", dir.display()), EXIT_TIMEOUT, || {
+        let pids = marked_pids(&marker);
+        for pid in &pids {
             // Ignore errors: the process may already have exited.
             sh_ok(&format!("kill -KILL {pid}"));
         }
-        empty_looks = if found.is_empty() { empty_looks + 1 } else { 0 };
-        empty_looks == 2
+        empty_scans = if pids.is_empty() { empty_scans + 1 } else { 0 };
+        empty_scans == 2
     })
 }
 
-fn marked(mark: &str) -> Vec<u32> {
+fn marked_pids(marker: &str) -> Vec<u32> {
     let Ok(processes) = fs::read_dir("/proc") else { return Vec::new() };
     let pids = processes.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    let has_mark = |pid: &u32| {
+    let has_marker = |pid: &u32| {
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environment.split(|byte| *byte == 0).any(|entry| entry == mark.as_bytes())
+        environment.split(|byte| *byte == 0).any(|entry| entry == marker.as_bytes())
     };
-    pids.filter(has_mark).collect()
+    pids.filter(has_marker).collect()
 }
 
 /// Polls until `condition` holds. After `timeout`, returns an error that includes `description`.
-pub fn wait_until(what: &str, limit: Duration, mut is_so: impl FnMut() -> bool) -> Result<()> {
-    let deadline = Instant::now() + limit;
-    while !is_so() {
-        ensure!(Instant::now() < deadline, "timed out after {} s waiting until {what}", limit.as_secs());
+pub fn wait_until(description: &str, timeout: Duration, mut condition: impl FnMut() -> bool) -> Result<()> {
+    let deadline = Instant::now() + timeout;
+    while !condition() {
+        ensure!(Instant::now() < deadline, "timed out after {} s waiting until {description}", timeout.as_secs());
         std::thread::sleep(Duration::from_millis(50));
     }
     Ok(())
@@ -125,19 +125,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_used_again_is_not_taken_for_ours() {
+    fn reused_pid_is_not_mistaken_for_lab_process() {
         let file = std::env::temp_dir().join(format!("peerlab-pid-{}", std::process::id()));
         let mut child = Command::new("sleep").arg("600").spawn().unwrap();
-        record(&file, child.id()).unwrap();
-        assert_eq!(alive(&file), Some(child.id()));
+        write_pid_file(&file, child.id()).unwrap();
+        assert_eq!(running_pid(&file), Some(child.id()));
         fs::write(&file, format!("{} 1\n", child.id())).unwrap();
-        assert_eq!(alive(&file), None);
+        assert_eq!(running_pid(&file), None);
         assert!(kill(&file, "KILL").is_err() && child.try_wait().unwrap().is_none());
-        record(&file, child.id()).unwrap();
+        write_pid_file(&file, child.id()).unwrap();
         kill(&file, "KILL").unwrap();
-        assert_eq!(alive(&file), None);
+        assert_eq!(running_pid(&file), None);
         child.wait().unwrap();
-        assert!(record(&file, child.id()).is_err());
+        assert!(write_pid_file(&file, child.id()).is_err());
         fs::remove_file(file).unwrap();
     }
 }

@@ -14,16 +14,16 @@ const FILE: &str = "lab.json";
 
 /// The contents of the state file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct State {
+pub struct LabState {
     /// Number of nodes.
     pub nodes: usize,
     /// Path of the `peer` binary, if the lab has agents.
     pub peer: Option<PathBuf>,
     /// Names of the lab's namespaces and links. Some may not have been created yet.
-    pub made: BTreeSet<String>,
+    pub resources: BTreeSet<String>,
 }
 
-impl State {
+impl LabState {
     /// Reads the state file in `dir`. Fails if it is missing, invalid or of another version.
     pub fn load(dir: &Path) -> Result<Self> {
         let file = dir.join(FILE);
@@ -36,20 +36,25 @@ impl State {
         let version = value["version"].as_u64().context("no version")?;
         ensure!(version == VERSION, "unsupported version {version}; this program supports {VERSION}");
         let nodes = value["nodes"].as_u64().context("no nodes")?.try_into()?;
-        let made = value["resources"].as_array().context("no list of resources")?.iter();
-        let made: Result<_> =
-            made.map(|name| name.as_str().map(str::to_owned).context("a resource name is not a string")).collect();
-        Ok(Self { nodes, peer: value["peer"].as_str().map(PathBuf::from), made: made? })
+        let resources = value["resources"].as_array().context("no list of resources")?.iter();
+        let resources: Result<_> =
+            resources.map(|name| name.as_str().map(str::to_owned).context("a resource name is not a string")).collect();
+        Ok(Self { nodes, peer: value["peer"].as_str().map(PathBuf::from), resources: resources? })
     }
 
-    fn text(&self) -> String {
-        format!("{:#}\n", json!({"version": VERSION, "nodes": self.nodes, "peer": self.peer, "resources": self.made}))
+    fn to_json(&self) -> String {
+        format!(
+            "{:#}\n",
+            json!({"version": VERSION, "nodes": self.nodes, "peer": self.peer, "resources": self.resources})
+        )
     }
 
     /// Writes the state file atomically. A crash leaves the previous file intact.
     pub fn save(&self, dir: &Path) -> Result<()> {
-        let new = dir.join("lab.json.new");
-        fs::write(&new, self.text()).and_then(|()| fs::rename(&new, dir.join(FILE))).context("writing the lab's state")
+        let temp_file = dir.join("lab.json.new");
+        fs::write(&temp_file, self.to_json())
+            .and_then(|()| fs::rename(&temp_file, dir.join(FILE)))
+            .context("writing the lab's state")
     }
 }
 
@@ -58,16 +63,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
-        let made = ["peerlab1", "br-peerlab"].map(str::to_owned).into();
-        let state = State { nodes: 2, peer: Some("/bin/peer".into()), made };
-        assert_eq!(State::parse(&state.text()).unwrap(), state);
-        let alone = State { peer: None, ..state };
-        assert_eq!(State::parse(&alone.text()).unwrap(), alone);
+    fn state_round_trips_and_invalid_files_are_rejected() {
+        let resources = ["peerlab1", "br-peerlab"].map(str::to_owned).into();
+        let state = LabState { nodes: 2, peer: Some("/bin/peer".into()), resources };
+        assert_eq!(LabState::parse(&state.to_json()).unwrap(), state);
+        let without_agents = LabState { peer: None, ..state };
+        assert_eq!(LabState::parse(&without_agents.to_json()).unwrap(), without_agents);
         for bad in
             ["", "4 /bin/peer", "{}", r#"{"version": 2, "nodes": 1, "resources": []}"#, r#"{"version":1,"nodes":1}"#]
         {
-            assert!(State::parse(bad).is_err(), "{bad}");
+            assert!(LabState::parse(bad).is_err(), "{bad}");
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Lab teardown. Works from any process, and also for a lab that was only partly created.
 
-use super::process::{end_marked, sh_ok, wait_until};
+use super::process::{kill_marked, sh_ok, wait_until};
 use super::{CGROUP, Lab};
 use anyhow::Result;
 use std::time::Duration;
 
-const GONE_LIMIT: Duration = Duration::from_secs(30);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Lab {
     /// Stops all processes of the lab and removes everything that it created. Continues after a
@@ -13,21 +13,21 @@ impl Lab {
     pub fn down(&mut self) -> Result<()> {
         self.owned = false;
         let dir = self.config.dir.display();
-        let ended = end_marked(&self.config.dir);
+        let killed = kill_marked(&self.config.dir);
         let network = self.remove_network();
         sh_ok(&format!("umount -l {dir}/cg"));
         self.unmount_disks();
-        let cleared = || {
+        let remove_dirs = || {
             sh_ok(&format!(
                 "find /sys/fs/cgroup/*/{CGROUP} /sys/fs/cgroup/{CGROUP} -depth -type d -exec rmdir {{}} + 2>/dev/null"
             ));
             sh_ok(&format!("! mountpoint -q {dir}/cg && rm -rf --one-file-system {dir} && test ! -e {dir}"))
         };
         // Keep the directory and its state file while any process or network resource remains.
-        ended.and(network)?;
-        wait_until(&format!("{dir} is gone"), GONE_LIMIT, cleared)?;
-        if let Some(mut guard) = self.guard.take() {
-            guard.dismiss();
+        killed.and(network)?;
+        wait_until(&format!("{dir} is gone"), REMOVAL_TIMEOUT, remove_dirs)?;
+        if let Some(mut watchdog) = self.watchdog.take() {
+            watchdog.dismiss();
         }
         Ok(())
     }

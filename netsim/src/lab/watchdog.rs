@@ -3,7 +3,7 @@
 //! The creator can die at any time, from Ctrl-C, a panic or a test runner's SIGKILL. The watchdog
 //! reads from a pipe, which the kernel closes in all of these cases.
 
-use super::process::{GUARD_MARK, search_path};
+use super::process::{WATCHDOG_ENV, search_path};
 use anyhow::{Context, Result};
 use std::ffi::OsString;
 use std::io::Write;
@@ -11,12 +11,12 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 /// Handle to a running watchdog process.
-pub struct Guard(Child);
+pub struct Watchdog(Child);
 
-impl Guard {
+impl Watchdog {
     /// Starts a watchdog for the lab in `dir`. It waits until this process exits or dismisses it.
-    pub fn post(dir: &Path) -> Result<Self> {
-        let lab = program().context("the lab program is not built: cargo build -p netsim")?;
+    pub fn spawn(dir: &Path) -> Result<Self> {
+        let lab = lab_command().context("the lab program is not built: cargo build -p netsim")?;
         // Use a new session, so that Ctrl-C in the terminal does not reach the watchdog.
         let child = Command::new("setsid")
             .args(lab)
@@ -24,7 +24,7 @@ impl Guard {
             .arg(dir)
             .arg("watchdog")
             .env("PATH", search_path())
-            .env(GUARD_MARK, dir)
+            .env(WATCHDOG_ENV, dir)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .spawn()
@@ -44,12 +44,12 @@ impl Guard {
 
 /// Returns the command that runs the lab CLI: `netsim lab`, or the `lab` binary next to this
 /// executable or one directory above it.
-fn program() -> Option<Vec<OsString>> {
-    let this = std::env::current_exe().ok()?;
-    if this.file_name().is_some_and(|name| name == "netsim") {
-        return Some(vec![this.into(), "lab".into()]);
+fn lab_command() -> Option<Vec<OsString>> {
+    let current_exe = std::env::current_exe().ok()?;
+    if current_exe.file_name().is_some_and(|name| name == "netsim") {
+        return Some(vec![current_exe.into(), "lab".into()]);
     }
-    let beside = this.ancestors().skip(1).take(2).map(|dir| dir.join("lab"));
-    let lab = { beside }.find(|lab| lab.is_file())?;
+    let candidates = current_exe.ancestors().skip(1).take(2).map(|dir| dir.join("lab"));
+    let lab = { candidates }.find(|lab| lab.is_file())?;
     Some(vec![lab.into()])
 }

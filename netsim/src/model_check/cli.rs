@@ -1,8 +1,8 @@
 //! The `netsim model` command.
 
-use super::scenarios::{closed, of_rivals, open};
-use super::random_walk::walk;
-use super::{Reach, Scenario, search};
+use super::random_walk::run_walks;
+use super::scenarios::{exhaustive, large, rival_candidates};
+use super::{Scenario, SearchLimits, search};
 use anyhow::{Result, ensure};
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ pub struct Cli {
     jobs: usize,
     /// Known bug to inject (requires the Cargo feature for injected bugs)
     #[arg(long)]
-    pub plant: Option<String>,
+    pub inject: Option<String>,
     /// Override whether clocks drift
     #[arg(long)]
     fast: Option<bool>,
@@ -52,9 +52,9 @@ pub struct Cli {
 }
 
 impl Cli {
-    fn bounded(&self, mut scenario: Scenario) -> Scenario {
+    fn override_bounds(&self, mut scenario: Scenario) -> Scenario {
         let bounds = &mut scenario.bounds;
-        bounds.fast = self.fast.unwrap_or(bounds.fast);
+        bounds.clock_drift = self.fast.unwrap_or(bounds.clock_drift);
         bounds.elections = self.elections.unwrap_or(bounds.elections);
         bounds.candidates = self.candidates.unwrap_or(bounds.candidates);
         bounds.proposals = self.proposals.unwrap_or(bounds.proposals);
@@ -69,26 +69,28 @@ impl Cli {
 pub fn run(cli: &Cli) -> Result<bool> {
     ensure!(matches!(cli.voters, 3 | 5), "--voters must be 3 or 5");
     let (scenarios, secs, walks) = match (&cli.scenario, cli.voters) {
-        (Some(_), _) => (closed().into_iter().chain([of_rivals()]).chain(open()).collect(), cli.secs, cli.walks),
-        (None, 3) => (closed(), cli.secs, cli.walks),
-        (None, _) => (open(), cli.secs.or(Some(60)), cli.walks.or(Some(u64::MAX))),
+        (Some(_), _) => {
+            (exhaustive().into_iter().chain([rival_candidates()]).chain(large()).collect(), cli.secs, cli.walks)
+        }
+        (None, 3) => (exhaustive(), cli.secs, cli.walks),
+        (None, _) => (large(), cli.secs.or(Some(60)), cli.walks.or(Some(u64::MAX))),
     };
-    let wanted: Vec<Scenario> =
+    let selected: Vec<Scenario> =
         scenarios.into_iter().filter(|s| cli.scenario.as_ref().is_none_or(|name| name == s.name)).collect();
-    ensure!(!wanted.is_empty(), "no such scenario");
-    let time = secs.map(Duration::from_secs);
-    let mut good = true;
-    for scenario in wanted {
-        let scenario = cli.bounded(scenario);
-        println!("{}: {}; {:?}", scenario.name, scenario.about, scenario.bounds);
-        let report = search(scenario.clone(), Reach { depth: cli.depth, time, threads: cli.jobs });
+    ensure!(!selected.is_empty(), "no such scenario");
+    let time_limit = secs.map(Duration::from_secs);
+    let mut passed = true;
+    for scenario in selected {
+        let scenario = cli.override_bounds(scenario);
+        println!("{}: {}; {:?}", scenario.name, scenario.description, scenario.bounds);
+        let report = search(scenario.clone(), SearchLimits { depth: cli.depth, time_limit, threads: cli.jobs });
         println!("{report}");
-        good &= report.violation.is_none();
+        passed &= report.violation.is_none();
         if let Some(walks) = walks {
-            let walked = walk(scenario, cli.seed..cli.seed.saturating_add(walks), time);
-            println!("{walked}");
-            good &= walked.violation.is_none();
+            let walk_report = run_walks(scenario, cli.seed..cli.seed.saturating_add(walks), time_limit);
+            println!("{walk_report}");
+            passed &= walk_report.violation.is_none();
         }
     }
-    Ok(good)
+    Ok(passed)
 }

@@ -16,19 +16,19 @@
 // The duration of a search is measured and limited with the real clock.
 #![allow(clippy::disallowed_methods)]
 
-mod liveness;
 pub mod cli;
 pub mod injected_bugs;
+mod liveness;
 mod properties;
+pub mod random_walk;
 pub mod scenarios;
 mod state;
 mod transitions;
-pub mod random_walk;
 
-use peer_lease::{Timing, Upkeep};
-use peer_model::voter_set::Electorate;
+use peer_lease::{ReconfigTimeouts, Timing};
 use peer_model::node::Liveness;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
+use peer_model::voter_set::VoterSet;
 use stateright::{Checker, HasDiscoveries, Model};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,13 +41,13 @@ pub use transitions::Action;
 /// matter.
 pub const STEP: Duration = Duration::from_secs(1);
 /// The initial time of all clocks. It is far from zero so that no subtraction saturates.
-const DAWN: Mono = Mono(1_000_000_000_000);
+const START_TIME: MonoTime = MonoTime(1_000_000_000_000);
 
 /// Limits that keep the state space finite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
     /// If true, any subset of the clocks may advance by two steps in a tick instead of one.
-    pub fast: bool,
+    pub clock_drift: bool,
     /// The maximum number of campaigns, summed over all nodes.
     pub elections: u8,
     /// Only nodes with an index below this value may campaign.
@@ -64,64 +64,65 @@ pub struct Scenario {
     /// The name that selects the scenario on the command line.
     pub name: &'static str,
     /// A one-line description for the report.
-    pub about: &'static str,
+    pub description: &'static str,
     /// The number of nodes, including non-voters.
     pub nodes: usize,
     /// The voter set that all nodes start with.
-    pub first: Electorate,
+    pub initial_voters: VoterSet,
     /// The lease durations.
     pub timing: Timing,
     /// The timeouts for changing the voter set.
-    pub upkeep: Upkeep,
+    pub reconfig_timeouts: ReconfigTimeouts,
     /// If true, the leader may change the voter set.
-    pub changes: bool,
+    pub allow_reconfig: bool,
     /// `views[a][b]` is the liveness of node `b` as seen by node `a`. It is constant and may be
     /// wrong.
     pub views: Vec<Vec<Liveness>>,
     /// If true, refusal messages may be delivered. Otherwise they are all lost.
-    pub refusals: bool,
+    pub deliver_refusals: bool,
     /// The limits of the state space.
     pub bounds: Bounds,
 }
 
 /// The stateright model of one scenario.
-pub struct World {
+pub struct LeaseModel {
     /// The scenario that is being explored.
     pub scenario: Scenario,
-    until: Option<Instant>,
+    deadline: Option<Instant>,
     /// True if the time limit ended the search early.
-    cut: AtomicBool,
+    timed_out: AtomicBool,
     /// True once the search has ended. Disables the time limit so that traces can be reconstructed.
-    found: AtomicBool,
+    finished: AtomicBool,
 }
 
-impl World {
+impl LeaseModel {
     /// Creates the model. Exploration stops after `time_limit`, if given.
-    pub fn new(scenario: Scenario, time: Option<Duration>) -> Self {
+    pub fn new(scenario: Scenario, time_limit: Option<Duration>) -> Self {
         Self {
             scenario,
-            until: time.map(|time| Instant::now() + time),
-            cut: AtomicBool::new(false),
-            found: AtomicBool::new(false),
+            deadline: time_limit.map(|time_limit| Instant::now() + time_limit),
+            timed_out: AtomicBool::new(false),
+            finished: AtomicBool::new(false),
         }
     }
 
-    fn is_over(&self) -> bool {
-        let over = !self.found.load(Ordering::Relaxed) && self.until.is_some_and(|until| Instant::now() >= until);
-        if over {
-            self.cut.store(true, Ordering::Relaxed);
+    fn is_timed_out(&self) -> bool {
+        let expired =
+            !self.finished.load(Ordering::Relaxed) && self.deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        if expired {
+            self.timed_out.store(true, Ordering::Relaxed);
         }
-        over
+        expired
     }
 }
 
 /// The resource limits of a search.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Reach {
+pub struct SearchLimits {
     /// The maximum number of transitions from the initial state.
     pub depth: Option<usize>,
     /// The maximum real time.
-    pub time: Option<Duration>,
+    pub time_limit: Option<Duration>,
     /// The number of worker threads. Zero means one.
     pub threads: usize,
 }
@@ -138,27 +139,27 @@ pub struct Report {
     /// The greatest depth reached.
     pub depth: usize,
     /// The real time that the search took.
-    pub took: Duration,
+    pub elapsed: Duration,
     /// True if every state within the bounds was visited.
     pub exhaustive: bool,
     /// The violated invariant and the shortest trace that leads to the violation.
     pub violation: Option<(&'static str, Vec<String>)>,
     /// The reachability properties that no visited state satisfied.
-    pub never: Vec<&'static str>,
+    pub unreached: Vec<&'static str>,
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { scenario, states, steps, depth, took, exhaustive, .. } = self;
-        let how = if *exhaustive { "exhaustive" } else { "not exhaustive" };
-        let secs = took.as_secs_f64();
-        write!(f, "{scenario}: {states} states, {steps} steps, depth {depth}, {secs:.1} s, {how}")?;
-        for name in &self.never {
+        let Self { scenario, states, steps, depth, elapsed, exhaustive, .. } = self;
+        let coverage = if *exhaustive { "exhaustive" } else { "not exhaustive" };
+        let secs = elapsed.as_secs_f64();
+        write!(f, "{scenario}: {states} states, {steps} steps, depth {depth}, {secs:.1} s, {coverage}")?;
+        for name in &self.unreached {
             write!(f, "\n  NEVER {name}")?;
         }
-        if let Some((law, story)) = &self.violation {
-            write!(f, "\n  VIOLATION of {law:?}, {} steps:", story.len())?;
-            for line in story {
+        if let Some((invariant, trace)) = &self.violation {
+            write!(f, "\n  VIOLATION of {invariant:?}, {} steps:", trace.len())?;
+            for line in trace {
                 write!(f, "\n    {line}")?;
             }
         }
@@ -167,26 +168,26 @@ impl fmt::Display for Report {
 }
 
 /// Searches the scenario breadth first, so that the trace of a violation is as short as possible.
-pub fn search(scenario: Scenario, reach: Reach) -> Report {
+pub fn search(scenario: Scenario, limits: SearchLimits) -> Report {
     let name = scenario.name;
-    let began = Instant::now();
-    let world = World::new(scenario, reach.time);
-    let mut builder = world.checker().threads(reach.threads.max(1)).finish_when(HasDiscoveries::AnyFailures);
-    if let Some(depth) = reach.depth {
+    let started_at = Instant::now();
+    let model = LeaseModel::new(scenario, limits.time_limit);
+    let mut builder = model.checker().threads(limits.threads.max(1)).finish_when(HasDiscoveries::AnyFailures);
+    if let Some(depth) = limits.depth {
         builder = builder.target_max_depth(depth);
     }
     let checker = builder.spawn_bfs().join();
-    checker.model().found.store(true, Ordering::Relaxed);
-    let cut = checker.model().cut.load(Ordering::Relaxed);
+    checker.model().finished.store(true, Ordering::Relaxed);
+    let timed_out = checker.model().timed_out.load(Ordering::Relaxed);
     let mut discoveries = checker.discoveries();
-    let mut never = Vec::new();
+    let mut unreached = Vec::new();
     let mut violation = None;
     for property in checker.model().properties() {
-        let found = discoveries.remove(property.name);
+        let discovery = discoveries.remove(property.name);
         if !property.expectation.discovery_is_failure() {
-            never.extend(found.is_none().then_some(property.name));
-        } else if let Some(path) = found {
-            violation.get_or_insert((property.name, transitions::story(path.into_vec())));
+            unreached.extend(discovery.is_none().then_some(property.name));
+        } else if let Some(path) = discovery {
+            violation.get_or_insert((property.name, transitions::format_trace(path.into_vec())));
         }
     }
     let depth = checker.max_depth();
@@ -195,9 +196,9 @@ pub fn search(scenario: Scenario, reach: Reach) -> Report {
         states: checker.unique_state_count(),
         steps: checker.state_count(),
         depth,
-        took: began.elapsed(),
-        exhaustive: !cut && violation.is_none() && reach.depth.is_none_or(|limit| depth < limit),
+        elapsed: started_at.elapsed(),
+        exhaustive: !timed_out && violation.is_none() && limits.depth.is_none_or(|limit| depth < limit),
         violation,
-        never,
+        unreached,
     }
 }

@@ -4,8 +4,8 @@
 //! stateright has its own random walks, but in version 0.31 they panic when an action has no next
 //! state.
 
-use super::transitions::{Action, story};
-use super::{Scenario, World, liveness};
+use super::transitions::{Action, format_trace};
+use super::{LeaseModel, Scenario, liveness};
 use crate::sim::rng::Rng;
 use stateright::{Expectation, Model};
 use std::fmt;
@@ -13,13 +13,13 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// The maximum number of transitions in a walk. A walk also ends when no action is possible.
-const LENGTH: usize = 200;
+const MAX_WALK_LENGTH: usize = 200;
 /// How many random actions are tried in order to find one that changes the state.
-const PATIENCE: usize = 60;
+const MAX_ACTION_ATTEMPTS: usize = 60;
 
 /// The result of a series of random walks.
 #[derive(Debug, Clone)]
-pub struct Walked {
+pub struct WalkReport {
     /// The name of the scenario.
     pub scenario: &'static str,
     /// The number of walks started.
@@ -27,21 +27,21 @@ pub struct Walked {
     /// The total number of transitions.
     pub steps: u64,
     /// The total number of terms with a leader. It shows whether the walks exercised the protocol.
-    pub reigns: u64,
+    pub terms: u64,
     /// The real time that the walks took.
-    pub took: Duration,
+    pub elapsed: Duration,
     /// The seed, the violated invariant and the trace.
     pub violation: Option<(u64, &'static str, Vec<String>)>,
 }
 
-impl fmt::Display for Walked {
+impl fmt::Display for WalkReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { scenario, walks, steps, reigns, took, violation } = self;
-        let secs = took.as_secs_f64();
-        write!(f, "{scenario}: {walks} random walks, {steps} steps, {reigns} terms, {secs:.1} s")?;
-        if let Some((seed, law, story)) = violation {
-            write!(f, "\n  VIOLATION of {law:?}, walk {seed}, {} steps:", story.len())?;
-            for line in story {
+        let Self { scenario, walks, steps, terms, elapsed, violation } = self;
+        let secs = elapsed.as_secs_f64();
+        write!(f, "{scenario}: {walks} random walks, {steps} steps, {terms} terms, {secs:.1} s")?;
+        if let Some((seed, invariant, trace)) = violation {
+            write!(f, "\n  VIOLATION of {invariant:?}, walk {seed}, {} steps:", trace.len())?;
+            for line in trace {
                 write!(f, "\n    {line}")?;
             }
         }
@@ -50,65 +50,68 @@ impl fmt::Display for Walked {
 }
 
 /// Runs one walk per seed, until a walk violates an invariant or the time limit is reached.
-pub fn walk(scenario: Scenario, seeds: Range<u64>, time: Option<Duration>) -> Walked {
+pub fn run_walks(scenario: Scenario, seeds: Range<u64>, time_limit: Option<Duration>) -> WalkReport {
     let name = scenario.name;
-    let world = World::new(scenario, None);
-    let began = Instant::now();
-    let mut walked = Walked { scenario: name, walks: 0, steps: 0, reigns: 0, took: Duration::ZERO, violation: None };
+    let model = LeaseModel::new(scenario, None);
+    let started_at = Instant::now();
+    let mut report =
+        WalkReport { scenario: name, walks: 0, steps: 0, terms: 0, elapsed: Duration::ZERO, violation: None };
     for seed in seeds {
-        if time.is_some_and(|time| began.elapsed() >= time) {
+        if time_limit.is_some_and(|time_limit| started_at.elapsed() >= time_limit) {
             break;
         }
-        walked.walks += 1;
-        let broken = one(&world, seed, &mut walked);
-        walked.violation = broken.map(|(law, story)| (seed, law, story));
-        if walked.violation.is_some() {
+        report.walks += 1;
+        let violated = run_walk(&model, seed, &mut report);
+        report.violation = violated.map(|(invariant, trace)| (seed, invariant, trace));
+        if report.violation.is_some() {
             break;
         }
     }
-    walked.took = began.elapsed();
-    walked
+    report.elapsed = started_at.elapsed();
+    report
 }
 
-fn one(world: &World, seed: u64, walked: &mut Walked) -> Option<(&'static str, Vec<String>)> {
-    let mut rng = Rng::of(seed, "walk");
-    let laws = world.properties();
-    let mut state = world.init_states().pop()?;
+fn run_walk(model: &LeaseModel, seed: u64, report: &mut WalkReport) -> Option<(&'static str, Vec<String>)> {
+    let mut rng = Rng::for_purpose(seed, "walk");
+    let properties = model.properties();
+    let mut state = model.init_states().pop()?;
     let mut path = Vec::new();
-    for _ in 0..LENGTH {
+    for _ in 0..MAX_WALK_LENGTH {
         let mut actions = Vec::new();
-        world.actions(&state, &mut actions);
-        let Some((action, next)) = (0..PATIENCE).find_map(|_| {
-            let action = pick(&actions, &mut rng)?;
-            Some((action, world.next_state(&state, action)?))
+        model.actions(&state, &mut actions);
+        let Some((action, next)) = (0..MAX_ACTION_ATTEMPTS).find_map(|_| {
+            let action = pick_action(&actions, &mut rng)?;
+            Some((action, model.next_state(&state, action)?))
         }) else {
             break;
         };
-        walked.steps += 1;
-        walked.reigns += u64::from(next.holders != state.holders);
+        report.steps += 1;
+        report.terms += u64::from(next.leaders != state.leaders);
         path.push((std::mem::replace(&mut state, next), Some(action)));
-        let broken = laws.iter().find(|law| law.expectation == Expectation::Always && !(law.condition)(world, &state));
-        if let Some(law) = broken {
+        let violated = properties
+            .iter()
+            .find(|invariant| invariant.expectation == Expectation::Always && !(invariant.condition)(model, &state));
+        if let Some(invariant) = violated {
             path.push((state, None));
-            return Some((law.name, story(path)));
+            return Some((invariant.name, format_trace(path)));
         }
     }
-    if liveness::finds_a_holder(world, &state) {
+    if liveness::elects_leader(model, &state) {
         return None;
     }
     path.push((state, None));
-    Some((super::properties::CALM, story(path)))
+    Some((super::properties::LIVENESS, format_trace(path)))
 }
 
 /// Picks the kind of action first and then an action of that kind. Otherwise deliveries, which are
 /// by far the most numerous, would dominate.
-fn pick(actions: &[Action], rng: &mut Rng) -> Option<Action> {
+fn pick_action(actions: &[Action], rng: &mut Rng) -> Option<Action> {
     let kind: fn(&Action) -> bool = match rng.below(40) {
         0..3 => |action| matches!(action, Action::Tick { .. }),
-        3..6 => |action| matches!(action, Action::Wake { dies: None, .. }),
-        6 => |action| matches!(action, Action::Restart { .. } | Action::Wake { dies: Some(_), .. }),
-        7 => |action| matches!(action, Action::Arrive { dies: Some(_), .. }),
-        _ => |action| matches!(action, Action::Arrive { dies: None, .. }),
+        3..6 => |action| matches!(action, Action::Wake { crash_point: None, .. }),
+        6 => |action| matches!(action, Action::Restart { .. } | Action::Wake { crash_point: Some(_), .. }),
+        7 => |action| matches!(action, Action::Deliver { crash_point: Some(_), .. }),
+        _ => |action| matches!(action, Action::Deliver { crash_point: None, .. }),
     };
     let of_kind: Vec<Action> = actions.iter().copied().filter(kind).collect();
     rng.pick(&of_kind).copied()

@@ -3,15 +3,15 @@
 //! A search keeps millions of states. Unchanged parts are therefore shared between states through
 //! `Arc`, and their hashes are cached.
 
-use super::{DAWN, STEP, Scenario};
-use crate::invariants::Breach;
-use crate::invariants::lease::{Electorates, Holders};
+use super::{START_TIME, STEP, Scenario};
+use crate::invariants::Violation;
+use crate::invariants::lease::{LeaderHistory, VoterSetHistory};
 use crate::sim::hash::Hash as Digest;
-use peer_lease::{Durable, Lease};
+use peer_lease::{DurableState, Lease};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::record::Term;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
 use peer_model::wire::message::LeaseMessage;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,86 +20,86 @@ use std::sync::Arc;
 
 /// A running node with its own clock.
 #[derive(Clone)]
-pub struct Peer {
+pub struct NodeState {
     /// The state machine under test.
     pub lease: Lease,
     /// The time on this node's clock.
-    pub now: Mono,
+    pub now: MonoTime,
     /// The state that is durable on disk.
-    pub disk: Durable,
+    pub disk: DurableState,
     /// The term, if this node currently holds the lease.
-    pub held: Option<Term>,
+    pub held_term: Option<Term>,
     hash: u64,
     /// The hash after one and after two clock steps without any event.
-    older: [u64; 2],
+    future_hashes: [u64; 2],
 }
 
-impl Peer {
+impl NodeState {
     /// Starts the node at index `node` from `disk`.
     ///
     /// `generation` is the number of restarts of all nodes so far. It seeds the recovery nonce, so
     /// that each generation uses a different one.
-    pub fn start(scenario: &Scenario, node: usize, disk: Durable, life: u8, now: Mono) -> Self {
+    pub fn start(scenario: &Scenario, node: usize, disk: DurableState, generation: u8, now: MonoTime) -> Self {
         let id = node_id(node);
         let views = &scenario.views[node];
         let live: BTreeMap<NodeId, Liveness> =
             views.iter().enumerate().map(|(other, state)| (node_id(other), *state)).collect();
-        let seed = u64::from(life);
-        let mut lease =
-            Lease::new(id, scenario.timing, disk.clone(), life == 0, seed, now).with_upkeep(scenario.upkeep);
-        if !scenario.changes {
+        let seed = u64::from(generation);
+        let mut lease = Lease::new(id, scenario.timing, disk.clone(), generation == 0, seed, now)
+            .with_reconfig_timeouts(scenario.reconfig_timeouts);
+        if !scenario.allow_reconfig {
             lease.forbid_changes();
         }
-        lease.set_live(&live, now);
+        lease.set_members(&live, now);
         // This call comes last, so that the first campaign is scheduled with the membership view.
-        let lease = lease.impatient(now);
-        let mut peer = Self { lease, now, disk, held: None, hash: 0, older: [0; 2] };
-        peer.settle();
+        let lease = lease.without_optional_delays(now);
+        let mut peer = Self { lease, now, disk, held_term: None, hash: 0, future_hashes: [0; 2] };
+        peer.refresh_cache();
         peer
     }
 
     /// Recomputes the cached term and hashes. Must be called after every change to the node.
-    pub fn settle(&mut self) {
-        self.held = self.lease.held(self.now);
-        self.hash = self.outline(self.now);
-        self.older = [self.outline(self.now + STEP), self.outline(self.now + STEP * 2)];
+    pub fn refresh_cache(&mut self) {
+        self.held_term = self.lease.held_term(self.now);
+        self.hash = self.fingerprint(self.now);
+        self.future_hashes = [self.fingerprint(self.now + STEP), self.fingerprint(self.now + STEP * 2)];
     }
 
-    fn outline(&self, now: Mono) -> u64 {
+    fn fingerprint(&self, now: MonoTime) -> u64 {
         let mut hasher = Digest::default();
-        self.lease.outline(now, STEP, &mut hasher);
-        self.lease.held(now).hash(&mut hasher);
-        let Durable { promised, electorate, round_used, floor, put_back } = &self.disk;
-        (promised, electorate.id, round_used, floor, put_back).hash(&mut hasher);
+        self.lease.fingerprint(now, STEP, &mut hasher);
+        self.lease.held_term(now).hash(&mut hasher);
+        let DurableState { promised, voter_set, round_used, promise_floor, restored } = &self.disk;
+        (promised, voter_set.id, round_used, promise_floor, restored).hash(&mut hasher);
         hasher.finish()
     }
 
     /// Returns true if advancing the clock by one step and by two steps gives different states.
-    pub fn has_a_pace(&self) -> bool {
-        self.older[0] != self.older[1]
+    pub fn depends_on_clock_rate(&self) -> bool {
+        self.future_hashes[0] != self.future_hashes[1]
     }
 
     /// Returns the node after one clock step, or two if `fast`. Returns `None` if the resulting
     /// state is equivalent.
-    pub fn older(&self, fast: bool) -> Option<Self> {
-        if self.older[usize::from(fast)] == self.hash {
+    pub fn after_tick(&self, fast: bool) -> Option<Self> {
+        if self.future_hashes[usize::from(fast)] == self.hash {
             return None;
         }
-        let mut older = self.clone();
-        older.now = older.now + if fast { STEP * 2 } else { STEP };
-        older.settle();
-        Some(older)
+        let mut advanced = self.clone();
+        advanced.now = advanced.now + if fast { STEP * 2 } else { STEP };
+        advanced.refresh_cache();
+        Some(advanced)
     }
 
     /// Returns true if both nodes have the same fingerprint.
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn is_equivalent(&self, other: &Self) -> bool {
         self.hash == other.hash
     }
 }
 
 /// A sent message. It can be delivered at any later time, any number of times.
 #[derive(Debug)]
-pub struct Letter {
+pub struct Envelope {
     /// The sender's index.
     pub from: usize,
     /// The receiver's index.
@@ -109,7 +109,7 @@ pub struct Letter {
     hash: u64,
 }
 
-impl Letter {
+impl Envelope {
     /// Wraps a message and caches its hash.
     pub fn new(from: usize, to: usize, message: LeaseMessage) -> Self {
         let mut hasher = Digest::default();
@@ -119,51 +119,53 @@ impl Letter {
     }
 }
 
-impl fmt::Display for Letter {
+impl fmt::Display for Envelope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { from, to, message, .. } = self;
-        write!(f, "n{from} to n{to}: {}", Told(message))
+        write!(f, "n{from} to n{to}: {}", MessageDisplay(message))
     }
 }
 
-struct Told<'a>(&'a LeaseMessage);
+struct MessageDisplay<'a>(&'a LeaseMessage);
 
-impl fmt::Display for Told<'_> {
+impl fmt::Display for MessageDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
-            LeaseMessage::Prepare { ballot, electorate } => {
-                write!(f, "prepare {} under {}", term(*ballot), told(electorate))
+            LeaseMessage::Prepare { ballot, voter_set } => {
+                write!(f, "prepare {} under {}", format_term(*ballot), format_voter_set(voter_set))
             }
-            LeaseMessage::Promise { ballot } => write!(f, "promise {}", term(*ballot)),
-            LeaseMessage::Newer { electorate } => write!(f, "refused: newer voter set {}", told(electorate)),
-            LeaseMessage::Held { promised, holder, remaining_ms } => {
+            LeaseMessage::Promise { ballot } => write!(f, "promise {}", format_term(*ballot)),
+            LeaseMessage::StaleVoterSet { voter_set } => {
+                write!(f, "refused: newer voter set {}", format_voter_set(voter_set))
+            }
+            LeaseMessage::Rejected { promised, holder, remaining_ms } => {
                 let holder = holder.map(|h| format!(", granted to n{} for {remaining_ms} ms", index(h)));
-                write!(f, "refused: promised {}{}", term(*promised), holder.unwrap_or_default())
+                write!(f, "refused: promised {}{}", format_term(*promised), holder.unwrap_or_default())
             }
-            LeaseMessage::Propose { ballot, seq, electorate } => {
-                write!(f, "propose {} #{seq} under {}", term(*ballot), told(electorate))
+            LeaseMessage::Propose { ballot, seq, voter_set } => {
+                write!(f, "propose {} #{seq} under {}", format_term(*ballot), format_voter_set(voter_set))
             }
-            LeaseMessage::Accepted { ballot, seq } => write!(f, "accepted {} #{seq}", term(*ballot)),
+            LeaseMessage::Accepted { ballot, seq } => write!(f, "accepted {} #{seq}", format_term(*ballot)),
             LeaseMessage::Renew { round, seq, .. } => write!(f, "renew round {round} #{seq}"),
             LeaseMessage::Renewed { round, seq } => write!(f, "renewed round {round} #{seq}"),
-            LeaseMessage::Release { ballot } => write!(f, "release {}", term(*ballot)),
-            LeaseMessage::Recall { .. } => write!(f, "recovery request"),
-            LeaseMessage::Recalled { promised, electorate, sure, .. } => {
-                let doubts = if *sure { "" } else { ", still recovering" };
-                write!(f, "promised {} under {}{doubts}", term(*promised), told(electorate))
+            LeaseMessage::Release { ballot } => write!(f, "release {}", format_term(*ballot)),
+            LeaseMessage::RecoveryRequest { .. } => write!(f, "recovery request"),
+            LeaseMessage::RecoveryResponse { promised, voter_set, recovered, .. } => {
+                let suffix = if *recovered { "" } else { ", still recovering" };
+                write!(f, "promised {} under {}{suffix}", format_term(*promised), format_voter_set(voter_set))
             }
         }
     }
 }
 
 /// Formats a term for a trace, as round and node index: `2.n1`.
-pub fn term(ballot: Term) -> String {
+pub fn format_term(ballot: Term) -> String {
     if ballot == Term::ZERO { "0".to_owned() } else { format!("{}.n{}", ballot.round, index(ballot.node)) }
 }
 
-fn told(electorate: &peer_model::voter_set::Electorate) -> String {
-    let voters: Vec<String> = electorate.voters.iter().map(|v| format!("n{}", index(*v))).collect();
-    format!("({} v{}: {})", term(electorate.id.term), electorate.id.version, voters.join(" "))
+fn format_voter_set(voter_set: &peer_model::voter_set::VoterSet) -> String {
+    let voters: Vec<String> = voter_set.voters.iter().map(|v| format!("n{}", index(*v))).collect();
+    format!("({} v{}: {})", format_term(voter_set.id.term), voter_set.id.version, voters.join(" "))
 }
 
 /// Returns the id of the node at index `node`.
@@ -178,54 +180,54 @@ pub fn index(id: NodeId) -> usize {
 
 /// How much of the bounds has been used on the path to a state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub struct Spent {
+pub struct BoundsUsage {
     /// The number of campaigns started.
     pub elections: u8,
     /// The number of restarts.
     pub restarts: u8,
     /// True if a node held the lease before a restart. Used by a reachability property.
-    pub held_before_a_restart: bool,
+    pub had_leader_before_restart: bool,
 }
 
 /// The state of all nodes, the network and the invariant checkers.
 #[derive(Clone)]
 pub struct State {
     /// The nodes, by index.
-    pub nodes: Vec<Arc<Peer>>,
+    pub nodes: Vec<Arc<NodeState>>,
     /// All sent messages that can still have an effect, sorted by hash.
-    pub letters: Vec<Arc<Letter>>,
+    pub messages: Vec<Arc<Envelope>>,
     /// How much of the bounds has been used.
-    pub spent: Spent,
+    pub usage: BoundsUsage,
     /// The checker for the sequence of leaders (L1, L2).
-    pub holders: Holders,
+    pub leaders: LeaderHistory,
     /// The checker for the sequence of committed voter sets (L6).
-    pub electorates: Arc<Electorates>,
+    pub voter_sets: Arc<VoterSetHistory>,
     /// The first invariant violation on the path to this state.
-    pub breach: Option<Arc<Breach>>,
+    pub violation: Option<Arc<Violation>>,
 }
 
 impl State {
     /// Returns the initial state of `scenario`.
-    pub fn first(scenario: &Scenario) -> Self {
-        let disk = Durable::new(scenario.first.clone());
-        let peers = (0..scenario.nodes).map(|n| Arc::new(Peer::start(scenario, n, disk.clone(), 0, DAWN)));
+    pub fn initial(scenario: &Scenario) -> Self {
+        let disk = DurableState::new(scenario.initial_voters.clone());
+        let peers = (0..scenario.nodes).map(|n| Arc::new(NodeState::start(scenario, n, disk.clone(), 0, START_TIME)));
         Self {
             nodes: peers.collect(),
-            letters: Vec::new(),
-            spent: Spent::default(),
-            holders: Holders::default(),
-            electorates: Arc::default(),
-            breach: None,
+            messages: Vec::new(),
+            usage: BoundsUsage::default(),
+            leaders: LeaderHistory::default(),
+            voter_sets: Arc::default(),
+            violation: None,
         }
     }
 
     /// Adds a message to the network. Returns false if an identical message is already there.
-    pub fn post(&mut self, letter: Letter) -> bool {
-        let place = self.letters.binary_search_by_key(&letter.hash, |l| l.hash);
-        if let Err(place) = place {
-            self.letters.insert(place, Arc::new(letter));
+    pub fn add_message(&mut self, envelope: Envelope) -> bool {
+        let position = self.messages.binary_search_by_key(&envelope.hash, |l| l.hash);
+        if let Err(position) = position {
+            self.messages.insert(position, Arc::new(envelope));
         }
-        place.is_err()
+        position.is_err()
     }
 
     /// Returns true if delivering `envelope` can have no effect in this or any later state.
@@ -237,42 +239,44 @@ impl State {
     ///   a message that causes one still has an effect.
     /// - A recovering node uses only responses with its own nonce, and each generation has a
     ///   different nonce.
-    pub fn is_spent(&self, letter: &Letter, refusals: bool) -> bool {
-        let peer = &self.nodes[letter.to];
+    pub fn is_obsolete(&self, envelope: &Envelope, deliver_refusals: bool) -> bool {
+        let peer = &self.nodes[envelope.to];
         let (lease, disk) = (&peer.lease, &peer.disk);
-        match &letter.message {
+        match &envelope.message {
             LeaseMessage::Promise { ballot } => {
-                let wanted = lease.ballot() == Some(*ballot) && lease.proposes().is_none();
-                !wanted && ballot.round <= disk.round_used
+                let awaited = lease.ballot() == Some(*ballot) && lease.proposing_ballot().is_none();
+                !awaited && ballot.round <= disk.round_used
             }
             LeaseMessage::Accepted { ballot, .. } => lease.ballot() != Some(*ballot) && ballot.round <= disk.round_used,
             LeaseMessage::Prepare { ballot, .. } | LeaseMessage::Propose { ballot, .. } => {
-                !refusals && *ballot < lease.promised().min(disk.promised)
+                !deliver_refusals && *ballot < lease.promised().min(disk.promised)
             }
-            LeaseMessage::Newer { electorate } => electorate.id <= lease.electorate().id.min(disk.electorate.id),
-            LeaseMessage::Recall { nonce } => self.nodes[letter.from].lease.asks() != Some(*nonce),
-            LeaseMessage::Recalled { nonce, .. } => lease.asks() != Some(*nonce),
+            LeaseMessage::StaleVoterSet { voter_set } => voter_set.id <= lease.voter_set().id.min(disk.voter_set.id),
+            LeaseMessage::RecoveryRequest { nonce } => self.nodes[envelope.from].lease.recovery_nonce() != Some(*nonce),
+            LeaseMessage::RecoveryResponse { nonce, .. } => lease.recovery_nonce() != Some(*nonce),
             // The model never sends these. They are compact forms of `Propose` and `Accepted`.
             LeaseMessage::Renew { .. } | LeaseMessage::Renewed { .. } => false,
-            LeaseMessage::Held { .. } | LeaseMessage::Release { .. } => false,
+            LeaseMessage::Rejected { .. } | LeaseMessage::Release { .. } => false,
         }
     }
 
     /// Drops the obsolete messages to and from `node`, which reduces the state space.
-    pub fn forget_spent(&mut self, node: usize, refusals: bool) {
-        let mut letters = std::mem::take(&mut self.letters);
-        letters.retain(|letter| (letter.to != node && letter.from != node) || !self.is_spent(letter, refusals));
-        self.letters = letters;
+    pub fn drop_obsolete_messages(&mut self, node: usize, deliver_refusals: bool) {
+        let mut messages = std::mem::take(&mut self.messages);
+        messages.retain(|envelope| {
+            (envelope.to != node && envelope.from != node) || !self.is_obsolete(envelope, deliver_refusals)
+        });
+        self.messages = messages;
     }
 
     fn digest(&self, hasher: &mut impl Hasher) {
         for node in &self.nodes {
             node.hash.hash(hasher);
         }
-        for letter in &self.letters {
-            letter.hash.hash(hasher);
+        for envelope in &self.messages {
+            envelope.hash.hash(hasher);
         }
-        (self.spent, &self.holders, &self.electorates, self.breach.is_some()).hash(hasher);
+        (self.usage, &self.leaders, &self.voter_sets, self.violation.is_some()).hash(hasher);
     }
 }
 

@@ -1,10 +1,10 @@
 //! The model's actions and state transitions, and their formatting as a trace.
 
-use super::state::{Letter, Peer, State, index, node_id, term};
-use super::{World, properties};
-use crate::invariants::Breach;
-use peer_lease::{Durable, Output};
-use peer_model::injected_bugs::{Bug, is_planted};
+use super::state::{Envelope, NodeState, State, format_term, index, node_id};
+use super::{LeaseModel, properties};
+use crate::invariants::Violation;
+use peer_lease::{DurableState, Output};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::wire::message::LeaseMessage;
 use stateright::{Model, Property};
 use std::collections::VecDeque;
@@ -14,18 +14,18 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     /// Delivers a message. The message stays in the network and may be delivered again.
-    Arrive {
+    Deliver {
         /// The message's position in `State::messages`.
-        letter: usize,
+        message_index: usize,
         /// Where the receiver crashes while it handles the message.
-        dies: Dies,
+        crash_point: CrashPoint,
     },
     /// Lets a node handle a deadline that has passed.
     Wake {
         /// The node's index.
         node: usize,
         /// Where the node crashes while it handles the deadline.
-        dies: Dies,
+        crash_point: CrashPoint,
     },
     /// Advances every clock.
     Tick {
@@ -41,61 +41,62 @@ pub enum Action {
 
 /// The index of the write before which a node crashes while it handles an event, or `None` for no
 /// crash. That write is lost, together with all outputs that wait for it.
-pub type Dies = Option<u8>;
+pub type CrashPoint = Option<u8>;
 
 /// The maximum number of writes that one event causes.
-const MOST_WRITES: u8 = 3;
+const MAX_WRITES_PER_EVENT: u8 = 3;
 
-impl Model for World {
+impl Model for LeaseModel {
     type State = State;
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State::first(&self.scenario)]
+        vec![State::initial(&self.scenario)]
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
         // States after a violation are not worth exploring.
-        if state.breach.is_some() || self.is_over() {
+        if state.violation.is_some() || self.is_timed_out() {
             return;
         }
         let bounds = self.scenario.bounds;
-        let deaths = if state.spent.restarts < bounds.restarts { MOST_WRITES } else { 0 };
-        let ends = || std::iter::once(None).chain((0..deaths).map(Some));
+        let crash_point_count = if state.usage.restarts < bounds.restarts { MAX_WRITES_PER_EVENT } else { 0 };
+        let crash_points = || std::iter::once(None).chain((0..crash_point_count).map(Some));
         for (node, peer) in state.nodes.iter().enumerate() {
-            let may = node < bounds.candidates || peer.lease.ballot().is_some() || peer.lease.is_in_doubt();
-            if may && peer.lease.deadline().is_some_and(|at| at <= peer.now) {
-                actions.extend(ends().map(|dies| Action::Wake { node, dies }));
+            let may_wake = node < bounds.candidates || peer.lease.ballot().is_some() || peer.lease.is_recovering();
+            if may_wake && peer.lease.deadline().is_some_and(|at| at <= peer.now) {
+                actions.extend(crash_points().map(|crash_point| Action::Wake { node, crash_point }));
             }
-            if deaths > 0 {
+            if crash_point_count > 0 {
                 actions.push(Action::Restart { node });
             }
         }
-        let paced = |fast: u32| state.nodes.iter().enumerate().all(|(n, p)| fast >> n & 1 == 0 || p.has_a_pace());
-        let paces = if bounds.fast { 1 << state.nodes.len() } else { 1 };
-        actions.extend((0..paces).filter(|fast| paced(*fast)).map(|fast| Action::Tick { fast }));
-        for letter in 0..state.letters.len() {
-            actions.extend(ends().map(|dies| Action::Arrive { letter, dies }));
+        let is_distinct_tick =
+            |fast: u32| state.nodes.iter().enumerate().all(|(n, p)| fast >> n & 1 == 0 || p.depends_on_clock_rate());
+        let mask_count = if bounds.clock_drift { 1 << state.nodes.len() } else { 1 };
+        actions.extend((0..mask_count).filter(|fast| is_distinct_tick(*fast)).map(|fast| Action::Tick { fast }));
+        for message_index in 0..state.messages.len() {
+            actions.extend(crash_points().map(|crash_point| Action::Deliver { message_index, crash_point }));
         }
     }
 
     fn next_state(&self, last: &State, action: Action) -> Option<State> {
         match action {
-            Action::Arrive { letter, dies } => {
-                let letter = &last.letters[letter];
-                self.happen(last, letter.to, dies, Some(letter))
+            Action::Deliver { message_index, crash_point } => {
+                let envelope = &last.messages[message_index];
+                self.apply_event(last, envelope.to, crash_point, Some(envelope))
             }
-            Action::Wake { node, dies } => self.happen(last, node, dies, None),
+            Action::Wake { node, crash_point } => self.apply_event(last, node, crash_point, None),
             Action::Tick { fast } => {
                 let mut next = last.clone();
-                let mut same = true;
+                let mut unchanged = true;
                 for (node, peer) in next.nodes.iter_mut().enumerate() {
-                    if let Some(older) = peer.older(fast >> node & 1 == 1) {
-                        same = false;
-                        *peer = Arc::new(older);
+                    if let Some(advanced) = peer.after_tick(fast >> node & 1 == 1) {
+                        unchanged = false;
+                        *peer = Arc::new(advanced);
                     }
                 }
-                (!same).then_some(next)
+                (!unchanged).then_some(next)
             }
             Action::Restart { node } => {
                 let mut next = last.clone();
@@ -110,185 +111,198 @@ impl Model for World {
     }
 }
 
-impl World {
+impl LeaseModel {
     /// Delivers a message to `node`, or fires its deadline, and processes all outputs atomically.
     ///
     /// Messages that the node sends to itself are delivered after its writes. Returns `None` if the
     /// state does not change or would exceed the bounds.
-    fn happen(&self, last: &State, node: usize, dies: Dies, letter: Option<&Letter>) -> Option<State> {
-        let mut peer = Peer::clone(&last.nodes[node]);
-        match letter {
-            Some(Letter { from, message, .. }) => peer.lease.handle(node_id(*from), message.clone(), peer.now),
+    fn apply_event(
+        &self,
+        last: &State,
+        node: usize,
+        crash_point: CrashPoint,
+        envelope: Option<&Envelope>,
+    ) -> Option<State> {
+        let mut peer = NodeState::clone(&last.nodes[node]);
+        match envelope {
+            Some(Envelope { from, message, .. }) => peer.lease.handle(node_id(*from), message.clone(), peer.now),
             None => peer.lease.handle_deadline(peer.now),
         }
         let mut writes = 0;
-        let mut breach = None;
-        let mut dead = false;
-        let mut posted = Vec::new();
-        let mut in_force = Vec::new();
-        let mut to_itself = VecDeque::new();
+        let mut violation = None;
+        let mut crashed = false;
+        let mut sent = Vec::new();
+        let mut committed = Vec::new();
+        let mut loopback = VecDeque::new();
         let mut elections = 0;
         loop {
             while let Some(output) = peer.lease.poll_output() {
                 match output {
                     Output::Persist(durable) => {
-                        dead |= dies == Some(writes);
+                        crashed |= crash_point == Some(writes);
                         writes += 1;
-                        if !dead {
-                            breach = breach.or_else(|| goes_back(&peer.disk, &durable));
+                        if !crashed {
+                            violation = violation.or_else(|| check_monotonic(&peer.disk, &durable));
                             elections += u8::from(durable.round_used > peer.disk.round_used);
                             peer.disk = durable;
                         }
                     }
-                    Output::Send { .. } if dead && !is_planted(Bug::AckBeforeFsync) => {}
-                    Output::Send { to, message } if index(to) == node => to_itself.push_back(message),
-                    Output::Send { message: LeaseMessage::Held { .. } | LeaseMessage::Newer { .. }, .. }
-                        if !self.scenario.refusals => {}
-                    Output::Send { to, message } => posted.push(Letter::new(node, index(to), message)),
-                    Output::Electorate(electorate) => in_force.push(electorate),
+                    Output::Send { .. } if crashed && !is_injected(Bug::AckBeforeFsync) => {}
+                    Output::Send { to, message } if index(to) == node => loopback.push_back(message),
+                    Output::Send {
+                        message: LeaseMessage::Rejected { .. } | LeaseMessage::StaleVoterSet { .. },
+                        ..
+                    } if !self.scenario.deliver_refusals => {}
+                    Output::Send { to, message } => sent.push(Envelope::new(node, index(to), message)),
+                    Output::VoterSetCommitted(voter_set) => committed.push(voter_set),
                     Output::Acquired(_) | Output::Lost(_) => {}
                 }
             }
-            let Some(message) = to_itself.pop_front().filter(|_| !dead) else { break };
+            let Some(message) = loopback.pop_front().filter(|_| !crashed) else { break };
             peer.lease.handle(node_id(node), message, peer.now);
         }
         // The event had too few writes to reach the crash point. `Action::Restart` covers that
         // case.
-        if dies.is_some() != dead {
+        if crash_point.is_some() != crashed {
             return None;
         }
-        peer.settle();
+        peer.refresh_cache();
         let before = &last.nodes[node];
         // A retransmission changes nothing, because sent messages stay in the network.
-        let goes_on = writes == 0 && peer.held == before.held && peer.lease.ballot() == before.lease.ballot();
-        let same = peer.is_like(before) || (letter.is_none() && goes_on);
+        let only_retransmits =
+            writes == 0 && peer.held_term == before.held_term && peer.lease.ballot() == before.lease.ballot();
+        let unchanged = peer.is_equivalent(before) || (envelope.is_none() && only_retransmits);
         let mut next = last.clone();
-        next.spent.elections += elections;
-        note(&mut next, breach);
-        let before = last.nodes[node].disk.electorate.id;
-        if peer.disk.electorate.id != before {
+        next.usage.elections += elections;
+        record_violation(&mut next, violation);
+        let before = last.nodes[node].disk.voter_set.id;
+        if peer.disk.voter_set.id != before {
             self.check_stored(&mut next, &peer);
         }
         next.nodes[node] = Arc::new(peer);
-        for electorate in in_force {
-            let breach = Arc::make_mut(&mut next.electorates).comes_into_force(&electorate);
-            note(&mut next, breach);
+        for voter_set in committed {
+            let violation = Arc::make_mut(&mut next.voter_sets).check_committed(&voter_set);
+            record_violation(&mut next, violation);
             // The store may replicate the committed voter set to any node at any time.
-            if self.scenario.changes {
+            if self.scenario.allow_reconfig {
                 for to in (0..self.scenario.nodes).filter(|to| *to != node) {
-                    let message = LeaseMessage::Newer { electorate: electorate.clone() };
-                    posted.push(Letter::new(node, to, message));
+                    let message = LeaseMessage::StaleVoterSet { voter_set: voter_set.clone() };
+                    sent.push(Envelope::new(node, to, message));
                 }
             }
         }
-        let refusals = self.scenario.refusals;
-        next.forget_spent(node, refusals);
-        let mut news = false;
-        for letter in posted {
-            if self.is_beyond(&letter) {
+        let deliver_refusals = self.scenario.deliver_refusals;
+        next.drop_obsolete_messages(node, deliver_refusals);
+        let mut has_new_message = false;
+        for envelope in sent {
+            if self.exceeds_bounds(&envelope) {
                 return None;
             }
-            if !next.is_spent(&letter, refusals) {
-                news |= next.post(letter);
+            if !next.is_obsolete(&envelope, deliver_refusals) {
+                has_new_message |= next.add_message(envelope);
             }
         }
-        if dead {
+        if crashed {
             self.restart(&mut next, node);
-        } else if same && !news {
+        } else if unchanged && !has_new_message {
             return None;
         } else {
-            begin_holding(&mut next, last, node);
+            check_new_leader(&mut next, last, node);
         }
-        (next.spent.elections <= self.scenario.bounds.elections).then_some(next)
+        (next.usage.elections <= self.scenario.bounds.elections).then_some(next)
     }
 
-    fn is_beyond(&self, letter: &Letter) -> bool {
-        matches!(letter.message, LeaseMessage::Propose { seq, .. } if seq > self.scenario.bounds.proposals)
+    fn exceeds_bounds(&self, envelope: &Envelope) -> bool {
+        matches!(envelope.message, LeaseMessage::Propose { seq, .. } if seq > self.scenario.bounds.proposals)
     }
 
     fn restart(&self, state: &mut State, node: usize) {
         let peer = &state.nodes[node];
-        state.spent.restarts += 1;
-        state.spent.held_before_a_restart |= state.holders.last().is_some();
-        let started = Peer::start(&self.scenario, node, peer.disk.clone(), state.spent.restarts, peer.now);
+        state.usage.restarts += 1;
+        state.usage.had_leader_before_restart |= state.leaders.last().is_some();
+        let started = NodeState::start(&self.scenario, node, peer.disk.clone(), state.usage.restarts, peer.now);
         state.nodes[node] = Arc::new(started);
     }
 
     /// Checks that every copy of a voter set id, on disk or in a message, has the same voters.
-    fn check_stored(&self, state: &mut State, peer: &Peer) {
-        let stored = &peer.disk.electorate;
-        let sent = state.letters.iter().filter_map(|letter| match &letter.message {
-            LeaseMessage::Prepare { electorate, .. }
-            | LeaseMessage::Propose { electorate, .. }
-            | LeaseMessage::Newer { electorate } => Some(electorate),
+    fn check_stored(&self, state: &mut State, peer: &NodeState) {
+        let stored = &peer.disk.voter_set;
+        let sent = state.messages.iter().filter_map(|envelope| match &envelope.message {
+            LeaseMessage::Prepare { voter_set, .. }
+            | LeaseMessage::Propose { voter_set, .. }
+            | LeaseMessage::StaleVoterSet { voter_set } => Some(voter_set),
             _ => None,
         });
-        let known = state.nodes.iter().map(|peer| &peer.disk.electorate).chain(sent);
+        let known = state.nodes.iter().map(|peer| &peer.disk.voter_set).chain(sent);
         let mut others = known.filter(|other| other.id == stored.id && other.voters != stored.voters);
-        let breach = others
+        let violation = others
             .next()
-            .map(|other| Breach::of("L6", format!("two voter sets share one id: {stored:?} and {other:?}")));
-        note(state, breach);
+            .map(|other| Violation::new("L6", format!("two voter sets share one id: {stored:?} and {other:?}")));
+        record_violation(state, violation);
     }
 }
 
 /// Returns a violation if the promise, the voter set id or the used round decreases on disk.
-fn goes_back(old: &Durable, new: &Durable) -> Option<Breach> {
-    let grows =
-        new.promised >= old.promised && new.electorate.id >= old.electorate.id && new.round_used >= old.round_used;
-    (!grows).then(|| Breach::of("L4", format!("a voter's durable state regressed: {old:?}, then {new:?}")))
+fn check_monotonic(old: &DurableState, new: &DurableState) -> Option<Violation> {
+    let is_monotonic =
+        new.promised >= old.promised && new.voter_set.id >= old.voter_set.id && new.round_used >= old.round_used;
+    (!is_monotonic).then(|| Violation::new("L4", format!("a voter's durable state regressed: {old:?}, then {new:?}")))
 }
 
-fn begin_holding(next: &mut State, last: &State, node: usize) {
-    let Some(held) = next.nodes[node].held else { return };
-    if last.nodes[node].held == Some(held) {
+fn check_new_leader(next: &mut State, last: &State, node: usize) {
+    let Some(held) = next.nodes[node].held_term else { return };
+    if last.nodes[node].held_term == Some(held) {
         return;
     }
-    let others: Vec<_> = next.nodes.iter().enumerate().filter_map(|(n, peer)| Some((n, peer.held?))).collect();
-    let breach = next.holders.begins(node, held, others);
-    note(next, breach);
+    let others: Vec<_> = next.nodes.iter().enumerate().filter_map(|(n, peer)| Some((n, peer.held_term?))).collect();
+    let violation = next.leaders.check_acquired(node, held, others);
+    record_violation(next, violation);
 }
 
-fn note(state: &mut State, breach: Option<Breach>) {
-    if state.breach.is_none() {
-        state.breach = breach.map(Arc::new);
+fn record_violation(state: &mut State, violation: Option<Violation>) {
+    if state.violation.is_none() {
+        state.violation = violation.map(Arc::new);
     }
 }
 
 /// Formats a path as a human-readable trace, with one line per transition.
-pub fn story(path: Vec<(State, Option<Action>)>) -> Vec<String> {
-    let mut lines: Vec<String> = path.windows(2).map(|pair| line(&pair[0].0, pair[0].1, &pair[1].0)).collect();
-    lines.extend(path.last().and_then(|(state, _)| state.breach.as_ref()).map(|breach| breach.text.clone()));
+pub fn format_trace(path: Vec<(State, Option<Action>)>) -> Vec<String> {
+    let mut lines: Vec<String> =
+        path.windows(2).map(|pair| format_transition(&pair[0].0, pair[0].1, &pair[1].0)).collect();
+    lines
+        .extend(path.last().and_then(|(state, _)| state.violation.as_ref()).map(|violation| violation.message.clone()));
     lines
 }
 
-fn line(before: &State, action: Option<Action>, after: &State) -> String {
-    let death = |dies: Dies| dies.map_or(String::new(), |n| format!(" and crashes before write {n} is durable"));
+fn format_transition(before: &State, action: Option<Action>, after: &State) -> String {
+    let describe_crash = |crash_point: CrashPoint| {
+        crash_point.map_or(String::new(), |n| format!(" and crashes before write {n} is durable"))
+    };
     let (node, text) = match action {
         None => return String::new(),
-        Some(Action::Arrive { letter, dies }) => {
-            let letter = &before.letters[letter];
-            (letter.to, format!("{letter}{}", death(dies)))
+        Some(Action::Deliver { message_index, crash_point }) => {
+            let envelope = &before.messages[message_index];
+            (envelope.to, format!("{envelope}{}", describe_crash(crash_point)))
         }
-        Some(Action::Wake { node, dies }) => (node, format!("n{node} wakes{}", death(dies))),
-        Some(Action::Tick { fast }) => return tick(before, fast, after),
+        Some(Action::Wake { node, crash_point }) => (node, format!("n{node} wakes{}", describe_crash(crash_point))),
+        Some(Action::Tick { fast }) => return format_tick(before, fast, after),
         Some(Action::Restart { node }) => (node, format!("n{node} restarts")),
     };
-    match (before.nodes[node].held, after.nodes[node].held) {
-        (None, Some(held)) => format!("{text}: acquires the lease in term {}", term(held)),
-        (Some(held), None) => format!("{text}: loses the lease of term {}", term(held)),
+    match (before.nodes[node].held_term, after.nodes[node].held_term) {
+        (None, Some(held)) => format!("{text}: acquires the lease in term {}", format_term(held)),
+        (Some(held), None) => format!("{text}: loses the lease of term {}", format_term(held)),
         _ => text,
     }
 }
 
-fn tick(before: &State, fast: u32, after: &State) -> String {
+fn format_tick(before: &State, fast: u32, after: &State) -> String {
     let mut text = "clocks advance one step".to_owned();
     for (node, (old, new)) in before.nodes.iter().zip(&after.nodes).enumerate() {
         if fast >> node & 1 == 1 {
             text += &format!(", two for n{node}");
         }
-        if let (Some(held), None) = (old.held, new.held) {
-            text += &format!(" (n{node}'s lease of term {} expires)", term(held));
+        if let (Some(held), None) = (old.held_term, new.held_term) {
+            text += &format!(" (n{node}'s lease of term {} expires)", format_term(held));
         }
     }
     text

@@ -3,8 +3,8 @@
 //! Both clocks drift at a fixed rate. The wall clock also has an offset and can jump. The monotonic
 //! clock restarts when the machine reboots.
 
-use peer_model::injected_bugs::{Bug, is_planted};
-use peer_model::time::{Mono, Now, Wall};
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::time::{MonoTime, Now, WallTime};
 
 /// The true wall time at the start of a run: 2026-01-01.
 const EPOCH_MS: u64 = 1_767_225_600_000;
@@ -14,60 +14,60 @@ const EPOCH_MS: u64 = 1_767_225_600_000;
 pub struct Clock {
     ppm: i64,
     /// True time at which the machine booted.
-    booted: u64,
-    wall_off_ms: i64,
+    booted_at: u64,
+    wall_offset_ms: i64,
     /// The largest offset that the wall clock has ever had.
-    ahead_ms: i64,
+    max_offset_ms: i64,
     /// True time at which the monotonic clock stopped. Only an injected bug sets this: `Instant`
     /// stops during suspend, but `CLOCK_BOOTTIME` does not.
-    stands_since: Option<u64>,
+    stopped_since: Option<u64>,
 }
 
 impl Clock {
     /// Creates a clock with a drift in parts per million and a wall-clock offset.
-    pub fn new(ppm: i64, wall_off_ms: i64) -> Self {
-        Self { ppm, booted: 0, wall_off_ms, ahead_ms: wall_off_ms, stands_since: None }
+    pub fn new(ppm: i64, wall_offset_ms: i64) -> Self {
+        Self { ppm, booted_at: 0, wall_offset_ms, max_offset_ms: wall_offset_ms, stopped_since: None }
     }
 
     /// Restarts the monotonic clock from zero.
     pub fn reboot(&mut self, now: u64) {
-        self.booted = now;
-        self.stands_since = None;
+        self.booted_at = now;
+        self.stopped_since = None;
     }
 
     /// Starts a machine suspend. The clocks keep running unless the matching bug is injected.
     pub fn suspend(&mut self, now: u64) {
-        if is_planted(Bug::ClockStopsInSuspend) {
-            self.stands_since.get_or_insert(now);
+        if is_injected(Bug::ClockStopsInSuspend) {
+            self.stopped_since.get_or_insert(now);
         }
     }
 
     /// Ends a machine suspend.
     pub fn resume(&mut self, now: u64) {
-        if let Some(since) = self.stands_since.take() {
-            self.booted += now.saturating_sub(since);
+        if let Some(since) = self.stopped_since.take() {
+            self.booted_at += now.saturating_sub(since);
         }
     }
 
     /// Moves the wall clock forward or backward.
     pub fn jump(&mut self, ms: i64) {
-        self.wall_off_ms = self.wall_off_ms.saturating_add(ms);
-        self.ahead_ms = self.ahead_ms.max(self.wall_off_ms);
+        self.wall_offset_ms = self.wall_offset_ms.saturating_add(ms);
+        self.max_offset_ms = self.max_offset_ms.max(self.wall_offset_ms);
     }
 
     /// Forgets past forward jumps, because a new machine has replaced this one.
-    pub fn is_anothers(&mut self) {
-        self.ahead_ms = self.wall_off_ms;
+    pub fn reset_max_offset(&mut self) {
+        self.max_offset_ms = self.wall_offset_ms;
     }
 
     /// Returns what the node's clocks show at the given true time.
     pub fn now(&self, true_us: u64) -> Now {
-        let until = self.stands_since.map_or(true_us, |since| since.min(true_us));
-        let since = until.saturating_sub(self.booted);
+        let until = self.stopped_since.map_or(true_us, |since| since.min(true_us));
+        let since = until.saturating_sub(self.booted_at);
         let mono = since.saturating_add_signed(self.drift(since));
         let drift_ms = self.drift(true_us) / 1_000;
-        let wall = (EPOCH_MS + true_us / 1_000).saturating_add_signed(drift_ms.saturating_add(self.wall_off_ms));
-        Now { mono: Mono(mono), wall: Wall(wall) }
+        let wall = (EPOCH_MS + true_us / 1_000).saturating_add_signed(drift_ms.saturating_add(self.wall_offset_ms));
+        Now { mono: MonoTime(mono), wall: WallTime(wall) }
     }
 
     /// Returns the drift accumulated over `us` microseconds. Uses 64-bit arithmetic when possible,
@@ -80,19 +80,19 @@ impl Clock {
     }
 
     /// Returns an upper bound on every wall time that this clock has shown.
-    pub fn latest_wall(&self, true_us: u64) -> Wall {
+    pub fn latest_wall(&self, true_us: u64) -> WallTime {
         let now = self.now(true_us).wall.0;
-        Wall(now.saturating_add(self.ahead_ms.saturating_sub(self.wall_off_ms).unsigned_abs()))
+        WallTime(now.saturating_add(self.max_offset_ms.saturating_sub(self.wall_offset_ms).unsigned_abs()))
     }
 
     /// Returns the first true time at which the monotonic clock shows at least `at`.
-    pub fn when(&self, at: Mono) -> u64 {
+    pub fn true_time_of(&self, at: MonoTime) -> u64 {
         let rate = 1_000_000u64.saturating_add_signed(self.ppm).max(1);
         let since = match at.0.checked_mul(1_000_000) {
             Some(millionths) => millionths.div_ceil(rate),
             None => (u128::from(at.0) * 1_000_000).div_ceil(u128::from(rate)) as u64,
         };
-        self.booted.saturating_add(since).saturating_add(1)
+        self.booted_at.saturating_add(since).saturating_add(1)
     }
 }
 
@@ -101,14 +101,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_deadline_is_never_met_early() {
+    fn deadline_in_true_time_is_never_early() {
         for ppm in [-30_000, -1, 0, 7, 30_000] {
             let mut clock = Clock::new(ppm, 0);
             clock.reboot(12_345);
             for at in [0u64, 1, 999, 1_000_000, 86_400_000_000] {
-                let when = clock.when(Mono(at));
-                assert!(clock.now(when).mono >= Mono(at), "{ppm} {at}");
-                assert!(clock.now(when.saturating_sub(3).max(12_345)).mono <= Mono(at + 3), "{ppm} {at}");
+                let true_time = clock.true_time_of(MonoTime(at));
+                assert!(clock.now(true_time).mono >= MonoTime(at), "{ppm} {at}");
+                assert!(clock.now(true_time.saturating_sub(3).max(12_345)).mono <= MonoTime(at + 3), "{ppm} {at}");
             }
         }
     }

@@ -3,7 +3,7 @@
 //! The test receives the events that a core would receive. The suites in `tests/conformance` run
 //! against both the simulated and the real drivers, so that the two cannot diverge.
 
-use super::plan::{Plan, Weather};
+use super::plan::{Conditions, Plan};
 use super::world::{SECOND, World};
 use peer_core::io::{Event, PersistId};
 use peer_model::engine::{EngineOp, OpId};
@@ -14,60 +14,60 @@ use std::collections::{BTreeMap, VecDeque};
 pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 
 /// Maximum virtual time to wait for an event.
-const PATIENCE_US: u64 = 300 * SECOND;
+const TIMEOUT_US: u64 = 300 * SECOND;
 
 /// A simulated cluster in which the test takes the place of the cores. Nodes are addressed by
 /// index.
-pub struct Rig {
+pub struct DriverHarness {
     world: World,
-    heard: Vec<VecDeque<Event>>,
+    received: Vec<VecDeque<Event>>,
 }
 
-impl Rig {
+impl DriverHarness {
     /// Creates `nodes` nodes and runs until all have started.
     pub fn new(seed: u64, nodes: usize) -> Self {
-        let weather = Weather {
-            floor_us: 200,
+        let conditions = Conditions {
+            min_latency_us: 200,
             jitter_us: 400,
             loss_permille: 20,
-            double_permille: 0,
-            disk_us: 2_000,
-            engine_us: 20_000,
+            duplicate_permille: 0,
+            disk_latency_us: 2_000,
+            engine_latency_us: 20_000,
             drift_ppm: 100,
-            wall_off_ms: 0,
-            client_every_ms: 0,
-            leave_dead: false,
-            retention_s: None,
+            wall_offset_ms: 0,
+            client_interval_ms: 0,
+            keep_nodes_down: false,
+            tombstone_retention_s: None,
         };
         let plan = Plan {
             seed,
             profile: "rig".to_owned(),
-            story: String::new(),
-            guards: String::new(),
+            description: String::new(),
+            invariant: String::new(),
             nodes,
             // The fault phase never ends.
             secs: u64::MAX / (2 * SECOND),
-            weather,
+            conditions,
             ops: Vec::new(),
             faults: Vec::new(),
         };
         let mut world = World::new(plan);
-        world.tap = Some(Vec::new());
-        let mut rig = Self { world, heard: (0..nodes).map(|_| VecDeque::new()).collect() };
+        world.captured_events = Some(Vec::new());
+        let mut harness = Self { world, received: (0..nodes).map(|_| VecDeque::new()).collect() };
         // The cores boot, but receive no events afterwards.
-        rig.advance_until(|rig| rig.world.live().count() == nodes);
-        rig
+        harness.advance_until(|harness| harness.world.running_cores().count() == nodes);
+        harness
     }
 
     /// Runs until `done` returns true. Returns false on timeout.
     fn advance_until(&mut self, done: impl Fn(&Self) -> bool) -> bool {
-        let end = self.world.now + PATIENCE_US;
+        let end = self.world.now + TIMEOUT_US;
         while !done(self) {
             if self.world.now > end || !self.world.advance() {
                 return false;
             }
-            for (node, event) in self.world.tap.iter_mut().flat_map(|tap| tap.drain(..)) {
-                self.heard[node].push_back(event);
+            for (node, event) in self.world.captured_events.iter_mut().flat_map(|tap| tap.drain(..)) {
+                self.received[node].push_back(event);
             }
         }
         true
@@ -76,8 +76,8 @@ impl Rig {
     /// Returns the next event for this node's core, or `None` if none arrives within five minutes
     /// of virtual time.
     pub fn next(&mut self, node: usize) -> Option<Event> {
-        self.advance_until(|rig| !rig.heard[node].is_empty());
-        self.heard[node].pop_front()
+        self.advance_until(|harness| !harness.received[node].is_empty());
+        self.received[node].pop_front()
     }
 
     /// Returns the id of a node.
@@ -91,23 +91,23 @@ impl Rig {
     }
 
     /// Submits an operation to a node's engine.
-    pub fn engine(&mut self, node: usize, op: OpId, what: EngineOp) {
-        self.world.engine_ask(node, op, what);
+    pub fn engine(&mut self, node: usize, op: OpId, operation: EngineOp) {
+        self.world.engine_submit(node, op, operation);
     }
 
     /// Makes a node's engine unreachable, or reachable again. Its containers keep running.
     pub fn engine_outage(&mut self, node: usize, down: bool) {
         if down {
-            self.world.engine_down(node, PATIENCE_US, false);
+            self.world.engine_down(node, TIMEOUT_US, false);
         } else {
             self.world.nodes[node].engine_back_at = self.world.now;
-            self.world.engine_back(node);
+            self.world.engine_recover(node);
         }
     }
 
     /// Issues a batch of disk writes. `is_retry` marks the retry after a failed write.
-    pub fn persist(&mut self, node: usize, id: PersistId, writes: Writes, again: bool) {
-        self.world.persist(node, id, writes, again);
+    pub fn persist(&mut self, node: usize, id: PersistId, writes: Writes, is_retry: bool) {
+        self.world.persist(node, id, writes, is_retry);
     }
 
     /// Makes a node's disk full, or frees it.
@@ -126,9 +126,9 @@ impl Rig {
     }
 
     /// Ends a node's process, either gracefully or by a crash. The machine keeps running.
-    pub fn end(&mut self, node: usize, goodbye: bool) {
-        self.world.end(node, goodbye, false);
-        self.heard[node].clear();
+    pub fn stop(&mut self, node: usize, graceful: bool) {
+        self.world.stop_process(node, graceful, false);
+        self.received[node].clear();
     }
 
     /// Starts a node's agent again.

@@ -21,7 +21,7 @@ pub const ALL: &[&str] = &[
     "a node was marked down",
     "a removed node had its connection rejected",
     "a replacement used start-first",
-    REWOUND,
+    DISK_ROLLBACK_DETECTED,
     "a rollback started automatically",
     "a rollback completed",
     "another leader continued a rollout",
@@ -44,13 +44,13 @@ pub const ALL: &[&str] = &[
 ];
 
 /// The probe for a detected disk rollback. Only the `rewind` profile can reach it.
-pub const REWOUND: &str = "a disk rollback was detected";
+pub const DISK_ROLLBACK_DETECTED: &str = "a disk rollback was detected";
 
 /// Hit counts by probe name.
 #[derive(Debug, Clone, Default)]
-pub struct Probes(pub BTreeMap<&'static str, u64>);
+pub struct Coverage(pub BTreeMap<&'static str, u64>);
 
-impl Probes {
+impl Coverage {
     /// Increments the count of a probe.
     pub fn hit(&mut self, name: &'static str) {
         *self.0.entry(name).or_default() += 1;
@@ -65,8 +65,8 @@ impl Probes {
 
     /// Returns the probes that were not hit. Includes [`DISK_ROLLBACK_DETECTED`] only if
     /// `restores_disks` is true.
-    pub fn never(&self, rewinds: bool) -> Vec<&'static str> {
-        let due = ALL.iter().copied().filter(|name| rewinds || *name != REWOUND);
-        due.filter(|name| !self.0.contains_key(name)).collect()
+    pub fn unreached(&self, restores_disks: bool) -> Vec<&'static str> {
+        let expected = ALL.iter().copied().filter(|name| restores_disks || *name != DISK_ROLLBACK_DETECTED);
+        expected.filter(|name| !self.0.contains_key(name)).collect()
     }
 }

@@ -7,8 +7,8 @@ use super::rng::Rng;
 use foldhash::fast::FixedState;
 use indexmap::{IndexMap, IndexSet};
 use peer_core::Core;
+use peer_core::inspect::PersistedState;
 use peer_core::io::PersistId;
-use peer_core::inspect::OnDisk;
 use peer_model::record::Record;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -19,14 +19,14 @@ pub type Blob = Rc<[u8]>;
 pub type Writes = Rc<[(Blob, Option<Blob>)]>;
 
 /// Minimum time between two snapshots kept for disk rollback faults.
-const IMAGE_EVERY_US: u64 = 10_000_000;
-const IMAGES: usize = 12;
+const SNAPSHOT_INTERVAL_US: u64 = 10_000_000;
+const MAX_SNAPSHOTS: usize = 12;
 
 /// The contents of a disk at one moment.
 #[derive(Debug, Default, Clone, PartialEq)]
-pub struct Image(IndexMap<Blob, Blob, FixedState>);
+pub struct DiskImage(IndexMap<Blob, Blob, FixedState>);
 
-impl Image {
+impl DiskImage {
     /// Returns whether the disk has no keys.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -53,8 +53,8 @@ impl Image {
     }
 }
 
-impl OnDisk for Image {
-    fn bytes_of(&self, entry: &[u8]) -> Option<&[u8]> {
+impl PersistedState for DiskImage {
+    fn raw_value(&self, entry: &[u8]) -> Option<&[u8]> {
         self.0.get(entry).map(Rc::as_ref)
     }
 }
@@ -62,18 +62,18 @@ impl OnDisk for Image {
 /// One node's disk. All times are true time in microseconds.
 #[derive(Debug, Default)]
 pub struct Disk {
-    image: Image,
+    image: DiskImage,
     pending: VecDeque<(PersistId, Writes)>,
     /// Keys written since the last call to `take_touched_keys`. `None` before the first call and
     /// after a rollback, when any key may have changed.
     touched: Option<IndexSet<Blob, FixedState>>,
-    old: VecDeque<(u64, Image)>,
-    keeps_images: bool,
+    snapshots: VecDeque<(u64, DiskImage)>,
+    keeps_snapshots: bool,
     /// Writes fail until this time.
     pub full_until: u64,
     /// Whether the latest write has failed or will fail. Later writes also fail until the core
     /// retries it.
-    pub has_gap: bool,
+    pub has_failed_write: bool,
     /// Writes are slow until this time.
     pub slow_until: u64,
     /// Mean extra latency of a slow write.
@@ -84,17 +84,17 @@ pub struct Disk {
 
 impl Disk {
     /// Creates an empty disk. [`Disk::restore_snapshot`] requires `keeps_snapshots`.
-    pub fn new(keeps_images: bool) -> Self {
-        Self { keeps_images, ..Self::default() }
+    pub fn new(keeps_snapshots: bool) -> Self {
+        Self { keeps_snapshots, ..Self::default() }
     }
 
     /// Returns the durable contents.
-    pub fn image(&self) -> &Image {
+    pub fn image(&self) -> &DiskImage {
         &self.image
     }
 
     /// Returns the keys written since the previous call, or `None` if any key may have changed.
-    pub fn touched(&mut self) -> Option<IndexSet<Blob, FixedState>> {
+    pub fn take_touched_keys(&mut self) -> Option<IndexSet<Blob, FixedState>> {
         self.touched.replace(IndexSet::default())
     }
 
@@ -105,10 +105,10 @@ impl Disk {
 
     /// Makes this batch and all earlier batches durable.
     pub fn complete(&mut self, id: PersistId, now: u64) {
-        if self.keeps_images && self.old.back().is_none_or(|(at, _)| now - at >= IMAGE_EVERY_US) {
-            self.old.push_back((now, self.image.clone()));
-            if self.old.len() > IMAGES {
-                self.old.pop_front();
+        if self.keeps_snapshots && self.snapshots.back().is_none_or(|(at, _)| now - at >= SNAPSHOT_INTERVAL_US) {
+            self.snapshots.push_back((now, self.image.clone()));
+            if self.snapshots.len() > MAX_SNAPSHOTS {
+                self.snapshots.pop_front();
             }
         }
         while let Some((_, writes)) = self.pending.pop_front_if(|(first, _)| *first <= id) {
@@ -124,7 +124,7 @@ impl Disk {
     }
 
     /// Discards a batch that failed.
-    pub fn refuse(&mut self, id: PersistId) {
+    pub fn discard(&mut self, id: PersistId) {
         self.pending.retain(|(other, _)| *other != id);
     }
 
@@ -135,23 +135,24 @@ impl Disk {
             self.apply(&writes);
         }
         self.busy_until = 0;
-        self.has_gap = false;
+        self.has_failed_write = false;
     }
 
     /// Replaces the disk with an empty one.
     pub fn wipe(&mut self) {
-        *self = Self::new(self.keeps_images);
+        *self = Self::new(self.keeps_snapshots);
     }
 
     /// Restores the newest non-empty snapshot that is at least `min_age` microseconds old. Returns
     /// false if there is none.
-    pub fn rewind(&mut self, now: u64, back: u64) -> bool {
+    pub fn restore_snapshot(&mut self, now: u64, min_age: u64) -> bool {
         self.touched = None;
-        let Some((_, image)) = self.old.iter().rev().find(|(at, image)| at + back <= now && !image.is_empty()) else {
+        let Some((_, image)) = self.snapshots.iter().rev().find(|(at, image)| at + min_age <= now && !image.is_empty())
+        else {
             return false;
         };
         self.image = image.clone();
-        self.old.clear();
+        self.snapshots.clear();
         true
     }
 }
@@ -165,28 +166,28 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_keeps_what_was_acknowledged_and_a_prefix_of_the_rest() {
+    fn crash_keeps_acknowledged_writes_and_prefix_of_others() {
         for seed in 0..50 {
             let mut disk = Disk::new(false);
             for n in 1..=5 {
                 disk.issue(PersistId(u64::from(n)), put(n));
             }
             disk.complete(PersistId(2), 1);
-            disk.crash(&mut Rng::of(seed, "disk"));
+            disk.crash(&mut Rng::for_purpose(seed, "disk"));
             let kept: Vec<u8> = disk.image().to_map().keys().map(|k| k[0]).collect();
             assert!(kept.len() >= 2 && kept.iter().copied().eq(1..=kept.len() as u8), "{kept:?}");
         }
     }
 
     #[test]
-    fn a_rewound_disk_is_an_earlier_one() {
+    fn restored_disk_has_earlier_contents() {
         let mut disk = Disk::new(true);
         for n in 1..=5u8 {
             disk.issue(PersistId(u64::from(n)), put(n));
-            disk.complete(PersistId(u64::from(n)), u64::from(n) * IMAGE_EVERY_US);
+            disk.complete(PersistId(u64::from(n)), u64::from(n) * SNAPSHOT_INTERVAL_US);
         }
-        assert!(disk.rewind(5 * IMAGE_EVERY_US, 2 * IMAGE_EVERY_US));
+        assert!(disk.restore_snapshot(5 * SNAPSHOT_INTERVAL_US, 2 * SNAPSHOT_INTERVAL_US));
         assert_eq!(disk.image().to_map().len(), 2);
-        assert!(!disk.rewind(5 * IMAGE_EVERY_US, 0), "a restore discards all snapshots");
+        assert!(!disk.restore_snapshot(5 * SNAPSHOT_INTERVAL_US, 0), "a restore discards all snapshots");
     }
 }

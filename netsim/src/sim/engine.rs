@@ -13,8 +13,8 @@
 //! Error texts end up in task statuses, so changing one changes the run hash.
 
 use super::rng::Rng;
-use super::trace::Mark;
-use super::world::{Ev, MS, SECOND, World};
+use super::trace::TimelineEvent;
+use super::world::{MS, SECOND, SimEvent, World};
 use peer_core::io::Event;
 use peer_model::engine::*;
 use peer_model::ids::TaskId;
@@ -22,40 +22,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-const LIST_EVERY_US: u64 = 10 * SECOND;
-const HINT_US: u64 = 25 * MS;
+const LIST_INTERVAL_US: u64 = 10 * SECOND;
+const CHANGE_DEBOUNCE_US: u64 = 25 * MS;
 /// The driver reports a hung engine as unreachable after this time.
-const HANG_SEEN_US: u64 = 8 * SECOND;
+const HANG_TIMEOUT_US: u64 = 8 * SECOND;
 /// A port on which no simulated image listens.
 const CLOSED_PORT: u16 = 1;
 
 /// The behaviour of a simulated image. The suffix of the image name selects it, as in `app:3-sick`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum ImageBehavior {
     /// Starts quickly and serves requests. Any other suffix selects this.
-    Good,
+    Healthy,
     /// `-bad`: exits soon after it starts.
-    Bad,
+    Crashing,
     /// `-sick`: runs, but never becomes healthy or accepts connections.
-    Sick,
+    NeverReady,
     /// `-slow`: takes seconds to accept connections.
-    Slow,
+    SlowStart,
     /// `-stubborn`: ignores SIGTERM.
-    Stubborn,
+    IgnoresSigterm,
     /// `-missing`: cannot be pulled.
     Missing,
 }
 
-impl Kind {
+impl ImageBehavior {
     /// Returns the behaviour that an image name selects.
-    pub fn of(image: &str) -> Self {
-        match image.rsplit_once('-').map(|(_, kind)| kind) {
-            Some("bad") => Kind::Bad,
-            Some("sick") => Kind::Sick,
-            Some("slow") => Kind::Slow,
-            Some("stubborn") => Kind::Stubborn,
-            Some("missing") => Kind::Missing,
-            _ => Kind::Good,
+    pub fn from_name(image: &str) -> Self {
+        match image.rsplit_once('-').map(|(_, suffix)| suffix) {
+            Some("bad") => ImageBehavior::Crashing,
+            Some("sick") => ImageBehavior::NeverReady,
+            Some("slow") => ImageBehavior::SlowStart,
+            Some("stubborn") => ImageBehavior::IgnoresSigterm,
+            Some("missing") => ImageBehavior::Missing,
+            _ => ImageBehavior::Healthy,
         }
     }
 }
@@ -67,7 +67,7 @@ pub struct Container {
     /// The configuration from which the container was created.
     pub plan: ContainerPlan,
     /// The behaviour of its image.
-    pub kind: Kind,
+    pub behavior: ImageBehavior,
     /// The state that the engine reports.
     pub state: ContainerState,
     /// True time from which it accepts connections, or `u64::MAX` for never.
@@ -77,7 +77,7 @@ pub struct Container {
     /// Whether a fault ended it, as opposed to a stop operation or its own exit.
     pub killed: bool,
     /// Number of times it was started. Events scheduled for an earlier start are ignored.
-    pub run: u32,
+    pub start_count: u32,
     /// Number of client requests in progress.
     pub requests: u32,
     /// Whether its service publishes a port, which must accept connections before the task is
@@ -101,13 +101,13 @@ impl Container {
     }
 }
 
-struct Asked {
+struct PendingOp {
     op: OpId,
-    what: EngineOp,
-    since: u64,
+    operation: EngineOp,
+    submitted_at: u64,
     /// The generation of the agent that submitted the operation. 0 if it already got an error
     /// response.
-    life: u32,
+    generation: u32,
 }
 
 /// One node's engine and driver. All times are true time in microseconds.
@@ -118,14 +118,14 @@ pub struct Engine {
     pub hung_until: u64,
     /// The containers by name.
     pub containers: BTreeMap<String, Container>,
-    asked: BTreeMap<u64, Asked>,
+    pending: BTreeMap<u64, PendingOp>,
     /// Completion time of the last operation on each container. Operations on one container run in
     /// order, even across agent restarts.
-    busy: BTreeMap<String, u64>,
-    next: u64,
+    busy_until: BTreeMap<String, u64>,
+    last_op_number: u64,
     /// Whether the driver last reported the engine as reachable.
-    told_up: bool,
-    hint_at: Option<u64>,
+    reported_up: bool,
+    snapshot_at: Option<u64>,
     images: BTreeSet<String>,
     addresses: u16,
     /// Random stream for this engine's latencies and failures.
@@ -137,28 +137,28 @@ pub struct Engine {
     /// Half of the responses are lost until this time.
     pub replies_lost_until: u64,
     /// Change events are lost until this time, so only the periodic list shows changes.
-    pub hints_lost_until: u64,
+    pub events_lost_until: u64,
     /// Number of operations submitted, excluding lists.
     pub operations: u64,
 }
 
 /// A scheduled event of the simulated engine.
 #[derive(Debug)]
-pub enum EngineEv {
+pub enum EngineSimEvent {
     /// Processes the pending operation with this number.
-    Act(u64),
+    Process(u64),
     /// Delivers a driver event to the agent, if it is still in this generation.
-    Tell(u32, Box<EngineEvent>),
+    Notify(u32, Box<EngineEvent>),
     /// Delivers the container list to the agent, if it is still in this generation.
-    Look(u32),
+    Snapshot(u32),
     /// Triggers the periodic container list for this generation of the agent.
-    List(u32),
+    PeriodicList(u32),
     /// A container exits.
     Exits {
         /// The container's name.
         name: String,
         /// The container's start count when the event was scheduled.
-        run: u32,
+        start_count: u32,
         /// The exit code.
         code: i64,
     },
@@ -167,14 +167,14 @@ pub enum EngineEv {
         /// The container's name.
         name: String,
         /// The container's start count when the event was scheduled.
-        run: u32,
+        start_count: u32,
         /// Whether the check passed.
         healthy: bool,
     },
     /// The driver tries to connect to the engine.
-    Up,
+    Connect,
     /// The driver's timeout for a hung engine expires.
-    HangSeen,
+    HangTimeout,
 }
 
 impl Engine {
@@ -184,18 +184,18 @@ impl Engine {
             up: true,
             hung_until: 0,
             containers: BTreeMap::new(),
-            asked: BTreeMap::new(),
-            busy: BTreeMap::new(),
-            next: 0,
-            told_up: false,
-            hint_at: None,
+            pending: BTreeMap::new(),
+            busy_until: BTreeMap::new(),
+            last_op_number: 0,
+            reported_up: false,
+            snapshot_at: None,
             images: BTreeSet::new(),
             addresses: 0,
-            rng: Rng::of(seed ^ (node as u64) << 32, "engine"),
+            rng: Rng::for_purpose(seed ^ (node as u64) << 32, "engine"),
             pulls_fail_until: 0,
             starts_fail_until: 0,
             replies_lost_until: 0,
-            hints_lost_until: 0,
+            events_lost_until: 0,
             operations: 0,
         }
     }
@@ -204,8 +204,8 @@ impl Engine {
     pub fn wipe(&mut self) {
         self.containers.clear();
         self.images.clear();
-        self.asked.clear();
-        self.busy.clear();
+        self.pending.clear();
+        self.busy_until.clear();
     }
 
     fn snapshot(&self) -> EngineEvent {
@@ -215,9 +215,9 @@ impl Engine {
             task: c.plan.task,
             attempt: c.plan.attempt,
             state: c.state.clone(),
-            pid: c.is_running().then(|| 1_000 + i64::from(c.run)),
+            pid: c.is_running().then(|| 1_000 + i64::from(c.start_count)),
             address: c.address.filter(|_| c.is_running()),
-            pieces: String::new(),
+            named_resources: String::new(),
         };
         EngineEvent::Observed(self.containers.iter().map(observed).collect())
     }
@@ -240,92 +240,100 @@ fn info() -> EngineInfo {
 }
 
 impl World {
-    fn engine_push(&mut self, node: usize, after: u64, ev: EngineEv) {
-        self.push_in(after, Ev::Engine { node, ev });
+    fn schedule_engine_event(&mut self, node: usize, after: u64, ev: EngineSimEvent) {
+        self.schedule_in(after, SimEvent::Engine { node, event: ev });
     }
 
-    fn engine_tell(&mut self, node: usize, event: EngineEvent) {
-        let life = self.nodes[node].life;
-        self.engine_push(node, 0, EngineEv::Tell(life, Box::new(event)));
+    fn engine_notify(&mut self, node: usize, event: EngineEvent) {
+        let generation = self.nodes[node].generation;
+        self.schedule_engine_event(node, 0, EngineSimEvent::Notify(generation, Box::new(event)));
     }
 
     /// Starts the driver for a new generation of the agent.
     pub(super) fn engine_attach(&mut self, node: usize) {
-        let life = self.nodes[node].life;
+        let generation = self.nodes[node].generation;
         let engine = &mut self.nodes[node].engine;
-        engine.told_up = false;
-        engine.hint_at = None;
-        let after = 2 * MS + engine.rng.around(10 * MS);
-        self.engine_push(node, after, EngineEv::Up);
-        self.engine_push(node, LIST_EVERY_US, EngineEv::List(life));
+        engine.reported_up = false;
+        engine.snapshot_at = None;
+        let after = 2 * MS + engine.rng.exponential(10 * MS);
+        self.schedule_engine_event(node, after, EngineSimEvent::Connect);
+        self.schedule_engine_event(node, LIST_INTERVAL_US, EngineSimEvent::PeriodicList(generation));
     }
 
-    pub(super) fn engine_ask(&mut self, node: usize, op: OpId, what: EngineOp) {
-        let (now, life, mean) = (self.now, self.nodes[node].life, self.plan.weather.engine_us);
-        self.check_op(node, op);
-        self.check_engine_op(node, &what);
+    pub(super) fn engine_submit(&mut self, node: usize, op: OpId, operation: EngineOp) {
+        let (now, generation, mean) = (self.now, self.nodes[node].generation, self.plan.conditions.engine_latency_us);
+        self.check_op_id(node, op);
+        self.check_engine_op(node, &operation);
         let engine = &mut self.nodes[node].engine;
-        engine.operations += u64::from(!matches!(what, EngineOp::List));
-        if !engine.told_up {
+        engine.operations += u64::from(!matches!(operation, EngineOp::List));
+        if !engine.reported_up {
             let result = Err(OpError::Unreachable("no such engine".to_owned()));
-            self.engine_tell(node, EngineEvent::Done { op, result });
+            self.engine_notify(node, EngineEvent::Done { op, result });
             return;
         }
-        let takes = match &what {
-            EngineOp::Pull { image, .. } if !engine.images.contains(image) => engine.rng.around(mean * 30),
-            EngineOp::Start { .. } => engine.rng.around(mean * 3),
+        let duration = match &operation {
+            EngineOp::Pull { image, .. } if !engine.images.contains(image) => engine.rng.exponential(mean * 30),
+            EngineOp::Start { .. } => engine.rng.exponential(mean * 3),
             EngineOp::List => 2 * MS,
-            _ => engine.rng.around(mean),
+            _ => engine.rng.exponential(mean),
         };
-        engine.next += 1;
-        let number = engine.next;
-        let mut at = (now + MS + takes).max(engine.hung_until);
-        if let EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } = &what {
-            let busy = engine.busy.entry(name.clone()).or_default();
-            at = at.max(*busy + 1);
-            *busy = at;
+        engine.last_op_number += 1;
+        let number = engine.last_op_number;
+        let mut at = (now + MS + duration).max(engine.hung_until);
+        if let EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } = &operation {
+            let busy_until = engine.busy_until.entry(name.clone()).or_default();
+            at = at.max(*busy_until + 1);
+            *busy_until = at;
         }
-        engine.asked.insert(number, Asked { op, what, since: now, life });
-        self.push_at(at, Ev::Engine { node, ev: EngineEv::Act(number) });
+        engine.pending.insert(number, PendingOp { op, operation, submitted_at: now, generation });
+        self.schedule_at(at, SimEvent::Engine { node, event: EngineSimEvent::Process(number) });
     }
 
-    pub(super) fn engine_event(&mut self, node: usize, ev: EngineEv) {
+    pub(super) fn engine_event(&mut self, node: usize, ev: EngineSimEvent) {
         match ev {
-            EngineEv::Act(number) => self.engine_act(node, number),
-            EngineEv::Tell(life, event) => {
-                if self.nodes[node].life == life {
-                    self.feed(node, Event::Engine(*event));
+            EngineSimEvent::Process(number) => self.engine_process(node, number),
+            EngineSimEvent::Notify(generation, event) => {
+                if self.nodes[node].generation == generation {
+                    self.dispatch(node, Event::Engine(*event));
                 }
             }
-            EngineEv::Look(life) => {
+            EngineSimEvent::Snapshot(generation) => {
                 let engine = &mut self.nodes[node].engine;
-                engine.hint_at = None;
-                if engine.told_up && engine.up && engine.hung_until <= self.now && self.nodes[node].life == life {
-                    let seen = self.nodes[node].engine.snapshot();
-                    self.feed(node, Event::Engine(seen));
+                engine.snapshot_at = None;
+                if engine.reported_up
+                    && engine.up
+                    && engine.hung_until <= self.now
+                    && self.nodes[node].generation == generation
+                {
+                    let snapshot = self.nodes[node].engine.snapshot();
+                    self.dispatch(node, Event::Engine(snapshot));
                 }
             }
-            EngineEv::List(life) => {
-                if self.nodes[node].life == life && self.nodes[node].core.is_some() {
-                    self.engine_hint(node, true);
-                    self.engine_push(node, LIST_EVERY_US, EngineEv::List(life));
+            EngineSimEvent::PeriodicList(generation) => {
+                if self.nodes[node].generation == generation && self.nodes[node].core.is_some() {
+                    self.engine_schedule_snapshot(node, true);
+                    self.schedule_engine_event(node, LIST_INTERVAL_US, EngineSimEvent::PeriodicList(generation));
                 }
             }
-            EngineEv::Exits { name, run, code } => self.engine_exit(node, &name, run, code, false),
-            EngineEv::Health { name, run, healthy } => {
+            EngineSimEvent::Exits { name, start_count, code } => {
+                self.engine_exit(node, &name, start_count, code, false)
+            }
+            EngineSimEvent::Health { name, start_count, healthy } => {
                 let now = self.now;
                 let engine = &mut self.nodes[node].engine;
-                if let Some(c) = engine.containers.get_mut(&name).filter(|c| c.run == run && c.is_running()) {
+                if let Some(c) =
+                    engine.containers.get_mut(&name).filter(|c| c.start_count == start_count && c.is_running())
+                {
                     let health = if healthy { Health::Healthy } else { Health::Unhealthy };
                     c.state = ContainerState::Running { health };
                     c.accepts_at = c.accepts_at.min(now);
-                    self.engine_hint(node, false);
+                    self.engine_schedule_snapshot(node, false);
                 }
             }
-            EngineEv::Up => self.engine_up(node),
-            EngineEv::HangSeen => {
+            EngineSimEvent::Connect => self.engine_connect(node),
+            EngineSimEvent::HangTimeout => {
                 if self.nodes[node].engine.hung_until > self.now {
-                    self.engine_lost(node, "no answer within 6 s", false);
+                    self.engine_disconnect(node, "no answer within 6 s", false);
                 }
             }
         }
@@ -333,141 +341,145 @@ impl World {
 
     /// Schedules a container list because something may have changed. If `force` is false, a fault
     /// can suppress it.
-    fn engine_hint(&mut self, node: usize, surely: bool) {
+    fn engine_schedule_snapshot(&mut self, node: usize, force: bool) {
         let now = self.now;
-        let life = self.nodes[node].life;
+        let generation = self.nodes[node].generation;
         let engine = &mut self.nodes[node].engine;
-        if !engine.told_up || engine.hint_at.is_some() || (!surely && engine.hints_lost_until > now) {
+        if !engine.reported_up || engine.snapshot_at.is_some() || (!force && engine.events_lost_until > now) {
             return;
         }
-        let at = now + HINT_US + engine.rng.around(3 * MS);
-        engine.hint_at = Some(at);
-        self.push_at(at, Ev::Engine { node, ev: EngineEv::Look(life) });
+        let at = now + CHANGE_DEBOUNCE_US + engine.rng.exponential(3 * MS);
+        engine.snapshot_at = Some(at);
+        self.schedule_at(at, SimEvent::Engine { node, event: EngineSimEvent::Snapshot(generation) });
     }
 
-    fn engine_up(&mut self, node: usize) {
-        let (gone, life) = (self.nodes[node].core.is_none(), self.nodes[node].life);
+    fn engine_connect(&mut self, node: usize) {
+        let (agent_down, generation) = (self.nodes[node].core.is_none(), self.nodes[node].generation);
         let engine = &mut self.nodes[node].engine;
-        if !engine.up || engine.told_up || engine.hung_until > self.now || gone {
+        if !engine.up || engine.reported_up || engine.hung_until > self.now || agent_down {
             return;
         }
-        engine.told_up = true;
-        let outlived = life > 1 && engine.containers.values().any(Container::is_running);
-        let seen = engine.snapshot();
+        engine.reported_up = true;
+        let outlived = generation > 1 && engine.containers.values().any(Container::is_running);
+        let snapshot = engine.snapshot();
         if outlived {
-            self.probes.hit("containers outlived an agent restart or an engine outage");
+            self.coverage.hit("containers outlived an agent restart or an engine outage");
         }
-        self.engine_tell(node, EngineEvent::Reachable(info()));
-        self.engine_tell(node, seen);
+        self.engine_notify(node, EngineEvent::Reachable(info()));
+        self.engine_notify(node, snapshot);
     }
 
     /// Disconnects the driver and fails all pending operations. If `abort_pending` is true, each
     /// one takes effect now or never. Otherwise they take effect later.
-    fn engine_lost(&mut self, node: usize, why: &str, settle: bool) {
-        let asked = if settle { std::mem::take(&mut self.nodes[node].engine.asked) } else { BTreeMap::new() };
-        for (_, asked) in asked {
+    fn engine_disconnect(&mut self, node: usize, reason: &str, abort_pending: bool) {
+        let pending =
+            if abort_pending { std::mem::take(&mut self.nodes[node].engine.pending) } else { BTreeMap::new() };
+        for (_, pending) in pending {
             if self.nodes[node].engine.rng.permille(500) {
                 // The driver never receives the real result.
-                let _ = self.engine_do(node, &asked.what);
+                let _ = self.engine_execute(node, &pending.operation);
             }
-            self.engine_answer(node, &asked, Err(OpError::Unreachable(why.to_owned())));
+            self.engine_respond(node, &pending, Err(OpError::Unreachable(reason.to_owned())));
         }
-        let late: Vec<(OpId, u32)> = self.nodes[node].engine.asked.values().map(|a| (a.op, a.life)).collect();
-        for (op, life) in late {
-            if life == self.nodes[node].life {
-                self.engine_tell(node, EngineEvent::Done { op, result: Err(OpError::Unreachable(why.to_owned())) });
+        let late: Vec<(OpId, u32)> = self.nodes[node].engine.pending.values().map(|a| (a.op, a.generation)).collect();
+        for (op, generation) in late {
+            if generation == self.nodes[node].generation {
+                self.engine_notify(
+                    node,
+                    EngineEvent::Done { op, result: Err(OpError::Unreachable(reason.to_owned())) },
+                );
             }
         }
         // These operations already got their error response. Suppress the response when they run
         // later.
-        self.nodes[node].engine.asked.values_mut().for_each(|a| a.life = 0);
-        if std::mem::take(&mut self.nodes[node].engine.told_up) {
-            self.engine_tell(node, EngineEvent::Unreachable(why.to_owned()));
+        self.nodes[node].engine.pending.values_mut().for_each(|a| a.generation = 0);
+        if std::mem::take(&mut self.nodes[node].engine.reported_up) {
+            self.engine_notify(node, EngineEvent::Unreachable(reason.to_owned()));
         }
     }
 
-    pub(super) fn engine_down(&mut self, node: usize, for_us: u64, takes_containers: bool) {
+    pub(super) fn engine_down(&mut self, node: usize, duration_us: u64, kills_containers: bool) {
         self.nodes[node].engine.up = false;
-        self.engine_lost(node, "connection refused", true);
-        if takes_containers {
+        self.engine_disconnect(node, "connection refused", true);
+        if kills_containers {
             let running: Vec<(String, u32)> = self.nodes[node]
                 .engine
                 .containers
                 .iter()
                 .filter(|(_, c)| c.is_running())
-                .map(|(name, c)| (name.clone(), c.run))
+                .map(|(name, c)| (name.clone(), c.start_count))
                 .collect();
-            for (name, run) in running {
-                self.engine_exit(node, &name, run, 137, true);
+            for (name, start_count) in running {
+                self.engine_exit(node, &name, start_count, 137, true);
             }
         }
-        self.nodes[node].engine_back_at = self.now + for_us;
-        self.push_in(for_us, Ev::EngineBack { node });
+        self.nodes[node].engine_back_at = self.now + duration_us;
+        self.schedule_in(duration_us, SimEvent::EngineRecovered { node });
     }
 
     /// Simulates a power loss: drops the pending operations and kills all containers.
     pub(super) fn engine_power_cut(&mut self, node: usize) {
-        self.nodes[node].engine.asked.clear();
-        self.nodes[node].engine.busy.clear();
+        self.nodes[node].engine.pending.clear();
+        self.nodes[node].engine.busy_until.clear();
         let running = self.nodes[node].engine.containers.iter().filter(|(_, c)| c.is_running());
-        let running: Vec<(String, u32)> = running.map(|(name, c)| (name.clone(), c.run)).collect();
-        for (name, run) in running {
-            self.engine_exit(node, &name, run, 137, true);
+        let running: Vec<(String, u32)> = running.map(|(name, c)| (name.clone(), c.start_count)).collect();
+        for (name, start_count) in running {
+            self.engine_exit(node, &name, start_count, 137, true);
         }
     }
 
-    pub(super) fn engine_back(&mut self, node: usize) {
+    pub(super) fn engine_recover(&mut self, node: usize) {
         if self.nodes[node].engine_back_at > self.now {
             return;
         }
         self.nodes[node].engine.up = true;
-        let after = self.nodes[node].engine.rng.around(300 * MS);
-        self.engine_push(node, after, EngineEv::Up);
+        let after = self.nodes[node].engine.rng.exponential(300 * MS);
+        self.schedule_engine_event(node, after, EngineSimEvent::Connect);
     }
 
-    pub(super) fn engine_hang(&mut self, node: usize, for_us: u64) {
-        let until = self.nodes[node].engine.hung_until.max(self.now + for_us);
+    pub(super) fn engine_hang(&mut self, node: usize, duration_us: u64) {
+        let until = self.nodes[node].engine.hung_until.max(self.now + duration_us);
         self.nodes[node].engine.hung_until = until;
-        self.engine_push(node, HANG_SEEN_US, EngineEv::HangSeen);
-        self.push_at(until + MS, Ev::Engine { node, ev: EngineEv::Up });
+        self.schedule_engine_event(node, HANG_TIMEOUT_US, EngineSimEvent::HangTimeout);
+        self.schedule_at(until + MS, SimEvent::Engine { node, event: EngineSimEvent::Connect });
     }
 
-    fn engine_answer(&mut self, node: usize, asked: &Asked, result: Result<(), OpError>) {
-        if asked.life == self.nodes[node].life {
-            self.engine_tell(node, EngineEvent::Done { op: asked.op, result });
+    fn engine_respond(&mut self, node: usize, pending: &PendingOp, result: Result<(), OpError>) {
+        if pending.generation == self.nodes[node].generation {
+            self.engine_notify(node, EngineEvent::Done { op: pending.op, result });
         }
     }
 
-    fn engine_act(&mut self, node: usize, number: u64) {
+    fn engine_process(&mut self, node: usize, number: u64) {
         let now = self.now;
         let engine = &mut self.nodes[node].engine;
         if engine.hung_until > now {
             let until = engine.hung_until;
-            self.push_at(until, Ev::Engine { node, ev: EngineEv::Act(number) });
+            self.schedule_at(until, SimEvent::Engine { node, event: EngineSimEvent::Process(number) });
             return;
         }
-        let Some(asked) = engine.asked.remove(&number) else { return };
-        if let Some(wait) = self.engine_waits(node, &asked) {
+        let Some(pending) = engine.pending.remove(&number) else { return };
+        if let Some(wait) = self.engine_remaining_wait(node, &pending) {
             // The stop or the probe has not finished yet.
-            self.nodes[node].engine.asked.insert(number, asked);
-            self.engine_push(node, wait, EngineEv::Act(number));
+            self.nodes[node].engine.pending.insert(number, pending);
+            self.schedule_engine_event(node, wait, EngineSimEvent::Process(number));
             return;
         }
-        let result = self.engine_do(node, &asked.what);
-        let lost = self.nodes[node].engine.replies_lost_until > now && !matches!(asked.what, EngineOp::List);
+        let result = self.engine_execute(node, &pending.operation);
+        let lost = self.nodes[node].engine.replies_lost_until > now && !matches!(pending.operation, EngineOp::List);
         if lost && self.nodes[node].engine.rng.permille(500) {
-            self.probes.hit("an engine response was lost");
-            self.engine_answer(node, &asked, Err(OpError::Unreachable("broken pipe".to_owned())));
+            self.coverage.hit("an engine response was lost");
+            self.engine_respond(node, &pending, Err(OpError::Unreachable("broken pipe".to_owned())));
             return;
         }
-        self.engine_answer(node, &asked, result);
+        self.engine_respond(node, &pending, result);
     }
 
     /// Starts or continues a stop or a probe. Returns the time until it should be polled again, or
     /// `None` if the operation can complete now.
-    fn engine_waits(&mut self, node: usize, asked: &Asked) -> Option<u64> {
+    fn engine_remaining_wait(&mut self, node: usize, pending: &PendingOp) -> Option<u64> {
         let now = self.now;
-        match &asked.what {
+        match &pending.operation {
             EngineOp::Stop { name, grace, signal } => {
                 let engine = &mut self.nodes[node].engine;
                 let container = engine.containers.get_mut(name).filter(|c| c.is_running())?;
@@ -475,28 +487,36 @@ impl World {
                     return Some(20 * MS);
                 }
                 container.stopping = true;
-                let (run, stubborn, busy) = (container.run, container.kind == Kind::Stubborn, container.requests > 0);
+                let (start_count, ignores_sigterm, has_requests) = (
+                    container.start_count,
+                    container.behavior == ImageBehavior::IgnoresSigterm,
+                    container.requests > 0,
+                );
                 let grace = grace.as_micros() as u64;
                 let killed = signal.as_deref() == Some("SIGKILL");
-                let takes = match (stubborn, busy) {
+                let duration = match (ignores_sigterm, has_requests) {
                     _ if killed => MS,
                     (true, _) => grace,
                     (false, true) => grace.min(400 * MS),
-                    (false, false) => engine.rng.around(60 * MS).min(grace),
+                    (false, false) => engine.rng.exponential(60 * MS).min(grace),
                 };
-                let code = if stubborn || killed { 137 } else { 0 };
+                let code = if ignores_sigterm || killed { 137 } else { 0 };
                 self.check_stop(node, name);
-                self.engine_push(node, takes, EngineEv::Exits { name: name.clone(), run, code });
-                Some(takes + MS)
+                self.schedule_engine_event(
+                    node,
+                    duration,
+                    EngineSimEvent::Exits { name: name.clone(), start_count, code },
+                );
+                Some(duration + MS)
             }
-            EngineOp::Probe { name, port, within } => {
+            EngineOp::Probe { name, port, timeout: within } => {
                 let container = self.nodes[node].engine.containers.get(name)?;
                 let opens = match container.state {
                     ContainerState::Exited { .. } => return None,
                     ContainerState::Running { .. } if *port != CLOSED_PORT => container.accepts_at,
                     ContainerState::Running { .. } | ContainerState::Created => u64::MAX,
                 };
-                let until = opens.min(asked.since + within.as_micros() as u64);
+                let until = opens.min(pending.submitted_at + within.as_micros() as u64);
                 (until > now).then(|| until - now)
             }
             _ => None,
@@ -505,14 +525,14 @@ impl World {
 
     /// Applies an operation to the engine. The caller decides whether the agent receives the
     /// result.
-    fn engine_do(&mut self, node: usize, what: &EngineOp) -> Result<(), OpError> {
+    fn engine_execute(&mut self, node: usize, operation: &EngineOp) -> Result<(), OpError> {
         let refused = |text: String| Err(OpError::Refused(text));
         let now = self.now;
-        let life = self.nodes[node].life;
+        let generation = self.nodes[node].generation;
         let engine = &mut self.nodes[node].engine;
-        match what {
+        match operation {
             EngineOp::Pull { image, .. } => {
-                if Kind::of(image) == Kind::Missing {
+                if ImageBehavior::from_name(image) == ImageBehavior::Missing {
                     return refused(format!("manifest for {image} not found"));
                 }
                 if engine.pulls_fail_until > now && !engine.images.contains(image) {
@@ -525,8 +545,8 @@ impl World {
                 let core = self.nodes[node].core.as_ref();
                 let published = core.and_then(|c| c.store().service(plan.service)).is_none_or(|s| !s.ports.is_empty());
                 let engine = &mut self.nodes[node].engine;
-                if let Some(there) = engine.containers.get(&plan.name) {
-                    let same = there.plan.task == plan.task && there.plan.attempt == plan.attempt;
+                if let Some(existing) = engine.containers.get(&plan.name) {
+                    let same = existing.plan.task == plan.task && existing.plan.attempt == plan.attempt;
                     return if same { Ok(()) } else { refused(format!("{} is already in use", plan.name)) };
                 }
                 let image = &plan.spec.container.image;
@@ -537,19 +557,19 @@ impl World {
                 let [high, low] = engine.addresses.to_be_bytes();
                 let container = Container {
                     id: format!("{:x}-{}", plan.task.as_u128(), plan.attempt),
-                    kind: Kind::of(&plan.spec.container.image),
+                    behavior: ImageBehavior::from_name(&plan.spec.container.image),
                     plan: (**plan).clone(),
                     state: ContainerState::Created,
                     accepts_at: u64::MAX,
                     stopping: false,
                     killed: false,
-                    run: 0,
+                    start_count: 0,
                     requests: 0,
                     published,
                     address: Some(IpAddr::V4(Ipv4Addr::new(172, 17, high, low))),
                 };
                 engine.containers.insert(plan.name.clone(), container);
-                self.engine_hint(node, false);
+                self.engine_schedule_snapshot(node, false);
                 Ok(())
             }
             EngineOp::Start { name } => self.engine_start(node, name),
@@ -558,12 +578,12 @@ impl World {
                 if let Some(c) = engine.containers.get(name)
                     && c.is_running()
                 {
-                    let run = c.run;
+                    let start_count = c.start_count;
                     self.check_stop(node, name);
-                    self.engine_exit(node, name, run, 137, false);
+                    self.engine_exit(node, name, start_count, 137, false);
                 }
                 if self.nodes[node].engine.containers.remove(name).is_some() {
-                    self.engine_hint(node, false);
+                    self.engine_schedule_snapshot(node, false);
                     self.end_probes(node, name);
                 }
                 Ok(())
@@ -575,8 +595,8 @@ impl World {
                 Some(_) => Err(OpError::TimedOut(format!("port {port} accepted no connection"))),
             },
             EngineOp::List => {
-                let seen = engine.snapshot();
-                self.engine_push(node, 0, EngineEv::Tell(life, Box::new(seen)));
+                let snapshot = engine.snapshot();
+                self.schedule_engine_event(node, 0, EngineSimEvent::Notify(generation, Box::new(snapshot)));
                 Ok(())
             }
         }
@@ -586,8 +606,8 @@ impl World {
         let now = self.now;
         let engine = &mut self.nodes[node].engine;
         let fails = engine.starts_fail_until > now && engine.rng.permille(600);
-        let (quick, slow) = (engine.rng.around(150 * MS), engine.rng.between(SECOND, 6 * SECOND));
-        let (bad_lasts, exits) = (engine.rng.around(300 * MS), engine.rng.permille(200));
+        let (quick, slow) = (engine.rng.exponential(150 * MS), engine.rng.between(SECOND, 6 * SECOND));
+        let (crash_after, exits_cleanly) = (engine.rng.exponential(300 * MS), engine.rng.permille(200));
         let Some(c) = engine.containers.get_mut(name) else {
             return Err(OpError::Refused(format!("No such container: {name}")));
         };
@@ -606,59 +626,81 @@ impl World {
             return Err(OpError::Refused("OCI runtime create failed".to_owned()));
         }
         let published = c.published;
-        c.run += 1;
+        c.start_count += 1;
         c.stopping = false;
         c.killed = false;
         c.requests = 0;
-        let checked = c.plan.spec.container.healthcheck.as_ref().filter(|h| !h.test.is_empty()).cloned();
-        let health = if checked.is_some() { Health::Starting } else { Health::None };
+        let health_check = c.plan.spec.container.healthcheck.as_ref().filter(|h| !h.test.is_empty()).cloned();
+        let health = if health_check.is_some() { Health::Starting } else { Health::None };
         c.state = ContainerState::Running { health };
-        c.accepts_at = match c.kind {
+        c.accepts_at = match c.behavior {
             // Without a port or a health check, nothing tests readiness.
-            _ if !published && checked.is_none() => now,
-            Kind::Bad | Kind::Sick => u64::MAX,
-            Kind::Slow => now + slow,
+            _ if !published && health_check.is_none() => now,
+            ImageBehavior::Crashing | ImageBehavior::NeverReady => u64::MAX,
+            ImageBehavior::SlowStart => now + slow,
             _ => now + quick,
         };
-        let (run, kind, ready) = (c.run, c.kind, c.accepts_at);
+        let (start_count, behavior, ready) = (c.start_count, c.behavior, c.accepts_at);
         let task = c.plan.task;
         let (at, image) = (self.now, &c.plan.spec.container.image);
-        self.trace.mark(at, || Mark::Runs { node, task: c.plan.name.clone(), image: image.clone(), on: true });
-        if kind == Kind::Bad {
-            let code = i64::from(!exits);
-            self.engine_push(node, bad_lasts, EngineEv::Exits { name: name.to_owned(), run, code });
-        } else if let Some(check) = checked {
+        self.trace.mark(at, || TimelineEvent::Container {
+            node,
+            task: c.plan.name.clone(),
+            image: image.clone(),
+            running: true,
+        });
+        if behavior == ImageBehavior::Crashing {
+            let code = i64::from(!exits_cleanly);
+            self.schedule_engine_event(
+                node,
+                crash_after,
+                EngineSimEvent::Exits { name: name.to_owned(), start_count, code },
+            );
+        } else if let Some(check) = health_check {
             let interval = check.interval.max(Duration::from_millis(200)).as_micros() as u64;
-            let healthy = kind != Kind::Sick;
+            let healthy = behavior != ImageBehavior::NeverReady;
             let at = if healthy { ready.max(now + interval) } else { now + interval * u64::from(check.retries.max(1)) };
-            self.push_at(at, Ev::Engine { node, ev: EngineEv::Health { name: name.to_owned(), run, healthy } });
+            self.schedule_at(
+                at,
+                SimEvent::Engine {
+                    node,
+                    event: EngineSimEvent::Health { name: name.to_owned(), start_count, healthy },
+                },
+            );
         }
-        self.engine_hint(node, false);
+        self.engine_schedule_snapshot(node, false);
         self.check_started(node, task);
         Ok(())
     }
 
-    pub(super) fn engine_exit(&mut self, node: usize, name: &str, run: u32, code: i64, killed: bool) {
+    pub(super) fn engine_exit(&mut self, node: usize, name: &str, start_count: u32, code: i64, killed: bool) {
         let wall = self.nodes[node].clock.now(self.now).wall;
         let engine = &mut self.nodes[node].engine;
-        let Some(c) = engine.containers.get_mut(name).filter(|c| c.run == run && c.is_running()) else { return };
+        let Some(c) = engine.containers.get_mut(name).filter(|c| c.start_count == start_count && c.is_running()) else {
+            return;
+        };
         c.state = ContainerState::Exited { code, error: String::new(), at: wall };
         c.accepts_at = u64::MAX;
         c.killed = killed;
         let (at, image) = (self.now, &c.plan.spec.container.image);
-        self.trace.mark(at, || Mark::Runs { node, task: c.plan.name.clone(), image: image.clone(), on: false });
-        self.engine_hint(node, false);
+        self.trace.mark(at, || TimelineEvent::Container {
+            node,
+            task: c.plan.name.clone(),
+            image: image.clone(),
+            running: false,
+        });
+        self.engine_schedule_snapshot(node, false);
         self.end_probes(node, name);
     }
 
     /// Wakes the pending readiness probes of a container that has exited or was removed, so that
     /// they fail immediately.
     fn end_probes(&mut self, node: usize, name: &str) {
-        let waits = |a: &Asked| matches!(&a.what, EngineOp::Probe { name: probed, .. } if probed == name);
-        let asked = self.nodes[node].engine.asked.iter();
-        let numbers: Vec<u64> = asked.filter(|(_, a)| waits(a)).map(|(number, _)| *number).collect();
+        let is_probe = |a: &PendingOp| matches!(&a.operation, EngineOp::Probe { name: probed, .. } if probed == name);
+        let pending = self.nodes[node].engine.pending.iter();
+        let numbers: Vec<u64> = pending.filter(|(_, a)| is_probe(a)).map(|(number, _)| *number).collect();
         for number in numbers {
-            self.engine_push(node, MS, EngineEv::Act(number));
+            self.schedule_engine_event(node, MS, EngineSimEvent::Process(number));
         }
     }
 }

@@ -13,7 +13,7 @@ const SOON_US: u64 = 250_000;
 type Heap = BinaryHeap<Reverse<(u128, usize)>>;
 
 /// A queue of future events. All times are in microseconds.
-pub struct Agenda<E> {
+pub struct EventQueue<E> {
     soon: Heap,
     later: Heap,
     /// Events are stored outside the heaps, so that reordering a heap does not move them.
@@ -22,7 +22,7 @@ pub struct Agenda<E> {
     count: u64,
 }
 
-impl<E> Agenda<E> {
+impl<E> EventQueue<E> {
     /// Creates an empty queue.
     pub fn new() -> Self {
         Self { soon: Heap::new(), later: Heap::new(), events: Vec::new(), vacant: Vec::new(), count: 0 }
@@ -30,44 +30,44 @@ impl<E> Agenda<E> {
 
     /// Schedules `event` for the time `now + after`.
     #[inline]
-    pub fn put(&mut self, now: u64, after: u64, event: E) {
-        let place = self.reserve(now, after);
-        self.events[place] = Some(event);
+    pub fn push(&mut self, now: u64, after: u64, event: E) {
+        let index = self.reserve(now, after);
+        self.events[index] = Some(event);
     }
 
     fn reserve(&mut self, now: u64, after: u64) -> usize {
-        let place = self.vacant.pop().unwrap_or_else(|| {
+        let index = self.vacant.pop().unwrap_or_else(|| {
             self.events.push(None);
             self.events.len() - 1
         });
         self.count += 1;
         let heap = if after < SOON_US { &mut self.soon } else { &mut self.later };
-        heap.push(Reverse((u128::from(now + after) << 64 | u128::from(self.count), place)));
-        place
+        heap.push(Reverse((u128::from(now + after) << 64 | u128::from(self.count), index)));
+        index
     }
 
     /// Removes and returns the next event and its time, unless it is due after `end`.
     #[inline]
-    pub fn take_next(&mut self, end: u64) -> Option<(u64, E)> {
+    pub fn pop_until(&mut self, end: u64) -> Option<(u64, E)> {
         loop {
             let heap = if self.soon.peek() > self.later.peek() { &mut self.soon } else { &mut self.later };
-            let &Reverse((order, place)) = heap.peek()?;
+            let &Reverse((order, index)) = heap.peek()?;
             let at = (order >> 64) as u64;
             if at > end {
                 return None;
             }
             heap.pop();
-            self.vacant.push(place);
-            if let Some(event) = self.events[place].take() {
+            self.vacant.push(index);
+            if let Some(event) = self.events[index].take() {
                 return Some((at, event));
             }
         }
     }
 
     /// Cancels every queued event for which `should_cancel` returns true.
-    pub fn cancel(&mut self, is_void: impl Fn(&E) -> bool) {
+    pub fn cancel(&mut self, should_cancel: impl Fn(&E) -> bool) {
         for event in &mut self.events {
-            event.take_if(|event| is_void(event));
+            event.take_if(|event| should_cancel(event));
         }
     }
 }
@@ -77,17 +77,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_come_by_their_time_and_then_as_they_were_put_however_far_off_they_were() {
-        let mut agenda = Agenda::new();
-        agenda.put(0, SOON_US + 1, "last");
-        agenda.put(0, SOON_US, "second");
-        agenda.put(0, 7, "void");
-        agenda.put(0, 5, "first");
-        assert_eq!(agenda.take_next(4), None);
-        assert_eq!(agenda.take_next(5), Some((5, "first")));
-        agenda.cancel(|event| *event == "void");
-        agenda.put(5, SOON_US - 5, "third");
-        let rest: Vec<_> = std::iter::from_fn(|| agenda.take_next(u64::MAX)).collect();
+    fn events_pop_in_time_then_insertion_order_across_both_heaps() {
+        let mut queue = EventQueue::new();
+        queue.push(0, SOON_US + 1, "last");
+        queue.push(0, SOON_US, "second");
+        queue.push(0, 7, "void");
+        queue.push(0, 5, "first");
+        assert_eq!(queue.pop_until(4), None);
+        assert_eq!(queue.pop_until(5), Some((5, "first")));
+        queue.cancel(|event| *event == "void");
+        queue.push(5, SOON_US - 5, "third");
+        let rest: Vec<_> = std::iter::from_fn(|| queue.pop_until(u64::MAX)).collect();
         assert_eq!(rest, [(SOON_US, "second"), (SOON_US, "third"), (SOON_US + 1, "last")]);
     }
 }

@@ -45,79 +45,88 @@ impl Profile {
 
 /// The size of a generated run.
 #[derive(Debug, Clone, Copy)]
-pub struct Size {
+pub struct RunSize {
     /// Number of nodes at the start.
     pub nodes: usize,
     /// Length of the fault phase in simulated seconds.
     pub secs: u64,
 }
 
-impl Default for Size {
+impl Default for RunSize {
     fn default() -> Self {
         Self { nodes: 5, secs: 300 }
     }
 }
 
 /// Number of fault kinds that a profile can enable. See `random_fault`.
-const KINDS: usize = 27;
-const REWIND: usize = 14;
+const FAULT_KINDS: usize = 27;
+const DISK_ROLLBACK_KIND: usize = 14;
 const DAY_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// Generates the plan for a seed. The same arguments always produce the same plan.
-pub fn draw(seed: u64, profile: Profile, size: Size) -> Plan {
-    let mut rng = Rng::of(seed, "plan");
-    let calm = profile == Profile::Calm;
-    let weather = Weather {
-        floor_us: rng.between(50, 500),
-        jitter_us: if calm { rng.between(50, 500) } else { *rng.pick(&[100, 400, 2_000, 10_000]).unwrap_or(&400) },
-        loss_permille: if calm { 0 } else { *rng.pick(&[0, 0, 5, 20, 50]).unwrap_or(&0) },
-        double_permille: if calm { 0 } else { *rng.pick(&[0, 10, 100]).unwrap_or(&0) },
-        disk_us: *rng.pick(&[300, 2_000, 15_000]).unwrap_or(&300),
-        engine_us: *rng.pick(&[10_000, 50_000, 300_000]).unwrap_or(&10_000),
-        drift_ppm: if calm { 100 } else { *rng.pick(&[100, 1_000, 20_000]).unwrap_or(&100) },
-        wall_off_ms: if calm { 50 } else { *rng.pick(&[50, 5_000, 600_000]).unwrap_or(&50) },
-        client_every_ms: 100,
-        leave_dead: rng.permille(500),
+pub fn generate_plan(seed: u64, profile: Profile, size: RunSize) -> Plan {
+    let mut rng = Rng::for_purpose(seed, "plan");
+    let fault_free = profile == Profile::Calm;
+    let conditions = Conditions {
+        min_latency_us: rng.between(50, 500),
+        jitter_us: if fault_free {
+            rng.between(50, 500)
+        } else {
+            *rng.pick(&[100, 400, 2_000, 10_000]).unwrap_or(&400)
+        },
+        loss_permille: if fault_free { 0 } else { *rng.pick(&[0, 0, 5, 20, 50]).unwrap_or(&0) },
+        duplicate_permille: if fault_free { 0 } else { *rng.pick(&[0, 10, 100]).unwrap_or(&0) },
+        disk_latency_us: *rng.pick(&[300, 2_000, 15_000]).unwrap_or(&300),
+        engine_latency_us: *rng.pick(&[10_000, 50_000, 300_000]).unwrap_or(&10_000),
+        drift_ppm: if fault_free { 100 } else { *rng.pick(&[100, 1_000, 20_000]).unwrap_or(&100) },
+        wall_offset_ms: if fault_free { 50 } else { *rng.pick(&[50, 5_000, 600_000]).unwrap_or(&50) },
+        client_interval_ms: 100,
+        keep_nodes_down: rng.permille(500),
         // A disk snapshot that is older than the retention period could bring deleted records back.
-        retention_s: rng.pick(&[None, Some(15), Some(40)]).copied().flatten().filter(|_| profile != Profile::Rewind),
+        tombstone_retention_s: rng
+            .pick(&[None, Some(15), Some(40)])
+            .copied()
+            .flatten()
+            .filter(|_| profile != Profile::Rewind),
     };
     let mut plan = Plan {
         seed,
         profile: profile.name().to_owned(),
-        story: String::new(),
-        guards: String::new(),
+        description: String::new(),
+        invariant: String::new(),
         nodes: size.nodes,
         secs: size.secs,
-        weather,
+        conditions,
         ops: Vec::new(),
         faults: Vec::new(),
     };
-    operators(&mut plan, &mut rng);
-    without_a_policy(&mut plan);
-    at_most_once(&mut plan);
-    let mut rng = Rng::of(seed, "faults");
-    let on: Vec<bool> = match profile {
-        Profile::Calm => vec![false; KINDS],
+    add_operations(&mut plan, &mut rng);
+    omit_some_update_configs(&mut plan);
+    add_at_most_once_service(&mut plan);
+    let mut rng = Rng::for_purpose(seed, "faults");
+    let enabled: Vec<bool> = match profile {
+        Profile::Calm => vec![false; FAULT_KINDS],
         Profile::One => {
-            let one = (REWIND + 1 + rng.index(KINDS - 1)) % KINDS;
-            (0..KINDS).map(|k| k == one).collect()
+            let chosen = (DISK_ROLLBACK_KIND + 1 + rng.index(FAULT_KINDS - 1)) % FAULT_KINDS;
+            (0..FAULT_KINDS).map(|k| k == chosen).collect()
         }
-        Profile::Swarm => (0..KINDS).map(|_| rng.permille(350)).collect(),
-        Profile::Storm => vec![true; KINDS],
-        Profile::Rewind => (0..KINDS).map(|_| rng.permille(150)).collect(),
+        Profile::Swarm => (0..FAULT_KINDS).map(|_| rng.permille(350)).collect(),
+        Profile::Storm => vec![true; FAULT_KINDS],
+        Profile::Rewind => (0..FAULT_KINDS).map(|_| rng.permille(150)).collect(),
     };
-    let rewinds = profile == Profile::Rewind;
-    let kinds: Vec<usize> = (0..KINDS).filter(|k| if *k == REWIND { rewinds } else { on[*k] }).collect();
-    let every_ms = rng.between(4_000, 25_000);
+    let restores_disks = profile == Profile::Rewind;
+    let kinds: Vec<usize> =
+        (0..FAULT_KINDS).filter(|k| if *k == DISK_ROLLBACK_KIND { restores_disks } else { enabled[*k] }).collect();
+    let interval_ms = rng.between(4_000, 25_000);
     let mut at_ms = 15_000;
     while at_ms + 5_000 < size.secs * 1_000 && !kinds.is_empty() {
         if let Some(kind) = rng.pick(&kinds).copied() {
-            let fault = fault(kind, size.nodes, &mut rng);
+            let fault = random_fault(kind, size.nodes, &mut rng);
             plan.faults.push(PlannedFault { at_ms, fault });
         }
-        at_ms += rng.between(every_ms / 4, every_ms * 2);
+        at_ms += rng.between(interval_ms / 4, interval_ms * 2);
     }
-    for rare in RARE {
+    for rare in RARE_FAULTS {
         rare.add_to(&mut plan, profile);
     }
     plan.faults.sort_by_key(|fault| fault.at_ms);
@@ -126,7 +135,7 @@ pub fn draw(seed: u64, profile: Profile, size: Size) -> Plan {
 
 /// A fault that the regular generator is unlikely to produce. Each one uses its own random stream,
 /// so adding one does not change the rest of a seed's plan.
-struct Rare {
+struct RareFault {
     /// Seeds the random stream. Do not change it.
     purpose: &'static str,
     /// Probability in permille that a plan contains the fault, for the profiles one, swarm, storm
@@ -135,16 +144,16 @@ struct Rare {
     fault: fn(&Plan, &mut Rng) -> Option<PlannedFault>,
 }
 
-const RARE: [Rare; 4] = [
-    Rare { purpose: "wall leap", permille: [60, 150, 300, 150], fault: wall_leap },
-    Rare { purpose: "very narrow", permille: [60, 150, 300, 100], fault: very_narrow },
-    Rare { purpose: "full at work", permille: [60, 150, 300, 150], fault: full_at_work },
-    Rare { purpose: "cut at work", permille: [60, 150, 300, 150], fault: cut_at_work },
+const RARE_FAULTS: [RareFault; 4] = [
+    RareFault { purpose: "wall leap", permille: [60, 150, 300, 150], fault: large_clock_jump },
+    RareFault { purpose: "very narrow", permille: [60, 150, 300, 100], fault: very_low_bandwidth },
+    RareFault { purpose: "full at work", permille: [60, 150, 300, 150], fault: disk_full_during_request },
+    RareFault { purpose: "cut at work", permille: [60, 150, 300, 150], fault: isolate_leader_during_update },
 ];
 
-impl Rare {
+impl RareFault {
     fn add_to(&self, plan: &mut Plan, profile: Profile) {
-        let mut rng = Rng::of(plan.seed, &format!("{} of {}", self.purpose, plan.profile));
+        let mut rng = Rng::for_purpose(plan.seed, &format!("{} of {}", self.purpose, plan.profile));
         let permille = match profile {
             Profile::Calm => 0,
             Profile::One => self.permille[0],
@@ -159,91 +168,92 @@ impl Rare {
 }
 
 /// Returns a random time within the fault phase, in milliseconds.
-fn some_time(plan: &Plan, rng: &mut Rng) -> u64 {
+fn random_time_ms(plan: &Plan, rng: &mut Rng) -> u64 {
     rng.between(15_000, (plan.secs * 1_000).saturating_sub(5_000).max(15_000))
 }
 
 /// Moves a wall clock by 2 to 30 days, well beyond `limits::MAX_CLOCK_DRIFT` (one day).
-fn wall_leap(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
-    let at_ms = some_time(plan, rng);
-    let by_ms = rng.between(2 * DAY_MS, 30 * DAY_MS) as i64;
-    let by_ms = if rng.permille(600) { by_ms } else { -by_ms };
-    let (for_ms, kept_ms) = (rng.between(1_000, 40_000), rng.between(1_000, 20_000));
-    let fault = Fault::WallLeap { node: rng.index(plan.nodes), by_ms, for_ms, kept_ms };
+fn large_clock_jump(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let at_ms = random_time_ms(plan, rng);
+    let offset_ms = rng.between(2 * DAY_MS, 30 * DAY_MS) as i64;
+    let offset_ms = if rng.permille(600) { offset_ms } else { -offset_ms };
+    let (duration_ms, replace_after_ms) = (rng.between(1_000, 40_000), rng.between(1_000, 20_000));
+    let fault = Fault::LargeClockJump { node: rng.index(plan.nodes), offset_ms, duration_ms, replace_after_ms };
     Some(PlannedFault { at_ms, fault })
 }
 
 /// Limits the bandwidth to little more than an idle cluster needs.
-fn very_narrow(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
-    let at_ms = some_time(plan, rng);
-    let fault = Fault::Narrow { bytes_per_s: rng.between(1_000, 4_000), for_ms: rng.between(5_000, 30_000) };
+fn very_low_bandwidth(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+    let at_ms = random_time_ms(plan, rng);
+    let fault =
+        Fault::BandwidthLimit { bytes_per_s: rng.between(1_000, 4_000), duration_ms: rng.between(5_000, 30_000) };
     Some(PlannedFault { at_ms, fault })
 }
 
 /// Fills a node's disk just before it receives an operator request, and frees it while the request
 /// is waiting.
-fn full_at_work(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+fn disk_full_during_request(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
     let op = rng.pick(&plan.ops).filter(|op| op.op != Op::Join)?;
-    let fault = Fault::DiskFull { node: op.node, for_ms: rng.between(50, 800) };
+    let fault = Fault::DiskFull { node: op.node, duration_ms: rng.between(50, 800) };
     Some(PlannedFault { at_ms: op.at_ms.saturating_sub(20), fault })
 }
 
 /// Isolates the leader just after a service update, so that the next leader plans the same update
 /// again.
-fn cut_at_work(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
+fn isolate_leader_during_update(plan: &Plan, rng: &mut Rng) -> Option<PlannedFault> {
     let changes: Vec<&PlannedOp> = plan.ops.iter().filter(|op| matches!(op.op, Op::Update { .. })).collect();
     let at_ms = rng.pick(&changes)?.at_ms + rng.between(0, 20);
-    let fault = Fault::CutHolder { for_ms: rng.between(6_000, 20_000), both: true };
+    let fault = Fault::IsolateLeader { duration_ms: rng.between(6_000, 20_000), bidirectional: true };
     Some(PlannedFault { at_ms, fault })
 }
 
-fn knobs(rng: &mut Rng, port: u16) -> SpecKnobs {
-    SpecKnobs {
+fn random_service_params(rng: &mut Rng, port: u16) -> ServiceParams {
+    ServiceParams {
         image: "app:1".to_owned(),
         replicas: if rng.permille(800) { Some(rng.between(1, 6)) } else { None },
         port,
-        health: rng.permille(300),
+        health_check: rng.permille(300),
         start_first: rng.permille(400),
         parallelism: *rng.pick(&[1, 1, 2, 0]).unwrap_or(&1),
         on_failure: (*rng.pick(&["pause", "continue", "rollback"]).unwrap_or(&"pause")).to_owned(),
         monitor_ms: *rng.pick(&[0, 1_000, 5_000]).unwrap_or(&1_000),
-        restart_ms: *rng.pick(&[500, 5_000]).unwrap_or(&500),
+        restart_delay_ms: *rng.pick(&[500, 5_000]).unwrap_or(&500),
         reserve_milli_cpus: *rng.pick(&[0, 0, 0, 0, 250, 1_500]).unwrap_or(&0),
         host_port: if rng.permille(80) { port + 1_000 } else { 0 },
-        not_on: if rng.permille(100) { Some(format!("n{}", rng.below(4))) } else { None },
-        stop_after_s: 0,
-        no_policy: false,
+        excluded_node: if rng.permille(100) { Some(format!("n{}", rng.below(4))) } else { None },
+        stop_after_disconnect_s: 0,
+        omit_update_config: false,
     }
 }
 
 /// Removes the update and rollback configs from about half of the stop-first services, to exercise
 /// the defaults. Uses its own random stream, so the rest of the plan does not change.
-fn without_a_policy(plan: &mut Plan) {
-    let mut rng = Rng::of(plan.seed, &format!("without a policy of {}", plan.profile));
+fn omit_some_update_configs(plan: &mut Plan) {
+    let mut rng = Rng::for_purpose(plan.seed, &format!("without a policy of {}", plan.profile));
     for op in &mut plan.ops {
         if let Op::Create { spec, .. } = &mut op.op {
-            spec.no_policy = !spec.start_first && rng.permille(500);
+            spec.omit_update_config = !spec.start_first && rng.permille(500);
         }
     }
 }
 
 /// Adds an at-most-once service and its operations to a quarter of the plans. Uses its own random
 /// stream, so the rest of the plan does not change.
-fn at_most_once(plan: &mut Plan) {
-    let mut rng = Rng::of(plan.seed, &format!("at most once of {}", plan.profile));
+fn add_at_most_once_service(plan: &mut Plan) {
+    let mut rng = Rng::for_purpose(plan.seed, &format!("at most once of {}", plan.profile));
     if !rng.permille(250) {
         return;
     }
     let service = "once".to_owned();
-    let spec = SpecKnobs {
+    let spec = ServiceParams {
         start_first: false,
         host_port: 0,
-        stop_after_s: *rng.pick(&[10, 10, 20]).unwrap_or(&10),
+        stop_after_disconnect_s: *rng.pick(&[10, 10, 20]).unwrap_or(&10),
         replicas: Some(rng.between(1, 3)),
-        ..knobs(&mut rng, 8_100)
+        ..random_service_params(&mut rng, 8_100)
     };
     let nodes = plan.nodes;
-    let mut add = |at_ms: u64, node: usize, op: Op| plan.ops.push(PlannedOp { at_ms, node, again_ms: None, op });
+    let mut add = |at_ms: u64, node: usize, op: Op| plan.ops.push(PlannedOp { at_ms, node, retry_after_ms: None, op });
     add(6_500, rng.index(nodes), Op::Create { service: service.clone(), spec: spec.clone() });
     let mut at_ms = 15_000;
     let mut version = 1;
@@ -269,15 +279,15 @@ fn at_most_once(plan: &mut Plan) {
     }
 }
 
-fn operators(plan: &mut Plan, rng: &mut Rng) {
+fn add_operations(plan: &mut Plan, rng: &mut Rng) {
     let nodes = plan.nodes;
     let services: Vec<String> = (0..rng.between(1, 3)).map(|n| format!("s{n}")).collect();
     for (n, service) in services.iter().enumerate() {
         let port = if rng.permille(800) { 8_000 + n as u16 } else { 0 };
-        let op = Op::Create { service: service.clone(), spec: knobs(rng, port) };
-        plan.ops.push(PlannedOp { at_ms: 4_000 + 500 * n as u64, node: rng.index(nodes), again_ms: None, op });
+        let op = Op::Create { service: service.clone(), spec: random_service_params(rng, port) };
+        plan.ops.push(PlannedOp { at_ms: 4_000 + 500 * n as u64, node: rng.index(nodes), retry_after_ms: None, op });
     }
-    let every_ms = rng.between(5_000, 40_000);
+    let interval_ms = rng.between(5_000, 40_000);
     let mut at_ms = 12_000;
     let mut version = 1;
     let mut removed = 0;
@@ -307,21 +317,21 @@ fn operators(plan: &mut Plan, rng: &mut Rng) {
             95..=97 => {
                 // Remove the service and create it again soon afterwards.
                 let remove = Op::RemoveService { service: service.clone() };
-                plan.ops.push(PlannedOp { at_ms, node, again_ms: None, op: remove });
+                plan.ops.push(PlannedOp { at_ms, node, retry_after_ms: None, op: remove });
                 at_ms += rng.between(10, 20_000);
                 let port = 8_000 + services.iter().position(|s| *s == service).unwrap_or(0) as u16;
-                Op::Create { service, spec: knobs(rng, port) }
+                Op::Create { service, spec: random_service_params(rng, port) }
             }
             _ if removed == 0 && nodes > 3 => {
                 removed += 1;
                 if rng.permille(500) {
                     // Like `peer leave`: the node drains itself before it is removed.
                     let drain = Op::Availability { target, to: "drain".to_owned() };
-                    plan.ops.push(PlannedOp { at_ms, node: target, again_ms: None, op: drain });
+                    plan.ops.push(PlannedOp { at_ms, node: target, retry_after_ms: None, op: drain });
                     at_ms += rng.between(500, 25_000);
                 }
                 if rng.permille(500) {
-                    let join = PlannedOp { at_ms: at_ms + rng.below(20_000), node, again_ms: None, op: Op::Join };
+                    let join = PlannedOp { at_ms: at_ms + rng.below(20_000), node, retry_after_ms: None, op: Op::Join };
                     plan.ops.push(join);
                 }
                 Op::RemoveNode { target }
@@ -334,66 +344,71 @@ fn operators(plan: &mut Plan, rng: &mut Rng) {
         {
             let other = Op::Update { service: service.clone(), change: Change::Replicas(rng.between(1, 5)) };
             let at_ms = at_ms + rng.below(30);
-            plan.ops.push(PlannedOp { at_ms, node: rng.index(nodes), again_ms: None, op: other });
+            plan.ops.push(PlannedOp { at_ms, node: rng.index(nodes), retry_after_ms: None, op: other });
         }
-        let again_ms = if rng.permille(80) { Some(rng.between(1, 4_000)) } else { None };
-        plan.ops.push(PlannedOp { at_ms, node, again_ms, op });
-        at_ms += rng.between(every_ms / 5, every_ms * 2);
+        let retry_after_ms = if rng.permille(80) { Some(rng.between(1, 4_000)) } else { None };
+        plan.ops.push(PlannedOp { at_ms, node, retry_after_ms, op });
+        at_ms += rng.between(interval_ms / 5, interval_ms * 2);
     }
     // Reactivate most nodes at the end, so that tasks can be scheduled.
     for target in 0..nodes {
         if rng.permille(700) {
             let op = Op::Availability { target, to: "active".to_owned() };
             let at_ms = plan.secs * 1_000 - 1_500 + target as u64 * 10;
-            plan.ops.push(PlannedOp { at_ms, node: target, again_ms: None, op });
+            plan.ops.push(PlannedOp { at_ms, node: target, retry_after_ms: None, op });
         }
     }
 }
 
-fn fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
+fn random_fault(kind: usize, nodes: usize, rng: &mut Rng) -> Fault {
     let node = rng.index(nodes);
     let brief = rng.between(50, 6_000);
     let long = rng.between(2_000, 45_000);
-    let any = if rng.permille(500) { brief } else { long };
+    let short_or_long = if rng.permille(500) { brief } else { long };
     match kind {
-        0 => Fault::Bounce { node, down_ms: any, power: false },
-        1 => Fault::Bounce { node, down_ms: any, power: true },
-        2 => Fault::BounceHolder { down_ms: any },
+        0 => Fault::Crash { node, down_ms: short_or_long, power_loss: false },
+        1 => Fault::Crash { node, down_ms: short_or_long, power_loss: true },
+        2 => Fault::CrashLeader { down_ms: short_or_long },
         3 => Fault::Restart { node, down_ms: rng.between(1_500, 20_000) },
-        4 => cut(nodes, any, rng),
-        5 => Fault::CutHolder { for_ms: any, both: rng.permille(600) },
-        6 => Fault::Loss { permille: rng.between(50, 500) as u32, for_ms: any },
-        7 => Fault::Latency { extra_ms: rng.between(5, 800), for_ms: any },
-        8 => Fault::Pause { node, for_ms: any },
-        9 => Fault::PauseHolder { for_ms: rng.between(500, 8_000) },
-        10 => Fault::Slow { node, cost_us: rng.between(100, 20_000), for_ms: any },
-        11 => Fault::WallJump { node, by_ms: rng.between(0, 7_200_000) as i64 - 3_600_000 },
-        12 => Fault::DiskSlow { node, extra_ms: rng.between(5, 2_000), for_ms: any },
+        4 => random_partition(nodes, short_or_long, rng),
+        5 => Fault::IsolateLeader { duration_ms: short_or_long, bidirectional: rng.permille(600) },
+        6 => Fault::PacketLoss { permille: rng.between(50, 500) as u32, duration_ms: short_or_long },
+        7 => Fault::Latency { extra_ms: rng.between(5, 800), duration_ms: short_or_long },
+        8 => Fault::Pause { node, duration_ms: short_or_long },
+        9 => Fault::PauseLeader { duration_ms: rng.between(500, 8_000) },
+        10 => Fault::SlowProcess { node, cost_us: rng.between(100, 20_000), duration_ms: short_or_long },
+        11 => Fault::ClockJump { node, offset_ms: rng.between(0, 7_200_000) as i64 - 3_600_000 },
+        12 => Fault::DiskSlow { node, extra_ms: rng.between(5, 2_000), duration_ms: short_or_long },
         // Half of these are short enough that a waiting request still succeeds.
-        13 => Fault::DiskFull { node, for_ms: if rng.permille(500) { rng.between(200, 1_500) } else { any } },
-        REWIND => Fault::Rewind { node, back_ms: rng.between(5_000, 60_000), down_ms: rng.between(500, 10_000) },
-        15 => Fault::EngineDown { node, for_ms: any },
-        16 => Fault::EngineRestart { node, for_ms: brief },
-        17 => Fault::EngineHang { node, for_ms: any },
+        13 => Fault::DiskFull {
+            node,
+            duration_ms: if rng.permille(500) { rng.between(200, 1_500) } else { short_or_long },
+        },
+        DISK_ROLLBACK_KIND => {
+            Fault::DiskRollback { node, snapshot_age_ms: rng.between(5_000, 60_000), down_ms: rng.between(500, 10_000) }
+        }
+        15 => Fault::EngineDown { node, duration_ms: short_or_long },
+        16 => Fault::EngineRestart { node, duration_ms: brief },
+        17 => Fault::EngineHang { node, duration_ms: short_or_long },
         18 => match rng.below(2) {
-            0 => Fault::PullsFail { node, for_ms: long },
-            _ => Fault::StartsFail { node, for_ms: long },
+            0 => Fault::PullsFail { node, duration_ms: long },
+            _ => Fault::StartsFail { node, duration_ms: long },
         },
         19 => match rng.below(2) {
-            0 => Fault::RepliesLost { node, for_ms: long },
-            _ => Fault::HintsLost { node, for_ms: long },
+            0 => Fault::EngineResponsesLost { node, duration_ms: long },
+            _ => Fault::EngineEventsLost { node, duration_ms: long },
         },
-        20 => Fault::CutHolderBounceRest { for_ms: rng.between(1_000, 8_000), down_ms: rng.between(20, 600) },
+        20 => Fault::IsolateLeaderCrashOthers { duration_ms: rng.between(1_000, 8_000), down_ms: rng.between(20, 600) },
         21 => Fault::KillContainer { node, nth: rng.index(6) },
         22 => match rng.below(3) {
-            0 => Fault::Clog { node, for_ms: any },
-            1 => swizzle(nodes, rng),
-            _ => Fault::Narrow { bytes_per_s: rng.between(2_000, 200_000), for_ms: any },
+            0 => Fault::NetworkStall { node, duration_ms: short_or_long },
+            1 => staggered_stalls(nodes, rng),
+            _ => Fault::BandwidthLimit { bytes_per_s: rng.between(2_000, 200_000), duration_ms: short_or_long },
         },
-        23 => Fault::Ring { order: shuffled(nodes, rng), for_ms: any },
-        24 => Fault::Suspend { node, for_ms: any },
-        25 => Fault::Wipe { node, down_ms: rng.between(1_000, 20_000) },
-        _ => Fault::Redeliver { permille: rng.between(10, 300) as u32, for_ms: long },
+        23 => Fault::RingPartition { order: shuffled(nodes, rng), duration_ms: short_or_long },
+        24 => Fault::Suspend { node, duration_ms: short_or_long },
+        25 => Fault::ReplaceMachine { node, down_ms: rng.between(1_000, 20_000) },
+        _ => Fault::Redeliver { permille: rng.between(10, 300) as u32, duration_ms: long },
     }
 }
 
@@ -408,18 +423,18 @@ fn shuffled(nodes: usize, rng: &mut Rng) -> Vec<usize> {
 /// Stalls the network of a random half of the nodes at staggered times, and releases them in a
 /// different order. FoundationDB calls this "swizzle-clogging" and found it especially good at
 /// exposing bugs.
-fn swizzle(nodes: usize, rng: &mut Rng) -> Fault {
+fn staggered_stalls(nodes: usize, rng: &mut Rng) -> Fault {
     let half = shuffled(nodes, rng).into_iter().take(nodes.div_ceil(2));
-    let clogs = half.map(|node| {
+    let stalls = half.map(|node| {
         let from_ms = rng.between(0, 4_000);
-        Clogging { node, from_ms, until_ms: rng.between(4_000, 12_000) }
+        Stall { node, from_ms, until_ms: rng.between(4_000, 12_000) }
     });
-    Fault::Swizzle { clogs: clogs.collect() }
+    Fault::StaggeredStalls { stalls: stalls.collect() }
 }
 
 /// Returns a one-way or two-way partition: two halves, one isolated node, two groups with a bridge
 /// node, or a single pair.
-fn cut(nodes: usize, for_ms: u64, rng: &mut Rng) -> Fault {
+fn random_partition(nodes: usize, duration_ms: u64, rng: &mut Rng) -> Fault {
     let order = shuffled(nodes, rng);
     let half = (nodes / 2).max(1);
     let (from, to) = match rng.below(4) {
@@ -429,5 +444,5 @@ fn cut(nodes: usize, for_ms: u64, rng: &mut Rng) -> Fault {
         2 => (order[..half].to_vec(), order[(half + 1).min(nodes)..].to_vec()),
         _ => (vec![order[0]], vec![order[nodes - 1]]),
     };
-    Fault::Cut { from, to, both: rng.permille(650), for_ms }
+    Fault::Partition { from, to, bidirectional: rng.permille(650), duration_ms }
 }

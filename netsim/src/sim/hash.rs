@@ -12,18 +12,18 @@ impl Default for Hash {
 
 impl Hash {
     /// Mixes a 64-bit value into the hash.
-    pub fn word(&mut self, word: u64) {
-        let mixed = u128::from(self.0 ^ word) * 0x9e37_79b9_7f4a_7c15_u128;
+    pub fn mix_u64(&mut self, mix_u64: u64) {
+        let mixed = u128::from(self.0 ^ mix_u64) * 0x9e37_79b9_7f4a_7c15_u128;
         self.0 = (mixed as u64) ^ ((mixed >> 64) as u64).rotate_left(23) ^ 0x2545_f491_4f6c_dd1d;
     }
 
     /// Mixes a byte string and its length into the hash.
-    pub fn bytes(&mut self, bytes: &[u8]) {
-        self.word(bytes.len() as u64);
-        let (words, rest) = bytes.as_chunks();
-        words.iter().for_each(|word| self.word(u64::from_le_bytes(*word)));
+    pub fn mix_bytes(&mut self, mix_bytes: &[u8]) {
+        self.mix_u64(mix_bytes.len() as u64);
+        let (words, rest) = mix_bytes.as_chunks();
+        words.iter().for_each(|word| self.mix_u64(u64::from_le_bytes(*word)));
         if !rest.is_empty() {
-            self.word(rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)));
+            self.mix_u64(rest.iter().rev().fold(0, |word, byte| word << 8 | u64::from(*byte)));
         }
     }
 }
@@ -35,31 +35,31 @@ impl std::hash::Hasher for Hash {
     }
 
     fn write(&mut self, bytes: &[u8]) {
-        self.bytes(bytes);
+        self.mix_bytes(bytes);
     }
 
     fn write_u8(&mut self, n: u8) {
-        self.word(n.into());
+        self.mix_u64(n.into());
     }
 
     fn write_u32(&mut self, n: u32) {
-        self.word(n.into());
+        self.mix_u64(n.into());
     }
 
     fn write_u64(&mut self, n: u64) {
-        self.word(n);
+        self.mix_u64(n);
     }
 
     fn write_u128(&mut self, n: u128) {
-        self.word(n as u64);
-        self.word((n >> 64) as u64);
+        self.mix_u64(n as u64);
+        self.mix_u64((n >> 64) as u64);
     }
 
     fn write_usize(&mut self, n: usize) {
-        self.word(n as u64);
+        self.mix_u64(n as u64);
     }
 
     fn write_isize(&mut self, n: isize) {
-        self.word(n as u64);
+        self.mix_u64(n as u64);
     }
 }

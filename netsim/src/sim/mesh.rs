@@ -4,7 +4,7 @@
 //! port, retry another backend after a refusal, and wait briefly if the port has no backends. Open
 //! connections are tracked for draining.
 
-use super::world::{Ev, MS, SECOND, World};
+use super::world::{MS, SECOND, SimEvent, World};
 use peer_core::io::{Event, MeshEvent};
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::Protocol;
@@ -15,8 +15,8 @@ use std::sync::Arc;
 // These limits match those of the agent's real data plane.
 const MAX_TRIES: usize = 4;
 const EMPTY_WAIT_US: u64 = 5 * SECOND;
-const QUIET_US: u64 = 3 * SECOND;
-const PICKING_US: u64 = 2 * SECOND;
+const DRAIN_IDLE_US: u64 = 3 * SECOND;
+const MAX_IN_TRANSIT_WAIT_US: u64 = 2 * SECOND;
 const CONNECT_US: u64 = SECOND;
 
 /// One node's data plane.
@@ -24,92 +24,93 @@ const CONNECT_US: u64 = SECOND;
 pub struct Mesh {
     /// The active route table.
     pub table: Arc<RouteTable>,
-    turn: usize,
+    round_robin: usize,
     /// Ids of the requests that are waiting for their port to get a backend.
     waiting: Vec<u64>,
     /// Open connections to local tasks, by request id, with the time of their last activity.
     open: BTreeMap<TaskId, BTreeMap<u64, u64>>,
     applies_at: u64,
     /// Until this time, requests routed with the active table may still be in transit.
-    picked_until: u64,
+    in_transit_until: u64,
 }
 
 /// A scheduled event of the simulated data plane.
 #[derive(Debug)]
-pub enum MeshEv {
+pub enum MeshSimEvent {
     /// Activates the route table with this version.
     Apply(u64, Arc<RouteTable>),
     /// Reports to the core that no request uses a table older than this version.
     Applied(u64),
     /// Checks whether a task's connections have drained. Includes the time at which the wait began.
-    LookDrained(TaskId, u64),
+    CheckDrained(TaskId, u64),
 }
 
 /// A client request in progress.
 #[derive(Debug)]
-pub struct Request {
+pub struct ClientRequest {
     port: u16,
     node: usize,
-    life: u32,
+    generation: u32,
     tried: BTreeSet<TaskId>,
-    came: u64,
+    started_at: u64,
     /// The errors of the attempts so far.
-    trouble: Vec<String>,
+    errors: Vec<String>,
     /// The backend that is serving the request: node index, container name and start count.
-    at: Option<(usize, String, u32)>,
+    backend: Option<(usize, String, u32)>,
 }
 
 /// The simulated clients of the published ports.
 #[derive(Debug, Default)]
 pub struct Clients {
     /// Requests in progress, by id.
-    pub open: BTreeMap<u64, Request>,
+    pub open: BTreeMap<u64, ClientRequest>,
     next: u64,
     /// Number of requests that were served.
-    pub answered: u64,
+    pub served: u64,
     /// Number of requests that failed.
     pub failed: u64,
 }
 
 impl World {
-    fn mesh_push(&mut self, node: usize, after: u64, ev: MeshEv) {
-        let life = self.nodes[node].life;
-        self.push_in(after, Ev::Mesh { node, life, ev });
+    fn schedule_mesh_event(&mut self, node: usize, after: u64, ev: MeshSimEvent) {
+        let generation = self.nodes[node].generation;
+        self.schedule_in(after, SimEvent::Mesh { node, generation, event: ev });
     }
 
     pub(super) fn mesh_publish(&mut self, node: usize, version: u64, table: Arc<RouteTable>) {
-        let takes = 200 + self.rng.around(2 * MS);
+        let delay = 200 + self.rng.exponential(2 * MS);
         let mesh = &mut self.nodes[node].mesh;
         // Tables are applied in order.
-        mesh.applies_at = (self.now + takes).max(mesh.applies_at);
+        mesh.applies_at = (self.now + delay).max(mesh.applies_at);
         let after = mesh.applies_at - self.now;
-        self.mesh_push(node, after, MeshEv::Apply(version, table));
+        self.schedule_mesh_event(node, after, MeshSimEvent::Apply(version, table));
     }
 
-    pub(super) fn mesh_await(&mut self, node: usize, task: TaskId) {
+    pub(super) fn mesh_await_drained(&mut self, node: usize, task: TaskId) {
         let began = self.now;
-        self.mesh_push(node, MS, MeshEv::LookDrained(task, began));
+        self.schedule_mesh_event(node, MS, MeshSimEvent::CheckDrained(task, began));
     }
 
-    pub(super) fn mesh_event(&mut self, node: usize, ev: MeshEv) {
+    pub(super) fn mesh_event(&mut self, node: usize, ev: MeshSimEvent) {
         let now = self.now;
         let mesh = &mut self.nodes[node].mesh;
         match ev {
-            MeshEv::Apply(version, table) => {
+            MeshSimEvent::Apply(version, table) => {
                 self.check_not_emptied(node, &table);
                 let mesh = &mut self.nodes[node].mesh;
                 mesh.table = table;
-                let wait = mesh.picked_until.saturating_sub(now).min(PICKING_US);
-                self.clients_look(node);
-                self.mesh_push(node, wait + 50, MeshEv::Applied(version));
+                let wait = mesh.in_transit_until.saturating_sub(now).min(MAX_IN_TRANSIT_WAIT_US);
+                self.retry_waiting_clients(node);
+                self.schedule_mesh_event(node, wait + 50, MeshSimEvent::Applied(version));
             }
-            MeshEv::Applied(version) => self.feed(node, Event::Mesh(MeshEvent::Applied { version })),
-            MeshEv::LookDrained(task, began) => {
-                let quiet = mesh.open.get(&task).is_none_or(|open| open.values().all(|last| now - last >= QUIET_US));
+            MeshSimEvent::Applied(version) => self.dispatch(node, Event::Mesh(MeshEvent::Applied { version })),
+            MeshSimEvent::CheckDrained(task, began) => {
+                let quiet =
+                    mesh.open.get(&task).is_none_or(|open| open.values().all(|last| now - last >= DRAIN_IDLE_US));
                 if quiet {
-                    self.feed(node, Event::Mesh(MeshEvent::Drained { task }));
+                    self.dispatch(node, Event::Mesh(MeshEvent::Drained { task }));
                 } else {
-                    self.mesh_push(node, 20 * MS, MeshEv::LookDrained(task, began));
+                    self.schedule_mesh_event(node, 20 * MS, MeshSimEvent::CheckDrained(task, began));
                 }
             }
         }
@@ -117,13 +118,13 @@ impl World {
 
     // Simulated clients.
 
-    pub(super) fn client_comes(&mut self) {
-        let every = self.plan.weather.client_every_ms * MS;
-        if every == 0 {
+    pub(super) fn start_client_request(&mut self) {
+        let interval_us = self.plan.conditions.client_interval_ms * MS;
+        if interval_us == 0 {
             return;
         }
-        let wait = self.clients_rng.around(every).max(50);
-        self.push_in(wait, Ev::Client);
+        let wait = self.clients_rng.exponential(interval_us).max(50);
+        self.schedule_in(wait, SimEvent::NewClientRequest);
         let up: Vec<usize> = (0..self.nodes.len())
             .filter(|n| self.nodes[*n].core.is_some() && self.nodes[*n].paused_until <= self.now)
             .collect();
@@ -133,28 +134,31 @@ impl World {
         let Some(port) = self.clients_rng.pick(&ports).copied() else { return };
         self.clients.next += 1;
         let id = self.clients.next;
-        let request = Request {
+        let request = ClientRequest {
             port,
             node,
-            life: self.nodes[node].life,
+            generation: self.nodes[node].generation,
             tried: BTreeSet::new(),
-            came: self.now,
-            trouble: Vec::new(),
-            at: None,
+            started_at: self.now,
+            errors: Vec::new(),
+            backend: None,
         };
         self.clients.open.insert(id, request);
         self.client_try(id);
     }
 
     /// Retries or times out the requests that are waiting for a backend on this node.
-    pub(super) fn clients_look(&mut self, node: usize) {
+    pub(super) fn retry_waiting_clients(&mut self, node: usize) {
         for id in std::mem::take(&mut self.nodes[node].mesh.waiting) {
-            let lives = |request: &Request| self.nodes[node].core.is_some() && self.nodes[node].life == request.life;
-            let gives_up = |request: &Request| lives(request) && request.came + EMPTY_WAIT_US < self.now;
-            if self.clients.open.get(&id).is_some_and(gives_up) {
+            let is_node_up = |request: &ClientRequest| {
+                self.nodes[node].core.is_some() && self.nodes[node].generation == request.generation
+            };
+            let has_timed_out =
+                |request: &ClientRequest| is_node_up(request) && request.started_at + EMPTY_WAIT_US < self.now;
+            if self.clients.open.get(&id).is_some_and(has_timed_out) {
                 self.client_failed(id, "no replica answered");
             } else {
-                self.push_in(0, Ev::ClientTry(id));
+                self.schedule_in(0, SimEvent::ClientTry(id));
             }
         }
     }
@@ -164,7 +168,7 @@ impl World {
         let now = self.now;
         let Some(request) = self.clients.open.get_mut(&id) else { return };
         let node = request.node;
-        if self.nodes[node].core.is_none() || self.nodes[node].life != request.life {
+        if self.nodes[node].core.is_none() || self.nodes[node].generation != request.generation {
             // The entry node has stopped. No guarantee covers this, so it does not count as a
             // failure.
             self.clients.open.remove(&id);
@@ -176,12 +180,12 @@ impl World {
             self.clients.open.remove(&id);
             return;
         };
-        mesh.turn = mesh.turn.wrapping_add(1);
-        let turn = mesh.turn;
-        let order = (0..backends.len()).map(|n| &backends[turn.wrapping_add(n) % backends.len()]);
+        mesh.round_robin = mesh.round_robin.wrapping_add(1);
+        let round_robin = mesh.round_robin;
+        let order = (0..backends.len()).map(|n| &backends[round_robin.wrapping_add(n) % backends.len()]);
         let chosen = order.into_iter().find(|b| !request.tried.contains(&b.task)).cloned();
         let Some(backend) = chosen.filter(|_| request.tried.len() < MAX_TRIES) else {
-            if now >= request.came + EMPTY_WAIT_US {
+            if now >= request.started_at + EMPTY_WAIT_US {
                 self.client_failed(id, "no replica answered");
                 return;
             }
@@ -191,55 +195,58 @@ impl World {
             if backends.is_empty() {
                 mesh.waiting.push(id);
             } else {
-                self.push_in(50 * MS, Ev::ClientTry(id));
+                self.schedule_in(50 * MS, SimEvent::ClientTry(id));
             }
             return;
         };
         request.tried.insert(backend.task);
         let target = self.index_of(backend.node);
-        let takes = if target == Some(node) { 100 } else { self.latency() * 2 };
+        let delay = if target == Some(node) { 100 } else { self.latency() * 2 };
         let mesh = &mut self.nodes[node].mesh;
-        mesh.picked_until = mesh.picked_until.max(now + takes);
-        self.push_in(takes, Ev::ClientArrive { id, task: backend.task, at: backend.node, port: backend.target });
+        mesh.in_transit_until = mesh.in_transit_until.max(now + delay);
+        self.schedule_in(
+            delay,
+            SimEvent::ClientArrive { id, task: backend.task, at: backend.node, port: backend.target },
+        );
     }
 
-    pub(super) fn client_arrives(&mut self, id: u64, task: TaskId, at: NodeId, port: u16) {
+    pub(super) fn client_arrives(&mut self, id: u64, task: TaskId, backend_node: NodeId, port: u16) {
         let now = self.now;
         let Some(request) = self.clients.open.get(&id) else { return };
         let from = request.node;
-        let Some(target) = self.index_of(at) else { return };
+        let Some(target) = self.index_of(backend_node) else { return };
         let reachable = from == target || (!self.net.is_cut_any(from, target) && self.nodes[target].core.is_some());
         if !reachable || self.nodes[target].paused_until > now {
             self.client_refused(id, CONNECT_US, format!("n{target} is unreachable"));
             return;
         }
         let node = &mut self.nodes[target];
-        let admitted = from == target || node.mesh.table.local.contains_key(&(task, (Protocol::Tcp, port)));
+        let admitted = from == target || node.mesh.table.local_targets.contains_key(&(task, (Protocol::Tcp, port)));
         let serving = node.engine.containers.iter_mut().find(|(_, c)| c.plan.task == task && c.is_running());
         let Some((name, container)) = serving.filter(|(_, c)| admitted && c.accepts_at <= now && !c.stopping) else {
-            let why = if admitted { "refused the connection" } else { "is not in its node's route table" };
-            self.client_refused(id, MS, format!("task {task} on n{target} {why}"));
+            let reason = if admitted { "refused the connection" } else { "is not in its node's route table" };
+            self.client_refused(id, MS, format!("task {task} on n{target} {reason}"));
             return;
         };
         container.requests += 1;
-        let (name, run) = (name.clone(), container.run);
+        let (name, run) = (name.clone(), container.start_count);
         node.mesh.open.entry(task).or_default().insert(id, now);
         if let Some(request) = self.clients.open.get_mut(&id) {
-            request.at = Some((target, name, run));
+            request.backend = Some((target, name, run));
         }
-        let takes = MS + self.clients_rng.around(30 * MS);
-        self.push_in(takes, Ev::ClientDone { id, task });
+        let delay = MS + self.clients_rng.exponential(30 * MS);
+        self.schedule_in(delay, SimEvent::ClientDone { id, task });
     }
 
-    fn client_refused(&mut self, id: u64, after: u64, why: String) {
+    fn client_refused(&mut self, id: u64, after: u64, reason: String) {
         if let Some(request) = self.clients.open.get_mut(&id) {
-            request.trouble.push(why);
-            self.push_in(after, Ev::ClientTry(id));
+            request.errors.push(reason);
+            self.schedule_in(after, SimEvent::ClientTry(id));
         }
     }
 
     pub(super) fn client_done(&mut self, id: u64, task: TaskId) {
-        let Some((target, name, run)) = self.clients.open.get(&id).and_then(|r| r.at.clone()) else { return };
+        let Some((target, name, run)) = self.clients.open.get(&id).and_then(|r| r.backend.clone()) else { return };
         let node = &mut self.nodes[target];
         if let Some(open) = node.mesh.open.get_mut(&task) {
             open.remove(&id);
@@ -247,7 +254,7 @@ impl World {
                 node.mesh.open.remove(&task);
             }
         }
-        let container = node.engine.containers.get_mut(&name).filter(|c| c.run == run);
+        let container = node.engine.containers.get_mut(&name).filter(|c| c.start_count == run);
         let (alive, killed) = match container {
             Some(c) => {
                 c.requests = c.requests.saturating_sub(1);
@@ -256,7 +263,7 @@ impl World {
             None => (false, false),
         };
         if alive {
-            self.clients.answered += 1;
+            self.clients.served += 1;
             self.clients.open.remove(&id);
         } else if killed {
             self.clients.open.remove(&id);
@@ -265,14 +272,14 @@ impl World {
         }
     }
 
-    fn client_failed(&mut self, id: u64, why: &str) {
+    fn client_failed(&mut self, id: u64, reason: &str) {
         let Some(request) = self.clients.open.remove(&id) else { return };
         self.clients.failed += 1;
-        self.check_request(request.node, request.port, request.came, why, &request.trouble);
+        self.check_failed_request(request.node, request.port, request.started_at, reason, &request.errors);
     }
 
     pub(super) fn mesh_reset(&mut self, node: usize) {
-        self.clients_look(node);
+        self.retry_waiting_clients(node);
         self.nodes[node].mesh = Mesh::default();
     }
 }

@@ -7,26 +7,26 @@
 //! convergence phase, the faults have ended and the cluster must reach its desired state. "True
 //! time" is the simulator's own clock, in microseconds; each node sees a skewed version of it.
 
-mod event_queue;
-pub mod generate;
 mod check;
 mod clock;
+pub mod conformance;
+pub mod coverage;
+pub mod detection_rates;
 mod disk;
 mod engine;
+mod event_queue;
 mod faults;
+pub mod generate;
 pub(crate) mod hash;
 mod mesh;
 mod net;
-mod workload;
-pub mod timeline;
 pub mod plan;
-pub mod coverage;
-pub mod detection_rates;
-pub mod conformance;
 pub(crate) mod rng;
 pub mod run;
 pub mod scale;
 pub mod shrink;
 mod spec;
+pub mod timeline;
 pub mod trace;
+mod workload;
 mod world;

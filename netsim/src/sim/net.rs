@@ -7,44 +7,44 @@
 
 use super::rng::Rng;
 use super::scale::metrics::{self, Traffic};
-use super::trace::Mark;
-use super::world::{Ev, MS, SECOND, World};
+use super::trace::TimelineEvent;
+use super::world::{MS, SECOND, SimEvent, World};
 use peer_core::io::Event;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::codec;
 use peer_model::wire::message::{LeaseMessage, Message};
 
 /// Idle timeout of a connection. This and the handshake timeout match the agent's transport.
-const IDLE_US: u64 = 15 * SECOND;
-const HANDSHAKE_US: u64 = 3 * SECOND;
+const IDLE_TIMEOUT_US: u64 = 15 * SECOND;
+const HANDSHAKE_TIMEOUT_US: u64 = 3 * SECOND;
 /// Initial retransmission delay for a lost packet of a reliable message.
 const RESEND_US: u64 = 60 * MS;
 /// A datagram is dropped if it would wait longer than this on a bandwidth-limited link.
-const QUEUE_US: u64 = 200 * MS;
+const MAX_QUEUE_DELAY_US: u64 = 200 * MS;
 /// Maximum delay of a redelivered message.
-const AGAIN_US: u64 = 8 * SECOND;
+const MAX_REDELIVERY_DELAY_US: u64 = 8 * SECOND;
 /// Maximum number of messages queued during a handshake. The oldest are dropped first.
 const MAX_QUEUED: usize = 1_024;
 
 #[derive(Debug, Default)]
-enum State {
+enum LinkState {
     #[default]
     Idle,
     Dialing(Vec<(bool, Vec<u8>)>),
     Up {
         /// The generation of the peer when the connection was established.
-        life: u32,
+        generation: u32,
     },
 }
 
 #[derive(Debug, Default)]
 struct Link {
-    state: State,
+    state: LinkState,
     epoch: u32,
     /// Reliable messages sent during a partition. They are delivered when it ends.
-    stalled: Vec<Vec<u8>>,
+    undelivered: Vec<Vec<u8>>,
     /// When the idle timeout closes the link, unless connectivity returns first.
-    dies_at: Option<u64>,
+    closes_at: Option<u64>,
     /// Number of active partitions that block this direction.
     cuts: u16,
     /// When the link will have sent everything queued under a bandwidth limit.
@@ -68,7 +68,7 @@ pub struct Net {
     pub redeliver_permille: u32,
     /// Network stalls: the node index, and the start and end of the period in which its traffic is
     /// delayed.
-    pub clogs: Vec<(usize, u64, u64)>,
+    pub stalls: Vec<(usize, u64, u64)>,
     /// Total number of messages sent.
     pub sent: u64,
     /// Total number of bytes sent.
@@ -83,12 +83,12 @@ impl Net {
         Self {
             nodes,
             links,
-            rng: Rng::of(seed, "net"),
+            rng: Rng::for_purpose(seed, "net"),
             loss_permille,
             extra_us: 0,
             bytes_per_s: 0,
             redeliver_permille: 0,
-            clogs: Vec::new(),
+            stalls: Vec::new(),
             sent: 0,
             bytes: 0,
             traffic: Traffic::default(),
@@ -105,12 +105,12 @@ impl Net {
     }
 
     /// Returns the end of the longest active stall that affects either node.
-    fn clogged_until(&self, from: usize, to: usize, now: u64) -> Option<u64> {
-        let on = self
-            .clogs
+    fn stalled_until(&self, from: usize, to: usize, now: u64) -> Option<u64> {
+        let active = self
+            .stalls
             .iter()
             .filter(|(node, began, until)| (*node == from || *node == to) && (*began..*until).contains(&now));
-        on.map(|(_, _, until)| *until).max()
+        active.map(|(_, _, until)| *until).max()
     }
 
     /// Returns the delay that the bandwidth limit adds to a message, or `None` if a datagram is
@@ -119,14 +119,14 @@ impl Net {
         if self.bytes_per_s == 0 {
             return Some(0);
         }
-        let takes = bytes as u64 * SECOND / self.bytes_per_s;
+        let delay = bytes as u64 * SECOND / self.bytes_per_s;
         let link = self.link(from, to);
-        let waits = link.free_at.saturating_sub(now);
-        if datagram && waits > QUEUE_US {
+        let queue_delay = link.free_at.saturating_sub(now);
+        if datagram && queue_delay > MAX_QUEUE_DELAY_US {
             return None;
         }
-        link.free_at = now + waits + takes;
-        Some(waits + takes)
+        link.free_at = now + queue_delay + delay;
+        Some(queue_delay + delay)
     }
 
     /// Returns whether a partition blocks either direction between two nodes.
@@ -136,12 +136,12 @@ impl Net {
 }
 
 /// Returns a label for the messages that the timeline shows: election and leave messages.
-fn worth_drawing(bytes: &[u8]) -> Option<&'static str> {
+fn timeline_label(bytes: &[u8]) -> Option<&'static str> {
     match codec::decode(bytes, MAX_MESSAGE_BYTES).ok()? {
         Message::Lease(LeaseMessage::Prepare { .. }) => Some("prepare"),
         Message::Lease(LeaseMessage::Promise { .. }) => Some("promise"),
-        Message::Lease(LeaseMessage::Held { .. }) => Some("rejected: lease is held"),
-        Message::Lease(LeaseMessage::Newer { .. }) => Some("rejected: newer voter set"),
+        Message::Lease(LeaseMessage::Rejected { .. }) => Some("rejected: lease is held"),
+        Message::Lease(LeaseMessage::StaleVoterSet { .. }) => Some("rejected: newer voter set"),
         Message::Lease(LeaseMessage::Release { .. }) => Some("release"),
         Message::Leaving { .. } => Some("leaving"),
         _ => None,
@@ -151,11 +151,11 @@ fn worth_drawing(bytes: &[u8]) -> Option<&'static str> {
 impl World {
     /// Returns a random one-way latency in microseconds.
     pub fn latency(&mut self) -> u64 {
-        let weather = &self.plan.weather;
-        weather.floor_us + self.net.rng.around(weather.jitter_us) + self.net.extra_us
+        let conditions = &self.plan.conditions;
+        conditions.min_latency_us + self.net.rng.exponential(conditions.jitter_us) + self.net.extra_us
     }
 
-    fn lost(&mut self) -> bool {
+    fn is_packet_lost(&mut self) -> bool {
         let chance = self.net.loss_permille;
         self.net.rng.permille(chance)
     }
@@ -169,183 +169,183 @@ impl World {
             return;
         }
         match &mut self.net.link(from, to).state {
-            State::Up { life } => {
-                let life = *life;
-                self.transmit(from, to, life, datagram, bytes);
+            LinkState::Up { generation } => {
+                let generation = *generation;
+                self.transmit(from, to, generation, datagram, bytes);
             }
-            State::Dialing(queue) => {
+            LinkState::Dialing(queue) => {
                 queue.push((datagram, bytes));
                 if queue.len() > MAX_QUEUED {
                     queue.remove(0);
                 }
             }
-            State::Idle => {
+            LinkState::Idle => {
                 let link = self.net.link(from, to);
                 link.epoch += 1;
-                link.state = State::Dialing(vec![(datagram, bytes)]);
+                link.state = LinkState::Dialing(vec![(datagram, bytes)]);
                 let epoch = link.epoch;
-                let mut takes = self.latency() + self.latency() + self.latency();
-                while takes < HANDSHAKE_US && (self.lost() || self.lost()) {
-                    takes += 200 * MS;
+                let mut delay = self.latency() + self.latency() + self.latency();
+                while delay < HANDSHAKE_TIMEOUT_US && (self.is_packet_lost() || self.is_packet_lost()) {
+                    delay += 200 * MS;
                 }
-                self.push_in(takes, Ev::Dialed { from, to, epoch, began: self.now });
+                self.schedule_in(delay, SimEvent::Dialed { from, to, epoch, began: self.now });
             }
         }
     }
 
-    pub(super) fn dialed(&mut self, from: usize, to: usize, epoch: u32, began: u64) {
-        if self.net.link(from, to).epoch != epoch || !matches!(self.net.link(from, to).state, State::Dialing(_)) {
+    pub(super) fn finish_dial(&mut self, from: usize, to: usize, epoch: u32, began: u64) {
+        if self.net.link(from, to).epoch != epoch || !matches!(self.net.link(from, to).state, LinkState::Dialing(_)) {
             return;
         }
-        let (us, them) = (self.nodes[from].id, self.nodes[to].id);
-        let refused = self.nodes[to].banned.contains(&us) || self.nodes[from].banned.contains(&them);
-        let there =
+        let (local_id, peer_id) = (self.nodes[from].id, self.nodes[to].id);
+        let refused = self.nodes[to].banned.contains(&local_id) || self.nodes[from].banned.contains(&peer_id);
+        let reachable =
             self.nodes[to].core.is_some() && !self.net.is_cut_any(from, to) && self.nodes[to].paused_until <= self.now;
-        if !there || refused {
-            let until = began + HANDSHAKE_US;
+        if !reachable || refused {
+            let until = began + HANDSHAKE_TIMEOUT_US;
             if !refused && until > self.now {
                 // Retry the handshake with backoff until it times out.
-                let again = (self.now - began).max(50 * MS);
-                self.push_in(again.min(until - self.now), Ev::Dialed { from, to, epoch, began });
+                let backoff = (self.now - began).max(50 * MS);
+                self.schedule_in(backoff.min(until - self.now), SimEvent::Dialed { from, to, epoch, began });
                 return;
             }
-            self.net.link(from, to).state = State::Idle;
-            if there && self.nodes[to].banned.contains(&us) {
-                self.told_of_removal(from, to);
+            self.net.link(from, to).state = LinkState::Idle;
+            if reachable && self.nodes[to].banned.contains(&local_id) {
+                self.reject_removed_node(from, to);
             }
             return;
         }
-        let (our_life, their_life) = (self.nodes[from].life, self.nodes[to].life);
+        let (local_generation, peer_generation) = (self.nodes[from].generation, self.nodes[to].generation);
         let link = self.net.link(from, to);
-        let queue = match std::mem::replace(&mut link.state, State::Up { life: their_life }) {
-            State::Dialing(queue) => queue,
+        let queue = match std::mem::replace(&mut link.state, LinkState::Up { generation: peer_generation }) {
+            LinkState::Dialing(queue) => queue,
             _ => Vec::new(),
         };
-        link.dies_at = None;
+        link.closes_at = None;
         // The peer uses the same connection. It replaces any connection to an earlier generation of
         // this node.
-        let back = self.net.link(to, from);
-        if !matches!(back.state, State::Dialing(_)) {
-            if !matches!(back.state, State::Up { life } if life == our_life) {
-                back.stalled.clear();
+        let reverse = self.net.link(to, from);
+        if !matches!(reverse.state, LinkState::Dialing(_)) {
+            if !matches!(reverse.state, LinkState::Up { generation } if generation == local_generation) {
+                reverse.undelivered.clear();
             }
-            back.state = State::Up { life: our_life };
-            back.epoch += 1;
-            back.dies_at = None;
+            reverse.state = LinkState::Up { generation: local_generation };
+            reverse.epoch += 1;
+            reverse.closes_at = None;
         }
         for (datagram, bytes) in queue {
-            self.transmit(from, to, their_life, datagram, bytes);
+            self.transmit(from, to, peer_generation, datagram, bytes);
         }
     }
 
-    fn transmit(&mut self, from: usize, to: usize, life: u32, datagram: bool, bytes: Vec<u8>) {
-        if self.nodes[to].life != life || self.nodes[to].core.is_none() {
-            self.probes.hit("a link was half-open");
-            self.doom(from, to, IDLE_US);
+    fn transmit(&mut self, from: usize, to: usize, generation: u32, datagram: bool, bytes: Vec<u8>) {
+        if self.nodes[to].generation != generation || self.nodes[to].core.is_none() {
+            self.coverage.hit("a link was half-open");
+            self.schedule_link_timeout(from, to, IDLE_TIMEOUT_US);
             return;
         }
         if self.net.is_cut(from, to) {
             if !datagram {
-                self.net.link(from, to).stalled.push(bytes);
+                self.net.link(from, to).undelivered.push(bytes);
             }
-            self.doom(from, to, IDLE_US);
+            self.schedule_link_timeout(from, to, IDLE_TIMEOUT_US);
             return;
         }
-        let mut takes = self.latency();
+        let mut delay = self.latency();
         let Some(queued) = self.net.queue(from, to, datagram, bytes.len(), self.now) else {
-            self.probes.hit("a bandwidth limit dropped a datagram");
+            self.coverage.hit("a bandwidth limit dropped a datagram");
             return;
         };
-        takes += queued;
-        if !self.net.clogs.is_empty()
-            && let Some(until) = self.net.clogged_until(from, to, self.now)
+        delay += queued;
+        if !self.net.stalls.is_empty()
+            && let Some(until) = self.net.stalled_until(from, to, self.now)
         {
-            takes += until - self.now;
+            delay += until - self.now;
         }
-        let again = self.net.redeliver_permille;
-        if self.net.rng.permille(again) {
-            let later = takes + self.net.rng.below(AGAIN_US);
-            self.probes.hit("a message was redelivered later");
-            self.push_in(later, Ev::Deliver { from, to, life, bytes: bytes.clone() });
+        let redeliver_permille = self.net.redeliver_permille;
+        if self.net.rng.permille(redeliver_permille) {
+            let later = delay + self.net.rng.below(MAX_REDELIVERY_DELAY_US);
+            self.coverage.hit("a message was redelivered later");
+            self.schedule_in(later, SimEvent::Deliver { from, to, generation, bytes: bytes.clone() });
         }
         if datagram {
-            if self.lost() {
+            if self.is_packet_lost() {
                 return;
             }
-            let twice = self.plan.weather.double_permille;
-            if self.net.rng.permille(twice) {
-                let later = takes + self.latency();
-                self.push_in(later, Ev::Deliver { from, to, life, bytes: bytes.clone() });
+            let duplicate_permille = self.plan.conditions.duplicate_permille;
+            if self.net.rng.permille(duplicate_permille) {
+                let later = delay + self.latency();
+                self.schedule_in(later, SimEvent::Deliver { from, to, generation, bytes: bytes.clone() });
             }
         } else {
             // Each packet may be lost, and is retransmitted with exponential backoff.
             let packets = 1 + bytes.len() / 1_200;
             let mut wait = RESEND_US;
             for _ in 0..packets.min(8) {
-                while wait < 4 * SECOND && self.lost() {
-                    takes += wait;
+                while wait < 4 * SECOND && self.is_packet_lost() {
+                    delay += wait;
                     wait *= 2;
                 }
             }
             // Add the transfer time at about 100 MB/s.
-            takes += bytes.len() as u64 / 100;
+            delay += bytes.len() as u64 / 100;
         }
-        if self.trace.on
-            && let Some(what) = worth_drawing(&bytes)
+        if self.trace.enabled
+            && let Some(label) = timeline_label(&bytes)
         {
-            let arrives = self.now + takes;
-            self.trace.mark(self.now, || Mark::Sent { from, to, arrives, what });
+            let arrives = self.now + delay;
+            self.trace.mark(self.now, || TimelineEvent::Sent { from, to, arrives, label });
         }
-        self.push_in(takes, Ev::Deliver { from, to, life, bytes });
+        self.schedule_in(delay, SimEvent::Deliver { from, to, generation, bytes });
     }
 
-    fn doom(&mut self, from: usize, to: usize, after: u64) {
+    fn schedule_link_timeout(&mut self, from: usize, to: usize, after: u64) {
         let at = self.now + after;
         let link = self.net.link(from, to);
-        if matches!(link.state, State::Up { .. }) && link.dies_at.is_none_or(|dies| dies > at) {
-            link.dies_at = Some(at);
+        if matches!(link.state, LinkState::Up { .. }) && link.closes_at.is_none_or(|closes_at| closes_at > at) {
+            link.closes_at = Some(at);
             let epoch = link.epoch;
-            self.push_at(at, Ev::LinkDead { from, to, epoch });
+            self.schedule_at(at, SimEvent::LinkTimeout { from, to, epoch });
         }
     }
 
-    pub(super) fn link_dead(&mut self, from: usize, to: usize, epoch: u32) {
+    pub(super) fn close_timed_out_link(&mut self, from: usize, to: usize, epoch: u32) {
         let now = self.now;
         let link = self.net.link(from, to);
-        if link.epoch != epoch || link.dies_at != Some(now) || !matches!(link.state, State::Up { .. }) {
+        if link.epoch != epoch || link.closes_at != Some(now) || !matches!(link.state, LinkState::Up { .. }) {
             return;
         }
-        link.state = State::Idle;
-        link.stalled.clear();
-        link.dies_at = None;
+        link.state = LinkState::Idle;
+        link.undelivered.clear();
+        link.closes_at = None;
         let node = self.nodes[to].id;
-        self.feed(from, Event::LinkLost { node });
+        self.dispatch(from, Event::LinkLost { node });
     }
 
     pub(super) fn cut(&mut self, from: usize, to: usize) {
         self.net.link(from, to).cuts += 1;
-        self.doom(from, to, IDLE_US);
-        self.doom(to, from, IDLE_US);
+        self.schedule_link_timeout(from, to, IDLE_TIMEOUT_US);
+        self.schedule_link_timeout(to, from, IDLE_TIMEOUT_US);
     }
 
-    pub(super) fn mend(&mut self, from: usize, to: usize) {
+    pub(super) fn reconnect(&mut self, from: usize, to: usize) {
         let link = self.net.link(from, to);
         link.cuts = link.cuts.saturating_sub(1);
         if self.net.is_cut_any(from, to) {
             return;
         }
         for (a, b) in [(from, to), (to, from)] {
-            let (life, alive) = (self.nodes[b].life, self.nodes[b].core.is_some());
+            let (generation, alive) = (self.nodes[b].generation, self.nodes[b].core.is_some());
             let link = self.net.link(a, b);
-            let State::Up { life: made_with } = link.state else { continue };
-            if made_with != life || !alive {
+            let LinkState::Up { generation: connected_generation } = link.state else { continue };
+            if connected_generation != generation || !alive {
                 continue;
             }
-            link.dies_at = None;
-            let stalled = std::mem::take(&mut link.stalled);
-            for bytes in stalled {
-                let takes = self.latency() + self.net.rng.around(500 * MS);
-                self.push_in(takes, Ev::Deliver { from: a, to: b, life, bytes });
+            link.closes_at = None;
+            let undelivered = std::mem::take(&mut link.undelivered);
+            for bytes in undelivered {
+                let delay = self.latency() + self.net.rng.exponential(500 * MS);
+                self.schedule_in(delay, SimEvent::Deliver { from: a, to: b, generation, bytes });
             }
         }
     }
@@ -353,21 +353,21 @@ impl World {
     /// Closes the links of a node whose process has ended. Its peers detect that immediately after
     /// a graceful shutdown. After a crash they may detect it quickly, if the machine reports the
     /// closed port. Otherwise they wait for the idle timeout.
-    pub(super) fn links_of_the_dead(&mut self, node: usize, goodbye: bool, power: bool) {
+    pub(super) fn close_links_of(&mut self, node: usize, graceful: bool, power_loss: bool) {
         for other in (0..self.nodes.len()).filter(|o| *o != node) {
-            let own = self.net.link(node, other);
-            own.state = State::Idle;
-            own.epoch += 1;
-            own.stalled.clear();
-            own.dies_at = None;
-            let after = if goodbye {
+            let link = self.net.link(node, other);
+            link.state = LinkState::Idle;
+            link.epoch += 1;
+            link.undelivered.clear();
+            link.closes_at = None;
+            let after = if graceful {
                 self.latency()
-            } else if !power && self.net.rng.permille(500) {
-                self.latency() * 2 + self.net.rng.around(SECOND)
+            } else if !power_loss && self.net.rng.permille(500) {
+                self.latency() * 2 + self.net.rng.exponential(SECOND)
             } else {
-                IDLE_US
+                IDLE_TIMEOUT_US
             };
-            self.doom(other, node, after);
+            self.schedule_link_timeout(other, node, after);
         }
     }
 
@@ -378,13 +378,13 @@ impl World {
                 continue;
             }
             let link = self.net.link(node, other);
-            let was_up = matches!(link.state, State::Up { .. });
-            link.state = State::Idle;
+            let was_up = matches!(link.state, LinkState::Up { .. });
+            link.state = LinkState::Idle;
             link.epoch += 1;
-            link.stalled.clear();
+            link.undelivered.clear();
             if was_up {
-                let takes = self.latency();
-                self.doom(other, node, takes);
+                let delay = self.latency();
+                self.schedule_link_timeout(other, node, delay);
             }
         }
     }

@@ -24,17 +24,17 @@ pub struct Plan {
     pub profile: String,
     /// For a regression plan, the bug that it reproduces.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub story: String,
+    pub description: String,
     /// For a regression plan, the id of the invariant that the bug violated.
     #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub guards: String,
+    pub invariant: String,
     /// Number of nodes at the start, from 1 to [`MAX_NODES`].
     pub nodes: usize,
     /// Length of the fault phase in seconds, from 1 to [`MAX_SECS`]. The cluster must converge
     /// afterwards.
     pub secs: u64,
     /// Conditions that apply during the whole run.
-    pub weather: Weather,
+    pub conditions: Conditions,
     /// The operator requests.
     #[serde(default)]
     pub ops: Vec<PlannedOp>,
@@ -46,31 +46,31 @@ pub struct Plan {
 /// Baseline behaviour of the network, disks, engines, clocks and clients.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Weather {
+pub struct Conditions {
     /// Minimum one-way network latency.
-    pub floor_us: u64,
+    pub min_latency_us: u64,
     /// Mean of the random latency added to the minimum.
     pub jitter_us: u64,
     /// Packet loss rate in permille.
     pub loss_permille: u32,
     /// Probability in permille that a datagram is delivered twice.
-    pub double_permille: u32,
+    pub duplicate_permille: u32,
     /// Mean latency of a disk write.
-    pub disk_us: u64,
+    pub disk_latency_us: u64,
     /// Mean latency of a simple engine operation. Starts and pulls take a multiple of it.
-    pub engine_us: u64,
+    pub engine_latency_us: u64,
     /// Maximum clock drift of a node in either direction, in parts per million.
     pub drift_ppm: u32,
     /// Maximum initial offset of a node's wall clock in either direction.
-    pub wall_off_ms: u64,
+    pub wall_offset_ms: u64,
     /// Mean time between client requests to published ports, or 0 for no clients.
-    pub client_every_ms: u64,
+    pub client_interval_ms: u64,
     /// Whether nodes that are down when the faults end stay down, as long as a majority of the
     /// voters remains.
-    pub leave_dead: bool,
+    pub keep_nodes_down: bool,
     /// How long tombstones are kept. `None` uses the production default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub retention_s: Option<u64>,
+    pub tombstone_retention_s: Option<u64>,
 }
 
 /// An operator request and its timing.
@@ -83,7 +83,7 @@ pub struct PlannedOp {
     /// If set, the client sends the same request to another node after this delay, even if the
     /// first one succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub again_ms: Option<u64>,
+    pub retry_after_ms: Option<u64>,
     /// The request.
     #[serde(flatten)]
     pub op: Op,
@@ -98,7 +98,7 @@ pub enum Op {
         /// The service's name.
         service: String,
         /// The service's settings.
-        spec: SpecKnobs,
+        spec: ServiceParams,
     },
     /// Reads the service's spec from the node, applies a change, and writes it back.
     Update {
@@ -136,7 +136,7 @@ pub enum Op {
 
 /// The settings from which the simulator builds a service spec.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SpecKnobs {
+pub struct ServiceParams {
     /// The image name. A suffix such as `-bad` selects a faulty behaviour.
     pub image: String,
     /// Number of replicas, or `None` for a global service.
@@ -145,7 +145,7 @@ pub struct SpecKnobs {
     /// Port published on the routing mesh, or 0 for none.
     pub port: u16,
     /// Whether the container has a health check.
-    pub health: bool,
+    pub health_check: bool,
     /// Whether updates and rollbacks use start-first instead of stop-first.
     pub start_first: bool,
     /// Number of tasks updated at once, or 0 for all.
@@ -155,7 +155,7 @@ pub struct SpecKnobs {
     /// How long an updated task is monitored for failure.
     pub monitor_ms: u64,
     /// Delay before a failed task restarts.
-    pub restart_ms: u64,
+    pub restart_delay_ms: u64,
     /// CPU reservation of each task. A simulated machine has four CPUs.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub reserve_milli_cpus: u64,
@@ -164,35 +164,35 @@ pub struct SpecKnobs {
     pub host_port: u16,
     /// Hostname of a node that a placement constraint excludes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub not_on: Option<String>,
+    pub excluded_node: Option<String>,
     /// If not 0, the service is at-most-once: a task stops after this long without contact with the
     /// leader.
     #[serde(default, skip_serializing_if = "is_zero")]
-    pub stop_after_s: u64,
+    pub stop_after_disconnect_s: u64,
     /// Omits `UpdateConfig` and `RollbackConfig` from the spec, so that the defaults replace the
     /// update settings above.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub no_policy: bool,
+    pub omit_update_config: bool,
 }
 
-impl SpecKnobs {
+impl ServiceParams {
     /// Returns the settings of a replicated service without special requirements.
     pub fn plain(replicas: u64, port: u16) -> Self {
         Self {
             image: "app:1".to_owned(),
             replicas: Some(replicas),
             port,
-            health: false,
+            health_check: false,
             start_first: false,
             parallelism: 1,
             on_failure: "pause".to_owned(),
             monitor_ms: 500,
-            restart_ms: 1_000,
+            restart_delay_ms: 1_000,
             reserve_milli_cpus: 0,
             host_port: 0,
-            not_on: None,
-            stop_after_s: 0,
-            no_policy: false,
+            excluded_node: None,
+            stop_after_disconnect_s: 0,
+            omit_update_config: false,
         }
     }
 }
@@ -233,16 +233,16 @@ pub struct PlannedFault {
 #[serde(tag = "fault", rename_all = "kebab-case")]
 pub enum Fault {
     /// Kills the agent's process and starts it again later.
-    Bounce {
+    Crash {
         /// Index of the affected node.
         node: usize,
         /// Downtime before the next start.
         down_ms: u64,
         /// Whether the whole machine loses power, which also kills its containers.
-        power: bool,
+        power_loss: bool,
     },
     /// Kills the current leader's process and starts it again later.
-    BounceHolder {
+    CrashLeader {
         /// Downtime before the next start.
         down_ms: u64,
     },
@@ -254,85 +254,85 @@ pub enum Fault {
         down_ms: u64,
     },
     /// Blocks traffic from one group of nodes to another.
-    Cut {
+    Partition {
         /// Indexes of the sending nodes.
         from: Vec<usize>,
         /// Indexes of the receiving nodes.
         to: Vec<usize>,
         /// Whether the opposite direction is blocked too.
-        both: bool,
+        bidirectional: bool,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Isolates the leader, and meanwhile crashes and restarts all other agents.
-    CutHolderBounceRest {
+    IsolateLeaderCrashOthers {
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
         /// Downtime before the next start.
         down_ms: u64,
     },
     /// Blocks traffic from the current leader to all other nodes.
-    CutHolder {
+    IsolateLeader {
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
         /// Whether traffic to the leader is blocked too.
-        both: bool,
+        bidirectional: bool,
     },
     /// Sets the packet loss rate of all links.
-    Loss {
+    PacketLoss {
         /// Loss rate in permille.
         permille: u32,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Adds latency to all links.
     Latency {
         /// Extra one-way latency.
         extra_ms: u64,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Freezes the agent's process, as SIGSTOP does.
     Pause {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Freezes the current leader's process.
-    PauseHolder {
+    PauseLeader {
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Slows the agent's process down.
-    Slow {
+    SlowProcess {
         /// Index of the affected node.
         node: usize,
         /// Processing time of each event.
         cost_us: u64,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Moves a wall clock permanently.
-    WallJump {
+    ClockJump {
         /// Index of the affected node.
         node: usize,
         /// Size of the jump. Negative values move the clock back.
-        by_ms: i64,
+        offset_ms: i64,
     },
     /// Moves a wall clock by days, and corrects it later.
     ///
     /// After a forward jump, other nodes keep rejecting the node's timestamps for days, even once
     /// its clock is correct. The machine is therefore replaced.
-    WallLeap {
+    LargeClockJump {
         /// Index of the affected node.
         node: usize,
         /// Size of the jump. Negative values move the clock back.
-        by_ms: i64,
+        offset_ms: i64,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
         /// Time from the correction until the machine is replaced, after a forward jump.
-        kept_ms: u64,
+        replace_after_ms: u64,
     },
     /// Slows down a node's disk writes.
     DiskSlow {
@@ -341,21 +341,21 @@ pub enum Fault {
         /// Mean extra latency of a write.
         extra_ms: u64,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Fails a node's disk writes.
     DiskFull {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Powers a machine off, restores its disk from an older snapshot, and starts it again.
-    Rewind {
+    DiskRollback {
         /// Index of the affected node.
         node: usize,
         /// Minimum age of the snapshot.
-        back_ms: u64,
+        snapshot_age_ms: u64,
         /// Downtime before the next start.
         down_ms: u64,
     },
@@ -364,49 +364,49 @@ pub enum Fault {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Restarts the Docker Engine, which kills its containers.
     EngineRestart {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Makes the Docker Engine stop responding.
     EngineHang {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Fails pulls of images that the node does not have yet.
     PullsFail {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Fails most container starts.
     StartsFail {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Loses half of the engine's responses. The operations still take effect.
-    RepliesLost {
+    EngineResponsesLost {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Loses the engine's change events, so that only the periodic container list shows changes.
-    HintsLost {
+    EngineEventsLost {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Kills one running container.
     KillContainer {
@@ -416,39 +416,39 @@ pub enum Fault {
         nth: usize,
     },
     /// Delays all traffic to and from a node until the fault ends.
-    Clog {
+    NetworkStall {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Stalls the network of several nodes, each with its own start and end.
-    Swizzle {
+    StaggeredStalls {
         /// The individual stalls.
-        clogs: Vec<Clogging>,
+        stalls: Vec<Stall>,
     },
     /// Limits the bandwidth of all links. A long queue drops datagrams and delays reliable
     /// messages.
-    Narrow {
+    BandwidthLimit {
         /// Bandwidth of each link. Values below 1000 are raised to 1000.
         bytes_per_s: u64,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Arranges the nodes in a ring in which each reaches only its nearest neighbours. Every node
     /// sees a majority, but a different one.
-    Ring {
+    RingPartition {
         /// Node indexes in ring order.
         order: Vec<usize>,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Delivers some messages a second time, up to several seconds later.
     Redeliver {
         /// Probability in permille that a message is redelivered.
         permille: u32,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Suspends the whole machine, including its engine. Its clock keeps running, as
     /// `CLOCK_BOOTTIME` does.
@@ -456,10 +456,10 @@ pub enum Fault {
         /// Index of the affected node.
         node: usize,
         /// How long the fault lasts.
-        for_ms: u64,
+        duration_ms: u64,
     },
     /// Destroys a machine and its disk. A new machine joins in its place under a new node id.
-    Wipe {
+    ReplaceMachine {
         /// Index of the affected node.
         node: usize,
         /// Downtime before the next start.
@@ -469,7 +469,7 @@ pub enum Fault {
 
 /// One stall of a [`Fault::StaggeredStalls`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Clogging {
+pub struct Stall {
     /// Index of the stalled node.
     pub node: usize,
     /// Start of the stall, relative to the start of the fault.
@@ -481,24 +481,24 @@ pub struct Clogging {
 impl Fault {
     /// Returns whether the fault can keep nodes from communicating in time. Disk faults count,
     /// because an agent must persist a new generation before it sends messages.
-    pub fn is_deafening(&self) -> bool {
+    pub fn disrupts_communication(&self) -> bool {
         use Fault::*;
         matches!(
             self,
-            Cut { .. }
-                | CutHolder { .. }
-                | CutHolderBounceRest { .. }
-                | Loss { .. }
+            Partition { .. }
+                | IsolateLeader { .. }
+                | IsolateLeaderCrashOthers { .. }
+                | PacketLoss { .. }
                 | Latency { .. }
                 | Pause { .. }
-                | PauseHolder { .. }
-                | Slow { .. }
+                | PauseLeader { .. }
+                | SlowProcess { .. }
                 | DiskFull { .. }
                 | DiskSlow { .. }
-                | Clog { .. }
-                | Swizzle { .. }
-                | Narrow { .. }
-                | Ring { .. }
+                | NetworkStall { .. }
+                | StaggeredStalls { .. }
+                | BandwidthLimit { .. }
+                | RingPartition { .. }
                 | Suspend { .. }
         )
     }
@@ -508,41 +508,57 @@ impl Fault {
     pub fn nodes(&self) -> Vec<usize> {
         use Fault::*;
         match self {
-            Cut { from, to, .. } => from.iter().chain(to).copied().collect(),
-            Swizzle { clogs } => clogs.iter().map(|c| c.node).collect(),
-            Bounce { node, .. } | Restart { node, .. } | Pause { node, .. } | Slow { node, .. } => vec![*node],
-            WallJump { node, .. } | DiskSlow { node, .. } | DiskFull { node, .. } | Rewind { node, .. } => vec![*node],
+            Partition { from, to, .. } => from.iter().chain(to).copied().collect(),
+            StaggeredStalls { stalls } => stalls.iter().map(|c| c.node).collect(),
+            Crash { node, .. } | Restart { node, .. } | Pause { node, .. } | SlowProcess { node, .. } => vec![*node],
+            ClockJump { node, .. } | DiskSlow { node, .. } | DiskFull { node, .. } | DiskRollback { node, .. } => {
+                vec![*node]
+            }
             EngineDown { node, .. } | EngineRestart { node, .. } | EngineHang { node, .. } => vec![*node],
-            PullsFail { node, .. } | StartsFail { node, .. } | RepliesLost { node, .. } => vec![*node],
-            HintsLost { node, .. } | KillContainer { node, .. } | Clog { node, .. } => vec![*node],
-            Suspend { node, .. } | Wipe { node, .. } | WallLeap { node, .. } => vec![*node],
-            BounceHolder { .. } | CutHolder { .. } | CutHolderBounceRest { .. } | PauseHolder { .. } => Vec::new(),
-            Loss { .. } | Latency { .. } | Narrow { .. } | Ring { .. } | Redeliver { .. } => Vec::new(),
+            PullsFail { node, .. } | StartsFail { node, .. } | EngineResponsesLost { node, .. } => vec![*node],
+            EngineEventsLost { node, .. } | KillContainer { node, .. } | NetworkStall { node, .. } => vec![*node],
+            Suspend { node, .. } | ReplaceMachine { node, .. } | LargeClockJump { node, .. } => vec![*node],
+            CrashLeader { .. } | IsolateLeader { .. } | IsolateLeaderCrashOthers { .. } | PauseLeader { .. } => {
+                Vec::new()
+            }
+            PacketLoss { .. } | Latency { .. } | BandwidthLimit { .. } | RingPartition { .. } | Redeliver { .. } => {
+                Vec::new()
+            }
         }
     }
 
     /// Returns the duration of the fault, or 0 if it is instantaneous.
-    pub fn lasts_ms(&self) -> u64 {
+    pub fn duration_ms(&self) -> u64 {
         use Fault::*;
         match self {
-            Bounce { down_ms, .. } | BounceHolder { down_ms } | Restart { down_ms, .. } | Rewind { down_ms, .. } => {
-                *down_ms
+            Crash { down_ms, .. }
+            | CrashLeader { down_ms }
+            | Restart { down_ms, .. }
+            | DiskRollback { down_ms, .. } => *down_ms,
+            IsolateLeaderCrashOthers { duration_ms, .. }
+            | Partition { duration_ms, .. }
+            | IsolateLeader { duration_ms, .. }
+            | PacketLoss { duration_ms, .. }
+            | Latency { duration_ms, .. } => *duration_ms,
+            Pause { duration_ms, .. }
+            | PauseLeader { duration_ms }
+            | SlowProcess { duration_ms, .. }
+            | DiskSlow { duration_ms, .. } => *duration_ms,
+            DiskFull { duration_ms, .. } | EngineDown { duration_ms, .. } | EngineRestart { duration_ms, .. } => {
+                *duration_ms
             }
-            CutHolderBounceRest { for_ms, .. }
-            | Cut { for_ms, .. }
-            | CutHolder { for_ms, .. }
-            | Loss { for_ms, .. }
-            | Latency { for_ms, .. } => *for_ms,
-            Pause { for_ms, .. } | PauseHolder { for_ms } | Slow { for_ms, .. } | DiskSlow { for_ms, .. } => *for_ms,
-            DiskFull { for_ms, .. } | EngineDown { for_ms, .. } | EngineRestart { for_ms, .. } => *for_ms,
-            EngineHang { for_ms, .. } | PullsFail { for_ms, .. } | StartsFail { for_ms, .. } => *for_ms,
-            RepliesLost { for_ms, .. } | HintsLost { for_ms, .. } => *for_ms,
-            WallJump { .. } | KillContainer { .. } => 0,
-            WallLeap { for_ms, .. } => *for_ms,
-            Clog { for_ms, .. } | Narrow { for_ms, .. } | Ring { for_ms, .. } => *for_ms,
-            Redeliver { for_ms, .. } | Suspend { for_ms, .. } => *for_ms,
-            Wipe { down_ms, .. } => *down_ms,
-            Swizzle { clogs } => clogs.iter().map(|c| c.until_ms).max().unwrap_or(0),
+            EngineHang { duration_ms, .. } | PullsFail { duration_ms, .. } | StartsFail { duration_ms, .. } => {
+                *duration_ms
+            }
+            EngineResponsesLost { duration_ms, .. } | EngineEventsLost { duration_ms, .. } => *duration_ms,
+            ClockJump { .. } | KillContainer { .. } => 0,
+            LargeClockJump { duration_ms, .. } => *duration_ms,
+            NetworkStall { duration_ms, .. }
+            | BandwidthLimit { duration_ms, .. }
+            | RingPartition { duration_ms, .. } => *duration_ms,
+            Redeliver { duration_ms, .. } | Suspend { duration_ms, .. } => *duration_ms,
+            ReplaceMachine { down_ms, .. } => *down_ms,
+            StaggeredStalls { stalls } => stalls.iter().map(|c| c.until_ms).max().unwrap_or(0),
         }
     }
 }
@@ -566,7 +582,7 @@ pub enum PlanError {
 
 impl Plan {
     /// Returns the number of nodes, including those that join later.
-    pub fn all_nodes(&self) -> usize {
+    pub fn total_nodes(&self) -> usize {
         self.nodes + self.ops.iter().filter(|o| o.op == Op::Join).count()
     }
 

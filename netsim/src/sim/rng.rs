@@ -18,7 +18,7 @@ fn split_mix(state: &mut u64) -> u64 {
 impl Rng {
     /// Creates the stream for a seed and a purpose. Changing the `purpose` string changes the
     /// stream.
-    pub fn of(seed: u64, purpose: &str) -> Self {
+    pub fn for_purpose(seed: u64, purpose: &str) -> Self {
         let name = purpose
             .bytes()
             .fold(0xcbf2_9ce4_8422_2325u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01b3));
@@ -27,7 +27,7 @@ impl Rng {
     }
 
     /// Returns a uniformly distributed `u64`.
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         let s = &mut self.0;
         let result = s[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
         let t = s[1] << 17;
@@ -41,13 +41,13 @@ impl Rng {
     }
 
     /// Returns a uniformly distributed `u128`.
-    pub fn draw_u128(&mut self) -> u128 {
-        u128::from(self.draw()) << 64 | u128::from(self.draw())
+    pub fn next_u128(&mut self) -> u128 {
+        u128::from(self.next_u64()) << 64 | u128::from(self.next_u64())
     }
 
     /// Returns a number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
-        ((u128::from(self.draw()) * u128::from(n)) >> 64) as u64
+        ((u128::from(self.next_u64()) * u128::from(n)) >> 64) as u64
     }
 
     /// Returns an index in `0..n`, or 0 if `n` is 0.
@@ -66,13 +66,13 @@ impl Rng {
     }
 
     /// Returns an exponentially distributed number with this mean, capped at 20 times the mean.
-    pub fn around(&mut self, mean: u64) -> u64 {
-        let uniform = ((self.draw() >> 11) as f64 + 1.0) / (1u64 << 53) as f64;
+    pub fn exponential(&mut self, mean: u64) -> u64 {
+        let uniform = ((self.next_u64() >> 11) as f64 + 1.0) / (1u64 << 53) as f64;
         (-(uniform.ln()) * mean as f64).min(mean as f64 * 20.0) as u64
     }
 
     /// Returns a random item, or `None` if the slice is empty.
-    pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
-        if of.is_empty() { None } else { of.get(self.index(of.len())) }
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
+        if items.is_empty() { None } else { items.get(self.index(items.len())) }
     }
 }

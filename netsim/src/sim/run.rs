@@ -1,7 +1,7 @@
 //! Runs a plan and collects the result.
 
+use super::coverage::Coverage;
 use super::plan::Plan;
-use super::coverage::Probes;
 use super::trace::Trace;
 use super::world::World;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,7 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 #[derive(Debug, Clone)]
 pub struct Outcome {
     /// The violation that ended the run. `None` if the run passed.
-    pub violation: Option<Broken>,
+    pub violation: Option<ViolationReport>,
     /// Hash of the run's event times, messages and disk writes. Equal plans must produce equal
     /// hashes.
     pub hash: u64,
@@ -19,9 +19,9 @@ pub struct Outcome {
     /// Number of nodes multiplied by the simulated seconds.
     pub node_secs: u64,
     /// Seconds from the end of the faults until the cluster converged.
-    pub settle_secs: u64,
+    pub convergence_secs: u64,
     /// For each invariant, the last time it did not hold yet, in seconds after the faults ended.
-    pub pending: std::collections::BTreeMap<&'static str, u64>,
+    pub recovery_secs: std::collections::BTreeMap<&'static str, u64>,
     /// Number of client requests that were served.
     pub requests: u64,
     /// Number of client requests that failed. A failure during a fault is not a violation.
@@ -31,62 +31,66 @@ pub struct Outcome {
     /// Number of bytes sent between nodes.
     pub bytes: u64,
     /// The coverage probes that the run reached.
-    pub probes: Probes,
+    pub coverage: Coverage,
     /// The event log as text. Empty with [`TraceLevel::Off`].
-    pub trace: String,
+    pub trace_text: String,
     /// The structured event log, from which the timeline is drawn. Empty with [`TraceLevel::Off`].
-    pub story: Trace,
+    pub trace: Trace,
 }
 
 /// The violation that ended a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Broken {
+pub struct ViolationReport {
     /// Id of the violated invariant, or `panic`.
-    pub law: String,
+    pub invariant: String,
     /// True time of the violation.
     pub at_us: u64,
     /// Human-readable description of what happened.
-    pub text: String,
+    pub message: String,
 }
 
 /// How much of a run is recorded in its event log. This does not affect the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tell {
+pub enum TraceLevel {
     /// Records nothing.
-    Nothing,
+    Off,
     /// Records faults, operator requests and the notices of the cores.
-    Story,
+    Events,
     /// Also records each record write and each failed client request.
-    Everything,
+    Verbose,
 }
 
 /// Runs a plan until the cluster converges or an invariant is violated. A panic counts as a
 /// violation.
-pub fn run(plan: &Plan, tell: Tell) -> Outcome {
+pub fn run(plan: &Plan, trace_level: TraceLevel) -> Outcome {
     let mut world = World::new(plan.clone());
-    world.trace.on = tell != Tell::Nothing;
-    world.trace.verbose = tell == Tell::Everything;
-    let ended = catch_unwind(AssertUnwindSafe(|| world.run()));
-    if let Err(panic) = ended {
-        let text = panic.downcast_ref::<String>().cloned();
-        let text = text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or_default();
-        world.violate("panic", || text);
+    world.trace.enabled = trace_level != TraceLevel::Off;
+    world.trace.verbose = trace_level == TraceLevel::Verbose;
+    let result = catch_unwind(AssertUnwindSafe(|| world.run()));
+    if let Err(panic) = result {
+        let message = panic.downcast_ref::<String>().cloned();
+        let message = message.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or_default();
+        world.report_violation("panic", || message);
     }
-    let violation = world.violation.take().map(|v| Broken { law: v.id.to_owned(), at_us: v.at, text: v.text });
+    let violation = world.violation.take().map(|v| ViolationReport {
+        invariant: v.invariant.to_owned(),
+        at_us: v.at,
+        message: v.message,
+    });
     let secs = world.now / 1_000_000;
     Outcome {
         violation,
         hash: world.hash.0,
         events: world.events,
         node_secs: secs * world.nodes.len() as u64,
-        settle_secs: world.settled.map_or(0, |at| at / 1_000_000).saturating_sub(plan.secs),
-        pending: std::mem::take(&mut world.check.pending),
-        requests: world.clients.answered,
+        convergence_secs: world.converged_at.map_or(0, |at| at / 1_000_000).saturating_sub(plan.secs),
+        recovery_secs: std::mem::take(&mut world.check.recovery_secs),
+        requests: world.clients.served,
         failed_requests: world.clients.failed,
         messages: world.net.sent,
         bytes: world.net.bytes,
-        trace: if world.trace.on { world.trace.render(world.nodes.len()) } else { String::new() },
-        probes: std::mem::take(&mut world.probes),
-        story: std::mem::take(&mut world.trace),
+        trace_text: if world.trace.enabled { world.trace.render(world.nodes.len()) } else { String::new() },
+        coverage: std::mem::take(&mut world.coverage),
+        trace: std::mem::take(&mut world.trace),
     }
 }

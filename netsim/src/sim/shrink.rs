@@ -5,11 +5,11 @@
 //! removed.
 
 use super::plan::Plan;
-use super::run::{Tell, run};
+use super::run::{TraceLevel, run};
 
 /// Returns the smallest plan found that violates `invariant`, and the number of runs used. Uses at
 /// most `budget` runs, and calls `on_progress` with each smaller plan.
-pub fn shrink(plan: &Plan, law: &str, mut budget: usize, tell: &mut dyn FnMut(&Plan)) -> (Plan, usize) {
+pub fn shrink(plan: &Plan, invariant: &str, mut budget: usize, on_progress: &mut dyn FnMut(&Plan)) -> (Plan, usize) {
     let mut best = plan.clone();
     let mut runs = 0;
     let mut fails = |candidate: &Plan, budget: &mut usize| {
@@ -18,7 +18,7 @@ pub fn shrink(plan: &Plan, law: &str, mut budget: usize, tell: &mut dyn FnMut(&P
         }
         *budget -= 1;
         runs += 1;
-        run(candidate, Tell::Nothing).violation.is_some_and(|v| v.law == law)
+        run(candidate, TraceLevel::Off).violation.is_some_and(|v| v.invariant == invariant)
     };
     loop {
         let before = best.clone();
@@ -30,7 +30,7 @@ pub fn shrink(plan: &Plan, law: &str, mut budget: usize, tell: &mut dyn FnMut(&P
                     let candidate = part.without(&best, at, chunk);
                     if fails(&candidate, &mut budget) {
                         best = candidate;
-                        tell(&best);
+                        on_progress(&best);
                     } else {
                         at += chunk;
                     }
@@ -44,7 +44,7 @@ pub fn shrink(plan: &Plan, law: &str, mut budget: usize, tell: &mut dyn FnMut(&P
         simplify(&mut best, |candidate| {
             let fails = fails(candidate, &mut budget);
             if fails {
-                tell(candidate);
+                on_progress(candidate);
             }
             fails
         });
@@ -81,7 +81,7 @@ impl Part {
 
 /// Applies each simplification in turn, and keeps those with which the plan still fails.
 fn simplify(best: &mut Plan, mut still_fails: impl FnMut(&Plan) -> bool) {
-    for change in SIMPLER {
+    for change in SIMPLIFICATIONS {
         let mut candidate = best.clone();
         change(&mut candidate);
         if candidate != *best && still_fails(&candidate) {
@@ -90,24 +90,24 @@ fn simplify(best: &mut Plan, mut still_fails: impl FnMut(&Plan) -> bool) {
     }
 }
 
-const SIMPLER: [fn(&mut Plan); 12] = [
-    |p| p.secs = p.secs.min(last_secs(p)),
+const SIMPLIFICATIONS: [fn(&mut Plan); 12] = [
+    |p| p.secs = p.secs.min(needed_secs(p)),
     |p| p.secs = (p.secs / 2).max(1),
     |p| p.nodes = (p.nodes - 1).max(1),
-    |p| p.weather.loss_permille = 0,
-    |p| p.weather.double_permille = 0,
-    |p| p.weather.wall_off_ms = 0,
-    |p| p.weather.drift_ppm = 0,
-    |p| p.weather.leave_dead = false,
-    |p| p.weather.client_every_ms = 0,
-    |p| p.weather.jitter_us = 200,
-    |p| p.weather.disk_us = 300,
-    |p| p.weather.engine_us = 10_000,
+    |p| p.conditions.loss_permille = 0,
+    |p| p.conditions.duplicate_permille = 0,
+    |p| p.conditions.wall_offset_ms = 0,
+    |p| p.conditions.drift_ppm = 0,
+    |p| p.conditions.keep_nodes_down = false,
+    |p| p.conditions.client_interval_ms = 0,
+    |p| p.conditions.jitter_us = 200,
+    |p| p.conditions.disk_latency_us = 300,
+    |p| p.conditions.engine_latency_us = 10_000,
 ];
 
 /// Returns a time five seconds after the last planned operation or fault has ended.
-fn last_secs(plan: &Plan) -> u64 {
-    let faults = plan.faults.iter().map(|f| f.at_ms + f.fault.lasts_ms());
+fn needed_secs(plan: &Plan) -> u64 {
+    let faults = plan.faults.iter().map(|f| f.at_ms + f.fault.duration_ms());
     faults.chain(plan.ops.iter().map(|o| o.at_ms)).max().unwrap_or(0) / 1_000 + 5
 }
 
@@ -118,10 +118,15 @@ mod tests {
     /// Regression test: each simplification used to start from the original plan, which undid the
     /// previous one.
     #[test]
-    fn what_was_made_simpler_stays_so() {
+    fn simplify_accumulates_all_changes() {
         let text = include_str!("../../seeds/unresponsive-voter-removal-loses-quorum.toml");
         let mut plan = Plan::parse(text).unwrap();
         simplify(&mut plan, |_| true);
-        assert!(plan.secs < 300 && plan.nodes == 4 && plan.weather.loss_permille == 0 && !plan.weather.leave_dead);
+        assert!(
+            plan.secs < 300
+                && plan.nodes == 4
+                && plan.conditions.loss_permille == 0
+                && !plan.conditions.keep_nodes_down
+        );
     }
 }

@@ -1,57 +1,58 @@
 //! Builds and edits Docker `ServiceSpec` JSON for the simulated operators.
 
-use super::plan::{Change, SpecKnobs};
-use peer_model::spec::STOP_AFTER_DISCONNECT;
+use super::plan::{Change, ServiceParams};
+use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
 use serde_json::{Value, json};
 
-const MS_NS: u64 = 1_000_000;
+const NANOS_PER_MS: u64 = 1_000_000;
 
 /// Returns the JSON spec of a service with these settings.
-pub fn spec_json(name: &str, knobs: &SpecKnobs) -> String {
-    let order = if knobs.start_first { "start-first" } else { "stop-first" };
+pub fn spec_json(name: &str, params: &ServiceParams) -> String {
+    let order = if params.start_first { "start-first" } else { "stop-first" };
     let update = json!({
-        "Parallelism": knobs.parallelism, "Order": order, "FailureAction": knobs.on_failure,
-        "Monitor": knobs.monitor_ms * MS_NS, "MaxFailureRatio": 0.0, "Delay": 0,
+        "Parallelism": params.parallelism, "Order": order, "FailureAction": params.on_failure,
+        "Monitor": params.monitor_ms * NANOS_PER_MS, "MaxFailureRatio": 0.0, "Delay": 0,
     });
     let rollback = json!({
-        "Parallelism": knobs.parallelism, "Order": order, "FailureAction": "pause",
-        "Monitor": knobs.monitor_ms * MS_NS, "MaxFailureRatio": 0.0, "Delay": 0,
+        "Parallelism": params.parallelism, "Order": order, "FailureAction": "pause",
+        "Monitor": params.monitor_ms * NANOS_PER_MS, "MaxFailureRatio": 0.0, "Delay": 0,
     });
-    let mode = match knobs.replicas {
+    let mode = match params.replicas {
         Some(replicas) => json!({"Replicated": {"Replicas": replicas}}),
         None => json!({"Global": {}}),
     };
     let mut spec = json!({
         "Name": name,
         "TaskTemplate": {
-            "ContainerSpec": {"Image": knobs.image, "StopGracePeriod": 5_000 * MS_NS},
-            "RestartPolicy": {"Condition": "any", "Delay": knobs.restart_ms * MS_NS, "MaxAttempts": 0},
+            "ContainerSpec": {"Image": params.image, "StopGracePeriod": 5_000 * NANOS_PER_MS},
+            "RestartPolicy": {"Condition": "any", "Delay": params.restart_delay_ms * NANOS_PER_MS, "MaxAttempts": 0},
             "ForceUpdate": 0,
         },
         "Mode": mode,
     });
-    if !knobs.no_policy {
+    if !params.omit_update_config {
         spec["UpdateConfig"] = update;
         spec["RollbackConfig"] = rollback;
     }
     let port = |number: u16, mode: &str| json!({"Protocol": "tcp", "TargetPort": 80, "PublishedPort": number, "PublishMode": mode});
-    let ports = [(knobs.port, "ingress"), (knobs.host_port, "host")];
+    let ports = [(params.port, "ingress"), (params.host_port, "host")];
     let ports: Vec<Value> = ports.iter().filter(|(n, _)| *n != 0).map(|(n, mode)| port(*n, mode)).collect();
     if !ports.is_empty() {
         spec["EndpointSpec"] = json!({"Mode": "vip", "Ports": ports});
     }
-    if knobs.reserve_milli_cpus != 0 {
-        spec["TaskTemplate"]["Resources"] = json!({"Reservations": {"NanoCPUs": knobs.reserve_milli_cpus * MS_NS}});
+    if params.reserve_milli_cpus != 0 {
+        spec["TaskTemplate"]["Resources"] =
+            json!({"Reservations": {"NanoCPUs": params.reserve_milli_cpus * NANOS_PER_MS}});
     }
-    if let Some(name) = &knobs.not_on {
+    if let Some(name) = &params.excluded_node {
         spec["TaskTemplate"]["Placement"] = json!({"Constraints": [format!("node.hostname!={name}")]});
     }
-    if knobs.stop_after_s != 0 {
-        spec["Labels"] = json!({STOP_AFTER_DISCONNECT: format!("{}s", knobs.stop_after_s)});
+    if params.stop_after_disconnect_s != 0 {
+        spec["Labels"] = json!({STOP_AFTER_DISCONNECT_LABEL: format!("{}s", params.stop_after_disconnect_s)});
     }
-    if knobs.health {
+    if params.health_check {
         spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] = json!({
-            "Test": ["CMD", "check"], "Interval": 1_000 * MS_NS, "Timeout": 1_000 * MS_NS, "Retries": 3,
+            "Test": ["CMD", "check"], "Interval": 1_000 * NANOS_PER_MS, "Timeout": 1_000 * NANOS_PER_MS, "Retries": 3,
         });
     }
     spec.to_string()
@@ -59,7 +60,7 @@ pub fn spec_json(name: &str, knobs: &SpecKnobs) -> String {
 
 /// Returns the spec with `change` applied. Returns `None` if the spec is not valid JSON, or if the
 /// change scales a global service.
-pub fn changed(spec_json: &str, change: &Change) -> Option<String> {
+pub fn apply_change(spec_json: &str, change: &Change) -> Option<String> {
     let mut spec: Value = serde_json::from_str(spec_json).ok()?;
     match change {
         Change::Image(image) => spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image),
@@ -80,35 +81,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_what_the_core_takes() {
-        let knobs = SpecKnobs {
+    fn generated_specs_are_accepted_by_the_parser() {
+        let params = ServiceParams {
             image: "app:1".into(),
             replicas: Some(3),
             port: 8080,
-            health: true,
+            health_check: true,
             start_first: true,
             parallelism: 2,
             on_failure: "rollback".into(),
             monitor_ms: 500,
-            restart_ms: 1_000,
+            restart_delay_ms: 1_000,
             reserve_milli_cpus: 250,
             host_port: 9_000,
-            not_on: Some("n1".into()),
-            stop_after_s: 0,
-            no_policy: false,
+            excluded_node: Some("n1".into()),
+            stop_after_disconnect_s: 0,
+            omit_update_config: false,
         };
-        let first = spec_json("web", &knobs);
+        let first = spec_json("web", &params);
         let spec = peer_model::spec::parse(&first).unwrap();
         assert_eq!(spec.update.parallelism, 2);
         for change in [Change::Image("app:2".into()), Change::Replicas(5), Change::Force] {
-            let text = changed(&first, &change).unwrap();
+            let text = apply_change(&first, &change).unwrap();
             assert_ne!(text, first);
             peer_model::spec::parse(&text).unwrap();
         }
-        let once = SpecKnobs { stop_after_s: 20, start_first: false, ..knobs.clone() };
-        let spec = peer_model::spec::parse(&spec_json("web", &once)).unwrap();
+        let at_most_once = ServiceParams { stop_after_disconnect_s: 20, start_first: false, ..params.clone() };
+        let spec = peer_model::spec::parse(&spec_json("web", &at_most_once)).unwrap();
         assert_eq!(spec.task.container.stop_after_disconnect, Some(std::time::Duration::from_secs(20)));
-        let global = SpecKnobs { replicas: None, ..knobs };
-        assert_eq!(changed(&spec_json("web", &global), &Change::Replicas(2)), None);
+        let global = ServiceParams { replicas: None, ..params };
+        assert_eq!(apply_change(&spec_json("web", &global), &Change::Replicas(2)), None);
     }
 }

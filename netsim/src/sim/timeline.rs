@@ -4,16 +4,16 @@
 //! leases (coloured by term), its containers (coloured by image), its faults and its log lines.
 //! Lines between columns are election and leave messages. Every element has a tooltip.
 
-use super::trace::{Mark, Trace};
+use super::trace::{TimelineEvent, Trace};
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 
-const LEFT: f64 = 70.0;
-const TOP: f64 = 46.0;
-const COLUMN: f64 = 190.0;
+const LEFT_MARGIN: f64 = 70.0;
+const TOP_MARGIN: f64 = 46.0;
+const COLUMN_WIDTH: f64 = 190.0;
 /// Vertical scale of the timeline.
-const SECOND: f64 = 9.0;
-const CONTAINER: f64 = 7.0;
+const PIXELS_PER_SECOND: f64 = 9.0;
+const CONTAINER_WIDTH: f64 = 7.0;
 
 const STYLE: &str = "body{margin:0;font:12px system-ui,sans-serif;background:#fff;color:#222}\
 h1{font-size:16px;margin:12px 16px 2px}p{margin:2px 16px 6px;max-width:110ch}.bad{color:#b00020;font-weight:600}\
@@ -23,11 +23,11 @@ svg text{font:11px system-ui,sans-serif}.head{position:sticky;top:0;background:#
 .here{stroke:#b00020;stroke-width:2}:is(rect,circle,line):hover{stroke:#000;opacity:1}";
 
 fn y(at: u64) -> f64 {
-    TOP + at as f64 / 1e6 * SECOND
+    TOP_MARGIN + at as f64 / 1e6 * PIXELS_PER_SECOND
 }
 
 fn x(node: usize) -> f64 {
-    LEFT + COLUMN * node as f64 + 40.0
+    LEFT_MARGIN + COLUMN_WIDTH * node as f64 + 40.0
 }
 
 fn escaped(text: &str) -> String {
@@ -35,9 +35,9 @@ fn escaped(text: &str) -> String {
 }
 
 /// Returns a stable colour for a label. Similar labels get clearly different hues.
-fn colour(of: &str, light: u32) -> String {
-    let hash = of.bytes().fold(7u32, |h, b| h.wrapping_mul(131).wrapping_add(u32::from(b)));
-    format!("hsl({} 62% {light}%)", hash.wrapping_mul(137) % 360)
+fn colour(label: &str, lightness: u32) -> String {
+    let hash = label.bytes().fold(7u32, |h, b| h.wrapping_mul(131).wrapping_add(u32::from(b)));
+    format!("hsl({} 62% {lightness}%)", hash.wrapping_mul(137) % 360)
 }
 
 struct Bar<'a> {
@@ -46,26 +46,27 @@ struct Bar<'a> {
     x: f64,
     width: f64,
     style: &'a str,
-    tip: &'a str,
+    tooltip: &'a str,
 }
 
 /// Returns the HTML page for a run. `summary` appears below the title, in red if `failed` is true.
-pub fn draw(trace: &Trace, title: &str, verdict: &str, broken: bool) -> String {
+pub fn render_html(trace: &Trace, title: &str, summary: &str, failed: bool) -> String {
     let mut page = String::new();
     // Writing to a `String` cannot fail.
-    let _ = page_of(&mut page, trace, title, verdict, broken);
+    let _ = write_page(&mut page, trace, title, summary, failed);
     page
 }
 
-fn page_of(out: &mut String, trace: &Trace, title: &str, verdict: &str, broken: bool) -> fmt::Result {
+fn write_page(out: &mut String, trace: &Trace, title: &str, summary: &str, failed: bool) -> fmt::Result {
     let end = trace.lines.iter().map(|l| l.at).chain(trace.marks.iter().map(|(at, _)| *at)).max().unwrap_or(0);
-    let of_lines = trace.lines.iter().filter_map(|l| l.node);
-    let of_marks = trace.marks.iter().filter_map(|(_, m)| if let Mark::Lives(n, _) = m { Some(*n) } else { None });
-    let nodes = of_lines.chain(of_marks).max().map_or(1, |n| n + 1);
-    let (width, height) = (LEFT + COLUMN * nodes as f64, y(end) + 30.0);
+    let nodes_in_lines = trace.lines.iter().filter_map(|l| l.node);
+    let nodes_in_marks =
+        trace.marks.iter().filter_map(|(_, m)| if let TimelineEvent::AgentRunning(n, _) = m { Some(*n) } else { None });
+    let nodes = nodes_in_lines.chain(nodes_in_marks).max().map_or(1, |n| n + 1);
+    let (width, height) = (LEFT_MARGIN + COLUMN_WIDTH * nodes as f64, y(end) + 30.0);
     write!(out, "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{}</title>", escaped(title))?;
     write!(out, "<style>{STYLE}</style><h1>{}</h1>", escaped(title))?;
-    write!(out, "<p{}>{}</p>", if broken { " class=\"bad\"" } else { "" }, escaped(verdict))?;
+    write!(out, "<p{}>{}</p>", if failed { " class=\"bad\"" } else { "" }, escaped(summary))?;
     write!(
         out,
         "<p>Time runs downwards, in seconds. Solid line: the agent is running; dashed: it is stopped. Left of the line: \
@@ -79,13 +80,13 @@ fn page_of(out: &mut String, trace: &Trace, title: &str, verdict: &str, broken: 
     write!(out, "</svg><br><svg width=\"{width}\" height=\"{height}\">")?;
     for second in (0..=end / 1_000_000).step_by(10) {
         let at = y(second * 1_000_000);
-        write!(out, "<line class=\"grid\" x1=\"{LEFT}\" x2=\"{width}\" y1=\"{at}\" y2=\"{at}\"/>")?;
+        write!(out, "<line class=\"grid\" x1=\"{LEFT_MARGIN}\" x2=\"{width}\" y1=\"{at}\" y2=\"{at}\"/>")?;
         write!(out, "<text x=\"8\" y=\"{}\">{second} s</text>", at + 4.0)?;
     }
-    faults(out, trace, width)?;
-    bars(out, trace, nodes, end)?;
+    draw_faults(out, trace, width)?;
+    draw_periods(out, trace, nodes, end)?;
     for (at, mark) in &trace.marks {
-        if let Mark::Sent { from, to, arrives, what } = mark {
+        if let TimelineEvent::Sent { from, to, arrives, label } = mark {
             write!(
                 out,
                 "<line class=\"sent\" x1=\"{}\" y1=\"{}\" x2=\"{}\" y2=\"{}\"><title>{} n{from} to n{to}, {:.3} s</title></line>",
@@ -93,12 +94,12 @@ fn page_of(out: &mut String, trace: &Trace, title: &str, verdict: &str, broken: 
                 y(*at),
                 x(*to),
                 y(*arrives),
-                what,
+                label,
                 *at as f64 / 1e6
             )?;
         }
     }
-    said(out, trace, width)?;
+    draw_log_lines(out, trace, width)?;
     write!(out, "</svg></html>")
 }
 
@@ -111,55 +112,75 @@ fn bar(out: &mut String, bar: &Bar<'_>) -> fmt::Result {
         y(bar.at),
         bar.width,
         bar.style,
-        escaped(bar.tip),
+        escaped(bar.tooltip),
         bar.at as f64 / 1e6,
         bar.until as f64 / 1e6
     )
 }
 
-fn faults(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
+fn draw_faults(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
     for (at, mark) in &trace.marks {
-        let Mark::Fault { nodes, until, what } = mark else { continue };
+        let TimelineEvent::Fault { nodes, until, label } = mark else { continue };
         if nodes.is_empty() {
-            bar(out, &Bar { at: *at, until: *until, x: LEFT, width: width - LEFT, style: "class=\"all\"", tip: what })?;
+            bar(
+                out,
+                &Bar {
+                    at: *at,
+                    until: *until,
+                    x: LEFT_MARGIN,
+                    width: width - LEFT_MARGIN,
+                    style: "class=\"all\"",
+                    tooltip: label,
+                },
+            )?;
         }
         for node in nodes {
             let x = x(*node) - 36.0;
-            bar(out, &Bar { at: *at, until: *until, x, width: COLUMN - 12.0, style: "class=\"fault\"", tip: what })?;
+            bar(
+                out,
+                &Bar {
+                    at: *at,
+                    until: *until,
+                    x,
+                    width: COLUMN_WIDTH - 12.0,
+                    style: "class=\"fault\"",
+                    tooltip: label,
+                },
+            )?;
         }
     }
     Ok(())
 }
 
 /// Draws the periods in which agents ran, leases were held and containers ran.
-fn bars(out: &mut String, trace: &Trace, nodes: usize, end: u64) -> fmt::Result {
-    let mut lives: BTreeMap<usize, (u64, bool)> = (0..nodes).map(|n| (n, (0, false))).collect();
+fn draw_periods(out: &mut String, trace: &Trace, nodes: usize, end: u64) -> fmt::Result {
+    let mut agents: BTreeMap<usize, (u64, bool)> = (0..nodes).map(|n| (n, (0, false))).collect();
     let mut leases: BTreeMap<usize, (u64, u64)> = BTreeMap::new();
     let mut running: BTreeMap<(usize, String), (u64, String, usize)> = BTreeMap::new();
-    let line = |out: &mut String, node: usize, from: u64, until: u64, lives: bool| {
-        let (class, x) = (if lives { "life" } else { "off" }, x(node));
+    let line = |out: &mut String, node: usize, from: u64, until: u64, is_running: bool| {
+        let (class, x) = (if is_running { "life" } else { "off" }, x(node));
         write!(out, "<line class=\"{class}\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"/>", y(from), y(until))
     };
     let lease = |out: &mut String, node: usize, from: u64, until: u64, term: u64| {
-        let tip = format!("n{node} holds the lease, term {term}");
+        let tooltip = format!("n{node} holds the lease, term {term}");
         let style = format!("fill=\"{}\"", colour(&format!("term {term}"), 45));
-        bar(out, &Bar { at: from, until, x: x(node) - 16.0, width: 10.0, style: &style, tip: &tip })
+        bar(out, &Bar { at: from, until, x: x(node) - 16.0, width: 10.0, style: &style, tooltip: &tooltip })
     };
     let container =
         |out: &mut String, node: usize, name: &str, until: u64, (from, image, row): (u64, String, usize)| {
-            let tip = format!("{name}: {image}");
+            let tooltip = format!("{name}: {image}");
             let style = format!("fill=\"{}\"", colour(&image, 62));
-            let x = x(node) + 10.0 + row as f64 * CONTAINER;
-            bar(out, &Bar { at: from, until, x, width: CONTAINER - 1.5, style: &style, tip: &tip })
+            let x = x(node) + 10.0 + row as f64 * CONTAINER_WIDTH;
+            bar(out, &Bar { at: from, until, x, width: CONTAINER_WIDTH - 1.5, style: &style, tooltip: &tooltip })
         };
     for (at, mark) in &trace.marks {
         match mark {
-            Mark::Lives(node, on) => {
-                if let Some((from, was)) = lives.insert(*node, (*at, *on)) {
-                    line(out, *node, from, *at, was)?;
+            TimelineEvent::AgentRunning(node, is_running) => {
+                if let Some((from, was_running)) = agents.insert(*node, (*at, *is_running)) {
+                    line(out, *node, from, *at, was_running)?;
                 }
             }
-            Mark::Holds(node, term) => {
+            TimelineEvent::Lease(node, term) => {
                 if let Some((from, term)) = leases.remove(node) {
                     lease(out, *node, from, *at, term)?;
                 }
@@ -167,23 +188,23 @@ fn bars(out: &mut String, trace: &Trace, nodes: usize, end: u64) -> fmt::Result 
                     leases.insert(*node, (*at, *term));
                 }
             }
-            Mark::Runs { node, task, image, on } => {
+            TimelineEvent::Container { node, task, image, running: is_running } => {
                 let key = (*node, task.clone());
                 if let Some(began) = running.remove(&key) {
                     container(out, *node, task, *at, began)?;
                 }
-                if *on {
+                if *is_running {
                     let taken: Vec<usize> =
                         running.iter().filter(|((n, _), _)| n == node).map(|(_, (_, _, row))| *row).collect();
                     let row = (0..).find(|row| !taken.contains(row)).unwrap_or(0);
                     running.insert(key, (*at, image.clone(), row));
                 }
             }
-            Mark::Sent { .. } | Mark::Fault { .. } => {}
+            TimelineEvent::Sent { .. } | TimelineEvent::Fault { .. } => {}
         }
     }
-    for (node, (from, on)) in lives {
-        line(out, node, from, end, on)?;
+    for (node, (from, is_running)) in agents {
+        line(out, node, from, end, is_running)?;
     }
     for (node, (from, term)) in leases {
         lease(out, node, from, end, term)?;
@@ -194,7 +215,7 @@ fn bars(out: &mut String, trace: &Trace, nodes: usize, end: u64) -> fmt::Result 
     Ok(())
 }
 
-fn said(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
+fn draw_log_lines(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
     for line in &trace.lines {
         let (at, secs, text) = (y(line.at), line.at as f64 / 1e6, escaped(&line.text));
         match line.node {
@@ -211,9 +232,9 @@ fn said(out: &mut String, trace: &Trace, width: f64) -> fmt::Result {
                 let short: String = line.text.chars().take(110).collect();
                 write!(
                     out,
-                    "<line class=\"{class}\" x1=\"{LEFT}\" x2=\"{width}\" y1=\"{at}\" y2=\"{at}\"><title>{secs:.3} s {text}</title></line>\
+                    "<line class=\"{class}\" x1=\"{LEFT_MARGIN}\" x2=\"{width}\" y1=\"{at}\" y2=\"{at}\"><title>{secs:.3} s {text}</title></line>\
                      <text x=\"{}\" y=\"{}\">{}</text>",
-                    LEFT + 4.0,
+                    LEFT_MARGIN + 4.0,
                     at - 4.0,
                     escaped(&short)
                 )?;

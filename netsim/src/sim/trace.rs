@@ -16,13 +16,13 @@ pub struct Line {
 /// A structured event for the timeline. Nodes are given by index, and times are true time in
 /// microseconds.
 #[derive(Debug, Clone)]
-pub enum Mark {
+pub enum TimelineEvent {
     /// A node's agent started (`true`) or stopped (`false`).
-    Lives(usize, bool),
+    AgentRunning(usize, bool),
     /// A node acquired the lease in this term, or lost it (`None`).
-    Holds(usize, Option<u64>),
+    Lease(usize, Option<u64>),
     /// A container started or exited.
-    Runs {
+    Container {
         /// The container's node.
         node: usize,
         /// The container's name, which identifies its task.
@@ -30,7 +30,7 @@ pub enum Mark {
         /// The container's image.
         image: String,
         /// True if it started, false if it exited.
-        on: bool,
+        running: bool,
     },
     /// A node sent a message.
     Sent {
@@ -41,7 +41,7 @@ pub enum Mark {
         /// The arrival time.
         arrives: u64,
         /// The kind of message.
-        what: &'static str,
+        label: &'static str,
     },
     /// A fault started.
     Fault {
@@ -50,7 +50,7 @@ pub enum Mark {
         /// The end time.
         until: u64,
         /// Description of the fault.
-        what: String,
+        label: String,
     },
 }
 
@@ -58,34 +58,34 @@ pub enum Mark {
 #[derive(Debug, Default, Clone)]
 pub struct Trace {
     /// Whether events are recorded.
-    pub on: bool,
+    pub enabled: bool,
     /// Whether record writes and failed client requests are recorded too.
     pub verbose: bool,
     /// The log lines in time order.
     pub lines: Vec<Line>,
     /// The timeline events, each with its true time.
-    pub marks: Vec<(u64, Mark)>,
+    pub marks: Vec<(u64, TimelineEvent)>,
 }
 
 impl Trace {
     /// Adds a log line if the trace is enabled.
-    pub fn say(&mut self, at: u64, node: Option<usize>, text: impl FnOnce() -> String) {
-        if self.on {
+    pub fn log(&mut self, at: u64, node: Option<usize>, text: impl FnOnce() -> String) {
+        if self.enabled {
             self.lines.push(Line { at, node, text: text() });
         }
     }
 
     /// Adds a timeline event if the trace is enabled.
-    pub fn mark(&mut self, at: u64, mark: impl FnOnce() -> Mark) {
-        if self.on {
+    pub fn mark(&mut self, at: u64, mark: impl FnOnce() -> TimelineEvent) {
+        if self.enabled {
             self.marks.push((at, mark()));
         }
     }
 
     /// Adds a log line if the trace is verbose.
-    pub fn say_more(&mut self, at: u64, node: Option<usize>, text: impl FnOnce() -> String) {
+    pub fn log_verbose(&mut self, at: u64, node: Option<usize>, text: impl FnOnce() -> String) {
         if self.verbose {
-            self.say(at, node, text);
+            self.log(at, node, text);
         }
     }
 
@@ -96,9 +96,9 @@ impl Trace {
         for line in &self.lines {
             let column = line.node.map_or(0, |n| n + 1);
             let marks: String = (0..=nodes).map(|c| if c == column { '*' } else { '.' }).collect();
-            let who = line.node.map_or("    ".to_owned(), |n| format!("n{n:<3}"));
+            let node_label = line.node.map_or("    ".to_owned(), |n| format!("n{n:<3}"));
             // Writing to a `String` cannot fail.
-            let _ = writeln!(out, "{:>11.6} {marks} {who} {}", line.at as f64 / 1e6, line.text);
+            let _ = writeln!(out, "{:>11.6} {marks} {node_label} {}", line.at as f64 / 1e6, line.text);
         }
         out
     }

@@ -3,7 +3,7 @@
 
 use super::plan::Op;
 use super::spec;
-use super::world::{Ev, MS, World};
+use super::world::{MS, SimEvent, World};
 use peer_core::io::{Event, Reply, Request, RequestId};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::{Availability, Liveness};
@@ -11,62 +11,62 @@ use peer_model::record::Key;
 
 /// An operator request that has no reply yet.
 #[derive(Debug, Clone)]
-pub struct Asked {
+pub struct PendingRequest {
     /// Index of the node that received the request.
     pub node: usize,
     /// Index of the operation in the plan.
     pub op: usize,
     /// True time at which the request was sent.
-    pub at: u64,
+    pub sent_at: u64,
     /// The key that the request writes.
     pub key: Key,
 }
 
 impl World {
-    pub(super) fn operate(&mut self, number: usize) {
-        if self.healed {
+    pub(super) fn run_operation(&mut self, op_index: usize) {
+        if self.faults_ended {
             return;
         }
-        let planned = self.plan.ops[number].clone();
+        let planned = self.plan.ops[op_index].clone();
         if planned.op == Op::Join {
-            return self.join(number);
+            return self.join(op_index);
         }
-        let Some(node) = self.answering(planned.node) else { return };
-        let Some((request, key)) = self.request(node, &planned.op) else {
-            self.trace.say(self.now, Some(node), || format!("operator: nothing to do for {:?}", planned.op));
+        let Some(node) = self.first_responsive_node(planned.node) else { return };
+        let Some((request, key)) = self.build_request(node, &planned.op) else {
+            self.trace.log(self.now, Some(node), || format!("operator: nothing to do for {:?}", planned.op));
             return;
         };
         if matches!(planned.op, Op::RemoveNode { .. }) {
-            if self.may_not_know_of_a_lost_voter(node) {
-                self.trace.say(self.now, Some(node), || {
+            if self.is_removal_unsafe(node) {
+                self.trace.log(self.now, Some(node), || {
                     format!("operator: skips {:?}, because it could lose the quorum", planned.op)
                 });
                 return;
             }
             // Removing a node loses its replicas, so it counts as a fault.
-            self.disturb(0);
+            self.mark_disturbed(0);
         }
-        if let Some(after) = planned.again_ms {
-            self.repeats.insert(number, (request.clone(), key.clone()));
-            self.push_in(after * MS, Ev::Again(number));
+        if let Some(after) = planned.retry_after_ms {
+            self.retries.insert(op_index, (request.clone(), key.clone()));
+            self.schedule_in(after * MS, SimEvent::RetryOp(op_index));
         }
-        self.trace.say(self.now, Some(node), || format!("operator: {:?}", planned.op));
-        self.ask(node, number, request, key);
+        self.trace.log(self.now, Some(node), || format!("operator: {:?}", planned.op));
+        self.submit_request(node, op_index, request, key);
     }
 
     /// Sends the same request again, to another node if possible.
-    pub(super) fn operate_again(&mut self, number: usize) {
-        let Some((request, key)) = self.repeats.remove(&number).filter(|_| !self.healed) else { return };
-        let Some(node) = self.answering(self.plan.ops[number].node + 1) else { return };
+    pub(super) fn retry_operation(&mut self, op_index: usize) {
+        let Some((request, key)) = self.retries.remove(&op_index).filter(|_| !self.faults_ended) else { return };
+        let Some(node) = self.first_responsive_node(self.plan.ops[op_index].node + 1) else { return };
         if matches!(request, Request::RemoveNode { .. }) {
-            if self.may_not_know_of_a_lost_voter(node) {
+            if self.is_removal_unsafe(node) {
                 return;
             }
-            self.disturb(0);
+            self.mark_disturbed(0);
         }
-        self.probes.hit("an operator retried a request");
-        self.trace.say(self.now, Some(node), || format!("operator: retries op {number}"));
-        self.ask(node, number, request, key);
+        self.coverage.hit("an operator retried a request");
+        self.trace.log(self.now, Some(node), || format!("operator: retries op {op_index}"));
+        self.submit_request(node, op_index, request, key);
     }
 
     /// Returns whether a node removal through `node` could lose the quorum without `node` detecting
@@ -82,54 +82,55 @@ impl World {
     ///   immediately, so it can no longer vote (seed 31185, profile storm, 600 s, two voters).
     /// - A node's writes are rejected because its clock was days ahead, so that node is about to be
     ///   lost too.
-    fn may_not_know_of_a_lost_voter(&self, node: usize) -> bool {
+    fn is_removal_unsafe(&self, node: usize) -> bool {
         let Some(core) = self.nodes[node].core.as_ref() else { return false };
-        let seems_there = |id: &NodeId| core.life(*id).is_some_and(|(_, liveness)| liveness <= Liveness::Suspect);
-        let is_behind = self.live().any(|(_, other)| other.electorate().id > core.electorate().id);
-        let is_another_due = self.nodes.iter().any(|node| node.is_refused);
+        let appears_up =
+            |id: &NodeId| core.member_generation(*id).is_some_and(|(_, liveness)| liveness <= Liveness::Suspect);
+        let is_behind = self.running_cores().any(|(_, other)| other.voter_set().id > core.voter_set().id);
+        let replacement_due = self.nodes.iter().any(|node| node.writes_rejected);
         is_behind
-            || is_another_due
-            || self.replaced.iter().any(|id| core.electorate().voters.contains(id) && seems_there(id))
+            || replacement_due
+            || self.replaced.iter().any(|id| core.voter_set().voters.contains(id) && appears_up(id))
     }
 
-    fn ask(&mut self, node: usize, op: usize, request: Request, key: Key) {
+    fn submit_request(&mut self, node: usize, op: usize, request: Request, key: Key) {
         self.next_request += 1;
         let id = RequestId(self.next_request);
-        self.asked.insert(id, Asked { node, op, at: self.now, key });
-        self.feed(node, Event::Request { id, request });
+        self.pending_requests.insert(id, PendingRequest { node, op, sent_at: self.now, key });
+        self.dispatch(node, Event::Request { id, request });
     }
 
     /// Returns the first node that can respond to a client, starting at index `from` and wrapping
     /// around.
-    pub(super) fn answering(&self, from: usize) -> Option<usize> {
+    pub(super) fn first_responsive_node(&self, from: usize) -> Option<usize> {
         let count = self.nodes.len();
         let reachable = |n: &usize| {
             let node = &self.nodes[*n];
-            node.core.is_some() && node.paused_until <= self.now && node.back_at.is_none()
+            node.core.is_some() && node.paused_until <= self.now && node.restart_at.is_none()
         };
         (0..count).map(|n| (from + n) % count).find(reachable)
     }
 
     /// Starts the next node that was not part of the initial cluster.
-    fn join(&mut self, number: usize) {
+    fn join(&mut self, op_index: usize) {
         let earlier = self
             .plan
             .ops
             .iter()
             .enumerate()
-            .filter(|(n, o)| o.op == Op::Join && (o.at_ms, *n) < (self.plan.ops[number].at_ms, number));
+            .filter(|(n, o)| o.op == Op::Join && (o.at_ms, *n) < (self.plan.ops[op_index].at_ms, op_index));
         let node = self.plan.nodes + earlier.count();
-        self.trace.say(self.now, Some(node), || "joins".to_owned());
-        self.probes.hit("a node joined a running cluster");
+        self.trace.log(self.now, Some(node), || "joins".to_owned());
+        self.coverage.hit("a node joined a running cluster");
         self.nodes[node].gone = false;
         self.start_soon(node);
     }
 
     /// Builds the request for an operation from the node's current state, and returns it with the
     /// key that it writes. Returns `None` if the operation does not apply.
-    fn request(&self, node: usize, op: &Op) -> Option<(Request, Key)> {
+    fn build_request(&self, node: usize, op: &Op) -> Option<(Request, Key)> {
         let core = self.nodes[node].core.as_ref()?;
-        let id = |name: &str| ServiceId::of_name(self.cluster, name);
+        let id = |name: &str| ServiceId::from_name(self.cluster, name);
         let target = |n: usize| self.nodes.get(n).map(|node| node.id);
         Some(match op {
             Op::Create { service, spec } => {
@@ -138,7 +139,7 @@ impl World {
             }
             Op::Update { service, change } => {
                 let view = core.service(id(service))?;
-                let spec_json = spec::changed(&view.spec_json, change)?;
+                let spec_json = spec::apply_change(&view.spec_json, change)?;
                 let version = Some(view.index);
                 let id = id(service);
                 (Request::UpdateService { id, version, spec_json, auth: None }, Key::Service(id))
@@ -155,39 +156,39 @@ impl World {
                 let id = target(*n)?;
                 let availability: Availability = to.parse().ok()?;
                 let request = Request::UpdateNode { id, version: None, availability: Some(availability), labels: None };
-                (request, Key::NodePolicy(id))
+                (request, Key::NodeSpec(id))
             }
             Op::Join => return None,
             Op::RemoveNode { target: n } => {
                 let id = target(*n)?;
-                (Request::RemoveNode { id, force: true }, Key::NodePolicy(id))
+                (Request::RemoveNode { id, force: true }, Key::NodeSpec(id))
             }
         })
     }
 
-    pub(super) fn answered(&mut self, node: usize, id: RequestId, reply: Reply) {
-        self.check_answered(node, id);
-        let Some(asked) = self.asked.remove(&id) else { return };
+    pub(super) fn handle_reply(&mut self, node: usize, id: RequestId, reply: Reply) {
+        self.check_single_reply(node, id);
+        let Some(request) = self.pending_requests.remove(&id) else { return };
         match reply {
             Ok(accepted) => {
                 let pending = accepted.warnings.iter().any(|w| w.starts_with("pending"));
-                self.trace.say(self.now, Some(node), || {
-                    format!("op {} accepted, warnings: {:?}", asked.op, accepted.warnings)
+                self.trace.log(self.now, Some(node), || {
+                    format!("op {} accepted, warnings: {:?}", request.op, accepted.warnings)
                 });
                 if pending {
-                    self.probes.hit("a write was accepted as pending");
-                    self.kept(node, asked.key, accepted.index);
+                    self.coverage.hit("a write was accepted as pending");
+                    self.check_pending_write(node, request.key, accepted.index);
                 } else {
-                    if self.nodes[node].refused_at > asked.at {
-                        self.probes.hit("a write was acknowledged after a full disk had failed it");
+                    if self.nodes[node].write_failed_at > request.sent_at {
+                        self.coverage.hit("a write was acknowledged after a full disk had failed it");
                     }
-                    self.promised(node, asked.key, accepted.index);
+                    self.check_committed_write(node, request.key, accepted.index);
                 }
             }
-            Err(refused) => {
-                self.probes.hit("a write was rejected");
-                let text = refused.to_string();
-                self.trace.say(self.now, Some(node), || format!("op {} rejected: {text}", asked.op));
+            Err(error) => {
+                self.coverage.hit("a write was rejected");
+                let text = error.to_string();
+                self.trace.log(self.now, Some(node), || format!("op {} rejected: {text}", request.op));
             }
         }
     }

@@ -8,13 +8,13 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-pub const PATIENCE: Duration = Duration::from_secs(90);
+pub const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Returns `PEER_BIN`, or the `peer` binary of this build, which is two levels above the test
 /// binary.
 pub fn peer_binary() -> PathBuf {
-    if let Some(named) = std::env::var_os("PEER_BIN") {
-        return named.into();
+    if let Some(path) = std::env::var_os("PEER_BIN") {
+        return path.into();
     }
     let test = std::env::current_exe().unwrap();
     test.ancestors().nth(2).unwrap().join("peer")
@@ -22,17 +22,17 @@ pub fn peer_binary() -> PathBuf {
 
 pub struct Cluster {
     pub lab: Lab,
-    before: String,
+    resources_before: String,
 }
 
 /// One task, as shown by `service ps`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Row {
+pub struct TaskRow {
     pub name: String,
     /// The image's tag.
     pub tag: String,
     pub node: String,
-    pub wanted: String,
+    pub desired_state: String,
     pub state: String,
     pub error: String,
 }
@@ -45,19 +45,20 @@ impl Cluster {
 
     /// Like `up`, with the given data plane for the mesh.
     pub fn up_with_mesh(nodes: usize, mesh: &str) -> Option<Self> {
-        Self::bring_up(nodes, |config| Lab::up_on(config, mesh))
+        Self::bring_up(nodes, |config| Lab::up_with_mesh(config, mesh))
     }
 
     fn bring_up(nodes: usize, up: impl FnOnce(LabConfig) -> anyhow::Result<Lab>) -> Option<Self> {
         let peer = peer_binary();
-        let missing = Lab::missing().or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
-        if let Some(why) = missing {
-            eprintln!("SKIPPED: the tests on real engines did not run: {why}");
+        let missing = Lab::missing_prerequisite()
+            .or_else(|| (!peer.exists()).then(|| format!("{} is not built", peer.display())));
+        if let Some(reason) = missing {
+            eprintln!("SKIPPED: the tests on real engines did not run: {reason}");
             return None;
         }
         let dir = PathBuf::from(format!("/tmp/pl{}", std::process::id()));
-        let before = clean_host_resources();
-        let cluster = Self { before, lab: up(LabConfig { nodes, dir, peer: Some(peer) }).unwrap() };
+        let resources_before = clean_host_resources();
+        let cluster = Self { resources_before, lab: up(LabConfig { nodes, dir, peer: Some(peer) }).unwrap() };
         cluster.wait_ready(1, nodes);
         Some(cluster)
     }
@@ -70,14 +71,14 @@ impl Cluster {
         self.lab.peer(node, args).unwrap()
     }
 
-    pub fn create(&self, node: usize, name: &str, port: u16, more: &[&str]) -> String {
+    pub fn create(&self, node: usize, name: &str, port: u16, extra_args: &[&str]) -> String {
         let publish = format!("{port}:5000");
         let create = ["service", "create", "-q", "--name", name, "--publish", &publish, "--update-monitor", "500ms"];
-        self.peer(node, &[&create[..], &["--restart-delay", "500ms"], more, &[&image("1")]].concat())
+        self.peer(node, &[&create[..], &["--restart-delay", "500ms"], extra_args, &[&image("1")]].concat())
     }
 
     /// Returns all tasks of a service as seen by `node`, including finished ones.
-    pub fn tasks(&self, node: usize, service: &str) -> Vec<Row> {
+    pub fn tasks(&self, node: usize, service: &str) -> Vec<TaskRow> {
         let format = "{{.Name}}\t{{.Image}}\t{{.Node}}\t{{.DesiredState}}\t{{.CurrentState}}\t{{.Error}}";
         let Ok(table) = self.lab.peer_ok(node, &["service", "ps", "--no-trunc", "--format", format, service]) else {
             return Vec::new();
@@ -85,35 +86,35 @@ impl Cluster {
         let row = |line: &str| {
             let mut fields = line.split('\t').map(str::to_owned);
             let mut next = || fields.next().unwrap_or_default();
-            let (name, image, node, wanted, state, error) = (next(), next(), next(), next(), next(), next());
+            let (name, image, node, desired_state, state, error) = (next(), next(), next(), next(), next(), next());
             let tag = image.split('@').next().and_then(|i| i.rsplit(':').next()).unwrap_or_default().to_owned();
             let state = state.split(' ').next().unwrap_or_default().to_owned();
-            Row { name, tag, node, wanted, state, error }
+            TaskRow { name, tag, node, desired_state, state, error }
         };
         table.lines().map(row).collect()
     }
 
     /// Returns the tasks whose desired and actual states are both running.
-    pub fn running(&self, node: usize, service: &str) -> Vec<Row> {
+    pub fn running(&self, node: usize, service: &str) -> Vec<TaskRow> {
         let mut rows = self.tasks(node, service);
-        rows.retain(|row| row.wanted == "Running" && row.state == "Running");
+        rows.retain(|row| row.desired_state == "Running" && row.state == "Running");
         rows
     }
 
     /// Waits until `condition` holds. On timeout, panics with the cluster state as seen by `node`.
-    pub fn wait_until(&self, node: usize, what: &str, is_so: impl FnMut() -> bool) {
-        if let Err(error) = wait_until(what, PATIENCE, is_so) {
+    pub fn wait_until(&self, node: usize, description: &str, condition: impl FnMut() -> bool) {
+        if let Err(error) = wait_until(description, TIMEOUT, condition) {
             let tables =
                 [["node", "ls"].as_slice(), &["service", "ls"], &["status"]].map(|args| self.try_peer(node, args));
             let services = self.try_peer(node, &["service", "ls", "-q"]);
             let services = String::from_utf8_lossy(&services.stdout).into_owned();
             let tasks = services.lines().map(|s| self.try_peer(node, &["service", "ps", "--no-trunc", s]));
-            let said: Vec<String> = tables
+            let outputs: Vec<String> = tables
                 .into_iter()
                 .chain(tasks)
                 .map(|o| format!("{}{}", String::from_utf8_lossy(&o.stdout), String::from_utf8_lossy(&o.stderr)))
                 .collect();
-            panic!("{error}\n{}", said.join("\n"));
+            panic!("{error}\n{}", outputs.join("\n"));
         }
     }
 
@@ -137,8 +138,8 @@ impl Cluster {
     pub fn wait_running(&self, node: usize, service: &str, tag: &str, replicas: usize) {
         self.wait_until(node, &format!("{replicas} replicas of {service} run greeter:{tag}"), || {
             let rows = self.running(node, service);
-            let wanted = self.tasks(node, service).iter().filter(|r| r.wanted == "Running").count();
-            rows.len() == replicas && wanted == replicas && rows.iter().all(|row| row.tag == tag)
+            let desired = self.tasks(node, service).iter().filter(|r| r.desired_state == "Running").count();
+            rows.len() == replicas && desired == replicas && rows.iter().all(|row| row.tag == tag)
         });
     }
 
@@ -153,14 +154,14 @@ impl Cluster {
     /// Requests the port from outside the cluster and returns the body. Retries, because a new
     /// service may not have reached the node yet.
     pub fn wait_response(&self, node: usize, port: u16) -> String {
-        let mut answer = String::new();
+        let mut response = String::new();
         self.wait_until(node, &format!("node {node} responds on port {port}"), || {
             let url = format!("http://{}:{port}/", address(node));
             let output = Command::new("curl").args(["-s", "-S", "-m", "5", &url]).output().unwrap();
-            answer = String::from_utf8_lossy(&output.stdout).into_owned();
+            response = String::from_utf8_lossy(&output.stdout).into_owned();
             output.status.success()
         });
-        answer
+        response
     }
 
     /// Returns the ids of a service's running containers on `node`.
@@ -182,15 +183,15 @@ impl Cluster {
     /// Tears down the lab and checks that it left nothing behind.
     pub fn tear_down(mut self) {
         self.lab.down().unwrap();
-        assert_eq!(host_resources(), self.before, "the lab left resources behind");
+        assert_eq!(host_resources(), self.resources_before, "the lab left resources behind");
     }
 }
 
 /// Waits until no lab exists, then returns [`host_resources`]. If the runner killed an earlier
 /// test, its watchdog may still be tearing down that lab.
 pub fn clean_host_resources() -> String {
-    wait_until("no other lab is up", PATIENCE, || {
-        Lab::bury_the_dead().unwrap();
+    wait_until("no other lab is up", TIMEOUT, || {
+        Lab::remove_orphaned_labs().unwrap();
         !host_resources().contains("peerlab")
     })
     .unwrap();
@@ -200,7 +201,7 @@ pub fn clean_host_resources() -> String {
 /// Lists the host resources that any lab could create: processes, mounts, namespaces, links,
 /// cgroups, firewall rules and directories.
 pub fn host_resources() -> String {
-    let looks = [
+    let commands = [
         "pgrep -a 'tini|dockerd|containerd|docker-regist' | cut -d' ' -f2- | grep -v defunct | sort",
         "grep -E 'peerlab|/tmp/(pl|li)[0-9]' /proc/self/mounts",
         "ip netns list",
@@ -210,7 +211,7 @@ pub fn host_resources() -> String {
         "ls -d /tmp/pl[0-9]* /tmp/li[0-9]* 2>/dev/null",
     ];
     let path = format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap());
-    let output = Command::new("bash").args(["-c", &looks.join("; ")]).env("PATH", path).output().unwrap();
+    let output = Command::new("bash").args(["-c", &commands.join("; ")]).env("PATH", path).output().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 

@@ -4,14 +4,14 @@
 //! start can therefore repeat the first start in full. The file is removed once the state is
 //! durable, so a state file that goes missing later is never mistaken for a first start.
 
-use super::{AgentConfig, Join, StartError};
+use super::{AgentConfig, JoinTarget, StartError};
 use anyhow::{Context, bail};
 use peer_core::io::FirstBoot;
-use peer_identity::data_dir::{ADDR as ADDR_FILE, FIRST as BOOTSTRAP_FILE};
+use peer_identity::data_dir::{ADDR as ADDR_FILE, BOOTSTRAP as BOOTSTRAP_FILE};
 use peer_identity::{DataDir, Identity, Token, random};
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::node::{Availability, NodePolicy};
-use peer_model::time::Wall;
+use peer_model::node::{Availability, NodeSpec};
+use peer_model::time::WallTime;
 use peer_model::wire::codec;
 use peer_model::wire::message::MemberEntry;
 use peer_transport::{DEFAULT_PORT, JoinError};
@@ -21,27 +21,31 @@ use std::path::Path;
 use std::time::Duration;
 
 /// The identity and address that an agent starts with.
-pub(super) struct Start {
+pub(super) struct Bootstrap {
     /// The loaded or newly created identity.
     pub identity: Identity,
     /// The address advertised to other nodes.
     pub addr: SocketAddr,
     /// The core's initial data, if the identity is new.
-    pub first: Option<FirstBoot>,
+    pub first_boot: Option<FirstBoot>,
     /// Whether the identity was created by this start.
     pub first_start: bool,
 }
 
 /// Contents of the bootstrap file.
 #[derive(Serialize, Deserialize)]
-struct First {
+struct BootstrapFile {
     members: Option<Vec<MemberEntry>>,
     join_secret: String,
 }
 
 /// Loads the identity from `dir`. If there is none, joins or creates a cluster and saves the new
 /// identity.
-pub(super) async fn identity(dir: &DataDir, config: &AgentConfig, now: Wall) -> anyhow::Result<Start> {
+pub(super) async fn load_or_create_identity(
+    dir: &DataDir,
+    config: &AgentConfig,
+    now: WallTime,
+) -> anyhow::Result<Bootstrap> {
     if let Some(identity) = dir.load()? {
         check_cluster(dir, &identity, config)?;
         // Leave a not-yet-valid certificate to the running agent: right after a boot, the local
@@ -51,17 +55,17 @@ pub(super) async fn identity(dir: &DataDir, config: &AgentConfig, now: Wall) -> 
             None
         });
         let identity = renewed.unwrap_or(identity);
-        let addr = address(dir, config, None).await?;
-        return Ok(Start { identity, addr, first: None, first_start: false });
+        let addr = advertised_address(dir, config, None).await?;
+        return Ok(Bootstrap { identity, addr, first_boot: None, first_start: false });
     }
-    let (identity, first, seen) = match &config.join {
+    let (identity, bootstrap_file, observed_ip) = match &config.join {
         Some(join) => join_cluster(join, config, now).await?,
-        None => (Identity::found(now)?, First { members: None, join_secret: random::secret()? }, None),
+        None => (Identity::new_cluster(now)?, BootstrapFile { members: None, join_secret: random::secret()? }, None),
     };
-    let addr = address(dir, config, seen).await?;
-    dir.write_private(BOOTSTRAP_FILE, &codec::encode(&first))?;
+    let addr = advertised_address(dir, config, observed_ip).await?;
+    dir.write_private(BOOTSTRAP_FILE, &codec::encode(&bootstrap_file))?;
     dir.save(&identity)?;
-    Ok(Start { identity, addr, first: Some(boot(first, config)), first_start: true })
+    Ok(Bootstrap { identity, addr, first_boot: Some(to_first_boot(bootstrap_file, config)), first_start: true })
 }
 
 /// Fails if `--join` names a different cluster, as identified by the token's CA digest.
@@ -71,7 +75,7 @@ fn check_cluster(dir: &DataDir, identity: &Identity, config: &AgentConfig) -> Re
     let token = config.join.as_ref().and_then(|join| Token::parse(&join.token).ok());
     match (&config.join, token) {
         (Some(join), Some(token)) if *token.ca() != identity.ca_digest() => Err(StartError {
-            why: format!(
+            reason: format!(
                 "--join {}: {} belongs to a node of another cluster ({})",
                 join.host,
                 dir.path().display(),
@@ -83,10 +87,10 @@ fn check_cluster(dir: &DataDir, identity: &Identity, config: &AgentConfig) -> Re
     }
 }
 
-fn boot(first: First, config: &AgentConfig) -> FirstBoot {
+fn to_first_boot(bootstrap_file: BootstrapFile, config: &AgentConfig) -> FirstBoot {
     FirstBoot {
-        members: first.members,
-        join_secret: first.join_secret,
+        members: bootstrap_file.members,
+        join_secret: bootstrap_file.join_secret,
         availability: config.availability.unwrap_or(Availability::Active),
         labels: config.labels.clone(),
     }
@@ -94,27 +98,27 @@ fn boot(first: First, config: &AgentConfig) -> FirstBoot {
 
 /// Reloads the bootstrap file after a crash that happened before any state was durable. The node
 /// had not sent any message yet, so it is safe to repeat the first start.
-pub(super) fn again(dir: &DataDir, config: &AgentConfig) -> anyhow::Result<Option<FirstBoot>> {
+pub(super) fn resume_first_boot(dir: &DataDir, config: &AgentConfig) -> anyhow::Result<Option<FirstBoot>> {
     let Some(bytes) = dir.read_private(BOOTSTRAP_FILE)? else { return Ok(None) };
-    let first: First = codec::decode(&bytes, MAX_MESSAGE_BYTES)
+    let bootstrap_file: BootstrapFile = codec::decode(&bytes, MAX_MESSAGE_BYTES)
         .with_context(|| dir.path().join(BOOTSTRAP_FILE).display().to_string())?;
-    Ok(Some(boot(first, config)))
+    Ok(Some(to_first_boot(bootstrap_file, config)))
 }
 
 /// Returns a warning if `--label` or `--availability` differ from the node's spec.
 ///
 /// These flags apply only at the first start, because an operator may have updated the node since
 /// then.
-pub(super) fn unheeded(config: &AgentConfig, policy: &NodePolicy) -> Option<String> {
+pub(super) fn ignored_flags_warning(config: &AgentConfig, node_spec: &NodeSpec) -> Option<String> {
     let mut flags = Vec::new();
     let mut update = Vec::new();
-    for (key, value) in config.labels.iter().filter(|(key, value)| policy.labels.get(*key) != Some(*value)) {
+    for (key, value) in config.labels.iter().filter(|(key, value)| node_spec.labels.get(*key) != Some(*value)) {
         flags.push(format!("--label {key}={value}"));
         update.push(format!("--label-add {key}={value}"));
     }
-    if let Some(wanted) = config.availability.filter(|wanted| *wanted != policy.availability) {
-        flags.push(format!("--availability {}", wanted.as_str()));
-        update.push(format!("--availability {}", wanted.as_str()));
+    if let Some(requested) = config.availability.filter(|requested| *requested != node_spec.availability) {
+        flags.push(format!("--availability {}", requested.as_str()));
+        update.push(format!("--availability {}", requested.as_str()));
     }
     let (flags, update, name) = (flags.join(" "), update.join(" "), &config.hostname);
     (!flags.is_empty()).then(|| {
@@ -124,7 +128,7 @@ pub(super) fn unheeded(config: &AgentConfig, policy: &NodePolicy) -> Option<Stri
 
 /// Removes the bootstrap file once the state is durable. From then on, a missing state file is an
 /// error.
-pub(super) fn is_over(dir: &DataDir) -> anyhow::Result<()> {
+pub(super) fn mark_complete(dir: &DataDir) -> anyhow::Result<()> {
     Ok(dir.remove_private(BOOTSTRAP_FILE)?)
 }
 
@@ -135,7 +139,10 @@ pub(super) fn check_state(dir: &DataDir) -> anyhow::Result<()> {
         return Ok(());
     }
     Err(StartError {
-        why: format!("{} is missing, but this data directory belongs to an existing node", dir.state_path().display()),
+        reason: format!(
+            "{} is missing, but this data directory belongs to an existing node",
+            dir.state_path().display()
+        ),
         hint: "restore the file, or run `peer node rm` on another node and start here with an empty directory",
     }
     .into())
@@ -143,7 +150,7 @@ pub(super) fn check_state(dir: &DataDir) -> anyhow::Result<()> {
 
 /// Removes the identity and state of a first start that failed before the node announced itself.
 pub(super) fn undo(path: &Path) {
-    let undo = || -> anyhow::Result<()> { Ok(DataDir::open(path)?.forget()?) };
+    let undo = || -> anyhow::Result<()> { Ok(DataDir::open(path)?.remove_identity()?) };
     if let Err(error) = undo() {
         tracing::warn!("cannot clean up after the failed first start: {error:#}");
     }
@@ -151,23 +158,28 @@ pub(super) fn undo(path: &Path) {
 
 /// Renews and saves the certificate if it is due, and returns the new identity. See
 /// [`Identity::renewed`].
-pub(super) fn renew(dir: &DataDir, identity: &Identity, now: Wall, unbegun: bool) -> anyhow::Result<Option<Identity>> {
-    let renewed = identity.renewed(now, unbegun)?;
+pub(super) fn renew(
+    dir: &DataDir,
+    identity: &Identity,
+    now: WallTime,
+    renew_if_not_yet_valid: bool,
+) -> anyhow::Result<Option<Identity>> {
+    let renewed = identity.renewed(now, renew_if_not_yet_valid)?;
     renewed.iter().try_for_each(|renewed| dir.save(renewed))?;
     Ok(renewed)
 }
 
 async fn join_cluster(
-    join: &Join,
+    join: &JoinTarget,
     config: &AgentConfig,
-    now: Wall,
-) -> anyhow::Result<(Identity, First, Option<IpAddr>)> {
+    now: WallTime,
+) -> anyhow::Result<(Identity, BootstrapFile, Option<IpAddr>)> {
     let token = Token::parse(&join.token)?;
     let addrs = resolve(&join.host).await?;
     let listen = config.advertise.unwrap_or(config.listen);
     let joined = peer_transport::join(&addrs, &token, &config.hostname, listen, now).await?;
-    let first = First { members: Some(joined.members), join_secret: String::new() };
-    Ok((joined.identity, first, Some(joined.seen)))
+    let bootstrap_file = BootstrapFile { members: Some(joined.members), join_secret: String::new() };
+    Ok((joined.identity, bootstrap_file, Some(joined.observed_ip)))
 }
 
 async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
@@ -180,20 +192,20 @@ async fn resolve(host: &str) -> Result<Vec<SocketAddr>, JoinError> {
         Err(_) if has_port => host.to_owned(),
         Err(_) => format!("{host}:{DEFAULT_PORT}"),
     };
-    let unknown = |why: String| JoinError::Unknown { host: host.to_owned(), why };
+    let resolve_error = |reason: String| JoinError::UnknownHost { host: host.to_owned(), reason };
     let addrs: Vec<SocketAddr> =
-        tokio::net::lookup_host(&target).await.map_err(|error| unknown(error.to_string()))?.collect();
+        tokio::net::lookup_host(&target).await.map_err(|error| resolve_error(error.to_string()))?.collect();
     match addrs.is_empty() {
-        true => Err(unknown("the name has no address".to_owned())),
+        true => Err(resolve_error("the name has no address".to_owned())),
         false => Ok(addrs),
     }
 }
 
 /// Marker in the address file: the address was assigned to a local interface.
-const OWN: &str = "own";
+const LOCAL_MARKER: &str = "own";
 /// How long to wait for a saved local address. After a boot, an interface may get its address later
 /// than the agent starts.
-const OWN_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCAL_ADDR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Chooses the address to advertise. The first available one wins:
 ///
@@ -203,50 +215,55 @@ const OWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// 4. The source address that the peer observed during the join.
 /// 5. The source address of the default route.
 /// 6. The address of any external interface.
-async fn address(dir: &DataDir, config: &AgentConfig, seen: Option<IpAddr>) -> anyhow::Result<SocketAddr> {
+async fn advertised_address(
+    dir: &DataDir,
+    config: &AgentConfig,
+    observed_ip: Option<IpAddr>,
+) -> anyhow::Result<SocketAddr> {
     let port = config.listen.port();
-    let said = Some(config.listen.ip()).filter(|ip| !ip.is_unspecified()).map(|ip| SocketAddr::new(ip, port));
-    if let Some(addr) = config.advertise.or(said) {
+    let listen_addr = Some(config.listen.ip()).filter(|ip| !ip.is_unspecified()).map(|ip| SocketAddr::new(ip, port));
+    if let Some(addr) = config.advertise.or(listen_addr) {
         if addr.ip().is_unspecified() {
             bail!("--advertise-addr {addr}: other nodes cannot connect to a wildcard address");
         }
-        keep(dir, addr);
+        save_address(dir, addr);
         return Ok(addr);
     }
     let text = dir.read_private(ADDR_FILE)?.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
-    let mut words = text.split_whitespace();
-    if let Some(last) = words.next().and_then(|word| word.parse::<SocketAddr>().ok()) {
-        if words.next() != Some(OWN) || comes_up(last.ip()).await {
-            return Ok(SocketAddr::new(last.ip(), port));
+    let mut fields = text.split_whitespace();
+    if let Some(saved) = fields.next().and_then(|field| field.parse::<SocketAddr>().ok()) {
+        if fields.next() != Some(LOCAL_MARKER) || wait_for_local_ip(saved.ip()).await {
+            return Ok(SocketAddr::new(saved.ip(), port));
         }
         // Do not save the fallback: the interface may only be slow to come up.
-        let ip = outgoing_ip().or_else(some_ip).unwrap_or(last.ip());
+        let ip = default_route_ip().or_else(any_external_ip).unwrap_or(saved.ip());
         tracing::warn!(
             "this machine no longer has the address {}; advertising {ip} instead (to choose one: peer start --advertise-addr ADDR)",
-            last.ip()
+            saved.ip()
         );
         return Ok(SocketAddr::new(ip, port));
     }
-    let Some(ip) = seen.filter(|ip| !ip.is_unspecified()).or_else(outgoing_ip).or_else(some_ip) else {
+    let Some(ip) = observed_ip.filter(|ip| !ip.is_unspecified()).or_else(default_route_ip).or_else(any_external_ip)
+    else {
         // Do not save the loopback address: the machine may have a network at the next start.
         return Ok(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port));
     };
     let addr = SocketAddr::new(ip, port);
-    keep(dir, addr);
+    save_address(dir, addr);
     Ok(addr)
 }
 
-fn keep(dir: &DataDir, addr: SocketAddr) {
-    let text = if is_here(addr.ip()) { format!("{addr} {OWN}") } else { addr.to_string() };
+fn save_address(dir: &DataDir, addr: SocketAddr) {
+    let text = if is_local_ip(addr.ip()) { format!("{addr} {LOCAL_MARKER}") } else { addr.to_string() };
     if let Err(error) = dir.write_private(ADDR_FILE, text.as_bytes()) {
         tracing::warn!("cannot save this node's address: {error}");
     }
 }
 
-async fn comes_up(ip: IpAddr) -> bool {
-    let until = tokio::time::Instant::now() + OWN_TIMEOUT;
-    while !is_here(ip) {
-        if tokio::time::Instant::now() >= until {
+async fn wait_for_local_ip(ip: IpAddr) -> bool {
+    let deadline = tokio::time::Instant::now() + LOCAL_ADDR_TIMEOUT;
+    while !is_local_ip(ip) {
+        if tokio::time::Instant::now() >= deadline {
             return false;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -255,25 +272,25 @@ async fn comes_up(ip: IpAddr) -> bool {
 }
 
 /// Returns whether `ip` is assigned to a local interface.
-pub(super) fn is_here(ip: IpAddr) -> bool {
+pub(super) fn is_local_ip(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Returns the address of an external interface, preferably IPv4. Skips loopback, link-local
 /// addresses and container bridges.
-fn some_ip() -> Option<IpAddr> {
-    let all = if_addrs::get_if_addrs().ok()?;
+fn any_external_ip() -> Option<IpAddr> {
+    let interfaces = if_addrs::get_if_addrs().ok()?;
     let bridges = ["docker", "br-", "veth", "virbr", "cni"];
-    let leads_on = |i: &&if_addrs::Interface| {
+    let is_external = |i: &&if_addrs::Interface| {
         !i.is_loopback() && !i.is_link_local() && !bridges.iter().any(|bridge| i.name.starts_with(bridge))
     };
-    let mut ips = all.iter().filter(leads_on).map(if_addrs::Interface::ip);
+    let mut ips = interfaces.iter().filter(is_external).map(if_addrs::Interface::ip);
     let first = ips.next()?;
     Some(std::iter::once(first).chain(ips).find(IpAddr::is_ipv4).unwrap_or(first))
 }
 
 /// Returns the source address of the default route. Connecting a UDP socket sends no packet.
-fn outgoing_ip() -> Option<IpAddr> {
+fn default_route_ip() -> Option<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     // An unused address that RFC 5737 reserves for documentation.
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;

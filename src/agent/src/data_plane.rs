@@ -1,23 +1,23 @@
 //! Selection of the data plane (kernel or userspace) for this node's published ports.
 
 use super::StartError;
-use super::bootstrap::is_here;
+use super::bootstrap::is_local_ip;
 use super::options::{AgentConfig, EngineChoice, MeshChoice, MeshTransport};
 use anyhow::Context;
-use peer_mesh::kernel::{self, Found, Kernel, Style};
-use peer_mesh::{DataPlane, Events, Tunnels, Userspace};
+use peer_mesh::kernel::{self, KernelAccess, KernelDataPlane, RuleConfig};
+use peer_mesh::{DataPlane, MeshEventSender, TunnelOpener, UserspaceDataPlane};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// The data plane that this agent will start.
-pub enum Plane {
+pub enum DataPlaneSelection {
     /// nftables rules forward the connections.
     Kernel {
         /// The result of the check for kernel support.
-        found: Found,
+        support: KernelAccess,
         /// Whether traffic between nodes may bypass the encrypted tunnels.
-        plain: bool,
+        unencrypted: bool,
     },
     /// The agent proxies the connections. Holds the reason why the kernel is not used.
     Userspace(String),
@@ -25,37 +25,37 @@ pub enum Plane {
 
 /// Selects the configured data plane, or the best available one. If that is userspace, removes the
 /// nftables rules that an earlier agent left behind.
-pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<Plane> {
-    let wanted = match config.mesh {
+pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<DataPlaneSelection> {
+    let kernel_support = match config.mesh {
         MeshChoice::Userspace => Err("--mesh userspace".to_owned()),
-        MeshChoice::Auto | MeshChoice::Kernel => find(config, addr).await,
+        MeshChoice::Auto | MeshChoice::Kernel => check_kernel_support(config, addr).await,
     };
-    match wanted {
-        Ok(found) => {
+    match kernel_support {
+        Ok(support) => {
             tracing::info!("using the kernel data plane for published ports (nftables, table ip peer)");
-            Ok(Plane::Kernel { found, plain: is_plain(config) })
+            Ok(DataPlaneSelection::Kernel { support, unencrypted: allows_unencrypted(config) })
         }
-        Err(why) if config.mesh == MeshChoice::Kernel => Err(StartError {
-            why: format!("--mesh kernel: {why}"),
+        Err(reason) if config.mesh == MeshChoice::Kernel => Err(StartError {
+            reason: format!("--mesh kernel: {reason}"),
             hint: "use --mesh auto to fall back to the userspace proxy",
         }
         .into()),
-        Err(why) => {
-            tracing::info!(why, "using the userspace data plane for published ports");
+        Err(reason) => {
+            tracing::info!(reason, "using the userspace data plane for published ports");
             // A demo node shares the machine with other agents, so it must not remove their rules.
             if matches!(config.engine, EngineChoice::Docker(_)) {
-                kernel::sweep().await;
+                kernel::remove_stale_rules().await;
             }
-            Ok(Plane::Userspace(why))
+            Ok(DataPlaneSelection::Userspace(reason))
         }
     }
 }
 
-fn is_plain(config: &AgentConfig) -> bool {
+fn allows_unencrypted(config: &AgentConfig) -> bool {
     config.mesh_transport != MeshTransport::Quic
 }
 
-async fn find(config: &AgentConfig, addr: SocketAddr) -> Result<Found, String> {
+async fn check_kernel_support(config: &AgentConfig, addr: SocketAddr) -> Result<KernelAccess, String> {
     if config.engine == EngineChoice::Demo {
         return Err("the demo engine has no container network for the kernel to route to".to_owned());
     }
@@ -66,25 +66,27 @@ async fn find(config: &AgentConfig, addr: SocketAddr) -> Result<Found, String> {
         IpAddr::V6(_) => return Err("ports are published on an IPv6 address only".to_owned()),
     };
     // Behind NAT, the advertised address is not assigned to a local interface.
-    let own = match addr.ip() {
-        IpAddr::V4(ip) => Some(ip).filter(|_| is_here(addr.ip())),
+    let local_ip = match addr.ip() {
+        IpAddr::V4(ip) => Some(ip).filter(|_| is_local_ip(addr.ip())),
         IpAddr::V6(_) => None,
     };
-    kernel::examine(Style { publish_on, own, plain: is_plain(config) }).await
+    kernel::acquire(RuleConfig { publish_on, node_ip: local_ip, allow_plaintext: allows_unencrypted(config) }).await
 }
 
-impl Plane {
+impl DataPlaneSelection {
     /// Returns whether other nodes' kernels may send traffic directly to this node's node ports.
-    pub fn delivers(&self, addr: SocketAddr) -> bool {
-        matches!(self, Plane::Kernel { plain: true, .. }) && addr.is_ipv4()
+    pub fn accepts_node_port_traffic(&self, addr: SocketAddr) -> bool {
+        matches!(self, DataPlaneSelection::Kernel { unencrypted: true, .. }) && addr.is_ipv4()
     }
 
     /// Returns a short description for status output.
-    pub fn in_words(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
-            Plane::Kernel { plain: true, .. } => "in the kernel".to_owned(),
-            Plane::Kernel { plain: false, .. } => "in the kernel, except for traffic between nodes".to_owned(),
-            Plane::Userspace(why) => format!("in userspace ({why})"),
+            DataPlaneSelection::Kernel { unencrypted: true, .. } => "in the kernel".to_owned(),
+            DataPlaneSelection::Kernel { unencrypted: false, .. } => {
+                "in the kernel, except for traffic between nodes".to_owned()
+            }
+            DataPlaneSelection::Userspace(reason) => format!("in userspace ({reason})"),
         }
     }
 
@@ -92,17 +94,19 @@ impl Plane {
     pub async fn start(
         self,
         publish_on: IpAddr,
-        plain: Option<SocketAddr>,
-        tunnels: Arc<dyn Tunnels>,
-        events: Events,
+        plain_tcp_addr: Option<SocketAddr>,
+        tunnels: Arc<dyn TunnelOpener>,
+        events: MeshEventSender,
         stop: CancellationToken,
     ) -> anyhow::Result<Arc<dyn DataPlane>> {
         Ok(match self {
-            Plane::Kernel { found, .. } => {
-                let plane = Kernel::start(found, publish_on, plain, tunnels, events, stop).await;
+            DataPlaneSelection::Kernel { support, .. } => {
+                let plane = KernelDataPlane::start(support, publish_on, plain_tcp_addr, tunnels, events, stop).await;
                 Arc::new(plane.context("cannot start the kernel data plane")?)
             }
-            Plane::Userspace(_) => Arc::new(Userspace::start(publish_on, plain, tunnels, events, stop)),
+            DataPlaneSelection::Userspace(_) => {
+                Arc::new(UserspaceDataPlane::start(publish_on, plain_tcp_addr, tunnels, events, stop))
+            }
         })
     }
 }

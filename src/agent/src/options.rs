@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 pub(super) const SETTINGS_FILE: &str = "settings.json";
 const SETTINGS_VERSION: u32 = 1;
-const EVERYWHERE: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+const ALL_INTERFACES: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The fully resolved configuration of an agent.
 #[derive(Debug, Clone)]
@@ -28,7 +28,7 @@ pub struct AgentConfig {
     /// The address that other nodes connect to. Detected automatically if `None`.
     pub advertise: Option<SocketAddr>,
     /// The cluster to join, if this node is not a member yet.
-    pub join: Option<Join>,
+    pub join: Option<JoinTarget>,
     /// Whether a node without a cluster waits for `docker swarm init` or `join` instead of creating
     /// one.
     pub standby: bool,
@@ -49,7 +49,7 @@ pub struct AgentConfig {
     /// How mesh traffic travels between nodes.
     pub mesh_transport: MeshTransport,
     /// Where to serve the dashboard.
-    pub dashboard: Dashboard,
+    pub dashboard: DashboardChoice,
     /// The TCP address of the API, if enabled. Clients need a certificate.
     pub api: Option<SocketAddr>,
     /// The core's protocol timeouts and intervals.
@@ -94,7 +94,7 @@ pub enum MeshTransport {
 
 /// Where the dashboard is served (`--dashboard`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Dashboard {
+pub enum DashboardChoice {
     /// The dashboard is disabled.
     None,
     /// On the default address, or on another loopback port if that one is in use.
@@ -105,7 +105,7 @@ pub enum Dashboard {
 
 /// The node and token used to join a cluster.
 #[derive(Debug, Clone)]
-pub struct Join {
+pub struct JoinTarget {
     /// An existing member, as `HOST` or `HOST:PORT`.
     pub host: String,
     /// The join token.
@@ -132,7 +132,7 @@ pub struct StartOptions {
     /// The address that other nodes connect to. The port defaults to the listen port.
     pub advertise: Option<(IpAddr, Option<u16>)>,
     /// The cluster to join.
-    pub join: Option<Join>,
+    pub join: Option<JoinTarget>,
     /// Whether a node without a cluster waits for `docker swarm init` or `join`.
     pub standby: Option<bool>,
     /// The container engine.
@@ -148,7 +148,7 @@ pub struct StartOptions {
     /// Initial availability.
     pub availability: Option<Availability>,
     /// Where to serve the dashboard.
-    pub dashboard: Option<Dashboard>,
+    pub dashboard: Option<DashboardChoice>,
     /// The address on which published ports listen.
     pub publish_on: Option<IpAddr>,
     /// The data plane of the routing mesh.
@@ -170,7 +170,7 @@ struct Settings {
     socket: PathBuf,
     hostname: String,
     // The fields below were added later, so a version 1 file may lack them.
-    dashboard: Option<Dashboard>,
+    dashboard: Option<DashboardChoice>,
     #[serde(default)]
     standby: bool,
     mesh: Option<MeshChoice>,
@@ -183,40 +183,55 @@ struct Settings {
 impl StartOptions {
     /// Fills unset options from the saved settings or the defaults, and saves the result for the
     /// next start.
-    pub fn settle(self) -> anyhow::Result<AgentConfig> {
-        let dir = DataDir::take_over(&self.data_dir)?;
-        let last = match dir.read_private(SETTINGS_FILE)? {
-            Some(bytes) => Some(read(&bytes).with_context(|| {
+    pub fn resolve(self) -> anyhow::Result<AgentConfig> {
+        let dir = DataDir::open_with_retry(&self.data_dir)?;
+        let saved = match dir.read_private(SETTINGS_FILE)? {
+            Some(bytes) => Some(parse_settings(&bytes).with_context(|| {
                 format!("cannot use {}; it was not modified", dir.path().join(SETTINGS_FILE).display())
             })?),
             None => None,
         };
-        let default_listen = SocketAddr::new(EVERYWHERE, DEFAULT_PORT);
-        let listen = self.listen.or(last.as_ref().map(|l| l.listen)).unwrap_or(default_listen);
-        let said = self.advertise.map(|(ip, port)| SocketAddr::new(ip, port.unwrap_or(listen.port())));
-        let engine = self
-            .engine
-            .or_else(|| last.as_ref().map(|l| l.engine.clone().map_or(EngineChoice::Demo, EngineChoice::Docker)));
+        let default_listen = SocketAddr::new(ALL_INTERFACES, DEFAULT_PORT);
+        let listen = self.listen.or(saved.as_ref().map(|settings| settings.listen)).unwrap_or(default_listen);
+        let advertise = self.advertise.map(|(ip, port)| SocketAddr::new(ip, port.unwrap_or(listen.port())));
+        let engine = self.engine.or_else(|| {
+            saved.as_ref().map(|settings| settings.engine.clone().map_or(EngineChoice::Demo, EngineChoice::Docker))
+        });
         let config = AgentConfig {
             data_dir: self.data_dir,
             listen,
-            advertise: said.or(last.as_ref().and_then(|l| l.advertise)),
+            advertise: advertise.or(saved.as_ref().and_then(|settings| settings.advertise)),
             join: self.join,
-            standby: self.standby.unwrap_or_else(|| last.as_ref().is_some_and(|l| l.standby)),
+            standby: self.standby.unwrap_or_else(|| saved.as_ref().is_some_and(|settings| settings.standby)),
             engine: engine.unwrap_or_else(|| EngineChoice::Docker(PathBuf::from("/var/run/docker.sock"))),
-            socket: self.socket.or_else(|| last.as_ref().map(|l| l.socket.clone())).unwrap_or(self.default_socket),
-            hostname: self.hostname.or_else(|| last.as_ref().map(|l| l.hostname.clone())).unwrap_or_else(machine_name),
+            socket: self
+                .socket
+                .or_else(|| saved.as_ref().map(|settings| settings.socket.clone()))
+                .unwrap_or(self.default_socket),
+            hostname: self
+                .hostname
+                .or_else(|| saved.as_ref().map(|settings| settings.hostname.clone()))
+                .unwrap_or_else(system_hostname),
             labels: self.labels,
             availability: self.availability,
-            publish_on: self.publish_on.or(last.as_ref().and_then(|l| l.publish_on)).unwrap_or(EVERYWHERE),
-            mesh: self.mesh.or(last.as_ref().and_then(|l| l.mesh)).unwrap_or_default(),
-            mesh_transport: self.mesh_transport.or(last.as_ref().and_then(|l| l.mesh_transport)).unwrap_or_default(),
-            dashboard: self.dashboard.or(last.as_ref().and_then(|l| l.dashboard)).unwrap_or(Dashboard::Default),
-            api: self.api.unwrap_or_else(|| last.as_ref().and_then(|l| l.api)),
+            publish_on: self
+                .publish_on
+                .or(saved.as_ref().and_then(|settings| settings.publish_on))
+                .unwrap_or(ALL_INTERFACES),
+            mesh: self.mesh.or(saved.as_ref().and_then(|settings| settings.mesh)).unwrap_or_default(),
+            mesh_transport: self
+                .mesh_transport
+                .or(saved.as_ref().and_then(|settings| settings.mesh_transport))
+                .unwrap_or_default(),
+            dashboard: self
+                .dashboard
+                .or(saved.as_ref().and_then(|settings| settings.dashboard))
+                .unwrap_or(DashboardChoice::Default),
+            api: self.api.unwrap_or_else(|| saved.as_ref().and_then(|settings| settings.api)),
             timing: Timing::default(),
             trace_file: None,
         };
-        check_family(&config)?;
+        check_address_family(&config)?;
         let settings = Settings {
             version: SETTINGS_VERSION,
             listen: config.listen,
@@ -239,7 +254,7 @@ impl StartOptions {
     }
 }
 
-fn read(bytes: &[u8]) -> anyhow::Result<Settings> {
+fn parse_settings(bytes: &[u8]) -> anyhow::Result<Settings> {
     let settings: Settings = serde_json::from_slice(bytes)?;
     anyhow::ensure!(
         settings.version <= SETTINGS_VERSION,
@@ -256,11 +271,11 @@ fn read(bytes: &[u8]) -> anyhow::Result<Settings> {
 
 /// Fails if the advertised and listen addresses are of different IP families. The IPv6 wildcard
 /// address accepts both.
-pub(super) fn check_family(config: &AgentConfig) -> anyhow::Result<()> {
+pub(super) fn check_address_family(config: &AgentConfig) -> anyhow::Result<()> {
     let listen = config.listen.ip();
-    let takes_both = listen.is_ipv6() && listen.is_unspecified();
+    let is_dual_stack = listen.is_ipv6() && listen.is_unspecified();
     match config.advertise {
-        Some(addr) if addr.is_ipv4() != listen.is_ipv4() && !takes_both => anyhow::bail!(
+        Some(addr) if addr.is_ipv4() != listen.is_ipv4() && !is_dual_stack => anyhow::bail!(
             "--advertise-addr {addr}: its IP version differs from that of --listen-addr {}",
             config.listen
         ),
@@ -268,7 +283,7 @@ pub(super) fn check_family(config: &AgentConfig) -> anyhow::Result<()> {
     }
 }
 
-fn machine_name() -> String {
+fn system_hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
@@ -299,38 +314,38 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_address_of_the_other_kind_is_refused_and_not_kept() {
+    fn mismatched_address_family_is_rejected_and_not_saved() {
         let dir = tempfile::tempdir().unwrap();
-        let settle = |listen: &str, advertise: &str| {
+        let resolve = |listen: &str, advertise: &str| {
             let advertise = Some((advertise.parse().unwrap(), None));
-            StartOptions { listen: Some(listen.parse().unwrap()), advertise, ..options(dir.path()) }.settle()
+            StartOptions { listen: Some(listen.parse().unwrap()), advertise, ..options(dir.path()) }.resolve()
         };
         for (listen, advertise) in [("[::1]:7984", "127.0.0.1"), ("0.0.0.0:7373", "::1")] {
-            let error = settle(listen, advertise).unwrap_err().to_string();
+            let error = resolve(listen, advertise).unwrap_err().to_string();
             assert!(error.starts_with("--advertise-addr") && error.contains(listen), "{error}");
         }
         assert!(!dir.path().join(SETTINGS_FILE).exists());
-        settle("[::]:7373", "127.0.0.1").expect("the IPv6 wildcard accepts both families");
-        settle("[::1]:7373", "::1").unwrap();
+        resolve("[::]:7373", "127.0.0.1").expect("the IPv6 wildcard accepts both families");
+        resolve("[::1]:7373", "::1").unwrap();
     }
 
     /// A restart must not expose on all addresses a port that was restricted to one.
     #[test]
-    fn where_ports_are_published_is_remembered_until_it_is_said_otherwise() {
+    fn publish_address_persists_until_overridden() {
         let dir = tempfile::tempdir().unwrap();
-        let settle = |said: Option<&str>| {
-            let publish_on = said.map(|ip| ip.parse().unwrap());
-            StartOptions { publish_on, ..options(dir.path()) }.settle().unwrap().publish_on.to_string()
+        let resolve = |flag: Option<&str>| {
+            let publish_on = flag.map(|ip| ip.parse().unwrap());
+            StartOptions { publish_on, ..options(dir.path()) }.resolve().unwrap().publish_on.to_string()
         };
-        let told: Vec<String> =
-            [None, Some("127.0.0.7"), None, Some("0.0.0.0"), None].into_iter().map(settle).collect();
-        assert_eq!(told, ["0.0.0.0", "127.0.0.7", "127.0.0.7", "0.0.0.0", "0.0.0.0"]);
+        let addresses: Vec<String> =
+            [None, Some("127.0.0.7"), None, Some("0.0.0.0"), None].into_iter().map(resolve).collect();
+        assert_eq!(addresses, ["0.0.0.0", "127.0.0.7", "127.0.0.7", "0.0.0.0", "0.0.0.0"]);
     }
 
     #[test]
-    fn settings_that_make_no_sense_are_named_and_left_alone() {
+    fn invalid_settings_file_is_reported_and_not_modified() {
         let dir = tempfile::tempdir().unwrap();
-        options(dir.path()).settle().unwrap();
+        options(dir.path()).resolve().unwrap();
         let path = dir.path().join(SETTINGS_FILE);
         let good: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
         let with = |key: &str, value: serde_json::Value| {
@@ -340,7 +355,7 @@ pub(super) mod tests {
         };
         for bad in ["".to_owned(), "]".to_owned(), with("engine", "podman".into()), with("version", 2.into())] {
             std::fs::write(&path, &bad).unwrap();
-            let error = format!("{:#}", options(dir.path()).settle().unwrap_err());
+            let error = format!("{:#}", options(dir.path()).resolve().unwrap_err());
             assert!(error.contains(&path.display().to_string()) && error.contains("was not modified"), "{error}");
             assert_eq!(std::fs::read_to_string(&path).unwrap(), bad);
         }

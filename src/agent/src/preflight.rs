@@ -4,31 +4,31 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::options::SETTINGS_FILE;
-use super::{AgentConfig, EngineChoice, PAGE_TOKEN_FILE, StartError};
+use super::{AgentConfig, DASHBOARD_TOKEN_FILE, EngineChoice, StartError};
 use peer_engine::{DockerEngine, Engine};
 use peer_identity::DataDir;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How long to wait for the engine's ping response.
-const ANSWER_LIMIT: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of the data directory before a start modified it.
-pub struct Before {
+pub struct DataDirBaseline {
     data_dir: PathBuf,
     /// The directories that did not exist, innermost first.
     missing: Vec<PathBuf>,
-    settled: bool,
+    had_settings: bool,
 }
 
-impl Before {
+impl DataDirBaseline {
     /// Records the current state of `data_dir`.
-    pub fn of(data_dir: &Path) -> Self {
+    pub fn record(data_dir: &Path) -> Self {
         let missing = data_dir.ancestors().take_while(|dir| std::fs::symlink_metadata(dir).is_err());
         Self {
             data_dir: data_dir.to_owned(),
             missing: missing.map(Path::to_owned).collect(),
-            settled: data_dir.join(SETTINGS_FILE).exists(),
+            had_settings: data_dir.join(SETTINGS_FILE).exists(),
         }
     }
 
@@ -38,10 +38,10 @@ impl Before {
     /// down. A new node may not: it would create or join a cluster from a machine that cannot run
     /// containers.
     pub async fn check_engine(&self, config: &AgentConfig) -> anyhow::Result<()> {
-        let waits_again = self.settled && config.standby && config.join.is_none();
+        let resumes_standby = self.had_settings && config.standby && config.join.is_none();
         match &config.engine {
-            EngineChoice::Docker(socket) if !waits_again && !DataDir::open(&config.data_dir)?.is_member() => {
-                Ok(answers(socket).await?)
+            EngineChoice::Docker(socket) if !resumes_standby && !DataDir::open(&config.data_dir)?.is_member() => {
+                Ok(ping_engine(socket).await?)
             }
             _ => Ok(()),
         }
@@ -57,15 +57,15 @@ impl Before {
         if dir.is_member() || dir.state_path().exists() {
             return;
         }
-        let undone = (|| {
-            if !self.settled {
+        let result = (|| {
+            if !self.had_settings {
                 dir.remove_private(SETTINGS_FILE)?;
-                dir.remove_private(PAGE_TOKEN_FILE)?;
+                dir.remove_private(DASHBOARD_TOKEN_FILE)?;
                 dir.remove_lock()?;
             }
             anyhow::Ok(())
         })();
-        if let Err(error) = undone {
+        if let Err(error) = result {
             tracing::warn!("cannot clean up after the failed first start: {error:#}");
         }
         // `remove_dir` fails on a directory that contains other files, which keeps them safe.
@@ -74,15 +74,15 @@ impl Before {
 }
 
 /// Checks that a Docker Engine responds on `socket`. The error names the `--engine` flag.
-pub async fn answers(socket: &Path) -> Result<(), StartError> {
-    let why = match tokio::time::timeout(ANSWER_LIMIT, DockerEngine::new(socket).ping()).await {
+pub async fn ping_engine(socket: &Path) -> Result<(), StartError> {
+    let reason = match tokio::time::timeout(PING_TIMEOUT, DockerEngine::new(socket).ping()).await {
         Ok(Ok(())) => return Ok(()),
         _ if std::fs::symlink_metadata(socket).is_err() => "there is no such socket".to_owned(),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no response within {} s", ANSWER_LIMIT.as_secs()),
+        Err(_) => format!("no response within {} s", PING_TIMEOUT.as_secs()),
     };
     Err(StartError {
-        why: format!("--engine unix://{}: no Docker Engine answers there: {why}", socket.display()),
+        reason: format!("--engine unix://{}: no Docker Engine answers there: {reason}", socket.display()),
         hint: "start Docker, set its socket with --engine unix:///PATH, or use --engine demo to simulate containers",
     })
 }
@@ -97,45 +97,45 @@ mod tests {
 
     /// An existing node must be able to start while its engine is restarting.
     #[tokio::test]
-    async fn only_a_first_start_needs_its_engine() {
+    async fn engine_is_required_only_at_first_start() {
         let root = tempfile::tempdir().unwrap();
         let missing = Some(EngineChoice::Docker(root.path().join("nowhere.sock")));
         let start = async |name: &str, standby: bool| {
             let path = root.path().join(name);
-            let before = Before::of(&path);
-            let said = StartOptions { engine: missing.clone(), standby: Some(standby), ..options(&path) };
-            before.check_engine(&said.settle().unwrap()).await
+            let baseline = DataDirBaseline::record(&path);
+            let start_options = StartOptions { engine: missing.clone(), standby: Some(standby), ..options(&path) };
+            baseline.check_engine(&start_options.resolve().unwrap()).await
         };
         let error = start("standby", true).await.unwrap_err().to_string();
         assert!(error.starts_with("--engine unix:///") && error.contains("there is no such socket"), "{error}");
         start("standby", true).await.expect("a node that was on standby before needs no engine");
         start("standby", false).await.expect_err("creating a cluster needs an engine");
-        DataDir::open(root.path().join("standby")).unwrap().save(&Identity::found(wall()).unwrap()).unwrap();
+        DataDir::open(root.path().join("standby")).unwrap().save(&Identity::new_cluster(wall()).unwrap()).unwrap();
         start("standby", false).await.expect("an existing member needs no engine");
     }
 
     #[test]
-    fn what_a_failed_start_made_goes_and_nothing_else() {
+    fn undo_removes_only_files_created_by_failed_start() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("deep/data");
-        let before = Before::of(&path);
+        let baseline = DataDirBaseline::record(&path);
         DataDir::open(&path).unwrap().write_private(SETTINGS_FILE, b"{}").unwrap();
-        before.undo();
+        baseline.undo();
         assert!(root.path().exists() && !root.path().join("deep").exists());
 
         // An existing directory and its files are kept.
         std::fs::create_dir_all(&path).unwrap();
         std::fs::write(path.join("theirs"), b"x").unwrap();
-        let before = Before::of(&path);
+        let baseline = DataDirBaseline::record(&path);
         DataDir::open(&path).unwrap().write_private(SETTINGS_FILE, b"{}").unwrap();
-        before.undo();
-        let left: Vec<_> = std::fs::read_dir(&path).unwrap().map(|file| file.unwrap().file_name()).collect();
-        assert_eq!(left, ["theirs"]);
+        baseline.undo();
+        let remaining: Vec<_> = std::fs::read_dir(&path).unwrap().map(|file| file.unwrap().file_name()).collect();
+        assert_eq!(remaining, ["theirs"]);
 
         // The directory of a running agent is not touched.
         let running = DataDir::open(&path).unwrap();
         running.write_private(SETTINGS_FILE, b"{}").unwrap();
-        before.undo();
+        baseline.undo();
         assert!(path.join(SETTINGS_FILE).exists());
     }
 }

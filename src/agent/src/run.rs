@@ -5,10 +5,10 @@
 //! standby or a full member.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::options::check_family;
-use super::{Agent, AgentConfig, Ended, EngineChoice, Join};
+use super::options::check_address_family;
+use super::{Agent, AgentConfig, EngineChoice, ExitReason, JoinTarget};
 use anyhow::Context;
-use peer_api::{Ask, Begin, Front, What};
+use peer_api::{BootstrapParams, ModeSwitch, StandbyCommand, StandbyRequest};
 use peer_engine::AnyEngine;
 use peer_identity::DataDir;
 use peer_identity::data_dir::MEMBER;
@@ -26,16 +26,16 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 /// How long `docker swarm join` waits for the other nodes to register this node.
-const KNOWN_WITHIN: Duration = Duration::from_secs(3);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A future that completes when the process should shut down.
-type Told<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
+type Shutdown<'a> = Pin<&'a mut (dyn Future<Output = ()> + Send)>;
 
 /// Runs an agent until it is stopped or its node is removed from the cluster.
 ///
 /// SIGTERM, Ctrl-C and `shutdown` stop it gracefully. With `--standby`, a removed node returns to
 /// standby.
-pub async fn run(config: AgentConfig, told: impl Future<Output = ()> + Send) -> anyhow::Result<Ended> {
+pub async fn run(config: AgentConfig, shutdown: impl Future<Output = ()> + Send) -> anyhow::Result<ExitReason> {
     raise_descriptor_limit();
     keep_memory_private();
     let engine = match &config.engine {
@@ -45,41 +45,41 @@ pub async fn run(config: AgentConfig, told: impl Future<Output = ()> + Send) -> 
     let engine = engine.map_err(anyhow::Error::msg)?;
     let mut term = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    let told = async move {
+    let shutdown = async move {
         tokio::select! {
-            () = told => {}
+            () = shutdown => {}
             _ = term.recv() => {}
             _ = interrupt.recv() => {}
         }
     };
-    let mut told = pin!(told);
+    let mut shutdown = pin!(shutdown);
     if !config.standby {
-        return member(as_member(&config)?, engine, None, told.as_mut()).await;
+        return run_as_member(with_saved_overrides(&config)?, engine, None, shutdown.as_mut()).await;
     }
-    standby(config, engine, told.as_mut()).await
+    run_with_standby(config, engine, shutdown.as_mut()).await
 }
 
-async fn member(
+async fn run_as_member(
     config: AgentConfig,
     engine: AnyEngine,
-    front: Option<Arc<Front>>,
-    told: Told<'_>,
-) -> anyhow::Result<Ended> {
+    api_socket: Option<Arc<ModeSwitch>>,
+    shutdown: Shutdown<'_>,
+) -> anyhow::Result<ExitReason> {
     let socket = config.socket.clone();
     let host = config.join.as_ref().map(|join| join.host.clone());
-    let agent = Agent::start_behind(config, engine, front).await.map_err(|error| match host {
+    let agent = Agent::start_with_socket(config, engine, api_socket).await.map_err(|error| match host {
         Some(host) if error.is::<JoinError>() => error.context(format!("--join {host}")),
         _ => error,
     })?;
     tracing::info!(node = %agent.node, addr = %agent.addr, socket = %socket.display(), "this node is up");
     // A closed stdout must not stop the agent.
-    let _ = std::io::stdout().write_all(greeting(&agent).await?.as_bytes());
-    Ok(live(agent, told).await)
+    let _ = std::io::stdout().write_all(welcome_message(&agent).await?.as_bytes());
+    Ok(run_until_shutdown(agent, shutdown).await)
 }
 
 /// Returns the next steps to print after a first start, or an empty string.
-async fn greeting(agent: &Agent) -> anyhow::Result<String> {
-    if !agent.founded {
+async fn welcome_message(agent: &Agent) -> anyhow::Result<String> {
+    if !agent.created_cluster {
         let joined = "This node has joined the cluster. See its nodes with: peer node ls\n";
         return Ok(if agent.first_start { joined.to_owned() } else { String::new() });
     }
@@ -91,10 +91,13 @@ async fn greeting(agent: &Agent) -> anyhow::Result<String> {
         ));
     }
     let token = agent.token().await?;
-    let page =
-        agent.page.as_ref().map(|link| format!("To see the cluster, open:\n\n    {link}\n\n")).unwrap_or_default();
+    let dashboard_hint = agent
+        .dashboard_url
+        .as_ref()
+        .map(|link| format!("To see the cluster, open:\n\n    {link}\n\n"))
+        .unwrap_or_default();
     Ok(format!(
-        "A new cluster of one node, {addr}, is up.\n\nTo add a node, run on it:\n\n    peer start --join {addr} --token {token}\n\n{page}"
+        "A new cluster of one node, {addr}, is up.\n\nTo add a node, run on it:\n\n    peer start --join {addr} --token {token}\n\n{dashboard_hint}"
     ))
 }
 
@@ -121,95 +124,106 @@ fn keep_memory_private() {
     }
 }
 
-async fn live(mut agent: Agent, told: Told<'_>) -> Ended {
+async fn run_until_shutdown(mut agent: Agent, shutdown: Shutdown<'_>) -> ExitReason {
     tokio::select! {
-        ended = agent.ended() => ended,
-        () = told => agent.stop().await,
+        exit_reason = agent.wait_for_exit() => exit_reason,
+        () = shutdown => agent.stop().await,
     }
 }
 
 /// Runs a node with `--standby`. The API socket stays bound while the node joins and leaves
 /// clusters. Public so that tests can run it in-process.
-pub async fn standby(config: AgentConfig, engine: AnyEngine, mut told: Told<'_>) -> anyhow::Result<Ended> {
+pub async fn run_with_standby(
+    config: AgentConfig,
+    engine: AnyEngine,
+    mut shutdown: Shutdown<'_>,
+) -> anyhow::Result<ExitReason> {
     let stop = CancellationToken::new();
-    let (front, mut asks, serving) = Front::bind(config.api_config(), config.hostname.clone(), stop.clone()).await?;
+    let (api_socket, mut requests, serving) =
+        ModeSwitch::bind(config.api_config(), config.hostname.clone(), stop.clone()).await?;
     let serving = tokio::spawn(serving);
-    let lives = async {
+    let membership_loop = async {
         loop {
             let dir = DataDir::open(&config.data_dir)?;
-            let begins = dir.is_member() || config.join.is_some();
-            let ended = if begins {
+            let start_as_member = dir.is_member() || config.join.is_some();
+            let exit_reason = if start_as_member {
                 drop(dir);
-                member(as_member(&config)?, engine.clone(), Some(front.clone()), told.as_mut()).await?
+                run_as_member(
+                    with_saved_overrides(&config)?,
+                    engine.clone(),
+                    Some(api_socket.clone()),
+                    shutdown.as_mut(),
+                )
+                .await?
             } else {
                 tracing::info!(socket = %config.socket.display(), "on standby: waiting for docker swarm init or join");
-                match next(dir, &config, &engine, &front, &mut asks, told.as_mut()).await? {
-                    Some(agent) => live(agent, told.as_mut()).await,
-                    None => Ended::Stopped,
+                match wait_for_membership(dir, &config, &engine, &api_socket, &mut requests, shutdown.as_mut()).await? {
+                    Some(agent) => run_until_shutdown(agent, shutdown.as_mut()).await,
+                    None => ExitReason::Stopped,
                 }
             };
-            if ended == Ended::Stopped {
-                return Ok(ended);
+            if exit_reason == ExitReason::Stopped {
+                return Ok(exit_reason);
             }
-            DataDir::open(&config.data_dir)?.forget()?;
+            DataDir::open(&config.data_dir)?.remove_identity()?;
             if config.join.is_some() {
                 // `--join` ties this node to one cluster, so it does not return to standby.
-                return Ok(ended);
+                return Ok(exit_reason);
             }
-            front.standby();
+            api_socket.set_standby();
         }
     };
-    let ended = lives.await;
+    let exit_reason = membership_loop.await;
     stop.cancel();
     // Wait for the server to remove its socket file.
     serving.await??;
-    ended
+    exit_reason
 }
 
 /// Handles standby requests until an init or join succeeds. Returns `None` on shutdown.
-async fn next(
+async fn wait_for_membership(
     dir: DataDir,
     config: &AgentConfig,
     engine: &AnyEngine,
-    front: &Arc<Front>,
-    asks: &mut mpsc::Receiver<Ask>,
-    mut told: Told<'_>,
+    api_socket: &Arc<ModeSwitch>,
+    requests: &mut mpsc::Receiver<StandbyRequest>,
+    mut shutdown: Shutdown<'_>,
 ) -> anyhow::Result<Option<Agent>> {
     let mut dir = Some(dir);
     loop {
-        let ask = tokio::select! {
-            ask = asks.recv() => ask,
-            () = told.as_mut() => None,
+        let request = tokio::select! {
+            request = requests.recv() => request,
+            () = shutdown.as_mut() => None,
         };
-        let Some(Ask { what, reply }) = ask else { return Ok(None) };
-        let What::Begin(begin) = what else {
+        let Some(StandbyRequest { command: action, reply }) = request else { return Ok(None) };
+        let StandbyCommand::InitOrJoin(params) = action else {
             // Here and below, the reply fails only if the client has disconnected.
             let _ = reply.send(Ok(NodeId::from_u128(0)));
             return Ok(None);
         };
-        let joins = begin.join.is_some();
+        let is_join = params.join.is_some();
         // Release the directory lock, because the agent acquires it itself.
         drop(dir.take());
-        let began = tokio::select! {
-            began = become_member(begin, config, engine, front) => began,
-            () = told.as_mut() => return Ok(None),
+        let result = tokio::select! {
+            result = become_member(params, config, engine, api_socket) => result,
+            () = shutdown.as_mut() => return Ok(None),
         };
-        match began {
+        match result {
             Ok(agent) => {
-                if joins {
+                if is_join {
                     // A script's next command may refer to this node through another node.
-                    agent.await_known(KNOWN_WITHIN).await;
+                    agent.wait_until_registered(REGISTRATION_TIMEOUT).await;
                 }
                 let _ = reply.send(Ok(agent.node));
                 // Drop requests that arrived in the meantime. Their clients receive an error.
-                while asks.try_recv().is_ok() {}
+                while requests.try_recv().is_ok() {}
                 return Ok(Some(agent));
             }
             Err(error) => {
                 tracing::warn!("still on standby: {error:#}");
-                let open = DataDir::open(&config.data_dir)?;
-                open.remove_private(MEMBER)?;
-                dir = Some(open);
+                let reopened = DataDir::open(&config.data_dir)?;
+                reopened.remove_private(MEMBER)?;
+                dir = Some(reopened);
                 let _ = reply.send(Err(format!("{error:#}")));
             }
         }
@@ -217,32 +231,34 @@ async fn next(
 }
 
 async fn become_member(
-    begin: Begin,
+    params: BootstrapParams,
     config: &AgentConfig,
     engine: &AnyEngine,
-    front: &Arc<Front>,
+    api_socket: &Arc<ModeSwitch>,
 ) -> anyhow::Result<Agent> {
-    let config = prepare(&begin, config)?;
-    let Some((hosts, token)) = begin.join else {
-        return Agent::start_behind(config, engine.clone(), Some(front.clone())).await;
+    let config = save_overrides(&params, config)?;
+    let Some((hosts, token)) = params.join else {
+        return Agent::start_with_socket(config, engine.clone(), Some(api_socket.clone())).await;
     };
-    let mut last = None;
+    let mut last_error = None;
     for host in hosts {
-        let join = Some(Join { host, token: token.clone() });
+        let join = Some(JoinTarget { host, token: token.clone() });
         let config = AgentConfig { join, ..config.clone() };
-        match Agent::start_behind(config, engine.clone(), Some(front.clone())).await {
+        match Agent::start_with_socket(config, engine.clone(), Some(api_socket.clone())).await {
             Ok(agent) => return Ok(agent),
-            Err(error) if matches!(error.downcast_ref(), Some(JoinError::Unreachable { .. })) => last = Some(error),
+            Err(error) if matches!(error.downcast_ref(), Some(JoinError::Unreachable { .. })) => {
+                last_error = Some(error)
+            }
             Err(error) => return Err(error),
         }
     }
-    Err(last.unwrap_or_else(|| JoinError::NoAddress.into()))
+    Err(last_error.unwrap_or_else(|| JoinError::NoAddress.into()))
 }
 
 /// Settings from `docker swarm init` or `join` that override the agent's options. They are saved
 /// before the identity, and are ignored without it.
 #[derive(Debug, Serialize, Deserialize)]
-struct Member {
+struct MemberOverrides {
     version: u32,
     listen: Option<SocketAddr>,
     advertise: Option<SocketAddr>,
@@ -251,22 +267,22 @@ struct Member {
 
 const MEMBER_VERSION: u32 = 1;
 
-fn prepare(begin: &Begin, config: &AgentConfig) -> anyhow::Result<AgentConfig> {
-    let port = begin.listen.unwrap_or(config.listen).port();
-    let member = Member {
+fn save_overrides(params: &BootstrapParams, config: &AgentConfig) -> anyhow::Result<AgentConfig> {
+    let port = params.listen.unwrap_or(config.listen).port();
+    let overrides = MemberOverrides {
         version: MEMBER_VERSION,
-        listen: begin.listen,
-        advertise: begin.advertise.map(|(ip, said)| SocketAddr::new(ip, said.unwrap_or(port))),
-        availability: begin.availability,
+        listen: params.listen,
+        advertise: params.advertise.map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port))),
+        availability: params.availability,
     };
-    let config = member.over(config.clone());
-    check_family(&config)?;
-    DataDir::open(&config.data_dir)?.write_private(MEMBER, &serde_json::to_vec_pretty(&member)?)?;
+    let config = overrides.apply_to(config.clone());
+    check_address_family(&config)?;
+    DataDir::open(&config.data_dir)?.write_private(MEMBER, &serde_json::to_vec_pretty(&overrides)?)?;
     Ok(config)
 }
 
-impl Member {
-    fn over(&self, config: AgentConfig) -> AgentConfig {
+impl MemberOverrides {
+    fn apply_to(&self, config: AgentConfig) -> AgentConfig {
         AgentConfig {
             listen: self.listen.unwrap_or(config.listen),
             advertise: self.advertise.or(config.advertise),
@@ -277,17 +293,18 @@ impl Member {
 }
 
 /// Returns `config` with the saved init or join overrides applied.
-fn as_member(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
+fn with_saved_overrides(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
     let dir = DataDir::open(&config.data_dir)?;
     if !dir.is_member() {
         dir.remove_private(MEMBER)?;
         return Ok(config.clone());
     }
     let Some(bytes) = dir.read_private(MEMBER)? else { return Ok(config.clone()) };
-    let at = || format!("cannot use {}; it was not modified", dir.path().join(MEMBER).display());
-    let member: Member = serde_json::from_slice(&bytes).with_context(at)?;
-    if member.version != MEMBER_VERSION {
-        return Err(anyhow::anyhow!("its version {} is newer than this build reads", member.version).context(at()));
+    let error_context = || format!("cannot use {}; it was not modified", dir.path().join(MEMBER).display());
+    let overrides: MemberOverrides = serde_json::from_slice(&bytes).with_context(error_context)?;
+    if overrides.version != MEMBER_VERSION {
+        return Err(anyhow::anyhow!("its version {} is newer than this build reads", overrides.version)
+            .context(error_context()));
     }
-    Ok(member.over(config.clone()))
+    Ok(overrides.apply_to(config.clone()))
 }

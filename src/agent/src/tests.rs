@@ -2,17 +2,17 @@
 
 use super::*;
 use peer_engine::DemoEngine;
-use peer_model::node::{Availability, NodePolicy};
+use peer_model::node::{Availability, NodeSpec};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::Path;
 
-const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+const LOCALHOST: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 fn config(dir: &Path) -> AgentConfig {
-    let port = UdpSocket::bind((HERE, 0)).unwrap().local_addr().unwrap().port();
+    let port = UdpSocket::bind((LOCALHOST, 0)).unwrap().local_addr().unwrap().port();
     AgentConfig {
         data_dir: dir.join("data"),
-        listen: SocketAddr::new(HERE, port),
+        listen: SocketAddr::new(LOCALHOST, port),
         advertise: None,
         join: None,
         standby: false,
@@ -21,10 +21,10 @@ fn config(dir: &Path) -> AgentConfig {
         hostname: "one".into(),
         labels: BTreeMap::new(),
         availability: None,
-        publish_on: HERE,
+        publish_on: LOCALHOST,
         mesh: MeshChoice::Userspace,
         mesh_transport: MeshTransport::Auto,
-        dashboard: Dashboard::None,
+        dashboard: DashboardChoice::None,
         api: None,
         timing: peer_core::io::Timing::default(),
         trace_file: None,
@@ -35,7 +35,7 @@ async fn start(config: &AgentConfig) -> anyhow::Result<Agent> {
     Agent::start(config.clone(), AnyEngine::Demo(DemoEngine::new().on_host(&config.hostname))).await
 }
 
-async fn fails(config: &AgentConfig) -> anyhow::Error {
+async fn start_error(config: &AgentConfig) -> anyhow::Error {
     start(config).await.err().expect("the agent must fail to start")
 }
 
@@ -47,105 +47,108 @@ fn contents(dir: &Path) -> BTreeMap<String, Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_not_made_to_join_another_cluster_and_may_be_told_to_join_its_own() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (mine, other) = (config(here.path()), config(there.path()));
-    let agent = start(&mine).await.unwrap();
-    let own = Join { host: "127.0.0.1:1".into(), token: agent.token().await.unwrap() };
+async fn member_rejects_join_flag_only_for_another_cluster() {
+    let (local_dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (local, other) = (config(local_dir.path()), config(other_dir.path()));
+    let agent = start(&local).await.unwrap();
+    let own_cluster = JoinTarget { host: "127.0.0.1:1".into(), token: agent.token().await.unwrap() };
     agent.stop().await;
-    let elsewhere = start(&other).await.unwrap();
-    let join = Some(Join { host: elsewhere.addr.to_string(), token: elsewhere.token().await.unwrap() });
-    let before = contents(&mine.data_dir);
-    let error = fails(&AgentConfig { join, ..mine.clone() }).await;
-    assert!(error.to_string().contains(&mine.data_dir.display().to_string()), "{error}");
+    let other_agent = start(&other).await.unwrap();
+    let join = Some(JoinTarget { host: other_agent.addr.to_string(), token: other_agent.token().await.unwrap() });
+    let before = contents(&local.data_dir);
+    let error = start_error(&AgentConfig { join, ..local.clone() }).await;
+    assert!(error.to_string().contains(&local.data_dir.display().to_string()), "{error}");
     assert!(error.downcast_ref::<StartError>().unwrap().hint.contains("peer leave"));
-    assert_eq!(contents(&mine.data_dir), before);
+    assert_eq!(contents(&local.data_dir), before);
     // A systemd unit passes `--join` at every start.
-    start(&AgentConfig { join: Some(own), ..mine }).await.unwrap().stop().await;
-    elsewhere.stop().await;
+    start(&AgentConfig { join: Some(own_cluster), ..local }).await.unwrap().stop().await;
+    other_agent.stop().await;
 }
 
 /// Regression test: a failed start still created a cluster, and the next start did not print the
 /// join command.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_start_that_fails_leaves_nothing() {
+async fn failed_first_start_leaves_no_files() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
-    let taken = UdpSocket::bind(config.listen).unwrap();
-    assert!(fails(&config).await.to_string().contains(&config.listen.to_string()));
-    let left: Vec<String> = contents(&config.data_dir).into_keys().filter(|name| name != "addr").collect();
-    assert_eq!(left, [""; 0]);
-    drop(taken);
+    let port_blocker = UdpSocket::bind(config.listen).unwrap();
+    assert!(start_error(&config).await.to_string().contains(&config.listen.to_string()));
+    let remaining: Vec<String> = contents(&config.data_dir).into_keys().filter(|name| name != "addr").collect();
+    assert_eq!(remaining, [""; 0]);
+    drop(port_blocker);
     std::fs::write(&config.socket, "not a socket").unwrap();
-    fails(&config).await;
+    start_error(&config).await;
     std::fs::remove_file(&config.socket).unwrap();
     // The failed agent may not have released the port yet.
     let config = AgentConfig { listen: self::config(dir.path()).listen, ..config };
     let agent = start(&config).await.unwrap();
-    assert!(agent.first_start && agent.founded);
+    assert!(agent.first_start && agent.created_cluster);
     agent.stop().await;
-    let again = start(&config).await.unwrap();
-    assert!(!again.first_start && !again.founded);
-    again.stop().await;
+    let restarted = start(&config).await.unwrap();
+    assert!(!restarted.first_start && !restarted.created_cluster);
+    restarted.stop().await;
 }
 
 /// Regression test: the node started as an empty cluster, without its services and lease promises.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_state_is_missing_does_not_start_as_a_new_one() {
+async fn start_fails_when_state_file_is_missing() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     start(&config).await.unwrap().stop().await;
     let state = config.data_dir.join("state.redb");
-    let kept = std::fs::read(&state).unwrap();
+    let backup = std::fs::read(&state).unwrap();
     std::fs::remove_file(&state).unwrap();
-    let error = fails(&config).await;
+    let error = start_error(&config).await;
     assert!(error.to_string().contains("state.redb is missing"), "{error}");
     assert!(!state.exists(), "no new state file may be created");
-    std::fs::write(&state, kept).unwrap();
+    std::fs::write(&state, backup).unwrap();
     start(&config).await.unwrap().stop().await;
 }
 
 /// Simulates a crash after the identity is saved but before the state is written.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_start_cut_short_before_its_state_was_written_is_done_again() {
+async fn interrupted_first_start_is_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
-    let held = DataDir::open(&config.data_dir).unwrap();
-    let first = bootstrap::identity(&held, &config, Clock::new().now().wall).await.unwrap();
-    drop(held);
+    let data_dir = DataDir::open(&config.data_dir).unwrap();
+    let bootstrapped = bootstrap::load_or_create_identity(&data_dir, &config, Clock::new().now().wall).await.unwrap();
+    drop(data_dir);
     let agent = start(&config).await.unwrap();
-    assert!(agent.founded);
-    assert_eq!(agent.node, first.identity.node());
+    assert!(agent.created_cluster);
+    assert_eq!(agent.node, bootstrapped.identity.node());
     agent.stop().await;
 }
 
 /// Regression test: a requested leave was logged as an error and reported as a removal.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_is_asked_to_leave_ends_without_complaint() {
+async fn self_removal_exits_as_left() {
     let dir = tempfile::tempdir().unwrap();
     let mut agent = start(&config(dir.path())).await.unwrap();
     let request = Request::RemoveNode { id: agent.node, force: true };
     // The agent may exit before it replies.
     let _ = agent.handle.request(request).await;
-    let ended = tokio::time::timeout(Duration::from_secs(40), agent.ended()).await;
-    assert_eq!(ended.expect("the agent must exit"), Ended::Left);
+    let exit_reason = tokio::time::timeout(Duration::from_secs(40), agent.wait_for_exit()).await;
+    assert_eq!(exit_reason.expect("the agent must exit"), ExitReason::Left);
 }
 
 #[test]
-fn flags_of_the_first_start_that_come_too_late_are_told() {
-    let said = AgentConfig {
+fn first_start_flags_on_restart_produce_warning() {
+    let agent_config = AgentConfig {
         labels: [("zone", "east"), ("ssd", "")].map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
         availability: Some(Availability::Drain),
         ..config(Path::new("/tmp"))
     };
-    let mut policy = NodePolicy::new(NodeId::from_u128(1));
-    policy.labels.insert("ssd".into(), String::new());
-    let told = bootstrap::unheeded(&said, &policy).unwrap();
-    assert!(told.starts_with("--label zone=east --availability drain applies only at a node's first start"), "{told}");
-    assert!(told.ends_with("peer node update --label-add zone=east --availability drain one"), "{told}");
+    let mut node_spec = NodeSpec::new(NodeId::from_u128(1));
+    node_spec.labels.insert("ssd".into(), String::new());
+    let warning = bootstrap::ignored_flags_warning(&agent_config, &node_spec).unwrap();
+    assert!(
+        warning.starts_with("--label zone=east --availability drain applies only at a node's first start"),
+        "{warning}"
+    );
+    assert!(warning.ends_with("peer node update --label-add zone=east --availability drain one"), "{warning}");
     // Flags that match the node's spec cause no warning.
-    policy.labels.insert("zone".into(), "east".into());
-    policy.availability = Availability::Drain;
-    assert_eq!(bootstrap::unheeded(&said, &policy), None);
-    assert_eq!(bootstrap::unheeded(&config(Path::new("/tmp")), &policy), None);
+    node_spec.labels.insert("zone".into(), "east".into());
+    node_spec.availability = Availability::Drain;
+    assert_eq!(bootstrap::ignored_flags_warning(&agent_config, &node_spec), None);
+    assert_eq!(bootstrap::ignored_flags_warning(&config(Path::new("/tmp")), &node_spec), None);
 }

@@ -6,8 +6,8 @@
 
 use anyhow::Context;
 use peer_core::Core;
+use peer_core::inspect::{TraceEntry, TraceEvent, TraceRecorder};
 use peer_core::io::Effect;
-use peer_core::inspect::{Look, Seen, Witness};
 use peer_model::record::Term;
 use peer_model::time::Now;
 use std::fs::File;
@@ -19,14 +19,14 @@ use std::path::Path;
 const MAX_BYTES: u64 = 256 * 1024 * 1024;
 
 /// Appends trace entries to a file.
-pub struct Trace {
-    witness: Witness,
+pub struct TraceWriter {
+    recorder: TraceRecorder,
     /// `None` after the size limit was reached or a write failed.
     file: Option<File>,
-    left: u64,
+    remaining_bytes: u64,
 }
 
-impl Trace {
+impl TraceWriter {
     /// Opens the file for appending, and creates it if needed.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let open = || {
@@ -36,40 +36,44 @@ impl Trace {
             Ok::<_, std::io::Error>((file, written))
         };
         let (file, written) = open().with_context(|| format!("--trace-file {}", path.display()))?;
-        Ok(Self { witness: Witness::default(), file: Some(file), left: MAX_BYTES.saturating_sub(written) })
+        Ok(Self {
+            recorder: TraceRecorder::default(),
+            file: Some(file),
+            remaining_bytes: MAX_BYTES.saturating_sub(written),
+        })
     }
 
     /// Records the core's state at startup. `promised` is the lease promise loaded from disk.
-    pub fn boot(&mut self, core: &Core, promised: Term, now: Now) {
-        let look = self.witness.boot(core, promised, now);
-        self.write(look);
+    pub fn record_boot(&mut self, core: &Core, promised: Term, now: Now) {
+        let entry = self.recorder.boot(core, promised, now);
+        self.write(entry);
     }
 
     /// Records changes to the core's state. Call it after each event, before executing the effects.
-    pub fn look(&mut self, core: &Core, now: Now) {
-        if let Some(look) = self.witness.look(core, now) {
-            self.write(look);
+    pub fn record_state(&mut self, core: &Core, now: Now) {
+        if let Some(entry) = self.recorder.after_event(core, now) {
+            self.write(entry);
         }
     }
 
     /// Records an effect, if it is relevant to the invariants.
     pub fn record_effect(&mut self, effect: &Effect, now: Now) {
-        if let Some(look) = self.witness.effect(effect, now) {
-            self.write(look);
+        if let Some(entry) = self.recorder.on_effect(effect, now) {
+            self.write(entry);
         }
     }
 
-    fn write(&mut self, look: Look) {
+    fn write(&mut self, entry: TraceEntry) {
         let Some(file) = self.file.as_mut() else { return };
-        let line = |look: &Look| serde_json::to_vec(look).map(|bytes| [bytes.as_slice(), b"\n"].concat());
-        let written = line(&look).map_err(std::io::Error::from).and_then(|bytes| {
+        let line = |entry: &TraceEntry| serde_json::to_vec(entry).map(|bytes| [bytes.as_slice(), b"\n"].concat());
+        let written = line(&entry).map_err(std::io::Error::from).and_then(|bytes| {
             let len = bytes.len() as u64;
-            let fits = self.left >= len;
-            self.left = self.left.saturating_sub(len);
+            let fits = self.remaining_bytes >= len;
+            self.remaining_bytes = self.remaining_bytes.saturating_sub(len);
             if fits {
                 return file.write_all(&bytes).map(|()| true);
             }
-            file.write_all(&line(&Look { seen: vec![Seen::Full], ..look })?).map(|()| false)
+            file.write_all(&line(&TraceEntry { events: vec![TraceEvent::SizeLimitReached], ..entry })?).map(|()| false)
         });
         match written {
             Ok(true) => {}
@@ -86,25 +90,29 @@ impl Trace {
 mod tests {
     use super::*;
     use peer_model::record::Hlc;
-    use peer_model::time::Wall;
+    use peer_model::time::WallTime;
 
     #[test]
-    fn a_file_is_bounded_and_says_so() {
+    fn full_trace_file_ends_with_marker() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("trace");
-        let mut trace = Trace::open(&path).unwrap();
-        let look = || Look { at: 1, wall: Wall(2), seen: vec![Seen::Accepted { index: Hlc(3), pending: false }] };
-        trace.left = 200;
+        let mut trace = TraceWriter::open(&path).unwrap();
+        let entry = || TraceEntry {
+            at: 1,
+            wall: WallTime(2),
+            events: vec![TraceEvent::WriteAccepted { index: Hlc(3), pending: false }],
+        };
+        trace.remaining_bytes = 200;
         for _ in 0..10 {
-            trace.write(look());
+            trace.write(entry());
         }
         let text = std::fs::read_to_string(&path).unwrap();
-        let read: Vec<Look> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-        assert!(read.len() > 1 && text.len() < 300, "{text}");
-        assert_eq!(read[0], look());
-        assert_eq!(read.last().unwrap().seen, [Seen::Full]);
+        let entries: Vec<TraceEntry> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        assert!(entries.len() > 1 && text.len() < 300, "{text}");
+        assert_eq!(entries[0], entry());
+        assert_eq!(entries.last().unwrap().events, [TraceEvent::SizeLimitReached]);
         // A restarted agent appends to the same file.
-        Trace::open(&path).unwrap().write(look());
-        assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), read.len() + 1);
+        TraceWriter::open(&path).unwrap().write(entry());
+        assert_eq!(std::fs::read_to_string(&path).unwrap().lines().count(), entries.len() + 1);
     }
 }

@@ -1,19 +1,19 @@
 //! Channel handle to the agent loop, for write requests and read-only queries.
 
 use peer_core::Core;
-use peer_core::io::{Refused, Reply, Request};
+use peer_core::io::{Reply, Request, RequestError};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Span;
 
 /// A read-only function of the core. It runs inside the agent loop, so it must be fast.
-pub type Question = Box<dyn FnOnce(&Core) + Send>;
+pub type CoreQuery = Box<dyn FnOnce(&Core) + Send>;
 
 /// A message to the agent loop.
 pub enum Command {
     /// A write request, the caller's tracing span for logging its outcome, and the reply channel.
     Request(Request, Span, oneshot::Sender<Reply>),
     /// A read-only query.
-    Question(Question),
+    Query(CoreQuery),
 }
 
 /// Sends commands to the agent loop. Cheap to clone. Every call fails once the agent has stopped.
@@ -30,30 +30,30 @@ impl AgentHandle {
 
     /// Submits a write request and waits for the result.
     pub async fn request(&self, request: Request) -> Reply {
-        let (reply, answer) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         self.send(Command::Request(request, Span::current(), reply)).await?;
-        answer.await.map_err(|_| stopped())?
+        receiver.await.map_err(|_| stopped())?
     }
 
     /// Runs `query` inside the agent loop and returns its result. `query` must be fast.
     pub async fn query<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&Core) -> T + Send + 'static,
-    ) -> Result<T, Refused> {
-        let (reply, answer) = oneshot::channel();
-        let question: Question = Box::new(move |core| {
+        query: impl FnOnce(&Core) -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
+        let (reply, receiver) = oneshot::channel();
+        let query: CoreQuery = Box::new(move |core| {
             // The caller may have stopped waiting.
-            let _ = reply.send(question(core));
+            let _ = reply.send(query(core));
         });
-        self.send(Command::Question(question)).await?;
-        answer.await.map_err(|_| stopped())
+        self.send(Command::Query(query)).await?;
+        receiver.await.map_err(|_| stopped())
     }
 
-    async fn send(&self, command: Command) -> Result<(), Refused> {
+    async fn send(&self, command: Command) -> Result<(), RequestError> {
         self.commands.send(command).await.map_err(|_| stopped())
     }
 }
 
-fn stopped() -> Refused {
-    Refused::Unavailable("the agent is stopping".to_owned())
+fn stopped() -> RequestError {
+    RequestError::Unavailable("the agent is stopping".to_owned())
 }

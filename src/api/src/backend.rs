@@ -6,7 +6,7 @@
 use crate::agent_handle::AgentHandle;
 use futures_util::future::BoxFuture;
 use peer_core::Core;
-use peer_core::io::{Refused, Reply, Request};
+use peer_core::io::{Reply, Request, RequestError};
 use peer_core::view::{ClusterView, NodeView, ObjectView, RevisionView, ServiceView, TaskView};
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::object::ObjectKind;
@@ -14,7 +14,7 @@ use peer_model::object::ObjectKind;
 /// Selects the lists to include in a [`Snapshot`]. The other lists stay empty, which keeps polling
 /// cheap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Want {
+pub struct SnapshotScope {
     /// Include services and pending changes.
     pub services: bool,
     /// Include tasks.
@@ -23,7 +23,7 @@ pub struct Want {
     pub nodes: bool,
 }
 
-impl Want {
+impl SnapshotScope {
     /// Only the cluster summary.
     pub const CLUSTER: Self = Self { services: false, tasks: false, nodes: false };
     /// The cluster summary and the services.
@@ -52,15 +52,15 @@ pub struct Snapshot {
 
 impl Snapshot {
     /// Copies the lists selected by `scope` from the core.
-    pub fn of(core: &Core, want: Want) -> Self {
+    pub fn capture(core: &Core, scope: SnapshotScope) -> Self {
         let mut snapshot = Self {
-            services: if want.services { core.services() } else { Vec::new() },
-            pending: if want.services { core.pending_changes() } else { Vec::new() },
-            tasks: if want.tasks { core.tasks() } else { Vec::new() },
-            nodes: if want.nodes { core.nodes() } else { Vec::new() },
+            services: if scope.services { core.services() } else { Vec::new() },
+            pending: if scope.services { core.pending_changes() } else { Vec::new() },
+            tasks: if scope.tasks { core.tasks() } else { Vec::new() },
+            nodes: if scope.nodes { core.nodes() } else { Vec::new() },
             cluster: core.cluster(),
         };
-        snapshot.nodes.retain(|node| !node.policy.removed);
+        snapshot.nodes.retain(|node| !node.spec.removed);
         snapshot
     }
 
@@ -70,7 +70,7 @@ impl Snapshot {
     }
 
     /// Returns the local node, if nodes were requested.
-    pub fn this_node(&self) -> Option<&NodeView> {
+    pub fn local_node(&self) -> Option<&NodeView> {
         self.node(self.cluster.node)
     }
 }
@@ -78,25 +78,25 @@ impl Snapshot {
 /// The agent operations that the handlers use. Every method fails once the agent has stopped.
 pub trait Backend: Send + Sync + 'static {
     /// Returns a snapshot with the lists selected by `scope`.
-    fn snapshot(&self, want: Want) -> BoxFuture<'_, Result<Snapshot, Refused>>;
+    fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>>;
     /// Returns the retained revisions of a service, oldest first.
-    fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, Refused>>;
+    fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>>;
     /// Returns all objects of one kind, ordered by id.
-    fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, Refused>>;
+    fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>>;
     /// Submits a write request and waits for the result.
     fn request(&self, request: Request) -> BoxFuture<'_, Reply>;
 }
 
 impl Backend for AgentHandle {
-    fn snapshot(&self, want: Want) -> BoxFuture<'_, Result<Snapshot, Refused>> {
-        Box::pin(self.query(move |core| Snapshot::of(core, want)))
+    fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
+        Box::pin(self.query(move |core| Snapshot::capture(core, scope)))
     }
 
-    fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, Refused>> {
+    fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
         Box::pin(self.query(move |core| core.revisions(service)))
     }
 
-    fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, Refused>> {
+    fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>> {
         Box::pin(self.query(move |core| core.objects(kind)))
     }
 

@@ -5,7 +5,7 @@
 //! match.
 
 use super::request::Query;
-use super::response::Failure;
+use super::response::ApiError;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,17 +22,17 @@ enum Values {
 
 impl Filters {
     /// Parses the `filters` parameter. Fails on invalid JSON or on a key that is not in `accepted`.
-    pub fn of(query: &Query, accepted: &[&str]) -> Result<Self, Failure> {
+    pub fn from_query(query: &Query, accepted: &[&str]) -> Result<Self, ApiError> {
         query.text("filters").map_or_else(|| Ok(Self::default()), |text| Self::parse(text, accepted))
     }
 
-    fn parse(text: &str, accepted: &[&str]) -> Result<Self, Failure> {
+    fn parse(text: &str, accepted: &[&str]) -> Result<Self, ApiError> {
         let keys: BTreeMap<String, Values> =
-            serde_json::from_str(text).map_err(|error| Failure::invalid(format!("invalid filters: {error}")))?;
+            serde_json::from_str(text).map_err(|error| ApiError::invalid(format!("invalid filters: {error}")))?;
         if let Some(unknown) = keys.keys().find(|key| !accepted.contains(&key.as_str())) {
             // Keys that start with `_` are internal to Docker, so the error does not list them.
             let known: Vec<&str> = accepted.iter().copied().filter(|key| !key.starts_with('_')).collect();
-            return Err(Failure::invalid(format!("invalid filter '{unknown}' (known here: {})", known.join(", "))));
+            return Err(ApiError::invalid(format!("invalid filter '{unknown}' (known here: {})", known.join(", "))));
         }
         let values = |values| match values {
             Values::Map(map) => map.into_keys().collect(),
@@ -73,28 +73,28 @@ impl Filters {
     }
 
     /// Returns whether `text` starts with a value of `key`.
-    pub fn begins(&self, key: &str, text: &str) -> bool {
+    pub fn has_prefix(&self, key: &str, text: &str) -> bool {
         self.any(key, |value| text.starts_with(value))
     }
 
     /// Returns whether `labels` satisfies all values of `key`. A value is either `name` or
     /// `name=value`.
-    pub fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
-        let matches = |wanted: &String| match wanted.split_once('=') {
-            Some((name, value)) if !value.is_empty() => labels.get(name).is_some_and(|found| found == value),
-            Some((name, _)) => labels.contains_key(name),
-            None => labels.contains_key(wanted),
+    pub fn matches_labels(&self, key: &str, matches_labels: &BTreeMap<String, String>) -> bool {
+        let matches = |selector: &String| match selector.split_once('=') {
+            Some((name, value)) if !value.is_empty() => matches_labels.get(name).is_some_and(|actual| actual == value),
+            Some((name, _)) => matches_labels.contains_key(name),
+            None => matches_labels.contains_key(selector),
         };
         self.values(key).is_none_or(|values| values.iter().all(matches))
     }
 
     /// Fails if a value of `key` is not in `known`, ignoring ASCII case.
-    pub fn check(&self, key: &str, known: &[&str]) -> Result<(), Failure> {
+    pub fn validate(&self, key: &str, known: &[&str]) -> Result<(), ApiError> {
         let unknown = self
             .values(key)
             .and_then(|values| values.iter().find(|v| !known.iter().any(|k| v.eq_ignore_ascii_case(k))));
         unknown.map_or(Ok(()), |value| {
-            Err(Failure::invalid(format!("invalid {key} filter: '{value}' (expected one of: {})", known.join(", "))))
+            Err(ApiError::invalid(format!("invalid {key} filter: '{value}' (expected one of: {})", known.join(", "))))
         })
     }
 }
@@ -104,18 +104,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_forms_are_read() {
+    fn map_and_list_forms_are_parsed() {
         for text in [r#"{"name":{"web":true,"db":true}}"#, r#"{"name":["web","db"]}"#] {
             let filters = Filters::parse(text, &["name", "id"]).unwrap();
-            assert!(filters.begins("name", "web-1"), "{text}");
+            assert!(filters.has_prefix("name", "web-1"), "{text}");
             assert!(filters.equals("name", "db"));
-            assert!(!filters.begins("name", "api"));
-            assert!(filters.begins("id", "anything"), "an absent key matches everything");
+            assert!(!filters.has_prefix("name", "api"));
+            assert!(filters.has_prefix("id", "anything"), "an absent key matches everything");
         }
     }
 
     #[test]
-    fn the_anchors_of_an_expression_count() {
+    fn contains_honours_regex_anchors() {
         let finds = |value: &str, text: &str| {
             Filters::parse(&format!(r#"{{"name":["{value}"]}}"#), &["name"]).unwrap().contains("name", text)
         };
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_and_broken_json_are_refused() {
+    fn unknown_key_and_invalid_json_are_rejected() {
         let failure = Filters::parse(r#"{"colour":{"red":true}}"#, &["_up-to-date", "name"]).unwrap_err();
         assert_eq!(failure.message, "invalid filter 'colour' (known here: name)");
         assert!(Filters::parse(r#"{"_up-to-date":{"true":true}}"#, &["_up-to-date", "name"]).is_ok());
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn labels_must_all_match() {
         let labels = BTreeMap::from([("zone".to_owned(), "east".to_owned()), ("ssd".to_owned(), String::new())]);
-        let matches = |text: &str| Filters::parse(text, &["label"]).unwrap().labels("label", &labels);
+        let matches = |text: &str| Filters::parse(text, &["label"]).unwrap().matches_labels("label", &labels);
         assert!(matches(r#"{"label":["zone=east","ssd"]}"#));
         assert!(!matches(r#"{"label":["zone=west","ssd"]}"#));
         assert!(!matches(r#"{"label":["zone","gpu"]}"#));

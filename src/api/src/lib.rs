@@ -9,37 +9,37 @@
 
 pub mod agent_handle;
 mod backend;
-mod router;
-mod passthrough;
 pub mod events;
 mod filters;
-mod mode_switch;
 mod handlers;
-mod request;
 pub mod logs;
 mod lookup;
-pub mod tls_listener;
+mod mode_switch;
+mod passthrough;
 mod render;
-mod response;
+mod request;
 pub mod request_id;
+mod response;
+mod router;
 mod socket;
 mod standby;
 #[cfg(test)]
 mod tests;
+pub mod tls_listener;
 
 use crate::agent_handle::AgentHandle;
-use crate::events::Events;
+use crate::events::EventLog;
 use crate::logs::LogSource;
 use backend::Backend;
-pub use backend::{Snapshot, Want};
-use passthrough::Engine;
-pub use mode_switch::Front;
+pub use backend::{Snapshot, SnapshotScope};
+pub use mode_switch::ModeSwitch;
+use passthrough::EngineProxy;
 use peer_api_types::escaped;
 use peer_engine::Bridges;
-use peer_identity::secret_cipher::Vault;
+use peer_identity::secret_cipher::SecretCipher;
 use peer_mesh::DataPlane;
-pub use response::{Answer, Failure, ok};
-pub use standby::{Ask, Begin, What};
+pub use response::{ApiError, ApiResult, ok};
+pub use standby::{BootstrapParams, StandbyCommand, StandbyRequest};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,11 +65,11 @@ pub struct ApiConfig {
 
 /// Issues a certificate for a client name and generation. Returns the certificate and its key as
 /// PEM, or an error message.
-pub type ClientCert = Arc<dyn Fn(&str, u64) -> Result<(String, String), String> + Send + Sync>;
+pub type ClientCertIssuer = Arc<dyn Fn(&str, u64) -> Result<(String, String), String> + Send + Sync>;
 
 /// The parts of the agent, other than the core, that the handlers use.
 #[derive(Clone)]
-pub struct Extra {
+pub struct ApiDependencies {
     /// Builds the join token from the cluster's join secret.
     pub token: Arc<dyn Fn(&str) -> String + Send + Sync>,
     /// Generates a random join secret.
@@ -77,19 +77,19 @@ pub struct Extra {
     /// The cluster's CA certificate, in PEM.
     pub ca: Arc<str>,
     /// Encrypts secrets before they are stored.
-    pub vault: Arc<Vault>,
+    pub secret_cipher: Arc<SecretCipher>,
     /// Reads task logs from any node.
     pub logs: Arc<dyn LogSource>,
     /// Recent cluster events.
-    pub events: Events,
+    pub events: EventLog,
     /// Issues client certificates.
-    pub client_cert: ClientCert,
+    pub client_cert: ClientCertIssuer,
     /// The dashboard link, including its token. `None` if the dashboard is not served.
-    pub page: Option<String>,
+    pub dashboard_link: Option<String>,
     /// The data plane that serves published ports on this node.
     pub mesh: Arc<dyn DataPlane>,
     /// A human-readable description of the data plane.
-    pub carried_by: String,
+    pub mesh_description: String,
     /// Creates local bridges for standalone containers on cluster networks. `None` without a Docker
     /// Engine.
     pub bridges: Option<Bridges>,
@@ -107,7 +107,7 @@ pub async fn bind(
 
 async fn serve(socket: socket::Socket, api: Arc<Api>) -> anyhow::Result<()> {
     let stop = api.stop.clone();
-    serve_on(socket, axum::Router::new().fallback(router::entry).with_state(api), stop).await
+    serve_on(socket, axum::Router::new().fallback(router::handle_request).with_state(api), stop).await
 }
 
 async fn serve_on(socket: socket::Socket, router: axum::Router, stop: CancellationToken) -> anyhow::Result<()> {
@@ -124,23 +124,28 @@ async fn serve_on(socket: socket::Socket, router: axum::Router, stop: Cancellati
 /// State shared by all handlers.
 pub struct Api {
     pub(crate) backend: Arc<dyn Backend>,
-    pub(crate) engine: Option<Engine>,
-    pub(crate) extra: Extra,
+    pub(crate) engine: Option<EngineProxy>,
+    pub(crate) deps: ApiDependencies,
     pub(crate) agent_version: String,
     pub(crate) stop: CancellationToken,
 }
 
 impl Api {
     /// Creates the API state for a running agent.
-    pub fn of_agent(config: &ApiConfig, agent: AgentHandle, extra: Extra, stop: CancellationToken) -> Arc<Self> {
-        Arc::new(Self::new(config, Arc::new(agent), extra, stop))
+    pub fn for_agent(
+        config: &ApiConfig,
+        agent: AgentHandle,
+        deps: ApiDependencies,
+        stop: CancellationToken,
+    ) -> Arc<Self> {
+        Arc::new(Self::new(config, Arc::new(agent), deps, stop))
     }
 
-    fn new(config: &ApiConfig, backend: Arc<dyn Backend>, extra: Extra, stop: CancellationToken) -> Self {
+    fn new(config: &ApiConfig, backend: Arc<dyn Backend>, deps: ApiDependencies, stop: CancellationToken) -> Self {
         Self {
             backend,
-            engine: config.engine.clone().map(|path| Engine::new(path, stop.clone())),
-            extra,
+            engine: config.engine.clone().map(|path| EngineProxy::new(path, stop.clone())),
+            deps,
             agent_version: config.agent_version.clone(),
             stop,
         }
@@ -149,7 +154,7 @@ impl Api {
     /// Returns the API version to advertise. It never exceeds the engine's version, because
     /// passthrough requests use it too.
     pub(crate) fn api_version(&self) -> ApiVersion {
-        self.engine.as_ref().and_then(Engine::api_version).map_or(API_VERSION, |engine| engine.min(API_VERSION))
+        self.engine.as_ref().and_then(EngineProxy::api_version).map_or(API_VERSION, |engine| engine.min(API_VERSION))
     }
 }
 

@@ -4,7 +4,7 @@
 //! build). Each request uses a new connection, as the docker CLI does.
 
 use super::ApiVersion;
-use super::response::{Answer, Failure};
+use super::response::{ApiError, ApiResult};
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
@@ -21,61 +21,61 @@ use tokio_util::sync::CancellationToken;
 
 /// Tracks the upgraded streams of one client connection. Each stream holds a clone until it ends.
 #[derive(Clone)]
-pub struct Upgrades {
+pub struct UpgradeTracker {
     /// Closes all of the streams when cancelled.
-    pub cut: CancellationToken,
+    pub cancel: CancellationToken,
     _open: mpsc::Sender<()>,
 }
 
-impl Upgrades {
+impl UpgradeTracker {
     /// Returns a tracker and a receiver that closes when the last clone of the tracker is dropped.
     pub fn new() -> (Self, mpsc::Receiver<()>) {
-        let (open, all_over) = mpsc::channel(1);
-        (Self { cut: CancellationToken::new(), _open: open }, all_over)
+        let (open, all_closed) = mpsc::channel(1);
+        (Self { cancel: CancellationToken::new(), _open: open }, all_closed)
     }
 }
 
 /// Timeout for the agent's own requests to the engine. A hung engine must not block `docker node
 /// ls`.
-const ASK_TIMEOUT: Duration = Duration::from_millis(1_500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Client and reverse proxy for the local Docker Engine.
-pub struct Engine {
+pub struct EngineProxy {
     socket: PathBuf,
     stop: CancellationToken,
     /// The engine's highest API version, taken from its latest response.
-    api: Mutex<Option<ApiVersion>>,
+    api_version: Mutex<Option<ApiVersion>>,
 }
 
-impl Engine {
+impl EngineProxy {
     /// Creates a proxy for the engine at `socket`. Open streams end when `stop` is cancelled.
     pub fn new(socket: PathBuf, stop: CancellationToken) -> Self {
-        Self { socket, stop, api: Mutex::new(None) }
+        Self { socket, stop, api_version: Mutex::new(None) }
     }
 
     /// Returns the engine's highest API version, or `None` before its first response.
     pub fn api_version(&self) -> Option<ApiVersion> {
-        *self.api.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.api_version.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Pings the engine and returns the response headers, or `None` on an error or a timeout.
     pub async fn ping(&self) -> Option<HeaderMap> {
-        let asking = self.send(plain(Method::HEAD, "/_ping"));
-        let response = tokio::time::timeout(PING_TIMEOUT, asking).await.ok()?.ok()?;
+        let sending = self.send(empty_request(Method::HEAD, "/_ping"));
+        let response = tokio::time::timeout(PING_TIMEOUT, sending).await.ok()?.ok()?;
         Some(response.headers().clone())
     }
 
     /// Sends `GET path` and parses the JSON response. The error describes the failure.
-    pub async fn json<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, String> {
-        let bytes = self.whole(plain(Method::GET, path), ASK_TIMEOUT).await?;
+    pub async fn get_json<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, String> {
+        let bytes = self.fetch_body(empty_request(Method::GET, path), REQUEST_TIMEOUT).await?;
         serde_json::from_slice(&bytes).map_err(|error| error.to_string())
     }
 
     /// Sends a request and returns the whole body. Fails unless the status is 200 and the body ends
     /// within `limit`.
-    pub async fn whole(&self, request: Request, limit: Duration) -> Result<Bytes, String> {
-        let asking = async {
+    pub async fn fetch_body(&self, request: Request, limit: Duration) -> Result<Bytes, String> {
+        let sending = async {
             let response = self.send(request).await.map_err(|failure| failure.message)?;
             if response.status() != StatusCode::OK {
                 return Err(format!("the engine returned {}", response.status()));
@@ -83,63 +83,64 @@ impl Engine {
             let body = Body::new(response.into_body());
             axum::body::to_bytes(body, MAX_API_BODY_BYTES).await.map_err(|error| error.to_string())
         };
-        let late = |_| Err(format!("the engine did not respond within {} ms", limit.as_millis()));
-        tokio::time::timeout(limit, asking).await.unwrap_or_else(late)
+        let timed_out = |_| Err(format!("the engine did not respond within {} ms", limit.as_millis()));
+        tokio::time::timeout(limit, sending).await.unwrap_or_else(timed_out)
     }
 
     /// Forwards a request and streams the response back. After a protocol upgrade, relays data in
     /// both directions.
-    pub async fn pass(&self, mut request: Request) -> Answer {
+    pub async fn forward(&self, mut request: Request) -> ApiResult {
         let client = request.extensions_mut().remove::<OnUpgrade>();
-        let upgrades = request.extensions_mut().remove::<Upgrades>();
+        let upgrades = request.extensions_mut().remove::<UpgradeTracker>();
         *request.uri_mut() = origin_form(request.uri());
         let mut response = self.send(request).await?;
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
             let engine = response.extensions_mut().remove::<OnUpgrade>();
             if let Some((client, engine)) = client.zip(engine) {
-                tokio::spawn(join(client, engine, self.stop.clone(), upgrades));
+                tokio::spawn(relay(client, engine, self.stop.clone(), upgrades));
             }
             return Ok(response.map(|_| Body::empty()));
         }
         // Log and event streams are endless and must not block shutdown. End them with an error, so
         // that the client does not mistake a truncated body for a complete one.
-        let cut = self.stop.clone().cancelled_owned().map(|()| Err(axum::Error::new("the agent is stopping")));
+        let shutdown_error =
+            self.stop.clone().cancelled_owned().map(|()| Err(axum::Error::new("the agent is stopping")));
         Ok(response.map(|body| {
-            let told = Body::new(body).into_data_stream().map(Some).chain(stream::once(async { None }));
-            let ended = stream::select(told, cut.into_stream().map(Some));
+            let chunks = Body::new(body).into_data_stream().map(Some).chain(stream::once(async { None }));
+            let ended = stream::select(chunks, shutdown_error.into_stream().map(Some));
             Body::from_stream(ended.take_while(|part| future::ready(part.is_some())).filter_map(future::ready))
         }))
     }
 
-    async fn send(&self, request: Request) -> Result<hyper::Response<hyper::body::Incoming>, Failure> {
-        let trouble = |error: &dyn std::fmt::Display| {
-            Failure::unavailable(format!(
+    async fn send(&self, request: Request) -> Result<hyper::Response<hyper::body::Incoming>, ApiError> {
+        let unavailable = |error: &dyn std::fmt::Display| {
+            ApiError::unavailable(format!(
                 "the Docker Engine of this node ({}) is not responding: {error}",
                 self.socket.display()
             ))
         };
-        let stream = UnixStream::connect(&self.socket).await.map_err(|error| trouble(&error))?;
+        let stream = UnixStream::connect(&self.socket).await.map_err(|error| unavailable(&error))?;
         let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| trouble(&error))?;
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| unavailable(&error))?;
         tokio::spawn(async move {
             if let Err(error) = connection.with_upgrades().await {
                 tracing::debug!(%error, "connection to the engine ended");
             }
         });
-        let response = sender.send_request(request).await.map_err(|error| trouble(&error))?;
-        self.learn(response.headers());
+        let response = sender.send_request(request).await.map_err(|error| unavailable(&error))?;
+        self.record_api_version(response.headers());
         Ok(response)
     }
 
-    fn learn(&self, headers: &HeaderMap) {
+    fn record_api_version(&self, headers: &HeaderMap) {
         let version = headers.get("api-version").and_then(|value| value.to_str().ok()).and_then(ApiVersion::parse);
         if version.is_some() {
-            *self.api.lock().unwrap_or_else(PoisonError::into_inner) = version;
+            *self.api_version.lock().unwrap_or_else(PoisonError::into_inner) = version;
         }
     }
 }
 
-fn plain(method: Method, path: &str) -> Request {
+fn empty_request(method: Method, path: &str) -> Request {
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method;
     *request.uri_mut() = path.parse().unwrap_or(Uri::from_static("/_ping"));
@@ -155,17 +156,17 @@ fn origin_form(uri: &Uri) -> Uri {
 /// Copies data between two upgraded connections until both directions have ended, the agent stops
 /// or the client's certificate is revoked. The directions end independently: a client that has
 /// closed its input can still read the output.
-async fn join(client: OnUpgrade, engine: OnUpgrade, stop: CancellationToken, upgrades: Option<Upgrades>) {
-    let cut = upgrades.as_ref().map(|upgrades| upgrades.cut.clone()).unwrap_or_default();
-    let joined = async {
+async fn relay(client: OnUpgrade, engine: OnUpgrade, stop: CancellationToken, upgrades: Option<UpgradeTracker>) {
+    let cancel = upgrades.as_ref().map(|upgrades| upgrades.cancel.clone()).unwrap_or_default();
+    let copying = async {
         let (client, engine) = tokio::try_join!(client, engine).map_err(std::io::Error::other)?;
         tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(engine)).await
     };
     tokio::select! {
-        result = joined => if let Err(error) = result {
+        result = copying => if let Err(error) = result {
             tracing::debug!(%error, "upgraded connection broke");
         },
         () = stop.cancelled() => {}
-        () = cut.cancelled() => {}
+        () = cancel.cancelled() => {}
     }
 }

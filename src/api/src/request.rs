@@ -1,7 +1,7 @@
 //! Request parsing: the path, the query and a body of limited size.
 
 use super::ApiVersion;
-use super::response::Failure;
+use super::response::ApiError;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Uri};
@@ -18,7 +18,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_REGISTRY_AUTH_BYTES: usize = 64 * 1024;
 
 /// A request whose body has been read completely.
-pub struct Call {
+pub struct ParsedRequest {
     /// The query parameters.
     pub query: Query,
     /// The body, at most [`MAX_API_BODY_BYTES`] long.
@@ -28,34 +28,34 @@ pub struct Call {
     headers: HeaderMap,
 }
 
-impl Call {
+impl ParsedRequest {
     /// Reads a request. Fails if the query is invalid, or the body is too large, too slow or not
     /// UTF-8.
-    pub async fn read(request: Request) -> Result<Self, Failure> {
+    pub async fn read(request: Request) -> Result<Self, ApiError> {
         let (parts, body) = request.into_parts();
-        let body = text(body).await?;
+        let body = read_body(body).await?;
         let version = parts.uri.path().split('/').find(|segment| !segment.is_empty()).and_then(version);
-        Ok(Self { query: Query::of(&parts.uri)?, body, version, headers: parts.headers })
+        Ok(Self { query: Query::from_uri(&parts.uri)?, body, version, headers: parts.headers })
     }
 
     /// Returns the body after checking that it is a JSON object.
-    pub fn json_object(&self) -> Result<String, Failure> {
+    pub fn json_object(&self) -> Result<String, ApiError> {
         json::<BTreeMap<String, IgnoredAny>>(&self.body)?;
         Ok(self.body.clone())
     }
 
     /// Returns the `X-Registry-Auth` header unmodified. It contains credentials and must not be
     /// logged.
-    pub fn registry_auth(&self) -> Result<Option<String>, Failure> {
+    pub fn registry_auth(&self) -> Result<Option<String>, ApiError> {
         let Some(value) = self.headers.get("x-registry-auth").filter(|value| !value.is_empty()) else {
             return Ok(None);
         };
         match value.to_str() {
             Ok(text) if text.len() <= MAX_REGISTRY_AUTH_BYTES => Ok(Some(text.to_owned())),
-            Ok(_) => Err(Failure::invalid(format!(
+            Ok(_) => Err(ApiError::invalid(format!(
                 "X-Registry-Auth is longer than {MAX_REGISTRY_AUTH_BYTES} bytes (MAX_REGISTRY_AUTH_BYTES)"
             ))),
-            Err(_) => Err(Failure::invalid("X-Registry-Auth isn't base64 text")),
+            Err(_) => Err(ApiError::invalid("X-Registry-Auth isn't base64 text")),
         }
     }
 }
@@ -103,10 +103,10 @@ pub struct Query(BTreeMap<String, String>);
 
 impl Query {
     /// Parses the query of `uri`.
-    pub fn of(uri: &Uri) -> Result<Self, Failure> {
+    pub fn from_uri(uri: &Uri) -> Result<Self, ApiError> {
         axum::extract::Query::<Vec<(String, String)>>::try_from_uri(uri)
             .map(|pairs| Self(pairs.0.into_iter().collect()))
-            .map_err(|error| Failure::invalid(format!("invalid query: {error}")))
+            .map_err(|error| ApiError::invalid(format!("invalid query: {error}")))
     }
 
     /// Returns the value of `key`, or `None` if it is absent or empty.
@@ -123,18 +123,18 @@ impl Query {
 
     /// Parses the required `version` parameter: the version of the object that the client last
     /// read. `current` is the object's actual version, and `kind` names the object type in errors.
-    pub fn version(&self, what: &str, current: Hlc) -> Result<Hlc, Failure> {
+    pub fn version(&self, kind: &str, current: Hlc) -> Result<Hlc, ApiError> {
         let text = self.0.get("version").map_or("", String::as_str);
         let version = text
             .parse()
-            .map_err(|_| Failure::invalid(format!("invalid {what} version '{text}': expected its Version.Index")))?;
+            .map_err(|_| ApiError::invalid(format!("invalid {kind} version '{text}': expected its Version.Index")))?;
         Ok(if rounded_by_javascript(text, version, current.0) { current } else { Hlc(version) })
     }
 
     /// Like [`Self::version`], but returns `None` if the parameter is absent. The write is then
     /// unconditional.
-    pub fn optional_version(&self, what: &str, current: Hlc) -> Result<Option<Hlc>, Failure> {
-        self.text("version").map(|_| self.version(what, current)).transpose()
+    pub fn optional_version(&self, kind: &str, current: Hlc) -> Result<Option<Hlc>, ApiError> {
+        self.text("version").map(|_| self.version(kind, current)).transpose()
     }
 }
 
@@ -150,34 +150,34 @@ fn rounded_by_javascript(text: &str, version: u64, current: u64) -> bool {
 }
 
 /// Reads the whole body, up to [`MAX_API_BODY_BYTES`].
-async fn text(body: Body) -> Result<String, Failure> {
+async fn read_body(body: Body) -> Result<String, ApiError> {
     let reading = axum::body::to_bytes(body, MAX_API_BODY_BYTES);
     let bytes = tokio::time::timeout(BODY_TIMEOUT, reading)
         .await
-        .map_err(|_| Failure::new(StatusCode::REQUEST_TIMEOUT, "the request's body took too long to arrive"))?
+        .map_err(|_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "the request's body took too long to arrive"))?
         .map_err(|error| match std::error::Error::source(&error) {
-            Some(source) if source.is::<http_body_util::LengthLimitError>() => Failure::new(
+            Some(source) if source.is::<http_body_util::LengthLimitError>() => ApiError::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 format!("the request's body is larger than {MAX_API_BODY_BYTES} bytes (MAX_API_BODY_BYTES)"),
             ),
-            _ => Failure::invalid(format!("can't read the request's body: {error}")),
+            _ => ApiError::invalid(format!("can't read the request's body: {error}")),
         })?;
     String::from_utf8(bytes.into())
-        .map_err(|error| Failure::invalid(format!("the request's body isn't UTF-8: {error}")))
+        .map_err(|error| ApiError::invalid(format!("the request's body isn't UTF-8: {error}")))
 }
 
 /// Parses JSON. The error includes the line and column.
-pub fn json<T: DeserializeOwned>(text: &str) -> Result<T, Failure> {
+pub fn json<T: DeserializeOwned>(text: &str) -> Result<T, ApiError> {
     if text.trim().is_empty() {
-        return Err(Failure::invalid("invalid JSON: the request has no body"));
+        return Err(ApiError::invalid("invalid JSON: the request has no body"));
     }
-    serde_json::from_str(text).map_err(|error| Failure::invalid(format!("invalid JSON: {error}")))
+    serde_json::from_str(text).map_err(|error| ApiError::invalid(format!("invalid JSON: {error}")))
 }
 
 /// Reads and discards a body, within the usual limits, so that the client can receive the response.
 pub async fn discard(body: Body) {
     // A read error does not change the response.
-    let _ = text(body).await;
+    let _ = read_body(body).await;
 }
 
 #[cfg(test)]
@@ -185,25 +185,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_version_before_a_path_is_optional_and_only_that_is_taken_off() {
-        let of = |text: &str| segments(&text.parse().unwrap());
-        assert_eq!(of("/v1.41/services/web"), ["services", "web"]);
-        assert_eq!(of("/services/v1.41"), ["services", "v1.41"]);
-        assert_eq!(of("/volumes"), ["volumes"]);
-        assert_eq!(of("/nodes/a%2Fb%20%"), ["nodes", "a/b %"]);
+    fn segments_strip_only_leading_version() {
+        let parse = |text: &str| segments(&text.parse().unwrap());
+        assert_eq!(parse("/v1.41/services/web"), ["services", "web"]);
+        assert_eq!(parse("/services/v1.41"), ["services", "v1.41"]);
+        assert_eq!(parse("/volumes"), ["volumes"]);
+        assert_eq!(parse("/nodes/a%2Fb%20%"), ["nodes", "a/b %"]);
     }
 
     #[test]
-    fn flags_are_read_as_docker_reads_them() {
-        let query = Query::of(&"/x?a=1&b=0&c=False&d=&e=yes".parse().unwrap()).unwrap();
+    fn flags_are_parsed_like_docker() {
+        let query = Query::from_uri(&"/x?a=1&b=0&c=False&d=&e=yes".parse().unwrap()).unwrap();
         assert_eq!(["a", "b", "c", "d", "e", "f"].map(|key| query.flag(key)), [true, false, false, false, true, false]);
     }
 
     #[test]
-    fn a_browser_can_send_back_an_index_that_its_numbers_cannot_hold() {
+    fn version_rounded_by_javascript_is_accepted() {
         let current = Hlc(1_780_000_000_123 << 16 | 5);
-        let version =
-            |text: &str| Query::of(&format!("/x?version={text}").parse().unwrap()).unwrap().version("service", current);
+        let version = |text: &str| {
+            Query::from_uri(&format!("/x?version={text}").parse().unwrap()).unwrap().version("service", current)
+        };
         let rounded = format!("{}", current.0 as f64);
         assert_ne!(rounded, current.0.to_string());
         assert_eq!(version(&rounded).unwrap(), current);
@@ -214,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_json_is_named_by_line_and_column() {
+    fn json_error_reports_line_and_column() {
         let failure = json::<IgnoredAny>("{\n \"a\": tru }").unwrap_err();
         assert_eq!(failure.status, StatusCode::BAD_REQUEST);
         assert!(failure.message.contains("line 2 column"), "{}", failure.message);

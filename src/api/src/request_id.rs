@@ -13,14 +13,14 @@ pub const HEADER: &str = "x-request-id";
 const MAX_CHARS: usize = 64;
 
 /// Returns the client's request id if it is valid, or a random id.
-pub fn of(headers: &HeaderMap) -> String {
+pub fn from_headers(headers: &HeaderMap) -> String {
     let given = headers.get(HEADER).and_then(|value| value.to_str().ok());
-    let fits = |id: &&str| {
+    let is_valid = |id: &&str| {
         !id.is_empty() && id.len() <= MAX_CHARS && id.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.:".contains(&b))
     };
     // If the random source fails, all ids are the same, but the request still succeeds.
-    let fresh = || format!("{:016x}", random::number().unwrap_or_default());
-    given.filter(fits).map_or_else(fresh, str::to_owned)
+    let generated = || format!("{:016x}", random::number().unwrap_or_default());
+    given.filter(is_valid).map_or_else(generated, str::to_owned)
 }
 
 /// Creates the span that covers all of this node's log lines for a request.
@@ -29,7 +29,7 @@ pub fn span(id: &str, method: &Method, path: &str) -> Span {
 }
 
 /// Adds the request id to the response headers.
-pub fn tell(id: &str, headers: &mut HeaderMap) {
+pub fn set_header(id: &str, headers: &mut HeaderMap) {
     if let Ok(id) = HeaderValue::from_str(id) {
         headers.insert(HEADER, id);
     }
@@ -40,15 +40,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clients_own_name_is_kept_if_it_can_stand_in_a_log() {
-        let of = |text: &str| of(&HeaderMap::from_iter([("x-request-id".parse().unwrap(), text.parse().unwrap())]));
+    fn client_id_is_kept_only_if_valid() {
+        let id_for = |text: &str| {
+            from_headers(&HeaderMap::from_iter([("x-request-id".parse().unwrap(), text.parse().unwrap())]))
+        };
         for good in ["deploy-17", "0af7651916cd43dd8448eb211c80319c", "a.b_c:d"] {
-            assert_eq!(of(good), good);
+            assert_eq!(id_for(good), good);
         }
         for bad in ["", "two words", "x\"y", &"long".repeat(20)] {
-            let fresh = of(bad);
-            assert!(fresh.len() == 16 && fresh.bytes().all(|b| b.is_ascii_hexdigit()), "{bad}: {fresh}");
-            assert_ne!(fresh, of(bad), "each generated id is different");
+            let generated = id_for(bad);
+            assert!(generated.len() == 16 && generated.bytes().all(|b| b.is_ascii_hexdigit()), "{bad}: {generated}");
+            assert_ne!(generated, id_for(bad), "each generated id is different");
         }
     }
 }

@@ -7,22 +7,22 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use peer_core::io::{Accepted, Refused};
+use peer_core::io::{RequestError, WriteReceipt};
 use serde::Serialize;
 
 /// The result of a handler.
-pub type Answer = Result<Response, Failure>;
+pub type ApiResult = Result<Response, ApiError>;
 
 /// An error response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
+pub struct ApiError {
     /// The HTTP status.
     pub status: StatusCode,
     /// The text shown to the user.
     pub message: String,
 }
 
-impl Failure {
+impl ApiError {
     /// Creates an error with the given status.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status, message: message.into() }
@@ -49,27 +49,27 @@ impl Failure {
     }
 }
 
-impl From<Refused> for Failure {
-    fn from(refused: Refused) -> Self {
+impl From<RequestError> for ApiError {
+    fn from(refused: RequestError) -> Self {
         let status = match &refused {
-            Refused::NotFound(_) => StatusCode::NOT_FOUND,
-            Refused::Conflict(_) => StatusCode::CONFLICT,
-            Refused::Invalid(_) => StatusCode::BAD_REQUEST,
+            RequestError::NotFound(_) => StatusCode::NOT_FOUND,
+            RequestError::Conflict(_) => StatusCode::CONFLICT,
+            RequestError::Invalid(_) => StatusCode::BAD_REQUEST,
             // Swarm's exact status and text. Clients match on them, then read the object again and
             // retry.
-            Refused::OutOfSequence => {
+            RequestError::OutOfSequence => {
                 return Self::new(
                     StatusCode::INTERNAL_SERVER_ERROR,
                     "rpc error: code = Unknown desc = update out of sequence",
                 );
             }
-            Refused::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
         };
         Self::new(status, refused.to_string())
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         #[derive(Serialize)]
         struct Message<'a> {
@@ -90,12 +90,12 @@ pub fn json(status: StatusCode, value: &impl Serialize) -> Response {
             response
         }
         // Not expected: the response types have no maps with non-string keys.
-        Err(error) => Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+        Err(error) => ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
     }
 }
 
 /// Builds a 200 response with a JSON body.
-pub fn ok(value: &impl Serialize) -> Answer {
+pub fn ok(value: &impl Serialize) -> ApiResult {
     Ok(json(StatusCode::OK, value))
 }
 
@@ -114,16 +114,16 @@ struct Updated<'a> {
 }
 
 /// Returns `None` for an empty list, because Docker sends null.
-fn some_warnings(accepted: &Accepted) -> Option<&[String]> {
+fn warnings_or_null(accepted: &WriteReceipt) -> Option<&[String]> {
     Some(accepted.warnings.as_slice()).filter(|warnings| !warnings.is_empty())
 }
 
 /// Builds Docker's 201 response for a created object.
-pub fn created(accepted: &Accepted) -> Answer {
-    Ok(json(StatusCode::CREATED, &Created { id: &accepted.id, warnings: some_warnings(accepted) }))
+pub fn created(accepted: &WriteReceipt) -> ApiResult {
+    Ok(json(StatusCode::CREATED, &Created { id: &accepted.id, warnings: warnings_or_null(accepted) }))
 }
 
 /// Builds Docker's 200 response for an update.
-pub fn updated(accepted: &Accepted) -> Answer {
-    ok(&Updated { warnings: some_warnings(accepted) })
+pub fn updated(accepted: &WriteReceipt) -> ApiResult {
+    ok(&Updated { warnings: warnings_or_null(accepted) })
 }

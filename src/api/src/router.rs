@@ -1,9 +1,9 @@
 //! Route table of the API.
 
 use super::handlers::{cert, events, logs, network, node, object, peer, service, swarm, system, task};
-use super::request::{self, Call};
-use super::response::{Answer, Failure};
+use super::request::{self, ParsedRequest};
 use super::request_id;
+use super::response::{ApiError, ApiResult};
 use super::{API_VERSION, Api, ApiVersion, MIN_API_VERSION};
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method};
@@ -13,80 +13,80 @@ use std::sync::Arc;
 use tracing::Instrument;
 
 /// First path segments that the agent handles itself. [`route`] lists the full paths.
-pub(super) const OURS: &[&str] =
+pub(super) const AGENT_PATHS: &[&str] =
     &["_ping", "configs", "info", "nodes", "peer", "secrets", "services", "swarm", "tasks", "version"];
 
 /// Handles one request inside a tracing span and adds the request id to the response.
-pub async fn entry(State(api): State<Arc<Api>>, request: Request) -> Response {
+pub async fn handle_request(State(api): State<Arc<Api>>, request: Request) -> Response {
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
-    let id = request_id::of(request.headers());
+    let id = request_id::from_headers(request.headers());
     let span = request_id::span(&id, &method, &path);
-    let answering = async {
+    let responding = async {
         let response = respond(api, method, request).await;
         tracing::debug!(status = response.status().as_u16(), "api");
         response
     };
-    let mut response = answering.instrument(span).await;
-    request_id::tell(&id, response.headers_mut());
+    let mut response = responding.instrument(span).await;
+    request_id::set_header(&id, response.headers_mut());
     response
 }
 
 async fn respond(api: Arc<Api>, method: Method, request: Request) -> Response {
     let segments = request::segments(request.uri());
     let segments: Vec<&str> = segments.iter().map(String::as_str).collect();
-    let ours = segments.first().is_some_and(|first| OURS.contains(first));
+    let is_agent_path = segments.first().is_some_and(|first| AGENT_PATHS.contains(first));
     match &api.engine {
         // A network belongs either to the cluster or to the engine, so the handler decides.
         _ if segments.first() == Some(&"networks") => {
-            let mut response = network::route(&api, &segments, request).await.unwrap_or_else(Failure::into_response);
-            stamp(api.api_version(), &api.agent_version, response.headers_mut());
+            let mut response = network::route(&api, &segments, request).await.unwrap_or_else(ApiError::into_response);
+            add_server_headers(api.api_version(), &api.agent_version, response.headers_mut());
             response
         }
         Some(engine) if method == Method::POST && segments == ["containers", "create"] => {
-            network::create_container(&api, engine, request).await.unwrap_or_else(Failure::into_response)
+            network::create_container(&api, engine, request).await.unwrap_or_else(ApiError::into_response)
         }
         Some(engine)
             if method == Method::GET && matches!(*segments, ["containers", "json"] | ["containers", _, "json"]) =>
         {
-            network::containers(&api, engine, request).await.unwrap_or_else(Failure::into_response)
+            network::forward_container_query(&api, engine, request).await.unwrap_or_else(ApiError::into_response)
         }
         _ if method == Method::GET && segments == ["events"] => {
-            let mut response = events::stream(&api, request).await.unwrap_or_else(Failure::into_response);
-            stamp(api.api_version(), &api.agent_version, response.headers_mut());
+            let mut response = events::stream(&api, request).await.unwrap_or_else(ApiError::into_response);
+            add_server_headers(api.api_version(), &api.agent_version, response.headers_mut());
             response
         }
-        Some(engine) if !ours => engine.pass(request).await.unwrap_or_else(Failure::into_response),
+        Some(engine) if !is_agent_path => engine.forward(request).await.unwrap_or_else(ApiError::into_response),
         _ => {
-            let answer = if ours {
-                answer(&api, &segments, request).await
+            let result = if is_agent_path {
+                handle_agent_path(&api, &segments, request).await
             } else {
                 request::discard(request.into_body()).await;
                 without_engine(&method, &segments)
             };
-            let mut response = answer.unwrap_or_else(Failure::into_response);
-            stamp(api.api_version(), &api.agent_version, response.headers_mut());
+            let mut response = result.unwrap_or_else(ApiError::into_response);
+            add_server_headers(api.api_version(), &api.agent_version, response.headers_mut());
             response
         }
     }
 }
 
-async fn answer(api: &Api, segments: &[&str], request: Request) -> Answer {
+async fn handle_agent_path(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let method = request.method().clone();
     // Read the whole body even if it is unused. Responding while the client is still sending breaks
     // its connection.
-    let call = Call::read(request).await?;
+    let call = ParsedRequest::read(request).await?;
     check_version(&call)?;
     route(api, method.as_str(), segments, &call).await
 }
 
 /// Rejects unsupported API versions with Docker's error texts. The engine checks passthrough
 /// requests itself.
-pub(super) fn check_version(call: &Call) -> Result<(), Failure> {
+pub(super) fn check_version(call: &ParsedRequest) -> Result<(), ApiError> {
     match call.version {
-        Some(version) if version > API_VERSION => Err(Failure::invalid(format!(
+        Some(version) if version > API_VERSION => Err(ApiError::invalid(format!(
             "client version {version} is too new. Maximum supported API version is {API_VERSION}"
         ))),
-        Some(version) if version < MIN_API_VERSION => Err(Failure::invalid(format!(
+        Some(version) if version < MIN_API_VERSION => Err(ApiError::invalid(format!(
             "client version {version} is too old. Minimum supported API version is {MIN_API_VERSION}, please upgrade \
              your client to a newer version"
         ))),
@@ -94,7 +94,7 @@ pub(super) fn check_version(call: &Call) -> Result<(), Failure> {
     }
 }
 
-async fn route(api: &Api, method: &str, segments: &[&str], call: &Call) -> Answer {
+async fn route(api: &Api, method: &str, segments: &[&str], call: &ParsedRequest) -> ApiResult {
     match (method, segments) {
         ("GET" | "HEAD", ["_ping"]) => system::ping(api.engine.as_ref(), "active/manager").await,
         ("GET", ["version"]) => system::version(api.engine.as_ref(), &api.agent_version, || api.api_version()).await,
@@ -110,15 +110,15 @@ async fn route(api: &Api, method: &str, segments: &[&str], call: &Call) -> Answe
         ("GET", ["services", service]) => service::inspect(api, service, call).await,
         ("POST", ["services", service, "update"]) => service::update(api, service, call).await,
         ("DELETE", ["services", service]) => service::remove(api, service).await,
-        ("GET", ["services", service, "logs"]) => logs::of_service(api, service, call).await,
-        ("GET", ["tasks", task, "logs"]) => logs::of_task(api, task, call).await,
+        ("GET", ["services", service, "logs"]) => logs::service_logs(api, service, call).await,
+        ("GET", ["tasks", task, "logs"]) => logs::task_logs(api, task, call).await,
 
         ("GET", ["tasks"]) => task::list(api, call).await,
         ("GET", ["tasks", task]) => task::inspect(api, task).await,
 
         ("GET", ["swarm"]) => swarm::inspect(api).await,
         ("POST", ["swarm", "update"]) => swarm::update(api, call).await,
-        ("POST", ["swarm", "init" | "join"]) => swarm::already_there(api).await,
+        ("POST", ["swarm", "init" | "join"]) => swarm::reject_already_member(api).await,
         ("POST", ["swarm", "leave"]) => swarm::leave(api, call).await,
         ("GET", ["swarm", "unlockkey"]) => swarm::unlock_key(),
         ("POST", ["swarm", "unlock"]) => swarm::unlock(),
@@ -133,28 +133,34 @@ async fn route(api: &Api, method: &str, segments: &[&str], call: &Call) -> Answe
         ("POST", ["peer", "token", "rotate"]) => peer::rotate_token(api).await,
         ("GET", ["peer", "services", service, "history"]) => peer::history(api, service).await,
         ("POST", ["peer", "services", service, "rollback"]) => peer::rollback(api, service, call).await,
-        ("POST", ["peer", "secrets", text, "renew"]) => object::renew(api, ObjectKind::Secret, text, call).await,
-        ("POST", ["peer", "secrets", text, "compare"]) => object::compare(api, ObjectKind::Secret, text, call).await,
-        ("POST", ["peer", "configs", text, "renew"]) => object::renew(api, ObjectKind::Config, text, call).await,
+        ("POST", ["peer", "secrets", reference, "renew"]) => {
+            object::renew(api, ObjectKind::Secret, reference, call).await
+        }
+        ("POST", ["peer", "secrets", reference, "compare"]) => {
+            object::compare(api, ObjectKind::Secret, reference, call).await
+        }
+        ("POST", ["peer", "configs", reference, "renew"]) => {
+            object::renew(api, ObjectKind::Config, reference, call).await
+        }
         ("GET", ["peer", "certs"]) => cert::list(api).await,
         ("POST", ["peer", "certs"]) => cert::issue(api, call).await,
         ("POST", ["peer", "certs", name, "revoke"]) => cert::revoke(api, name, call).await,
         ("POST", ["peer", "recover"]) => peer::recover(api).await,
         ("POST", ["peer", "stop"]) => peer::stop(api).await,
 
-        _ => Err(Failure::not_found(format!("page not found: {method} /{}", segments.join("/")))),
+        _ => Err(ApiError::not_found(format!("page not found: {method} /{}", segments.join("/")))),
     }
 }
 
 /// Returns the error for a passthrough request on a node that has no Docker Engine.
-pub(super) fn without_engine(method: &Method, segments: &[&str]) -> Answer {
+pub(super) fn without_engine(method: &Method, segments: &[&str]) -> ApiResult {
     match segments {
         // On a 404 the docker CLI warns that it cannot pin the image digest, and continues.
         ["distribution", ..] => {
-            Err(Failure::not_found("cannot look up the image digest in the registry: this node has no Docker Engine"))
+            Err(ApiError::not_found("cannot look up the image digest in the registry: this node has no Docker Engine"))
         }
         // `docker inspect` matches on "not supported" and then tries services and tasks.
-        _ => Err(Failure::unsupported(format!(
+        _ => Err(ApiError::unsupported(format!(
             "{method} /{} is not supported here: it needs a Docker Engine, and this node runs none; nodes, services and tasks work",
             segments.join("/")
         ))),
@@ -162,14 +168,14 @@ pub(super) fn without_engine(method: &Method, segments: &[&str]) -> Answer {
 }
 
 /// Adds the server identification headers that Docker sends with every response.
-pub(super) fn stamp(version: ApiVersion, agent_version: &str, headers: &mut HeaderMap) {
-    let mut put = |name: &'static str, value: String| {
+pub(super) fn add_server_headers(version: ApiVersion, agent_version: &str, headers: &mut HeaderMap) {
+    let mut set_default = |name: &'static str, value: String| {
         if let Ok(value) = HeaderValue::try_from(value) {
             headers.entry(name).or_insert(value);
         }
     };
-    put("api-version", version.to_string());
-    put("docker-experimental", "false".to_owned());
-    put("ostype", "linux".to_owned());
-    put("server", format!("peer/{agent_version} (linux)"));
+    set_default("api-version", version.to_string());
+    set_default("docker-experimental", "false".to_owned());
+    set_default("ostype", "linux".to_owned());
+    set_default("server", format!("peer/{agent_version} (linux)"));
 }

@@ -53,7 +53,7 @@ pub async fn bind(path: &Path) -> anyhow::Result<Socket> {
     clear_stale(path).await?;
     let listener = UnixListener::bind(path).with_context(|| format!("listening on {}", path.display()))?;
     // Set the group before the mode, so that the wrong group never gets access.
-    give_to_group(path);
+    set_group(path);
     std::fs::set_permissions(path, Permissions::from_mode(MODE))
         .with_context(|| format!("setting the mode of {}", path.display()))?;
     let file = SocketFile { path: path.to_owned(), identity: identity(path) };
@@ -79,7 +79,7 @@ async fn clear_stale(path: &Path) -> anyhow::Result<()> {
     }
 }
 
-fn give_to_group(path: &Path) {
+fn set_group(path: &Path) {
     let Some(gid) = std::fs::read_to_string("/etc/group").ok().and_then(|text| group_id(&text, GROUP)) else {
         return;
     };
@@ -104,14 +104,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_group_is_found_by_its_whole_name() {
+    fn group_lookup_requires_full_name() {
         let text = "root:x:0:\npeers:x:7:\npeer:x:998:ann,bob\n";
         assert_eq!(group_id(text, "peer"), Some(998));
         assert_eq!(group_id(text, "pee"), None);
     }
 
     #[tokio::test]
-    async fn a_dead_agents_socket_is_replaced_and_a_living_ones_is_not() {
+    async fn bind_replaces_only_stale_socket() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/peer.sock");
         let first = bind(&path).await.unwrap();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_is_no_socket_is_left_alone() {
+    async fn bind_keeps_regular_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("precious");
         std::fs::write(&path, "data").unwrap();

@@ -5,9 +5,9 @@
 //! is checked for each request, and every few seconds while a connection is open, including
 //! upgraded connections (`exec -it`).
 
-use super::passthrough::Upgrades;
 use super::handlers::cert;
-use super::response::Failure;
+use super::passthrough::UpgradeTracker;
+use super::response::ApiError;
 use super::{Api, router};
 use anyhow::Context;
 use axum::body::Body;
@@ -19,7 +19,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use peer_identity::ClientName;
 use peer_runtime::accept_loop;
-use peer_runtime::conn_limit::{Complaints, Place, Places};
+use peer_runtime::conn_limit::{ConnectionLimiter, ConnectionSlot, LogThrottle};
 use rustls::ServerConfig;
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -38,135 +38,141 @@ const MAX_CONNECTIONS: usize = 256;
 const MAX_HANDSHAKES: usize = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the request headers. The body has its own timeout.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-const LOOK_FOR_REVOCATION: Duration = Duration::from_secs(5);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Age at which the server certificate is renewed. This is well before it expires.
-const RENEW: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const CERT_RENEWAL_AGE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Builds a TLS configuration with a new server certificate.
-pub type MakeTls = Box<dyn Fn() -> anyhow::Result<Arc<ServerConfig>> + Send>;
+pub type TlsConfigFactory = Box<dyn Fn() -> anyhow::Result<Arc<ServerConfig>> + Send>;
 
 /// Binds the TCP listener.
 pub async fn bind(addr: SocketAddr) -> anyhow::Result<TcpListener> {
     let listener = TcpListener::bind(addr).await.with_context(|| format!("--api tcp://{addr}: can't listen there"))?;
     // Accepted connections inherit TCP keepalive, so a client that disappears frees its connection
     // slot.
-    peer_mesh::tune(&listener);
+    peer_mesh::configure_socket(&listener);
     Ok(listener)
 }
 
 /// Accepts and serves connections until `stop` is cancelled.
-pub async fn serve(api: Arc<Api>, listener: TcpListener, make_tls: MakeTls, stop: CancellationToken) {
-    let callers = Arc::new(Callers {
-        unproven: Places::new(MAX_HANDSHAKES),
-        proven: Semaphore::new(MAX_CONNECTIONS),
-        complaints: Mutex::default(),
+pub async fn serve(api: Arc<Api>, listener: TcpListener, make_tls: TlsConfigFactory, stop: CancellationToken) {
+    let limits = Arc::new(ConnectionLimits {
+        handshakes: ConnectionLimiter::new(MAX_HANDSHAKES),
+        authenticated: Semaphore::new(MAX_CONNECTIONS),
+        log_throttle: Mutex::default(),
     });
-    let mut made: Option<(Instant, TlsAcceptor)> = None;
-    while let Some((stream, from)) = accept_loop::next(&listener, "the API over TCP", &stop).await {
-        let Some(place) = callers.unproven.take(from.ip()) else {
-            callers.complain(Some(from), "too many handshakes in progress");
+    let mut cached_acceptor: Option<(Instant, TlsAcceptor)> = None;
+    while let Some((stream, from)) = accept_loop::accept(&listener, "the API over TCP", &stop).await {
+        let Some(slot) = limits.handshakes.try_acquire(from.ip()) else {
+            limits.log_rejection(Some(from), "too many handshakes in progress");
             continue;
         };
-        if made.as_ref().is_none_or(|(at, _)| at.elapsed() > RENEW) {
+        if cached_acceptor.as_ref().is_none_or(|(created, _)| created.elapsed() > CERT_RENEWAL_AGE) {
             match make_tls() {
-                Ok(tls) => made = Some((Instant::now(), TlsAcceptor::from(tls))),
+                Ok(tls) => cached_acceptor = Some((Instant::now(), TlsAcceptor::from(tls))),
                 Err(error) => tracing::error!("cannot create a server certificate for the TCP API: {error:#}"),
             }
         }
-        let Some((_, acceptor)) = made.clone() else { continue };
-        let (api, stop, callers) = (api.clone(), stop.clone(), callers.clone());
+        let Some((_, acceptor)) = cached_acceptor.clone() else { continue };
+        let (api, stop, limits) = (api.clone(), stop.clone(), limits.clone());
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = connection(api, stream, acceptor, place, &callers) => {}
+                () = handle_connection(api, stream, acceptor, slot, &limits) => {}
             }
         });
     }
 }
 
-struct Callers {
-    unproven: Arc<Places>,
-    proven: Semaphore,
-    complaints: Mutex<Complaints>,
+struct ConnectionLimits {
+    handshakes: Arc<ConnectionLimiter>,
+    authenticated: Semaphore,
+    log_throttle: Mutex<LogThrottle>,
 }
 
-impl Callers {
-    fn complain(&self, from: Option<SocketAddr>, why: &str) {
-        if self.complaints.lock().unwrap_or_else(PoisonError::into_inner).may_complain(Instant::now()) {
-            tracing::info!(?from, "rejected an API connection: {why}");
+impl ConnectionLimits {
+    fn log_rejection(&self, from: Option<SocketAddr>, reason: &str) {
+        if self.log_throttle.lock().unwrap_or_else(PoisonError::into_inner).allow(Instant::now()) {
+            tracing::info!(?from, "rejected an API connection: {reason}");
         }
     }
 }
 
-async fn connection(api: Arc<Api>, stream: TcpStream, acceptor: TlsAcceptor, place: Place, callers: &Callers) {
+async fn handle_connection(
+    api: Arc<Api>,
+    stream: TcpStream,
+    acceptor: TlsAcceptor,
+    slot: ConnectionSlot,
+    limits: &ConnectionLimits,
+) {
     let peer = stream.peer_addr().ok();
-    let shaken = tokio::select! {
-        () = place.lost() => return callers.complain(peer, "handshake evicted by newer connections"),
-        shaken = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)) => shaken,
+    let handshake = tokio::select! {
+        () = slot.evicted() => return limits.log_rejection(peer, "handshake evicted by newer connections"),
+        handshake = timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)) => handshake,
     };
-    let tls = match shaken {
+    let tls = match handshake {
         Ok(Ok(tls)) => tls,
-        Ok(Err(error)) => return callers.complain(peer, &error.to_string()),
-        Err(_) => return callers.complain(peer, "handshake timed out"),
+        Ok(Err(error)) => return limits.log_rejection(peer, &error.to_string()),
+        Err(_) => return limits.log_rejection(peer, "handshake timed out"),
     };
     // The same CA signs node certificates, but they do not grant API access.
     let chain = tls.get_ref().1.peer_certificates();
-    let Some(client) = chain.and_then(|chain| ClientName::of(chain.first()?).ok()) else {
-        return callers.complain(peer, "not a client certificate");
+    let Some(client) = chain.and_then(|chain| ClientName::from_cert(chain.first()?).ok()) else {
+        return limits.log_rejection(peer, "not a client certificate");
     };
-    drop(place);
-    let Ok(_one_of_them) = callers.proven.try_acquire() else {
-        return callers
-            .complain(peer, &format!("{MAX_CONNECTIONS} client connections are already open (MAX_CONNECTIONS)"));
+    drop(slot);
+    let Ok(_permit) = limits.authenticated.try_acquire() else {
+        return limits
+            .log_rejection(peer, &format!("{MAX_CONNECTIONS} client connections are already open (MAX_CONNECTIONS)"));
     };
     tracing::debug!(?peer, client = client.name, "API client connected");
-    serve_client(api, tls, client, LOOK_FOR_REVOCATION).await;
+    serve_client(api, tls, client, REVOCATION_CHECK_INTERVAL).await;
 }
 
 /// Serves one client until the connection and its upgraded streams have ended, or its certificate
 /// is revoked.
-pub(super) async fn serve_client<S>(api: Arc<Api>, stream: S, client: ClientName, look_every: Duration)
+pub(super) async fn serve_client<S>(api: Arc<Api>, stream: S, client: ClientName, check_interval: Duration)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let client = Arc::new(client);
-    let (upgrades, mut all_over) = Upgrades::new();
-    let cut = upgrades.cut.clone();
-    let asked = (api.clone(), client.clone(), upgrades);
+    let (upgrades, mut all_closed) = UpgradeTracker::new();
+    let cancel_upgrades = upgrades.cancel.clone();
+    let context = (api.clone(), client.clone(), upgrades);
     let service = service_fn(move |request: hyper::Request<Incoming>| {
-        let (api, client, upgrades) = asked.clone();
+        let (api, client, upgrades) = context.clone();
         async move {
             let mut request: Request = request.map(Body::new);
             request.extensions_mut().insert(upgrades);
-            Ok::<_, Infallible>(match cert::check(&api, &client).await {
-                Ok(()) => router::entry(State(api), request).await,
+            Ok::<_, Infallible>(match cert::check_not_revoked(&api, &client).await {
+                Ok(()) => router::handle_request(State(api), request).await,
                 Err(failure) => failure.into_response(),
             })
         }
     });
     let mut builder = hyper::server::conn::http1::Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
     let serving = async {
         if let Err(error) = builder.serve_connection(TokioIo::new(stream), service).with_upgrades().await {
             tracing::debug!(client = client.name, %error, "API connection failed");
         }
         // Upgraded streams run in their own tasks. Each holds a clone of the tracker until it ends.
-        all_over.recv().await;
+        all_closed.recv().await;
     };
     tokio::select! {
         () = serving => {}
-        () = revoked(&api, &client, look_every) => {
-            cut.cancel();
+        () = wait_for_revocation(&api, &client, check_interval) => {
+            cancel_upgrades.cancel();
             tracing::warn!(client = client.name, "closed an API connection: the client certificate was revoked");
         }
     }
 }
 
-async fn revoked(api: &Api, client: &ClientName, look_every: Duration) {
+async fn wait_for_revocation(api: &Api, client: &ClientName, check_interval: Duration) {
     loop {
-        tokio::time::sleep(look_every).await;
-        if let Err(Failure { status: StatusCode::FORBIDDEN, .. }) = cert::check(api, client).await {
+        tokio::time::sleep(check_interval).await;
+        if let Err(ApiError { status: StatusCode::FORBIDDEN, .. }) = cert::check_not_revoked(api, client).await {
             return;
         }
     }

@@ -1,7 +1,7 @@
 //! Logging setup of the agent: level filters and output format.
 
 use clap::{Args, ValueEnum};
-use peer_cli::wants_colours;
+use peer_cli::colours_enabled;
 use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
 
@@ -25,7 +25,7 @@ pub struct LogArgs {
     log_format: LogFormat,
     /// Log level, optionally per module, such as info,peer_core=debug [default: info; env:
     /// PEER_LOG]
-    #[arg(long, value_name = "LEVEL", value_parser = filter)]
+    #[arg(long, value_name = "LEVEL", value_parser = parse_filter)]
     log_level: Option<String>,
 }
 
@@ -33,15 +33,15 @@ pub struct LogArgs {
 ///
 /// A module name without a level is rejected. `EnvFilter` would log only that module, but it is
 /// more likely a misspelled level.
-fn filter(text: &str) -> Result<String, String> {
-    let want = "expected off, error, warn, info, debug or trace, or a comma-separated list of MODULE=LEVEL";
+fn parse_filter(text: &str) -> Result<String, String> {
+    let expected = "expected off, error, warn, info, debug or trace, or a comma-separated list of MODULE=LEVEL";
     for directive in text.split(',') {
         let level = directive.rsplit_once('=').map_or(directive, |(_, level)| level);
         if !LEVELS.contains(&level.trim().to_ascii_lowercase().as_str()) {
-            return Err(format!("{directive:?}: {want}"));
+            return Err(format!("{directive:?}: {expected}"));
         }
     }
-    EnvFilter::try_new(text).map(|_| text.to_owned()).map_err(|error| format!("{error}: {want}"))
+    EnvFilter::try_new(text).map(|_| text.to_owned()).map_err(|error| format!("{error}: {expected}"))
 }
 
 /// Installs the global logger, which writes to stderr.
@@ -49,18 +49,24 @@ fn filter(text: &str) -> Result<String, String> {
 /// The filter is the first of `--log-level`, `PEER_LOG`, `RUST_LOG` and `default` that is set. Text
 /// logs omit timestamps under systemd, because the journal adds its own.
 pub fn log_to_stderr(args: &LogArgs, default: &str) {
-    let said = args.log_level.clone();
-    let said = said.or_else(|| std::env::var("PEER_LOG").or_else(|_| std::env::var("RUST_LOG")).ok());
-    let filter = EnvFilter::try_new(said.as_deref().unwrap_or(default)).unwrap_or_else(|_| EnvFilter::new(default));
+    let directives = args.log_level.clone();
+    let directives = directives.or_else(|| std::env::var("PEER_LOG").or_else(|_| std::env::var("RUST_LOG")).ok());
+    let filter =
+        EnvFilter::try_new(directives.as_deref().unwrap_or(default)).unwrap_or_else(|_| EnvFilter::new(default));
     // Ignore write errors. Reporting them on the same broken stderr would crash the agent.
-    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
+    let builder =
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
     // This fails only if a subscriber is already installed, which then stays in use.
     let _ = match args.log_format {
-        LogFormat::Json => log.json().flatten_event(true).with_current_span(false).with_span_list(true).try_init(),
+        LogFormat::Json => builder.json().flatten_event(true).with_current_span(false).with_span_list(true).try_init(),
         LogFormat::Text => {
-            let ansi = std::io::stderr().is_terminal() && wants_colours();
-            let log = log.with_ansi(ansi).with_target(false);
-            if std::env::var_os("JOURNAL_STREAM").is_some() { log.without_time().try_init() } else { log.try_init() }
+            let ansi = std::io::stderr().is_terminal() && colours_enabled();
+            let builder = builder.with_ansi(ansi).with_target(false);
+            if std::env::var_os("JOURNAL_STREAM").is_some() {
+                builder.without_time().try_init()
+            } else {
+                builder.try_init()
+            }
         }
     };
 }
@@ -70,12 +76,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_are_by_module_and_typing_errors_are_told() {
+    fn filter_accepts_module_levels_and_rejects_typos() {
         for text in ["debug", "info,peer_core=debug", "off", "warn,peer_transport=trace,quinn=off"] {
-            assert_eq!(filter(text).as_deref(), Ok(text));
+            assert_eq!(parse_filter(text).as_deref(), Ok(text));
         }
         for text in ["verbose", "info,peer_core", "peer=loud", ""] {
-            assert!(filter(text).unwrap_err().contains("expected off, error"), "{text}");
+            assert!(parse_filter(text).unwrap_err().contains("expected off, error"), "{text}");
         }
     }
 }

@@ -23,7 +23,7 @@ fn main() -> ExitCode {
     let result = peer_cli::run(std::env::args_os(), |command| match command {
         LocalCommand::Start(args) => start::start(*args),
         LocalCommand::Demo(args) => demo::run(&args),
-        LocalCommand::Greeter(args) => demo::greet(&args),
+        LocalCommand::Greeter(args) => demo::run_greeter(&args),
     });
     match result {
         Ok(()) => ExitCode::SUCCESS,

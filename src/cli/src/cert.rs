@@ -3,10 +3,10 @@
 use super::client::{ApiError, Client, escaped, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::units;
-use super::json::{flag, items, text};
+use super::json::{bool_at, items, str_at};
 use super::list::{self, ListArgs, Row};
-use super::service::tell_warnings;
+use super::service::print_warnings;
+use super::units;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use std::io::Write;
@@ -23,21 +23,21 @@ pub enum CertCommand {
     #[command(
         after_help = "Examples:\n  peer cert issue --client ann --out ann-certs\n  docker --tlsverify --tlscacert ann-certs/ca.pem --tlscert ann-certs/cert.pem --tlskey ann-certs/key.pem -H tcp://10.0.0.1:2376 node ls\n  docker context create shop --docker host=tcp://10.0.0.1:2376,ca=ann-certs/ca.pem,cert=ann-certs/cert.pem,key=ann-certs/key.pem"
     )]
-    Issue(Issue),
+    Issue(IssueArgs),
     /// List clients that have been issued a certificate
     #[command(
         visible_alias = "list",
         after_help = "Examples:\n  peer cert ls\n  peer cert ls --format '{{.Name}} {{.Status}}'"
     )]
-    Ls(Ls),
+    Ls(LsArgs),
     /// Revoke all current certificates of a client on all nodes
     #[command(after_help = "Examples:\n  peer cert revoke ann\n  peer cert revoke ann && peer cert issue --client ann")]
-    Revoke(Revoke),
+    Revoke(RevokeArgs),
 }
 
 /// Arguments of `peer cert issue`.
 #[derive(Debug, Args)]
-pub struct Issue {
+pub struct IssueArgs {
     /// Client name, also used to revoke the certificate
     #[arg(long, value_name = "NAME")]
     client: String,
@@ -48,7 +48,7 @@ pub struct Issue {
 
 /// Arguments of `peer cert revoke`.
 #[derive(Debug, Args)]
-pub struct Revoke {
+pub struct RevokeArgs {
     #[arg(value_name = "NAME")]
     name: String,
     /// Revoke even if the cluster has no record of a certificate for this client
@@ -58,7 +58,7 @@ pub struct Revoke {
 
 /// Arguments of `peer cert ls`.
 #[derive(Debug, Args)]
-pub struct Ls {
+pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
 }
@@ -71,61 +71,61 @@ pub async fn run(command: &CertCommand, client: &Client, console: &mut Console) 
         CertCommand::Revoke(args) => {
             let force: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
             let path = with_query(&format!("/peer/certs/{}/revoke", escaped(&args.name)), force);
-            let answer = client.post(&path, None).await.map_err(|error| match error {
+            let response = client.post(&path, None).await.map_err(|error| match error {
                 error if error.is_not_found() => {
                     CliError::new(format!("no such client: {}: no certificate was issued to it", args.name))
                         .hint("list clients with: peer cert ls; to revoke a client that is not listed, add --force")
                 }
-                error => by_name("NAME", error),
+                error => error_for_flag("NAME", error),
             })?;
-            tell_warnings(&answer, console);
+            print_warnings(&response, console);
             console.line(&args.name)
         }
     }
 }
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.refuse_filters("clients")?;
-    let answer = client.get("/peer/certs").await?;
-    let row = |found: &Value| {
-        let name = text(found, "/Name").to_owned();
-        let status = if flag(found, "/Revoked") { "revoked" } else { "valid" };
-        let ago = |at: &str| units::ago(text(found, at), console.now());
+    args.reject_filters("clients")?;
+    let response = client.get("/peer/certs").await?;
+    let row = |entry: &Value| {
+        let name = str_at(entry, "/Name").to_owned();
+        let status = if bool_at(entry, "/Revoked") { "revoked" } else { "valid" };
+        let ago = |pointer: &str| units::format_ago(str_at(entry, pointer), console.now());
         let cells = vec![name.clone(), status.to_owned(), ago("/CreatedAt"), ago("/UpdatedAt")];
         Row::new(name, &["Name", "Status", "Created", "Changed"], cells)
     };
-    let rows = items(&answer).iter().map(row).collect();
-    list::show(args, &["NAME", "STATUS", "CREATED", "CHANGED"], rows, console)
+    let rows = items(&response).iter().map(row).collect();
+    list::print_rows(args, &["NAME", "STATUS", "CREATED", "CHANGED"], rows, console)
 }
 
 /// Converts an API error, replacing the request field `Name` with the flag that set it.
-fn by_name(flag: &str, error: ApiError) -> CliError {
+fn error_for_flag(flag: &str, error: ApiError) -> CliError {
     match &error {
-        ApiError::Refused { status: 400, message } => match message.strip_prefix("Name: ") {
-            Some(why) => CliError::misuse(format!("{flag}: {why}")),
+        ApiError::Rejected { status: 400, message } => match message.strip_prefix("Name: ") {
+            Some(reason) => CliError::usage(format!("{flag}: {reason}")),
             None => error.into(),
         },
         _ => error.into(),
     }
 }
 
-async fn issue(args: &Issue, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn issue(args: &IssueArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let dir = &args.out;
-    let failed = |path: &Path, error: std::io::Error| CliError::new(format!("{}: {error}", path.display()));
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| failed(dir, error))?;
+    let io_error = |path: &Path, error: std::io::Error| CliError::new(format!("{}: {error}", path.display()));
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| io_error(dir, error))?;
     let files = [("ca.pem", "/CA"), ("cert.pem", "/Cert"), ("key.pem", "/Key")];
     if let Some((name, _)) = files.iter().find(|(name, _)| dir.join(name).exists()) {
         return Err(CliError::new(format!("{} already exists", dir.join(name).display()))
             .hint("choose another directory: --out DIR"));
     }
-    let answer = client.post("/peer/certs", Some(&json!({ "Name": args.client }))).await;
-    let answer = answer.map_err(|error| by_name("--client", error))?;
-    tell_warnings(&answer, console);
+    let response = client.post("/peer/certs", Some(&json!({ "Name": args.client }))).await;
+    let response = response.map_err(|error| error_for_flag("--client", error))?;
+    print_warnings(&response, console);
     for (name, pointer) in files {
         let path = dir.join(name);
         let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-        let written = file.and_then(|mut file| file.write_all(text(&answer, pointer).as_bytes()));
-        written.map_err(|error| failed(&path, error))?;
+        let result = file.and_then(|mut file| file.write_all(str_at(&response, pointer).as_bytes()));
+        result.map_err(|error| io_error(&path, error))?;
         console.line(&path.display().to_string())?;
     }
     Ok(())

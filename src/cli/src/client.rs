@@ -4,7 +4,7 @@
 //! timeout, except for the body of a streaming response.
 
 use super::error::CliError;
-use super::remote::{Remote, TlsFiles};
+use super::remote::{RemoteAgent, TlsFiles};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
@@ -21,7 +21,7 @@ use tokio::net::UnixStream;
 use tokio::task::JoinHandle;
 
 /// Maximum size of a response body. Large enough for 10,000 tasks with a large spec each.
-const MAX_ANSWER_BYTES: usize = 256 * 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Socket of the agent when it runs as root.
 pub const SYSTEM_SOCKET: &str = "/run/peer/peer.sock";
@@ -29,28 +29,28 @@ pub const SYSTEM_SOCKET: &str = "/run/peer/peer.sock";
 /// Client for the API of one agent.
 #[derive(Debug, Clone)]
 pub struct Client {
-    way: Way,
+    transport: Transport,
     /// The flag or environment variable that selected the agent. `None` for the default socket.
-    named_by: Option<&'static str>,
+    host_source: Option<&'static str>,
 }
 
 #[derive(Debug, Clone)]
-enum Way {
+enum Transport {
     Socket(PathBuf),
-    Remote(Remote),
+    Remote(RemoteAgent),
 }
 
 /// A connection over either transport.
-trait Pipe: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Pipe for T {}
+trait AsyncStream: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> AsyncStream for T {}
 
 /// The agent address that the user specified.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Said {
+pub struct HostSpec {
     /// A socket path, `unix:///PATH` or `tcp://HOST[:PORT]`.
     pub host: String,
     /// The flag or environment variable that supplied `host`, for error messages.
-    pub by: &'static str,
+    pub source: &'static str,
     /// TLS files. Valid only with a `tcp://` host.
     pub tls: TlsFiles,
 }
@@ -59,7 +59,7 @@ pub struct Said {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ApiError {
     /// The agent responded with an error status.
-    Refused {
+    Rejected {
         /// HTTP status code.
         status: u16,
         /// Error message from the response body.
@@ -73,55 +73,55 @@ pub enum ApiError {
         sent: bool,
     },
     /// The response could not be read or parsed, or the request could not be built.
-    Garbled(String),
+    InvalidResponse(String),
 }
 
 impl ApiError {
     /// Returns true for HTTP 404.
     pub fn is_not_found(&self) -> bool {
-        matches!(self, ApiError::Refused { status: 404, .. })
+        matches!(self, ApiError::Rejected { status: 404, .. })
     }
 
     /// Returns true if another client changed the object between this client's read and write.
     pub fn is_out_of_sequence(&self) -> bool {
-        matches!(self, ApiError::Refused { message, .. } if message.contains("out of sequence"))
+        matches!(self, ApiError::Rejected { message, .. } if message.contains("out of sequence"))
     }
 }
 
 /// Removes the Swarm-style prefixes that the agent adds to error messages for Docker clients.
-fn plain(message: &str) -> &str {
+fn strip_swarm_prefixes(message: &str) -> &str {
     let wrapped = message.strip_prefix("rpc error: code = ").and_then(|rest| rest.split_once(" desc = "));
-    let told = wrapped.map_or(message, |(_, told)| told);
-    told.strip_prefix("name conflicts with an existing object: ").unwrap_or(told)
+    let reason = wrapped.map_or(message, |(_, reason)| reason);
+    reason.strip_prefix("name conflicts with an existing object: ").unwrap_or(reason)
 }
 
 impl From<ApiError> for CliError {
     fn from(error: ApiError) -> Self {
         match error {
-            ApiError::Refused { message, .. } if message.contains("out of sequence") => {
+            ApiError::Rejected { message, .. } if message.contains("out of sequence") => {
                 CliError::new("update conflict: another client changed the object at the same time")
                     .hint("check its current state and try again")
             }
-            ApiError::Refused { status: 404, message } => match missing(&message) {
+            ApiError::Rejected { status: 404, message } => match parse_not_found(&message) {
                 Some((noun, name)) => no_such(noun, name),
                 None => CliError::new(message),
             },
-            ApiError::Refused { status: 409, message } if message.contains("already exists") => {
-                CliError::new(plain(&message)).hint(change_it(plain(&message)))
+            ApiError::Rejected { status: 409, message } if message.contains("already exists") => {
+                CliError::new(strip_swarm_prefixes(&message)).hint(already_exists_hint(strip_swarm_prefixes(&message)))
             }
-            ApiError::Refused { status: 400, message } if message.starts_with("invalid filter ") => {
-                CliError::misuse(format!("--filter: {message}"))
+            ApiError::Rejected { status: 400, message } if message.starts_with("invalid filter ") => {
+                CliError::usage(format!("--filter: {message}"))
             }
-            ApiError::Refused { message, .. } => CliError::new(plain(&message)),
+            ApiError::Rejected { message, .. } => CliError::new(strip_swarm_prefixes(&message)),
             ApiError::Unreachable { error, .. } => error,
-            ApiError::Garbled(why) => CliError::new(format!("invalid response from the agent: {why}"))
+            ApiError::InvalidResponse(reason) => CliError::new(format!("invalid response from the agent: {reason}"))
                 .hint("check that the agent and this command have the same version"),
         }
     }
 }
 
 /// Returns the hint for a message such as "secret token already exists".
-fn change_it(message: &str) -> String {
+fn already_exists_hint(message: &str) -> String {
     let mut words = message.split(' ');
     match (words.next(), words.next()) {
         (Some("service"), Some(name)) => {
@@ -145,71 +145,71 @@ pub fn no_such(noun: &str, name: &str) -> CliError {
 }
 
 /// Extracts the object type and name from a message such as "service web not found".
-fn missing(message: &str) -> Option<(&str, &str)> {
+fn parse_not_found(message: &str) -> Option<(&str, &str)> {
     let (noun, name) = message.strip_suffix(" not found")?.split_once(' ')?;
     let known = ["service", "node", "task", "secret", "config", "network"].contains(&noun);
     (known && !name.contains(' ')).then_some((noun, name))
 }
 
 /// Result of an API request.
-pub type Answer<T = Value> = Result<T, ApiError>;
+pub type ApiResult<T = Value> = Result<T, ApiError>;
 
 impl Client {
     /// Creates a client for the agent on the given unix socket.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
-        Self { way: Way::Socket(socket.into()), named_by: None }
+        Self { transport: Transport::Socket(socket.into()), host_source: None }
     }
 
     /// Creates a client for the host given by `--host` or `PEER_HOST`, or for the default socket.
     ///
     /// Fails if the host is malformed or the TLS files are missing or invalid.
-    pub fn of_host(said: Option<&Said>) -> Result<Self, CliError> {
-        match said {
-            Some(Said { host, by, tls }) => {
-                let way = match host.strip_prefix("tcp://") {
-                    Some(address) => Way::Remote(Remote::new(by, address, tls)?),
+    pub fn for_host(spec: Option<&HostSpec>) -> Result<Self, CliError> {
+        match spec {
+            Some(HostSpec { host, source, tls }) => {
+                let transport = match host.strip_prefix("tcp://") {
+                    Some(address) => Transport::Remote(RemoteAgent::new(source, address, tls)?),
                     None if *tls != TlsFiles::default() => {
-                        return Err(CliError::misuse(format!(
-                            "{by} {host}: TLS options cannot be used with a unix socket"
+                        return Err(CliError::usage(format!(
+                            "{source} {host}: TLS options cannot be used with a unix socket"
                         ))
                         .hint("--tlscacert, --tlscert and --tlskey require -H tcp://HOST:PORT"));
                     }
-                    None => Way::Socket(socket_of(by, host)?),
+                    None => Transport::Socket(parse_socket_path(source, host)?),
                 };
-                Ok(Self { way, named_by: Some(by) })
+                Ok(Self { transport, host_source: Some(source) })
             }
-            None => Ok(Self::new(default_socket())),
+            None => Ok(Self::new(discover_socket())),
         }
     }
 
     /// Sends a GET request and parses the response as JSON.
-    pub async fn get(&self, path: &str) -> Answer {
-        parsed(&self.get_text(path).await?)
+    pub async fn get(&self, path: &str) -> ApiResult {
+        parse_json(&self.get_text(path).await?)
     }
 
     /// Sends a GET request and returns the response body unparsed.
-    pub async fn get_text(&self, path: &str) -> Answer<String> {
+    pub async fn get_text(&self, path: &str) -> ApiResult<String> {
         self.send(Method::GET, path, None, None, TIMEOUT).await
     }
 
     /// Like [`Self::get`], with a custom timeout and an optional `X-Registry-Auth` header.
-    pub async fn get_within(&self, path: &str, auth: Option<&str>, limit: Duration) -> Answer {
-        parsed(&self.send(Method::GET, path, None, auth, limit).await?)
+    pub async fn get_with_timeout(&self, path: &str, auth: Option<&str>, timeout: Duration) -> ApiResult {
+        parse_json(&self.send(Method::GET, path, None, auth, timeout).await?)
     }
 
     /// Sends a POST request and parses the response as JSON.
-    pub async fn post(&self, path: &str, body: Option<&Value>) -> Answer {
-        self.post_with(path, body, None).await
+    pub async fn post(&self, path: &str, body: Option<&Value>) -> ApiResult {
+        self.post_with_auth(path, body, None).await
     }
 
     /// Like [`Self::post`], with `auth` as the `X-Registry-Auth` header.
-    pub async fn post_with(&self, path: &str, body: Option<&Value>, auth: Option<&str>) -> Answer {
-        parsed(&self.send(Method::POST, path, body, auth, TIMEOUT).await?)
+    pub async fn post_with_auth(&self, path: &str, body: Option<&Value>, auth: Option<&str>) -> ApiResult {
+        parse_json(&self.send(Method::POST, path, body, auth, TIMEOUT).await?)
     }
 
     /// Sends a DELETE request and parses the response as JSON.
-    pub async fn delete(&self, path: &str) -> Answer {
-        parsed(&self.send(Method::DELETE, path, None, None, TIMEOUT).await?)
+    pub async fn delete(&self, path: &str) -> ApiResult {
+        parse_json(&self.send(Method::DELETE, path, None, None, TIMEOUT).await?)
     }
 
     async fn send(
@@ -218,28 +218,28 @@ impl Client {
         path: &str,
         body: Option<&Value>,
         auth: Option<&str>,
-        limit: Duration,
-    ) -> Answer<String> {
-        let exchange = self.exchange(method, path, body, auth);
-        tokio::time::timeout(limit, exchange).await.unwrap_or_else(|_| Err(too_slow(limit)))
+        timeout: Duration,
+    ) -> ApiResult<String> {
+        let round_trip = self.round_trip(method, path, body, auth);
+        tokio::time::timeout(timeout, round_trip).await.unwrap_or_else(|_| Err(timeout_error(timeout)))
     }
 
     /// Sends a GET request and returns the body as a stream. Only the response headers have a
     /// timeout.
-    pub async fn stream(&self, path: &str) -> Answer<Stream> {
+    pub async fn stream(&self, path: &str) -> ApiResult<ResponseStream> {
         let opening = self.open(Method::GET, path, None, None);
-        let opened = tokio::time::timeout(TIMEOUT, opening).await.unwrap_or_else(|_| Err(too_slow(TIMEOUT)));
+        let opened = tokio::time::timeout(TIMEOUT, opening).await.unwrap_or_else(|_| Err(timeout_error(TIMEOUT)));
         let (response, connection) = opened?;
-        let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-        let framed = kind == Some("application/vnd.docker.multiplexed-stream");
+        let content_type = response.headers().get(CONTENT_TYPE).and_then(|content_type| content_type.to_str().ok());
+        let multiplexed = content_type == Some("application/vnd.docker.multiplexed-stream");
         let status = response.status();
-        let mut stream = Stream { body: response.into_body(), framed, connection };
+        let mut stream = ResponseStream { body: response.into_body(), multiplexed, connection };
         if status.is_success() {
             return Ok(stream);
         }
-        let collected = Limited::new(&mut stream.body, MAX_ANSWER_BYTES).collect().await;
-        let bytes = collected.map_err(|error| ApiError::Garbled(error.to_string()))?.to_bytes();
-        Err(refusal(status, &String::from_utf8_lossy(&bytes)))
+        let collected = Limited::new(&mut stream.body, MAX_RESPONSE_BYTES).collect().await;
+        let bytes = collected.map_err(|error| ApiError::InvalidResponse(error.to_string()))?.to_bytes();
+        Err(error_from_response(status, &String::from_utf8_lossy(&bytes)))
     }
 
     async fn open(
@@ -248,29 +248,33 @@ impl Client {
         path: &str,
         body: Option<&Value>,
         auth: Option<&str>,
-    ) -> Answer<(Response<Incoming>, JoinHandle<hyper::Result<()>>)> {
+    ) -> ApiResult<(Response<Incoming>, JoinHandle<hyper::Result<()>>)> {
         let unreachable = |error| ApiError::Unreachable { error, sent: false };
-        let stream: Box<dyn Pipe> = match &self.way {
-            Way::Socket(socket) => {
+        let stream: Box<dyn AsyncStream> = match &self.transport {
+            Transport::Socket(socket) => {
                 let stream = UnixStream::connect(socket).await;
-                Box::new(stream.map_err(|error| unreachable(self.no_agent(socket, &error)))?)
+                Box::new(stream.map_err(|error| unreachable(self.connect_error_with_source(socket, &error)))?)
             }
-            Way::Remote(remote) => Box::new(remote.connect().await.map_err(unreachable)?),
+            Transport::Remote(remote) => Box::new(remote.connect().await.map_err(unreachable)?),
         };
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|error| broken(&error))?;
+        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
+            .await
+            .map_err(|error| connection_lost(&error))?;
         // This task ends with the request. Its errors are reported through `sender`.
         let connection = tokio::spawn(connection);
-        let response = sender.send_request(request(method, path, body, auth)?).await.map_err(|error| broken(&error))?;
+        let response = sender
+            .send_request(build_request(method, path, body, auth)?)
+            .await
+            .map_err(|error| connection_lost(&error))?;
         Ok((response, connection))
     }
 
     /// Describes a connection failure, including how the socket was selected and how to select
     /// another.
-    fn no_agent(&self, socket: &Path, error: &std::io::Error) -> CliError {
-        let error = no_agent(socket, error);
-        let message = match self.named_by {
-            Some(by) => format!("{by} unix://{}: {}", socket.display(), error.message()),
+    fn connect_error_with_source(&self, socket: &Path, error: &std::io::Error) -> CliError {
+        let error = connect_error(socket, error);
+        let message = match self.host_source {
+            Some(source) => format!("{source} unix://{}: {}", socket.display(), error.message()),
             None => error.message().to_owned(),
         };
         let hint = error.hint_text().unwrap_or("check the path of the agent's socket");
@@ -278,35 +282,41 @@ impl Client {
             .hint(format!("{hint}; to use another agent, set --host (-H) or PEER_HOST to unix:///PATH"))
     }
 
-    async fn exchange(&self, method: Method, path: &str, body: Option<&Value>, auth: Option<&str>) -> Answer<String> {
+    async fn round_trip(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+        auth: Option<&str>,
+    ) -> ApiResult<String> {
         let (response, connection) = self.open(method, path, body, auth).await?;
         let status = response.status();
-        let collected = Limited::new(response.into_body(), MAX_ANSWER_BYTES).collect().await;
+        let collected = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         connection.abort();
-        let bytes = collected.map_err(|error| ApiError::Garbled(error.to_string()))?.to_bytes();
+        let bytes = collected.map_err(|error| ApiError::InvalidResponse(error.to_string()))?.to_bytes();
         let text = String::from_utf8_lossy(&bytes).into_owned();
-        if status.is_success() { Ok(text) } else { Err(refusal(status, &text)) }
+        if status.is_success() { Ok(text) } else { Err(error_from_response(status, &text)) }
     }
 }
 
 /// A streaming response body. Dropping it closes the connection.
-pub struct Stream {
+pub struct ResponseStream {
     body: Incoming,
-    framed: bool,
+    multiplexed: bool,
     connection: JoinHandle<hyper::Result<()>>,
 }
 
-impl Stream {
+impl ResponseStream {
     /// Returns true if the body uses Docker's multiplexed format, which separates stdout from
     /// stderr.
-    pub fn is_framed(&self) -> bool {
-        self.framed
+    pub fn is_multiplexed(&self) -> bool {
+        self.multiplexed
     }
 
     /// Returns the next chunk, or `None` at the end of the body.
-    pub async fn next(&mut self) -> Answer<Option<Bytes>> {
+    pub async fn next(&mut self) -> ApiResult<Option<Bytes>> {
         loop {
-            match self.body.frame().await.transpose().map_err(|error| broken(&error))? {
+            match self.body.frame().await.transpose().map_err(|error| connection_lost(&error))? {
                 None => return Ok(None),
                 Some(frame) => {
                     if let Ok(bytes) = frame.into_data() {
@@ -318,86 +328,92 @@ impl Stream {
     }
 }
 
-impl Drop for Stream {
+impl Drop for ResponseStream {
     fn drop(&mut self) {
         self.connection.abort();
     }
 }
 
-fn refusal(status: StatusCode, text: &str) -> ApiError {
-    let said = serde_json::from_str::<Value>(text).ok();
-    let message = said.as_ref().and_then(|said| said.get("message")).and_then(Value::as_str);
+fn error_from_response(status: StatusCode, text: &str) -> ApiError {
+    let body = serde_json::from_str::<Value>(text).ok();
+    let message = body.as_ref().and_then(|body| body.get("message")).and_then(Value::as_str);
     let message = message.map_or_else(|| format!("the agent responded with status {status}"), str::to_owned);
-    ApiError::Refused { status: status.as_u16(), message }
+    ApiError::Rejected { status: status.as_u16(), message }
 }
 
-fn request(method: Method, path: &str, body: Option<&Value>, auth: Option<&str>) -> Answer<Request<Full<Bytes>>> {
+fn build_request(
+    method: Method,
+    path: &str,
+    body: Option<&Value>,
+    auth: Option<&str>,
+) -> ApiResult<Request<Full<Bytes>>> {
     let bytes = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-    let unsendable =
-        |error: &dyn std::fmt::Display| ApiError::Garbled(format!("cannot build a request for {path}: {error}"));
+    let build_error = |error: &dyn std::fmt::Display| {
+        ApiError::InvalidResponse(format!("cannot build a request for {path}: {error}"))
+    };
     let mut request = Request::new(Full::new(bytes));
     *request.method_mut() = method;
-    *request.uri_mut() = path.parse().map_err(|error: hyper::http::uri::InvalidUri| unsendable(&error))?;
+    *request.uri_mut() = path.parse().map_err(|error: hyper::http::uri::InvalidUri| build_error(&error))?;
     request.headers_mut().insert(HOST, HeaderValue::from_static("peer"));
     if body.is_some() {
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     }
     if let Some(auth) = auth {
-        let value = HeaderValue::from_str(auth).map_err(|error| unsendable(&error))?;
+        let value = HeaderValue::from_str(auth).map_err(|error| build_error(&error))?;
         request.headers_mut().insert("x-registry-auth", value);
     }
     Ok(request)
 }
 
-fn parsed(text: &str) -> Answer {
+fn parse_json(text: &str) -> ApiResult {
     if text.trim().is_empty() {
         return Ok(Value::Null);
     }
-    serde_json::from_str(text).map_err(|error| ApiError::Garbled(error.to_string()))
+    serde_json::from_str(text).map_err(|error| ApiError::InvalidResponse(error.to_string()))
 }
 
-fn too_slow(limit: Duration) -> ApiError {
-    let error = CliError::new(format!("the agent did not respond within {} s", limit.as_secs()))
+fn timeout_error(timeout: Duration) -> ApiError {
+    let error = CliError::new(format!("the agent did not respond within {} s", timeout.as_secs()))
         .hint("check its log: journalctl -u peer");
     ApiError::Unreachable { error, sent: true }
 }
 
-fn broken(error: &hyper::Error) -> ApiError {
+fn connection_lost(error: &hyper::Error) -> ApiError {
     let error =
         CliError::new(format!("lost the connection to the agent: {error}")).hint("check its log: journalctl -u peer");
     ApiError::Unreachable { error, sent: true }
 }
 
-fn no_agent(socket: &Path, error: &std::io::Error) -> CliError {
-    let at = socket.display();
+fn connect_error(socket: &Path, error: &std::io::Error) -> CliError {
+    let path = socket.display();
     match error.kind() {
-        ErrorKind::NotFound => CliError::new(format!("no agent found: {at} does not exist"))
+        ErrorKind::NotFound => CliError::new(format!("no agent found: {path} does not exist"))
             .hint("is the agent running? start it with: peer start"),
         // Connecting to a file that is not a socket fails with the same error codes as below, so
         // check this first.
-        _ if is_something_else(socket) => CliError::new(format!("{at} is not a socket"))
+        _ if is_not_a_socket(socket) => CliError::new(format!("{path} is not a socket"))
             .hint("specify the socket of a running agent, such as unix:///run/peer/peer.sock"),
-        ErrorKind::ConnectionRefused => CliError::new(format!("no agent is listening on {at}"))
+        ErrorKind::ConnectionRefused => CliError::new(format!("no agent is listening on {path}"))
             .hint("is the agent running? start it with: peer start"),
         ErrorKind::PermissionDenied => {
-            CliError::new(format!("permission denied while connecting to the agent on {at}"))
+            CliError::new(format!("permission denied while connecting to the agent on {path}"))
                 .hint("use sudo or join the group peer: sudo usermod -aG peer \"$USER\"")
         }
-        _ => CliError::new(format!("cannot connect to the agent on {at}: {error}")),
+        _ => CliError::new(format!("cannot connect to the agent on {path}: {error}")),
     }
 }
 
-fn is_something_else(path: &Path) -> bool {
-    std::fs::metadata(path).is_ok_and(|found| !found.file_type().is_socket())
+fn is_not_a_socket(path: &Path) -> bool {
+    std::fs::metadata(path).is_ok_and(|metadata| !metadata.file_type().is_socket())
 }
 
 /// Parses `unix:///PATH` or an absolute path. `source` names the flag or variable in errors.
-pub fn socket_of(by: &str, host: &str) -> Result<PathBuf, CliError> {
+pub fn parse_socket_path(source: &str, host: &str) -> Result<PathBuf, CliError> {
     let path = match host.split_once("://") {
         Some(("unix", path)) => path,
         None => host,
         Some((scheme, _)) => {
-            return Err(CliError::misuse(format!("{by} {host}: {scheme}:// is not supported")).hint(
+            return Err(CliError::usage(format!("{source} {host}: {scheme}:// is not supported")).hint(
                 "specify a socket such as unix:///run/peer/peer.sock, or tcp://HOST:PORT with a client certificate",
             ));
         }
@@ -405,12 +421,12 @@ pub fn socket_of(by: &str, host: &str) -> Result<PathBuf, CliError> {
     if path.starts_with('/') {
         return Ok(PathBuf::from(path));
     }
-    Err(CliError::misuse(format!("{by} {host}: the socket path must be absolute"))
+    Err(CliError::usage(format!("{source} {host}: the socket path must be absolute"))
         .hint("specify a socket such as unix:///run/peer/peer.sock"))
 }
 
 /// Returns the socket that `peer start` creates by default for the current user.
-pub fn own_socket(data_dir: &Path) -> PathBuf {
+pub fn default_agent_socket(data_dir: &Path) -> PathBuf {
     if is_root() {
         return PathBuf::from(SYSTEM_SOCKET);
     }
@@ -422,13 +438,17 @@ pub fn own_socket(data_dir: &Path) -> PathBuf {
 
 /// Returns the current user's socket if it exists, otherwise the system socket if that exists. If
 /// neither exists, returns the user's socket.
-fn default_socket() -> PathBuf {
-    let own = own_socket(&own_data_dir());
-    if own.exists() || !Path::new(SYSTEM_SOCKET).exists() && !is_root() { own } else { PathBuf::from(SYSTEM_SOCKET) }
+fn discover_socket() -> PathBuf {
+    let user_socket = default_agent_socket(&default_data_dir());
+    if user_socket.exists() || !Path::new(SYSTEM_SOCKET).exists() && !is_root() {
+        user_socket
+    } else {
+        PathBuf::from(SYSTEM_SOCKET)
+    }
 }
 
 /// Returns the data directory that `peer start` uses by default for the current user.
-pub fn own_data_dir() -> PathBuf {
+pub fn default_data_dir() -> PathBuf {
     if is_root() {
         return PathBuf::from("/var/lib/peer");
     }
@@ -459,11 +479,14 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn hosts() {
-        assert_eq!(socket_of("--host", "unix:///run/peer/peer.sock").unwrap(), Path::new("/run/peer/peer.sock"));
-        assert_eq!(socket_of("--host", "/tmp/p.sock").unwrap(), Path::new("/tmp/p.sock"));
+    fn socket_host_must_be_absolute_unix_path() {
+        assert_eq!(
+            parse_socket_path("--host", "unix:///run/peer/peer.sock").unwrap(),
+            Path::new("/run/peer/peer.sock")
+        );
+        assert_eq!(parse_socket_path("--host", "/tmp/p.sock").unwrap(), Path::new("/tmp/p.sock"));
         for bad in ["ssh://10.0.0.1", "unix://", "peer.sock", ""] {
-            assert_eq!(socket_of("--host", bad).unwrap_err().code(), 2, "{bad}");
+            assert_eq!(parse_socket_path("--host", bad).unwrap_err().code(), 2, "{bad}");
         }
     }
 
@@ -477,15 +500,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_agent_is_told_with_what_to_do() {
+    async fn connect_failure_reports_cause_and_hint() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("none.sock");
         let error = CliError::from(Client::new(&socket).get("/nodes").await.unwrap_err());
         assert!(error.message().starts_with("no agent found"), "{error}");
         let hint = error.hint_text().unwrap();
         assert!(hint.contains("peer start") && hint.contains("--host (-H) or PEER_HOST"), "{hint}");
-        let said = Said { host: socket.display().to_string(), by: "PEER_HOST", tls: TlsFiles::default() };
-        let error = CliError::from(Client::of_host(Some(&said)).unwrap().get("/nodes").await.unwrap_err());
+        let spec = HostSpec { host: socket.display().to_string(), source: "PEER_HOST", tls: TlsFiles::default() };
+        let error = CliError::from(Client::for_host(Some(&spec)).unwrap().get("/nodes").await.unwrap_err());
         assert!(error.message().starts_with("PEER_HOST unix:///"), "{error}");
         // A stale socket without a listener.
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
@@ -500,13 +523,13 @@ mod tests {
             assert_eq!(error.message(), format!("{} is not a socket", path.display()));
             assert!(error.hint_text().unwrap().contains("unix:///run/peer/peer.sock"));
         }
-        let denied = no_agent(&socket, &ErrorKind::PermissionDenied.into());
+        let denied = connect_error(&socket, &ErrorKind::PermissionDenied.into());
         assert!(denied.hint_text().unwrap().contains("use sudo or join the group peer"));
     }
 
     #[test]
-    fn what_is_there_already_is_told_without_swarms_wrapping() {
-        for (message, want, hint) in [
+    fn api_errors_are_shown_without_swarm_prefixes() {
+        for (message, expected, hint) in [
             (
                 "rpc error: code = AlreadyExists desc = secret token already exists",
                 "secret token already exists",
@@ -518,16 +541,16 @@ mod tests {
                 "change it with: peer service update web, or choose another --name",
             ),
         ] {
-            let error = CliError::from(ApiError::Refused { status: 409, message: message.to_owned() });
-            assert_eq!((error.message(), error.hint_text()), (want, Some(hint)));
+            let error = CliError::from(ApiError::Rejected { status: 409, message: message.to_owned() });
+            assert_eq!((error.message(), error.hint_text()), (expected, Some(hint)));
         }
         let error =
-            ApiError::Refused { status: 400, message: "rpc error: code = InvalidArgument desc = no".to_owned() };
+            ApiError::Rejected { status: 400, message: "rpc error: code = InvalidArgument desc = no".to_owned() };
         assert_eq!(CliError::from(error).message(), "no");
     }
 
     #[tokio::test]
-    async fn a_refusal_comes_with_the_agents_words() {
+    async fn not_found_response_becomes_no_such_error() {
         let agent = FakeAgent::start(|request| match request.path.as_str() {
             "/services/web" => (404, json!({ "message": "service web not found" })),
             _ => (200, json!({ "path": request.path, "body": request.body })),
@@ -538,7 +561,7 @@ mod tests {
         let error = CliError::from(error);
         assert_eq!(error.message(), "no such service: web");
         assert_eq!(error.hint_text(), Some("list them with: peer service ls"));
-        let answer = client.post("/x?a=1", Some(&json!({ "k": "v" }))).await.unwrap();
-        assert_eq!(answer, json!({ "path": "/x?a=1", "body": { "k": "v" } }));
+        let response = client.post("/x?a=1", Some(&json!({ "k": "v" }))).await.unwrap();
+        assert_eq!(response, json!({ "path": "/x?a=1", "body": { "k": "v" } }));
     }
 }

@@ -3,10 +3,10 @@
 use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
-use super::units;
-use super::json::{flag, is_there, list, number, text, texts};
-use super::service::{object, tell_warnings};
+use super::json::{array_at, bool_at, is_present, str_at, strings_at, u64_at};
+use super::service::{get_object, print_warnings};
 use super::template;
+use super::units;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
@@ -90,21 +90,21 @@ pub async fn run(command: &ClusterCommand, client: &Client, console: &mut Consol
 
 /// Runs `peer dashboard`.
 pub async fn dashboard(client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let answer = client.get("/peer/dashboard").await?;
-    console.line(text(&answer, "/Link"))
+    let response = client.get("/peer/dashboard").await?;
+    console.line(str_at(&response, "/Link"))
 }
 
 /// Runs `peer token`.
 pub async fn token(args: &TokenArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let answer =
+    let response =
         if args.rotate { client.post("/peer/token/rotate", None).await? } else { client.get("/peer/token").await? };
-    tell_warnings(&answer, console);
-    let token = text(&answer, "/Token");
+    print_warnings(&response, console);
+    let token = str_at(&response, "/Token");
     if args.quiet {
         return console.line(token);
     }
     let status = client.get("/peer/status").await?;
-    let addr = match text(&status, "/Node/Addr") {
+    let addr = match str_at(&status, "/Node/Addr") {
         "" => "HOST",
         addr => addr,
     };
@@ -120,28 +120,28 @@ pub async fn status(args: &StatusArgs, client: &Client, console: &mut Console) -
     match args.format.as_deref() {
         None | Some("") => {
             let status = client.get("/peer/status").await?;
-            console.print(&page(&status, console.now()))?;
-            for trouble in texts(&status, "/Warnings") {
-                console.warn(trouble);
+            console.print(&format_status(&status, console.now()))?;
+            for warning in strings_at(&status, "/Warnings") {
+                console.warn(warning);
             }
             Ok(())
         }
         Some("json") => console.line(client.get_text("/peer/status").await?.trim()),
         Some(format) => {
-            let status = Value::Object(object(client, "/peer/status").await?);
+            let status = Value::Object(get_object(client, "/peer/status").await?);
             console.line(&template::render(format, &status)?)
         }
     }
 }
 
-fn page(status: &Value, now: jiff::Timestamp) -> String {
-    let count = |pointer: &str| number(status, pointer);
-    let named = |pointer: &str| {
-        format!("{} ({})", text(status, &format!("{pointer}/Hostname")), text(status, &format!("{pointer}/ID")))
+fn format_status(status: &Value, now: jiff::Timestamp) -> String {
+    let count = |pointer: &str| u64_at(status, pointer);
+    let name_and_id = |pointer: &str| {
+        format!("{} ({})", str_at(status, &format!("{pointer}/Hostname")), str_at(status, &format!("{pointer}/ID")))
     };
-    let voters: Vec<String> = list(status, "/Voters").iter().map(voter).collect();
-    let leader = match is_there(status, "/Leader") {
-        true => format!("{}, term {}", text(status, "/Leader/Hostname"), count("/Leader/Term")),
+    let voters: Vec<String> = array_at(status, "/Voters").iter().map(format_voter).collect();
+    let leader = match is_present(status, "/Leader") {
+        true => format!("{}, term {}", str_at(status, "/Leader/Hostname"), count("/Leader/Term")),
         false => "none".to_owned(),
     };
     let mut lines = vec![
@@ -149,49 +149,52 @@ fn page(status: &Value, now: jiff::Timestamp) -> String {
             "Cluster",
             format!(
                 "{}, created {}",
-                text(status, "/ClusterID"),
-                units::ago(text(status, "/CreatedAt"), now).to_lowercase()
+                str_at(status, "/ClusterID"),
+                units::format_ago(str_at(status, "/CreatedAt"), now).to_lowercase()
             ),
         ),
-        ("This node", format!("{} at {}, {}", named("/Node"), text(status, "/Node/Addr"), text(status, "/Node/State"))),
-        ("Agent", text(status, "/AgentVersion").to_owned()),
-        ("Quorum", quorum(status)),
+        (
+            "This node",
+            format!("{} at {}, {}", name_and_id("/Node"), str_at(status, "/Node/Addr"), str_at(status, "/Node/State")),
+        ),
+        ("Agent", str_at(status, "/AgentVersion").to_owned()),
+        ("Quorum", format_quorum(status)),
         ("Leader", leader),
         ("Voters", voters.join(", ")),
-        ("Nodes", nodes(status)),
+        ("Nodes", format_nodes(status)),
         ("Services", count("/Services").to_string()),
-        ("Tasks", tasks(status)),
+        ("Tasks", format_tasks(status)),
         ("Records", count("/Records").to_string()),
     ];
-    if !text(status, "/Mesh").is_empty() {
-        lines.insert(3, ("Mesh", text(status, "/Mesh").to_owned()));
+    if !str_at(status, "/Mesh").is_empty() {
+        lines.insert(3, ("Mesh", str_at(status, "/Mesh").to_owned()));
     }
     if count("/RefusedRecords") > 0 {
         lines.push(("Rejected", format!("{} records (check for clock skew between nodes)", count("/RefusedRecords"))));
     }
-    for pending in list(status, "/Pending") {
-        let why = text(pending, "/Reason");
-        let why = why.strip_prefix("pending: ").unwrap_or(why);
-        let what = if is_there(pending, "/Service") { "/Service" } else { "/Change" };
-        lines.push(("Pending", format!("{}: {why}", text(pending, what))));
+    for pending in array_at(status, "/Pending") {
+        let reason = str_at(pending, "/Reason");
+        let reason = reason.strip_prefix("pending: ").unwrap_or(reason);
+        let subject_key = if is_present(pending, "/Service") { "/Service" } else { "/Change" };
+        lines.push(("Pending", format!("{}: {reason}", str_at(pending, subject_key))));
     }
     lines.iter().map(|(label, value)| format!("{:<12}{value}\n", format!("{label}:"))).collect()
 }
 
 /// Describes the quorum. Suspect voters do not count as reachable, because they may already be
 /// down.
-fn quorum(status: &Value) -> String {
-    let voters = list(status, "/Voters");
-    let alive = voters.iter().filter(|voter| text(voter, "/Liveness") == "alive").count();
+fn format_quorum(status: &Value) -> String {
+    let voters = array_at(status, "/Voters");
+    let alive = voters.iter().filter(|voter| str_at(voter, "/Liveness") == "alive").count();
     let is_majority = |count: usize| count * 2 > voters.len();
-    match flag(status, "/Quorum") {
+    match bool_at(status, "/Quorum") {
         false => format!("NO: only {alive} of {} voters reachable", voters.len()),
         // A two-node cluster has one voter. With two voters, losing either node would lose the
         // quorum.
-        true if voters.len() == 1 && number(status, "/Nodes/Total") > 1 => {
+        true if voters.len() == 1 && u64_at(status, "/Nodes/Total") > 1 => {
             format!(
                 "yes, but {} is the only voter: while it is down, changes stay pending",
-                voters.iter().map(voter).collect::<String>()
+                voters.iter().map(format_voter).collect::<String>()
             )
         }
         true if is_majority(alive.saturating_sub(1)) || alive == voters.len() => "yes".to_owned(),
@@ -205,44 +208,44 @@ fn quorum(status: &Value) -> String {
     }
 }
 
-fn nodes(status: &Value) -> String {
-    let count = |what: &str| number(status, &format!("/Nodes/{what}"));
-    let (total, ready, away, down) = (count("Total"), count("Ready"), count("Away"), count("Down"));
+fn format_nodes(status: &Value) -> String {
+    let count = |key: &str| u64_at(status, &format!("/Nodes/{key}"));
+    let (total, ready, stopped, down) = (count("Total"), count("Ready"), count("Away"), count("Down"));
     let mut parts = vec![format!("{ready} ready")];
-    parts.extend((away > 0).then(|| format!("{away} stopped")));
+    parts.extend((stopped > 0).then(|| format!("{stopped} stopped")));
     parts.push(format!("{down} down"));
     // The remaining nodes are alive, but their Docker Engine is unreachable.
-    let rest = total.saturating_sub(ready + away + down);
-    parts.extend((rest > 0).then(|| format!("{rest} with an unreachable engine")));
+    let engine_unreachable = total.saturating_sub(ready + stopped + down);
+    parts.extend((engine_unreachable > 0).then(|| format!("{engine_unreachable} with an unreachable engine")));
     format!("{total} ({})", parts.join(", "))
 }
 
 /// Summarizes the task counts. Finished tasks are only kept for `service ps`, so they are counted
 /// separately.
-fn tasks(status: &Value) -> String {
-    let count = |key: &str| number(status, key);
-    let (running, ended, lost) = (count("/TasksRunning"), count("/TasksEnded"), count("/TasksOnDownNodes"));
-    let others = count("/Tasks").saturating_sub(running + ended + lost);
-    let mut told = format!("{running} running ({} on this node)", count("/TasksRunningHere"));
-    if others > 0 {
-        told.push_str(&format!(", {others} not running yet"));
+fn format_tasks(status: &Value) -> String {
+    let count = |key: &str| u64_at(status, key);
+    let (running, finished, on_down_nodes) = (count("/TasksRunning"), count("/TasksEnded"), count("/TasksOnDownNodes"));
+    let not_started = count("/Tasks").saturating_sub(running + finished + on_down_nodes);
+    let mut summary = format!("{running} running ({} on this node)", count("/TasksRunningHere"));
+    if not_started > 0 {
+        summary.push_str(&format!(", {not_started} not running yet"));
     }
-    if lost > 0 {
-        told.push_str(&format!(", {lost} on nodes that are down"));
+    if on_down_nodes > 0 {
+        summary.push_str(&format!(", {on_down_nodes} on nodes that are down"));
     }
-    if ended > 0 {
-        told.push_str(&format!(", {ended} finished (kept as history)"));
+    if finished > 0 {
+        summary.push_str(&format!(", {finished} finished (kept as history)"));
     }
-    told
+    summary
 }
 
 /// Returns the voter's name, followed by its liveness unless it is alive.
-fn voter(voter: &Value) -> String {
-    let name = match text(voter, "/Hostname") {
-        "" => text(voter, "/ID"),
+fn format_voter(format_voter: &Value) -> String {
+    let name = match str_at(format_voter, "/Hostname") {
+        "" => str_at(format_voter, "/ID"),
         name => name,
     };
-    match text(voter, "/Liveness") {
+    match str_at(format_voter, "/Liveness") {
         "" | "alive" => name.to_owned(),
         liveness => format!("{name} ({liveness})"),
     }
@@ -250,24 +253,24 @@ fn voter(voter: &Value) -> String {
 
 async fn recover(args: &RecoverArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let status = client.get("/peer/status").await?;
-    if flag(&status, "/Quorum") {
+    if bool_at(&status, "/Quorum") {
         return Err(CliError::new("a majority of the voters is alive: there is nothing to recover"));
     }
-    let voters: Vec<String> = list(&status, "/Voters").iter().map(voter).collect();
-    let gone = number(&status, "/Nodes/Down") + number(&status, "/Nodes/Away");
-    let live = number(&status, "/Nodes/Total").saturating_sub(gone);
+    let voters: Vec<String> = array_at(&status, "/Voters").iter().map(format_voter).collect();
+    let unavailable = u64_at(&status, "/Nodes/Down") + u64_at(&status, "/Nodes/Away");
+    let live = u64_at(&status, "/Nodes/Total").saturating_sub(unavailable);
     console.note(&format!(
         "The voters of cluster {} are: {}\nA new voter set will be formed from the {live} of {} nodes that this node ({}) currently sees as alive.\n\
          The old voters lose their vote and rejoin as followers if they return. Writes that only they stored may be lost.",
-        text(&status, "/ClusterID"),
+        str_at(&status, "/ClusterID"),
         voters.join(", "),
-        number(&status, "/Nodes/Total"),
-        text(&status, "/Node/Hostname"),
+        u64_at(&status, "/Nodes/Total"),
+        str_at(&status, "/Node/Hostname"),
     ));
     if !args.yes && !console.confirm("Form the new voter set?")? {
         return Err(CliError::new("recovery cancelled: nothing was changed"));
     }
-    tell_warnings(&client.post("/peer/recover", None).await?, console);
+    print_warnings(&client.post("/peer/recover", None).await?, console);
     console.line("Recovery started. Follow its progress with: peer status")
 }
 
@@ -277,7 +280,7 @@ mod tests {
     use crate::testing::{FakeAgent, console};
     use serde_json::json;
 
-    fn shown() -> Value {
+    fn sample_status() -> Value {
         json!({
             "ClusterID": "c1", "CreatedAt": "2026-11-22T20:26:09Z", "AgentVersion": "0.1.0", "Quorum": false, "Leader": null,
             "VoterSetEpoch": 1, "Node": { "ID": "n1", "Hostname": "node1", "Addr": "10.0.0.1:7373", "State": "ready", "Liveness": "alive" },
@@ -288,8 +291,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_status_is_one_page() {
-        let agent = FakeAgent::start(|_| (200, shown()));
+    async fn status_prints_summary_and_warnings() {
+        let agent = FakeAgent::start(|_| (200, sample_status()));
         let (mut console, out, err) = console(false);
         console.set_now("2026-11-22T22:26:09Z");
         status(&StatusArgs { format: None }, &agent.client(), &mut console).await.unwrap();
@@ -304,24 +307,27 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_that_hangs_by_one_voter_is_told() {
-        let of = |alive: usize, all: usize| {
+    fn quorum_line_warns_when_one_failure_would_lose_it() {
+        let quorum_text = |alive: usize, total: usize| {
             let voter = |n: usize| json!({ "Liveness": if n < alive { "alive" } else { "down" } });
-            quorum(&json!({ "Quorum": true, "Voters": (0..all).map(voter).collect::<Vec<_>>() }))
+            format_quorum(&json!({ "Quorum": true, "Voters": (0..total).map(voter).collect::<Vec<_>>() }))
         };
-        assert_eq!([of(1, 1), of(3, 3), of(4, 5)], ["yes"; 3]);
-        assert_eq!(of(2, 3), "yes, but only 2 of 3 voters reachable: if one more fails, changes stay pending");
-        assert!(of(1, 3).starts_with("uncertain"));
-        let alone = json!({ "Quorum": true, "Voters": [{ "Hostname": "node1", "Liveness": "alive" }], "Nodes": { "Total": 3 } });
-        assert_eq!(quorum(&alone), "yes, but node1 is the only voter: while it is down, changes stay pending");
+        assert_eq!([quorum_text(1, 1), quorum_text(3, 3), quorum_text(4, 5)], ["yes"; 3]);
+        assert_eq!(quorum_text(2, 3), "yes, but only 2 of 3 voters reachable: if one more fails, changes stay pending");
+        assert!(quorum_text(1, 3).starts_with("uncertain"));
+        let single_voter = json!({ "Quorum": true, "Voters": [{ "Hostname": "node1", "Liveness": "alive" }], "Nodes": { "Total": 3 } });
+        assert_eq!(
+            format_quorum(&single_voter),
+            "yes, but node1 is the only voter: while it is down, changes stay pending"
+        );
     }
 
     #[tokio::test]
-    async fn the_token_comes_with_the_command_that_uses_it() {
+    async fn token_prints_join_command_unless_quiet() {
         let agent = FakeAgent::start(|request| match (request.method.as_str(), request.path.as_str()) {
             ("GET", "/peer/token") => (200, json!({ "Token": "PEERTKN-1-a-b" })),
             ("POST", "/peer/token/rotate") => (200, json!({ "Token": "PEERTKN-1-a-c", "Warnings": [] })),
-            _ => (200, shown()),
+            _ => (200, sample_status()),
         });
         let (mut console, out, _) = console(false);
         token(&TokenArgs { quiet: true, rotate: false }, &agent.client(), &mut console).await.unwrap();
@@ -331,8 +337,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_recovery_says_what_it_will_do() {
-        let agent = FakeAgent::start(|_| (200, shown()));
+    async fn recover_prints_plan_and_sends_request() {
+        let agent = FakeAgent::start(|_| (200, sample_status()));
         let (mut console, _, err) = console(false);
         recover(&RecoverArgs { yes: true }, &agent.client(), &mut console).await.unwrap();
         assert!(
@@ -340,13 +346,13 @@ mod tests {
             "{}",
             err.text()
         );
-        assert_eq!(agent.asked().last().unwrap(), "POST /peer/recover");
+        assert_eq!(agent.requests().last().unwrap(), "POST /peer/recover");
     }
 
     #[tokio::test]
-    async fn with_a_majority_alive_there_is_nothing_to_recover_and_that_is_said_once() {
+    async fn recover_with_quorum_fails_without_other_output() {
         let agent = FakeAgent::start(|_| {
-            let mut status = shown();
+            let mut status = sample_status();
             status["Quorum"] = true.into();
             (200, status)
         });
@@ -354,13 +360,13 @@ mod tests {
         let error = recover(&RecoverArgs { yes: true }, &agent.client(), &mut console).await.unwrap_err();
         assert!(error.message().contains("nothing to recover"), "{error}");
         assert_eq!((out.text().as_str(), err.text().as_str()), ("", ""));
-        assert_eq!(agent.asked(), ["GET /peer/status"]);
+        assert_eq!(agent.requests(), ["GET /peer/status"]);
     }
 
     #[tokio::test]
-    async fn nodes_that_were_stopped_are_counted_apart() {
+    async fn status_counts_stopped_nodes_separately() {
         let agent = FakeAgent::start(|_| {
-            let mut status = shown();
+            let mut status = sample_status();
             status["Nodes"] = json!({ "Total": 5, "Ready": 2, "Away": 1, "Down": 2 });
             (200, status)
         });

@@ -3,10 +3,10 @@
 //! The script printed by `peer completions` runs `peer` on every Tab press. It passes the words
 //! typed so far and sets [`COMPLETE_ENV`].
 
-use super::Said;
+use super::HostSpec;
 use super::client::Client;
 use super::error::CliError;
-use super::json::{items, text};
+use super::json::{items, str_at};
 use super::remote::TlsFiles;
 use clap::{Arg, ValueHint};
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
@@ -15,32 +15,32 @@ use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
-const VARIABLE: &str = "PEER_COMPLETE";
+const COMPLETE_ENV: &str = "PEER_COMPLETE";
 /// Timeout for fetching object names. It is short because the user is waiting at the prompt.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Prints completions if the shell requested them. Returns false for a normal invocation.
-pub fn answered(args: &[OsString], command: impl Fn() -> clap::Command) -> Result<bool, clap::Error> {
+pub fn try_complete(args: &[OsString], command: impl Fn() -> clap::Command) -> Result<bool, clap::Error> {
     let typed = args.iter().skip_while(|arg| *arg != "--").skip(1).map(|arg| arg.to_string_lossy().into_owned());
     let typed: Vec<String> = typed.collect();
-    let (host, is_flag) = (host(&typed), typed.last().is_some_and(|word| word.starts_with('-')));
+    let (host, is_flag) = (host_argument(&typed), typed.last().is_some_and(|word| word.starts_with('-')));
     let command = || {
         let mut command = command();
         // Building the command adds the help flags, so that they are handled below too.
         command.build();
-        with_names(if is_flag { command } else { without_flags(command) }, "", host.as_deref())
+        with_completers(if is_flag { command } else { without_flags(command) }, "", host.as_deref())
     };
-    let here = std::env::current_dir().ok();
-    clap_complete::CompleteEnv::with_factory(command).var(VARIABLE).try_complete(args, here.as_deref())
+    let current_dir = std::env::current_dir().ok();
+    clap_complete::CompleteEnv::with_factory(command).var(COMPLETE_ENV).try_complete(args, current_dir.as_deref())
 }
 
 /// Returns the script that registers `peer`'s completion with the named shell.
 pub fn script(shell: &str) -> Result<String, CliError> {
     let mut script = Vec::new();
-    let known = Shells::builtins()
+    let result = Shells::builtins()
         .completer(shell)
-        .map(|to| to.write_registration(VARIABLE, "peer", "peer", "peer", &mut script));
-    match known {
+        .map(|completer| completer.write_registration(COMPLETE_ENV, "peer", "peer", "peer", &mut script));
+    match result {
         Some(Ok(())) => {
             let mut script = String::from_utf8_lossy(&script).into_owned();
             if shell == "zsh" {
@@ -51,36 +51,37 @@ pub fn script(shell: &str) -> Result<String, CliError> {
             Ok(script)
         }
         Some(Err(error)) => Err(CliError::new(error.to_string())),
-        None => Err(CliError::misuse(format!("no completions for {shell}"))),
+        None => Err(CliError::usage(format!("no completions for {shell}"))),
     }
 }
 
 /// Returns the last `-H` or `--host` value on the command line, falling back to `PEER_HOST`.
-fn host(typed: &[String]) -> Option<String> {
-    let named = typed.iter().zip(typed.iter().skip(1)).rev();
-    let named = named.filter(|(flag, _)| *flag == "-H" || *flag == "--host").map(|(_, host)| host.clone()).next();
-    let joined = || typed.iter().rev().find_map(|word| word.strip_prefix("--host=").map(str::to_owned));
-    named.or_else(joined).or_else(|| std::env::var("PEER_HOST").ok()).filter(|host| !host.is_empty())
+fn host_argument(typed: &[String]) -> Option<String> {
+    let flag_value = typed.iter().zip(typed.iter().skip(1)).rev();
+    let flag_value =
+        flag_value.filter(|(flag, _)| *flag == "-H" || *flag == "--host").map(|(_, host)| host.clone()).next();
+    let inline_value = || typed.iter().rev().find_map(|word| word.strip_prefix("--host=").map(str::to_owned));
+    flag_value.or_else(inline_value).or_else(|| std::env::var("PEER_HOST").ok()).filter(|host| !host.is_empty())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Noun {
+enum NameKind {
     Service,
     /// A service name followed by `=`, as in `peer service scale web=3`.
-    Scaled,
+    ServiceScale,
     Node,
     Secret,
     Config,
     Stack,
 }
 
-impl Noun {
+impl NameKind {
     /// Infers the object type from the argument's value name and the name of the parent command.
-    fn of(arg: &Arg, below: &str) -> Option<Self> {
-        let called = arg.get_value_names()?.first()?.as_str();
-        match (called, below) {
+    fn for_arg(arg: &Arg, parent: &str) -> Option<Self> {
+        let value_name = arg.get_value_names()?.first()?.as_str();
+        match (value_name, parent) {
             ("SERVICE" | "SERVICE|TASK", _) => Some(Self::Service),
-            ("SERVICE=N", _) => Some(Self::Scaled),
+            ("SERVICE=N", _) => Some(Self::ServiceScale),
             ("NODE", _) => Some(Self::Node),
             ("STACK", _) => Some(Self::Stack),
             ("SECRET", _) => Some(Self::Secret),
@@ -92,9 +93,9 @@ impl Noun {
     }
 
     /// Returns the API path that lists these objects and the JSON pointer to an object's name.
-    fn listed(self) -> (&'static str, &'static str) {
+    fn list_endpoint(self) -> (&'static str, &'static str) {
         match self {
-            Self::Service | Self::Scaled => ("/services", "/Spec/Name"),
+            Self::Service | Self::ServiceScale => ("/services", "/Spec/Name"),
             Self::Node => ("/nodes", "/Description/Hostname"),
             Self::Secret => ("/secrets", "/Spec/Name"),
             Self::Config => ("/configs", "/Spec/Name"),
@@ -105,12 +106,18 @@ impl Noun {
     /// Fetches the object names. Returns `None` on any failure, because completion cannot show
     /// errors.
     fn names(self, host: Option<&str>) -> Option<BTreeSet<String>> {
-        let said = host.map(|host| Said { host: host.to_owned(), by: "--host", tls: TlsFiles::default() });
-        let client = Client::of_host(said.as_ref()).ok()?;
+        let spec = host.map(|host| HostSpec { host: host.to_owned(), source: "--host", tls: TlsFiles::default() });
+        let client = Client::for_host(spec.as_ref()).ok()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-        let (path, name) = self.listed();
-        let listed = runtime.block_on(client.get_within(path, None, PATIENCE)).ok()?;
-        Some(items(&listed).iter().map(|one| text(one, name).to_owned()).filter(|name| !name.is_empty()).collect())
+        let (path, name) = self.list_endpoint();
+        let objects = runtime.block_on(client.get_with_timeout(path, None, FETCH_TIMEOUT)).ok()?;
+        Some(
+            items(&objects)
+                .iter()
+                .map(|object| str_at(object, name).to_owned())
+                .filter(|name| !name.is_empty())
+                .collect(),
+        )
     }
 }
 
@@ -122,29 +129,29 @@ fn without_flags(command: clap::Command) -> clap::Command {
 
 /// Adds value completers to a command and its subcommands. `parent` is the name of the parent
 /// command.
-fn with_names(command: clap::Command, below: &str, host: Option<&str>) -> clap::Command {
-    let (name, creates) = (command.get_name().to_owned(), command.get_name() == "create");
+fn with_completers(command: clap::Command, parent: &str, host: Option<&str>) -> clap::Command {
+    let (name, is_create) = (command.get_name().to_owned(), command.get_name() == "create");
     let command = command.mut_args(|arg| {
-        let called = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
-        let is_new = creates && arg.is_positional();
-        if called.starts_with("FILE") {
+        let value_name = arg.get_value_names().and_then(|names| names.first()).map_or("", |name| name.as_str());
+        let is_new = is_create && arg.is_positional();
+        if value_name.starts_with("FILE") {
             return arg.value_hint(ValueHint::AnyPath);
         }
-        let Some(noun) = Noun::of(&arg, below).filter(|_| !is_new) else {
-            let words: Vec<String> = called.split('|').filter(|word| is_literal(word)).map(str::to_owned).collect();
-            let offers = !words.is_empty() && arg.get_possible_values().is_empty();
+        let Some(kind) = NameKind::for_arg(&arg, parent).filter(|_| !is_new) else {
+            let words: Vec<String> = value_name.split('|').filter(|word| is_literal(word)).map(str::to_owned).collect();
+            let has_literals = !words.is_empty() && arg.get_possible_values().is_empty();
             let candidates = move || words.iter().map(CompletionCandidate::new).collect();
-            return if offers { arg.add(ArgValueCandidates::new(candidates)) } else { arg };
+            return if has_literals { arg.add(ArgValueCandidates::new(candidates)) } else { arg };
         };
         let host = host.map(str::to_owned);
         arg.add(ArgValueCompleter::new(move |typed: &OsStr| {
             let typed = typed.to_string_lossy();
-            let names = noun.names(host.as_deref()).unwrap_or_default().into_iter();
-            let names = names.map(|name| if noun == Noun::Scaled { format!("{name}=") } else { name });
+            let names = kind.names(host.as_deref()).unwrap_or_default().into_iter();
+            let names = names.map(|name| if kind == NameKind::ServiceScale { format!("{name}=") } else { name });
             names.filter(|name| name.starts_with(&*typed)).map(CompletionCandidate::new).collect()
         }))
     });
-    command.mut_subcommands(|inner| with_names(inner, &name, host))
+    command.mut_subcommands(|subcommand| with_completers(subcommand, &name, host))
 }
 
 /// Returns true if part of a value name is a literal (`auto`) rather than a placeholder (`PATH`).
@@ -157,8 +164,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_agent_is_the_one_that_was_named_last() {
-        let host = |typed: &str| host(&typed.split(' ').map(str::to_owned).collect::<Vec<_>>());
+    fn last_host_flag_wins() {
+        let host = |typed: &str| host_argument(&typed.split(' ').map(str::to_owned).collect::<Vec<_>>());
         assert_eq!(host("peer -H unix:///a service ls").as_deref(), Some("unix:///a"));
         assert_eq!(host("peer -H unix:///a service ls --host unix:///b").as_deref(), Some("unix:///b"));
         assert_eq!(host("peer --host=unix:///c service rm ").as_deref(), Some("unix:///c"));

@@ -45,18 +45,18 @@ pub fn completions(args: &CompletionsArgs, console: &mut Console) -> Result<(), 
 
 /// Runs `peer man` for `command` and its subcommands.
 pub fn man(args: &ManArgs, command: clap::Command, console: &mut Console) -> Result<(), CliError> {
-    let failed = |error: std::io::Error| CliError::new(format!("{}: {error}", args.dir.display()));
+    let io_error = |error: std::io::Error| CliError::new(format!("{}: {error}", args.dir.display()));
     let is_new = !args.dir.exists();
-    std::fs::create_dir_all(&args.dir).map_err(failed)?;
-    let pages = pages(&command);
-    clap_mangen::generate_to(command, &args.dir).map_err(failed)?;
-    let made = if is_new { " (directory created)" } else { "" };
-    console.line(&format!("{pages} man pages written to {}{made}", args.dir.display()))
+    std::fs::create_dir_all(&args.dir).map_err(io_error)?;
+    let pages = count_pages(&command);
+    clap_mangen::generate_to(command, &args.dir).map_err(io_error)?;
+    let suffix = if is_new { " (directory created)" } else { "" };
+    console.line(&format!("{pages} man pages written to {}{suffix}", args.dir.display()))
 }
 
 /// Counts `command` and all its visible subcommands, recursively. Each gets one man page.
-fn pages(command: &clap::Command) -> usize {
-    1 + command.get_subcommands().filter(|inner| !inner.is_hide_set()).map(pages).sum::<usize>()
+fn count_pages(command: &clap::Command) -> usize {
+    1 + command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).map(count_pages).sum::<usize>()
 }
 
 #[cfg(test)]
@@ -69,14 +69,14 @@ mod tests {
     }
 
     #[test]
-    fn every_command_has_a_page() {
+    fn man_writes_page_for_every_visible_command() {
         let dir = tempfile::tempdir().unwrap();
         let args = ManArgs { dir: dir.path().join("man") };
-        for made in [" (directory created)", ""] {
+        for suffix in [" (directory created)", ""] {
             let (mut console, out, _) = console(false);
             man(&args, command(), &mut console).unwrap();
             let count = std::fs::read_dir(&args.dir).unwrap().count();
-            assert_eq!(out.text(), format!("{count} man pages written to {}{made}\n", args.dir.display()));
+            assert_eq!(out.text(), format!("{count} man pages written to {}{suffix}\n", args.dir.display()));
         }
         for page in
             ["peer.1", "peer-service-create.1", "peer-stack-deploy.1", "peer-secret-update.1", "peer-cert-issue.1"]

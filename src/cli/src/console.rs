@@ -2,7 +2,7 @@
 //!
 //! Results go to stdout and everything else goes to stderr. Tests replace both with buffers.
 
-use super::error::{CliError, wants_colours};
+use super::error::{CliError, colours_enabled};
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, Write};
 
@@ -11,26 +11,26 @@ pub struct Console {
     out: Box<dyn Write + Send>,
     err: Box<dyn Write + Send>,
     /// True if stdout is a terminal that supports redrawing.
-    pub terminal: bool,
+    pub is_terminal: bool,
     colours: bool,
     /// Messages already printed by [`Console::warn_once`] or [`Console::note_once`].
-    warned: BTreeSet<String>,
+    printed_once: BTreeSet<String>,
     #[cfg(test)]
     now: Option<jiff::Timestamp>,
 }
 
 impl Console {
     /// Creates a console for the stdout and stderr of this process.
-    pub fn of_process() -> Self {
+    pub fn stdio() -> Self {
         let (out, err) = (std::io::stdout(), std::io::stderr());
-        let terminal = out.is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
-        let colours = err.is_terminal() && wants_colours();
+        let is_terminal = out.is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
+        let colours = err.is_terminal() && colours_enabled();
         Self {
             out: Box::new(out),
             err: Box::new(err),
-            terminal,
+            is_terminal,
             colours,
-            warned: BTreeSet::new(),
+            printed_once: BTreeSet::new(),
             #[cfg(test)]
             now: None,
         }
@@ -38,8 +38,15 @@ impl Console {
 
     /// Creates a console that writes to the given buffers.
     #[cfg(test)]
-    pub fn of_buffers(out: impl Write + Send + 'static, err: impl Write + Send + 'static, terminal: bool) -> Self {
-        Self { out: Box::new(out), err: Box::new(err), terminal, colours: false, warned: BTreeSet::new(), now: None }
+    pub fn with_buffers(out: impl Write + Send + 'static, err: impl Write + Send + 'static, is_terminal: bool) -> Self {
+        Self {
+            out: Box::new(out),
+            err: Box::new(err),
+            is_terminal,
+            colours: false,
+            printed_once: BTreeSet::new(),
+            now: None,
+        }
     }
 
     /// Fixes the time returned by [`Console::now`] to an RFC 3339 timestamp.
@@ -89,14 +96,14 @@ impl Console {
 
     /// Like [`Console::warn`], but skips a message that was already printed once.
     pub fn warn_once(&mut self, text: &str) {
-        if self.warned.insert(text.to_owned()) {
+        if self.printed_once.insert(text.to_owned()) {
             self.warn(text);
         }
     }
 
     /// Like [`Console::note`], but skips a message that was already printed once.
     pub fn note_once(&mut self, text: &str) {
-        if self.warned.insert(text.to_owned()) {
+        if self.printed_once.insert(text.to_owned()) {
             self.note(text);
         }
     }
@@ -109,8 +116,8 @@ impl Console {
         }
         let _ = write!(self.err, "{question} [y/N] ");
         let _ = self.err.flush();
-        let mut answer = String::new();
-        std::io::stdin().lock().read_line(&mut answer).map_err(|error| CliError::new(error.to_string()))?;
-        Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+        let mut input = String::new();
+        std::io::stdin().lock().read_line(&mut input).map_err(|error| CliError::new(error.to_string()))?;
+        Ok(matches!(input.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
     }
 }

@@ -10,31 +10,31 @@ pub struct CliError {
     code: u8,
 }
 
-const FAILED: u8 = 1;
-const MISUSED: u8 = 2;
+const EXIT_FAILURE: u8 = 1;
+const EXIT_USAGE: u8 = 2;
 /// The agent's node is no longer a member of the cluster.
-const REMOVED: u8 = 3;
+const EXIT_REMOVED: u8 = 3;
 /// The change was accepted, but is not applied until a majority of the voters is available.
-const PENDING: u8 = 4;
+const EXIT_PENDING: u8 = 4;
 /// 128 + SIGINT, following the shell convention.
-const INTERRUPTED: u8 = 130;
+const EXIT_INTERRUPTED: u8 = 130;
 
 impl CliError {
     /// Creates a general failure (exit code 1).
     pub fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), hint: None, code: FAILED }
+        Self { message: message.into(), hint: None, code: EXIT_FAILURE }
     }
 
     /// Creates a usage error (exit code 2): the arguments are invalid regardless of the cluster
     /// state.
-    pub fn misuse(message: impl Into<String>) -> Self {
-        Self { code: MISUSED, ..Self::new(message) }
+    pub fn usage(message: impl Into<String>) -> Self {
+        Self { code: EXIT_USAGE, ..Self::new(message) }
     }
 
     /// Creates the error for an agent whose node was removed (exit code 3). Restarting the agent
     /// does not help.
     pub fn removed(message: impl Into<String>) -> Self {
-        Self { code: REMOVED, ..Self::new(message) }
+        Self { code: EXIT_REMOVED, ..Self::new(message) }
     }
 
     /// Creates the error for a change that is pending without a quorum (exit code 4). The command
@@ -42,14 +42,14 @@ impl CliError {
     pub fn pending(service: &str) -> Self {
         let message =
             format!("{service}: change accepted, but not applied until a majority of the voters is available");
-        Self { code: PENDING, ..Self::new(message) }
+        Self { code: EXIT_PENDING, ..Self::new(message) }
             .hint("there is no need to repeat the command; see which voters are down with: peer status")
     }
 
     /// Creates the error for Ctrl-C (exit code 130). It has no message; the caller prints any
     /// explanation.
     pub fn interrupted() -> Self {
-        Self { code: INTERRUPTED, ..Self::new("") }
+        Self { code: EXIT_INTERRUPTED, ..Self::new("") }
     }
 
     /// Creates a failure without a message (exit code 1), for when there is nothing more to print.
@@ -73,13 +73,13 @@ impl CliError {
     }
 
     /// Copies the exit code of `other`. Used when several errors with the same code are combined.
-    pub fn coded_as(self, other: &Self) -> Self {
+    pub fn with_code_of(self, other: &Self) -> Self {
         Self { code: other.code, ..self }
     }
 
     /// Returns true if the command was interrupted by Ctrl-C.
     pub fn is_interrupt(&self) -> bool {
-        self.code == INTERRUPTED
+        self.code == EXIT_INTERRUPTED
     }
 
     /// Returns the process exit code.
@@ -90,17 +90,17 @@ impl CliError {
     /// Prints the message and the hint to stderr, in colour on a terminal.
     pub fn print(&self) {
         let mut stderr = std::io::stderr().lock();
-        let colours = stderr.is_terminal() && wants_colours();
+        let colours = stderr.is_terminal() && colours_enabled();
         // If stderr is closed, the failure cannot be reported anywhere.
-        let _ = stderr.write_all(self.text(colours).as_bytes());
+        let _ = stderr.write_all(self.render(colours).as_bytes());
     }
 
-    fn text(&self, colours: bool) -> String {
+    fn render(&self, colours: bool) -> String {
         if self.message.is_empty() {
             return String::new();
         }
         let label =
-            |word: &str, code: &str| if colours { format!("\x1b[{code}m{word}:\x1b[0m") } else { format!("{word}:") };
+            |name: &str, code: &str| if colours { format!("\x1b[{code}m{name}:\x1b[0m") } else { format!("{name}:") };
         let mut text = format!("{} {}\n", label("error", "1;31"), self.message);
         if let Some(hint) = &self.hint {
             text.push_str(&format!("{} {hint}\n", label("hint", "1;36")));
@@ -110,7 +110,7 @@ impl CliError {
 }
 
 /// Returns false if `NO_COLOR` is set to a non-empty value. See <https://no-color.org>.
-pub fn wants_colours() -> bool {
+pub fn colours_enabled() -> bool {
     std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
@@ -127,11 +127,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_names_the_next_command() {
+    fn error_renders_message_and_hint() {
         let error = CliError::new("no response").hint("start the agent with: peer start");
-        assert_eq!(error.text(false), "error: no response\nhint: start the agent with: peer start\n");
-        assert!(error.text(true).starts_with("\x1b[1;31merror:\x1b[0m no response"));
-        assert_eq!(CliError::interrupted().text(false), "");
-        assert_eq!((error.code(), CliError::misuse("x").code()), (1, 2));
+        assert_eq!(error.render(false), "error: no response\nhint: start the agent with: peer start\n");
+        assert!(error.render(true).starts_with("\x1b[1;31merror:\x1b[0m no response"));
+        assert_eq!(CliError::interrupted().render(false), "");
+        assert_eq!((error.code(), CliError::usage("x").code()), (1, 2));
     }
 }

@@ -3,10 +3,10 @@
 use super::client::{Client, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::units::{Since, since};
-use super::json::{number, text};
-use super::list::{filters, key_value};
+use super::json::{str_at, u64_at};
+use super::list::{encode_filters, parse_filter};
 use super::template;
+use super::units::{Since, parse_since};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -29,13 +29,13 @@ const MAX_LINE_BYTES: usize = 2 * 1024 * 1024;
 pub struct EventsArgs {
     /// Filter events: type=node|service|task|rollout|lease|..., event=, service=, node=,
     /// scope=swarm|local
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = key_value)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
     filter: Vec<(String, String)>,
     /// Show events since a duration ago (10m), a timestamp (2026-11-22T20:26:09Z) or a Unix time
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Since>,
     /// Stream events until this time
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     until: Option<Since>,
     /// Format the output: json, or a Go template such as '{{.Type}} {{.Action}}'
     #[arg(long, value_name = "FORMAT")]
@@ -44,17 +44,17 @@ pub struct EventsArgs {
 
 /// Runs `peer events`.
 pub async fn events(args: &EventsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let filters = filters(&args.filter).unwrap_or_default();
-    let seconds = |time: Option<Since>| time.map(|time| time.seconds(console.now())).unwrap_or_default();
+    let filters = encode_filters(&args.filter).unwrap_or_default();
+    let seconds = |time: Option<Since>| time.map(|time| time.to_unix_seconds(console.now())).unwrap_or_default();
     let (since, until) = (seconds(args.since), seconds(args.until));
-    let given = [("filters", filters.as_str()), ("since", &since), ("until", &until)];
-    let parameters: Vec<(&str, &str)> = given.into_iter().filter(|(_, value)| !value.is_empty()).collect();
-    let mut lines = Lines::open(client, &with_query("/events", &parameters)).await?;
+    let candidates = [("filters", filters.as_str()), ("since", &since), ("until", &until)];
+    let parameters: Vec<(&str, &str)> = candidates.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+    let mut lines = JsonLines::open(client, &with_query("/events", &parameters)).await?;
     while let Some(event) = lines.next().await? {
         let line = match args.format.as_deref() {
-            None | Some("") => plain(&event),
+            None | Some("") => format_event(&event),
             Some("json") => event.to_string(),
-            Some(format) => template::render(format, &fields(&event))?,
+            Some(format) => template::render(format, &template_fields(&event))?,
         };
         console.line(&line)?;
     }
@@ -62,33 +62,33 @@ pub async fn events(args: &EventsArgs, client: &Client, console: &mut Console) -
 }
 
 /// A stream of newline-delimited JSON values.
-pub struct Lines {
-    stream: super::client::Stream,
-    begun: Vec<u8>,
+pub struct JsonLines {
+    stream: super::client::ResponseStream,
+    buffer: Vec<u8>,
 }
 
-impl Lines {
+impl JsonLines {
     /// Starts a streaming GET request for `path`.
     pub async fn open(client: &Client, path: &str) -> Result<Self, CliError> {
-        Ok(Self { stream: client.stream(path).await?, begun: Vec::new() })
+        Ok(Self { stream: client.stream(path).await?, buffer: Vec::new() })
     }
 
     /// Returns the next value, or `None` at the end of the stream.
     pub async fn next(&mut self) -> Result<Option<Value>, CliError> {
         loop {
-            if let Some(end) = self.begun.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.begun.drain(..=end).collect();
-                let garbled =
+            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
+                let parse_error =
                     |error: serde_json::Error| CliError::new(format!("invalid event from the agent: {error}"));
-                return serde_json::from_slice(&line).map(Some).map_err(garbled);
+                return serde_json::from_slice(&line).map(Some).map_err(parse_error);
             }
-            if self.begun.len() > MAX_LINE_BYTES {
+            if self.buffer.len() > MAX_LINE_BYTES {
                 return Err(CliError::new(format!(
                     "an event exceeds the limit of {MAX_LINE_BYTES} bytes (MAX_LINE_BYTES)"
                 )));
             }
             match self.stream.next().await? {
-                Some(bytes) => self.begun.extend_from_slice(&bytes),
+                Some(bytes) => self.buffer.extend_from_slice(&bytes),
                 None => return Ok(None),
             }
         }
@@ -97,9 +97,10 @@ impl Lines {
 
 /// Formats an event like `docker events`: `2026-11-22T20:37:27.953532810Z service update
 /// 5x2yxqyuz0ip (name=web, replicas.new=3)`.
-fn plain(event: &Value) -> String {
-    let at = jiff::Timestamp::from_nanosecond(i128::from(number(event, "/timeNano"))).unwrap_or_default();
-    let mut line = format!("{at:.9} {} {} {}", text(event, "/Type"), text(event, "/Action"), text(event, "/Actor/ID"));
+fn format_event(event: &Value) -> String {
+    let time = jiff::Timestamp::from_nanosecond(i128::from(u64_at(event, "/timeNano"))).unwrap_or_default();
+    let mut line =
+        format!("{time:.9} {} {} {}", str_at(event, "/Type"), str_at(event, "/Action"), str_at(event, "/Actor/ID"));
     let attributes = event.pointer("/Actor/Attributes").and_then(Value::as_object);
     // `serde_json` maps iterate in key order, so the attributes are sorted by name.
     let pairs =
@@ -112,11 +113,11 @@ fn plain(event: &Value) -> String {
 }
 
 /// Returns the event with the Go field names that `--format` templates use.
-fn fields(event: &Value) -> Value {
-    let of = |name: &str| event.get(name).cloned().unwrap_or(Value::Null);
+fn template_fields(event: &Value) -> Value {
+    let field = |name: &str| event.get(name).cloned().unwrap_or(Value::Null);
     json!({
-        "Type": of("Type"), "Action": of("Action"), "Actor": of("Actor"), "Scope": of("scope"), "Time": of("time"),
-        "TimeNano": of("timeNano"), "Status": of("status"), "ID": of("id"), "From": of("from"),
+        "Type": field("Type"), "Action": field("Action"), "Actor": field("Actor"), "Scope": field("scope"), "Time": field("time"),
+        "TimeNano": field("timeNano"), "Status": field("status"), "ID": field("id"), "From": field("from"),
     })
 }
 
@@ -133,12 +134,12 @@ mod tests {
         })
     }
 
-    async fn printed(args: EventsArgs) -> (Result<(), CliError>, String, Vec<String>) {
-        let agent = FakeAgent::start(|_| (200, crate::testing::lines(&[event(), event()])));
+    async fn run_events(args: EventsArgs) -> (Result<(), CliError>, String, Vec<String>) {
+        let agent = FakeAgent::start(|_| (200, crate::testing::json_lines_response(&[event(), event()])));
         let (mut console, out, _) = console(false);
         console.set_now("2026-11-22T20:26:09Z");
         let result = events(&args, &agent.client(), &mut console).await;
-        (result, out.text(), agent.asked())
+        (result, out.text(), agent.requests())
     }
 
     fn args(format: Option<&str>) -> EventsArgs {
@@ -146,29 +147,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn events_are_printed_as_docker_prints_them() {
+    async fn events_use_docker_output_format() {
         let line = "2026-11-22T20:37:27.953532810Z service update 5x2y (image.new=web:2, name=web)\n";
-        let (result, out, asked) = printed(args(None)).await;
+        let (result, out, requests) = run_events(args(None)).await;
         result.unwrap();
-        assert_eq!((out, asked), (line.repeat(2), vec!["GET /events".to_owned()]));
-        let (_, out, _) = printed(args(Some("{{.Type}}/{{.Scope}} {{.Actor.Attributes.name}}"))).await;
+        assert_eq!((out, requests), (line.repeat(2), vec!["GET /events".to_owned()]));
+        let (_, out, _) = run_events(args(Some("{{.Type}}/{{.Scope}} {{.Actor.Attributes.name}}"))).await;
         assert_eq!(out, "service/swarm web\n".repeat(2));
-        let (_, out, _) = printed(args(Some("json"))).await;
+        let (_, out, _) = run_events(args(Some("json"))).await;
         assert_eq!(serde_json::from_str::<Value>(out.lines().next().unwrap()).unwrap(), event());
     }
 
     #[tokio::test]
-    async fn filters_and_times_are_handed_on() {
-        let asked_for = EventsArgs {
+    async fn filters_and_times_are_sent_as_query_parameters() {
+        let filter_args = EventsArgs {
             filter: vec![("type".to_owned(), "task".to_owned())],
-            since: Some(since("9s").unwrap()),
-            until: Some(since("0s").unwrap()),
+            since: Some(parse_since("9s").unwrap()),
+            until: Some(parse_since("0s").unwrap()),
             format: None,
         };
-        let (_, _, asked) = printed(asked_for).await;
+        let (_, _, requests) = run_events(filter_args).await;
         let filters = r#"{"type":{"task":true}}"#;
         assert_eq!(
-            asked,
+            requests,
             [format!("GET /events?filters={filters}&since=1795379160.000000000&until=1795379169.000000000")]
         );
     }

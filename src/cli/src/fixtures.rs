@@ -3,13 +3,13 @@
 
 use serde_json::Value;
 
-fn parsed(text: &str) -> Value {
+fn parse_json(text: &str) -> Value {
     serde_json::from_str(text).unwrap()
 }
 
 macro_rules! recorded {
     ($($name:ident = $file:literal;)*) => {
-        $(pub fn $name() -> Value { parsed(include_str!(concat!("fixtures/", $file))) })*
+        $(pub fn $name() -> Value { parse_json(include_str!(concat!("fixtures/", $file))) })*
     };
 }
 

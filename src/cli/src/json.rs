@@ -8,32 +8,32 @@ use serde_json::{Map, Value};
 pub type Object = Map<String, Value>;
 
 /// Returns the string at a JSON pointer, or "" if there is none.
-pub fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
+pub fn str_at<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
 /// Returns the unsigned integer at a JSON pointer, or 0 if there is none.
-pub fn number(value: &Value, pointer: &str) -> u64 {
+pub fn u64_at(value: &Value, pointer: &str) -> u64 {
     value.pointer(pointer).and_then(Value::as_u64).unwrap_or_default()
 }
 
 /// Returns the boolean at a JSON pointer, or false if there is none.
-pub fn flag(value: &Value, pointer: &str) -> bool {
+pub fn bool_at(value: &Value, pointer: &str) -> bool {
     value.pointer(pointer).and_then(Value::as_bool).unwrap_or_default()
 }
 
 /// Returns the array at a JSON pointer, or an empty slice if there is none.
-pub fn list<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
+pub fn array_at<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
 /// Returns the strings in the array at a JSON pointer.
-pub fn texts<'a>(value: &'a Value, pointer: &str) -> Vec<&'a str> {
-    list(value, pointer).iter().filter_map(Value::as_str).collect()
+pub fn strings_at<'a>(value: &'a Value, pointer: &str) -> Vec<&'a str> {
+    array_at(value, pointer).iter().filter_map(Value::as_str).collect()
 }
 
 /// Returns the keys and string values of the object at a JSON pointer, sorted by key.
-pub fn pairs<'a>(value: &'a Value, pointer: &str) -> Vec<(&'a str, &'a str)> {
+pub fn string_pairs_at<'a>(value: &'a Value, pointer: &str) -> Vec<(&'a str, &'a str)> {
     let object = value.pointer(pointer).and_then(Value::as_object);
     object
         .map(|map| map.iter().map(|(k, v)| (k.as_str(), v.as_str().unwrap_or_default())).collect())
@@ -41,20 +41,20 @@ pub fn pairs<'a>(value: &'a Value, pointer: &str) -> Vec<(&'a str, &'a str)> {
 }
 
 /// Returns true if the value at a JSON pointer exists and is not null.
-pub fn is_there(value: &Value, pointer: &str) -> bool {
-    value.pointer(pointer).is_some_and(|found| !found.is_null())
+pub fn is_present(value: &Value, pointer: &str) -> bool {
+    value.pointer(pointer).is_some_and(|field| !field.is_null())
 }
 
 /// Returns the status of the service's last write if it has not reached a quorum yet, without the
 /// "pending: " prefix.
-pub fn pending(service: &Value) -> Option<&str> {
-    let why = service.get("PeerPending").and_then(Value::as_str)?;
-    Some(why.strip_prefix("pending: ").unwrap_or(why))
+pub fn pending_reason(service: &Value) -> Option<&str> {
+    let reason = service.get("PeerPending").and_then(Value::as_str)?;
+    Some(reason.strip_prefix("pending: ").unwrap_or(reason))
 }
 
 /// Returns the object's version. An update must send the version that it is based on.
-pub fn index(object: &Value) -> String {
-    number(object, "/Version/Index").to_string()
+pub fn version_index(object: &Value) -> String {
+    u64_at(object, "/Version/Index").to_string()
 }
 
 /// Returns the elements of an array, or an empty slice if `value` is not an array.
@@ -72,12 +72,12 @@ pub fn into_object(value: Value) -> Result<Object, CliError> {
 
 /// Returns the object under `key`. A missing value, or one of another type, is replaced with an
 /// empty object.
-pub fn child<'a>(object: &'a mut Object, key: &str) -> &'a mut Object {
-    let slot = object.entry(key).or_insert_with(|| Value::Object(Object::new()));
-    if !slot.is_object() {
-        *slot = Value::Object(Object::new());
+pub fn child_object<'a>(object: &'a mut Object, key: &str) -> &'a mut Object {
+    let entry = object.entry(key).or_insert_with(|| Value::Object(Object::new()));
+    if !entry.is_object() {
+        *entry = Value::Object(Object::new());
     }
-    match slot {
+    match entry {
         Value::Object(child) => child,
         _ => unreachable!("the entry was just set to an object"),
     }
@@ -94,12 +94,12 @@ pub fn put_nonzero(object: &mut Object, key: &str, value: u64) {
 }
 
 /// Sets `key`, or removes it if `value` is empty.
-pub fn put_text(object: &mut Object, key: &str, value: &str) {
+pub fn put_nonempty(object: &mut Object, key: &str, value: &str) {
     if value.is_empty() { drop(object.remove(key)) } else { put(object, key, value) }
 }
 
 /// Sets `key`, or removes it if `value` is false.
-pub fn put_true(object: &mut Object, key: &str, value: bool) {
+pub fn put_if_true(object: &mut Object, key: &str, value: bool) {
     if value { put(object, key, true) } else { drop(object.remove(key)) }
 }
 
@@ -109,12 +109,12 @@ pub fn put_list(object: &mut Object, key: &str, value: Vec<Value>) {
 }
 
 /// Sets `key` to an array of strings, or removes it if `value` is empty.
-pub fn put_texts(object: &mut Object, key: &str, value: Vec<String>) {
+pub fn put_strings(object: &mut Object, key: &str, value: Vec<String>) {
     put_list(object, key, value.into_iter().map(Value::String).collect());
 }
 
 /// Returns a copy of the strings in the array under `key`.
-pub fn take_texts(object: &Object, key: &str) -> Vec<String> {
+pub fn get_strings(object: &Object, key: &str) -> Vec<String> {
     let list = object.get(key).and_then(Value::as_array);
     list.map(|list| list.iter().filter_map(|v| v.as_str().map(str::to_owned)).collect()).unwrap_or_default()
 }
@@ -174,19 +174,19 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn json_is_laid_out_without_touching_order_or_texts() {
+    fn indenting_preserves_key_order_and_literals() {
         let text = "[{\"b\":1, \"a\":{ },\"s\":\"x, \\\"{y}: z\\\\\",\n\"l\":[1.50,true]}]\n";
-        let want = "[\n    {\n        \"b\": 1,\n        \"a\": {},\n        \"s\": \"x, \\\"{y}: z\\\\\",\n        \"l\": [\n            1.50,\n            true\n        ]\n    }\n]";
-        assert_eq!(indented(text), want);
+        let expected = "[\n    {\n        \"b\": 1,\n        \"a\": {},\n        \"s\": \"x, \\\"{y}: z\\\\\",\n        \"l\": [\n            1.50,\n            true\n        ]\n    }\n]";
+        assert_eq!(indented(text), expected);
         assert_eq!(indented("[]"), "[]");
     }
 
     #[test]
-    fn empty_things_are_left_out_as_docker_leaves_them_out() {
+    fn empty_values_are_omitted() {
         let mut object = into_object(json!({ "Env": ["A=1"], "TTY": true, "Limits": null })).unwrap();
-        put_texts(&mut object, "Env", Vec::new());
-        put_true(&mut object, "TTY", false);
-        put_nonzero(child(&mut object, "Limits"), "NanoCPUs", 5);
+        put_strings(&mut object, "Env", Vec::new());
+        put_if_true(&mut object, "TTY", false);
+        put_nonzero(child_object(&mut object, "Limits"), "NanoCPUs", 5);
         assert_eq!(Value::Object(object), json!({ "Limits": { "NanoCPUs": 5 } }));
     }
 }

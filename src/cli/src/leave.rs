@@ -2,11 +2,11 @@
 //!
 //! The agent then exits or returns to standby.
 
-use super::client::{Answer, ApiError, Client, with_query};
+use super::client::{ApiError, ApiResult, Client, with_query};
 use super::console::Console;
 use super::error::CliError;
+use super::json::{items, put, str_at, u64_at};
 use super::units::Nanos;
-use super::json::{items, number, put, text};
 use super::{node, progress, service};
 use clap::Args;
 use peer_api_types::ON_STANDBY;
@@ -34,17 +34,17 @@ pub struct LeaveArgs {
 
 /// How long to wait for the agent to exit. It exits once its containers have stopped, or after 30 s
 /// at the latest.
-const END_TIMEOUT: Duration = Duration::from_secs(40);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// If no task has moved for this long, the command prints why the replacements are pending.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 /// How long to wait for a node that has just joined to discover the other nodes.
-const HEARS_TIMEOUT: Duration = Duration::from_secs(10);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `peer leave`.
 pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let status = status(client).await?;
-    let (id, name) = (text(&status, "/Node/ID"), text(&status, "/Node/Hostname"));
-    if number(&status, "/Nodes/Total") <= 1 && !args.force {
+    let status = status_after_discovery(client).await?;
+    let (id, name) = (str_at(&status, "/Node/ID"), str_at(&status, "/Node/Hostname"));
+    if u64_at(&status, "/Nodes/Total") <= 1 && !args.force {
         return Err(CliError::new(format!(
             "{name} is the last node: leaving deletes the cluster and all its services"
         ))
@@ -53,30 +53,30 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
     if !args.force {
         drain(id, name, args, client, console).await?;
     }
-    let removal = client.delete(&with_query(&node::path(id), &[("force", "1")])).await;
-    let in_doubt = match removal {
-        Ok(answer) => {
-            service::tell_warnings(&answer, console);
+    let removal = client.delete(&with_query(&node::node_path(id), &[("force", "1")])).await;
+    let unconfirmed = match removal {
+        Ok(response) => {
+            service::print_warnings(&response, console);
             None
         }
         // The agent may have exited before it could respond.
-        Err(error @ (ApiError::Unreachable { sent: true, .. } | ApiError::Refused { status: 503, .. })) => Some(error),
+        Err(error @ (ApiError::Unreachable { sent: true, .. } | ApiError::Rejected { status: 503, .. })) => Some(error),
         Err(error) => return Err(error.into()),
     };
-    let now = ended(client).await;
-    match (now, in_doubt) {
-        (Now::Ended | Now::OnStandby, _) => {}
-        (Now::Answers, Some(error)) => return Err(error.into()),
-        (Now::Answers, None) => {
+    let agent_state = wait_for_exit(client).await;
+    match (agent_state, unconfirmed) {
+        (AgentState::Exited | AgentState::OnStandby, _) => {}
+        (AgentState::Running, Some(error)) => return Err(error.into()),
+        (AgentState::Running, None) => {
             console.warn(
                 "the node has left, but its agent is still running; if it does not exit soon: systemctl stop peer",
             );
         }
     }
     console.line(&format!("Node {name} left the cluster."))?;
-    let last = number(&status, "/Nodes/Total") <= 1;
-    console.note(match (now, last) {
-        (Now::OnStandby, _) => "The agent is now on standby. Use docker swarm join or docker swarm init to make it a cluster member again.",
+    let was_last_node = u64_at(&status, "/Nodes/Total") <= 1;
+    console.note(match (agent_state, was_last_node) {
+        (AgentState::OnStandby, _) => "The agent is now on standby. Use docker swarm join or docker swarm init to make it a cluster member again.",
         (_, true) => "To create a new cluster on this machine: peer start --data-dir DIR, with an empty DIR.",
         (_, false) => "To rejoin: peer start --join HOST --token TOKEN --data-dir DIR, with an empty DIR.\nRun `peer token` on another node to get HOST and TOKEN.\nThe old data directory belongs to the removed node and can be deleted.",
     });
@@ -87,26 +87,26 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
 ///
 /// A node that has just joined lists only itself and no voters. The real last node of a cluster
 /// also lists only itself, but is a voter.
-async fn status(client: &Client) -> Answer<Value> {
-    let began = Instant::now();
+async fn status_after_discovery(client: &Client) -> ApiResult<Value> {
+    let started = Instant::now();
     loop {
         let status = client.get("/peer/status").await?;
-        let votes = items(&status["Voters"]).iter().any(|voter| text(voter, "/ID") == text(&status, "/Node/ID"));
-        let knows = votes || number(&status, "/Nodes/Total") > 1;
-        if knows || began.elapsed() >= HEARS_TIMEOUT {
+        let is_voter = items(&status["Voters"]).iter().any(|voter| str_at(voter, "/ID") == str_at(&status, "/Node/ID"));
+        let discovered = is_voter || u64_at(&status, "/Nodes/Total") > 1;
+        if discovered || started.elapsed() >= DISCOVERY_TIMEOUT {
             return Ok(status);
         }
-        tokio::time::sleep(progress::POLL).await;
+        tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
 }
 
 /// The state of the agent after its node was removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Now {
-    Ended,
+enum AgentState {
+    Exited,
     /// The agent is waiting to create or join another cluster.
     OnStandby,
-    Answers,
+    Running,
 }
 
 async fn drain(id: &str, name: &str, args: &LeaveArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -120,81 +120,87 @@ async fn drain(id: &str, name: &str, args: &LeaveArgs, client: &Client, console:
         console,
     )
     .await?;
-    let stays = format!("the node stays drained; reactivate it with: peer node update --availability active {name}");
-    let moved = tokio::select! {
-        moved = empty(id, args.timeout, client, console) => moved?,
+    let drained_hint =
+        format!("the node stays drained; reactivate it with: peer node update --availability active {name}");
+    let drained = tokio::select! {
+        drained = wait_until_drained(id, args.timeout, client, console) => drained?,
         _ = tokio::signal::ctrl_c() => {
-            console.note(&stays);
+            console.note(&drained_hint);
             return Err(CliError::interrupted());
         }
     };
-    if moved {
+    if drained {
         return Ok(());
     }
-    Err(CliError::new(format!("timed out: {name} still runs tasks and has not left the cluster")).hint(stays))
+    Err(CliError::new(format!("timed out: {name} still runs tasks and has not left the cluster")).hint(drained_hint))
 }
 
 /// Waits until no task runs on the node. Returns false on timeout.
-async fn empty(id: &str, timeout: Option<Nanos>, client: &Client, console: &mut Console) -> Result<bool, CliError> {
-    let began = Instant::now();
-    let (mut said, mut since, mut told) = (None, began, false);
+async fn wait_until_drained(
+    id: &str,
+    timeout: Option<Nanos>,
+    client: &Client,
+    console: &mut Console,
+) -> Result<bool, CliError> {
+    let started = Instant::now();
+    let (mut last_count, mut last_change, mut explained) = (None, started, false);
     loop {
-        let left = running(id, client).await?;
-        if said != Some(left) {
-            let tasks = if left == 1 { "1 task".to_owned() } else { format!("{left} tasks") };
+        let remaining = count_active_tasks(id, client).await?;
+        if last_count != Some(remaining) {
+            let tasks = if remaining == 1 { "1 task".to_owned() } else { format!("{remaining} tasks") };
             console.line(&format!("draining: {tasks} remaining"))?;
-            (said, since) = (Some(left), Instant::now());
+            (last_count, last_change) = (Some(remaining), Instant::now());
         }
-        if left == 0 {
+        if remaining == 0 {
             return Ok(true);
         }
-        if !told && since.elapsed() >= STUCK_AFTER {
-            told = true;
-            let waiting = waiting(client).await?;
-            waiting.iter().for_each(|why| console.note(why));
-            if !waiting.is_empty() {
+        if !explained && last_change.elapsed() >= STUCK_AFTER {
+            explained = true;
+            let reasons = pending_reasons(client).await?;
+            reasons.iter().for_each(|reason| console.note(reason));
+            if !reasons.is_empty() {
                 console.note(
                     "these tasks stay on this node until another node can run them; to leave without waiting: peer leave --force",
                 );
             }
         }
-        if timeout.is_some_and(|timeout| began.elapsed() >= Duration::from_nanos(timeout.0)) {
+        if timeout.is_some_and(|timeout| started.elapsed() >= Duration::from_nanos(timeout.0)) {
             return Ok(false);
         }
-        tokio::time::sleep(progress::POLL).await;
+        tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
 }
 
-async fn running(id: &str, client: &Client) -> Answer<usize> {
+async fn count_active_tasks(id: &str, client: &Client) -> ApiResult<usize> {
     let filters = json!({ "node": { id: true } }).to_string();
     let tasks = client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
-    const ENDED: [&str; 6] = ["complete", "shutdown", "failed", "rejected", "remove", "orphaned"];
-    Ok(items(&tasks).iter().filter(|task| !ENDED.contains(&text(task, "/Status/State"))).count())
+    const TERMINAL_STATES: [&str; 6] = ["complete", "shutdown", "failed", "rejected", "remove", "orphaned"];
+    Ok(items(&tasks).iter().filter(|task| !TERMINAL_STATES.contains(&str_at(task, "/Status/State"))).count())
 }
 
 /// Returns the reasons why tasks have not been assigned to a node.
-async fn waiting(client: &Client) -> Answer<BTreeSet<String>> {
+async fn pending_reasons(client: &Client) -> ApiResult<BTreeSet<String>> {
     let filters = json!({ "desired-state": { "running": true, "ready": true } }).to_string();
     let tasks = client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
-    let homeless = items(&tasks).iter().filter(|task| text(task, "/NodeID").is_empty());
-    let why = homeless.map(|task| match text(task, "/Status/Err") {
-        "" => text(task, "/Status/Message").to_owned(),
-        why => why.to_owned(),
+    let unassigned = items(&tasks).iter().filter(|task| str_at(task, "/NodeID").is_empty());
+    let reasons = unassigned.map(|task| match str_at(task, "/Status/Err") {
+        "" => str_at(task, "/Status/Message").to_owned(),
+        reason => reason.to_owned(),
     });
-    Ok(why.filter(|why| !why.is_empty()).collect())
+    Ok(reasons.filter(|reason| !reason.is_empty()).collect())
 }
 
-async fn ended(client: &Client) -> Now {
-    let began = Instant::now();
-    while began.elapsed() < END_TIMEOUT {
+async fn wait_for_exit(client: &Client) -> AgentState {
+    let started = Instant::now();
+    while started.elapsed() < EXIT_TIMEOUT {
         match client.get("/peer/status").await {
-            Err(ApiError::Unreachable { .. }) => return Now::Ended,
-            Err(ApiError::Refused { message, .. }) if message.starts_with(ON_STANDBY) => return Now::OnStandby,
+            Err(ApiError::Unreachable { .. }) => return AgentState::Exited,
+            Err(ApiError::Rejected { message, .. }) if message.starts_with(ON_STANDBY) => return AgentState::OnStandby,
             _ => {}
         }
-        tokio::time::sleep(progress::POLL).await;
+        tokio::time::sleep(progress::POLL_INTERVAL).await;
     }
-    Now::Answers
+    AgentState::Running
 }
 
 #[cfg(test)]
@@ -207,41 +213,43 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_node_leaves_only_by_force() {
+    async fn last_node_requires_force() {
         let agent = FakeAgent::start(|_| {
-            let me = json!({ "ID": "n1", "Hostname": "node1" });
-            (200, json!({ "Node": me, "Nodes": { "Total": 1 }, "Voters": [me] }))
+            let node = json!({ "ID": "n1", "Hostname": "node1" });
+            (200, json!({ "Node": node, "Nodes": { "Total": 1 }, "Voters": [node] }))
         });
         let (mut console, _, _) = console(false);
         let error = leave(&args(false), &agent.client(), &mut console).await.unwrap_err();
         assert_eq!(error.hint_text(), Some("to leave anyway: peer leave --force"));
-        assert_eq!(agent.asked(), ["GET /peer/status"]);
+        assert_eq!(agent.requests(), ["GET /peer/status"]);
     }
 
     /// Regression test for a failure in `lab faults joins`.
     #[tokio::test]
-    async fn a_node_that_has_just_joined_is_not_taken_for_the_last_one() {
-        let mut asked = 0;
+    async fn new_node_is_not_mistaken_for_last_node() {
+        let mut request_count = 0;
         let agent = FakeAgent::start(move |request| {
-            asked += 1;
-            let known = if asked < 3 { 1 } else { 4 };
+            request_count += 1;
+            let node_count = if request_count < 3 { 1 } else { 4 };
             match request.path.as_str() {
-                "/peer/status" => (200, json!({ "Node": { "ID": "n1" }, "Nodes": { "Total": known }, "Voters": [] })),
+                "/peer/status" => {
+                    (200, json!({ "Node": { "ID": "n1" }, "Nodes": { "Total": node_count }, "Voters": [] }))
+                }
                 _ => (500, json!({ "message": "end of test" })),
             }
         });
         let (mut console, _, _) = console(false);
         let error = leave(&args(false), &agent.client(), &mut console).await.unwrap_err();
         assert!(error.to_string().contains("end of test"), "{error}");
-        assert_eq!(agent.asked(), ["GET /peer/status", "GET /peer/status", "GET /peer/status", "GET /nodes/n1"]);
+        assert_eq!(agent.requests(), ["GET /peer/status", "GET /peer/status", "GET /peer/status", "GET /nodes/n1"]);
     }
 
     #[tokio::test]
-    async fn tasks_move_before_the_node_goes() {
+    async fn leave_drains_node_before_removing_it() {
         let mut polls = 0;
-        let mut gone = false;
+        let mut removed = false;
         let agent = FakeAgent::start(move |request| match (request.method.as_str(), request.path.as_str()) {
-            ("GET", "/peer/status") if gone => (503, json!({ "message": "stopping" })),
+            ("GET", "/peer/status") if removed => (503, json!({ "message": "stopping" })),
             ("GET", "/peer/status") => {
                 (200, json!({ "Node": { "ID": "n1", "Hostname": "node1" }, "Nodes": { "Total": 3 } }))
             }
@@ -258,7 +266,7 @@ mod tests {
                 (200, json!([{ "Status": { "State": state } }, { "Status": { "State": "failed" } }]))
             }
             ("DELETE", "/nodes/n1?force=1") => {
-                gone = true;
+                removed = true;
                 // The agent sometimes stops before it can confirm the removal.
                 (503, json!({ "message": "the agent is stopping" }))
             }
@@ -267,13 +275,13 @@ mod tests {
         let (mut console, out, err) = console(false);
         let (client, args) = (agent.client(), args(false));
         // Simulate the agent exiting after the removal.
-        let ends = async {
-            while !agent.asked().iter().any(|asked| asked.starts_with("DELETE")) {
+        let agent_exit = async {
+            while !agent.requests().iter().any(|request| request.starts_with("DELETE")) {
                 tokio::task::yield_now().await;
             }
             std::fs::remove_file(agent.socket()).unwrap();
         };
-        let (result, ()) = tokio::join!(leave(&args, &client, &mut console), ends);
+        let (result, ()) = tokio::join!(leave(&args, &client, &mut console), agent_exit);
         result.unwrap();
         assert!(err.text().contains("peer start --join HOST --token TOKEN --data-dir DIR"), "{}", err.text());
         assert_eq!(

@@ -16,42 +16,42 @@
 mod cert;
 pub mod client;
 mod cluster;
-mod spec_diff;
 mod completer;
+mod completions;
 pub mod console;
 mod error;
 mod events;
 #[cfg(test)]
 mod fixtures;
-mod units;
 pub mod json;
 mod leave;
 mod list;
 mod mesh;
 mod node;
-mod secret_config;
 mod progress;
-mod task_error;
-mod unsupported_flags;
 mod remote;
+mod secret_config;
 mod service;
-mod completions;
+mod spec_diff;
 pub mod stack;
 mod table;
+mod task_error;
 mod tasks;
 mod template;
 #[cfg(test)]
 mod testing;
 mod top;
+mod units;
+mod unsupported_flags;
 
-pub use error::{CliError, wants_colours};
-pub use service::pair;
+pub use error::{CliError, colours_enabled};
+pub use service::parse_pair;
 
 use clap::builder::{Resettable, ValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use client::{Client, Said};
+use client::{Client, HostSpec};
 use console::Console;
 use remote::TlsFiles;
 use std::ffi::OsString;
@@ -119,15 +119,15 @@ pub fn run<L: Subcommand>(
     run_local: impl FnOnce(L) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
     let args: Vec<OsString> = args.into_iter().collect();
-    if completer::answered(&args, command::<L>).unwrap_or_else(|error| error.exit()) {
+    if completer::try_complete(&args, command::<L>).unwrap_or_else(|error| error.exit()) {
         return Ok(());
     }
-    let (cli, host) = match parsed_or_refused(args) {
+    let (cli, host) = match parse_or_explain(args) {
         Ok(parsed) => parsed,
-        Err(Ok(refused)) => return Err(refused),
+        Err(Ok(error)) => return Err(error),
         Err(Err(error)) => error.exit(),
     };
-    let mut console = Console::of_process();
+    let mut console = Console::stdio();
     let client_command = match cli.command {
         AnyCommand::Local(local) => return run_local(local),
         AnyCommand::Client(client_command) => client_command,
@@ -136,15 +136,15 @@ pub fn run<L: Subcommand>(
         Command::Completions(args) => completions::completions(&args, &mut console),
         Command::Man(args) => completions::man(&args, command::<L>(), &mut console),
         command => {
-            let client = Client::of_host(host.as_ref())?;
+            let client = Client::for_host(host.as_ref())?;
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             let runtime = runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
-            runtime.block_on(ask(command, &client, &mut console))
+            runtime.block_on(run_client_command(command, &client, &mut console))
         }
     }
 }
 
-async fn ask(command: Command, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn run_client_command(command: Command, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match command {
         // These commands do not use the API. `run` handles them.
         Command::Completions(_) | Command::Man(_) => Ok(()),
@@ -167,60 +167,62 @@ async fn ask(command: Command, client: &Client, console: &mut Console) -> Result
 
 /// Returns the whole command tree: the local commands `L`, the client commands and the global flags.
 pub fn command<L: Subcommand>() -> clap::Command {
-    with_host(Cli::<L>::command())
+    with_connection_flags(Cli::<L>::command())
 }
 
-type Parsed<L> = (Cli<L>, Option<Said>);
+type ParsedArgs<L> = (Cli<L>, Option<HostSpec>);
 
 /// What clap finds wrong is said in our words where a known flag of docker's is the matter.
-fn parsed_or_refused<L: Subcommand>(
+fn parse_or_explain<L: Subcommand>(
     args: impl IntoIterator<Item = OsString>,
-) -> Result<Parsed<L>, Result<CliError, clap::Error>> {
+) -> Result<ParsedArgs<L>, Result<CliError, clap::Error>> {
     let args: Vec<OsString> = args.into_iter().collect();
-    parse(args.iter().cloned()).map_err(|error| unsupported_flags::by_name(&error, &Cli::<L>::command(), &args).ok_or(error))
+    parse(args.iter().cloned())
+        .map_err(|error| unsupported_flags::explain(&error, &Cli::<L>::command(), &args).ok_or(error))
 }
 
-fn parse<L: Subcommand>(args: impl IntoIterator<Item = OsString>) -> Result<Parsed<L>, clap::Error> {
-    let mut command = with_last_word(command::<L>()).mut_subcommand("service", |service| {
-        service.mut_subcommand("create", with_any_values).mut_subcommand("update", with_any_values)
+fn parse<L: Subcommand>(args: impl IntoIterator<Item = OsString>) -> Result<ParsedArgs<L>, clap::Error> {
+    let mut command = allow_repeated_flags(command::<L>()).mut_subcommand("service", |service| {
+        service.mut_subcommand("create", allow_hyphen_values).mut_subcommand("update", allow_hyphen_values)
     });
     command.build();
-    let matches = command.try_get_matches_from_mut(args).map_err(|error| or_help(error, &command))?;
+    let matches =
+        command.try_get_matches_from_mut(args).map_err(|error| help_if_subcommand_missing(error, &command))?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
-    let said = host(&matches).map(|said| Said { tls: tls_files(&matches), ..said });
-    Ok((cli, said))
+    let spec = host_spec(&matches).map(|spec| HostSpec { tls: tls_files(&matches), ..spec });
+    Ok((cli, spec))
 }
 
 /// Replaces clap's "missing subcommand" error with the help text.
 ///
 /// clap reports that error when only a host is given, even through `PEER_HOST`, and the error lists
 /// hidden commands.
-fn or_help(error: clap::Error, command: &clap::Command) -> clap::Error {
-    let Some(ContextValue::String(named)) = error.get(ContextKind::InvalidSubcommand) else { return error };
+fn help_if_subcommand_missing(error: clap::Error, command: &clap::Command) -> clap::Error {
+    let Some(ContextValue::String(command_path)) = error.get(ContextKind::InvalidSubcommand) else { return error };
     if error.kind() != ErrorKind::MissingSubcommand {
         return error;
     }
-    let bare = command.clone().mut_arg(HOST, |arg| arg.env(Resettable::Reset));
-    let words = named.split_whitespace().map(str::to_owned).collect::<Vec<String>>();
-    bare.try_get_matches_from(words).err().unwrap_or(error)
+    let without_env = command.clone().mut_arg(HOST_ARG, |arg| arg.env(Resettable::Reset));
+    let words = command_path.split_whitespace().map(str::to_owned).collect::<Vec<String>>();
+    without_env.try_get_matches_from(words).err().unwrap_or(error)
 }
 
-const HOST: &str = "daemon-host";
+const HOST_ARG: &str = "daemon-host";
 
 /// Adds `-H/--host` and the TLS flags to a command and all its subcommands.
 ///
 /// Commands where the docker CLI uses `--host` for something else (`service create`) get only `-H`.
 /// A global clap argument cannot make that exception.
-fn with_host(command: clap::Command) -> clap::Command {
-    let taken = command.get_arguments().any(|arg| arg.get_long() == Some("host"));
-    let arg = Arg::new(HOST)
+fn with_connection_flags(command: clap::Command) -> clap::Command {
+    let long_name_in_use = command.get_arguments().any(|arg| arg.get_long() == Some("host"));
+    let arg = Arg::new(HOST_ARG)
         .short('H')
         .value_name("SOCKET")
         .value_parser(ValueParser::string())
         .help("Agent to connect to, such as unix:///run/peer/peer.sock or tcp://HOST:PORT [env: PEER_HOST]")
         .help_heading("Global options")
         .display_order(1_000);
-    let arg = if taken { arg } else { arg.long("host") };
+    let arg = if long_name_in_use { arg } else { arg.long("host") };
     let is_root = command.get_name() == "peer";
     let command = command.arg(if is_root { arg.env("PEER_HOST").hide_env(true) } else { arg });
     let tls = |id: &'static str, help: &'static str| {
@@ -229,50 +231,50 @@ fn with_host(command: clap::Command) -> clap::Command {
     };
     let file = |arg: Arg| arg.value_name("FILE").value_parser(ValueParser::path_buf());
     let command = command
-        .arg(file(tls(CA, "CA certificate of the cluster, for -H tcp://HOST:PORT [env: PEER_CERT_PATH]")))
-        .arg(file(tls(CERT, "Client certificate from peer cert issue, for -H tcp://HOST:PORT")))
-        .arg(file(tls(KEY, "Client key, for -H tcp://HOST:PORT")))
+        .arg(file(tls(CA_ARG, "CA certificate of the cluster, for -H tcp://HOST:PORT [env: PEER_CERT_PATH]")))
+        .arg(file(tls(CERT_ARG, "Client certificate from peer cert issue, for -H tcp://HOST:PORT")))
+        .arg(file(tls(KEY_ARG, "Client key, for -H tcp://HOST:PORT")))
         .arg(tls("tlsverify", "Accepted for docker compatibility; TLS is always verified").action(ArgAction::SetTrue));
-    command.mut_subcommands(with_host)
+    command.mut_subcommands(with_connection_flags)
 }
 
-const CA: &str = "tlscacert";
-const CERT: &str = "tlscert";
-const KEY: &str = "tlskey";
+const CA_ARG: &str = "tlscacert";
+const CERT_ARG: &str = "tlscert";
+const KEY_ARG: &str = "tlskey";
 
 /// Collects the TLS flags from all command levels. The innermost value wins.
 fn tls_files(matches: &ArgMatches) -> TlsFiles {
-    fn given(matches: &ArgMatches, id: &str) -> Option<PathBuf> {
-        let inner = matches.subcommand().and_then(|(_, inner)| given(inner, id));
+    fn find_path(matches: &ArgMatches, id: &str) -> Option<PathBuf> {
+        let inner = matches.subcommand().and_then(|(_, inner)| find_path(inner, id));
         inner.or_else(|| matches.try_get_one::<PathBuf>(id).ok().flatten().cloned())
     }
-    TlsFiles { ca: given(matches, CA), cert: given(matches, CERT), key: given(matches, KEY) }
+    TlsFiles { ca: find_path(matches, CA_ARG), cert: find_path(matches, CERT_ARG), key: find_path(matches, KEY_ARG) }
 }
 
 /// Makes the last value win if a single-value flag is repeated, as in the docker CLI. Scripts rely
 /// on this to override defaults. List flags still accumulate.
-fn with_last_word(command: clap::Command) -> clap::Command {
-    command.args_override_self(true).mut_subcommands(with_last_word)
+fn allow_repeated_flags(command: clap::Command) -> clap::Command {
+    command.args_override_self(true).mut_subcommands(allow_repeated_flags)
 }
 
 /// Allows flag values that start with a hyphen, as in the docker CLI: `--args "-v"`, `--env-add
 /// -X=1`.
-fn with_any_values(command: clap::Command) -> clap::Command {
+fn allow_hyphen_values(command: clap::Command) -> clap::Command {
     command.mut_args(|arg| {
-        let takes_one = arg.get_action().takes_values() && !arg.is_positional() && !arg.is_require_equals_set();
-        arg.allow_hyphen_values(takes_one)
+        let takes_value = arg.get_action().takes_values() && !arg.is_positional() && !arg.is_require_equals_set();
+        arg.allow_hyphen_values(takes_value)
     })
 }
 
 /// Returns the host from the innermost command that specifies one.
-fn host(matches: &ArgMatches) -> Option<Said> {
-    let inner = matches.subcommand().and_then(|(_, inner)| host(inner));
+fn host_spec(matches: &ArgMatches) -> Option<HostSpec> {
+    let inner = matches.subcommand().and_then(|(_, inner)| host_spec(inner));
     inner.or_else(|| {
-        let host = matches.try_get_one::<String>(HOST).ok().flatten()?.clone();
-        let of_environment = matches.value_source(HOST) == Some(ValueSource::EnvVariable);
-        let by = if of_environment { "PEER_HOST" } else { "--host" };
+        let host = matches.try_get_one::<String>(HOST_ARG).ok().flatten()?.clone();
+        let from_env = matches.value_source(HOST_ARG) == Some(ValueSource::EnvVariable);
+        let source = if from_env { "PEER_HOST" } else { "--host" };
         // An empty variable counts as unset.
-        (!of_environment || !host.is_empty()).then_some(Said { host, by, tls: TlsFiles::default() })
+        (!from_env || !host.is_empty()).then_some(HostSpec { host, source, tls: TlsFiles::default() })
     })
 }
 
@@ -281,19 +283,19 @@ mod tests {
     use super::*;
     use crate::testing::NoLocalCommands;
 
-    fn parsed(line: &str) -> Result<(Command, Option<String>), clap::Error> {
+    fn parse_line(line: &str) -> Result<(Command, Option<String>), clap::Error> {
         let (cli, host) = parse::<NoLocalCommands>(line.split_whitespace().map(OsString::from))?;
         let AnyCommand::Client(command) = cli.command;
-        Ok((command, host.map(|said| said.host)))
+        Ok((command, host.map(|spec| spec.host)))
     }
 
     #[test]
-    fn every_command_has_sane_arguments() {
+    fn clap_definitions_are_valid() {
         command::<NoLocalCommands>().debug_assert();
     }
 
     #[test]
-    fn the_host_may_stand_anywhere() {
+    fn host_flag_is_accepted_at_any_level() {
         for line in [
             "peer -H unix:///a service ls",
             "peer --host unix:///a service ls",
@@ -301,34 +303,34 @@ mod tests {
             "peer service ls --host unix:///a",
             "peer service create -H unix:///a nginx",
         ] {
-            assert_eq!(parsed(line).unwrap().1.as_deref(), Some("unix:///a"), "{line}");
+            assert_eq!(parse_line(line).unwrap().1.as_deref(), Some("unix:///a"), "{line}");
         }
-        let (cli, host) = parsed("peer -H unix:///a service create --host db:10.0.0.9 nginx").unwrap();
+        let (cli, host) = parse_line("peer -H unix:///a service create --host db:10.0.0.9 nginx").unwrap();
         assert_eq!(host.as_deref(), Some("unix:///a"));
         let Command::Service(service::ServiceCommand::Create(create)) = cli else { panic!("{cli:?}") };
         assert_eq!(create.host, ["10.0.0.9 db"]);
     }
 
     #[test]
-    fn of_a_flag_given_twice_the_last_counts_and_lists_grow() {
+    fn repeated_flags_override_and_list_flags_accumulate() {
         let line = "peer service create --replicas 2 --name a --name b --replicas 5 -q -q -e A=1 -e B=2 nginx";
-        let Command::Service(service::ServiceCommand::Create(create)) = parsed(line).unwrap().0 else { panic!() };
-        let spec = create.spec().unwrap();
+        let Command::Service(service::ServiceCommand::Create(create)) = parse_line(line).unwrap().0 else { panic!() };
+        let spec = create.to_spec().unwrap();
         assert_eq!(spec["Name"], "b");
         assert_eq!(spec["Mode"]["Replicated"]["Replicas"], 5);
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Env"], serde_json::json!(["A=1", "B=2"]));
-        assert_eq!(parsed("peer service ls -H unix:///a -H unix:///b").unwrap().1.as_deref(), Some("unix:///b"));
+        assert_eq!(parse_line("peer service ls -H unix:///a -H unix:///b").unwrap().1.as_deref(), Some("unix:///b"));
     }
 
     #[test]
-    fn numbers_that_are_none_are_told_in_words() {
+    fn invalid_number_error_states_expected_value() {
         for line in [
             "peer service create --replicas abc nginx",
             "peer service create --replicas -1 nginx",
             "peer service update --update-parallelism -1 web",
             "peer service rollback --to abc web",
         ] {
-            let error = parsed(line).unwrap_err().to_string();
+            let error = parse_line(line).unwrap_err().to_string();
             assert!(error.contains("expected a whole number, 0 or more"), "{line}: {error}");
         }
     }
@@ -347,27 +349,27 @@ mod tests {
 
     /// Regression test: with `PEER_HOST` set, the output listed hidden commands.
     #[test]
-    fn without_a_command_there_is_the_help() {
+    fn missing_subcommand_prints_help() {
         for (line, command) in [
             ("peer -H unix:///a", "peer"),
             ("peer", "peer"),
             ("peer service -H unix:///a", "peer service"),
             ("peer -H unix:///a node", "peer node"),
         ] {
-            let error = parsed(line).unwrap_err();
+            let error = parse_line(line).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand, "{line}");
-            let said = error.to_string();
-            assert!(said.contains(&format!("Usage: {command} ")) && said.contains("Commands:"), "{line}: {said}");
-            assert!(!said.contains("greeter") && !said.contains("promote"), "{line}: {said}");
+            let help = error.to_string();
+            assert!(help.contains(&format!("Usage: {command} ")) && help.contains("Commands:"), "{line}: {help}");
+            assert!(!help.contains("greeter") && !help.contains("promote"), "{line}: {help}");
             assert_eq!(error.exit_code(), 2);
         }
     }
 
     #[test]
-    fn misuse_is_two_and_help_is_none() {
-        assert_eq!(parsed("peer service create --update-delay 5 nginx").unwrap_err().exit_code(), 2);
-        assert_eq!(parsed("peer service frobnicate").unwrap_err().exit_code(), 2);
-        assert_eq!(parsed("peer service create --update-delay -1s nginx").unwrap_err().exit_code(), 2);
-        assert_eq!(parsed("peer service create --help").unwrap_err().exit_code(), 0);
+    fn usage_error_exits_with_2_and_help_with_0() {
+        assert_eq!(parse_line("peer service create --update-delay 5 nginx").unwrap_err().exit_code(), 2);
+        assert_eq!(parse_line("peer service frobnicate").unwrap_err().exit_code(), 2);
+        assert_eq!(parse_line("peer service create --update-delay -1s nginx").unwrap_err().exit_code(), 2);
+        assert_eq!(parse_line("peer service create --help").unwrap_err().exit_code(), 0);
     }
 }

@@ -4,7 +4,7 @@ use super::console::Console;
 use super::error::CliError;
 use super::json::Object;
 use super::table;
-use super::template::Format;
+use super::template::FormatTemplate;
 use clap::Args;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Args)]
 pub struct ListArgs {
     /// Filter output based on conditions (e.g. name=web or label=tier=front)
-    #[arg(short, long, value_name = "KEY=VALUE", value_parser = key_value)]
+    #[arg(short, long, value_name = "KEY=VALUE", value_parser = parse_filter)]
     pub filter: Vec<(String, String)>,
     /// Output format: table, json, a Go template (e.g. '{{.ID}}') or a table template (e.g. 'table
     /// {{.ID}}\t{{.Name}}')
@@ -28,7 +28,7 @@ pub struct ListArgs {
 }
 
 /// Parses a `KEY=VALUE` filter. The key is converted to lower case.
-pub fn key_value(text: &str) -> Result<(String, String), String> {
+pub fn parse_filter(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
     Ok((key.trim().to_ascii_lowercase(), value.trim().to_owned()))
 }
@@ -36,16 +36,16 @@ pub fn key_value(text: &str) -> Result<(String, String), String> {
 impl ListArgs {
     /// Fails if a filter was given. Commands that cannot filter call this, because ignoring a
     /// filter would make `-q` print too many ids.
-    pub fn refuse_filters(&self, what: &str) -> Result<(), CliError> {
+    pub fn reject_filters(&self, noun: &str) -> Result<(), CliError> {
         match self.filter.first() {
-            Some((key, _)) => Err(CliError::misuse(format!("--filter {key}: {what} can't be filtered"))),
+            Some((key, _)) => Err(CliError::usage(format!("--filter {key}: {noun} can't be filtered"))),
             None => Ok(()),
         }
     }
 }
 
 /// Encodes filters as Docker's `filters` query parameter. Returns `None` if there are none.
-pub fn filters(pairs: &[(String, String)]) -> Option<String> {
+pub fn encode_filters(pairs: &[(String, String)]) -> Option<String> {
     if pairs.is_empty() {
         return None;
     }
@@ -75,23 +75,23 @@ impl Row {
 }
 
 /// Prints `rows` in the format that `args` selects.
-pub fn show(args: &ListArgs, header: &[&str], rows: Vec<Row>, console: &mut Console) -> Result<(), CliError> {
+pub fn print_rows(args: &ListArgs, header: &[&str], rows: Vec<Row>, console: &mut Console) -> Result<(), CliError> {
     let mut text = String::new();
     match args.format.as_str() {
         "table" | "" if args.quiet => rows.iter().for_each(|row| text.push_str(&format!("{}\n", row.id))),
         "table" | "" => {
             let cells: Vec<Vec<String>> = rows.into_iter().map(|row| row.cells).collect();
-            text = table::table(header, &cells);
+            text = table::format_table(header, &cells);
         }
         "json" => rows.into_iter().for_each(|row| text.push_str(&format!("{}\n", Value::Object(row.fields)))),
-        format => text = by_template(format, rows)?,
+        format => text = render_template(format, rows)?,
     }
     console.print(&text)
 }
 
-fn by_template(format: &str, rows: Vec<Row>) -> Result<String, CliError> {
-    let own_table = format.strip_prefix("table ");
-    let template = Format::parse(own_table.unwrap_or(format).trim_matches(' '))?;
+fn render_template(format: &str, rows: Vec<Row>) -> Result<String, CliError> {
+    let table_template = format.strip_prefix("table ");
+    let template = FormatTemplate::parse(table_template.unwrap_or(format).trim_matches(' '))?;
     // Not every row has every field. Missing fields are rendered as empty strings.
     let names: BTreeSet<String> = rows.iter().flat_map(|row| row.fields.keys().cloned()).collect();
     let render = |mut row: Row| {
@@ -101,16 +101,16 @@ fn by_template(format: &str, rows: Vec<Row>) -> Result<String, CliError> {
         template.render(&Value::Object(row.fields))
     };
     let lines = rows.into_iter().map(render).collect::<Result<Vec<String>, _>>()?;
-    if own_table.is_none() {
+    if table_template.is_none() {
         return Ok(lines.iter().map(|line| format!("{line}\n")).collect());
     }
     let cells: Vec<Vec<String>> = lines.iter().map(|line| line.split('\t').map(str::to_owned).collect()).collect();
-    let titles = template.titles();
-    Ok(table::table(&titles.split('\t').collect::<Vec<_>>(), &cells))
+    let titles = template.header();
+    Ok(table::format_table(&titles.split('\t').collect::<Vec<_>>(), &cells))
 }
 
 /// Truncates an id to twelve characters like the docker CLI, unless `no_trunc` is set.
-pub fn short(id: &str, no_trunc: bool) -> String {
+pub fn short_id(id: &str, no_trunc: bool) -> String {
     if no_trunc { id.to_owned() } else { id.chars().take(12).collect() }
 }
 
@@ -119,29 +119,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_by_a_template_and_as_a_table_of_one() {
+    fn template_renders_lines_or_table() {
         let rows = || {
             let mut second = Row::new("2".to_owned(), &["ID", "Name"], vec!["2".to_owned(), "db".to_owned()]);
             second.fields.insert("Pending".to_owned(), json!("yes"));
             vec![Row::new("1".to_owned(), &["ID", "Name"], vec!["1".to_owned(), "web".to_owned()]), second]
         };
-        assert_eq!(by_template("{{.Name}}:{{.Pending}}", rows()).unwrap(), "web:\ndb:yes\n");
+        assert_eq!(render_template("{{.Name}}:{{.Pending}}", rows()).unwrap(), "web:\ndb:yes\n");
         assert_eq!(
-            by_template("table {{.Name}}\\t{{.ID | printf \"%02s\"}}", rows()).unwrap(),
+            render_template("table {{.Name}}\\t{{.ID | printf \"%02s\"}}", rows()).unwrap(),
             "NAME      ID\nweb       01\ndb        02\n"
         );
-        assert_eq!(by_template("table {{.Name}}\\t{{.ID}}", Vec::new()).unwrap(), "NAME      ID\n");
-        assert!(by_template("{{.Nmae}}", rows()).unwrap_err().message().contains("ID, Name, Pending"));
+        assert_eq!(render_template("table {{.Name}}\\t{{.ID}}", Vec::new()).unwrap(), "NAME      ID\n");
+        assert!(render_template("{{.Nmae}}", rows()).unwrap_err().message().contains("ID, Name, Pending"));
     }
 
     #[test]
-    fn filters_are_written_as_docker_writes_them() {
-        let pair = |text: &str| key_value(text).unwrap();
-        assert_eq!(filters(&[]), None);
+    fn filter_encoding_matches_docker() {
+        let pair = |text: &str| parse_filter(text).unwrap();
+        assert_eq!(encode_filters(&[]), None);
         assert_eq!(
-            filters(&[pair("name=web"), pair("label=a=b"), pair("name=db")]).unwrap(),
+            encode_filters(&[pair("name=web"), pair("label=a=b"), pair("name=db")]).unwrap(),
             r#"{"label":{"a=b":true},"name":{"db":true,"web":true}}"#
         );
-        assert!(key_value("web").is_err());
+        assert!(parse_filter("web").is_err());
     }
 }

@@ -3,8 +3,8 @@
 use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
-use super::json::{list, number, text};
-use super::list::{self as listing, ListArgs, Row, short};
+use super::json::{array_at, str_at, u64_at};
+use super::list::{self as listing, ListArgs, Row, short_id};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ pub enum MeshCommand {
     ///
     /// HTTP ports count requests and other ports count connections, since the port was opened on
     /// this node. Ports in the kernel data plane report only their open connections.
-    Ls(Ls),
+    Ls(LsArgs),
 }
 
 const EXAMPLES: &str = "\
@@ -31,7 +31,7 @@ Examples:
 #[command(visible_alias = "list", after_help = EXAMPLES)]
 #[command(mut_arg("filter", |arg| arg.help("Filter the output: port=9000, service=web, node=one or state=draining")))]
 #[command(mut_arg("format", |arg| arg.help("Format the output: table, json, a Go template such as '{{.Port}}', or 'table {{.Port}}\\t{{.Replica}}'")))]
-pub struct Ls {
+pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
 }
@@ -48,52 +48,56 @@ pub async fn run(command: MeshCommand, client: &Client, console: &mut Console) -
     }
 }
 
-async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut wanted: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let mut filters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (key, value) in &args.list.filter {
         let field = match key.as_str() {
             "port" => "Port",
             "service" => "Service",
             "node" => "Node",
             "state" => "State",
-            _ => return Err(CliError::misuse(format!("--filter {key}: expected port, service, node or state"))),
+            _ => return Err(CliError::usage(format!("--filter {key}: expected port, service, node or state"))),
         };
-        wanted.entry(field).or_default().push(value);
+        filters.entry(field).or_default().push(value);
     }
-    let answer = client.get("/peer/mesh").await?;
-    let mut rows: Vec<Row> = list(&answer, "/Ports").iter().flat_map(|port| rows(port, args.list.no_trunc)).collect();
+    let response = client.get("/peer/mesh").await?;
+    let mut rows: Vec<Row> =
+        array_at(&response, "/Ports").iter().flat_map(|port| port_rows(port, args.list.no_trunc)).collect();
     rows.retain(|row| {
-        wanted.iter().all(|(field, any)| {
-            let has = row.fields.get(*field).and_then(Value::as_str).unwrap_or_default();
-            any.iter().any(|value| has == *value || *field == "Port" && has.split('/').next() == Some(value))
+        filters.iter().all(|(field, values)| {
+            let actual = row.fields.get(*field).and_then(Value::as_str).unwrap_or_default();
+            values.iter().any(|value| actual == *value || *field == "Port" && actual.split('/').next() == Some(value))
         })
     });
-    listing::show(&args.list, &HEADER, rows, console)?;
-    for port in list(&answer, "/Ports").iter().filter(|port| !text(port, "/Blocked").is_empty()) {
+    listing::print_rows(&args.list, &HEADER, rows, console)?;
+    for port in array_at(&response, "/Ports").iter().filter(|port| !str_at(port, "/Blocked").is_empty()) {
         console.warn(&format!(
             "port {} can't be opened on this node: {}",
-            number(port, "/Port"),
-            text(port, "/Blocked")
+            u64_at(port, "/Port"),
+            str_at(port, "/Blocked")
         ));
     }
     Ok(())
 }
 
 /// Returns one row per replica. A port without replicas gets one row with the port's own counters.
-fn rows(port: &Value, no_trunc: bool) -> Vec<Row> {
+fn port_rows(port: &Value, no_trunc: bool) -> Vec<Row> {
     // The kernel data plane does not count total connections.
-    let is_counted = |at: &str| text(port, "/Path") != "kernel" || !["/Connections", "/Total"].contains(&at);
-    let figure = |value: &Value, at: &str| if is_counted(at) { number(value, at).to_string() } else { "-".to_owned() };
-    let shown = format!("{}/{}", number(port, "/Port"), text(port, "/Protocol"));
-    let blocked = !text(port, "/Blocked").is_empty();
-    let row = |id: &str, replica: String, node: &str, state: &str, figures: [String; 3]| {
-        let [open, total, failed] = figures;
+    let is_counted =
+        |pointer: &str| str_at(port, "/Path") != "kernel" || !["/Connections", "/Total"].contains(&pointer);
+    let counter = |value: &Value, pointer: &str| {
+        if is_counted(pointer) { u64_at(value, pointer).to_string() } else { "-".to_owned() }
+    };
+    let port_label = format!("{}/{}", u64_at(port, "/Port"), str_at(port, "/Protocol"));
+    let blocked = !str_at(port, "/Blocked").is_empty();
+    let row = |id: &str, replica: String, node: &str, state: &str, counters: [String; 3]| {
+        let [open, total, failed] = counters;
         let state = if blocked { "blocked" } else { state };
         let cells = vec![
-            shown.clone(),
-            text(port, "/Options").to_owned(),
-            text(port, "/Path").to_owned(),
-            text(port, "/Service").to_owned(),
+            port_label.clone(),
+            str_at(port, "/Options").to_owned(),
+            str_at(port, "/Path").to_owned(),
+            str_at(port, "/Service").to_owned(),
             replica,
             node.to_owned(),
             state.to_owned(),
@@ -103,28 +107,28 @@ fn rows(port: &Value, no_trunc: bool) -> Vec<Row> {
         ];
         let mut row = Row::new(id.to_owned(), &FIELDS, cells);
         row.fields.insert("TaskID".to_owned(), id.into());
-        row.fields.insert("Blocked".to_owned(), text(port, "/Blocked").into());
+        row.fields.insert("Blocked".to_owned(), str_at(port, "/Blocked").into());
         row
     };
-    let replicas = list(port, "/Replicas");
+    let replicas = array_at(port, "/Replicas");
     if replicas.is_empty() {
-        let figures = ["/Open", "/Connections", "/Failures"].map(|at| figure(port, at));
-        return vec![row("", String::new(), "", "empty", figures)];
+        let counters = ["/Open", "/Connections", "/Failures"].map(|pointer| counter(port, pointer));
+        return vec![row("", String::new(), "", "empty", counters)];
     }
-    let of_replica = |replica: &Value| {
-        let id = text(replica, "/TaskID");
-        let name = match text(replica, "/Name") {
-            "" => short(id, no_trunc),
+    let replica_row = |replica: &Value| {
+        let id = str_at(replica, "/TaskID");
+        let name = match str_at(replica, "/Name") {
+            "" => short_id(id, no_trunc),
             name => name.to_owned(),
         };
-        let node = match text(replica, "/Hostname") {
-            "" => text(replica, "/NodeID"),
+        let node = match str_at(replica, "/Hostname") {
+            "" => str_at(replica, "/NodeID"),
             name => name,
         };
-        let figures = ["/Open", "/Total", "/Failures"].map(|at| figure(replica, at));
-        row(id, name, node, text(replica, "/State"), figures)
+        let counters = ["/Open", "/Total", "/Failures"].map(|pointer| counter(replica, pointer));
+        row(id, name, node, str_at(replica, "/State"), counters)
     };
-    replicas.iter().map(of_replica).collect()
+    replicas.iter().map(replica_row).collect()
 }
 
 #[cfg(test)]
@@ -133,7 +137,7 @@ mod tests {
     use crate::testing::{FakeAgent, console};
     use serde_json::json;
 
-    fn told() -> Value {
+    fn sample_mesh() -> Value {
         let replica = |name: &str, host: &str, state: &str, open: u64| {
             json!({ "TaskID": format!("id-{name}"), "Name": name, "NodeID": "n", "Hostname": host, "Local": false,
                     "TargetPort": 8080, "State": state, "Open": open, "Total": 10, "Failures": 1 })
@@ -146,25 +150,25 @@ mod tests {
         ] })
     }
 
-    async fn printed(args: &[&str]) -> (Result<(), CliError>, String, String) {
+    async fn run_ls(args: &[&str]) -> (Result<(), CliError>, String, String) {
         #[derive(clap::Parser)]
-        struct Only {
+        struct TestCli {
             #[command(flatten)]
-            ls: Ls,
+            ls: LsArgs,
         }
         let agent = FakeAgent::start(|request| {
             assert_eq!(request.path, "/peer/mesh");
-            (200, told())
+            (200, sample_mesh())
         });
         let (mut console, out, err) = console(false);
-        let args: Only = clap::Parser::parse_from(std::iter::once(&"ls").chain(args));
+        let args: TestCli = clap::Parser::parse_from(std::iter::once(&"ls").chain(args));
         let result = ls(&args.ls, &agent.client(), &mut console).await;
         (result, out.text(), err.text())
     }
 
     #[tokio::test]
-    async fn a_row_for_each_replica_and_what_is_wrong_behind_them() {
-        let (result, out, err) = printed(&[]).await;
+    async fn ls_prints_row_per_replica_and_warns_about_blocked_ports() {
+        let (result, out, err) = run_ls(&[]).await;
         result.unwrap();
         assert_eq!(
             out,
@@ -177,11 +181,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn filters_templates_and_json() {
-        let (_, out, _) = printed(&["--filter", "state=draining", "--format", "{{.Replica}} {{.Open}}"]).await;
+    async fn ls_supports_filters_templates_and_json() {
+        let (_, out, _) = run_ls(&["--filter", "state=draining", "--format", "{{.Replica}} {{.Open}}"]).await;
         assert_eq!(out, "web.2 1\n");
-        let (_, out, _) = printed(&["--filter", "service=db", "--format", "json"]).await;
+        let (_, out, _) = run_ls(&["--filter", "service=db", "--format", "json"]).await;
         assert_eq!(serde_json::from_str::<Value>(&out).unwrap()["Blocked"], "address in use");
-        assert!(printed(&["--filter", "colour=red"]).await.0.unwrap_err().message().contains("expected port, service"));
+        assert!(run_ls(&["--filter", "colour=red"]).await.0.unwrap_err().message().contains("expected port, service"));
     }
 }

@@ -14,9 +14,9 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 /// Docker's default TLS port.
-const PORT: u16 = 2376;
+const DEFAULT_PORT: u16 = 2376;
 /// Environment variable that names a directory written by `peer cert issue --out`.
-const CERT_PATH: &str = "PEER_CERT_PATH";
+const CERT_PATH_ENV: &str = "PEER_CERT_PATH";
 
 /// TLS files given by flags. The others are looked up in the directory named by [`CERT_PATH_ENV`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -31,46 +31,46 @@ pub struct TlsFiles {
 
 /// Address and TLS configuration of a remote agent.
 #[derive(Clone)]
-pub struct Remote {
+pub struct RemoteAgent {
     host: String,
     port: u16,
     name: ServerName<'static>,
     tls: Arc<ClientConfig>,
 }
 
-impl std::fmt::Debug for Remote {
+impl std::fmt::Debug for RemoteAgent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "tcp://{}:{}", self.host, self.port)
     }
 }
 
-impl Remote {
+impl RemoteAgent {
     /// Parses `address`, the part after `tcp://`, and loads the TLS files. `source` names the flag
     /// or variable in errors.
-    pub fn new(by: &str, address: &str, files: &TlsFiles) -> Result<Self, CliError> {
+    pub fn new(source: &str, address: &str, files: &TlsFiles) -> Result<Self, CliError> {
         let (host, port) = host_and_port(address).ok_or_else(|| {
-            CliError::misuse(format!("{by} tcp://{address}: invalid address"))
+            CliError::usage(format!("{source} tcp://{address}: invalid address"))
                 .hint("expected HOST or HOST:PORT, such as tcp://10.0.0.1:2376")
         })?;
         let name = ServerName::try_from(host.clone()).map_err(|_| {
-            CliError::misuse(format!("{by} tcp://{address}: {host:?} is not a valid hostname or IP address"))
+            CliError::usage(format!("{source} tcp://{address}: {host:?} is not a valid hostname or IP address"))
         })?;
-        let beside = std::env::var_os(CERT_PATH).filter(|dir| !dir.is_empty()).map(PathBuf::from);
-        let path = |given: &Option<PathBuf>, flag: &str, file: &str| {
-            given.clone().or_else(|| beside.as_ref().map(|dir| dir.join(file))).ok_or_else(|| {
-                CliError::misuse(format!(
-                    "{by} tcp://{address}: {flag} is missing: the TCP API requires a client certificate"
+        let cert_dir = std::env::var_os(CERT_PATH_ENV).filter(|dir| !dir.is_empty()).map(PathBuf::from);
+        let path = |explicit: &Option<PathBuf>, flag: &str, file: &str| {
+            explicit.clone().or_else(|| cert_dir.as_ref().map(|dir| dir.join(file))).ok_or_else(|| {
+                CliError::usage(format!(
+                    "{source} tcp://{address}: {flag} is missing: the TCP API requires a client certificate"
                 ))
                 .hint(format!(
                     "on a cluster node, run: peer cert issue --client NAME --out DIR; then pass --tlscacert DIR/ca.pem --tlscert \
-                         DIR/cert.pem --tlskey DIR/key.pem, or set {CERT_PATH}=DIR"
+                         DIR/cert.pem --tlskey DIR/key.pem, or set {CERT_PATH_ENV}=DIR"
                 ))
             })
         };
         let ca = path(&files.ca, "--tlscacert", "ca.pem")?;
         let cert = path(&files.cert, "--tlscert", "cert.pem")?;
         let key = path(&files.key, "--tlskey", "key.pem")?;
-        Ok(Self { host, port, name, tls: Arc::new(config(&ca, &cert, &key)?) })
+        Ok(Self { host, port, name, tls: Arc::new(load_tls_config(&ca, &cert, &key)?) })
     }
 
     /// Connects to the agent and completes the TLS handshake.
@@ -86,29 +86,29 @@ impl Remote {
     }
 }
 
-fn config(ca: &Path, cert: &Path, key: &Path) -> Result<ClientConfig, CliError> {
-    let unreadable = |flag: &str, path: &Path, why: &dyn std::fmt::Display| {
-        CliError::new(format!("{flag} {}: {why}", path.display())).hint("use the files written by peer cert issue")
+fn load_tls_config(ca: &Path, cert: &Path, key: &Path) -> Result<ClientConfig, CliError> {
+    let file_error = |flag: &str, path: &Path, reason: &dyn std::fmt::Display| {
+        CliError::new(format!("{flag} {}: {reason}", path.display())).hint("use the files written by peer cert issue")
     };
     let certs = |flag: &str, path: &Path| {
-        let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        match read {
-            Ok(certs) if certs.is_empty() => Err(unreadable(flag, path, &"the file contains no certificate")),
-            read => read.map_err(|error| unreadable(flag, path, &error)),
+        let result = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+        match result {
+            Ok(certs) if certs.is_empty() => Err(file_error(flag, path, &"the file contains no certificate")),
+            result => result.map_err(|error| file_error(flag, path, &error)),
         }
     };
     let mut roots = RootCertStore::empty();
     for root in certs("--tlscacert", ca)? {
-        roots.add(root).map_err(|error| unreadable("--tlscacert", ca, &error))?;
+        roots.add(root).map_err(|error| file_error("--tlscacert", ca, &error))?;
     }
     let chain = certs("--tlscert", cert)?;
-    let private = PrivateKeyDer::from_pem_file(key).map_err(|error| unreadable("--tlskey", key, &error))?;
+    let private_key = PrivateKeyDer::from_pem_file(key).map_err(|error| file_error("--tlskey", key, &error))?;
     let mut tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|error| CliError::new(error.to_string()))?
         .with_root_certificates(roots)
-        .with_client_auth_cert(chain, private)
-        .map_err(|error| unreadable("--tlskey", key, &error))?;
+        .with_client_auth_cert(chain, private_key)
+        .map_err(|error| file_error("--tlskey", key, &error))?;
     tls.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(tls)
 }
@@ -122,7 +122,7 @@ fn host_and_port(address: &str) -> Option<(String, u16)> {
         }
         None => address.split_once(':').unwrap_or((address, "")),
     };
-    let port = if port.is_empty() { PORT } else { port.parse().ok().filter(|port| *port > 0)? };
+    let port = if port.is_empty() { DEFAULT_PORT } else { port.parse().ok().filter(|port| *port > 0)? };
     (!host.is_empty() && !host.contains('/')).then(|| (host.to_owned(), port))
 }
 
@@ -131,26 +131,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_as_docker_reads_them() {
-        let read = |text: &str| host_and_port(text).map(|(host, port)| format!("{host} {port}"));
-        assert_eq!(read("10.0.0.1").as_deref(), Some("10.0.0.1 2376"));
-        assert_eq!(read("node1.example:7375").as_deref(), Some("node1.example 7375"));
-        assert_eq!(read("[fe80::1]").as_deref(), Some("fe80::1 2376"));
-        assert_eq!(read("[::1]:99").as_deref(), Some("::1 99"));
+    fn addresses_are_parsed_like_docker() {
+        let parse = |text: &str| host_and_port(text).map(|(host, port)| format!("{host} {port}"));
+        assert_eq!(parse("10.0.0.1").as_deref(), Some("10.0.0.1 2376"));
+        assert_eq!(parse("node1.example:7375").as_deref(), Some("node1.example 7375"));
+        assert_eq!(parse("[fe80::1]").as_deref(), Some("fe80::1 2376"));
+        assert_eq!(parse("[::1]:99").as_deref(), Some("::1 99"));
         for bad in ["", ":1", "a:0", "a:x", "a:99999", "a/b", "[::1]x", "[::1", "::1"] {
-            assert_eq!(read(bad), None, "{bad}");
+            assert_eq!(parse(bad), None, "{bad}");
         }
     }
 
     #[test]
-    fn without_a_certificate_it_says_where_to_get_one() {
+    fn missing_certificate_error_suggests_cert_issue() {
         let files = TlsFiles { ca: Some("/nowhere/ca.pem".into()), ..TlsFiles::default() };
-        let error = Remote::new("--host", "10.0.0.1", &files).unwrap_err();
+        let error = RemoteAgent::new("--host", "10.0.0.1", &files).unwrap_err();
         assert!(error.message().contains("--tlscert is missing"), "{error}");
         assert!(error.hint_text().unwrap().contains("peer cert issue"));
         assert_eq!(error.code(), 2);
         let all = TlsFiles { cert: Some("/nowhere/cert.pem".into()), key: Some("/nowhere/key.pem".into()), ..files };
-        let error = Remote::new("--host", "10.0.0.1", &all).unwrap_err();
+        let error = RemoteAgent::new("--host", "10.0.0.1", &all).unwrap_err();
         assert!(error.message().starts_with("--tlscacert /nowhere/ca.pem: "), "{error}");
     }
 }

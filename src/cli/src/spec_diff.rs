@@ -2,7 +2,7 @@
 //! treats as equivalent do not differ.
 
 use super::json::Object;
-use super::stack::STAMP;
+use super::stack::DEPLOY_STAMP_LABEL;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,24 +23,24 @@ pub struct Difference {
 /// other by name.
 pub fn differences(old: &Value, new: &Value, networks: &BTreeMap<String, String>) -> Vec<Difference> {
     let (mut before, mut after) = (BTreeMap::new(), BTreeMap::new());
-    flatten(&bare(old.clone(), networks), String::new(), &mut before);
-    flatten(&bare(new.clone(), networks), String::new(), &mut after);
+    flatten(&normalize(old.clone(), networks), String::new(), &mut before);
+    flatten(&normalize(new.clone(), networks), String::new(), &mut after);
     let paths: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     let differs = |path: &&String| before.get(*path) != after.get(*path);
-    let found = paths.into_iter().filter(differs);
+    let changed_paths = paths.into_iter().filter(differs);
     let difference = |path: &String| Difference {
         path: path.clone(),
         old: before.get(path).cloned(),
         new: after.get(path).cloned(),
     };
-    found.map(difference).collect()
+    changed_paths.map(difference).collect()
 }
 
 /// Removes the fields that must not affect the comparison: our stamp label, the image's platforms,
 /// empty values and defaults.
-fn bare(mut spec: Value, networks: &BTreeMap<String, String>) -> Value {
+fn normalize(mut spec: Value, networks: &BTreeMap<String, String>) -> Value {
     if let Some(Value::Object(labels)) = spec.get_mut("Labels") {
-        labels.remove(STAMP);
+        labels.remove(DEPLOY_STAMP_LABEL);
     }
     for entry in spec.pointer_mut("/TaskTemplate/Networks").and_then(Value::as_array_mut).into_iter().flatten() {
         let name = entry.get("Target").and_then(Value::as_str).and_then(|id| networks.get(id)).cloned();
@@ -62,7 +62,7 @@ fn bare(mut spec: Value, networks: &BTreeMap<String, String>) -> Value {
         placement.remove("Platforms");
     }
     let mode = spec.get("Mode").cloned();
-    spec = emptied(spec);
+    spec = strip_empty(spec);
     // Restore the mode: `Global: {}` and `Replicas: 0` look empty but are significant.
     if let (Some(mode), Value::Object(spec)) = (mode, &mut spec) {
         spec.insert("Mode".to_owned(), mode);
@@ -72,12 +72,12 @@ fn bare(mut spec: Value, networks: &BTreeMap<String, String>) -> Value {
 
 /// Fields for which zero or false differs from unset. For example, an unset restart delay means
 /// five seconds.
-const NOTHING_COUNTS: [&str; 5] = ["Delay", "StopGracePeriod", "Monitor", "Parallelism", "Init"];
+const ZERO_IS_SIGNIFICANT: [&str; 5] = ["Delay", "StopGracePeriod", "Monitor", "Parallelism", "Init"];
 
-fn emptied(value: Value) -> Value {
-    let says = |value: &Value| match value {
+fn strip_empty(value: Value) -> Value {
+    let is_nonempty = |value: &Value| match value {
         Value::Null => false,
-        Value::Bool(truth) => *truth,
+        Value::Bool(enabled) => *enabled,
         Value::Number(number) => number.as_f64() != Some(0.0),
         Value::String(text) => !text.is_empty(),
         Value::Array(list) => !list.is_empty(),
@@ -85,35 +85,35 @@ fn emptied(value: Value) -> Value {
     };
     match value {
         Value::Object(map) => {
-            let emptied = |(key, value): (String, Value)| match key.as_str() {
+            let strip_entry = |(key, value): (String, Value)| match key.as_str() {
                 // Label keys are chosen by the user, so a label with an empty value is significant.
                 "Labels" => (key, value),
-                _ => (key, emptied(value)),
+                _ => (key, strip_empty(value)),
             };
-            let kept = |(key, value): &(String, Value)| {
-                says(value) || (!value.is_null() && NOTHING_COUNTS.contains(&key.as_str()))
+            let is_significant = |(key, value): &(String, Value)| {
+                is_nonempty(value) || (!value.is_null() && ZERO_IS_SIGNIFICANT.contains(&key.as_str()))
             };
-            let kept = map.into_iter().map(emptied).filter(kept);
-            Value::Object(kept.collect::<Object>())
+            let entries = map.into_iter().map(strip_entry).filter(is_significant);
+            Value::Object(entries.collect::<Object>())
         }
-        Value::Array(list) => Value::Array(list.into_iter().map(emptied).collect()),
+        Value::Array(list) => Value::Array(list.into_iter().map(strip_empty).collect()),
         other => other,
     }
 }
 
-fn flatten(value: &Value, at: String, found: &mut BTreeMap<String, String>) {
+fn flatten(value: &Value, path: String, leaves: &mut BTreeMap<String, String>) {
     match value {
         Value::Object(map) if !map.is_empty() => {
             for (key, value) in map {
-                let at = if at.is_empty() { key.clone() } else { format!("{at}.{key}") };
-                flatten(value, at, found);
+                let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
+                flatten(value, path, leaves);
             }
         }
         Value::Array(list) if list.iter().any(|item| item.is_object()) => {
             for (n, value) in list.iter().enumerate() {
-                flatten(value, format!("{at}[{n}]"), found);
+                flatten(value, format!("{path}[{n}]"), leaves);
             }
         }
-        other => drop(found.insert(at, other.to_string())),
+        other => drop(leaves.insert(path, other.to_string())),
     }
 }

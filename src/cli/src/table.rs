@@ -7,7 +7,7 @@ const GAP: usize = 3;
 const MIN_WIDTH: usize = 10;
 
 /// Formats a table. Every row must have as many cells as the header.
-pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
+pub fn format_table(header: &[&str], rows: &[Vec<String>]) -> String {
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count());
         let widest = cells.chain(header.get(column).map(|title| title.chars().count())).max().unwrap_or(0);
@@ -20,8 +20,8 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
         for (column, cell) in row.iter().enumerate() {
             out.push_str(cell);
             if column + 1 < row.len() {
-                let filled = widths.get(column).copied().unwrap_or(0).saturating_sub(cell.chars().count());
-                out.push_str(&" ".repeat(filled));
+                let padding = widths.get(column).copied().unwrap_or(0).saturating_sub(cell.chars().count());
+                out.push_str(&" ".repeat(padding));
             }
         }
         out.push('\n');
@@ -30,10 +30,10 @@ pub fn table(header: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Compares strings in natural order: digits are compared as numbers, so web.2 sorts before web.10.
-pub fn natural(a: &str, b: &str) -> Ordering {
+pub fn natural_cmp(a: &str, b: &str) -> Ordering {
     let (mut a, mut b) = (a, b);
     loop {
-        let (head_a, head_b) = (digits(a), digits(b));
+        let (head_a, head_b) = (leading_digits(a), leading_digits(b));
         if !head_a.is_empty() && !head_b.is_empty() {
             let (trimmed_a, trimmed_b) = (head_a.trim_start_matches('0'), head_b.trim_start_matches('0'));
             let order = trimmed_a.len().cmp(&trimmed_b.len()).then_with(|| trimmed_a.cmp(trimmed_b));
@@ -54,7 +54,7 @@ pub fn natural(a: &str, b: &str) -> Ordering {
     }
 }
 
-fn digits(text: &str) -> &str {
+fn leading_digits(text: &str) -> &str {
     let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     text.get(..end).unwrap_or_default()
 }
@@ -64,19 +64,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_ten_wide_at_least_and_the_last_is_open() {
+    fn columns_are_padded_except_the_last() {
         let rows = vec![
             vec!["a".to_owned(), "b".to_owned(), String::new()],
             vec!["abcdefghij".to_owned(), String::new(), "x".to_owned()],
         ];
-        let text = table(&["ID", "ERROR", "PORTS"], &rows);
+        let text = format_table(&["ID", "ERROR", "PORTS"], &rows);
         assert_eq!(text, "ID           ERROR     PORTS\na            b         \nabcdefghij             x\n");
     }
 
     #[test]
-    fn numbers_in_names_are_ordered_as_numbers() {
+    fn natural_order_compares_digits_as_numbers() {
         let mut names = ["web.10", "web.2", "web", "a9", "a010", "a10"];
-        names.sort_by(|a, b| natural(a, b));
+        names.sort_by(|a, b| natural_cmp(a, b));
         assert_eq!(names, ["a9", "a10", "a010", "web", "web.2", "web.10"]);
     }
 }

@@ -4,7 +4,7 @@
 //! generic prefixes are removed first.
 
 /// Generic prefixes that the engine puts before the root cause.
-const AROUND: [&str; 8] = [
+const GENERIC_PREFIXES: [&str; 8] = [
     "Error response from daemon: ",
     "starting container failed: ",
     "failed to create task for container: ",
@@ -17,40 +17,40 @@ const AROUND: [&str; 8] = [
 
 /// Returns `error` as one line of at most `max_chars` characters. A longer error is reduced to its
 /// root cause, and then truncated if necessary.
-pub fn short(error: &str, chars: usize) -> String {
+pub fn shorten(error: &str, max_chars: usize) -> String {
     let line = error.replace('\n', " ");
-    if line.chars().count() <= chars {
+    if line.chars().count() <= max_chars {
         return line;
     }
-    let told = gist(&line);
-    match told.char_indices().nth(chars.saturating_sub(1)) {
-        Some((end, last)) if end + last.len_utf8() < told.len() => {
-            format!("{}…", told.get(..end).unwrap_or_default())
+    let cause = root_cause(&line);
+    match cause.char_indices().nth(max_chars.saturating_sub(1)) {
+        Some((end, last)) if end + last.len_utf8() < cause.len() => {
+            format!("{}…", cause.get(..end).unwrap_or_default())
         }
-        _ => told,
+        _ => cause,
     }
 }
 
 /// Extracts the root cause from an engine error. Image names are removed, because they can be long
 /// and the table has an image column.
-fn gist(error: &str) -> String {
-    let mut told = error;
-    while let Some(rest) = AROUND.iter().find_map(|around| told.strip_prefix(around)) {
-        told = rest;
+fn root_cause(error: &str) -> String {
+    let mut cause = error;
+    while let Some(rest) = GENERIC_PREFIXES.iter().find_map(|prefix| cause.strip_prefix(prefix)) {
+        cause = rest;
     }
     // Skip the endpoint's name and id. The cause follows them.
-    let told = match told.split_once("programming external connectivity on endpoint ") {
-        Some((_, rest)) => rest.split_once("): ").map_or(told, |(_, reason)| reason),
-        None => told,
+    let cause = match cause.split_once("programming external connectivity on endpoint ") {
+        Some((_, rest)) => rest.split_once("): ").map_or(cause, |(_, reason)| reason),
+        None => cause,
     };
-    let told = told.strip_prefix("Error starting userland proxy: ").unwrap_or(told);
-    let told = told.strip_suffix(": unknown").unwrap_or(told);
-    let is_manifest = told.contains("manifest unknown") || told.contains("manifest for ");
+    let cause = cause.strip_prefix("Error starting userland proxy: ").unwrap_or(cause);
+    let cause = cause.strip_suffix(": unknown").unwrap_or(cause);
+    let is_manifest = cause.contains("manifest unknown") || cause.contains("manifest for ");
     match () {
-        () if told.contains("pull access denied for ") => "image not found or access denied".to_owned(),
-        () if is_manifest && told.contains(" not found") => "image not found: no such tag or digest".to_owned(),
-        () if told.starts_with("No such image: ") => "image not found".to_owned(),
-        () => told.to_owned(),
+        () if cause.contains("pull access denied for ") => "image not found or access denied".to_owned(),
+        () if is_manifest && cause.contains(" not found") => "image not found: no such tag or digest".to_owned(),
+        () if cause.starts_with("No such image: ") => "image not found".to_owned(),
+        () => cause.to_owned(),
     }
 }
 
@@ -59,9 +59,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_fits_is_left_alone_and_what_is_cut_has_its_reason() {
-        assert_eq!(short("no suitable\nnode", 50), "no suitable node");
-        for (error, want) in [
+    fn long_error_is_reduced_to_root_cause() {
+        assert_eq!(shorten("no suitable\nnode", 50), "no suitable node");
+        for (error, expected) in [
             (
                 "pull access denied for registry.example.com/shop/web, repository does not exist or may require 'docker login'",
                 "image not found or access denied",
@@ -84,7 +84,7 @@ mod tests {
                 "port 5000 accepted no connection within 30s: Conn…",
             ),
         ] {
-            assert_eq!(short(error, 50), want);
+            assert_eq!(shorten(error, 50), expected);
         }
     }
 }

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use tokio::net::UnixListener;
 
 /// An HTTP request that the fake agent received.
-pub struct Asked {
+pub struct FakeRequest {
     pub method: String,
     /// The path and query. Only the percent escapes that tests need are decoded.
     pub path: String,
@@ -24,30 +24,30 @@ pub struct Asked {
 /// An HTTP server on a temporary Unix socket that responds using a closure.
 pub struct FakeAgent {
     dir: tempfile::TempDir,
-    serving: tokio::task::JoinHandle<()>,
+    server: tokio::task::JoinHandle<()>,
     pub log: Arc<Mutex<Vec<String>>>,
 }
 
 impl FakeAgent {
     /// Starts the server. It runs until the `FakeAgent` is dropped.
-    pub fn start(answer: impl FnMut(Asked) -> (u16, Value) + Send + 'static) -> Self {
+    pub fn start(handler: impl FnMut(FakeRequest) -> (u16, Value) + Send + 'static) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("peer.sock")).unwrap();
-        let answer = Arc::new(Mutex::new(answer));
+        let handler = Arc::new(Mutex::new(handler));
         let log = Arc::new(Mutex::new(Vec::new()));
-        let serving = tokio::spawn({
+        let server = tokio::spawn({
             let log = log.clone();
             async move {
                 while let Ok((stream, _)) = listener.accept().await {
-                    let (answer, log) = (answer.clone(), log.clone());
-                    let service = service_fn(move |request| respond(request, answer.clone(), log.clone()));
+                    let (handler, log) = (handler.clone(), log.clone());
+                    let service = service_fn(move |request| respond(request, handler.clone(), log.clone()));
                     tokio::spawn(
                         hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service),
                     );
                 }
             }
         });
-        Self { dir, serving, log }
+        Self { dir, server, log }
     }
 
     pub fn socket(&self) -> PathBuf {
@@ -59,35 +59,35 @@ impl FakeAgent {
     }
 
     /// Returns the requests received so far, in order, for example "GET /services".
-    pub fn asked(&self) -> Vec<String> {
+    pub fn requests(&self) -> Vec<String> {
         self.log.lock().unwrap().clone()
     }
 }
 
 impl Drop for FakeAgent {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.server.abort();
     }
 }
 
-async fn respond<F: FnMut(Asked) -> (u16, Value)>(
+async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
     request: hyper::Request<Incoming>,
-    answer: Arc<Mutex<F>>,
+    handler: Arc<Mutex<F>>,
     log: Arc<Mutex<Vec<String>>>,
 ) -> Result<hyper::Response<Full<Bytes>>, hyper::Error> {
     let (head, body) = request.into_parts();
     let bytes = body.collect().await?.to_bytes();
-    let asked = Asked {
+    let received = FakeRequest {
         method: head.method.to_string(),
-        path: decoded(&head.uri.to_string()),
+        path: percent_decode(&head.uri.to_string()),
         auth: head.headers.get("x-registry-auth").map(|v| v.to_str().unwrap().to_owned()),
         body: serde_json::from_slice(&bytes).unwrap_or(Value::Null),
     };
-    log.lock().unwrap().push(format!("{} {}", asked.method, asked.path));
-    let (status, value) = (answer.lock().unwrap())(asked);
+    log.lock().unwrap().push(format!("{} {}", received.method, received.path));
+    let (status, value) = (handler.lock().unwrap())(received);
     let framed = value.get(FRAMES).and_then(Value::as_array);
     let lines = value.get(LINES).and_then(Value::as_array);
-    let (kind, body) = match (framed, lines) {
+    let (content_type, body) = match (framed, lines) {
         (_, Some(lines)) => {
             ("application/json", lines.iter().flat_map(|line| format!("{line}\n").into_bytes()).collect())
         }
@@ -97,25 +97,25 @@ async fn respond<F: FnMut(Asked) -> (u16, Value)>(
         }
         (None, None) => ("application/json", value.to_string().into_bytes()),
     };
-    let response = hyper::Response::builder().status(status).header("content-type", kind);
+    let response = hyper::Response::builder().status(status).header("content-type", content_type);
     Ok(response.body(Full::new(Bytes::from(body))).unwrap())
 }
 
 const FRAMES: &str = "frames of docker's multiplexed stream";
 
 /// Returns a marker value that makes the fake agent respond with `bytes` as a multiplexed stream.
-pub fn frames(bytes: &[u8]) -> Value {
+pub fn frames_response(bytes: &[u8]) -> Value {
     serde_json::json!({ FRAMES: bytes })
 }
 
 const LINES: &str = "lines of JSON";
 
 /// Returns a marker value that makes the fake agent respond with one JSON value per line.
-pub fn lines(values: &[Value]) -> Value {
+pub fn json_lines_response(values: &[Value]) -> Value {
     serde_json::json!({ LINES: values })
 }
 
-fn decoded(text: &str) -> String {
+fn percent_decode(text: &str) -> String {
     [("%7B", "{"), ("%7D", "}"), ("%22", "\""), ("%3A", ":"), ("%2C", ","), ("%2F", "/"), ("%40", "@")]
         .iter()
         .fold(text.to_owned(), |text, (code, plain)| text.replace(code, plain))
@@ -143,7 +143,7 @@ impl Buffer {
 /// Returns a console and the buffers that capture its stdout and stderr.
 pub fn console(terminal: bool) -> (Console, Buffer, Buffer) {
     let (out, err) = (Buffer::default(), Buffer::default());
-    (Console::of_buffers(out.clone(), err.clone(), terminal), out, err)
+    (Console::with_buffers(out.clone(), err.clone(), terminal), out, err)
 }
 
 /// Stands in for the commands that the `peer` program adds.

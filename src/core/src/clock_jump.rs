@@ -4,7 +4,7 @@
 //! old. They would be collected while messages that can resurrect the deleted records are still in
 //! flight.
 
-use peer_model::time::{Mono, Now};
+use peer_model::time::{MonoTime, Now};
 use std::time::Duration;
 
 /// The largest step that counts as a normal clock correction instead of a jump.
@@ -12,42 +12,45 @@ const MAX_STEP_MS: u64 = 5_000;
 
 /// Compares the wall clock with the monotonic clock.
 #[derive(Debug)]
-pub(super) struct Steady {
+pub(super) struct ClockJumpDetector {
     last: Now,
-    since: Mono,
+    stable_since: MonoTime,
 }
 
-impl Steady {
+impl ClockJumpDetector {
     /// Starts measuring at `now`.
     pub fn new(now: Now) -> Self {
-        Self { last: now, since: now.mono }
+        Self { last: now, stable_since: now.mono }
     }
 
     /// Returns how long the wall clock has run without a jump in either direction, at most since
     /// this generation started.
-    pub fn look(&mut self, now: Now) -> Duration {
+    pub fn stable_for(&mut self, now: Now) -> Duration {
         if now.wall_at(self.last.mono).0.abs_diff(self.last.wall.0) > MAX_STEP_MS {
-            self.since = now.mono;
+            self.stable_since = now.mono;
         }
         self.last = now;
-        now.mono.since(self.since)
+        now.mono.since(self.stable_since)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_model::time::Wall;
+    use peer_model::time::WallTime;
 
     #[test]
-    fn a_clock_that_is_set_is_not_steady_for_a_while() {
-        let at = |secs: u64, ahead_ms: u64| Now { mono: Mono(secs * 1_000_000), wall: Wall(secs * 1_000 + ahead_ms) };
-        let mut steady = Steady::new(at(0, 0));
-        assert_eq!(steady.look(at(10, 400)), Duration::from_secs(10), "a small drift is not a jump");
+    fn clock_jump_resets_stable_duration() {
+        let at = |secs: u64, ahead_ms: u64| Now {
+            mono: MonoTime(secs * 1_000_000),
+            wall: WallTime(secs * 1_000 + ahead_ms),
+        };
+        let mut detector = ClockJumpDetector::new(at(0, 0));
+        assert_eq!(detector.stable_for(at(10, 400)), Duration::from_secs(10), "a small drift is not a jump");
         let day = 86_400_000;
-        assert_eq!(steady.look(at(20, day)), Duration::ZERO);
-        assert_eq!(steady.look(at(30, day + 9)), Duration::from_secs(10));
-        assert_eq!(steady.look(at(40, 0)), Duration::ZERO, "a jump back to the correct time also counts");
-        assert_eq!(steady.look(at(900, 0)), Duration::from_secs(860));
+        assert_eq!(detector.stable_for(at(20, day)), Duration::ZERO);
+        assert_eq!(detector.stable_for(at(30, day + 9)), Duration::from_secs(10));
+        assert_eq!(detector.stable_for(at(40, 0)), Duration::ZERO, "a jump back to the correct time also counts");
+        assert_eq!(detector.stable_for(at(900, 0)), Duration::from_secs(860));
     }
 }

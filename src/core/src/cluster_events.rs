@@ -8,7 +8,7 @@
 //! Recording is off until [`Core::enable_event_recording`] is called, so it costs the simulator
 //! nothing.
 
-use super::view::Since;
+use super::view::StartTime;
 use super::*;
 use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::node::Availability;
@@ -16,20 +16,20 @@ use peer_model::object::ObjectKind;
 use peer_model::record::Hlc;
 use peer_model::rollout::Rollout;
 use peer_model::spec::Mode;
-use peer_model::task::{Desired, Slot, TaskPhase};
-use peer_model::time::Wall;
+use peer_model::task::{DesiredState, Slot, TaskPhase};
+use peer_model::time::WallTime;
 use std::collections::VecDeque;
 
 /// Maximum number of queued events. When the queue is full, the oldest event is dropped.
-const MAX_WAITING: usize = 4_096;
+const MAX_QUEUED_EVENTS: usize = 4_096;
 
 /// A change in the cluster, as reported by `docker events` and the dashboard.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Happening {
+pub struct ClusterEvent {
     /// When this node observed the change, by its own wall clock.
-    pub at: Wall,
+    pub at: WallTime,
     /// The type of the object that changed.
-    pub kind: Kind,
+    pub kind: ClusterEventKind,
     /// The kind of change, such as `create`, `update` or `remove`.
     pub action: &'static str,
     /// The id of the object. A rollout uses its service's id. A lease event uses the leader's id,
@@ -41,7 +41,7 @@ pub struct Happening {
 
 /// The type of object that a [`ClusterEvent`] is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum ClusterEventKind {
     /// A cluster member.
     Node,
     /// A service.
@@ -62,61 +62,61 @@ pub enum Kind {
     Client,
 }
 
-impl Kind {
+impl ClusterEventKind {
     /// Returns the name used in the event's `Type` field.
     pub fn as_str(self) -> &'static str {
         match self {
-            Kind::Node => "node",
-            Kind::Service => "service",
-            Kind::Task => "task",
-            Kind::Rollout => "rollout",
-            Kind::Lease => "lease",
-            Kind::Secret => "secret",
-            Kind::Config => "config",
-            Kind::Network => "network",
-            Kind::Client => "client",
+            ClusterEventKind::Node => "node",
+            ClusterEventKind::Service => "service",
+            ClusterEventKind::Task => "task",
+            ClusterEventKind::Rollout => "rollout",
+            ClusterEventKind::Lease => "lease",
+            ClusterEventKind::Secret => "secret",
+            ClusterEventKind::Config => "config",
+            ClusterEventKind::Network => "network",
+            ClusterEventKind::Client => "client",
         }
     }
 }
 
-impl From<ObjectKind> for Kind {
+impl From<ObjectKind> for ClusterEventKind {
     fn from(kind: ObjectKind) -> Self {
         match kind {
-            ObjectKind::Secret => Kind::Secret,
-            ObjectKind::Config => Kind::Config,
-            ObjectKind::Network => Kind::Network,
-            ObjectKind::Client => Kind::Client,
+            ObjectKind::Secret => ClusterEventKind::Secret,
+            ObjectKind::Config => ClusterEventKind::Config,
+            ObjectKind::Network => ClusterEventKind::Network,
+            ObjectKind::Client => ClusterEventKind::Client,
         }
     }
 }
 
 /// The last reported state of each object, and the changes that are not yet reported.
-pub(super) struct Chronicle {
+pub(super) struct EventRecorder {
     /// When this generation started. Records stamped at or before this time produce no event.
-    began: Hlc,
+    started_at: Hlc,
     /// Keys of the records that changed since events were last taken.
-    touched: BTreeSet<Key>,
+    changed_keys: BTreeSet<Key>,
     /// Nodes whose liveness changed since events were last taken.
-    stirred: BTreeSet<NodeId>,
-    nodes: BTreeMap<NodeId, Node>,
-    services: BTreeMap<ServiceId, Service>,
+    changed_nodes: BTreeSet<NodeId>,
+    nodes: BTreeMap<NodeId, NodeSnapshot>,
+    services: BTreeMap<ServiceId, ServiceSnapshot>,
     rollouts: BTreeMap<ServiceId, Rollout>,
-    tasks: BTreeMap<TaskId, Task>,
+    tasks: BTreeMap<TaskId, TaskSnapshot>,
     objects: BTreeMap<(ObjectKind, ObjectId), (String, Hlc)>,
     /// The term of the voter set record that the previous generation persisted.
-    last_term: Term,
+    boot_term: Term,
     /// True once another node has reported a leader in a term other than `boot_term`. Every later
     /// change of leader produces an event.
-    lease_known: bool,
-    holder: Option<(NodeId, Term)>,
+    leader_known: bool,
+    leader: Option<(NodeId, Term)>,
     /// Since when `leader` has held the lease.
-    holder_since: Since,
+    leader_since: StartTime,
     voters: BTreeSet<NodeId>,
-    out: VecDeque<Happening>,
+    queue: VecDeque<ClusterEvent>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
-struct Node {
+struct NodeSnapshot {
     name: String,
     availability: Availability,
     /// `None` until this generation has seen the node up.
@@ -125,7 +125,7 @@ struct Node {
 }
 
 #[derive(Clone, PartialEq, Eq)]
-struct Service {
+struct ServiceSnapshot {
     name: String,
     current: RevisionId,
     replicas: Option<u32>,
@@ -133,47 +133,47 @@ struct Service {
 }
 
 #[derive(Clone, PartialEq, Eq)]
-struct Task {
+struct TaskSnapshot {
     service: ServiceId,
     revision: RevisionId,
     slot: Slot,
     node: Option<NodeId>,
-    desired: Desired,
+    desired: DesiredState,
     phase: TaskPhase,
     attempt: u32,
 }
 
-impl Chronicle {
-    pub(super) fn touch(&mut self, key: &Key) {
-        self.touched.insert(key.clone());
+impl EventRecorder {
+    pub(super) fn mark_key_changed(&mut self, key: &Key) {
+        self.changed_keys.insert(key.clone());
     }
 
-    pub(super) fn stir(&mut self, node: NodeId) {
-        self.stirred.insert(node);
+    pub(super) fn mark_node_changed(&mut self, node: NodeId) {
+        self.changed_nodes.insert(node);
     }
 
-    pub(super) fn holder_since(&self, term: Term) -> Option<Since> {
-        self.holder.is_some_and(|(_, held)| held == term).then_some(self.holder_since)
+    pub(super) fn leader_since(&self, term: Term) -> Option<StartTime> {
+        self.leader.is_some_and(|(_, leader_term)| leader_term == term).then_some(self.leader_since)
     }
 
-    fn tell(&mut self, happening: Happening) {
-        if self.out.len() == MAX_WAITING {
-            self.out.pop_front();
+    fn push(&mut self, event: ClusterEvent) {
+        if self.queue.len() == MAX_QUEUED_EVENTS {
+            self.queue.pop_front();
         }
-        self.out.push_back(happening);
+        self.queue.push_back(event);
     }
 }
 
 /// Builder for a [`ClusterEvent`] that has no timestamp yet.
-struct Said {
-    kind: Kind,
+struct EventBuilder {
+    kind: ClusterEventKind,
     action: &'static str,
     id: String,
     attributes: BTreeMap<&'static str, String>,
 }
 
-impl Said {
-    fn new(kind: Kind, action: &'static str, id: impl ToString) -> Self {
+impl EventBuilder {
+    fn new(kind: ClusterEventKind, action: &'static str, id: impl ToString) -> Self {
         Self { kind, action, id: id.to_string(), attributes: BTreeMap::new() }
     }
 
@@ -186,7 +186,7 @@ impl Said {
     }
 
     /// Adds the old and the new value as attributes if they differ. Omits a value that is `None`.
-    fn changed<T: ToString + PartialEq>(self, names: [&'static str; 2], old: Option<T>, new: Option<T>) -> Self {
+    fn with_change<T: ToString + PartialEq>(self, names: [&'static str; 2], old: Option<T>, new: Option<T>) -> Self {
         let [old_name, new_name] = names;
         match (old, new) {
             (old, new) if old == new => self,
@@ -207,83 +207,84 @@ const DESIRED: [&str; 2] = ["desiredstate.old", "desiredstate.new"];
 
 impl Core {
     /// Starts recording events for [`Core::take_events`]. Call this directly after [`Core::boot`].
-    pub fn keep_chronicle(&mut self, now: Now) {
-        let began = self.store.record(&Key::NodeFact(self.me)).map_or(Hlc(u64::MAX), |record| record.stamp.hlc);
-        self.chronicle = Some(Chronicle {
-            began,
-            touched: self.store.records().map(|record| record.key.clone()).collect(),
-            stirred: BTreeSet::new(),
+    pub fn enable_event_recording(&mut self, now: Now) {
+        let started_at =
+            self.store.record(&Key::NodeDescription(self.me)).map_or(Hlc(u64::MAX), |record| record.stamp.hlc);
+        self.event_recorder = Some(EventRecorder {
+            started_at,
+            changed_keys: self.store.records().map(|record| record.key.clone()).collect(),
+            changed_nodes: BTreeSet::new(),
             nodes: BTreeMap::new(),
             services: BTreeMap::new(),
             rollouts: BTreeMap::new(),
             tasks: BTreeMap::new(),
             objects: BTreeMap::new(),
-            last_term: self.store.record(&Key::Electorate).map_or(Term::ZERO, |record| record.stamp.term),
-            lease_known: false,
-            holder: None,
-            holder_since: Since { at: now.wall, is_exact: false },
-            voters: self.lease.electorate().voters.clone(),
-            out: VecDeque::new(),
+            boot_term: self.store.record(&Key::VoterSet).map_or(Term::ZERO, |record| record.stamp.term),
+            leader_known: false,
+            leader: None,
+            leader_since: StartTime { at: now.wall, is_exact: false },
+            voters: self.lease.voter_set().voters.clone(),
+            queue: VecDeque::new(),
         });
         // Record the existing state as the baseline and discard the resulting events.
-        drop(self.take_happenings(now));
+        drop(self.take_events(now));
     }
 
     /// Returns the events since the last call, oldest first. Returns nothing if recording is off.
-    pub fn take_happenings(&mut self, now: Now) -> Vec<Happening> {
-        let Some(mut chronicle) = self.chronicle.take() else { return Vec::new() };
+    pub fn take_events(&mut self, now: Now) -> Vec<ClusterEvent> {
+        let Some(mut recorder) = self.event_recorder.take() else { return Vec::new() };
         // Key order puts nodes before services and services before tasks, so an event refers only
         // to objects that were already reported. A rollout advances, pauses or ends because of its
         // tasks, so those events come last.
-        let begins = |key: &Key| match key {
+        let sorts_first = |key: &Key| match key {
             Key::Rollout(id) => self
                 .store
                 .rollout(*id)
-                .is_some_and(|rollout| chronicle.rollouts.get(id).is_none_or(|was| was.started != rollout.started)),
+                .is_some_and(|rollout| recorder.rollouts.get(id).is_none_or(|old| old.started != rollout.started)),
             _ => true,
         };
-        let touched = std::mem::take(&mut chronicle.touched);
-        let (first, later): (Vec<Key>, Vec<Key>) = touched.into_iter().partition(begins);
+        let changed_keys = std::mem::take(&mut recorder.changed_keys);
+        let (first, later): (Vec<Key>, Vec<Key>) = changed_keys.into_iter().partition(sorts_first);
         for key in first.into_iter().chain(later) {
-            let news = self.store.record(&key).is_none_or(|record| record.stamp.hlc > chronicle.began);
-            let said = match key {
-                Key::NodeFact(id) | Key::NodePolicy(id) => self.node_said(&mut chronicle, id),
-                Key::Service(id) | Key::Revision(id, _) => self.service_said(&mut chronicle, id),
-                Key::Rollout(id) => self.rollout_said(&mut chronicle, id),
-                Key::Task(id) | Key::TaskStatus(id) => self.task_said(&mut chronicle, id),
-                Key::Object(kind, id) => self.object_said(&mut chronicle, kind, id),
-                Key::Electorate | Key::Cluster | Key::History => Vec::new(),
+            let is_new = self.store.record(&key).is_none_or(|record| record.stamp.hlc > recorder.started_at);
+            let events = match key {
+                Key::NodeDescription(id) | Key::NodeSpec(id) => self.node_events(&mut recorder, id),
+                Key::Service(id) | Key::Revision(id, _) => self.service_events(&mut recorder, id),
+                Key::Rollout(id) => self.rollout_events(&mut recorder, id),
+                Key::Task(id) | Key::TaskStatus(id) => self.task_events(&mut recorder, id),
+                Key::Object(kind, id) => self.object_events(&mut recorder, kind, id),
+                Key::VoterSet | Key::Cluster | Key::TaskHistoryLimit => Vec::new(),
             };
-            if news {
-                said.into_iter().for_each(|said| chronicle.tell(at(said, now)));
+            if is_new {
+                events.into_iter().for_each(|event| recorder.push(with_timestamp(event, now)));
             }
         }
-        let mut said = Vec::new();
-        for node in std::mem::take(&mut chronicle.stirred) {
-            said.append(&mut self.node_said(&mut chronicle, node));
+        let mut events = Vec::new();
+        for node in std::mem::take(&mut recorder.changed_nodes) {
+            events.append(&mut self.node_events(&mut recorder, node));
         }
-        said.append(&mut self.lease_said(&mut chronicle, now));
-        said.into_iter().for_each(|said| chronicle.tell(at(said, now)));
-        let happened = chronicle.out.drain(..).collect();
-        self.chronicle = Some(chronicle);
-        happened
+        events.append(&mut self.lease_events(&mut recorder, now));
+        events.into_iter().for_each(|event| recorder.push(with_timestamp(event, now)));
+        let events = recorder.queue.drain(..).collect();
+        self.event_recorder = Some(recorder);
+        events
     }
 
-    fn host_name(&self, id: NodeId) -> String {
-        match self.store.get(&Key::NodeFact(id)) {
-            Some(Value::NodeFact(fact)) => fact.hostname.clone(),
+    fn hostname_or_empty(&self, id: NodeId) -> String {
+        match self.store.get(&Key::NodeDescription(id)) {
+            Some(Value::NodeDescription(description)) => description.hostname.clone(),
             _ => String::new(),
         }
     }
 
     /// Returns the node's state as Docker's API names it.
-    fn node_state(&self, fact: &NodeFact) -> &'static str {
-        let liveness = if fact.id == self.me {
+    fn node_state(&self, description: &NodeDescription) -> &'static str {
+        let liveness = if description.id == self.me {
             Some(Liveness::Alive)
         } else {
-            self.membership.member(fact.id).map(|member| member.liveness)
+            self.membership.member(description.id).map(|member| member.liveness)
         };
-        match (liveness, &fact.engine) {
+        match (liveness, &description.engine) {
             (None | Some(Liveness::Down), _) => "down",
             (Some(Liveness::Away), _) => "disconnected",
             (Some(Liveness::Alive | Liveness::Suspect), EngineState::Ready) => "ready",
@@ -293,57 +294,60 @@ impl Core {
         }
     }
 
-    fn node_said(&self, chronicle: &mut Chronicle, id: NodeId) -> Vec<Said> {
-        let policy = self.policy(id);
-        let fact = match self.store.get(&Key::NodeFact(id)) {
-            Some(Value::NodeFact(fact)) if !policy.removed => fact,
+    fn node_events(&self, recorder: &mut EventRecorder, id: NodeId) -> Vec<EventBuilder> {
+        let node_spec = self.node_spec(id);
+        let description = match self.store.get(&Key::NodeDescription(id)) {
+            Some(Value::NodeDescription(description)) if !node_spec.removed => description,
             _ => {
-                let gone = chronicle.nodes.remove(&id);
-                return gone
-                    .map(|was| Said::new(Kind::Node, "remove", id).with("name", was.name))
+                let removed = recorder.nodes.remove(&id);
+                return removed
+                    .map(|old| EventBuilder::new(ClusterEventKind::Node, "remove", id).with("name", old.name))
                     .into_iter()
                     .collect();
             }
         };
-        let state = Some(self.node_state(fact));
-        let is = |state| Node {
-            name: fact.hostname.clone(),
-            availability: policy.availability,
+        let state = Some(self.node_state(description));
+        let current = |state| NodeSnapshot {
+            name: description.hostname.clone(),
+            availability: node_spec.availability,
             state,
-            labels: policy.labels.clone(),
+            labels: node_spec.labels.clone(),
         };
         // After this agent starts, existing nodes first appear as down or unknown. Their first
         // change to a known state is not an event.
-        let unseen = |state: Option<&'static str>| state.filter(|state| !matches!(*state, "down" | "unknown"));
+        let known_state = |state: Option<&'static str>| state.filter(|state| !matches!(*state, "down" | "unknown"));
         // It is also not an event that a restarted agent has not yet queried its engine.
-        let asks = fact.engine == EngineState::Unknown;
-        let state = match chronicle.nodes.get(&id).and_then(|was| was.state) {
-            Some(before) if asks && state == Some("unknown") => Some(before),
+        let engine_unknown = description.engine == EngineState::Unknown;
+        let state = match recorder.nodes.get(&id).and_then(|old| old.state) {
+            Some(before) if engine_unknown && state == Some("unknown") => Some(before),
             _ => state,
         };
-        let Some(was) = chronicle.nodes.get(&id).cloned() else {
-            chronicle.nodes.insert(id, is(unseen(state)));
-            return vec![Said::new(Kind::Node, "create", id).with("name", &fact.hostname)];
+        let Some(old) = recorder.nodes.get(&id).cloned() else {
+            recorder.nodes.insert(id, current(known_state(state)));
+            return vec![EventBuilder::new(ClusterEventKind::Node, "create", id).with("name", &description.hostname)];
         };
-        let is = is(if was.state.is_none() { unseen(state) } else { state });
-        if is == was {
+        let current = current(if old.state.is_none() { known_state(state) } else { state });
+        if current == old {
             return Vec::new();
         }
-        let old_state = if was.state.is_none() { is.state } else { was.state };
-        let said = Said::new(Kind::Node, "update", id)
-            .with("name", &fact.hostname)
-            .changed(AVAILABILITY, Some(was.availability.as_str()), Some(is.availability.as_str()))
-            .changed(STATE, old_state, is.state);
-        let silent = said.attributes.len() <= 1 && is.labels == was.labels && is.name == was.name;
-        chronicle.nodes.insert(id, is);
-        if silent { Vec::new() } else { vec![said] }
+        let old_state = if old.state.is_none() { current.state } else { old.state };
+        let event = EventBuilder::new(ClusterEventKind::Node, "update", id)
+            .with("name", &description.hostname)
+            .with_change(AVAILABILITY, Some(old.availability.as_str()), Some(current.availability.as_str()))
+            .with_change(STATE, old_state, current.state);
+        let is_unchanged = event.attributes.len() <= 1 && current.labels == old.labels && current.name == old.name;
+        recorder.nodes.insert(id, current);
+        if is_unchanged { Vec::new() } else { vec![event] }
     }
 
-    fn service_said(&self, chronicle: &mut Chronicle, id: ServiceId) -> Vec<Said> {
+    fn service_events(&self, recorder: &mut EventRecorder, id: ServiceId) -> Vec<EventBuilder> {
         let Some(service) = self.store.service(id) else {
-            let gone = chronicle.services.remove(&id);
-            chronicle.rollouts.remove(&id);
-            return gone.map(|was| Said::new(Kind::Service, "remove", id).with("name", was.name)).into_iter().collect();
+            let removed = recorder.services.remove(&id);
+            recorder.rollouts.remove(&id);
+            return removed
+                .map(|old| EventBuilder::new(ClusterEventKind::Service, "remove", id).with("name", old.name))
+                .into_iter()
+                .collect();
         };
         // If the revision has not arrived yet, this function runs again when it does.
         let Some(spec) = self.specs.get(&service.current) else { return Vec::new() };
@@ -353,33 +357,37 @@ impl Core {
             Mode::Global | Mode::GlobalJob => None,
         };
         let image = spec.task.container.image.clone();
-        let is = Service { name: service.name.clone(), current: service.current, replicas, image };
-        let was = chronicle.services.insert(id, is.clone());
-        if was.as_ref() == Some(&is) {
+        let current = ServiceSnapshot { name: service.name.clone(), current: service.current, replicas, image };
+        let old = recorder.services.insert(id, current.clone());
+        if old.as_ref() == Some(&current) {
             return Vec::new();
         }
-        let action = if was.is_some() { "update" } else { "create" };
-        let said = Said::new(Kind::Service, action, id)
-            .with("name", &is.name)
-            .with("change", change_id(is.current))
-            .with("by", self.host_name(is.current.author));
-        let Some(was) = was else { return vec![said] };
-        vec![said.changed(REPLICAS, was.replicas, is.replicas).changed(IMAGE, Some(was.image), Some(is.image))]
+        let action = if old.is_some() { "update" } else { "create" };
+        let event = EventBuilder::new(ClusterEventKind::Service, action, id)
+            .with("name", &current.name)
+            .with("change", change_id(current.current))
+            .with("by", self.hostname_or_empty(current.current.author));
+        let Some(old) = old else { return vec![event] };
+        vec![event.with_change(REPLICAS, old.replicas, current.replicas).with_change(
+            IMAGE,
+            Some(old.image),
+            Some(current.image),
+        )]
     }
 
     /// Returns Docker's service `update` event and the more detailed `rollout` events.
-    fn rollout_said(&self, chronicle: &mut Chronicle, id: ServiceId) -> Vec<Said> {
+    fn rollout_events(&self, recorder: &mut EventRecorder, id: ServiceId) -> Vec<EventBuilder> {
         let Some(rollout) = self.store.rollout(id) else {
-            chronicle.rollouts.remove(&id);
+            recorder.rollouts.remove(&id);
             return Vec::new();
         };
-        let was = chronicle.rollouts.insert(id, rollout.clone());
+        let old = recorder.rollouts.insert(id, rollout.clone());
         let name = self.store.service(id).map(|service| service.name.clone()).unwrap_or_default();
         // Only a finished rollout has a duration.
-        let took = rollout.completed.map(|end| end.since(rollout.started).as_secs_f64());
-        let own = |action| {
-            Said::new(Kind::Rollout, action, id)
-                .with("seconds", took.map(|took| format!("{took:.3}")).unwrap_or_default())
+        let seconds = rollout.completed.map(|end| end.since(rollout.started).as_secs_f64());
+        let rollout_event = |action| {
+            EventBuilder::new(ClusterEventKind::Rollout, action, id)
+                .with("seconds", seconds.map(|seconds| format!("{seconds:.3}")).unwrap_or_default())
                 .with("name", &name)
                 .with("change", change_id(rollout.to))
                 .with("message", &rollout.message)
@@ -388,31 +396,30 @@ impl Core {
         };
         // The failure that triggers a rollback is not in the rollback's own failure set, so the
         // change of state must count as a failure.
-        let more = was.as_ref().filter(|was| was.to == rollout.to).map_or(!rollout.failed.is_empty(), |was| {
-            let turned = rollout.state.is_rollback() && !was.state.is_rollback();
-            turned || was.failed.len() < rollout.failed.len()
-        });
-        let failures: Vec<Said> = more.then(|| own("failure")).into_iter().collect();
-        match was {
-            Some(was) if was.to == rollout.to && was.state == rollout.state => failures,
-            was => {
-                let update = Said::new(Kind::Service, "update", id).with("name", &name).changed(
-                    UPDATE,
-                    was.map(|was| was.state.as_str()),
-                    Some(rollout.state.as_str()),
-                );
-                failures.into_iter().chain([update, own(rollout.state.as_str())]).collect()
+        let has_new_failure =
+            old.as_ref().filter(|old| old.to == rollout.to).map_or(!rollout.failed.is_empty(), |old| {
+                let rollback_started = rollout.state.is_rollback() && !old.state.is_rollback();
+                rollback_started || old.failed.len() < rollout.failed.len()
+            });
+        let failures: Vec<EventBuilder> = has_new_failure.then(|| rollout_event("failure")).into_iter().collect();
+        match old {
+            Some(old) if old.to == rollout.to && old.state == rollout.state => failures,
+            old => {
+                let update = EventBuilder::new(ClusterEventKind::Service, "update", id)
+                    .with("name", &name)
+                    .with_change(UPDATE, old.map(|old| old.state.as_str()), Some(rollout.state.as_str()));
+                failures.into_iter().chain([update, rollout_event(rollout.state.as_str())]).collect()
             }
         }
     }
 
-    fn task_said(&self, chronicle: &mut Chronicle, id: TaskId) -> Vec<Said> {
+    fn task_events(&self, recorder: &mut EventRecorder, id: TaskId) -> Vec<EventBuilder> {
         let Some(task) = self.store.task(id) else {
-            let gone = chronicle.tasks.remove(&id);
-            return gone.map(|was| self.task_named("remove", id, &was)).into_iter().collect();
+            let removed = recorder.tasks.remove(&id);
+            return removed.map(|old| self.task_event("remove", id, &old)).into_iter().collect();
         };
         let status = self.store.status(id);
-        let is = Task {
+        let current = TaskSnapshot {
             service: task.service,
             revision: task.revision,
             slot: task.slot,
@@ -421,34 +428,34 @@ impl Core {
             phase: status.map_or(TaskPhase::Pending, |status| status.phase),
             attempt: status.map_or(0, |status| status.attempt),
         };
-        let was = chronicle.tasks.insert(id, is.clone());
-        if was.as_ref() == Some(&is) {
+        let old = recorder.tasks.insert(id, current.clone());
+        if old.as_ref() == Some(&current) {
             return Vec::new();
         }
-        let said = self.task_named(if was.is_some() { "update" } else { "create" }, id, &is);
-        let mut said = said
-            .changed(DESIRED, was.as_ref().map(|was| was.desired.as_str()), Some(is.desired.as_str()))
-            .changed(STATE, was.as_ref().map(|was| was.phase.as_str()), Some(is.phase.as_str()))
+        let event = self.task_event(if old.is_some() { "update" } else { "create" }, id, &current);
+        let mut event = event
+            .with_change(DESIRED, old.as_ref().map(|old| old.desired.as_str()), Some(current.desired.as_str()))
+            .with_change(STATE, old.as_ref().map(|old| old.phase.as_str()), Some(current.phase.as_str()))
             .with("message", &task.message);
         if let Some(status) = status {
-            said = said.with("error", &status.error);
+            event = event.with("error", &status.error);
             if let Some(code) = status.exit_code.filter(|_| status.phase >= TaskPhase::Complete) {
-                said = said.with("exitCode", code);
+                event = event.with("exitCode", code);
             }
         }
-        vec![said]
+        vec![event]
     }
 
-    fn task_named(&self, action: &'static str, id: TaskId, task: &Task) -> Said {
+    fn task_event(&self, action: &'static str, id: TaskId, task: &TaskSnapshot) -> EventBuilder {
         let spec = self.specs.get(&task.revision);
         let service = self.store.service(task.service).map(|service| service.name.clone());
         let service = service.or_else(|| spec.map(|spec| spec.name.clone())).unwrap_or_default();
-        let node = task.node.map(|node| self.host_name(node)).unwrap_or_default();
+        let node = task.node.map(|node| self.hostname_or_empty(node)).unwrap_or_default();
         let name = match task.slot {
             Slot::Replica(slot) => format!("{service}.{slot}"),
             Slot::Node(_) => format!("{service}.{node}"),
         };
-        Said::new(Kind::Task, action, id)
+        EventBuilder::new(ClusterEventKind::Task, action, id)
             .with("name", name)
             .with("com.docker.swarm.service.id", task.service)
             .with("com.docker.swarm.service.name", service)
@@ -459,66 +466,74 @@ impl Core {
             .with("change", change_id(task.revision))
     }
 
-    fn object_said(&self, chronicle: &mut Chronicle, kind: ObjectKind, id: ObjectId) -> Vec<Said> {
+    fn object_events(&self, recorder: &mut EventRecorder, kind: ObjectKind, id: ObjectId) -> Vec<EventBuilder> {
         let Some(object) = self.store.object(kind, id) else {
-            let gone = chronicle.objects.remove(&(kind, id));
-            return gone.map(|(name, _)| Said::new(kind.into(), "remove", id).with("name", name)).into_iter().collect();
+            let removed = recorder.objects.remove(&(kind, id));
+            return removed
+                .map(|(name, _)| EventBuilder::new(kind.into(), "remove", id).with("name", name))
+                .into_iter()
+                .collect();
         };
         let index = self.store.index(&Key::Object(kind, id)).unwrap_or_default();
-        let was = chronicle.objects.insert((kind, id), (object.name.clone(), index));
-        let said = |action| vec![Said::new(kind.into(), action, id).with("name", &object.name)];
-        match was {
-            None => said("create"),
-            Some((_, before)) if before != index => said("update"),
+        let old = recorder.objects.insert((kind, id), (object.name.clone(), index));
+        let event_for = |action| vec![EventBuilder::new(kind.into(), action, id).with("name", &object.name)];
+        match old {
+            None => event_for("create"),
+            Some((_, before)) if before != index => event_for("update"),
             Some(_) => Vec::new(),
         }
     }
 
-    fn lease_said(&self, chronicle: &mut Chronicle, now: Now) -> Vec<Said> {
-        let mut said = Vec::new();
-        let electorate = self.lease.electorate();
-        if electorate.voters != chronicle.voters {
-            let names: Vec<String> = electorate.voters.iter().map(|voter| self.host_name(*voter)).collect();
-            chronicle.voters.clone_from(&electorate.voters);
-            said.push(
-                Said::new(Kind::Lease, "reconfigure", self.cluster)
+    fn lease_events(&self, recorder: &mut EventRecorder, now: Now) -> Vec<EventBuilder> {
+        let mut events = Vec::new();
+        let voter_set = self.lease.voter_set();
+        if voter_set.voters != recorder.voters {
+            let names: Vec<String> = voter_set.voters.iter().map(|voter| self.hostname_or_empty(*voter)).collect();
+            recorder.voters.clone_from(&voter_set.voters);
+            events.push(
+                EventBuilder::new(ClusterEventKind::Lease, "reconfigure", self.cluster)
                     .with("voters", names.join(" "))
-                    .with("epoch", electorate.id.epoch),
+                    .with("epoch", voter_set.id.epoch),
             );
         }
-        let holder = self.holder();
-        if holder == chronicle.holder {
-            return said;
+        let leader = self.leader();
+        if leader == recorder.leader {
+            return events;
         }
-        let mut is_news = true;
-        if let Some((_, term)) = holder.filter(|(node, _)| !chronicle.lease_known && *node != self.me) {
+        let mut is_new = true;
+        if let Some((_, term)) = leader.filter(|(node, _)| !recorder.leader_known && *node != self.me) {
             // The voter set record shows whether the lease was acquired after this generation
             // started. Report nothing until that record arrives.
-            let Some(record) = self.store.record(&Key::Electorate).filter(|record| record.stamp.term == term) else {
-                return said;
+            let Some(record) = self.store.record(&Key::VoterSet).filter(|record| record.stamp.term == term) else {
+                return events;
             };
-            is_news = self.acquired(term).is_some() && record.stamp.hlc > chronicle.began;
-            chronicle.lease_known = term != chronicle.last_term;
+            is_new = self.lease_acquired_at(term).is_some() && record.stamp.hlc > recorder.started_at;
+            recorder.leader_known = term != recorder.boot_term;
         }
-        match (chronicle.holder.take(), holder) {
-            (_, Some(_)) if !is_news => {}
-            (_, Some((node, term))) => said.push(
-                Said::new(Kind::Lease, "acquire", node).with("name", self.host_name(node)).with("term", term.round),
+        match (recorder.leader.take(), leader) {
+            (_, Some(_)) if !is_new => {}
+            (_, Some((node, term))) => events.push(
+                EventBuilder::new(ClusterEventKind::Lease, "acquire", node)
+                    .with("name", self.hostname_or_empty(node))
+                    .with("term", term.round),
             ),
-            (Some((node, term)), None) => said
-                .push(Said::new(Kind::Lease, "lose", node).with("name", self.host_name(node)).with("term", term.round)),
+            (Some((node, term)), None) => events.push(
+                EventBuilder::new(ClusterEventKind::Lease, "lose", node)
+                    .with("name", self.hostname_or_empty(node))
+                    .with("term", term.round),
+            ),
             (None, None) => {}
         }
-        (chronicle.holder, chronicle.holder_since) = (holder, Since { at: now.wall, is_exact: is_news });
-        said
+        (recorder.leader, recorder.leader_since) = (leader, StartTime { at: now.wall, is_exact: is_new });
+        events
     }
 
     /// Returns when the lease was acquired in `term`. A new leader first rewrites the unchanged
     /// voter set, so that record's timestamp gives the time. Returns `None` if a later change of
     /// the voter set has overwritten the record.
-    pub(super) fn acquired(&self, term: Term) -> Option<Wall> {
-        let record = self.store.record(&Key::Electorate).filter(|record| record.stamp.term == term)?;
-        let is_first = matches!(&record.value, Some(Value::Electorate(electorate)) if electorate.id.version == 0);
+    pub(super) fn lease_acquired_at(&self, term: Term) -> Option<WallTime> {
+        let record = self.store.record(&Key::VoterSet).filter(|record| record.stamp.term == term)?;
+        let is_first = matches!(&record.value, Some(Value::VoterSet(voter_set)) if voter_set.id.version == 0);
         is_first.then(|| record.stamp.hlc.wall())
     }
 }
@@ -529,7 +544,7 @@ pub fn change_id(revision: RevisionId) -> String {
     format!("{:x}-{}", revision.hlc.0, revision.author)
 }
 
-fn at(said: Said, now: Now) -> Happening {
-    let Said { kind, action, id, attributes } = said;
-    Happening { at: now.wall, kind, action, id, attributes }
+fn with_timestamp(event: EventBuilder, now: Now) -> ClusterEvent {
+    let EventBuilder { kind, action, id, attributes } = event;
+    ClusterEvent { at: now.wall, kind, action, id, attributes }
 }

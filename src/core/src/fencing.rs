@@ -4,286 +4,317 @@
 //! when no other task of the slot can still be running. The `fencing` modules of `peer-worker` and
 //! `peer-orchestrator` keep the state of each side.
 
-use super::leader::Leading;
+use super::leader::LeaderState;
 use super::*;
-use peer_model::task::{Desired, Task};
-use peer_model::wire::message::Wish;
+use peer_model::task::{DesiredState, Task};
+use peer_model::wire::message::PermitRequest;
 use std::collections::VecDeque;
 
 /// How long a node waits before it repeats a request that was not fully granted. Must exceed the
 /// response time, because each request reports the permits held *now* and so invalidates responses
 /// to earlier requests.
-const ASK_AGAIN: Duration = Duration::from_millis(2_500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(2_500);
 /// The number of requests sent within the shortest `stop-after-disconnect` time of the local tasks.
-const QUESTIONS: u32 = 4;
+const REQUESTS_PER_TIMEOUT: u32 = 4;
 /// The number of recent requests that are tracked. A response to an older one would be too late
 /// anyway.
-const REMEMBERED: usize = 32;
+const MAX_TRACKED_REQUESTS: usize = 32;
 /// The expected time for a task's record to reach a majority of the voters, which must happen
 /// before a permit is granted.
-const RECORDED_SOON: Duration = Duration::from_millis(10);
+const REPLICATION_DELAY: Duration = Duration::from_millis(10);
 
 /// The state of this node's permit requests.
 #[derive(Debug, Default)]
-pub(super) struct Questions {
+pub(super) struct PermitClient {
     /// The number of the latest request. It increases across restarts too.
     number: u64,
     /// The leader that receives the requests.
-    holder: Option<(NodeId, Term)>,
+    leader: Option<(NodeId, Term)>,
     /// That leader's leadership id, or 0 until the leader has reported it.
-    office: u64,
+    leadership_id: u64,
     /// The contents of the latest request.
-    told: Vec<Wish>,
+    last_request: Vec<PermitRequest>,
     /// The numbers and send times of recent requests.
-    asked: VecDeque<(u64, Mono)>,
+    sent: VecDeque<(u64, MonoTime)>,
     /// For each task, the latest request that reported no permit for it. A response to an earlier
     /// request grants the task nothing.
     floors: BTreeMap<TaskId, u64>,
     answered: bool,
-    next: Option<Mono>,
+    next_request_at: Option<MonoTime>,
 }
 
-impl Questions {
-    pub(super) fn deadline(&self) -> Option<Mono> {
-        self.next
+impl PermitClient {
+    pub(super) fn deadline(&self) -> Option<MonoTime> {
+        self.next_request_at
     }
 }
 
 /// The leader's state for responding to permit requests.
 #[derive(Debug)]
-pub(super) struct Desk {
+pub(super) struct PermitIssuer {
     /// A random id for this period of leadership. A request that carries it cannot have been sent
     /// before the period began.
-    pub(super) office: u64,
+    pub(super) leadership_id: u64,
     /// True if the open requests must be evaluated again because an input may have changed.
     pub(super) due: bool,
     /// When to evaluate deferred requests again.
-    pub(super) at: Option<Mono>,
+    pub(super) recheck_at: Option<MonoTime>,
 }
 
-impl Desk {
-    pub(super) fn new(office: u64) -> Self {
-        Self { office, due: false, at: None }
+impl PermitIssuer {
+    pub(super) fn new(leadership_id: u64) -> Self {
+        Self { leadership_id, due: false, recheck_at: None }
     }
 }
 
 /// The leader's decision on a permit request for one task.
-enum Verdict {
-    Yes,
+enum PermitDecision {
+    Grant,
     /// Not yet. Evaluate again at the given time, or at the next change if there is none.
-    Later(Option<Mono>),
-    No,
+    Defer(Option<MonoTime>),
+    Deny,
 }
 
 impl Core {
     /// Sends a permit request to the leader if one is due or its contents have changed. Returns
     /// true if it sent one.
-    pub(super) fn ask_for_leave(&mut self, now: Now) -> bool {
-        let Some(disconnect) = self.worker.disconnect() else {
-            self.questions.next = None;
+    pub(super) fn request_permits(&mut self, now: Now) -> bool {
+        let Some(disconnect_timeout) = self.worker.disconnect_timeout() else {
+            self.permit_client.next_request_at = None;
             return false;
         };
-        let holder = self.holder().or(self.questions.holder);
-        if holder != self.questions.holder {
-            let mine = Questions {
-                number: self.questions.number,
-                floors: std::mem::take(&mut self.questions.floors),
-                ..Questions::default()
+        let leader = self.leader().or(self.permit_client.leader);
+        if leader != self.permit_client.leader {
+            let retained = PermitClient {
+                number: self.permit_client.number,
+                floors: std::mem::take(&mut self.permit_client.floors),
+                ..PermitClient::default()
             };
-            self.questions =
-                Questions { holder, asked: std::mem::take(&mut self.questions.asked), next: Some(now.mono), ..mine };
+            self.permit_client = PermitClient {
+                leader,
+                sent: std::mem::take(&mut self.permit_client.sent),
+                next_request_at: Some(now.mono),
+                ..retained
+            };
         }
-        let Some((holder, _)) = holder else {
-            self.questions.next = None;
+        let Some((leader, _)) = leader else {
+            self.permit_client.next_request_at = None;
             return false;
         };
-        let due = self.questions.next.is_some_and(|at| at <= now.mono);
-        if !due && !self.worker.may_wish_otherwise() {
+        let due = self.permit_client.next_request_at.is_some_and(|at| at <= now.mono);
+        if !due && !self.worker.permit_requests_may_have_changed() {
             return false;
         }
-        let wishes = self.worker.wishes(now.mono);
-        let said = |wishes: &[Wish]| wishes.iter().map(|w| (w.task, w.holds)).collect::<Vec<_>>();
-        if !due && said(&wishes) == said(&self.questions.told) {
+        let requests = self.worker.permit_requests(now.mono);
+        let summary =
+            |requests: &[PermitRequest]| requests.iter().map(|w| (w.task, w.may_be_running)).collect::<Vec<_>>();
+        if !due && summary(&requests) == summary(&self.permit_client.last_request) {
             return false;
         }
-        let questions = &mut self.questions;
-        questions.number = (questions.number + 1).max(self.membership.bump() << 32);
-        let number = questions.number;
-        let before = std::mem::take(&mut questions.floors);
-        let floor = |w: &Wish| (w.task, if w.holds { before.get(&w.task).copied().unwrap_or(number) } else { number });
-        questions.floors = wishes.iter().map(floor).collect();
-        questions.asked.push_back((number, now.mono));
-        if questions.asked.len() > REMEMBERED {
-            questions.asked.pop_front();
+        let client = &mut self.permit_client;
+        client.number = (client.number + 1).max(self.membership.generation() << 32);
+        let number = client.number;
+        let old_floors = std::mem::take(&mut client.floors);
+        let floor = |w: &PermitRequest| {
+            (w.task, if w.may_be_running { old_floors.get(&w.task).copied().unwrap_or(number) } else { number })
+        };
+        client.floors = requests.iter().map(floor).collect();
+        client.sent.push_back((number, now.mono));
+        if client.sent.len() > MAX_TRACKED_REQUESTS {
+            client.sent.pop_front();
         }
-        questions.told.clone_from(&wishes);
-        questions.answered = false;
-        questions.next = Some(now.mono + ASK_AGAIN.min(disconnect / QUESTIONS));
-        let office = questions.office;
-        if holder == self.me {
-            self.handle_permit_ask(holder, number, office, wishes, now);
+        client.last_request.clone_from(&requests);
+        client.answered = false;
+        client.next_request_at = Some(now.mono + RETRY_INTERVAL.min(disconnect_timeout / REQUESTS_PER_TIMEOUT));
+        let leadership_id = client.leadership_id;
+        if leader == self.me {
+            self.handle_permit_request(leader, number, leadership_id, requests, now);
         } else {
-            self.send(holder, &Message::PermitAsk { number, office, wishes });
+            self.send(leader, &Message::RequestPermits { number, leadership_id, requests });
         }
         true
     }
 
-    pub(super) fn handle_permit(&mut self, from: NodeId, number: u64, office: u64, tasks: &[TaskId], now: Now) {
-        let questions = &mut self.questions;
-        let is_holder = questions.holder.is_some_and(|(holder, _)| holder == from);
-        if is_holder && questions.office != office {
+    pub(super) fn handle_permit(&mut self, from: NodeId, number: u64, leadership_id: u64, tasks: &[TaskId], now: Now) {
+        let client = &mut self.permit_client;
+        let is_from_leader = client.leader.is_some_and(|(leader, _)| leader == from);
+        if is_from_leader && client.leadership_id != leadership_id {
             // The leader has reported its leadership id. Repeat the request with that id.
-            questions.office = office;
-            questions.next = Some(now.mono);
+            client.leadership_id = leadership_id;
+            client.next_request_at = Some(now.mono);
             return;
         }
-        let Some(asked) = questions.asked.iter().find(|(sent_number, _)| *sent_number == number).map(|(_, at)| *at)
+        let Some(sent_at) = client.sent.iter().find(|(sent_number, _)| *sent_number == number).map(|(_, at)| *at)
         else {
             return;
         };
-        let given: Vec<TaskId> =
-            tasks.iter().copied().filter(|t| questions.floors.get(t).is_some_and(|floor| number >= *floor)).collect();
-        for task in &given {
-            self.worker.permit(*task, asked, now);
+        let granted: Vec<TaskId> =
+            tasks.iter().copied().filter(|t| client.floors.get(t).is_some_and(|floor| number >= *floor)).collect();
+        for task in &granted {
+            self.worker.handle_permit(*task, sent_at, now);
         }
-        let questions = &mut self.questions;
-        if number == questions.number && !questions.answered {
-            questions.answered = true;
-            let all = questions.told.iter().all(|wish| wish.holds || given.contains(&wish.task));
+        let client = &mut self.permit_client;
+        if number == client.number && !client.answered {
+            client.answered = true;
+            let all_granted =
+                client.last_request.iter().all(|request| request.may_be_running || granted.contains(&request.task));
             // A node that has reported an empty list sends nothing more until the list or the
             // leader changes.
-            questions.next = match self.worker.disconnect() {
-                Some(disconnect) if all && !questions.told.is_empty() => Some(asked + disconnect / QUESTIONS),
-                Some(_) if !all => questions.next,
+            client.next_request_at = match self.worker.disconnect_timeout() {
+                Some(disconnect_timeout) if all_granted && !client.last_request.is_empty() => {
+                    Some(sent_at + disconnect_timeout / REQUESTS_PER_TIMEOUT)
+                }
+                Some(_) if !all_granted => client.next_request_at,
                 _ => None,
             };
         }
-        if !given.is_empty() {
-            let permits: BTreeMap<TaskId, u64> = self.worker.permits().into_iter().map(|(t, at)| (t, at.0)).collect();
+        if !granted.is_empty() {
+            let permits: BTreeMap<TaskId, u64> =
+                self.worker.permit_expiries().into_iter().map(|(t, at)| (t, at.0)).collect();
             self.outbox.persist(vec![(DISK_PERMITS.to_vec(), Some(codec::encode(&permits)))]);
         }
     }
 
-    pub(super) fn handle_permit_ask(&mut self, from: NodeId, number: u64, office: u64, wishes: Vec<Wish>, now: Now) {
-        let held = self.lease.held(now.mono);
+    pub(super) fn handle_permit_request(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        leadership_id: u64,
+        requests: Vec<PermitRequest>,
+        now: Now,
+    ) {
+        let held_term = self.lease.held_term(now.mono);
         // Requests are recorded while the leader is still catching up, and answered afterwards.
-        let Some(leading) = self.leading.as_mut().filter(|l| held == Some(l.term())) else { return };
-        if office != leading.desk.office {
-            let office = leading.desk.office;
-            return self.give_leave(from, number, office, Vec::new(), now);
+        let Some(leader_state) = self.leader_state.as_mut().filter(|l| held_term == Some(l.term())) else { return };
+        if leadership_id != leader_state.permit_issuer.leadership_id {
+            let leadership_id = leader_state.permit_issuer.leadership_id;
+            return self.send_permits(from, number, leadership_id, Vec::new(), now);
         }
-        let Some(changed) = leading.memory.permits.hear(from, number, wishes, now.mono) else { return };
-        leading.desk.due = true;
+        let Some(changed) = leader_state.soft_state.permits.record_requests(from, number, requests, now.mono) else {
+            return;
+        };
+        leader_state.permit_issuer.due = true;
         let services: Vec<_> = changed.iter().filter_map(|task| self.store.task(*task)).map(|t| t.service).collect();
         if !services.is_empty() {
-            self.plan_soon(services);
+            self.schedule_plan(services);
         }
     }
 
-    fn give_leave(&mut self, to: NodeId, number: u64, office: u64, tasks: Vec<TaskId>, now: Now) {
+    fn send_permits(&mut self, to: NodeId, number: u64, leadership_id: u64, tasks: Vec<TaskId>, now: Now) {
         if to == self.me {
-            self.handle_permit(to, number, office, &tasks, now);
+            self.handle_permit(to, number, leadership_id, &tasks, now);
         } else {
-            self.send(to, &Message::Permit { number, office, tasks });
+            self.send(to, &Message::GrantPermits { number, leadership_id, tasks });
         }
     }
 
     /// Responds to new permit requests, and to open ones that can now be granted. Returns true if
     /// any response was sent.
-    pub(super) fn answer_questions(&mut self, leading: &mut Leading, now: Now) -> bool {
-        if !leading.desk.due && leading.desk.at.is_none_or(|at| at > now.mono) {
+    pub(super) fn answer_permit_requests(&mut self, leader_state: &mut LeaderState, now: Now) -> bool {
+        if !leader_state.permit_issuer.due && leader_state.permit_issuer.recheck_at.is_none_or(|at| at > now.mono) {
             return false;
         }
-        (leading.desk.due, leading.desk.at) = (false, None);
-        let mut answers = Vec::new();
-        for (node, number, wishes) in leading.memory.permits.open() {
-            let mut given = Vec::new();
-            for wish in wishes {
-                match self.judge(leading, node, &wish, now) {
-                    Verdict::Yes => given.push(wish.task),
-                    Verdict::Later(at) => leading.desk.at = sooner(leading.desk.at, at),
-                    Verdict::No => leading.memory.permits.drop_wish(node, wish.task),
+        (leader_state.permit_issuer.due, leader_state.permit_issuer.recheck_at) = (false, None);
+        let mut responses = Vec::new();
+        for (node, number, requests) in leader_state.soft_state.permits.pending_requests() {
+            let mut granted = Vec::new();
+            for request in requests {
+                match self.decide_permit(leader_state, node, &request, now) {
+                    PermitDecision::Grant => granted.push(request.task),
+                    PermitDecision::Defer(at) => {
+                        leader_state.permit_issuer.recheck_at =
+                            earlier_deadline(leader_state.permit_issuer.recheck_at, at)
+                    }
+                    PermitDecision::Deny => leader_state.soft_state.permits.deny(node, request.task),
                 }
             }
-            if leading.memory.permits.answer(node) || !given.is_empty() {
-                answers.push((node, number, given));
+            if leader_state.soft_state.permits.mark_responded(node) || !granted.is_empty() {
+                responses.push((node, number, granted));
             }
         }
-        let any = !answers.is_empty();
-        for (node, number, given) in answers {
-            self.give_leave(node, number, leading.desk.office, given, now);
+        let responded = !responses.is_empty();
+        for (node, number, granted) in responses {
+            self.send_permits(node, number, leader_state.permit_issuer.leadership_id, granted, now);
         }
-        any
+        responded
     }
 
-    fn judge(&self, leading: &mut Leading, node: NodeId, wish: &Wish, now: Now) -> Verdict {
-        let permits = &mut leading.memory.permits;
-        let Some(task) = self.store.task(wish.task).filter(|t| t.node == Some(node)) else { return Verdict::No };
+    fn decide_permit(
+        &self,
+        leader_state: &mut LeaderState,
+        node: NodeId,
+        request: &PermitRequest,
+        now: Now,
+    ) -> PermitDecision {
+        let permits = &mut leader_state.soft_state.permits;
+        let Some(task) = self.store.task(request.task).filter(|t| t.node == Some(node)) else {
+            return PermitDecision::Deny;
+        };
         match task.desired {
-            Desired::Running => {}
+            DesiredState::Running => {}
             // Its desired state may change to running at any moment.
-            Desired::Ready => return Verdict::Later(None),
-            Desired::Shutdown | Desired::Remove => return Verdict::No,
+            DesiredState::Ready => return PermitDecision::Defer(None),
+            DesiredState::Shutdown | DesiredState::Remove => return PermitDecision::Deny,
         }
-        if permits.goes_on(wish) {
-            permits.give(node, task.id, []);
-            return Verdict::Yes;
+        if permits.is_renewal(request) {
+            permits.grant(node, task.id, []);
+            return PermitDecision::Grant;
         }
-        let Some(own) = self.specs.get(&task.revision) else { return Verdict::Later(None) };
+        let Some(own_spec) = self.specs.get(&task.revision) else { return PermitDecision::Defer(None) };
         let others: Vec<&Task> = self
             .store
             .tasks()
             .filter(|t| t.service == task.service && t.slot == task.slot && t.id != task.id)
             .collect();
         // If another task's spec is no longer available, assume that it equals this task's spec.
-        let spec = |other: &Task| self.specs.get(&other.revision).unwrap_or(own).clone();
-        let runs: Vec<(TaskId, Mono)> =
-            others.iter().filter_map(|t| Some((t.id, permits.may_run(t, &spec(t), now.mono)?))).collect();
+        let spec = |other: &Task| self.specs.get(&other.revision).unwrap_or(own_spec).clone();
+        let maybe_running: Vec<(TaskId, MonoTime)> =
+            others.iter().filter_map(|t| Some((t.id, permits.may_run_until(t, &spec(t), now.mono)?))).collect();
         // An unexpired permit proves that no other task of the slot has received one, unless this
         // leader granted it.
-        let proven = wish.valid && !runs.iter().any(|(other, _)| permits.is_given(*other));
-        if !proven {
-            if let Some(until) = runs.iter().map(|(_, until)| *until).max() {
-                return Verdict::Later(Some(until));
+        let is_exclusive = request.permit_valid && !maybe_running.iter().any(|(other, _)| permits.is_granted(*other));
+        if !is_exclusive {
+            if let Some(until) = maybe_running.iter().map(|(_, until)| *until).max() {
+                return PermitDecision::Defer(Some(until));
             }
-            if others.iter().any(|t| self.runs_as_often_as_it_likes(t, &spec(t))) {
-                return Verdict::Later(Some(now.mono + ASK_AGAIN));
+            if others.iter().any(|t| self.may_run_unfenced(t, &spec(t))) {
+                return PermitDecision::Defer(Some(now.mono + RETRY_INTERVAL));
             }
-            if !self.is_recorded(task.id) {
-                return Verdict::Later(Some(now.mono + RECORDED_SOON));
+            if !self.is_task_on_majority(task.id) {
+                return PermitDecision::Defer(Some(now.mono + REPLICATION_DELAY));
             }
         }
-        permits.give(node, task.id, others.iter().map(|t| t.id));
-        Verdict::Yes
+        permits.grant(node, task.id, others.iter().map(|t| t.id));
+        PermitDecision::Grant
     }
 
     /// Returns true if the task may be running without a permit, because it was created before the
     /// service required one. No timeout stops such a task, so the leader waits until it has ended
     /// or its node is down.
-    fn runs_as_often_as_it_likes(&self, task: &Task, spec: &ServiceSpec) -> bool {
+    fn may_run_unfenced(&self, task: &Task, spec: &ServiceSpec) -> bool {
         let down = |node: NodeId| {
             let member = self.membership.member(node);
             node != self.me && (self.removed.contains(&node) || member.is_none_or(|m| m.liveness == Liveness::Down))
         };
         spec.task.container.stop_after_disconnect.is_none()
-            && task.desired != Desired::Ready
+            && task.desired != DesiredState::Ready
             && task.node.is_some_and(|node| !down(node))
-            && !self.store.status_of(task).is_some_and(|s| s.is_over())
+            && !self.store.status_of(task).is_some_and(|s| s.has_ended())
     }
 
     /// Returns true if a majority of the voters has stored the task's record, so every later leader
     /// will see it.
-    fn is_recorded(&self, task: TaskId) -> bool {
+    fn is_task_on_majority(&self, task: TaskId) -> bool {
         let Some(record) = self.store.record(&Key::Task(task)) else { return false };
-        let electorate = self.lease.electorate();
-        let holds = |voter: &&NodeId| self.store.peer_holds(**voter, record.stamp.author, record.seq);
-        electorate.is_majority(electorate.voters.iter().filter(holds))
+        let voter_set = self.lease.voter_set();
+        let has_record = |voter: &&NodeId| self.store.peer_has_writes(**voter, record.stamp.author, record.seq);
+        voter_set.is_majority(voter_set.voters.iter().filter(has_record))
     }
 
     /// Restores the permits that an earlier generation persisted.
-    pub(super) fn remember_leave(&mut self, permits: BTreeMap<TaskId, u64>, now: Now) {
+    pub(super) fn restore_permits(&mut self, permits: BTreeMap<TaskId, u64>, now: Now) {
         for (task, until) in permits {
-            self.worker.remember_permit(task, Mono(until), now);
+            self.worker.restore_permit(task, MonoTime(until), now);
         }
     }
 }

@@ -2,74 +2,74 @@
 //! cluster sends very little traffic.
 
 use super::*;
-use peer_membership::Regulars;
+use peer_membership::HeartbeatPeers;
 
 /// The normal interval between anti-entropy rounds, each with one random live node.
-pub(super) const EXCHANGE_EVERY: Duration = Duration::from_millis(1_000);
+pub(super) const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_millis(1_000);
 /// The interval on an idle node. It is safe to be slow: a node with new records is not idle and
 /// starts rounds itself, and each node runs about ten rounds after the last change before it
 /// becomes idle.
-const EXCHANGE_EVERY_AT_REST: Duration = Duration::from_secs(30);
-const AT_REST_AFTER: Duration = Duration::from_secs(10);
+const IDLE_ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(30);
+const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The interval in a large cluster shortly after startup. When many nodes start at once, they have
 /// no peers to push to yet, so their records spread only by anti-entropy.
-const EXCHANGE_EVERY_YOUNG: Duration = Duration::from_millis(300);
+const STARTUP_ANTI_ENTROPY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// The time of the last change to a record, a node's liveness or the lease.
 #[derive(Debug)]
-pub(super) struct Stir {
-    changes: u64,
-    at: Mono,
+pub(super) struct LastActivity {
+    change_count: u64,
+    at: MonoTime,
 }
 
-impl Stir {
+impl LastActivity {
     /// Treats `now` as the time of the last change.
-    pub fn new(now: Mono) -> Self {
-        Self { changes: 0, at: now }
+    pub fn new(now: MonoTime) -> Self {
+        Self { change_count: 0, at: now }
     }
 }
 
 impl Core {
-    pub(super) fn notice_stir(&mut self, now: Now) {
-        if self.stir.changes == self.changes {
+    pub(super) fn track_activity(&mut self, now: Now) {
+        if self.last_activity.change_count == self.change_count {
             return;
         }
-        self.stir = Stir { changes: self.changes, at: now.mono };
-        self.next_exchange = self.next_exchange.min(now.mono + EXCHANGE_EVERY);
-        self.listen_to_the_lease(now);
+        self.last_activity = LastActivity { change_count: self.change_count, at: now.mono };
+        self.next_anti_entropy = self.next_anti_entropy.min(now.mono + ANTI_ENTROPY_INTERVAL);
+        self.update_heartbeat_peers(now);
     }
 
     /// Updates the set of members whose lease messages serve as heartbeats, so that they need not
     /// be probed.
-    pub(super) fn listen_to_the_lease(&mut self, now: Now) {
-        let regulars = self.regulars();
-        self.membership.listen_to(regulars, now.mono);
+    pub(super) fn update_heartbeat_peers(&mut self, now: Now) {
+        let heartbeat_peers = self.heartbeat_peers();
+        self.membership.set_heartbeat_peers(heartbeat_peers, now.mono);
     }
 
-    pub(super) fn exchange_every(&self, now: Now) -> Duration {
-        if self.membership.live_count() > limits::PUSH_TO_ALL_NODES {
+    pub(super) fn anti_entropy_interval(&self, now: Now) -> Duration {
+        if self.membership.live_count() > limits::MAX_DIRECT_PUSH_NODES {
             // Pushes reach only some nodes, so anti-entropy must cover the rest.
-            return if now.mono < self.young_until { EXCHANGE_EVERY_YOUNG } else { EXCHANGE_EVERY };
+            return if now.mono < self.startup_until { STARTUP_ANTI_ENTROPY_INTERVAL } else { ANTI_ENTROPY_INTERVAL };
         }
-        let is_waited_for = !self.pending.is_empty() || !self.voters_behind().is_empty();
-        let rests = !is_waited_for && now.mono.since(self.stir.at) >= AT_REST_AFTER;
-        if rests { EXCHANGE_EVERY_AT_REST } else { EXCHANGE_EVERY }
+        let awaits_acks = !self.pending_writes.is_empty() || !self.lagging_voters().is_empty();
+        let is_idle = !awaits_acks && now.mono.since(self.last_activity.at) >= IDLE_AFTER;
+        if is_idle { IDLE_ANTI_ENTROPY_INTERVAL } else { ANTI_ENTROPY_INTERVAL }
     }
 
     /// Returns the members that this node exchanges lease renewals with: all other voters if it is
     /// the leader, or the leader if it is a voter.
-    fn regulars(&self) -> Regulars {
-        let voters = &self.lease.electorate().voters;
-        let Some((holder, _)) = self.holder() else { return Regulars::default() };
-        if !voters.contains(&self.me) || !voters.contains(&holder) {
-            return Regulars::default();
+    fn heartbeat_peers(&self) -> HeartbeatPeers {
+        let voters = &self.lease.voter_set().voters;
+        let Some((leader, _)) = self.leader() else { return HeartbeatPeers::default() };
+        if !voters.contains(&self.me) || !voters.contains(&leader) {
+            return HeartbeatPeers::default();
         }
-        let nodes = if holder == self.me {
+        let nodes = if leader == self.me {
             voters.iter().copied().filter(|voter| *voter != self.me).collect()
         } else {
-            vec![holder]
+            vec![leader]
         };
-        let are_all_missed = self.reachable().all(|node| voters.contains(&node));
-        Regulars { nodes, every: self.lease.renews_every(), are_all_missed }
+        let covers_all_members = self.reachable().all(|node| voters.contains(&node));
+        HeartbeatPeers { nodes, interval: self.lease.renew_interval(), covers_all_members }
     }
 }

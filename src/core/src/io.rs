@@ -10,7 +10,7 @@ use peer_model::record::{Hlc, RevisionId};
 use peer_model::wire::message::MemberEntry;
 pub use peer_routing::MeshEvent;
 use peer_routing::RouteTable;
-pub use peer_store::Keep;
+pub use peer_store::RecordAllocator;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ pub struct Boot {
     /// This node's id.
     pub node: NodeId,
     /// A random id for this generation. It also seeds the core's random number generators.
-    pub boot: u64,
+    pub boot_id: u64,
     /// This node's hostname.
     pub hostname: String,
     /// The address at which other members reach this node.
@@ -35,14 +35,14 @@ pub struct Boot {
     pub timing: Timing,
     /// True if the data plane accepts traffic from other nodes on the ports in
     /// [`RouteTable::node_ports`].
-    pub delivers: bool,
+    pub node_ports_enabled: bool,
     /// All persisted keys and their values.
     pub durable: BTreeMap<Vec<u8>, Vec<u8>>,
     /// Set only when the node starts for the first time.
-    pub first: Option<FirstBoot>,
+    pub first_boot: Option<FirstBoot>,
     /// Allocates stored records. Use `Arc::new`, unless many cores in one process should share
     /// equal records.
-    pub keep: Keep,
+    pub alloc_record: RecordAllocator,
 }
 
 /// Settings that apply only to a node's first start.
@@ -68,13 +68,13 @@ pub struct Timing {
     /// How long a member stays suspect before it is marked down.
     pub suspect_to_down: Duration,
     /// How long a voter's grant of the lease lasts.
-    pub lease_acceptor: Duration,
+    pub lease_grant_duration: Duration,
     /// How long the leader relies on a grant. Must be shorter than the grant by the margin for
     /// clock drift.
-    pub lease_holder: Duration,
+    pub lease_hold_duration: Duration,
     /// How often the leader renews its lease. Renewals are most of the idle traffic. A longer
     /// interval also delays detecting a crashed voter.
-    pub lease_renew: Duration,
+    pub lease_renew_interval: Duration,
     /// The minimum time that a tombstone is kept, even if all nodes have received it.
     pub tombstone_retention: Duration,
 }
@@ -86,9 +86,9 @@ impl Default for Timing {
             probe_period,
             probe_rtt,
             suspect_to_down,
-            lease_acceptor: Duration::from_millis(3_000),
-            lease_holder: Duration::from_millis(2_700),
-            lease_renew: Duration::from_millis(1_250),
+            lease_grant_duration: Duration::from_millis(3_000),
+            lease_hold_duration: Duration::from_millis(2_700),
+            lease_renew_interval: Duration::from_millis(1_250),
             tombstone_retention: limits::TOMBSTONE_RETENTION,
         }
     }
@@ -118,13 +118,13 @@ pub enum Event {
         node: NodeId,
     },
     /// A member's machine is up but its agent is not running. Its containers may still be running.
-    Unattended {
+    AgentStopped {
         /// The member whose agent is stopped.
         node: NodeId,
     },
     /// A member rejected a connection because this node was removed from the cluster. The member no
     /// longer exchanges messages with this node, so the removal record may never arrive.
-    TurnedAway {
+    RejectedAsRemoved {
         /// The member, authenticated by the connection.
         by: NodeId,
     },
@@ -137,7 +137,7 @@ pub enum Event {
         /// The write that failed.
         id: PersistId,
         /// The error message.
-        why: String,
+        reason: String,
     },
     /// A report from the container engine.
     Engine(EngineEvent),
@@ -179,14 +179,14 @@ pub enum Effect {
         writes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
         /// True if this write repeats a failed one. It then also contains all writes issued since
         /// the failure.
-        again: bool,
+        is_retry: bool,
     },
     /// Runs an operation on the container engine.
     Engine {
         /// The id under which the result is reported.
         op: OpId,
         /// The operation to run.
-        what: EngineOp,
+        operation: EngineOp,
     },
     /// Installs a route table in the data plane, which then reports [`MeshEvent::Applied`].
     Publish {
@@ -202,7 +202,7 @@ pub enum Effect {
         task: TaskId,
         /// True if all nodes have confirmed that they route no new connections to the task.
         /// Otherwise a slow node may still open some.
-        everywhere: bool,
+        deregistered_everywhere: bool,
     },
     /// Responds to an [`Event::Request`].
     Reply {
@@ -237,7 +237,7 @@ pub enum Notice {
         term: u64,
     },
     /// The voter set changed.
-    ElectorateChanged {
+    VoterSetChanged {
         /// The new voters.
         voters: Vec<NodeId>,
     },
@@ -335,7 +335,7 @@ pub enum Request {
     /// Creates a secret or config and substitutes it for older ones in every service that uses
     /// them. The new object and the services' new revisions are written atomically. The old objects
     /// are kept for rollbacks.
-    RenewObject {
+    RotateObject {
         /// The type of the object.
         kind: ObjectKind,
         /// The objects to replace.
@@ -365,7 +365,7 @@ pub enum Request {
         secret: String,
     },
     /// Sets how many finished tasks each slot keeps.
-    KeepHistory {
+    SetTaskHistoryLimit {
         /// At most [`peer_model::limits::MAX_TASK_HISTORY`].
         tasks: usize,
     },
@@ -378,11 +378,11 @@ pub enum Request {
 }
 
 /// The result of a [`Request`].
-pub type Reply = Result<Accepted, Refused>;
+pub type Reply = Result<WriteReceipt, RequestError>;
 
 /// The result of an accepted request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Accepted {
+pub struct WriteReceipt {
     /// The id of the object that was created or changed.
     pub id: String,
     /// The object's new `Version.Index`.
@@ -394,7 +394,7 @@ pub struct Accepted {
 
 /// The reason why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum RequestError {
     /// The object, or an object that it refers to, does not exist.
     #[error("{0}")]
     NotFound(String),

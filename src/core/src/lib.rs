@@ -9,26 +9,26 @@
 //! consumers, the worker's statuses become records, and the leader plans.
 
 mod boot;
+mod clock_jump;
 pub mod cluster_events;
-mod node_ports;
+mod deregister;
+mod fencing;
+mod idle_backoff;
+pub mod inspect;
 pub mod io;
 mod leader;
+mod node_ports;
 mod objects;
+mod orphans;
 mod outbox;
-mod fencing;
+mod queries;
+mod quorum_probe;
 mod replication;
 mod requests;
-mod idle_backoff;
 mod routing;
-mod clock_jump;
-mod orphans;
 #[cfg(test)]
 mod tests;
 pub mod view;
-mod queries;
-mod deregister;
-pub mod inspect;
-mod quorum_probe;
 
 pub use boot::BootError;
 
@@ -38,13 +38,13 @@ use peer_lease::Lease;
 use peer_membership::Membership;
 use peer_model::engine::{EngineEvent, EngineInfo};
 use peer_model::ids::{ClusterId, NodeId, TaskId};
-use peer_model::injected_bugs::{Bug, is_planted};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
-use peer_model::node::{EngineState, Liveness, NodeFact, NodePolicy};
+use peer_model::node::{EngineState, Liveness, NodeDescription, NodeSpec};
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::spec::{self, PublishMode, ServiceSpec};
 use peer_model::task::{TaskPhase, TaskStatus};
-use peer_model::time::{Mono, Now, Wall, sooner};
+use peer_model::time::{MonoTime, Now, WallTime, earlier_deadline};
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
 use peer_store::Store;
@@ -56,22 +56,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Disk keys of the values that are persisted outside the store.
-const DISK_BUMP: &[u8] = b"bump";
+const DISK_GENERATION: &[u8] = b"bump";
 const DISK_LEASE: &[u8] = b"lease";
-const DISK_VOWS: &[u8] = b"vows";
+const DISK_PROMISE_FLOOR: &[u8] = b"vows";
 const DISK_MEMBERS: &[u8] = b"members";
 const DISK_PERMITS: &[u8] = b"permits";
 
 /// How long the wall clock must run without a jump before it is used to collect tombstones.
 /// Collecting one too early is unsafe, because a disk restored from a snapshot may still contain
 /// the deleted record.
-const STEADY_FOR: Duration = Duration::from_secs(600);
+const MIN_CLOCK_STABILITY: Duration = Duration::from_secs(600);
 /// The period after startup during which many other nodes may be starting too.
-const YOUTH: Duration = Duration::from_secs(10);
+const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 /// The interval of housekeeping, such as persisting the member table and collecting tombstones.
-const TIDY_EVERY: Duration = Duration::from_secs(5);
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a removed node may take to stop its containers before the agent exits.
-const REMOVAL_LIMIT: Duration = Duration::from_secs(30);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The state machine of one node. A driver feeds it [`Event`]s and carries out its [`Effect`]s.
 pub struct Core {
@@ -83,80 +83,80 @@ pub struct Core {
     membership: Membership,
     /// The write of the generation number. Gossip is held back until it is durable, so that other
     /// nodes never see a number that a crash could reuse.
-    bump_persist: PersistId,
+    generation_persist: PersistId,
     store: Store,
     lease: Lease,
     worker: Worker,
-    fact: NodeFact,
-    leading: Option<Box<leader::Leading>>,
+    description: NodeDescription,
+    leader_state: Option<Box<leader::LeaderState>>,
     /// Cache of parsed service specs.
     specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
     /// Statuses of local tasks that are not yet written to the store.
-    statuses: Vec<TaskStatus>,
-    deliveries: node_ports::Deliveries,
-    pending: Vec<requests::PendingWrite>,
-    word_takes: quorum_probe::WordTakes,
-    withdrawals: deregister::Withdrawals,
-    questions: fencing::Questions,
+    unwritten_statuses: Vec<TaskStatus>,
+    node_ports: node_ports::NodePortAllocator,
+    pending_writes: Vec<requests::PendingWrite>,
+    quorum_rtt: quorum_probe::QuorumRtt,
+    deregistrations: deregister::Deregistrations,
+    permit_client: fencing::PermitClient,
     routes: routing::Routes,
     removed: BTreeSet<NodeId>,
     /// Members that rejected this node as removed. Each of them has stored the removal record.
-    turned_away_by: BTreeSet<NodeId>,
+    rejected_by: BTreeSet<NodeId>,
     ban_due: bool,
     tombstone_retention: Duration,
-    steady: clock_jump::Steady,
-    strays: orphans::Strays,
+    clock_jumps: clock_jump::ClockJumpDetector,
+    orphans: orphans::OrphanTracker,
     members_persisted: Vec<u8>,
-    passing: replication::Passing,
+    relay_queue: replication::RelayQueue,
     /// The start of the current one-second window, and the number of newly live nodes selected for
     /// anti-entropy in it.
-    greeted: (Mono, usize),
-    next_exchange: Mono,
-    young_until: Mono,
-    started: Wall,
-    next_tidy: Mono,
+    eager_sync_window: (MonoTime, usize),
+    next_anti_entropy: MonoTime,
+    startup_until: MonoTime,
+    started: WallTime,
+    next_housekeeping: MonoTime,
     /// When the agent must exit at the latest, if it is shutting down.
-    stopping: Option<Mono>,
+    stop_deadline: Option<MonoTime>,
     liveness_dirty: bool,
     /// Nodes whose liveness changed since the lease was last updated.
-    liveness_news: BTreeSet<NodeId>,
+    liveness_changed: BTreeSet<NodeId>,
     /// The value of [`Membership::removal_count`] when the lease last received the full member
     /// list.
-    told_of_all: Option<u64>,
+    synced_removal_count: Option<u64>,
     /// How often this node has suspected another member. Used for metrics, as is `refuted`.
     suspicions: u64,
     refuted: u64,
     /// `None` unless event recording is enabled.
-    chronicle: Option<cluster_events::Chronicle>,
+    event_recorder: Option<cluster_events::EventRecorder>,
     /// See [`Core::change_count`].
-    changes: u64,
-    stir: idle_backoff::Stir,
+    change_count: u64,
+    last_activity: idle_backoff::LastActivity,
     /// The time of the latest event. Queries use it as the current time.
     last_now: Now,
 }
 
 impl Core {
     /// Returns when the driver must next send [`Event::Wake`].
-    pub fn deadline(&self) -> Option<Mono> {
-        let mut next = Some(self.next_exchange.min(self.next_tidy));
-        next = sooner(next, self.membership.deadline());
-        next = sooner(next, self.lease.deadline());
-        next = sooner(next, self.worker.deadline());
-        next = sooner(next, self.outbox.deadline());
-        next = sooner(next, self.stopping);
-        next = sooner(next, self.withdrawals.deadline());
-        next = sooner(next, self.questions.deadline());
-        next = sooner(next, self.passing.at);
-        next = sooner(next, self.leading.as_ref().and_then(|l| l.deadline()));
-        let disk_in_trouble = self.outbox.trouble().is_some();
-        sooner(next, self.pending.iter().map(|p| p.next_look(disk_in_trouble)).min())
+    pub fn deadline(&self) -> Option<MonoTime> {
+        let mut next = Some(self.next_anti_entropy.min(self.next_housekeeping));
+        next = earlier_deadline(next, self.membership.deadline());
+        next = earlier_deadline(next, self.lease.deadline());
+        next = earlier_deadline(next, self.worker.deadline());
+        next = earlier_deadline(next, self.outbox.deadline());
+        next = earlier_deadline(next, self.stop_deadline);
+        next = earlier_deadline(next, self.deregistrations.deadline());
+        next = earlier_deadline(next, self.permit_client.deadline());
+        next = earlier_deadline(next, self.relay_queue.send_at);
+        next = earlier_deadline(next, self.leader_state.as_ref().and_then(|l| l.deadline()));
+        let disk_failing = self.outbox.disk_error().is_some();
+        earlier_deadline(next, self.pending_writes.iter().map(|p| p.next_check(disk_failing)).min())
     }
 
     /// Returns a counter that increases whenever a record, a node's liveness or the lease changes.
     /// Two things in the views can change without it: lease grants to another node, and the number
     /// of nodes that have stored a write.
-    pub fn changes(&self) -> u64 {
-        self.changes
+    pub fn change_count(&self) -> u64 {
+        self.change_count
     }
 
     /// Returns the next effect. The driver must drain all effects after [`Core::boot`] and after
@@ -165,7 +165,7 @@ impl Core {
         loop {
             match self.outbox.poll()? {
                 // A failing disk delayed this operation until the worker abandoned it.
-                Effect::Engine { op, .. } if !self.worker.awaits(op) => {}
+                Effect::Engine { op, .. } if !self.worker.is_awaiting(op) => {}
                 effect => return Some(effect),
             }
         }
@@ -177,35 +177,35 @@ impl Core {
         match event {
             Event::Message { from, bytes } => self.handle_message(from, &bytes, now),
             Event::LinkLost { node } => self.membership.hint_unreachable(node, now.mono),
-            Event::Unattended { node } => {
-                if let Some(leading) = &mut self.leading {
-                    leading.memory.permits.runs_unattended(node, now.mono);
+            Event::AgentStopped { node } => {
+                if let Some(leader_state) = &mut self.leader_state {
+                    leader_state.soft_state.permits.record_agent_missing(node, now.mono);
                 }
             }
-            Event::TurnedAway { by } => self.handle_turned_away(by, now),
+            Event::RejectedAsRemoved { by } => self.handle_rejected_as_removed(by, now),
             Event::Wake => {}
             Event::Persisted(id) => self.outbox.persisted(id),
-            Event::PersistFailed { id, why } => {
-                self.notice(Notice::Warning(format!("disk write failed: {why}")));
-                self.outbox.persist_failed(id, why, now.mono);
+            Event::PersistFailed { id, reason } => {
+                self.notice(Notice::Warning(format!("disk write failed: {reason}")));
+                self.outbox.persist_failed(id, reason, now.mono);
             }
             Event::Engine(event) => {
                 let observed = matches!(event, EngineEvent::Observed(_));
                 self.worker.handle_engine(event, now);
                 if observed {
-                    self.note_addresses();
+                    self.refresh_addresses();
                 }
             }
             Event::Mesh(event) => self.handle_mesh(event, now),
             Event::Request { id, request } => self.handle_request(id, request, now),
         }
         self.handle_timers(now);
-        self.settle(now);
-        self.notice_stir(now);
+        self.run_to_fixpoint(now);
+        self.track_activity(now);
     }
 
     fn handle_timers(&mut self, now: Now) {
-        let due = |at: Option<Mono>| at.is_some_and(|at| at <= now.mono);
+        let due = |at: Option<MonoTime>| at.is_some_and(|at| at <= now.mono);
         if due(self.membership.deadline()) {
             self.membership.handle_deadline(now.mono);
         }
@@ -216,70 +216,70 @@ impl Core {
             self.worker.handle_deadline(now);
         }
         self.outbox.handle_deadline(now.mono);
-        if due(Some(self.next_exchange)) {
-            self.exchange_with_someone(now);
-            let every = self.exchange_every(now);
-            self.next_exchange = now.mono + self.jittered(every);
+        if due(Some(self.next_anti_entropy)) {
+            self.start_anti_entropy(now);
+            let interval = self.anti_entropy_interval(now);
+            self.next_anti_entropy = now.mono + self.jittered(interval);
         }
-        if due(Some(self.next_tidy)) {
-            self.next_tidy = now.mono + TIDY_EVERY;
-            self.tidy(now);
-            self.listen_to_the_lease(now);
+        if due(Some(self.next_housekeeping)) {
+            self.next_housekeeping = now.mono + HOUSEKEEPING_INTERVAL;
+            self.run_housekeeping(now);
+            self.update_heartbeat_peers(now);
         }
-        self.pass_on_what_came(now);
-        self.resend_withdrawals(now);
+        self.flush_relay_queue(now);
+        self.send_deregistration_requests(now);
         // A node that accepted its own removal must replicate that write before it exits, because
         // no other node has it.
-        let cleared = self.removed.contains(&self.me) && self.worker.is_idle() && self.pending.is_empty();
-        if self
-            .stopping
-            .is_some_and(|at| at <= now.mono || (cleared && self.outbox.is_durable(self.outbox.last_persist())))
-        {
-            self.stopping = None;
+        let removal_complete =
+            self.removed.contains(&self.me) && self.worker.is_idle() && self.pending_writes.is_empty();
+        if self.stop_deadline.is_some_and(|at| {
+            at <= now.mono || (removal_complete && self.outbox.is_durable(self.outbox.last_persist()))
+        }) {
+            self.stop_deadline = None;
             self.outbox.push(Effect::Stopped);
         }
     }
 
     /// Forwards outputs between the subsystems until none remain.
-    fn settle(&mut self, now: Now) {
-        let mut is_new = true;
+    fn run_to_fixpoint(&mut self, now: Now) {
+        let mut progressed = true;
         loop {
             for message in self.outbox.release() {
                 self.lease.handle(self.me, message, now.mono);
-                is_new = true;
+                progressed = true;
             }
             while let Some(output) = self.membership.poll_output() {
                 self.on_membership(output, now);
-                is_new = true;
+                progressed = true;
             }
             if std::mem::take(&mut self.liveness_dirty) {
-                self.tell_lease_who_lives(now);
+                self.update_lease_liveness(now);
             }
             while let Some(output) = self.lease.poll_output() {
                 self.on_lease(output, now);
-                is_new = true;
+                progressed = true;
             }
             while let Some(output) = self.worker.poll_output() {
                 self.on_worker(output, now);
-                is_new = true;
+                progressed = true;
             }
             self.write_statuses(now);
             while let Some(output) = self.store.poll_output() {
                 self.on_store(output, now);
-                is_new = true;
+                progressed = true;
             }
-            if !is_new {
+            if !progressed {
                 // The steps below made no progress last time, and their inputs have not changed
                 // since.
                 break;
             }
-            is_new = self.ask_for_leave(now);
-            is_new |= self.lead(now);
-            is_new |= self.publish_routes();
-            is_new |= self.check_withdrawals(now);
-            is_new |= self.answer_seen();
-            self.check_pending(now);
-            is_new |= self.time_a_word(now);
+            progressed = self.request_permits(now);
+            progressed |= self.lead(now);
+            progressed |= self.publish_routes();
+            progressed |= self.check_deregistrations(now);
+            progressed |= self.confirm_applied_routes();
+            self.check_pending_writes(now);
+            progressed |= self.measure_quorum_rtt(now);
         }
         if std::mem::take(&mut self.ban_due) {
             // The ban waits for the removal record to be durable, because the rejected node treats
@@ -292,31 +292,32 @@ impl Core {
         match output {
             peer_membership::Output::Send { to, addr, message, datagram } => {
                 let effect = Effect::Send { to, addr, datagram, bytes: codec::encode(&message) };
-                if self.outbox.is_durable(self.bump_persist) {
+                if self.outbox.is_durable(self.generation_persist) {
                     self.outbox.push_now(effect);
                 } else {
                     self.outbox.push(effect);
                 }
             }
             peer_membership::Output::Changed { node, from, to } => self.on_liveness(node, from, to, now),
-            peer_membership::Output::Bump(bump) => {
-                self.bump_persist = self.outbox.persist(vec![(DISK_BUMP.to_vec(), Some(codec::encode(&bump)))]);
+            peer_membership::Output::NewGeneration(generation) => {
+                self.generation_persist =
+                    self.outbox.persist(vec![(DISK_GENERATION.to_vec(), Some(codec::encode(&generation)))]);
             }
-            peer_membership::Output::AddrChanged { node, .. } | peer_membership::Output::Reach(node) => {
+            peer_membership::Output::AddrChanged { node, .. } | peer_membership::Output::ReachabilityChanged(node) => {
                 self.routes.node_changed(node, &self.store);
             }
         }
     }
 
     fn on_liveness(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness, now: Now) {
-        self.changes += 1;
+        self.change_count += 1;
         self.routes.node_changed(node, &self.store);
         self.liveness_dirty = true;
-        self.liveness_news.insert(node);
-        if let Some(chronicle) = &mut self.chronicle {
-            chronicle.stir(node);
+        self.liveness_changed.insert(node);
+        if let Some(event_recorder) = &mut self.event_recorder {
+            event_recorder.mark_node_changed(node);
         }
-        self.plan_all_soon();
+        self.schedule_full_plan();
         self.suspicions += u64::from(to == Liveness::Suspect && from != Some(Liveness::Suspect));
         self.refuted += u64::from(to == Liveness::Alive && from == Some(Liveness::Suspect));
         let was_up = from.is_some_and(|l| matches!(l, Liveness::Alive | Liveness::Suspect));
@@ -326,12 +327,12 @@ impl Core {
                 // The node may have restarted from an older disk, so its earlier acknowledgements
                 // are no longer valid.
                 self.store.forget_peer(node);
-                if self.greets(now) {
-                    self.store.compare(node);
+                if self.should_sync_eagerly(now) {
+                    self.store.start_anti_entropy(node);
                 }
             }
             Liveness::Down => {
-                self.withdrawals.node_gone(node);
+                self.deregistrations.node_gone(node);
                 self.notice(Notice::NodeDown(node));
             }
             Liveness::Alive | Liveness::Suspect | Liveness::Away => {}
@@ -343,19 +344,20 @@ impl Core {
 
     /// Passes liveness changes to the lease. Sends the full member list only at first and after a
     /// member was removed, because in a large cluster every member may change in quick succession.
-    fn tell_lease_who_lives(&mut self, now: Now) {
+    fn update_lease_liveness(&mut self, now: Now) {
         // New members are also passed incrementally. When thousands of nodes join, sending the full
         // list for each would dominate the run time.
-        let mut news = std::mem::take(&mut self.liveness_news);
-        news.append(&mut self.membership.take_added());
-        let taken_out = Some(self.membership.taken_out());
-        if std::mem::replace(&mut self.told_of_all, taken_out) != taken_out {
+        let mut changed_nodes = std::mem::take(&mut self.liveness_changed);
+        changed_nodes.append(&mut self.membership.take_added());
+        let removal_count = Some(self.membership.removal_count());
+        if std::mem::replace(&mut self.synced_removal_count, removal_count) != removal_count {
             let live = self.liveness();
-            return self.lease.set_live(&live, now.mono);
+            return self.lease.set_members(&live, now.mono);
         }
-        let known = |node: NodeId| Some((node, self.membership.member(node)?.liveness));
-        let changed: Vec<_> = news.into_iter().filter(|n| !self.removed.contains(n)).filter_map(known).collect();
-        self.lease.saw(&changed, now.mono);
+        let with_liveness = |node: NodeId| Some((node, self.membership.member(node)?.liveness));
+        let changed: Vec<_> =
+            changed_nodes.into_iter().filter(|n| !self.removed.contains(n)).filter_map(with_liveness).collect();
+        self.lease.update_members(&changed, now.mono);
     }
 
     /// Returns the liveness of every member that has not been removed, including this node.
@@ -369,30 +371,30 @@ impl Core {
     fn on_lease(&mut self, output: peer_lease::Output, now: Now) {
         match output {
             peer_lease::Output::Persist(durable) => {
-                let doubt = codec::encode(&(durable.floor, durable.put_back));
+                let recovery_state = codec::encode(&(durable.promise_floor, durable.restored));
                 let lease = (DISK_LEASE.to_vec(), Some(codec::encode(&durable)));
-                self.outbox.persist(vec![lease, (DISK_VOWS.to_vec(), Some(doubt))]);
+                self.outbox.persist(vec![lease, (DISK_PROMISE_FLOOR.to_vec(), Some(recovery_state))]);
             }
             peer_lease::Output::Send { to, message } if to == self.me => self.outbox.loop_back(message),
             peer_lease::Output::Send { to, message } => self.send(to, &Message::Lease(message)),
             peer_lease::Output::Acquired(term) => {
-                self.changes += 1;
+                self.change_count += 1;
                 self.start_leading(term, now);
             }
             peer_lease::Output::Lost(term) => {
-                self.changes += 1;
+                self.change_count += 1;
                 self.stop_leading(term);
             }
-            peer_lease::Output::Electorate(electorate) => {
-                self.changes += 1;
-                self.notice(Notice::ElectorateChanged { voters: electorate.voters.iter().copied().collect() });
-                self.store.remember(electorate.voters.clone());
-                self.settle_electorate();
-                if let Some(term) = self.lease.held(now.mono) {
-                    self.store.write(vec![(Key::Electorate, Some(Value::Electorate(electorate)))], term, now);
+            peer_lease::Output::VoterSetCommitted(voter_set) => {
+                self.change_count += 1;
+                self.notice(Notice::VoterSetChanged { voters: voter_set.voters.iter().copied().collect() });
+                self.store.set_voters(voter_set.voters.clone());
+                self.reset_baseline();
+                if let Some(term) = self.lease.held_term(now.mono) {
+                    self.store.write(vec![(Key::VoterSet, Some(Value::VoterSet(voter_set)))], term, now);
                     // This must follow the write, which changes the version vector that is
                     // compared.
-                    self.ask_voters_behind();
+                    self.sync_lagging_voters();
                 }
             }
         }
@@ -400,56 +402,56 @@ impl Core {
 
     fn on_worker(&mut self, output: peer_worker::Output, now: Now) {
         match output {
-            peer_worker::Output::Engine { op, what } => self.outbox.push(Effect::Engine { op, what }),
-            peer_worker::Output::Status(status) => self.statuses.push(status),
-            peer_worker::Output::Withdraw(task) => self.withdraw(task, now),
-            peer_worker::Output::AwaitDrained { task, everywhere } => {
-                self.outbox.push_now(Effect::AwaitDrained { task, everywhere });
+            peer_worker::Output::Engine { op, operation } => self.outbox.push(Effect::Engine { op, operation }),
+            peer_worker::Output::Status(status) => self.unwritten_statuses.push(status),
+            peer_worker::Output::Deregister(task) => self.deregister(task, now),
+            peer_worker::Output::AwaitDrained { task, deregistered_everywhere } => {
+                self.outbox.push_now(Effect::AwaitDrained { task, deregistered_everywhere });
             }
             peer_worker::Output::EngineState { state, info } => self.on_engine_state(state, info, now),
         }
     }
 
     fn on_engine_state(&mut self, state: EngineState, info: Option<EngineInfo>, now: Now) {
-        match (&self.fact.engine, &state) {
+        match (&self.description.engine, &state) {
             (EngineState::Unreachable(_), EngineState::Ready) => {
                 self.notice(Notice::Warning("the engine is reachable again".to_owned()));
             }
-            (old, EngineState::Unreachable(why)) if *old != state => self.notice(Notice::Warning(format!(
-                "the engine is unreachable: {why}; its containers are left as they are"
+            (old, EngineState::Unreachable(reason)) if *old != state => self.notice(Notice::Warning(format!(
+                "the engine is unreachable: {reason}; its containers are left as they are"
             ))),
             _ => {}
         }
-        self.fact.engine = state;
+        self.description.engine = state;
         if let Some(info) = info {
-            self.fact.engine_version = info.version;
-            self.fact.os = info.os;
-            self.fact.arch = info.arch;
-            self.fact.nano_cpus = info.nano_cpus;
-            self.fact.memory_bytes = info.memory_bytes;
-            self.fact.engine_labels = info.labels;
+            self.description.engine_version = info.version;
+            self.description.os = info.os;
+            self.description.arch = info.arch;
+            self.description.nano_cpus = info.nano_cpus;
+            self.description.memory_bytes = info.memory_bytes;
+            self.description.engine_labels = info.labels;
         }
-        self.write_fact(now);
+        self.write_description(now);
     }
 
     /// Writes this node's description to the store if it has changed.
-    fn write_fact(&mut self, now: Now) {
-        let key = Key::NodeFact(self.me);
-        let value = Value::NodeFact(self.fact.clone());
+    fn write_description(&mut self, now: Now) {
+        let key = Key::NodeDescription(self.me);
+        let value = Value::NodeDescription(self.description.clone());
         if self.store.get(&key) != Some(&value) {
             self.store.write(vec![(key, Some(value))], Term::ZERO, now);
         }
     }
 
     fn write_statuses(&mut self, now: Now) {
-        if self.statuses.is_empty() {
+        if self.unwritten_statuses.is_empty() {
             return;
         }
         // Only the latest status of each task is needed. No other node has seen the intermediate
         // ones.
         let latest: BTreeMap<TaskId, TaskStatus> =
-            self.statuses.drain(..).map(|status| (status.task, status)).collect();
-        let latest: Vec<TaskStatus> = latest.into_values().map(|status| self.with_deliveries(status)).collect();
+            self.unwritten_statuses.drain(..).map(|status| (status.task, status)).collect();
+        let latest: Vec<TaskStatus> = latest.into_values().map(|status| self.with_node_ports(status)).collect();
         let changes: Vec<_> = latest
             .into_iter()
             .filter(|status| self.store.task(status.task).is_some() && self.store.status(status.task) != Some(status))
@@ -480,54 +482,54 @@ impl Core {
             peer_store::Output::Send { to, message } => self.send(to, &message),
             peer_store::Output::Push(records) => self.push_records(records),
             peer_store::Output::Changed(key) => self.on_changed(key, now),
-            peer_store::Output::Rewound { had, peers_have } => {
+            peer_store::Output::DiskRollback { local_number: had, peer_number: peers_have } => {
                 let text = format!(
                     "this node's disk was restored to an earlier state: it has {had} of the {peers_have} writes of an earlier run; the node will not vote until it has recovered its promises from the other voters"
                 );
                 self.notice(Notice::Warning(text));
-                self.lease.disk_was_put_back(now.mono);
+                self.lease.on_disk_restored(now.mono);
             }
-            peer_store::Output::Refused { author, why } => {
-                self.notice(Notice::Warning(format!("rejected a record written by node {author}: {why}")));
+            peer_store::Output::Rejected { author, reason } => {
+                self.notice(Notice::Warning(format!("rejected a record written by node {author}: {reason}")));
             }
         }
     }
 
     fn on_changed(&mut self, key: Key, now: Now) {
-        self.changes += 1;
-        if let Some(chronicle) = &mut self.chronicle {
-            chronicle.touch(&key);
+        self.change_count += 1;
+        if let Some(event_recorder) = &mut self.event_recorder {
+            event_recorder.mark_key_changed(&key);
         }
-        if key.is_decision()
+        if key.is_leader_owned()
             && let Some(record) = self.store.record(&key)
         {
-            self.lease.saw_term(record.stamp.term, now.mono);
+            self.lease.observe_term(record.stamp.term, now.mono);
         }
         match key {
             Key::Task(id) => {
-                if let Some(leading) = &mut self.leading {
-                    leading.desk.due = true;
+                if let Some(leader_state) = &mut self.leader_state {
+                    leader_state.permit_issuer.due = true;
                 }
-                let (was, is) = (self.routes.service_of(id), self.store.task(id).map(|t| t.service));
+                let (old_service, new_service) = (self.routes.service_of(id), self.store.task(id).map(|t| t.service));
                 self.routes.task_changed(id, &self.store);
-                if is.is_none() {
-                    self.deliveries.forget(id);
+                if new_service.is_none() {
+                    self.node_ports.release(id);
                 }
-                self.plan_soon(was.into_iter().chain(is));
+                self.schedule_plan(old_service.into_iter().chain(new_service));
                 self.assign(id, now);
             }
             Key::TaskStatus(id) => {
-                self.plan_soon(self.routes.service_of(id));
+                self.schedule_plan(self.routes.service_of(id));
                 self.routes.task_changed(id, &self.store);
-                self.insist(id);
+                self.restore_status(id);
             }
             Key::Service(id) => {
                 self.routes.service_changed(id);
-                self.plan_soon([id]);
+                self.schedule_plan([id]);
             }
-            Key::Rollout(service) => self.plan_soon([service]),
+            Key::Rollout(service) => self.schedule_plan([service]),
             Key::Revision(service, revision) => {
-                self.plan_soon([service]);
+                self.schedule_plan([service]);
                 self.spec(service, revision);
                 // The revision contains the options for the service's ports.
                 self.routes.service_changed(service);
@@ -541,25 +543,25 @@ impl Core {
                     self.assign(task, now);
                 }
             }
-            Key::NodeFact(node) => {
+            Key::NodeDescription(node) => {
                 if node == self.me {
                     // A node is the only writer of its description. Overwrite any stale or forged
                     // version.
-                    self.write_fact(now);
+                    self.write_description(now);
                 }
-                self.plan_all_soon();
+                self.schedule_full_plan();
             }
-            Key::NodePolicy(node) => {
-                self.plan_all_soon();
+            Key::NodeSpec(node) => {
+                self.schedule_full_plan();
                 self.check_removal(node, now);
             }
-            Key::Electorate => {
-                if let Some(Value::Electorate(electorate)) = self.store.get(&Key::Electorate) {
-                    self.lease.learn(electorate.clone(), now.mono);
+            Key::VoterSet => {
+                if let Some(Value::VoterSet(voter_set)) = self.store.get(&Key::VoterSet) {
+                    self.lease.learn_voter_set(voter_set.clone(), now.mono);
                 }
             }
-            Key::Object(kind, id) => self.on_object(kind, id, now),
-            Key::History => self.plan_all_soon(),
+            Key::Object(kind, id) => self.on_object_changed(kind, id, now),
+            Key::TaskHistoryLimit => self.schedule_full_plan(),
             Key::Cluster => {}
         }
     }
@@ -567,13 +569,13 @@ impl Core {
     /// Writes a local task's status again if it was deleted or overwritten. A leader deletes a
     /// status that it receives before the task's record. Another node may also have written a
     /// status for a task that is not its own.
-    fn insist(&mut self, id: TaskId) {
-        if !is_planted(Bug::NoInsisting)
+    fn restore_status(&mut self, id: TaskId) {
+        if !is_injected(Bug::DeletedStatusNotRewritten)
             && self.store.status(id).is_none_or(|status| status.node != self.me)
             && self.store.task(id).is_some_and(|t| t.node == Some(self.me))
             && let Some(status) = self.worker.status(id)
         {
-            self.statuses.push(status.clone());
+            self.unwritten_statuses.push(status.clone());
         }
     }
 
@@ -581,13 +583,13 @@ impl Core {
     /// worker.
     fn assign(&mut self, id: TaskId, now: Now) {
         let Some(task) = self.store.task(id) else {
-            self.worker.forget(id, now);
+            self.worker.remove_task(id, now);
             return;
         };
         if task.node != Some(self.me) {
             // A later leader that had not seen the assignment to this node has overridden it.
             if self.worker.status(id).is_some() {
-                self.worker.forget(id, now);
+                self.worker.remove_task(id, now);
             }
             return;
         }
@@ -604,12 +606,15 @@ impl Core {
         let ingress = published.iter().any(|p| p.mode == PublishMode::Ingress);
         let recorded = self.store.status(id).filter(|s| s.node == self.me).cloned();
         // A stopping task no longer needs its secrets, configs and networks.
-        let wanted = spec.as_ref().filter(|_| task.desired.is_live());
-        let referred = wanted.map(|spec| self.referred(spec, &service_name));
+        let live_spec = spec.as_ref().filter(|_| task.desired.is_live());
+        let references = live_spec.map(|spec| self.resolve_references(spec, &service_name));
         // Withhold the spec until all referenced records have arrived, so that the task waits.
-        let spec = spec.filter(|_| referred != Some(None));
-        let (files, networks) = referred.flatten().unwrap_or_default();
-        self.worker.assign(Assignment { task, service_name, spec, auth, ingress, files, networks, recorded }, now);
+        let spec = spec.filter(|_| references != Some(None));
+        let (files, networks) = references.flatten().unwrap_or_default();
+        self.worker.assign(
+            Assignment { task, service_name, spec, auth, ingress, files, networks, stored_status: recorded },
+            now,
+        );
     }
 
     /// Returns the parsed spec of a revision, or `None` if its record is missing or invalid. Specs
@@ -633,17 +638,17 @@ impl Core {
         }
     }
 
-    fn policy(&self, node: NodeId) -> NodePolicy {
-        match self.store.get(&Key::NodePolicy(node)) {
-            Some(Value::NodePolicy(policy)) => policy.clone(),
-            _ => NodePolicy::new(node),
+    fn node_spec(&self, node: NodeId) -> NodeSpec {
+        match self.store.get(&Key::NodeSpec(node)) {
+            Some(Value::NodeSpec(node_spec)) => node_spec.clone(),
+            _ => NodeSpec::new(node),
         }
     }
 
     /// Removes a node from all subsystems immediately if an operator has removed it from the
     /// cluster.
     fn check_removal(&mut self, node: NodeId, now: Now) {
-        if !self.policy(node).removed {
+        if !self.node_spec(node).removed {
             return;
         }
         if node == self.me {
@@ -655,21 +660,21 @@ impl Core {
         self.membership.remove(node);
         self.store.forget_peer(node);
         self.lease.forget_voter(node, now.mono);
-        self.withdrawals.node_gone(node);
+        self.deregistrations.node_gone(node);
         self.routes.node_changed(node, &self.store);
         self.liveness_dirty = true;
         self.ban_due = true;
-        self.inherit_electorate(now);
+        self.inherit_voter_set(now);
     }
 
     /// Handles a member's report that this node was removed. Members ban a removed node
     /// immediately, so this report usually arrives instead of the removal record. Trusting one
     /// member is no extra risk, because any member could write that record.
-    fn handle_turned_away(&mut self, by: NodeId, now: Now) {
+    fn handle_rejected_as_removed(&mut self, by: NodeId, now: Now) {
         if self.removed.contains(&by) {
             return;
         }
-        self.turned_away_by.insert(by);
+        self.rejected_by.insert(by);
         self.end_membership(now);
     }
 
@@ -681,19 +686,19 @@ impl Core {
         }
         self.notice(Notice::Removed);
         self.lease.release(now.mono);
-        let mine: Vec<TaskId> = self.store.tasks().filter(|t| t.node == Some(self.me)).map(|t| t.id).collect();
-        for task in mine {
-            self.worker.forget(task, now);
+        let local_tasks: Vec<TaskId> = self.store.tasks().filter(|t| t.node == Some(self.me)).map(|t| t.id).collect();
+        for task in local_tasks {
+            self.worker.remove_task(task, now);
         }
-        self.worker.abandon(now);
-        self.stopping.get_or_insert(now.mono + REMOVAL_LIMIT);
+        self.worker.remove_all_tasks(now);
+        self.stop_deadline.get_or_insert(now.mono + REMOVAL_TIMEOUT);
     }
 
     /// Makes one surviving node the voter if all voters were removed, for example when the only
     /// voter of a two-node cluster leaves. No voter remains to hand over its vote, and no node can
     /// still hold the lease.
-    fn inherit_electorate(&mut self, now: Now) {
-        let voters = &self.lease.electorate().voters;
+    fn inherit_voter_set(&mut self, now: Now) {
+        let voters = &self.lease.voter_set().voters;
         if voters.is_empty() || !voters.iter().all(|v| self.removed.contains(v)) {
             return;
         }
@@ -701,7 +706,7 @@ impl Core {
         let first = live.iter().find(|(_, l)| **l <= Liveness::Suspect).map(|(node, _)| *node);
         if first == Some(self.me) {
             self.notice(Notice::Warning("all voters were removed: this node forms a new voter set".to_owned()));
-            self.lease.inherit(now.mono);
+            self.lease.replace_removed_voters(now.mono);
         }
     }
 
@@ -709,25 +714,25 @@ impl Core {
         match event {
             MeshEvent::Applied { version } => self.routes.applied = self.routes.applied.max(version),
             MeshEvent::Drained { task } => self.worker.handle_drained(task, now),
-            MeshEvent::Blocked(ports) => {
-                self.tell_blocked(&ports);
-                self.fact.blocked_ports = ports;
-                self.write_fact(now);
+            MeshEvent::PortsBlocked(ports) => {
+                self.log_blocked_ports(&ports);
+                self.description.blocked_ports = ports;
+                self.write_description(now);
             }
         }
     }
 
-    fn tell_blocked(&mut self, ports: &BTreeMap<u16, String>) {
-        let publisher = |port: u16| {
+    fn log_blocked_ports(&mut self, ports: &BTreeMap<u16, String>) {
+        let describe_published = |port: u16| {
             let publishes = |s: &&peer_model::service::Service| s.ports.iter().any(|p| p.published == port);
             self.store.services().find(publishes).map(|service| format!("port {port} of service {}", service.name))
         };
-        let named = |port: u16| publisher(port).unwrap_or_else(|| format!("port {port}"));
-        let old = &self.fact.blocked_ports;
-        let blocked = ports.iter().filter(|(port, why)| old.get(*port) != Some(*why));
-        let blocked = blocked.map(|(port, why)| format!("{} can't be opened here: {why}", named(*port)));
+        let describe = |port: u16| describe_published(port).unwrap_or_else(|| format!("port {port}"));
+        let old = &self.description.blocked_ports;
+        let blocked = ports.iter().filter(|(port, reason)| old.get(*port) != Some(*reason));
+        let blocked = blocked.map(|(port, reason)| format!("{} can't be opened here: {reason}", describe(*port)));
         // A port that is no longer published was not opened, so it is not reported.
-        let open = old.keys().filter(|port| !ports.contains_key(*port)).filter_map(|port| publisher(*port));
+        let open = old.keys().filter(|port| !ports.contains_key(*port)).filter_map(|port| describe_published(*port));
         let open = open.map(|port| format!("{port} is open now"));
         for text in blocked.chain(open).collect::<Vec<_>>() {
             self.notice(Notice::Warning(text));
@@ -738,25 +743,25 @@ impl Core {
         if node == self.me { Some(self.addr) } else { self.membership.member(node).map(|m| m.addr) }
     }
 
-    fn tidy(&mut self, now: Now) {
-        let table = codec::encode(&self.membership.table());
+    fn run_housekeeping(&mut self, now: Now) {
+        let table = codec::encode(&self.membership.snapshot());
         if table != self.members_persisted {
             self.members_persisted.clone_from(&table);
             self.outbox.persist(vec![(DISK_MEMBERS.to_vec(), Some(table))]);
         }
         let members: Vec<NodeId> = self.store.nodes().into_iter().filter(|n| !self.removed.contains(n)).collect();
-        self.store.remember(self.lease.electorate().voters.clone());
-        if self.steady.look(now) >= STEADY_FOR.min(self.tombstone_retention) {
+        self.store.set_voters(self.lease.voter_set().voters.clone());
+        if self.clock_jumps.stable_for(now) >= MIN_CLOCK_STABILITY.min(self.tombstone_retention) {
             self.store.collect_tombstones(&members, self.tombstone_retention, now);
         }
-        self.stop_strays(now);
+        self.stop_orphans(now);
         // Keep the specs of removed services too. Their tasks reserve resources until they have
         // stopped.
         let known: BTreeSet<RevisionId> = self.store.all_revisions().map(|(_, revision)| revision).collect();
         self.specs.retain(|id, _| known.contains(id));
         // When a task moves to its next attempt, its address changes without an engine event.
-        self.note_addresses();
-        self.routes.look_at_members();
+        self.refresh_addresses();
+        self.routes.mark_members_dirty();
     }
 
     fn notice(&mut self, notice: Notice) {
@@ -769,4 +774,4 @@ impl Core {
     }
 }
 
-const _: () = assert!(limits::PUSH_TO_ALL_NODES >= 5, "every voter must receive every push");
+const _: () = assert!(limits::MAX_DIRECT_PUSH_NODES >= 5, "every voter must receive every push");

@@ -11,59 +11,59 @@
 //!   to it.
 
 use super::*;
-use peer_model::limits::DELIVERY_PORTS;
+use peer_model::limits::NODE_PORT_RANGE;
 use peer_model::spec::Protocol;
-use peer_model::task::{Delivery, Standing};
+use peer_model::task::{NodePort, StatusDetail};
 
 /// The protocol and number of a port inside a container.
 pub(super) type Target = (Protocol, u16);
 
 /// The node ports allocated on this node.
 #[derive(Default)]
-pub(super) struct Deliveries {
+pub(super) struct NodePortAllocator {
     /// True if this node's data plane supports node ports.
-    on: bool,
-    given: BTreeMap<(TaskId, Target), u16>,
+    enabled: bool,
+    allocated: BTreeMap<(TaskId, Target), u16>,
     used: BTreeSet<u16>,
     /// The offset in the port range at which the next search starts.
-    turn: usize,
+    cursor: usize,
 }
 
-impl Deliveries {
+impl NodePortAllocator {
     /// Creates an empty allocator. `seed` selects the first port to allocate.
-    pub fn new(on: bool, seed: u64) -> Self {
-        Self { on, turn: seed as usize % DELIVERY_PORTS.len(), ..Self::default() }
+    pub fn new(enabled: bool, seed: u64) -> Self {
+        Self { enabled, cursor: seed as usize % NODE_PORT_RANGE.len(), ..Self::default() }
     }
 
     /// Restores the ports that an earlier generation recorded in a task's status.
-    pub fn remember(&mut self, status: &TaskStatus) {
-        for delivery in status.deliveries().iter().filter(|_| self.on) {
-            let fits = DELIVERY_PORTS.contains(&delivery.port) && self.used.insert(delivery.port);
-            if fits {
-                self.given.insert((status.task, (delivery.protocol, delivery.target)), delivery.port);
+    pub fn restore(&mut self, status: &TaskStatus) {
+        for node_port in status.node_ports().iter().filter(|_| self.enabled) {
+            let is_available = NODE_PORT_RANGE.contains(&node_port.port) && self.used.insert(node_port.port);
+            if is_available {
+                self.allocated.insert((status.task, (node_port.protocol, node_port.target)), node_port.port);
             }
         }
     }
 
     /// Allocates a port for the task's target, unless it already has one or none is free.
-    pub fn give(&mut self, task: TaskId, target: Target) {
-        if !self.on || self.given.contains_key(&(task, target)) {
+    pub fn allocate(&mut self, task: TaskId, target: Target) {
+        if !self.enabled || self.allocated.contains_key(&(task, target)) {
             return;
         }
-        let count = DELIVERY_PORTS.len();
-        let in_turn = (0..count).map(|n| DELIVERY_PORTS.start() + ((self.turn + n) % count) as u16);
-        if let Some(port) = in_turn.into_iter().find(|port| !self.used.contains(port)) {
-            self.turn = usize::from(port - DELIVERY_PORTS.start()) + 1;
+        let count = NODE_PORT_RANGE.len();
+        let candidates = (0..count).map(|n| NODE_PORT_RANGE.start() + ((self.cursor + n) % count) as u16);
+        if let Some(port) = candidates.into_iter().find(|port| !self.used.contains(port)) {
+            self.cursor = usize::from(port - NODE_PORT_RANGE.start()) + 1;
             self.used.insert(port);
-            self.given.insert((task, target), port);
+            self.allocated.insert((task, target), port);
         }
     }
 
     /// Frees all ports of a task.
-    pub fn forget(&mut self, task: TaskId) {
+    pub fn release(&mut self, task: TaskId) {
         let used = &mut self.used;
-        self.given.retain(|(of, _), port| {
-            let keep = *of != task;
+        self.allocated.retain(|(owner, _), port| {
+            let keep = *owner != task;
             if !keep {
                 used.remove(port);
             }
@@ -72,16 +72,17 @@ impl Deliveries {
     }
 
     /// Returns the ports allocated to the given targets of a task.
-    pub fn of(&self, task: TaskId, targets: &[Target]) -> Vec<Delivery> {
-        let port = |target: &Target| self.given.get(&(task, *target)).copied();
-        let delivery = |target: &Target| Some(Delivery { protocol: target.0, target: target.1, port: port(target)? });
-        targets.iter().filter_map(delivery).collect()
+    pub fn ports_of(&self, task: TaskId, targets: &[Target]) -> Vec<NodePort> {
+        let port = |target: &Target| self.allocated.get(&(task, *target)).copied();
+        let node_port_for =
+            |target: &Target| Some(NodePort { protocol: target.0, target: target.1, port: port(target)? });
+        targets.iter().filter_map(node_port_for).collect()
     }
 
     /// Returns the node port information for the status of a running task.
-    fn standing(&self, task: TaskId, targets: &[Target]) -> Standing {
-        let deliveries = self.of(task, targets);
-        if deliveries.is_empty() { Standing::Plain } else { Standing::Delivers(deliveries) }
+    fn standing(&self, task: TaskId, targets: &[Target]) -> StatusDetail {
+        let node_ports = self.ports_of(task, targets);
+        if node_ports.is_empty() { StatusDetail::Empty } else { StatusDetail::NodePorts(node_ports) }
     }
 }
 
@@ -94,29 +95,29 @@ impl Core {
     }
 
     /// Adds the node ports to a status from the worker, and frees them if the task has ended.
-    pub(super) fn with_deliveries(&mut self, mut status: TaskStatus) -> TaskStatus {
+    pub(super) fn with_node_ports(&mut self, mut status: TaskStatus) -> TaskStatus {
         if status.phase == TaskPhase::Running {
             let targets = self.routes.service_of(status.task).map(|service| self.targets(service)).unwrap_or_default();
-            status.standing = self.deliveries.standing(status.task, &targets);
-        } else if let Standing::Delivers(_) = status.standing {
-            status.standing = Standing::Plain;
+            status.detail = self.node_ports.standing(status.task, &targets);
+        } else if let StatusDetail::NodePorts(_) = status.detail {
+            status.detail = StatusDetail::Empty;
         }
-        if status.is_over() {
-            self.deliveries.forget(status.task);
+        if status.has_ended() {
+            self.node_ports.release(status.task);
         }
         status
     }
 
     /// Queues a running local task's status again if its recorded node ports are out of date.
     /// Returns true if it did. `targets` are the target ports of the task's service.
-    pub(super) fn retell(&mut self, task: TaskId, targets: &[Target]) -> bool {
-        let Some(said) = self.worker.status(task).filter(|s| s.phase == TaskPhase::Running) else { return false };
-        let told = self.store.status(task).filter(|s| (s.phase, s.attempt) == (said.phase, said.attempt));
-        let wrong = told.is_some_and(|told| told.standing != self.deliveries.standing(task, targets));
-        if wrong {
-            self.statuses.push(said.clone());
+    pub(super) fn refresh_node_ports(&mut self, task: TaskId, targets: &[Target]) -> bool {
+        let Some(current) = self.worker.status(task).filter(|s| s.phase == TaskPhase::Running) else { return false };
+        let recorded = self.store.status(task).filter(|s| (s.phase, s.attempt) == (current.phase, current.attempt));
+        let is_stale = recorded.is_some_and(|recorded| recorded.detail != self.node_ports.standing(task, targets));
+        if is_stale {
+            self.unwritten_statuses.push(current.clone());
         }
-        wrong
+        is_stale
     }
 }
 
@@ -131,38 +132,38 @@ mod tests {
     const WEB: Target = (Protocol::Tcp, 80);
 
     #[test]
-    fn ports_are_kept_shared_with_nobody_and_reused_late() {
-        let mut deliveries = Deliveries::new(true, 3_998);
+    fn ports_are_stable_exclusive_and_reused_late() {
+        let mut allocator = NodePortAllocator::new(true, 3_998);
         for n in 1..=4 {
-            deliveries.give(task(n), WEB);
-            deliveries.give(task(n), WEB);
+            allocator.allocate(task(n), WEB);
+            allocator.allocate(task(n), WEB);
         }
-        let ports = |d: &Deliveries, n| d.of(task(n), &[WEB]).iter().map(|d| d.port).collect::<Vec<_>>();
-        assert_eq!([1, 2, 3, 4].map(|n| ports(&deliveries, n)[0]), [64_998, 64_999, 61_000, 61_001]);
-        deliveries.forget(task(2));
-        deliveries.give(task(5), WEB);
-        assert_eq!((ports(&deliveries, 2), ports(&deliveries, 5)), (vec![], vec![61_002]));
+        let ports = |d: &NodePortAllocator, n| d.ports_of(task(n), &[WEB]).iter().map(|d| d.port).collect::<Vec<_>>();
+        assert_eq!([1, 2, 3, 4].map(|n| ports(&allocator, n)[0]), [64_998, 64_999, 61_000, 61_001]);
+        allocator.release(task(2));
+        allocator.allocate(task(5), WEB);
+        assert_eq!((ports(&allocator, 2), ports(&allocator, 5)), (vec![], vec![61_002]));
 
-        let mut status = TaskStatus::new(task(3), NodeId::from_u128(1), peer_model::time::Wall(0));
-        status.standing = Standing::Delivers(deliveries.of(task(3), &[WEB]));
-        let mut next_life = Deliveries::new(true, 0);
-        next_life.remember(&status);
-        next_life.give(task(9), WEB);
-        assert_eq!((ports(&next_life, 3), ports(&next_life, 9)), (vec![61_000], vec![61_001]));
-        let mut without = Deliveries::new(false, 0);
-        without.remember(&status);
-        without.give(task(9), WEB);
-        assert!(without.given.is_empty());
+        let mut status = TaskStatus::new(task(3), NodeId::from_u128(1), peer_model::time::WallTime(0));
+        status.detail = StatusDetail::NodePorts(allocator.ports_of(task(3), &[WEB]));
+        let mut restarted = NodePortAllocator::new(true, 0);
+        restarted.restore(&status);
+        restarted.allocate(task(9), WEB);
+        assert_eq!((ports(&restarted, 3), ports(&restarted, 9)), (vec![61_000], vec![61_001]));
+        let mut disabled = NodePortAllocator::new(false, 0);
+        disabled.restore(&status);
+        disabled.allocate(task(9), WEB);
+        assert!(disabled.allocated.is_empty());
     }
 
     #[test]
-    fn when_all_are_given_there_is_none() {
-        let mut deliveries = Deliveries::new(true, 0);
-        let count = DELIVERY_PORTS.len() as u128;
+    fn allocation_yields_no_port_when_range_is_exhausted() {
+        let mut deliveries = NodePortAllocator::new(true, 0);
+        let count = NODE_PORT_RANGE.len() as u128;
         for n in 0..=count {
-            deliveries.give(task(n), WEB);
+            deliveries.allocate(task(n), WEB);
         }
         assert_eq!(deliveries.used.len() as u128, count);
-        assert!(deliveries.of(task(count), &[WEB]).is_empty());
+        assert!(deliveries.ports_of(task(count), &[WEB]).is_empty());
     }
 }

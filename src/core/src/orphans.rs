@@ -9,36 +9,36 @@ use super::*;
 
 /// How long a container may lack a record. It is long enough for anti-entropy to have fetched a
 /// record that exists.
-const PATIENCE: Duration = Duration::from_secs(60);
+const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The local containers that have no task record.
 #[derive(Debug, Default)]
-pub(super) struct Strays {
-    seen: BTreeMap<TaskId, Mono>,
+pub(super) struct OrphanTracker {
+    first_seen: BTreeMap<TaskId, MonoTime>,
     /// When this node was last known to be in sync while the cluster had a leader.
-    agreed: Mono,
+    last_in_sync: MonoTime,
 }
 
 impl Core {
-    pub(super) fn note_same(&mut self, now: Now) {
-        if self.holder().is_some() {
-            self.strays.agreed = now.mono;
+    pub(super) fn mark_in_sync(&mut self, now: Now) {
+        if self.leader().is_some() {
+            self.orphans.last_in_sync = now.mono;
         }
     }
 
-    pub(super) fn stop_strays(&mut self, now: Now) {
-        if self.leading.as_ref().is_some_and(|leading| leading.is_ready()) {
-            self.note_same(now);
+    pub(super) fn stop_orphans(&mut self, now: Now) {
+        if self.leader_state.as_ref().is_some_and(|leader| leader.is_ready()) {
+            self.mark_in_sync(now);
         }
-        let seen = std::mem::take(&mut self.strays.seen);
-        for task in self.worker.strays() {
-            let since = seen.get(&task).copied().unwrap_or(now.mono);
-            if self.strays.agreed < since + PATIENCE {
-                self.strays.seen.insert(task, since);
+        let first_seen = std::mem::take(&mut self.orphans.first_seen);
+        for task in self.worker.orphaned_tasks() {
+            let since = first_seen.get(&task).copied().unwrap_or(now.mono);
+            if self.orphans.last_in_sync < since + GRACE_PERIOD {
+                self.orphans.first_seen.insert(task, since);
                 continue;
             }
             self.notice(Notice::Warning(format!("stopping the containers of task {task}: it has no task record")));
-            self.worker.forget(task, now);
+            self.worker.remove_task(task, now);
         }
     }
 }

@@ -9,9 +9,9 @@
 
 use super::io::{Effect, PersistId};
 use peer_model::engine::EngineOp;
-use peer_model::injected_bugs::{Bug, is_planted};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{self, MAX_GATED_EFFECTS};
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
 use peer_model::wire::message::LeaseMessage;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -26,18 +26,18 @@ pub type Writes = Vec<(Vec<u8>, Option<Vec<u8>>)>;
 pub struct Outbox {
     ready: VecDeque<Effect>,
     /// Outputs that are held back, each with the write that it waits for.
-    gated: VecDeque<(PersistId, Held)>,
+    gated: VecDeque<(PersistId, GatedOutput)>,
     /// Writes that are not yet known to be durable. An entry stays until all earlier entries are
     /// done too.
-    outstanding: BTreeMap<PersistId, Outstanding>,
+    outstanding: BTreeMap<PersistId, OutstandingWrite>,
     last: u64,
     /// The time and id of the scheduled retry.
-    retry: Option<(Mono, PersistId)>,
+    retry: Option<(MonoTime, PersistId)>,
     /// The id of the retry that replaces a failed write, and the error message.
-    trouble: Option<(PersistId, String)>,
+    disk_error: Option<(PersistId, String)>,
 }
 
-struct Outstanding {
+struct OutstandingWrite {
     /// The earliest write that this entry contains: its own id, or that of a failed write merged
     /// into it.
     from: PersistId,
@@ -46,7 +46,7 @@ struct Outstanding {
 }
 
 /// An output that waits for a disk write.
-pub enum Held {
+pub enum GatedOutput {
     /// An effect for the driver.
     Effect(Effect),
     /// A lease message from this node to itself. A voter's own promise counts only once it is
@@ -61,28 +61,30 @@ impl Outbox {
         let id = PersistId(self.last);
         // While a retry is scheduled, later writes are merged into it so that none is applied
         // before it.
-        if let Some((at, held)) = self.retry {
-            let (from, mut all) = self.outstanding.remove(&held).map_or((id, Writes::new()), |o| (o.from, o.writes));
-            all.extend(writes);
-            self.outstanding.insert(id, Outstanding { from, writes: latest(all), done: false });
-            self.retie(id);
+        if let Some((at, retry_id)) = self.retry {
+            let (first_id, mut merged) =
+                self.outstanding.remove(&retry_id).map_or((id, Writes::new()), |o| (o.from, o.writes));
+            merged.extend(writes);
+            self.outstanding
+                .insert(id, OutstandingWrite { from: first_id, writes: last_write_per_key(merged), done: false });
+            self.move_waiters(id);
             self.retry = Some((at, id));
-            self.trouble.iter_mut().for_each(|(again, _)| *again = id);
+            self.disk_error.iter_mut().for_each(|(retry_id, _)| *retry_id = id);
         } else {
-            self.ready.push_back(Effect::Persist { id, writes: writes.clone(), again: false });
-            self.outstanding.insert(id, Outstanding { from: id, writes, done: false });
+            self.ready.push_back(Effect::Persist { id, writes: writes.clone(), is_retry: false });
+            self.outstanding.insert(id, OutstandingWrite { from: id, writes, done: false });
         }
         id
     }
 
     /// Queues an effect that waits for all writes issued so far.
     pub fn push(&mut self, effect: Effect) {
-        self.hold(Held::Effect(effect));
+        self.enqueue(GatedOutput::Effect(effect));
     }
 
     /// Queues a lease message to this node that waits for all writes issued so far.
     pub fn loop_back(&mut self, message: LeaseMessage) {
-        self.hold(Held::Loopback(message));
+        self.enqueue(GatedOutput::Loopback(message));
     }
 
     /// Queues an effect without waiting. The effect must not imply that anything is durable.
@@ -93,25 +95,25 @@ impl Outbox {
     /// Returns true if the effect may proceed while the disk is failing. Containers must still
     /// restart and stop, and the agent must be able to exit. Only image pulls and a task's first
     /// container wait for the record that caused them.
-    fn goes_on(effect: &Effect) -> bool {
+    fn bypasses_failing_disk(effect: &Effect) -> bool {
         match effect {
-            Effect::Engine { what: EngineOp::Create(plan), .. } => plan.attempt > 0,
-            Effect::Engine { what: EngineOp::Pull { .. }, .. } => false,
+            Effect::Engine { operation: EngineOp::Create(plan), .. } => plan.attempt > 0,
+            Effect::Engine { operation: EngineOp::Pull { .. }, .. } => false,
             Effect::Engine { .. } | Effect::Stopped => true,
             _ => false,
         }
     }
 
-    fn hold(&mut self, held: Held) {
-        match (self.outstanding.last_key_value(), held) {
-            (Some(_), Held::Effect(effect)) if is_planted(Bug::AckBeforeFsync) => self.ready.push_back(effect),
-            (None, Held::Effect(effect)) if self.gated.is_empty() => self.ready.push_back(effect),
-            (_, Held::Effect(effect)) if self.trouble.is_some() && Self::goes_on(&effect) => {
+    fn enqueue(&mut self, output: GatedOutput) {
+        match (self.outstanding.last_key_value(), output) {
+            (Some(_), GatedOutput::Effect(effect)) if is_injected(Bug::AckBeforeFsync) => self.ready.push_back(effect),
+            (None, GatedOutput::Effect(effect)) if self.gated.is_empty() => self.ready.push_back(effect),
+            (_, GatedOutput::Effect(effect)) if self.disk_error.is_some() && Self::bypasses_failing_disk(&effect) => {
                 self.ready.push_back(effect)
             }
-            (last, held) => {
-                let tie = last.map_or(PersistId(self.last), |(id, _)| *id);
-                self.gated.push_back((tie, held));
+            (last, output) => {
+                let waits_for = last.map_or(PersistId(self.last), |(id, _)| *id);
+                self.gated.push_back((waits_for, output));
                 if self.gated.len() > MAX_GATED_EFFECTS {
                     self.gated.pop_front();
                 }
@@ -130,13 +132,13 @@ impl Outbox {
     }
 
     /// Returns the number of outputs that are held back.
-    pub fn gated(&self) -> usize {
+    pub fn gated_count(&self) -> usize {
         self.gated.len()
     }
 
     /// Returns the error message while the disk is failing.
-    pub fn trouble(&self) -> Option<&str> {
-        self.trouble.as_ref().map(|(_, why)| why.as_str())
+    pub fn disk_error(&self) -> Option<&str> {
+        self.disk_error.as_ref().map(|(_, reason)| reason.as_str())
     }
 
     /// Records that a write is durable.
@@ -149,54 +151,54 @@ impl Outbox {
         }
         // Clear the error as soon as the retry succeeds. On a busy node, a newer write may always
         // be in progress.
-        self.trouble.take_if(|(again, _)| id >= *again);
+        self.disk_error.take_if(|(retry_id, _)| id >= *retry_id);
     }
 
     /// Merges a failed write with all later writes and schedules a retry.
-    pub fn persist_failed(&mut self, id: PersistId, why: String, now: Mono) {
+    pub fn persist_failed(&mut self, id: PersistId, reason: String, now: MonoTime) {
         if !self.outstanding.contains_key(&id) {
             return; // Already merged after an earlier failure.
         }
         let entries = self.outstanding.split_off(&id);
-        let from = entries.values().next().map_or(id, |o| o.from);
-        let all = latest(entries.into_values().flat_map(|o| o.writes));
+        let first_id = entries.values().next().map_or(id, |o| o.from);
+        let merged = last_write_per_key(entries.into_values().flat_map(|o| o.writes));
         self.last += 1;
-        let again = PersistId(self.last);
-        self.trouble = Some((again, why));
-        self.outstanding.insert(again, Outstanding { from, writes: all, done: false });
-        for (tie, _) in self.gated.iter_mut().filter(|(tie, _)| *tie >= id) {
-            *tie = again;
+        let retry_id = PersistId(self.last);
+        self.disk_error = Some((retry_id, reason));
+        self.outstanding.insert(retry_id, OutstandingWrite { from: first_id, writes: merged, done: false });
+        for (waits_for, _) in self.gated.iter_mut().filter(|(waits_for, _)| *waits_for >= id) {
+            *waits_for = retry_id;
         }
-        self.retry = Some((now + RETRY_AFTER, again));
-        let goes_on = |(_, held): &(PersistId, Held)| matches!(held, Held::Effect(effect) if Self::goes_on(effect));
-        let (on, gated): (VecDeque<_>, _) = std::mem::take(&mut self.gated).into_iter().partition(goes_on);
+        self.retry = Some((now + RETRY_AFTER, retry_id));
+        let bypasses = |(_, output): &(PersistId, GatedOutput)| matches!(output, GatedOutput::Effect(effect) if Self::bypasses_failing_disk(effect));
+        let (bypassing, gated): (VecDeque<_>, _) = std::mem::take(&mut self.gated).into_iter().partition(bypasses);
         self.gated = gated;
-        self.ready.extend(on.into_iter().filter_map(|(_, held)| match held {
-            Held::Effect(effect) => Some(effect),
-            Held::Loopback(_) => None,
+        self.ready.extend(bypassing.into_iter().filter_map(|(_, output)| match output {
+            GatedOutput::Effect(effect) => Some(effect),
+            GatedOutput::Loopback(_) => None,
         }));
     }
 
     /// Makes the outputs that wait for the scheduled retry wait for the write `to` instead.
-    fn retie(&mut self, to: PersistId) {
-        if let Some((_, from)) = self.retry {
-            for (tie, _) in self.gated.iter_mut().filter(|(tie, _)| *tie >= from) {
-                *tie = to;
+    fn move_waiters(&mut self, to: PersistId) {
+        if let Some((_, retry_id)) = self.retry {
+            for (waits_for, _) in self.gated.iter_mut().filter(|(waits_for, _)| *waits_for >= retry_id) {
+                *waits_for = to;
             }
         }
     }
 
     /// Returns the time of the scheduled retry.
-    pub fn deadline(&self) -> Option<Mono> {
+    pub fn deadline(&self) -> Option<MonoTime> {
         self.retry.map(|(at, _)| at)
     }
 
     /// Issues the retry if it is due.
-    pub fn handle_deadline(&mut self, now: Mono) {
+    pub fn handle_deadline(&mut self, now: MonoTime) {
         if let Some((_, id)) = self.retry.take_if(|(at, _)| *at <= now)
             && let Some(entry) = self.outstanding.get(&id)
         {
-            self.ready.push_back(Effect::Persist { id, writes: entry.writes.clone(), again: true });
+            self.ready.push_back(Effect::Persist { id, writes: entry.writes.clone(), is_retry: true });
         }
     }
 
@@ -204,10 +206,12 @@ impl Outbox {
     pub fn release(&mut self) -> Vec<LeaseMessage> {
         let mut to_self = Vec::new();
         let lowest = self.outstanding.first_key_value().map(|(id, _)| *id);
-        while let Some((_, held)) = self.gated.pop_front_if(|(tie, _)| lowest.is_none_or(|lowest| *tie < lowest)) {
-            match held {
-                Held::Effect(effect) => self.ready.push_back(effect),
-                Held::Loopback(message) => to_self.push(message),
+        while let Some((_, output)) =
+            self.gated.pop_front_if(|(waits_for, _)| lowest.is_none_or(|lowest| *waits_for < lowest))
+        {
+            match output {
+                GatedOutput::Effect(effect) => self.ready.push_back(effect),
+                GatedOutput::Loopback(message) => to_self.push(message),
             }
         }
         to_self
@@ -215,15 +219,15 @@ impl Outbox {
 
     /// Returns the next effect that is ready.
     pub fn poll(&mut self) -> Option<Effect> {
-        limits::give_back(&mut self.ready);
-        limits::give_back(&mut self.gated);
+        limits::shrink_if_empty(&mut self.ready);
+        limits::shrink_if_empty(&mut self.gated);
         self.ready.pop_front()
     }
 }
 
 /// Keeps only the last write of each key, so that a retry does not keep growing while the disk is
 /// full.
-fn latest(writes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>) -> Writes {
+fn last_write_per_key(writes: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>) -> Writes {
     writes.into_iter().collect::<BTreeMap<_, _>>().into_iter().collect()
 }
 
@@ -241,8 +245,8 @@ mod tests {
         outbox.release();
         std::iter::from_fn(|| outbox.poll())
             .map(|effect| match effect {
-                Effect::Persist { id, writes, again } => {
-                    format!("persist {} ({}){}", id.0, writes.len(), if again { " again" } else { "" })
+                Effect::Persist { id, writes, is_retry } => {
+                    format!("persist {} ({}){}", id.0, writes.len(), if is_retry { " again" } else { "" })
                 }
                 Effect::Notice(Notice::Warning(text)) => text,
                 other => format!("{other:?}"),
@@ -255,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn effects_wait_for_the_writes_before_them() {
+    fn effects_wait_for_earlier_writes() {
         let mut outbox = Outbox::default();
         outbox.push(effect(1));
         let first = outbox.persist(write());
@@ -273,15 +277,15 @@ mod tests {
 
     /// Regression: on a full disk, containers were not restarted and the agent did not exit.
     #[test]
-    fn what_keeps_the_node_going_waits_for_no_disk_in_trouble() {
-        let start = || Effect::Engine { op: OpId(1), what: EngineOp::Start { name: "web.1".into() } };
+    fn container_start_and_shutdown_bypass_failing_disk() {
+        let start = || Effect::Engine { op: OpId(1), operation: EngineOp::Start { name: "web.1".into() } };
         let is_start = |effect: &Effect| matches!(effect, Effect::Engine { .. });
         let mut outbox = Outbox::default();
         let first = outbox.persist(write());
         outbox.push(start());
         outbox.push(effect(1));
         assert_eq!(drain(&mut outbox), ["persist 1 (1)"], "with a healthy disk, the start waits for the write");
-        outbox.persist_failed(first, "disk full".into(), Mono(0));
+        outbox.persist_failed(first, "disk full".into(), MonoTime(0));
         assert!(outbox.poll().is_some_and(|effect| is_start(&effect)));
         outbox.push(start());
         outbox.push(Effect::Stopped);
@@ -290,19 +294,19 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_well_again_though_it_is_never_at_rest() {
+    fn disk_error_clears_while_newer_write_is_in_progress() {
         let mut outbox = Outbox::default();
         let first = outbox.persist(write());
-        outbox.persist_failed(first, "disk full".into(), Mono(0));
-        outbox.handle_deadline(Mono(2_000_000));
+        outbox.persist_failed(first, "disk full".into(), MonoTime(0));
+        outbox.handle_deadline(MonoTime(2_000_000));
         let newer = outbox.persist(write());
         outbox.persisted(PersistId(2));
-        assert_eq!(outbox.trouble(), None);
+        assert_eq!(outbox.disk_error(), None);
         assert!(!outbox.is_durable(newer));
     }
 
     #[test]
-    fn a_failed_write_is_tried_again_with_all_that_followed_and_nothing_leaves_before() {
+    fn failed_write_is_retried_with_later_writes_before_effects_are_released() {
         let mut outbox = Outbox::default();
         let first = outbox.persist(write());
         outbox.push(effect(1));
@@ -310,17 +314,17 @@ mod tests {
         outbox.push(effect(2));
         drain(&mut outbox);
         outbox.persisted(second);
-        outbox.persist_failed(first, "disk full".into(), Mono(0));
+        outbox.persist_failed(first, "disk full".into(), MonoTime(0));
         outbox.persist(write());
         outbox.push(effect(3));
-        assert_eq!(outbox.trouble(), Some("disk full"));
+        assert_eq!(outbox.disk_error(), Some("disk full"));
         assert!(!outbox.is_durable(first) && !outbox.is_durable(second), "both are merged into the retry");
         assert_eq!(drain(&mut outbox), Vec::<String>::new());
-        outbox.handle_deadline(Mono(2_000_000));
+        outbox.handle_deadline(MonoTime(2_000_000));
         assert_eq!(drain(&mut outbox), ["persist 4 (2) again"], "only the last write of each key is retried");
         outbox.persisted(PersistId(4));
         assert_eq!(drain(&mut outbox), ["1", "2", "3"]);
         assert!(outbox.is_durable(second));
-        assert_eq!(outbox.trouble(), None);
+        assert_eq!(outbox.disk_error(), None);
     }
 }

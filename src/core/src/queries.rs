@@ -6,23 +6,23 @@ use peer_model::ids::ServiceId;
 use peer_model::record::Record;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
-use peer_model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
-use peer_model::time::Wall;
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::time::WallTime;
 use peer_model::wire::message::MemberEntry;
 
 /// Task counts of one service.
 #[derive(Default)]
-struct Count {
+struct TaskCounts {
     running: u32,
-    wanted: u32,
+    desired: u32,
     /// The number of desired tasks that have not ended permanently.
-    to_end: u32,
+    unfinished: u32,
     completed: BTreeSet<(RevisionId, Slot)>,
     /// The reason why a task is still unscheduled, or an empty string.
-    waits: String,
+    unscheduled_reason: String,
 }
 
-impl Count {
+impl TaskCounts {
     fn completed_of(&self, run: RevisionId) -> u32 {
         let of_run = self.completed.iter().filter(|(revision, _)| *revision == run);
         u32::try_from(of_run.count()).unwrap_or(u32::MAX)
@@ -32,60 +32,60 @@ impl Count {
 impl Core {
     /// Returns all services whose effective revision has arrived.
     pub fn services(&self) -> Vec<ServiceView> {
-        let mut counts: BTreeMap<ServiceId, Count> = BTreeMap::new();
+        let mut counts: BTreeMap<ServiceId, TaskCounts> = BTreeMap::new();
         for task in self.store.tasks() {
-            self.count(counts.entry(task.service).or_default(), task);
+            self.count_task(counts.entry(task.service).or_default(), task);
         }
-        let view = |s: &Service| self.service_view(s, counts.get(&s.id).unwrap_or(&Count::default()));
+        let view = |s: &Service| self.service_view(s, counts.get(&s.id).unwrap_or(&TaskCounts::default()));
         self.store.services().filter_map(view).collect()
     }
 
     /// Returns a service, or `None` if it does not exist or its effective revision has not arrived.
     pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
-        let mut count = Count::default();
+        let mut count = TaskCounts::default();
         for task in self.store.tasks().filter(|t| t.service == id) {
-            self.count(&mut count, task);
+            self.count_task(&mut count, task);
         }
         self.service_view(self.store.service(id)?, &count)
     }
 
-    fn count(&self, counts: &mut Count, task: &Task) {
+    fn count_task(&self, counts: &mut TaskCounts, task: &Task) {
         let status = self.store.status_of(task);
         let live = task.desired.is_live();
-        counts.running += u32::from(live && self.runs(task));
-        counts.wanted += u32::from(live);
-        if live && task.node.is_none() && counts.waits.is_empty() {
-            counts.waits.clone_from(&task.message);
+        counts.running += u32::from(live && self.is_task_running(task));
+        counts.desired += u32::from(live);
+        if live && task.node.is_none() && counts.unscheduled_reason.is_empty() {
+            counts.unscheduled_reason.clone_from(&task.message);
         }
-        counts.to_end += u32::from(live && !status.is_some_and(|s| s.is_over() && s.is_given_up()));
-        if task.desired < Desired::Remove && status.is_some_and(|s| s.phase == TaskPhase::Complete) {
+        counts.unfinished += u32::from(live && !status.is_some_and(|s| s.has_ended() && s.will_not_restart()));
+        if task.desired < DesiredState::Remove && status.is_some_and(|s| s.phase == TaskPhase::Complete) {
             counts.completed.insert((task.revision, task.slot));
         }
     }
 
     /// Returns true if the task is running on a node that is not down. Swarm also counts tasks on
     /// nodes that are down.
-    fn runs(&self, task: &Task) -> bool {
-        task.node.is_some_and(|node| self.is_there(node))
+    fn is_task_running(&self, task: &Task) -> bool {
+        task.node.is_some_and(|node| self.is_node_present(node))
             && self.store.status_of(task).is_some_and(|s| s.phase == TaskPhase::Running)
     }
 
     /// Returns true unless the node is down. A node whose agent was stopped gracefully counts,
     /// because its containers keep running.
-    fn is_there(&self, node: NodeId) -> bool {
+    fn is_node_present(&self, node: NodeId) -> bool {
         node == self.me || self.membership.member(node).is_some_and(|m| m.liveness != Liveness::Down)
     }
 
     /// Returns why a task's status may be stale. The status of a finished task is final, so it is
     /// never stale.
-    fn out_of_sight(&self, task: &Task) -> Option<String> {
-        let node = task.node.filter(|node| !self.is_there(*node))?;
-        let over = self.store.status_of(task).is_some_and(TaskStatus::is_over);
+    fn stale_reason(&self, task: &Task) -> Option<String> {
+        let node = task.node.filter(|node| !self.is_node_present(*node))?;
+        let over = self.store.status_of(task).is_some_and(TaskStatus::has_ended);
         (!over).then(|| format!("node {} is down", self.hostname(node)))
     }
 
     /// Builds a service's view. Returns `None` until the revision's record has arrived.
-    fn service_view(&self, service: &Service, count: &Count) -> Option<ServiceView> {
+    fn service_view(&self, service: &Service, count: &TaskCounts) -> Option<ServiceView> {
         let effective = self.effective_revision(service);
         let revision = self.store.revision(service.id, effective)?;
         let spec = match self.specs.get(&effective) {
@@ -94,8 +94,9 @@ impl Core {
         };
         let record = self.store.record(&Key::Service(service.id))?;
         let mut rollout = self.store.rollout(service.id).filter(|r| r.to == service.current).cloned();
-        if let Some(rollout) = rollout.as_mut().filter(|r| r.state.is_active() && !count.waits.is_empty()) {
-            rollout.message = format!("{}; waiting: {}", rollout.message, count.waits);
+        if let Some(rollout) = rollout.as_mut().filter(|r| r.state.is_active() && !count.unscheduled_reason.is_empty())
+        {
+            rollout.message = format!("{}; waiting: {}", rollout.message, count.unscheduled_reason);
         }
         let previous = service.previous.and_then(|p| self.store.revision(service.id, p));
         let pending = self.pending_note(record);
@@ -109,14 +110,14 @@ impl Core {
             desired: match spec.mode {
                 Mode::Replicated(replicas) => replicas,
                 Mode::ReplicatedJob { concurrent, .. } => concurrent,
-                Mode::Global => count.wanted,
-                Mode::GlobalJob => count.to_end,
+                Mode::Global => count.desired,
+                Mode::GlobalJob => count.unfinished,
             },
             completed: if spec.mode.is_job() { count.completed_of(effective) } else { 0 },
             spec,
-            awaits_majority: pending.is_some() && !self.has_quorum(),
+            awaits_quorum: pending.is_some() && !self.has_quorum(),
             pending,
-            contested: self.contests_of(service.id),
+            port_conflicts: self.port_conflicts_of(service.id),
             service: service.clone(),
         })
     }
@@ -129,18 +130,18 @@ impl Core {
         if record.stamp.hlc.wall() < self.started {
             return None;
         }
-        let holds = |node: &NodeId| *node == author || self.store.peer_holds(*node, author, seq);
-        let electorate = self.lease.electorate();
-        let holders: Vec<NodeId> = electorate.voters.iter().copied().filter(holds).collect();
+        let has_record = |node: &NodeId| *node == author || self.store.peer_has_writes(*node, author, seq);
+        let voter_set = self.lease.voter_set();
+        let stored_on: Vec<NodeId> = voter_set.voters.iter().copied().filter(has_record).collect();
         // Acknowledgements of another node's write may simply not have arrived here yet. Report
         // such a write only if there is no quorum.
-        let doubtful = author == self.me || !self.has_quorum();
-        if electorate.is_majority(&holders) || !doubtful {
+        let is_reportable = author == self.me || !self.has_quorum();
+        if voter_set.is_majority(&stored_on) || !is_reportable {
             return None;
         }
         let all = self.liveness();
-        let held = all.keys().filter(|node| holds(node)).count();
-        Some(format!("pending: held by {held} of {} nodes", all.len()))
+        let stored_count = all.keys().filter(|node| has_record(node)).count();
+        Some(format!("pending: held by {stored_count} of {} nodes", all.len()))
     }
 
     /// Returns the pending operator changes while there is no quorum, for example `("secret key",
@@ -150,10 +151,10 @@ impl Core {
         if self.has_quorum() {
             return Vec::new();
         }
-        let named = |record: &Record| match (&record.key, &record.value) {
+        let describe = |record: &Record| match (&record.key, &record.value) {
             (Key::Cluster, _) => Some("the join token".to_owned()),
-            (Key::History, _) => Some("the length of the task history".to_owned()),
-            (Key::NodePolicy(node), _) => Some(format!("availability and labels of {}", self.hostname(*node))),
+            (Key::TaskHistoryLimit, _) => Some("the length of the task history".to_owned()),
+            (Key::NodeSpec(node), _) => Some(format!("availability and labels of {}", self.hostname(*node))),
             (Key::Service(id), None) => {
                 // Take the name from a revision, because revisions are kept after the removal.
                 let last = self.store.revisions(*id).last().and_then(|r| self.specs.get(&r.id));
@@ -163,7 +164,7 @@ impl Core {
             (Key::Object(kind, id), None) => Some(format!("removal of {} {id}", kind.as_str())),
             _ => None,
         };
-        let pending = |record: &Record| Some((named(record)?, self.pending_note(record)?));
+        let pending = |record: &Record| Some((describe(record)?, self.pending_note(record)?));
         self.store.records().filter_map(pending).collect()
     }
 
@@ -171,16 +172,16 @@ impl Core {
     pub fn revisions(&self, id: ServiceId) -> Vec<RevisionView> {
         let Some(service) = self.store.service(id) else { return Vec::new() };
         let effective = self.effective_revision(service);
-        let (left, fallback) = (self.rolled_back_from(service), self.fallback(service));
+        let (rolled_back_from, fallback) = (self.rolled_back_from(service), self.fallback(service));
         let replaced = service.previous.filter(|_| !service.rolled_back && service.current == effective);
         let view = |r: &Revision| RevisionView {
             revision: r.clone(),
             current: r.id == effective,
-            rolled_back_from: left == Some(r.id) && r.id != effective,
+            rolled_back_from: rolled_back_from == Some(r.id) && r.id != effective,
             fallback: fallback == Some(r.id) && r.id != effective,
             replaced: replaced == Some(r.id),
         };
-        self.store.revisions(id).filter(|r| !service.is_of_earlier(r.id)).map(view).collect()
+        self.store.revisions(id).filter(|r| !service.is_revision_of_predecessor(r.id)).map(view).collect()
     }
 
     /// Returns the revision that a manual or automatic rollback moved away from, until the next
@@ -198,13 +199,13 @@ impl Core {
     fn fallback(&self, service: &Service) -> Option<RevisionId> {
         let rollout = self.store.rollout(service.id).filter(|r| r.to == service.current)?;
         let from = rollout.from.filter(|_| rollout.state.is_active() || rollout.state.is_paused())?;
-        let wanted = self.specs.get(&from)?;
+        let from_spec = self.specs.get(&from)?;
         let same = |task: &Task| {
-            let has = self.specs.get(&task.revision);
-            task.revision == from || has.is_some_and(|has| !wanted.needs_replacement(has))
+            let task_spec = self.specs.get(&task.revision);
+            task.revision == from || task_spec.is_some_and(|task_spec| !from_spec.needs_replacement(task_spec))
         };
-        let mut of_it = self.store.tasks().filter(|t| t.service == service.id && t.desired.is_live());
-        of_it.any(|task| self.runs(task) && same(task)).then_some(from)
+        let mut live_tasks = self.store.tasks().filter(|t| t.service == service.id && t.desired.is_live());
+        live_tasks.any(|task| self.is_task_running(task) && same(task)).then_some(from)
     }
 
     /// Returns all tasks in the cluster, including finished ones.
@@ -216,17 +217,17 @@ impl Core {
 
     fn task_view(&self, task: &Task, effective: Option<RevisionId>) -> TaskView {
         let spec = self.specs.get(&task.revision).cloned();
-        let wanted = effective.and_then(|id| self.specs.get(&id));
+        let desired_spec = effective.and_then(|id| self.specs.get(&id));
         // A job's task from an earlier run is outdated even if the spec is equal. Only the leader
         // evaluates placement, so a task with different placement rules counts as outdated until
         // the rollout ends.
-        let moves = self.store.rollout(task.service).is_some_and(|r| r.state.is_active());
-        let is_same = |wanted: &ServiceSpec, spec: &ServiceSpec| {
-            let stays = !moves || wanted.task.placement == spec.task.placement;
-            !spec.mode.is_job() && !wanted.needs_replacement(spec) && stays
+        let is_rolling_out = self.store.rollout(task.service).is_some_and(|r| r.state.is_active());
+        let is_same = |desired_spec: &ServiceSpec, spec: &ServiceSpec| {
+            let placement_matches = !is_rolling_out || desired_spec.task.placement == spec.task.placement;
+            !spec.mode.is_job() && !desired_spec.needs_replacement(spec) && placement_matches
         };
         let up_to_date = Some(task.revision) == effective
-            || matches!((wanted, &spec), (Some(wanted), Some(spec)) if is_same(wanted, spec));
+            || matches!((desired_spec, &spec), (Some(desired_spec), Some(spec)) if is_same(desired_spec, spec));
         let name = self.store.service(task.service).map(|s| s.name.clone());
         TaskView {
             index: self.store.index(&Key::Task(task.id)).unwrap_or_default(),
@@ -235,7 +236,7 @@ impl Core {
             spec_json: self.store.revision(task.service, task.revision).map(|r| r.spec_json.clone()),
             spec,
             up_to_date,
-            out_of_sight: self.out_of_sight(task),
+            stale_reason: self.stale_reason(task),
             task: task.clone(),
         }
     }
@@ -243,24 +244,27 @@ impl Core {
     /// Returns all nodes that have not been removed.
     pub fn nodes(&self) -> Vec<NodeView> {
         let live = self.liveness();
-        let holder = self.holder().map(|(node, _)| node);
-        let heard: BTreeMap<NodeId, Wall> =
-            self.membership.sightings().filter_map(|seen| Some((seen.node, self.wall_ago(seen.heard?)))).collect();
+        let leader = self.leader().map(|(node, _)| node);
+        let last_seen: BTreeMap<NodeId, WallTime> = self
+            .membership
+            .member_health()
+            .filter_map(|member| Some((member.node, self.wall_ago(member.last_seen_ago?))))
+            .collect();
         let view = |id: NodeId| {
-            let fact = match self.store.get(&Key::NodeFact(id)) {
-                Some(Value::NodeFact(fact)) => Some(fact.clone()),
+            let description = match self.store.get(&Key::NodeDescription(id)) {
+                Some(Value::NodeDescription(description)) => Some(description.clone()),
                 _ => None,
             };
             NodeView {
                 id,
-                fact,
-                policy: self.policy(id),
-                index: self.store.index(&Key::NodePolicy(id)).unwrap_or_default(),
+                description,
+                spec: self.node_spec(id),
+                index: self.store.index(&Key::NodeSpec(id)).unwrap_or_default(),
                 liveness: live.get(&id).copied().unwrap_or(Liveness::Down),
-                heard: heard.get(&id).copied(),
+                last_seen: last_seen.get(&id).copied(),
                 is_self: id == self.me,
-                is_holder: holder == Some(id),
-                is_voter: self.lease.electorate().voters.contains(&id),
+                is_leader: leader == Some(id),
+                is_voter: self.lease.voter_set().voters.contains(&id),
             }
         };
         self.store.nodes().into_iter().filter(|n| !self.removed.contains(n)).map(view).collect()
@@ -283,29 +287,29 @@ impl Core {
 
     /// Returns statistics on failure detection and replication.
     pub fn health(&self) -> HealthView {
-        let there = self.membership.members().filter(|m| m.liveness != Liveness::Down);
-        let there = there.filter(|m| !self.removed.contains(&m.node));
+        let present = self.membership.members().filter(|m| m.liveness != Liveness::Down);
+        let present = present.filter(|m| !self.removed.contains(&m.node));
         HealthView {
             suspicions: self.suspicions,
             refuted: self.refuted,
-            patience: self.membership.patience(),
-            lags: there.map(|m| (m.node, self.store.lag_of(m.node))).collect(),
+            local_health_multiplier: self.membership.local_health_multiplier(),
+            replication_lags: present.map(|m| (m.node, self.store.replication_lag(m.node))).collect(),
         }
     }
 
     /// Returns the failure detector's view of all other members that have not been removed.
-    pub fn neighbours(&self) -> Vec<Sighting> {
-        self.membership.sightings().filter(|seen| !self.removed.contains(&seen.node)).collect()
+    pub fn member_health(&self) -> Vec<MemberHealth> {
+        self.membership.member_health().filter(|member| !self.removed.contains(&member.node)).collect()
     }
 
-    fn wall_ago(&self, ago: Duration) -> Wall {
-        Wall(self.last_now.wall.0.saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)))
+    fn wall_ago(&self, ago: Duration) -> WallTime {
+        WallTime(self.last_now.wall.0.saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)))
     }
 
     pub(super) fn task_history(&self) -> usize {
-        match self.store.get(&Key::History) {
-            Some(Value::History(tasks)) => *tasks as usize,
-            _ => limits::TASK_HISTORY,
+        match self.store.get(&Key::TaskHistoryLimit) {
+            Some(Value::TaskHistoryLimit(tasks)) => *tasks as usize,
+            _ => limits::DEFAULT_TASK_HISTORY,
         }
     }
 
@@ -316,65 +320,65 @@ impl Core {
 
     /// Returns the leader as far as this node knows. Uses its own lease grant, or else the term of
     /// the voter set record.
-    pub(super) fn holder(&self) -> Option<(NodeId, Term)> {
+    pub(super) fn leader(&self) -> Option<(NodeId, Term)> {
         let now = self.last_now.mono;
-        let recorded = || match self.store.record(&Key::Electorate) {
+        let recorded = || match self.store.record(&Key::VoterSet) {
             Some(record) if record.stamp.term != Term::ZERO => Some((record.stamp.term.node, record.stamp.term)),
             _ => None,
         };
-        let holder = self.lease.holder(now).or_else(recorded)?;
-        if holder.0 == self.me {
-            return self.lease.held(now).map(|term| (self.me, term));
+        let leader = self.lease.leader(now).or_else(recorded)?;
+        if leader.0 == self.me {
+            return self.lease.held_term(now).map(|term| (self.me, term));
         }
         // A leader cannot keep its lease if it is down or there is no quorum to renew it.
-        let live = self.membership.member(holder.0).is_some_and(|m| m.liveness <= Liveness::Suspect);
-        (live && self.has_quorum()).then_some(holder)
+        let live = self.membership.member(leader.0).is_some_and(|m| m.liveness <= Liveness::Suspect);
+        (live && self.has_quorum()).then_some(leader)
     }
 
     /// Returns when `term` began, according to the leader's first voter set record. Falls back to
     /// when this node first saw the leader.
-    fn holder_since(&self, term: Term) -> Option<Since> {
-        let seen = || self.chronicle.as_ref().and_then(|chronicle| chronicle.holder_since(term));
-        self.acquired(term).map(|at| Since { at, is_exact: true }).or_else(seen)
+    fn leader_since(&self, term: Term) -> Option<StartTime> {
+        let observed = || self.event_recorder.as_ref().and_then(|recorder| recorder.leader_since(term));
+        self.lease_acquired_at(term).map(|at| StartTime { at, is_exact: true }).or_else(observed)
     }
 
     /// Returns the member table that is sent to a joining node.
     pub fn member_table(&self) -> Vec<MemberEntry> {
-        self.membership.table()
+        self.membership.snapshot()
     }
 
     /// Returns true if there are other live members and all of them have stored this node's latest
     /// description.
-    pub fn is_known(&self) -> bool {
-        let Some(fact) = self.store.record(&Key::NodeFact(self.me)) else { return false };
+    pub fn is_description_replicated(&self) -> bool {
+        let Some(description) = self.store.record(&Key::NodeDescription(self.me)) else { return false };
         let mut live = self.membership.members().filter(|m| m.liveness <= Liveness::Suspect).peekable();
-        live.peek().is_some() && live.all(|m| self.is_held_by(m.node, fact.seq))
+        live.peek().is_some() && live.all(|m| self.is_stored_on(m.node, description.seq))
     }
 
     /// Returns the cluster-wide settings and state.
     pub fn cluster(&self) -> ClusterView {
         let (created, join_secret) = match self.store.get(&Key::Cluster) {
             Some(Value::Cluster(settings)) => (settings.created, settings.join_secret.clone()),
-            _ => (Wall(0), String::new()),
+            _ => (WallTime(0), String::new()),
         };
-        let electorate = self.lease.electorate();
-        let holder = self.holder();
+        let voter_set = self.lease.voter_set();
+        let leader = self.leader();
         ClusterView {
             id: self.cluster,
             node: self.me,
             created,
             join_secret,
             index: self.store.index(&Key::Cluster).unwrap_or_default(),
-            voters: electorate.voters.iter().copied().collect(),
-            electorate_epoch: electorate.id.epoch,
-            holder,
-            holder_since: holder.and_then(|(_, term)| self.holder_since(term)),
+            voters: voter_set.voters.iter().copied().collect(),
+            voter_set_epoch: voter_set.id.epoch,
+            leader,
+            leader_since: leader.and_then(|(_, term)| self.leader_since(term)),
             has_quorum: self.has_quorum(),
             task_history: self.task_history(),
             records: self.store.len(),
-            disk_trouble: self.outbox.trouble().map(str::to_owned),
-            refused_records: self.store.refused(),
-            tasks_here: self.store.tasks().filter(|t| t.node == Some(self.me)).map(|t| t.id).collect(),
+            disk_error: self.outbox.disk_error().map(str::to_owned),
+            rejected_records: self.store.rejected_count(),
+            local_tasks: self.store.tasks().filter(|t| t.node == Some(self.me)).map(|t| t.id).collect(),
         }
     }
 }

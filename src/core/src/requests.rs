@@ -4,9 +4,9 @@
 //! The reply is sent once a majority of the voters has the write on disk. If that does not happen
 //! soon, the reply carries a "pending" warning.
 
-use super::io::{Accepted, Refused, Reply, Request, RequestId};
+use super::io::{Reply, Request, RequestError, RequestId, WriteReceipt};
 use super::objects::object_exists;
-use super::quorum_probe::LEAST_SILENCE;
+use super::quorum_probe::MIN_PING_TIMEOUT;
 use super::*;
 use peer_model::ids::{ObjectId, ServiceId};
 use peer_model::node::Availability;
@@ -15,7 +15,7 @@ use peer_model::record::{ClusterSettings, Hlc, Record};
 use peer_model::rollout::RolloutState;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{self, PublishedPort};
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 
 /// The range from which published ports are assigned automatically. It is the same as Swarm's.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
@@ -23,7 +23,7 @@ const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 const NO_QUORUM_WAIT: Duration = Duration::from_millis(60);
 /// If a ping timeout is handled later than this, the local machine was probably stalled, so the
 /// voters get more time.
-const LATE: Duration = Duration::from_millis(25);
+const MAX_TIMER_DELAY: Duration = Duration::from_millis(25);
 /// The delay before the agent exits, so that the lease release and the leave message are still
 /// sent.
 const STOP_LINGER: Duration = Duration::from_millis(200);
@@ -31,55 +31,55 @@ const STOP_LINGER: Duration = Duration::from_millis(200);
 /// A write that is applied locally and whose client is still waiting for the reply.
 pub(super) struct PendingWrite {
     request: RequestId,
-    accepted: Accepted,
+    receipt: WriteReceipt,
     /// The key of the affected object. `receipt.index` is the version that this write gave it.
     key: Key,
     /// How the write affects that key, if at all.
-    does: Option<Does>,
+    kind: Option<WriteKind>,
     /// The new current revision, if the write changes a service.
     revision: Option<RevisionId>,
     /// The sequence number of the write's last record.
     seq: u64,
     persist: PersistId,
-    began: Mono,
+    started_at: MonoTime,
     /// When a majority of the voters must have responded to the ping. `None` if no ping is
     /// outstanding.
-    silent_until: Option<Mono>,
+    ping_deadline: Option<MonoTime>,
     /// When the write became durable on this node. It is sent to the voters only after that.
-    kept: Option<Mono>,
+    durable_at: Option<MonoTime>,
     /// How long to wait for the voters after `durable_at`.
-    patience: Duration,
+    quorum_timeout: Duration,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Does {
-    Make,
-    Change,
+enum WriteKind {
+    Create,
+    Update,
     Remove,
 }
 
 impl PendingWrite {
     /// Returns when to stop waiting for the voters or the local disk. The timeout is shorter for a
     /// disk that has reported an error.
-    fn deadline(&self, disk_in_trouble: bool) -> Mono {
-        match self.kept {
-            Some(kept) => kept + self.patience,
-            None if disk_in_trouble => self.began + limits::WRITE_TIMEOUT,
-            None => self.began + limits::DISK_TIMEOUT,
+    fn deadline(&self, disk_failing: bool) -> MonoTime {
+        match self.durable_at {
+            Some(kept) => kept + self.quorum_timeout,
+            None if disk_failing => self.started_at + limits::WRITE_TIMEOUT,
+            None => self.started_at + limits::DISK_TIMEOUT,
         }
     }
 
     /// Returns the latest time of the next check. The write is also checked after every event.
-    pub(super) fn next_look(&self, disk_in_trouble: bool) -> Mono {
-        let next = self.deadline(disk_in_trouble);
-        self.silent_until.map_or(next, |until| until.min(next))
+    pub(super) fn next_check(&self, disk_failing: bool) -> MonoTime {
+        let next = self.deadline(disk_failing);
+        self.ping_deadline.map_or(next, |until| until.min(next))
     }
 }
 
 pub(super) type Changes = Vec<(Key, Option<Value>)>;
 
 /// The result of validating a request: the records to write and the contents of the reply.
-pub(super) struct Decision {
+pub(super) struct ValidatedWrite {
     /// The id of the affected object.
     object: String,
     /// The key whose version is returned to the client.
@@ -88,7 +88,7 @@ pub(super) struct Decision {
     warnings: Vec<String>,
 }
 
-impl Decision {
+impl ValidatedWrite {
     /// Adds further changes to the same write, and their warnings.
     pub(super) fn with(mut self, changes: Changes, warnings: Vec<String>) -> Self {
         self.changes.extend(changes);
@@ -104,15 +104,16 @@ impl Decision {
 impl Core {
     pub(super) fn handle_request(&mut self, id: RequestId, request: Request, now: Now) {
         if self.removed.contains(&self.me) {
-            let gone = "this node was removed from the cluster: start it with a fresh data directory and --join";
-            self.reply(id, Err(Refused::Unavailable(gone.to_owned())));
+            let message = "this node was removed from the cluster: start it with a fresh data directory and --join";
+            self.reply(id, Err(RequestError::Unavailable(message.to_owned())));
             return;
         }
         // Reject the request before writing. Otherwise it would take effect when the disk recovers,
         // although the client received an error.
-        if let Some(why) = self.outbox.trouble().filter(|_| !matches!(request, Request::Recover | Request::Stop)) {
-            let refused = format!("this node cannot write to its disk ({why}): fix the disk or use another node");
-            self.reply(id, Err(Refused::Unavailable(refused)));
+        if let Some(reason) = self.outbox.disk_error().filter(|_| !matches!(request, Request::Recover | Request::Stop))
+        {
+            let message = format!("this node cannot write to its disk ({reason}): fix the disk or use another node");
+            self.reply(id, Err(RequestError::Unavailable(message)));
             return;
         }
         let outcome = match request {
@@ -126,36 +127,38 @@ impl Core {
             Request::UpdateObject { kind, id, version, spec_json } => {
                 self.update_object(kind, id, version, spec_json, now)
             }
-            Request::RenewObject { kind, old, spec_json, data } => self.renew_object(kind, &old, spec_json, data, now),
+            Request::RotateObject { kind, old, spec_json, data } => {
+                self.rotate_object(kind, &old, spec_json, data, now)
+            }
             Request::RemoveObject { kind, id } => self.remove_object(kind, id),
             Request::UpdateNode { id, version, availability, labels } => {
                 self.update_node(id, version, availability, labels)
             }
             Request::RemoveNode { id, force } => self.remove_node(id, force),
             Request::RotateToken { secret } => self.rotate_token(secret),
-            Request::KeepHistory { tasks } => self.keep_history(tasks),
+            Request::SetTaskHistoryLimit { tasks } => self.set_task_history_limit(tasks),
             Request::Recover => self.recover(now),
             Request::Stop => self.stop(now),
         };
         match outcome {
-            Ok(decision) => self.accept(id, decision, now),
-            Err(refused) => self.reply(id, Err(refused)),
+            Ok(write) => self.accept(id, write, now),
+            Err(error) => self.reply(id, Err(error)),
         }
     }
 
-    fn accept(&mut self, request: RequestId, decision: Decision, now: Now) {
-        let Decision { object, key, changes, warnings } = decision;
+    fn accept(&mut self, request: RequestId, write: ValidatedWrite, now: Now) {
+        let ValidatedWrite { object, key, changes, warnings } = write;
         let sizes = changes.iter().filter_map(|(_, value)| value.as_ref()).map(|value| codec::encode(value).len());
         if let Some(bytes) = sizes.max().filter(|bytes| *bytes > limits::MAX_RECORD_BYTES) {
-            let most = limits::MAX_RECORD_BYTES;
-            let refused =
-                format!("the object is too large: it takes {bytes} bytes including labels, and the limit is {most}");
-            return self.reply(request, Err(Refused::Invalid(refused)));
+            let max = limits::MAX_RECORD_BYTES;
+            let message =
+                format!("the object is too large: it takes {bytes} bytes including labels, and the limit is {max}");
+            return self.reply(request, Err(RequestError::Invalid(message)));
         }
-        let does = changes.iter().find(|(changed, _)| *changed == key).map(|(_, value)| match value {
-            None => Does::Remove,
-            Some(_) if self.store.get(&key).is_some() => Does::Change,
-            Some(_) => Does::Make,
+        let kind = changes.iter().find(|(changed, _)| *changed == key).map(|(_, value)| match value {
+            None => WriteKind::Remove,
+            Some(_) if self.store.get(&key).is_some() => WriteKind::Update,
+            Some(_) => WriteKind::Create,
         });
         let revision = changes.iter().find_map(|(_, value)| match value {
             Some(Value::Service(service)) => Some(service.current),
@@ -168,21 +171,21 @@ impl Core {
             self.on_store(output, now);
         }
         let quorum = self.has_quorum();
-        let patience = if quorum { limits::WRITE_TIMEOUT } else { NO_QUORUM_WAIT };
+        let quorum_timeout = if quorum { limits::WRITE_TIMEOUT } else { NO_QUORUM_WAIT };
         let index = self.store.record(&key).map_or(Hlc(0), |r| r.stamp.hlc);
-        let silent_until = quorum.then(|| self.ask_voters_for_a_word(now)).flatten();
-        self.pending.push(PendingWrite {
+        let ping_deadline = quorum.then(|| self.ping_voters(now)).flatten();
+        self.pending_writes.push(PendingWrite {
             request,
-            accepted: Accepted { id: object, index, warnings },
+            receipt: WriteReceipt { id: object, index, warnings },
             key,
-            does,
+            kind,
             revision,
             seq: self.store.own_seq(),
             persist: self.outbox.last_persist(),
-            began: now.mono,
-            silent_until,
-            kept: None,
-            patience,
+            started_at: now.mono,
+            ping_deadline,
+            durable_at: None,
+            quorum_timeout,
         });
     }
 
@@ -191,54 +194,54 @@ impl Core {
     }
 
     /// Ends a write's wait early if a majority of the voters does not respond to the ping.
-    fn listen_for_a_word(&mut self, at: usize, now: Now) {
-        let asked = |write: &PendingWrite| Some((write.began, write.silent_until?));
-        let Some((began, until)) = self.pending.get(at).and_then(asked) else { return };
-        let have_spoken = self.voters_have_spoken(began, now);
-        let write = &mut self.pending[at];
-        if have_spoken {
-            write.silent_until = None;
-        } else if now.mono.since(until) > LATE {
-            write.silent_until = Some(now.mono + LEAST_SILENCE);
+    fn check_ping(&mut self, index: usize, now: Now) {
+        let ping_window = |write: &PendingWrite| Some((write.started_at, write.ping_deadline?));
+        let Some((started_at, until)) = self.pending_writes.get(index).and_then(ping_window) else { return };
+        let responded = self.check_ping_responses(started_at, now);
+        let write = &mut self.pending_writes[index];
+        if responded {
+            write.ping_deadline = None;
+        } else if now.mono.since(until) > MAX_TIMER_DELAY {
+            write.ping_deadline = Some(now.mono + MIN_PING_TIMEOUT);
         } else if now.mono >= until {
-            write.silent_until = None;
-            write.patience = Duration::ZERO;
+            write.ping_deadline = None;
+            write.quorum_timeout = Duration::ZERO;
         }
     }
 
     /// Replies to the writes that a majority has stored or that have timed out.
-    pub(super) fn check_pending(&mut self, now: Now) {
-        let mut at = 0;
-        while at < self.pending.len() {
-            self.listen_for_a_word(at, now);
-            let write = &mut self.pending[at];
+    pub(super) fn check_pending_writes(&mut self, now: Now) {
+        let mut index = 0;
+        while index < self.pending_writes.len() {
+            self.check_ping(index, now);
+            let write = &mut self.pending_writes[index];
             let durable = self.outbox.is_durable(write.persist);
             if durable {
-                write.kept.get_or_insert(now.mono);
+                write.durable_at.get_or_insert(now.mono);
             }
-            let waits = now.mono < write.deadline(self.outbox.trouble().is_some());
-            let write = &self.pending[at];
-            let holders = self.holders(write.seq, durable);
-            let electorate = self.lease.electorate();
-            let safe = durable && electorate.is_majority(&holders);
-            if !safe && waits {
-                at += 1;
+            let can_wait = now.mono < write.deadline(self.outbox.disk_error().is_some());
+            let write = &self.pending_writes[index];
+            let stored_on = self.voters_with_write(write.seq, durable);
+            let voter_set = self.lease.voter_set();
+            let committed = durable && voter_set.is_majority(&stored_on);
+            if !committed && can_wait {
+                index += 1;
                 continue;
             }
-            let mut write = self.pending.swap_remove(at);
-            let reply = if !safe && !durable {
-                let why = self.outbox.trouble().unwrap_or("timed out");
-                Err(Refused::Unavailable(format!(
-                    "change accepted but not saved: disk write failed ({why}); it will be applied when the disk is writable"
+            let mut write = self.pending_writes.swap_remove(index);
+            let reply = if !committed && !durable {
+                let reason = self.outbox.disk_error().unwrap_or("timed out");
+                Err(RequestError::Unavailable(format!(
+                    "change accepted but not saved: disk write failed ({reason}); it will be applied when the disk is writable"
                 )))
-            } else if let Some(refused) = self.overtaken(&write) {
-                Err(refused)
+            } else if let Some(error) = self.concurrent_write_error(&write) {
+                Err(error)
             } else {
-                write.accepted.warnings.extend((!safe).then(|| self.held_by(write.seq)));
+                write.receipt.warnings.extend((!committed).then(|| self.pending_warning(write.seq)));
                 if let Key::Service(service) = write.key {
-                    write.accepted.warnings.extend(self.contests_of(service).into_values());
+                    write.receipt.warnings.extend(self.port_conflicts_of(service).into_values());
                 }
-                Ok(write.accepted)
+                Ok(write.receipt)
             };
             self.reply(write.request, reply);
         }
@@ -247,60 +250,60 @@ impl Core {
     /// Returns an error if a concurrent write from another node has replaced this one before the
     /// reply. The later write wins completely. The losing client gets the error that it would have
     /// received if the other write had come first.
-    fn overtaken(&self, write: &PendingWrite) -> Option<Refused> {
-        let does = write.does?;
-        let now = self.store.record(&write.key)?;
-        if now.stamp.hlc == write.accepted.index || now.stamp.author == self.me {
+    fn concurrent_write_error(&self, write: &PendingWrite) -> Option<RequestError> {
+        let kind = write.kind?;
+        let latest = self.store.record(&write.key)?;
+        if latest.stamp.hlc == write.receipt.index || latest.stamp.author == self.me {
             return None;
         }
-        match &now.value {
-            None if does == Does::Remove => None,
+        match &latest.value {
+            None if kind == WriteKind::Remove => None,
             // The other write was based on this one, so there is no conflict.
             Some(Value::Service(service)) if service.previous.is_some() && service.previous == write.revision => None,
-            Some(Value::Service(service)) if does == Does::Make => Some(service_exists(&service.name)),
-            Some(Value::Object(object)) if does == Does::Make => Some(object_exists(object.kind, &object.name)),
-            _ => Some(Refused::OutOfSequence),
+            Some(Value::Service(service)) if kind == WriteKind::Create => Some(service_exists(&service.name)),
+            Some(Value::Object(object)) if kind == WriteKind::Create => Some(object_exists(object.kind, &object.name)),
+            _ => Some(RequestError::OutOfSequence),
         }
     }
 
     /// Returns true if `node` has stored this node's writes up to `seq`. A member that rejects this
     /// node as removed has stored the removal record. If this node wrote that record, it was its
     /// last write, so the rejection acts as an acknowledgement.
-    pub(super) fn is_held_by(&self, node: NodeId, seq: u64) -> bool {
-        let removal = || self.store.record(&Key::NodePolicy(self.me)).filter(|_| self.policy(self.me).removed);
-        let is_in_it = |removal: &Record| removal.stamp.author == self.me && removal.seq <= seq;
-        let heard_of_it = self.turned_away_by.contains(&node) && removal().is_some_and(is_in_it);
-        heard_of_it || self.store.peer_holds(node, self.me, seq)
+    pub(super) fn is_stored_on(&self, node: NodeId, seq: u64) -> bool {
+        let removal = || self.store.record(&Key::NodeSpec(self.me)).filter(|_| self.node_spec(self.me).removed);
+        let is_covered = |removal: &Record| removal.stamp.author == self.me && removal.seq <= seq;
+        let acked_by_rejection = self.rejected_by.contains(&node) && removal().is_some_and(is_covered);
+        acked_by_rejection || self.store.peer_has_writes(node, self.me, seq)
     }
 
     /// Returns the voters that have stored this node's writes up to `seq`, plus this node if the
     /// writes are durable here.
-    fn holders(&self, seq: u64, durable_here: bool) -> BTreeSet<NodeId> {
-        let voters = self.lease.electorate().voters.iter().copied();
-        let mut holders: BTreeSet<NodeId> = voters.filter(|v| *v != self.me && self.is_held_by(*v, seq)).collect();
+    fn voters_with_write(&self, seq: u64, durable_here: bool) -> BTreeSet<NodeId> {
+        let voters = self.lease.voter_set().voters.iter().copied();
+        let mut stored_on: BTreeSet<NodeId> = voters.filter(|v| *v != self.me && self.is_stored_on(*v, seq)).collect();
         if durable_here {
-            holders.insert(self.me);
+            stored_on.insert(self.me);
         }
-        holders
+        stored_on
     }
 
-    pub(super) fn held_by(&self, seq: u64) -> String {
+    pub(super) fn pending_warning(&self, seq: u64) -> String {
         let nodes = self.liveness().len();
-        let others = self.membership.members().filter(|m| self.is_held_by(m.node, seq)).count();
+        let others = self.membership.members().filter(|m| self.is_stored_on(m.node, seq)).count();
         format!("pending: held by {} of {nodes} nodes; spreads when they return", others + 1)
     }
 
     /// Returns the voters that have not yet acknowledged all pending writes.
-    pub(super) fn voters_owing(&self) -> impl Iterator<Item = NodeId> {
-        let seq = self.pending.iter().map(|p| p.seq).max();
-        let voters = self.lease.electorate().voters.iter().copied();
-        voters.filter(move |v| *v != self.me && seq.is_some_and(|seq| !self.store.peer_holds(*v, self.me, seq)))
+    pub(super) fn awaited_voters(&self) -> impl Iterator<Item = NodeId> {
+        let seq = self.pending_writes.iter().map(|p| p.seq).max();
+        let voters = self.lease.voter_set().voters.iter().copied();
+        voters.filter(move |v| *v != self.me && seq.is_some_and(|seq| !self.store.peer_has_writes(*v, self.me, seq)))
     }
 
     /// Starts anti-entropy with a node that is alive again, if a pending write waits for it.
     pub(super) fn resend_unacknowledged(&mut self, node: NodeId, _now: Now) {
-        if self.voters_owing().any(|v| v == node) {
-            self.store.compare(node);
+        if self.awaited_voters().any(|v| v == node) {
+            self.store.start_anti_entropy(node);
         }
     }
 
@@ -309,15 +312,20 @@ impl Core {
             let live = || self.membership.member(*node).is_some_and(|member| member.liveness <= Liveness::Suspect);
             *node == self.me || (!self.removed.contains(node) && live())
         };
-        let electorate = self.lease.electorate();
-        electorate.is_majority(electorate.voters.iter().filter(|voter| is_up(voter)))
+        let voter_set = self.lease.voter_set();
+        voter_set.is_majority(voter_set.voters.iter().filter(|voter| is_up(voter)))
     }
 
     // Services.
 
-    fn create_service(&mut self, spec_json: String, auth: Option<String>, now: Now) -> Result<Decision, Refused> {
+    fn create_service(
+        &mut self,
+        spec_json: String,
+        auth: Option<String>,
+        now: Now,
+    ) -> Result<ValidatedWrite, RequestError> {
         let (spec, warnings) = parse(&spec_json)?;
-        let id = ServiceId::of_name(self.cluster, &spec.name);
+        let id = ServiceId::from_name(self.cluster, &spec.name);
         if self.store.service(id).is_some() {
             return Err(service_exists(&spec.name));
         }
@@ -327,7 +335,7 @@ impl Core {
         // revisions. Those are recognized by their timestamps, so the new service must be newer
         // than all of them.
         let last = self.store.revisions(id).map(|r| r.id.hlc.wall()).max();
-        let created = last.map_or(now.wall, |last| now.wall.max(Wall(last.0 + 1)));
+        let created = last.map_or(now.wall, |last| now.wall.max(WallTime(last.0 + 1)));
         let revision = self.new_revision(id, Now { wall: created, ..now });
         let service = Service {
             id,
@@ -340,7 +348,10 @@ impl Core {
             ports,
         };
         let record = Revision { service: id, id: revision, spec_json, registry_auth: auth, created: now.wall };
-        Ok(Decision { warnings, ..Decision::new(id, Key::Service(id), revision_and_service(record, service)) })
+        Ok(ValidatedWrite {
+            warnings,
+            ..ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service))
+        })
     }
 
     fn update_service(
@@ -350,7 +361,7 @@ impl Core {
         spec_json: String,
         auth: Option<String>,
         now: Now,
-    ) -> Result<Decision, Refused> {
+    ) -> Result<ValidatedWrite, RequestError> {
         self.change_service(id, version, spec_json, auth, None, now)
     }
 
@@ -361,13 +372,13 @@ impl Core {
         version: Option<Hlc>,
         spec_json: String,
         auth: Option<String>,
-        made: Option<ObjectId>,
+        created: Option<ObjectId>,
         now: Now,
-    ) -> Result<Decision, Refused> {
-        let mut service = self.service_at(id, version)?;
+    ) -> Result<ValidatedWrite, RequestError> {
+        let mut service = self.find_service(id, version)?;
         let (spec, mut warnings) = parse(&spec_json)?;
         if spec.name != service.name {
-            return Err(Refused::Invalid(format!(
+            return Err(RequestError::Invalid(format!(
                 "Name: renaming services is not supported ({} -> {})",
                 service.name, spec.name
             )));
@@ -376,25 +387,28 @@ impl Core {
         if let Some(current) = self.spec(id, effective)
             && std::mem::discriminant(&current.mode) != std::mem::discriminant(&spec.mode)
         {
-            return Err(Refused::Invalid("Mode: service mode change is not allowed".to_owned()));
+            return Err(RequestError::Invalid("Mode: service mode change is not allowed".to_owned()));
         }
-        self.check_references(&spec, made)?;
+        self.check_references(&spec, created)?;
         service.ports = self.assign_ports(id, &spec.ports, &service.ports)?;
         service.updated = now.wall;
         let old = self.store.revision(id, effective);
         // Do not repeat warnings that were already reported for the previous spec.
-        let told = old.and_then(|r| spec::parse_with_warnings(&r.spec_json).ok()).map(|(_, warnings)| warnings);
-        warnings.retain(|warning| !told.iter().flatten().any(|old_warning| old_warning == warning));
+        let old_warnings = old.and_then(|r| spec::parse_with_warnings(&r.spec_json).ok()).map(|(_, warnings)| warnings);
+        warnings.retain(|warning| !old_warnings.iter().flatten().any(|old_warning| old_warning == warning));
         let auth = auth.or_else(|| old.and_then(|r| r.registry_auth.clone()));
         let rollout = self.store.rollout(id).filter(|r| r.to == service.current);
         let paused = rollout.is_some_and(|r| r.state.is_paused() || r.state.is_rollback());
         // A paused update never completed, so the rollback target is the revision that ran before
         // it.
-        let served = rollout.filter(|r| r.state == RolloutState::Paused).and_then(|r| r.from);
-        let served = served.filter(|from| self.store.revision(id, *from).is_some());
+        let last_working = rollout.filter(|r| r.state == RolloutState::Paused).and_then(|r| r.from);
+        let last_working = last_working.filter(|from| self.store.revision(id, *from).is_some());
         // Unlike in Swarm, an update that changes nothing keeps the rollback target.
         if !paused && old.is_some_and(|r| r.spec_json == spec_json && r.registry_auth == auth) {
-            return Ok(Decision { warnings, ..Decision::new(id, Key::Service(id), self.kept_revision(service)) });
+            return Ok(ValidatedWrite {
+                warnings,
+                ..ValidatedWrite::new(id, Key::Service(id), self.rewrite_with_revision(service))
+            });
         }
         // New credentials alone create no revision, because they affect only future pulls. Compare
         // parsed specs, because the docker CLI re-encodes the JSON that it read.
@@ -403,30 +417,33 @@ impl Core {
             && self.spec(id, effective).as_deref() == Some(&spec)
         {
             let record = Revision { registry_auth: auth, ..old };
-            return Ok(Decision {
+            return Ok(ValidatedWrite {
                 warnings,
-                ..Decision::new(id, Key::Service(id), revision_and_service(record, service))
+                ..ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service))
             });
         }
         // Retrying a paused update with the same spec also keeps the rollback target, so a rollback
         // skips both attempts.
-        let again = self.spec(id, effective).as_deref() == Some(&spec);
+        let is_retry = self.spec(id, effective).as_deref() == Some(&spec);
         let revision = self.new_revision(id, now);
-        service.previous = served.or(service.previous.filter(|_| again)).or(Some(effective));
+        service.previous = last_working.or(service.previous.filter(|_| is_retry)).or(Some(effective));
         service.current = revision;
         service.rolled_back = false;
         let record = Revision { service: id, id: revision, spec_json, registry_auth: auth, created: now.wall };
-        Ok(Decision { warnings, ..Decision::new(id, Key::Service(id), revision_and_service(record, service)) })
+        Ok(ValidatedWrite {
+            warnings,
+            ..ValidatedWrite::new(id, Key::Service(id), revision_and_service(record, service))
+        })
     }
 
     /// Updates every service that uses one of the `old` objects to use `object`, which is created
     /// in the same write.
-    pub(super) fn move_services(
+    pub(super) fn switch_services_to_object(
         &mut self,
         old: &BTreeSet<ObjectId>,
         object: &Object,
         now: Now,
-    ) -> Result<(Changes, Vec<String>), Refused> {
+    ) -> Result<(Changes, Vec<String>), RequestError> {
         let (mut changes, mut warnings) = (Vec::new(), Vec::new());
         let services: Vec<Service> = self.store.services().cloned().collect();
         for service in services {
@@ -442,10 +459,11 @@ impl Core {
                 warnings.push(format!("job {job} was not changed: update it to run it again with {name}"));
                 continue;
             }
-            let spec_json = spec::with_files_of(&revision.spec_json, object.kind, old, (object.id, &object.name));
-            let decision = self.change_service(service.id, None, spec_json, None, Some(object.id), now)?;
-            changes.extend(decision.changes);
-            warnings.extend(decision.warnings);
+            let spec_json =
+                spec::with_replaced_file_refs(&revision.spec_json, object.kind, old, (object.id, &object.name));
+            let write = self.change_service(service.id, None, spec_json, None, Some(object.id), now)?;
+            changes.extend(write.changes);
+            warnings.extend(write.warnings);
         }
         warnings.sort();
         warnings.dedup();
@@ -458,16 +476,18 @@ impl Core {
         version: Option<Hlc>,
         to: Option<RevisionId>,
         now: Now,
-    ) -> Result<Decision, Refused> {
-        let mut service = self.service_at(id, version)?;
+    ) -> Result<ValidatedWrite, RequestError> {
+        let mut service = self.find_service(id, version)?;
         let effective = self.effective_revision(&service);
         let target = match to {
             Some(to) => to,
-            None => service.previous.filter(|p| *p != effective).ok_or_else(|| no_previous(&service.name))?,
+            None => service.previous.filter(|p| *p != effective).ok_or_else(|| no_previous_spec(&service.name))?,
         };
         // The spec may still be cached although its record was deleted.
-        let kept = self.store.revision(id, target).is_some() && !service.is_of_earlier(target);
-        let Some(spec) = self.spec(id, target).filter(|_| kept) else { return Err(no_previous(&service.name)) };
+        let is_available = self.store.revision(id, target).is_some() && !service.is_revision_of_predecessor(target);
+        let Some(spec) = self.spec(id, target).filter(|_| is_available) else {
+            return Err(no_previous_spec(&service.name));
+        };
         self.check_references(&spec, None)?;
         service.ports = self.assign_ports(id, &spec.ports, &service.ports)?;
         service.previous = Some(effective);
@@ -476,34 +496,35 @@ impl Core {
         // Two cases need a new revision. For a job, each revision is one run. And after an
         // automatic rollback the failed revision is still `current`, so returning to it starts a
         // rollout, with its own failure count, only under a new id.
-        let is_anew = spec.mode.is_job() || target == service.current && target != effective;
-        if let Some(old) = self.store.revision(id, target).filter(|_| is_anew).cloned() {
+        let needs_new_revision = spec.mode.is_job() || target == service.current && target != effective;
+        if let Some(old) = self.store.revision(id, target).filter(|_| needs_new_revision).cloned() {
             let revision = Revision { id: self.new_revision(id, now), created: now.wall, ..old };
             service.current = revision.id;
-            return Ok(Decision::new(id, Key::Service(id), revision_and_service(revision, service)));
+            return Ok(ValidatedWrite::new(id, Key::Service(id), revision_and_service(revision, service)));
         }
         service.current = target;
-        Ok(Decision::new(id, Key::Service(id), self.kept_revision(service)))
+        Ok(ValidatedWrite::new(id, Key::Service(id), self.rewrite_with_revision(service)))
     }
 
     /// Returns a write of the service together with its existing revision. If this write overrides
     /// a concurrent removal of the service, the revision must survive too.
-    fn kept_revision(&self, service: Service) -> Changes {
+    fn rewrite_with_revision(&self, service: Service) -> Changes {
         match self.store.revision(service.id, service.current).cloned() {
             Some(record) => revision_and_service(record, service),
             None => vec![(Key::Service(service.id), Some(Value::Service(service)))],
         }
     }
 
-    fn remove_service(&mut self, id: ServiceId) -> Result<Decision, Refused> {
-        self.service_at(id, None)?;
-        Ok(Decision::new(id, Key::Service(id), vec![(Key::Service(id), None)]))
+    fn remove_service(&mut self, id: ServiceId) -> Result<ValidatedWrite, RequestError> {
+        self.find_service(id, None)?;
+        Ok(ValidatedWrite::new(id, Key::Service(id), vec![(Key::Service(id), None)]))
     }
 
-    fn service_at(&self, id: ServiceId, version: Option<Hlc>) -> Result<Service, Refused> {
-        let service = self.store.service(id).ok_or_else(|| Refused::NotFound(format!("service {id} not found")))?;
+    fn find_service(&self, id: ServiceId, version: Option<Hlc>) -> Result<Service, RequestError> {
+        let service =
+            self.store.service(id).ok_or_else(|| RequestError::NotFound(format!("service {id} not found")))?;
         if version.is_some() && version != self.store.index(&Key::Service(id)) {
-            return Err(Refused::OutOfSequence);
+            return Err(RequestError::OutOfSequence);
         }
         Ok(service.clone())
     }
@@ -520,13 +541,13 @@ impl Core {
 
     fn new_revision(&mut self, service: ServiceId, now: Now) -> RevisionId {
         // A new service does not continue the numbering of a removed service of the same name.
-        let own = |r: &&Revision| self.store.service(service).is_some_and(|s| !s.is_of_earlier(r.id));
-        let kept: Vec<u16> = self.store.revisions(service).filter(own).map(|r| r.id.number()).collect();
-        let mut number = kept.last().copied().unwrap_or_default().wrapping_add(1);
-        while number == 0 || kept.contains(&number) {
+        let is_own = |r: &&Revision| self.store.service(service).is_some_and(|s| !s.is_revision_of_predecessor(r.id));
+        let used_numbers: Vec<u16> = self.store.revisions(service).filter(is_own).map(|r| r.id.number()).collect();
+        let mut number = used_numbers.last().copied().unwrap_or_default().wrapping_add(1);
+        while number == 0 || used_numbers.contains(&number) {
             number = number.wrapping_add(1);
         }
-        RevisionId { hlc: self.store.tick_to(number, now), author: self.me }
+        RevisionId { hlc: self.store.next_timestamp_with_counter(number, now), author: self.me }
     }
 
     /// Assigns a number to each ingress port published as 0, reusing its previous number if
@@ -534,39 +555,41 @@ impl Core {
     fn assign_ports(
         &self,
         id: ServiceId,
-        wanted: &[PublishedPort],
-        had: &[PublishedPort],
-    ) -> Result<Vec<PublishedPort>, Refused> {
+        requested: &[PublishedPort],
+        previous: &[PublishedPort],
+    ) -> Result<Vec<PublishedPort>, RequestError> {
         let others = || self.store.services().filter(|s| s.id != id);
-        let mut ports = wanted.to_vec();
-        let agents = |port: &&PublishedPort| {
-            let of_agent = |node: &NodeId| self.address(*node).is_some_and(|at| at.port() == port.published);
-            port.protocol == spec::Protocol::Udp && self.liveness().keys().any(of_agent)
+        let mut ports = requested.to_vec();
+        let is_agent_port = |port: &&PublishedPort| {
+            let listens_on_port = |node: &NodeId| self.address(*node).is_some_and(|addr| addr.port() == port.published);
+            port.protocol == spec::Protocol::Udp && self.liveness().keys().any(listens_on_port)
         };
-        if let Some(port) = ports.iter().find(agents) {
-            return Err(Refused::Invalid(format!(
+        if let Some(port) = ports.iter().find(is_agent_port) {
+            return Err(RequestError::Invalid(format!(
                 "EndpointSpec.Ports: port {}/udp can't be published: the agents use it for cluster traffic",
                 port.published
             )));
         }
         // Skip ports that the service already has. If another node assigned the same port
         // concurrently, the service must remain updatable.
-        let kept = |port: &&PublishedPort| {
-            had.iter().any(|had| (had.protocol, had.published, had.mode) == (port.protocol, port.published, port.mode))
+        let already_published = |port: &&PublishedPort| {
+            previous.iter().any(|previous| {
+                (previous.protocol, previous.published, previous.mode) == (port.protocol, port.published, port.mode)
+            })
         };
-        for port in ports.iter().filter(|p| p.published != 0 && !kept(p)) {
+        for port in ports.iter().filter(|p| p.published != 0 && !already_published(p)) {
             let same = |p: &&PublishedPort| (p.protocol, p.published) == (port.protocol, port.published);
             // Two services may both use a port in host mode. The scheduler keeps them on different
             // nodes.
-            let meets = |p: &&PublishedPort| p.mode == PublishMode::Ingress || port.mode == PublishMode::Ingress;
-            let of = |s: &Service| s.ports.iter().filter(same).find(meets).map(|p| p.mode);
-            if let Some((other, mode)) = others().find_map(|s| Some((s, of(s)?))) {
-                let how = match mode {
+            let conflicts = |p: &&PublishedPort| p.mode == PublishMode::Ingress || port.mode == PublishMode::Ingress;
+            let conflicting_mode = |s: &Service| s.ports.iter().filter(same).find(conflicts).map(|p| p.mode);
+            if let Some((other, mode)) = others().find_map(|s| Some((s, conflicting_mode(s)?))) {
+                let description = match mode {
                     PublishMode::Ingress => "an ingress port",
                     PublishMode::Host => "a host-published port",
                 };
-                return Err(Refused::Invalid(format!(
-                    "EndpointSpec.Ports: port '{}' is already in use by service '{}' ({}) as {how}",
+                return Err(RequestError::Invalid(format!(
+                    "EndpointSpec.Ports: port '{}' is already in use by service '{}' ({}) as {description}",
                     port.published, other.name, other.id
                 )));
             }
@@ -578,10 +601,11 @@ impl Core {
         for port in ports.iter_mut().filter(|p| p.mode == PublishMode::Ingress && p.published == 0) {
             let same =
                 |p: &&PublishedPort| p.mode == port.mode && p.protocol == port.protocol && p.target == port.target;
-            let before = had.iter().find(same).map(|p| p.published);
+            let before = previous.iter().find(same).map(|p| p.published);
             let free = |n: &u16| !taken.contains(&(port.protocol, *n)) && !chosen.contains(&(port.protocol, *n));
             let number = before.into_iter().chain(DYNAMIC_PORTS).find(free);
-            port.published = number.ok_or_else(|| Refused::Conflict("no free port left in 30000-32767".to_owned()))?;
+            port.published =
+                number.ok_or_else(|| RequestError::Conflict("no free port left in 30000-32767".to_owned()))?;
             chosen.insert((port.protocol, port.published));
         }
         Ok(ports)
@@ -595,40 +619,40 @@ impl Core {
         version: Option<Hlc>,
         availability: Option<Availability>,
         labels: Option<BTreeMap<String, String>>,
-    ) -> Result<Decision, Refused> {
-        self.known_node(id)?;
-        let key = Key::NodePolicy(id);
+    ) -> Result<ValidatedWrite, RequestError> {
+        self.check_node_exists(id)?;
+        let key = Key::NodeSpec(id);
         if version.is_some() && version != Some(self.store.index(&key).unwrap_or_default()) {
-            return Err(Refused::OutOfSequence);
+            return Err(RequestError::OutOfSequence);
         }
-        let old = self.policy(id);
-        let policy = NodePolicy {
+        let old = self.node_spec(id);
+        let node_spec = NodeSpec {
             availability: availability.unwrap_or(old.availability),
             labels: labels.unwrap_or_else(|| old.labels.clone()),
             ..old
         };
-        Ok(Decision::new(id, key.clone(), vec![(key, Some(Value::NodePolicy(policy)))]))
+        Ok(ValidatedWrite::new(id, key.clone(), vec![(key, Some(Value::NodeSpec(node_spec)))]))
     }
 
-    fn remove_node(&mut self, id: NodeId, force: bool) -> Result<Decision, Refused> {
-        self.known_node(id)?;
+    fn remove_node(&mut self, id: NodeId, force: bool) -> Result<ValidatedWrite, RequestError> {
+        self.check_node_exists(id)?;
         let down = id != self.me && self.membership.member(id).is_none_or(|m| m.liveness == Liveness::Down);
         if !down && !force {
             let name = self.hostname(id);
-            return Err(Refused::Invalid(format!(
+            return Err(RequestError::Invalid(format!(
                 "node {name} is not down and can't be removed: run `peer leave` on it, stop its agent first, or use --force"
             )));
         }
-        self.may_spare_voter(id)?;
-        let policy = NodePolicy { removed: true, ..self.policy(id) };
-        let key = Key::NodePolicy(id);
-        Ok(Decision::new(id, key.clone(), vec![(key, Some(Value::NodePolicy(policy)))]))
+        self.check_voter_removal(id)?;
+        let node_spec = NodeSpec { removed: true, ..self.node_spec(id) };
+        let key = Key::NodeSpec(id);
+        Ok(ValidatedWrite::new(id, key.clone(), vec![(key, Some(Value::NodeSpec(node_spec)))]))
     }
 
     /// Returns a node's hostname, or its id if the hostname is unknown.
     pub(super) fn hostname(&self, id: NodeId) -> String {
-        match self.store.get(&Key::NodeFact(id)) {
-            Some(Value::NodeFact(fact)) if !fact.hostname.is_empty() => fact.hostname.clone(),
+        match self.store.get(&Key::NodeDescription(id)) {
+            Some(Value::NodeDescription(fact)) if !fact.hostname.is_empty() => fact.hostname.clone(),
             _ => id.to_string(),
         }
     }
@@ -642,52 +666,56 @@ impl Core {
     ///
     /// With two voters, neither can be removed: the leader is about to drop one of them and could
     /// stall at that moment. A sole voter can be removed, because another node inherits its vote.
-    pub(super) fn may_spare_voter(&self, id: NodeId) -> Result<(), Refused> {
-        let electorate = self.lease.electorate();
-        let voters = electorate.voters.len();
-        if voters < 2 || !electorate.voters.contains(&id) {
+    pub(super) fn check_voter_removal(&self, id: NodeId) -> Result<(), RequestError> {
+        let voter_set = self.lease.voter_set();
+        let voters = voter_set.voters.len();
+        if voters < 2 || !voter_set.voters.contains(&id) {
             return Ok(());
         }
-        let lives = |n: &NodeId| self.liveness().get(n).is_some_and(|l| *l <= Liveness::Suspect);
-        let left: Vec<NodeId> = electorate.voters.iter().copied().filter(|n| *n != id && lives(n)).collect();
-        if electorate.is_majority(&left) {
+        let is_live = |n: &NodeId| self.liveness().get(n).is_some_and(|l| *l <= Liveness::Suspect);
+        let remaining: Vec<NodeId> = voter_set.voters.iter().copied().filter(|n| *n != id && is_live(n)).collect();
+        if voter_set.is_majority(&remaining) {
             return Ok(());
         }
-        Err(Refused::Unavailable(format!(
+        Err(RequestError::Unavailable(format!(
             "removing this node would leave only {} of {voters} voters alive, which is not a majority: restart the voters that are down, or wait until the cluster has replaced them; if they are permanently lost, run `peer cluster recover` first",
-            left.len()
+            remaining.len()
         )))
     }
 
-    fn known_node(&self, id: NodeId) -> Result<(), Refused> {
+    fn check_node_exists(&self, id: NodeId) -> Result<(), RequestError> {
         let known = self.store.nodes().contains(&id) && !self.removed.contains(&id);
-        if known { Ok(()) } else { Err(Refused::NotFound(format!("node {id} not found"))) }
+        if known { Ok(()) } else { Err(RequestError::NotFound(format!("node {id} not found"))) }
     }
 
-    fn rotate_token(&mut self, secret: String) -> Result<Decision, Refused> {
+    fn rotate_token(&mut self, secret: String) -> Result<ValidatedWrite, RequestError> {
         let Some(Value::Cluster(settings)) = self.store.get(&Key::Cluster) else {
-            return Err(Refused::Unavailable(
+            return Err(RequestError::Unavailable(
                 "the cluster's settings have not reached this node yet: try again".to_owned(),
             ));
         };
         let settings = ClusterSettings { join_secret: secret, ..settings.clone() };
-        Ok(Decision::new(self.cluster, Key::Cluster, vec![(Key::Cluster, Some(Value::Cluster(settings)))]))
+        Ok(ValidatedWrite::new(self.cluster, Key::Cluster, vec![(Key::Cluster, Some(Value::Cluster(settings)))]))
     }
 
-    fn keep_history(&self, tasks: usize) -> Result<Decision, Refused> {
-        let kept = u32::try_from(tasks).ok().filter(|_| tasks <= limits::MAX_TASK_HISTORY);
-        let Some(kept) = kept else {
+    fn set_task_history_limit(&self, tasks: usize) -> Result<ValidatedWrite, RequestError> {
+        let limit = u32::try_from(tasks).ok().filter(|_| tasks <= limits::MAX_TASK_HISTORY);
+        let Some(limit) = limit else {
             // Docker's limit includes the running task.
-            let most = limits::MAX_TASK_HISTORY + 1;
-            return Err(Refused::Invalid(format!("the task history limit cannot exceed {most} tasks per replica")));
+            let max = limits::MAX_TASK_HISTORY + 1;
+            return Err(RequestError::Invalid(format!("the task history limit cannot exceed {max} tasks per replica")));
         };
-        Ok(Decision::new(self.cluster, Key::History, vec![(Key::History, Some(Value::History(kept)))]))
+        Ok(ValidatedWrite::new(
+            self.cluster,
+            Key::TaskHistoryLimit,
+            vec![(Key::TaskHistoryLimit, Some(Value::TaskHistoryLimit(limit)))],
+        ))
     }
 
-    fn recover(&mut self, now: Now) -> Result<Decision, Refused> {
+    fn recover(&mut self, now: Now) -> Result<ValidatedWrite, RequestError> {
         if self.has_quorum() {
             let text = "a majority of the voters is alive: there is nothing to recover";
-            return Err(Refused::Invalid(text.to_owned()));
+            return Err(RequestError::Invalid(text.to_owned()));
         }
         let live: Vec<NodeId> =
             self.liveness().into_iter().filter(|(_, l)| *l <= Liveness::Suspect).map(|(node, _)| node).collect();
@@ -699,20 +727,21 @@ impl Core {
         };
         let others = live.into_iter().filter(|n| *n != self.me).take(size - 1);
         let voters: BTreeSet<NodeId> = others.chain([self.me]).collect();
-        self.lease.recover(voters, now.mono);
-        Ok(Decision::new(self.cluster, Key::Electorate, Vec::new()))
+        self.lease.force_recover(voters, now.mono);
+        Ok(ValidatedWrite::new(self.cluster, Key::VoterSet, Vec::new()))
     }
 
-    fn stop(&mut self, now: Now) -> Result<Decision, Refused> {
+    fn stop(&mut self, now: Now) -> Result<ValidatedWrite, RequestError> {
         self.lease.release(now.mono);
         self.membership.leave(false, now.mono);
-        self.stopping.get_or_insert(now.mono + STOP_LINGER);
-        Ok(Decision::new(self.me, Key::NodeFact(self.me), Vec::new()))
+        self.stop_deadline.get_or_insert(now.mono + STOP_LINGER);
+        Ok(ValidatedWrite::new(self.me, Key::NodeDescription(self.me), Vec::new()))
     }
 }
 
-fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<String>), Refused> {
-    let (spec, warnings) = spec::parse_with_warnings(spec_json).map_err(|error| Refused::Invalid(error.to_string()))?;
+fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<String>), RequestError> {
+    let (spec, warnings) =
+        spec::parse_with_warnings(spec_json).map_err(|error| RequestError::Invalid(error.to_string()))?;
     check_ports(&spec)?;
     check_image(&spec.task.container.image)?;
     Ok((spec, warnings))
@@ -720,13 +749,13 @@ fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<String>), Refused> {
 
 /// Rejects an image whose repository name contains uppercase letters. No engine can pull it, and
 /// the error would otherwise appear only when a task starts.
-pub(super) fn check_image(image: &str) -> Result<(), Refused> {
+pub(super) fn check_image(image: &str) -> Result<(), RequestError> {
     let name = image.split('@').next().unwrap_or_default();
     let is_host = |host: &str| host == "localhost" || host.contains(['.', ':']);
     let path = name.split_once('/').filter(|(host, _)| is_host(host)).map_or(name, |(_, path)| path);
     let repository = path.rsplit_once(':').map_or(path, |(repository, _)| repository);
     if repository.chars().any(char::is_uppercase) {
-        return Err(Refused::Invalid(format!(
+        return Err(RequestError::Invalid(format!(
             "TaskTemplate.ContainerSpec.Image: invalid reference format: repository name ({repository}) must be lowercase"
         )));
     }
@@ -735,29 +764,29 @@ pub(super) fn check_image(image: &str) -> Result<(), Refused> {
 
 /// Rejects ports that the data plane cannot serve. The spec parser does not check this, because
 /// existing records with such ports must still load.
-fn check_ports(spec: &ServiceSpec) -> Result<(), Refused> {
-    let (first, last) = (limits::DELIVERY_PORTS.start(), limits::DELIVERY_PORTS.end());
-    if let Some(port) = spec.ports.iter().find(|p| limits::DELIVERY_PORTS.contains(&p.published)) {
-        return Err(Refused::Invalid(format!(
+fn check_ports(spec: &ServiceSpec) -> Result<(), RequestError> {
+    let (first, last) = (limits::NODE_PORT_RANGE.start(), limits::NODE_PORT_RANGE.end());
+    if let Some(port) = spec.ports.iter().find(|p| limits::NODE_PORT_RANGE.contains(&p.published)) {
+        return Err(RequestError::Invalid(format!(
             "EndpointSpec.Ports: port {} can't be published: {first}-{last} is reserved for traffic between nodes",
             port.published
         )));
     }
-    let unserved = |p: &&PublishedPort| p.mode == PublishMode::Ingress && p.protocol == spec::Protocol::Sctp;
-    let Some(port) = spec.ports.iter().find(unserved) else { return Ok(()) };
+    let is_unsupported = |p: &&PublishedPort| p.mode == PublishMode::Ingress && p.protocol == spec::Protocol::Sctp;
+    let Some(port) = spec.ports.iter().find(is_unsupported) else { return Ok(()) };
     let protocol = port.protocol.as_str();
-    Err(Refused::Invalid(format!(
+    Err(RequestError::Invalid(format!(
         "EndpointSpec.Ports: {protocol} ports in ingress mode are not supported yet ({}/{protocol}): publish it with mode=host",
         port.target
     )))
 }
 
-fn service_exists(name: &str) -> Refused {
-    Refused::Conflict(format!("name conflicts with an existing object: service {name} already exists"))
+fn service_exists(name: &str) -> RequestError {
+    RequestError::Conflict(format!("name conflicts with an existing object: service {name} already exists"))
 }
 
-fn no_previous(name: &str) -> Refused {
-    Refused::Invalid(format!("service {name} does not have a previous spec"))
+fn no_previous_spec(name: &str) -> RequestError {
+    RequestError::Invalid(format!("service {name} does not have a previous spec"))
 }
 
 fn revision_and_service(revision: Revision, service: Service) -> Changes {

@@ -5,7 +5,7 @@ use super::node_ports::Target;
 use super::*;
 use peer_model::ids::ServiceId;
 use peer_model::spec::{PortOptions, PublishedPort};
-use peer_routing::{Contested, Endpoint, Published, Router};
+use peer_routing::{Endpoint, PortConflicts, Router, ServicePorts};
 use std::net::IpAddr;
 
 /// The current route table, its inputs, and the data plane's progress in applying it.
@@ -26,9 +26,9 @@ pub(super) struct Routes {
     /// The last observed addresses of the local containers.
     addresses: BTreeMap<TaskId, IpAddr>,
     /// True if `addresses` has changed since the table was computed.
-    ended: bool,
+    addresses_changed: bool,
     /// The port conflicts that have already been logged.
-    contested: Contested,
+    port_conflicts: PortConflicts,
 }
 
 impl Routes {
@@ -44,19 +44,19 @@ impl Routes {
             dirty: BTreeSet::new(),
             members_dirty: true,
             addresses: BTreeMap::new(),
-            ended: false,
-            contested: BTreeMap::new(),
+            addresses_changed: false,
+            port_conflicts: BTreeMap::new(),
         }
     }
 
     /// Records that a task's record or status was changed or deleted.
     pub fn task_changed(&mut self, id: TaskId, store: &Store) {
         let task = store.task(id);
-        let was = match task {
+        let old_service = match task {
             Some(task) => self.service_of.insert(id, task.service),
             None => self.service_of.remove(&id),
         };
-        self.dirty.extend(was.filter(|service| self.tasks.remove(&(*service, id))));
+        self.dirty.extend(old_service.filter(|service| self.tasks.remove(&(*service, id))));
         let Some(task) = task else { return };
         if task.node == Some(self.me) || peer_routing::is_routable(task, store.status_of(task), Liveness::Alive) {
             self.tasks.insert((task.service, id));
@@ -93,7 +93,7 @@ impl Routes {
 
     /// Marks the member list for recomputation. Needed periodically, because membership reports no
     /// change when it learns of a member that is already down.
-    pub fn look_at_members(&mut self) {
+    pub fn mark_members_dirty(&mut self) {
         self.members_dirty = true;
     }
 }
@@ -103,19 +103,19 @@ impl Core {
     /// published a table or queued a task status.
     pub(super) fn publish_routes(&mut self) -> bool {
         // The data plane needs the member list only if a port is published.
-        let asks_for_members = |routes: &Routes| routes.members_dirty && !routes.router.table().ports.is_empty();
-        if self.routes.dirty.is_empty() && !asks_for_members(&self.routes) && !self.routes.ended {
+        let needs_members = |routes: &Routes| routes.members_dirty && !routes.router.table().ports.is_empty();
+        if self.routes.dirty.is_empty() && !needs_members(&self.routes) && !self.routes.addresses_changed {
             return false;
         }
-        let (mut changed, mut retold) = (false, false);
+        let (mut changed, mut status_queued) = (false, false);
         for service in std::mem::take(&mut self.routes.dirty) {
             let targets = self.targets(service);
             let tasks = self.routes.tasks_of(service);
             for task in &tasks {
                 if self.routes.addresses.contains_key(task) {
-                    targets.iter().for_each(|target| self.deliveries.give(*task, *target));
+                    targets.iter().for_each(|target| self.node_ports.allocate(*task, *target));
                 }
-                retold |= self.retell(*task, &targets);
+                status_queued |= self.refresh_node_ports(*task, &targets);
             }
             let endpoints: Vec<Endpoint> = if targets.is_empty() {
                 Vec::new()
@@ -124,13 +124,13 @@ impl Core {
             };
             let options = self.port_options(service);
             let published =
-                self.store.service(service).map(|s| Published { created: s.created, ports: &s.ports, options });
+                self.store.service(service).map(|s| ServicePorts { created: s.created, ports: &s.ports, options });
             changed |= self.routes.router.update(service, &published.unwrap_or_default(), endpoints.into_iter());
         }
-        self.routes.ended = false;
-        changed |= self.routes.router.forget_ended(&self.routes.addresses);
-        self.tell_contested();
-        if asks_for_members(&self.routes) {
+        self.routes.addresses_changed = false;
+        changed |= self.routes.router.prune_draining_targets(&self.routes.addresses);
+        self.log_port_conflicts();
+        if needs_members(&self.routes) {
             self.routes.members_dirty = false;
             let members = self.members_by_address();
             changed |= self.routes.router.set_members(members);
@@ -140,30 +140,34 @@ impl Core {
             let effect = Effect::Publish { version: self.routes.version, table: self.routes.router.table().clone() };
             self.outbox.push_now(effect);
         }
-        changed || retold
+        changed || status_queued
     }
 
     /// Logs new port conflicts. They occur when two nodes concurrently assign one port to different
     /// services, and make the later service unreachable there.
-    fn tell_contested(&mut self) {
-        let contested = self.routes.router.contested();
-        if self.routes.contested == *contested {
+    fn log_port_conflicts(&mut self) {
+        let port_conflicts = self.routes.router.conflicts();
+        if self.routes.port_conflicts == *port_conflicts {
             return;
         }
-        let contested = contested.clone();
-        let told = std::mem::replace(&mut self.routes.contested, contested.clone());
-        for (key, first) in contested.iter().filter(|(key, first)| told.get(*key) != Some(*first)) {
-            self.notice(Notice::Warning(self.contest(*key, *first)));
+        let port_conflicts = port_conflicts.clone();
+        let logged = std::mem::replace(&mut self.routes.port_conflicts, port_conflicts.clone());
+        for (key, first) in port_conflicts.iter().filter(|(key, first)| logged.get(*key) != Some(*first)) {
+            self.notice(Notice::Warning(self.port_conflict_message(*key, *first)));
         }
     }
 
     /// Returns the service's ports that route to another service, each with a warning.
-    pub(super) fn contests_of(&self, service: ServiceId) -> BTreeMap<peer_routing::Port, String> {
-        let contested = self.routes.router.contested().iter().filter(|((_, later), _)| *later == service);
-        contested.map(|(key, first)| (key.0, self.contest(*key, *first))).collect()
+    pub(super) fn port_conflicts_of(&self, service: ServiceId) -> BTreeMap<peer_routing::Port, String> {
+        let port_conflicts = self.routes.router.conflicts().iter().filter(|((_, later), _)| *later == service);
+        port_conflicts.map(|(key, first)| (key.0, self.port_conflict_message(*key, *first))).collect()
     }
 
-    fn contest(&self, ((protocol, port), later): (peer_routing::Port, ServiceId), first: ServiceId) -> String {
+    fn port_conflict_message(
+        &self,
+        ((protocol, port), later): (peer_routing::Port, ServiceId),
+        first: ServiceId,
+    ) -> String {
         let name = |id: ServiceId| self.store.service(id).map_or_else(|| id.to_string(), |s| s.name.clone());
         let (protocol, later, first) = (protocol.as_str(), name(later), name(first));
         format!(
@@ -177,20 +181,20 @@ impl Core {
             return BTreeMap::new();
         };
         let Some(spec) = self.spec(service, current).filter(|_| !ports.is_empty()) else { return BTreeMap::new() };
-        ports.iter().map(|port| ((port.protocol, port.published), spec.options(port))).collect()
+        ports.iter().map(|port| ((port.protocol, port.published), spec.port_options(port))).collect()
     }
 
     /// Updates the addresses of the local containers and marks the affected services. A container
     /// with a new address thus gets its node ports before other nodes learn that it is running.
-    pub(super) fn note_addresses(&mut self) {
-        let mine = self.worker.addresses();
-        if mine == self.routes.addresses {
+    pub(super) fn refresh_addresses(&mut self) {
+        let current = self.worker.addresses();
+        if current == self.routes.addresses {
             return;
         }
-        let old = std::mem::replace(&mut self.routes.addresses, mine);
+        let old = std::mem::replace(&mut self.routes.addresses, current);
         let changed = |task: &&TaskId| old.get(*task) != self.routes.addresses.get(*task);
         let changed: Vec<TaskId> = old.keys().chain(self.routes.addresses.keys()).filter(changed).copied().collect();
-        self.routes.ended = true;
+        self.routes.addresses_changed = true;
         for task in changed {
             self.routes.dirty.extend(self.routes.service_of.get(&task));
         }
@@ -209,7 +213,7 @@ impl Core {
     fn endpoint(&self, id: TaskId, targets: &[Target]) -> Option<Endpoint> {
         let task = self.store.task(id)?;
         let node = task.node?;
-        let local = if node == self.me { self.worker.observed(id) } else { None };
+        let local = if node == self.me { self.worker.current_container(id) } else { None };
         let (liveness, status) = (self.liveness_of(node), self.store.status_of(task));
         Some(Endpoint {
             task: id,
@@ -218,9 +222,9 @@ impl Core {
             routable: peer_routing::is_routable(task, status, liveness),
             liveness,
             local_ip: local.and_then(|c| c.address),
-            deliveries: match status {
-                _ if node == self.me => self.deliveries.of(id, targets),
-                Some(status) => status.deliveries().to_vec(),
+            node_ports: match status {
+                _ if node == self.me => self.node_ports.ports_of(id, targets),
+                Some(status) => status.node_ports().to_vec(),
                 None => Vec::new(),
             },
         })
@@ -228,10 +232,11 @@ impl Core {
 
     /// Returns true if a port of this deregistered task has no backend left, so that clients must
     /// wait for the replacement.
-    pub(super) fn is_last(&self, task: TaskId) -> bool {
+    pub(super) fn is_last_backend(&self, task: TaskId) -> bool {
         let service = self.routes.service_of(task).and_then(|service| self.store.service(service));
         let table = self.routes.router.table();
-        let is_empty = |p: &PublishedPort| table.ports.get(&(p.protocol, p.published)).is_some_and(|of| of.is_empty());
+        let is_empty =
+            |p: &PublishedPort| table.ports.get(&(p.protocol, p.published)).is_some_and(|backends| backends.is_empty());
         service.is_some_and(|service| service.ports.iter().any(is_empty))
     }
 
@@ -243,6 +248,6 @@ impl Core {
         }
         let member = self.membership.member(node).filter(|_| !self.removed.contains(&node));
         let liveness = member.map_or(Liveness::Down, |m| m.liveness);
-        if self.membership.is_mute(node) { liveness.max(Liveness::Suspect) } else { liveness }
+        if self.membership.is_unresponsive(node) { liveness.max(Liveness::Suspect) } else { liveness }
     }
 }

@@ -1,28 +1,28 @@
 //! Tests of a single core with a disk that the test controls. The simulator tests whole clusters.
 
-use super::inspect::OnDisk;
+use super::inspect::PersistedState;
 use super::*;
-use crate::io::{Boot, FirstBoot, Refused, Reply, Request, RequestId, Timing};
+use crate::io::{Boot, FirstBoot, Reply, Request, RequestError, RequestId, Timing};
 use peer_model::engine::{ContainerState, EngineEvent, EngineOp, Health, ObservedContainer, OpId};
 use peer_model::ids::{ClusterId, ObjectId, ServiceId};
 use peer_model::node::Availability;
 use peer_model::object::ObjectKind;
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::service::Service;
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use std::collections::BTreeMap;
 
 const ME: NodeId = NodeId::from_u128(1);
 const SPEC: &str = r#"{"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}}"#;
 
 /// A core without peers, and the effects that it has produced.
-struct Alone {
+struct SingleNode {
     core: Core,
-    mono: Mono,
+    mono: MonoTime,
     /// If true, every write becomes durable immediately.
-    disk: bool,
+    auto_persist: bool,
     /// The ids and keys of the writes that are not yet completed.
-    writes: Vec<(PersistId, Vec<Vec<u8>>)>,
+    unfinished_writes: Vec<(PersistId, Vec<Vec<u8>>)>,
     replies: Vec<(RequestId, Reply)>,
     warnings: Vec<String>,
     ops: Vec<(OpId, EngineOp)>,
@@ -30,52 +30,61 @@ struct Alone {
     sent: usize,
 }
 
-impl Alone {
+impl SingleNode {
     /// Creates a one-node cluster and waits until the node is the leader.
-    fn founded() -> Self {
-        let (core, mono) = Self::founding();
+    fn new_leader() -> Self {
+        let (core, mono) = Self::first_boot();
         let (writes, replies, warnings) = (Vec::new(), Vec::new(), Vec::new());
-        let mut alone =
-            Self { core, mono, disk: true, writes, replies, warnings, ops: Vec::new(), stopped: false, sent: 0 };
-        alone.drain();
+        let mut node = Self {
+            core,
+            mono,
+            auto_persist: true,
+            unfinished_writes: writes,
+            replies,
+            warnings,
+            ops: Vec::new(),
+            stopped: false,
+            sent: 0,
+        };
+        node.drain();
         for _ in 0..200 {
-            if alone.core.cluster().holder.is_some() {
-                return alone;
+            if node.core.cluster().leader.is_some() {
+                return node;
             }
-            alone.wait(Duration::from_millis(100));
+            node.advance(Duration::from_millis(100));
         }
         panic!("a single node did not become the leader");
     }
 
     /// Boots a new cluster's first node without draining its effects.
-    fn founding() -> (Core, Mono) {
+    fn first_boot() -> (Core, MonoTime) {
         let boot = Boot {
             cluster: ClusterId::from_u128(7),
             node: ME,
-            boot: 42,
+            boot_id: 42,
             hostname: "one".into(),
             addr: "10.0.0.1:7373".parse().unwrap(),
             agent_version: "0".into(),
             timing: Timing::default(),
-            delivers: true,
+            node_ports_enabled: true,
             durable: BTreeMap::new(),
-            first: Some(FirstBoot {
+            first_boot: Some(FirstBoot {
                 members: None,
                 join_secret: "secret".into(),
                 availability: Availability::Active,
                 labels: BTreeMap::new(),
             }),
-            keep: Arc::new,
+            alloc_record: Arc::new,
         };
-        let mono = Mono(1_000_000);
-        (Core::boot(boot, Now { mono, wall: Wall(1_000) }).unwrap(), mono)
+        let mono = MonoTime(1_000_000);
+        (Core::boot(boot, Now { mono, wall: WallTime(1_000) }).unwrap(), mono)
     }
 
     fn now(&self) -> Now {
-        Now { mono: self.mono, wall: Wall(self.mono.0 / 1_000) }
+        Now { mono: self.mono, wall: WallTime(self.mono.0 / 1_000) }
     }
 
-    fn feed(&mut self, event: Event) {
+    fn handle(&mut self, event: Event) {
         self.core.handle(event, self.now());
         self.drain();
     }
@@ -83,14 +92,14 @@ impl Alone {
     fn drain(&mut self) {
         while let Some(effect) = self.core.poll_effect() {
             match effect {
-                Effect::Persist { id, .. } if self.disk => self.core.handle(Event::Persisted(id), self.now()),
+                Effect::Persist { id, .. } if self.auto_persist => self.core.handle(Event::Persisted(id), self.now()),
                 Effect::Persist { id, writes, .. } => {
-                    self.writes.push((id, writes.into_iter().map(|(key, _)| key).collect()));
+                    self.unfinished_writes.push((id, writes.into_iter().map(|(key, _)| key).collect()));
                 }
                 Effect::Reply { id, reply } => self.replies.push((id, reply)),
                 Effect::Notice(io::Notice::Warning(text)) => self.warnings.push(text),
                 Effect::Send { .. } => self.sent += 1,
-                Effect::Engine { op, what } => self.ops.push((op, what)),
+                Effect::Engine { op, operation } => self.ops.push((op, operation)),
                 Effect::Stopped => self.stopped = true,
                 _ => {}
             }
@@ -98,7 +107,7 @@ impl Alone {
     }
 
     /// Reports a running container that has no task record.
-    fn finds_a_container(&mut self) {
+    fn observe_orphan(&mut self) {
         let container = ObservedContainer {
             name: "web.1.x".into(),
             id: "c1".into(),
@@ -107,36 +116,36 @@ impl Alone {
             state: ContainerState::Running { health: Health::None },
             pid: None,
             address: None,
-            pieces: String::new(),
+            named_resources: String::new(),
         };
-        self.feed(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
-        self.feed(Event::Engine(EngineEvent::Observed(vec![container])));
+        self.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+        self.handle(Event::Engine(EngineEvent::Observed(vec![container])));
     }
 
-    fn wait(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         self.mono = self.mono + time;
-        self.feed(Event::Wake);
+        self.handle(Event::Wake);
     }
 
     fn create(&mut self, id: u64) {
         let request = Request::CreateService { spec_json: SPEC.into(), auth: None };
-        self.feed(Event::Request { id: RequestId(id), request });
+        self.handle(Event::Request { id: RequestId(id), request });
     }
 
-    fn ask(&mut self, request: Request) -> Reply {
-        self.feed(Event::Request { id: RequestId(99), request });
+    fn request(&mut self, request: Request) -> Reply {
+        self.handle(Event::Request { id: RequestId(99), request });
         let at = self.replies.iter().position(|(id, _)| *id == RequestId(99)).expect("the reply should be immediate");
         self.replies.remove(at).1
     }
 
     /// Writes a rollout record as the leader would.
-    fn decide(&mut self, service: ServiceId, from: RevisionId, to: RevisionId, state: RolloutState) {
+    fn write_rollout(&mut self, service: ServiceId, from: RevisionId, to: RevisionId, state: RolloutState) {
         let (started, total, failed) = (self.now().wall, 1, BTreeSet::new());
         let (completed, message) = ((!state.is_paused()).then_some(started), String::new());
         let rollout = Rollout { service, from: Some(from), to, state, started, completed, message, total, failed };
-        let (now, term) = (self.now(), self.core.lease.held(self.mono).unwrap());
+        let (now, term) = (self.now(), self.core.lease.held_term(self.mono).unwrap());
         self.core.store.write(vec![(Key::Rollout(service), Some(Value::Rollout(rollout)))], term, now);
-        self.wait(Duration::from_millis(1));
+        self.advance(Duration::from_millis(1));
     }
 
     /// Creates a service that publishes one port, given as `number/protocol/mode`.
@@ -147,212 +156,219 @@ impl Alone {
         );
         let spec_json =
             SPEC.replace("web", name).replacen('{', &format!(r#"{{"EndpointSpec": {{"Ports": [{port}]}}, "#), 1);
-        self.ask(Request::CreateService { spec_json, auth: None })
+        self.request(Request::CreateService { spec_json, auth: None })
     }
 
-    fn persisted(&mut self) {
-        for (id, _) in std::mem::take(&mut self.writes) {
-            self.feed(Event::Persisted(id));
+    fn complete_writes(&mut self) {
+        for (id, _) in std::mem::take(&mut self.unfinished_writes) {
+            self.handle(Event::Persisted(id));
         }
     }
 }
 
 #[test]
-fn a_write_is_answered_when_it_is_on_the_disk_and_not_before() {
-    let mut alone = Alone::founded();
-    alone.disk = false;
-    alone.create(1);
-    assert_eq!(alone.core.services().len(), 1, "the service is visible locally at once");
-    assert!(!alone.writes.is_empty() && alone.replies.is_empty(), "no reply is sent before the write is durable");
-    alone.persisted();
-    let [(RequestId(1), Ok(accepted))] = &alone.replies[..] else { panic!("{:?}", alone.replies) };
-    assert_eq!(accepted.warnings, Vec::<String>::new());
+fn write_is_acknowledged_only_when_durable() {
+    let mut node = SingleNode::new_leader();
+    node.auto_persist = false;
+    node.create(1);
+    assert_eq!(node.core.services().len(), 1, "the service is visible locally at once");
+    assert!(
+        !node.unfinished_writes.is_empty() && node.replies.is_empty(),
+        "no reply is sent before the write is durable"
+    );
+    node.complete_writes();
+    let [(RequestId(1), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
+    assert_eq!(receipt.warnings, Vec::<String>::new());
     // The reply contains the id of the created service.
-    assert_eq!(accepted.id, alone.core.services()[0].service.id.to_string());
+    assert_eq!(receipt.id, node.core.services()[0].service.id.to_string());
 }
 
 #[test]
-fn a_busy_disk_is_waited_for_but_not_for_ever() {
-    let mut alone = Alone::founded();
-    alone.disk = false;
-    alone.create(1);
-    alone.wait(Duration::from_secs(9));
-    assert!(alone.replies.is_empty(), "{:?}", alone.replies);
-    alone.persisted();
-    let [(RequestId(1), Ok(accepted))] = &alone.replies[..] else { panic!("{:?}", alone.replies) };
-    assert_eq!(accepted.warnings, Vec::<String>::new());
+fn write_waits_for_slow_disk_until_timeout() {
+    let mut node = SingleNode::new_leader();
+    node.auto_persist = false;
+    node.create(1);
+    node.advance(Duration::from_secs(9));
+    assert!(node.replies.is_empty(), "{:?}", node.replies);
+    node.complete_writes();
+    let [(RequestId(1), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
+    assert_eq!(receipt.warnings, Vec::<String>::new());
 
-    alone.feed(Event::Request { id: RequestId(2), request: Request::KeepHistory { tasks: 3 } });
-    alone.wait(limits::DISK_TIMEOUT);
-    let Some((RequestId(2), Err(Refused::Unavailable(why)))) = alone.replies.last() else {
-        panic!("{:?}", alone.replies)
+    node.handle(Event::Request { id: RequestId(2), request: Request::SetTaskHistoryLimit { tasks: 3 } });
+    node.advance(limits::DISK_TIMEOUT);
+    let Some((RequestId(2), Err(RequestError::Unavailable(reason)))) = node.replies.last() else {
+        panic!("{:?}", node.replies)
     };
-    assert!(why.contains("timed out"), "{why}");
+    assert!(reason.contains("timed out"), "{reason}");
 }
 
 #[test]
-fn a_disk_that_refuses_is_asked_again_and_nothing_is_promised_meanwhile() {
-    let mut alone = Alone::founded();
-    alone.disk = false;
-    alone.create(1);
-    let refused = std::mem::take(&mut alone.writes);
-    for (id, _) in &refused {
-        alone.feed(Event::PersistFailed { id: *id, why: "no space left".into() });
+fn failed_disk_write_is_retried_before_reply() {
+    let mut node = SingleNode::new_leader();
+    node.auto_persist = false;
+    node.create(1);
+    let failed_writes = std::mem::take(&mut node.unfinished_writes);
+    for (id, _) in &failed_writes {
+        node.handle(Event::PersistFailed { id: *id, reason: "no space left".into() });
     }
-    assert!(alone.warnings.iter().any(|w| w.contains("no space left")), "{:?}", alone.warnings);
-    assert_eq!(alone.core.cluster().disk_trouble.as_deref(), Some("no space left"));
-    assert!(alone.replies.is_empty(), "{:?}", alone.replies);
-    alone.wait(Duration::from_millis(1_100));
-    let again: Vec<&Vec<u8>> = alone.writes.iter().flat_map(|(_, keys)| keys).collect();
-    for key in refused.iter().flat_map(|(_, keys)| keys) {
-        assert!(again.contains(&key), "every failed key is written again");
+    assert!(node.warnings.iter().any(|w| w.contains("no space left")), "{:?}", node.warnings);
+    assert_eq!(node.core.cluster().disk_error.as_deref(), Some("no space left"));
+    assert!(node.replies.is_empty(), "{:?}", node.replies);
+    node.advance(Duration::from_millis(1_100));
+    let retried: Vec<&Vec<u8>> = node.unfinished_writes.iter().flat_map(|(_, keys)| keys).collect();
+    for key in failed_writes.iter().flat_map(|(_, keys)| keys) {
+        assert!(retried.contains(&key), "every failed key is written again");
     }
-    alone.persisted();
-    assert!(matches!(&alone.replies[..], [(RequestId(1), Ok(_))]), "{:?}", alone.replies);
-    assert_eq!(alone.core.cluster().disk_trouble, None);
+    node.complete_writes();
+    assert!(matches!(&node.replies[..], [(RequestId(1), Ok(_))]), "{:?}", node.replies);
+    assert_eq!(node.core.cluster().disk_error, None);
 }
 
 #[test]
-fn who_is_overtaken_by_another_node_s_change_hears_of_it() {
-    let mut alone = Alone::founded();
-    alone.create(1);
-    let service = alone.core.services()[0].service.clone();
-    alone.disk = false;
+fn write_fails_when_replaced_by_concurrent_remote_write() {
+    let mut node = SingleNode::new_leader();
+    node.create(1);
+    let service = node.core.services()[0].service.clone();
+    node.auto_persist = false;
     let update = |image: &str| Request::UpdateService {
         id: service.id,
         version: None,
         spec_json: SPEC.replace("nginx", image),
         auth: None,
     };
-    alone.feed(Event::Request { id: RequestId(2), request: update("ours") });
+    node.handle(Event::Request { id: RequestId(2), request: update("ours") });
     // A concurrent write from another node, with a slightly later hybrid time.
     let other = NodeId::from_u128(2);
     let key = Key::Service(service.id);
-    let hlc = alone.core.store.tick(alone.now());
+    let hlc = node.core.store.next_timestamp(node.now());
     let stamp = peer_model::record::Stamp { term: Term::ZERO, hlc, author: other };
-    let seq = peer_model::record::Log { author: other, life: 1 }.seq(1);
-    let now = alone.now();
-    let theirs = peer_model::record::Record { key, value: Some(Value::Service(service.clone())), stamp, seq };
-    assert_eq!(alone.core.store.handle_push(other, vec![theirs], now).len(), 1, "the record is accepted");
-    alone.persisted();
-    assert!(matches!(alone.replies.last(), Some((RequestId(2), Err(Refused::OutOfSequence)))), "{:?}", alone.replies);
+    let seq = peer_model::record::LogId { author: other, generation: 1 }.seq(1);
+    let now = node.now();
+    let remote_record = peer_model::record::Record { key, value: Some(Value::Service(service.clone())), stamp, seq };
+    assert_eq!(node.core.store.handle_push(other, vec![remote_record], now).len(), 1, "the record is accepted");
+    node.complete_writes();
+    assert!(
+        matches!(node.replies.last(), Some((RequestId(2), Err(RequestError::OutOfSequence)))),
+        "{:?}",
+        node.replies
+    );
 
     // A later write from the same node is not a conflict.
-    alone.feed(Event::Request { id: RequestId(3), request: update("first") });
-    alone.feed(Event::Request { id: RequestId(4), request: update("second") });
-    alone.persisted();
-    assert_eq!(alone.replies.iter().filter(|(_, reply)| reply.is_err()).count(), 1, "{:?}", alone.replies);
+    node.handle(Event::Request { id: RequestId(3), request: update("first") });
+    node.handle(Event::Request { id: RequestId(4), request: update("second") });
+    node.complete_writes();
+    assert_eq!(node.replies.iter().filter(|(_, reply)| reply.is_err()).count(), 1, "{:?}", node.replies);
 }
 
 #[test]
-fn garbage_from_a_member_is_dropped_with_a_word_and_answered_by_nobody() {
-    let mut alone = Alone::founded();
-    let before = alone.core.cluster().records;
+fn malformed_message_is_logged_and_dropped() {
+    let mut node = SingleNode::new_leader();
+    let before = node.core.cluster().records;
     for bytes in [vec![], vec![0xff; 3], vec![1; 4_096], b"GET / HTTP/1.1".to_vec()] {
-        alone.warnings.clear();
-        alone.sent = 0;
-        alone.feed(Event::Message { from: NodeId::from_u128(2), bytes });
-        assert!(alone.warnings.iter().any(|w| w.starts_with("dropped a message from node")), "{:?}", alone.warnings);
-        assert_eq!(alone.sent, 0);
+        node.warnings.clear();
+        node.sent = 0;
+        node.handle(Event::Message { from: NodeId::from_u128(2), bytes });
+        assert!(node.warnings.iter().any(|w| w.starts_with("dropped a message from node")), "{:?}", node.warnings);
+        assert_eq!(node.sent, 0);
     }
-    assert_eq!(alone.core.cluster().records, before);
+    assert_eq!(node.core.cluster().records, before);
 }
 
 #[test]
-fn a_refused_request_changes_nothing() {
-    let mut alone = Alone::founded();
-    alone.create(1);
-    alone.create(2);
-    let [(_, Ok(_)), (RequestId(2), Err(refused))] = &alone.replies[..] else { panic!("{:?}", alone.replies) };
-    assert!(refused.to_string().contains("web"), "{refused}");
-    let (changes, service) = (alone.core.changes(), alone.core.services()[0].service.id);
+fn rejected_request_changes_nothing() {
+    let mut node = SingleNode::new_leader();
+    node.create(1);
+    node.create(2);
+    let [(_, Ok(_)), (RequestId(2), Err(error))] = &node.replies[..] else { panic!("{:?}", node.replies) };
+    assert!(error.to_string().contains("web"), "{error}");
+    let (changes, service) = (node.core.change_count(), node.core.services()[0].service.id);
     let bad = Request::UpdateService { id: service, version: None, spec_json: "{\"Name\": 1".into(), auth: None };
-    alone.feed(Event::Request { id: RequestId(3), request: bad });
+    node.handle(Event::Request { id: RequestId(3), request: bad });
     let stale = Some(peer_model::record::Hlc(1));
     let stale = Request::UpdateService { id: service, version: stale, spec_json: SPEC.into(), auth: None };
-    alone.feed(Event::Request { id: RequestId(4), request: stale });
+    node.handle(Event::Request { id: RequestId(4), request: stale });
     assert!(matches!(
-        &alone.replies[2..],
-        [(_, Err(io::Refused::Invalid(_))), (_, Err(io::Refused::OutOfSequence))]
+        &node.replies[2..],
+        [(_, Err(io::RequestError::Invalid(_))), (_, Err(io::RequestError::OutOfSequence))]
     ));
-    assert_eq!(alone.core.changes(), changes);
+    assert_eq!(node.core.change_count(), changes);
 }
 
 /// Members ban a removed node immediately, so it rarely receives the removal record and must act on
 /// the rejection. Regression: its containers kept running unmanaged.
 #[test]
-fn a_node_that_is_turned_away_as_removed_stops_its_containers_and_then_ends() {
-    let mut alone = Alone::founded();
-    alone.finds_a_container();
-    assert_eq!(alone.ops, [], "an unknown container is left running");
-    alone.feed(Event::TurnedAway { by: NodeId::from_u128(2) });
-    alone.create(1);
-    assert!(matches!(&alone.replies[..], [(_, Err(io::Refused::Unavailable(_)))]), "{:?}", alone.replies);
-    let mut asked = Vec::new();
+fn node_rejected_as_removed_stops_containers_and_exits() {
+    let mut node = SingleNode::new_leader();
+    node.observe_orphan();
+    assert_eq!(node.ops, [], "an unknown container is left running");
+    node.handle(Event::RejectedAsRemoved { by: NodeId::from_u128(2) });
+    node.create(1);
+    assert!(matches!(&node.replies[..], [(_, Err(io::RequestError::Unavailable(_)))]), "{:?}", node.replies);
+    let mut operations = Vec::new();
     // Allow for the grace period in which connections drain.
     for _ in 0..20 {
-        assert!(!alone.stopped);
-        alone.wait(Duration::from_secs(1));
-        for (op, what) in std::mem::take(&mut alone.ops) {
-            match what {
-                EngineOp::Stop { name, .. } => asked.push(("stop", name)),
-                EngineOp::Remove { name } => asked.push(("remove", name)),
+        assert!(!node.stopped);
+        node.advance(Duration::from_secs(1));
+        for (op, operation) in std::mem::take(&mut node.ops) {
+            match operation {
+                EngineOp::Stop { name, .. } => operations.push(("stop", name)),
+                EngineOp::Remove { name } => operations.push(("remove", name)),
                 EngineOp::List => {}
                 other => panic!("{other:?}"),
             }
-            alone.feed(Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
+            node.handle(Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
         }
-        if asked.len() == 2 {
+        if operations.len() == 2 {
             break;
         }
     }
-    assert_eq!(asked, [("stop", "web.1.x".to_owned()), ("remove", "web.1.x".to_owned())]);
-    alone.feed(Event::Engine(EngineEvent::Observed(Vec::new())));
-    alone.wait(Duration::from_secs(1));
-    assert!(alone.stopped, "{:?}", alone.ops);
+    assert_eq!(operations, [("stop", "web.1.x".to_owned()), ("remove", "web.1.x".to_owned())]);
+    node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
+    node.advance(Duration::from_secs(1));
+    assert!(node.stopped, "{:?}", node.ops);
 }
 
 /// Regression (`rewind`, seed 215 at 100 s): the record was lost in a disk rollback, and the
 /// container ran forever.
 #[test]
-fn a_container_of_which_no_record_comes_is_stopped() {
-    let mut alone = Alone::founded();
-    alone.finds_a_container();
-    let is_let_go = |alone: &mut Alone, secs| {
+fn orphaned_container_is_stopped_after_grace_period() {
+    let mut node = SingleNode::new_leader();
+    node.observe_orphan();
+    let is_stopped_after = |node: &mut SingleNode, secs| {
         for _ in 0..secs {
-            alone.wait(Duration::from_secs(1));
+            node.advance(Duration::from_secs(1));
         }
-        alone.warnings.iter().any(|warning| warning.contains("has no task record"))
+        node.warnings.iter().any(|warning| warning.contains("has no task record"))
     };
-    assert!(!is_let_go(&mut alone, 55), "{:?}", alone.warnings);
-    assert!(is_let_go(&mut alone, 15));
-    alone.wait(Duration::from_secs(20));
-    assert!(alone.ops.iter().any(|(_, what)| matches!(what, EngineOp::Stop { .. })), "{:?}", alone.ops);
+    assert!(!is_stopped_after(&mut node, 55), "{:?}", node.warnings);
+    assert!(is_stopped_after(&mut node, 15));
+    node.advance(Duration::from_secs(20));
+    assert!(node.ops.iter().any(|(_, operation)| matches!(operation, EngineOp::Stop { .. })), "{:?}", node.ops);
 }
 
 #[test]
-fn an_engine_that_never_answers_does_not_keep_a_removed_node_for_ever() {
-    let mut alone = Alone::founded();
-    alone.feed(Event::TurnedAway { by: NodeId::from_u128(2) });
-    alone.wait(Duration::from_secs(1));
-    assert!(!alone.stopped);
-    alone.wait(REMOVAL_LIMIT);
-    assert!(alone.stopped);
+fn removed_node_exits_when_engine_never_responds() {
+    let mut node = SingleNode::new_leader();
+    node.handle(Event::RejectedAsRemoved { by: NodeId::from_u128(2) });
+    node.advance(Duration::from_secs(1));
+    assert!(!node.stopped);
+    node.advance(REMOVAL_TIMEOUT);
+    assert!(node.stopped);
 }
 
 /// A node port must be in the local route table before the task is reported as running, so that
 /// other nodes never find it closed.
 #[test]
-fn a_running_task_tells_its_delivery_port_which_is_open_by_then() {
-    let mut alone = Alone::founded();
-    alone.publish("web", "9000/tcp/ingress").unwrap();
-    alone.feed(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+fn node_port_is_routed_before_task_is_reported_running() {
+    let mut node = SingleNode::new_leader();
+    node.publish("web", "9000/tcp/ingress").unwrap();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
     let address = "172.17.0.2".parse().ok();
     let mut containers = Vec::<ObservedContainer>::new();
-    let runs = |alone: &Alone| alone.core.store.statuses().any(|s| s.phase == TaskPhase::Running);
+    let is_running = |node: &SingleNode| node.core.store.statuses().any(|s| s.phase == TaskPhase::Running);
     for _ in 0..200 {
-        for (op, what) in std::mem::take(&mut alone.ops) {
-            match what {
+        for (op, operation) in std::mem::take(&mut node.ops) {
+            match operation {
                 EngineOp::Create(plan) => containers.push(ObservedContainer {
                     name: plan.name,
                     id: "c1".into(),
@@ -361,29 +377,29 @@ fn a_running_task_tells_its_delivery_port_which_is_open_by_then() {
                     state: ContainerState::Created,
                     pid: None,
                     address: None,
-                    pieces: String::new(),
+                    named_resources: String::new(),
                 }),
                 EngineOp::Start { .. } => {
                     containers[0].state = ContainerState::Running { health: Health::None };
                     containers[0].address = address;
                 }
-                EngineOp::Probe { .. } => assert_eq!(alone.core.routes.router_table().deliveries.len(), 1),
+                EngineOp::Probe { .. } => assert_eq!(node.core.routes.router_table().node_ports.len(), 1),
                 _ => {}
             }
-            alone.feed(Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
-            alone.feed(Event::Engine(EngineEvent::Observed(containers.clone())));
+            node.handle(Event::Engine(EngineEvent::Done { op, result: Ok(()) }));
+            node.handle(Event::Engine(EngineEvent::Observed(containers.clone())));
         }
-        if runs(&alone) {
+        if is_running(&node) {
             break;
         }
-        alone.wait(Duration::from_millis(100));
+        node.advance(Duration::from_millis(100));
     }
-    let status = alone.core.store.statuses().next().expect("the task should have a status").clone();
-    let [delivery] = status.deliveries() else { panic!("{status:?}") };
-    let table = alone.core.routes.router_table();
-    let to = table.deliveries.get(&(peer_model::spec::Protocol::Tcp, delivery.port));
-    assert_eq!((delivery.target, to.map(|at| at.to_string())), (5000, Some("172.17.0.2:5000".to_owned())));
-    assert!(peer_model::limits::DELIVERY_PORTS.contains(&delivery.port));
+    let status = node.core.store.statuses().next().expect("the task should have a status").clone();
+    let [node_port] = status.node_ports() else { panic!("{status:?}") };
+    let table = node.core.routes.router_table();
+    let to = table.node_ports.get(&(peer_model::spec::Protocol::Tcp, node_port.port));
+    assert_eq!((node_port.target, to.map(|at| at.to_string())), (5000, Some("172.17.0.2:5000".to_owned())));
+    assert!(peer_model::limits::NODE_PORT_RANGE.contains(&node_port.port));
 }
 
 /// A leader deletes a status that it receives before the task
@@ -391,45 +407,45 @@ fn a_running_task_tells_its_delivery_port_which_is_open_by_then() {
 /// needs a task and a status from different authors, and the task's author must fail before the
 /// next anti-entropy round. No simulator seed reaches this case.
 #[test]
-fn a_node_says_again_of_its_task_what_was_cleared_away() {
-    let is_said_again = || {
-        let mut alone = Alone::founded();
-        alone.feed(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
-        alone.create(1);
-        alone.wait(Duration::from_secs(1));
-        let status = alone.core.store.statuses().next().expect("the task should have a status").clone();
+fn deleted_status_of_local_task_is_written_again() {
+    let is_status_restored = || {
+        let mut node = SingleNode::new_leader();
+        node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+        node.create(1);
+        node.advance(Duration::from_secs(1));
+        let status = node.core.store.statuses().next().expect("the task should have a status").clone();
         let other = NodeId::from_u128(2);
-        let hlc = alone.core.store.tick(alone.now());
+        let hlc = node.core.store.next_timestamp(node.now());
         let stamp = peer_model::record::Stamp { term: Term::ZERO, hlc, author: other };
-        let seq = peer_model::record::Log { author: other, life: 1 }.seq(1);
+        let seq = peer_model::record::LogId { author: other, generation: 1 }.seq(1);
         let key = Key::TaskStatus(status.task);
         let cleared = peer_model::record::Record { key, value: None, stamp, seq };
-        let now = alone.now();
-        assert_eq!(alone.core.store.handle_push(other, vec![cleared], now).len(), 1, "the record is accepted");
-        assert_eq!(alone.core.store.status(status.task), None);
-        alone.wait(Duration::ZERO);
-        alone.core.store.status(status.task) == Some(&status)
+        let now = node.now();
+        assert_eq!(node.core.store.handle_push(other, vec![cleared], now).len(), 1, "the record is accepted");
+        assert_eq!(node.core.store.status(status.task), None);
+        node.advance(Duration::ZERO);
+        node.core.store.status(status.task) == Some(&status)
     };
-    assert!(is_said_again());
-    peer_model::injected_bugs::inject_in_thread(Some(Bug::NoInsisting));
-    assert!(!is_said_again());
+    assert!(is_status_restored());
+    peer_model::injected_bugs::inject_in_thread(Some(Bug::DeletedStatusNotRewritten));
+    assert!(!is_status_restored());
     peer_model::injected_bugs::inject_in_thread(None);
 }
 
 /// Regression: such a port was accepted but never served.
 #[test]
-fn what_the_mesh_does_not_carry_is_refused_by_name_but_still_loads() {
-    let mut alone = Alone::founded();
-    let refused = alone.publish("m3ua", "2905/sctp/ingress").unwrap_err().to_string();
-    assert!(refused.contains("sctp ports in ingress mode are not supported yet"), "{refused}");
-    assert!(refused.contains("mode=host"), "{refused}");
-    alone.publish("m3ua", "2905/sctp/host").unwrap();
-    alone.publish("dns", "53/udp/ingress").unwrap();
-    let refused = alone.publish("ours", "7373/udp/ingress").unwrap_err().to_string();
-    assert!(refused.contains("port 7373/udp can't be published"), "{refused}");
+fn unsupported_port_is_rejected_but_stored_spec_still_parses() {
+    let mut node = SingleNode::new_leader();
+    let error = node.publish("m3ua", "2905/sctp/ingress").unwrap_err().to_string();
+    assert!(error.contains("sctp ports in ingress mode are not supported yet"), "{error}");
+    assert!(error.contains("mode=host"), "{error}");
+    node.publish("m3ua", "2905/sctp/host").unwrap();
+    node.publish("dns", "53/udp/ingress").unwrap();
+    let error = node.publish("ours", "7373/udp/ingress").unwrap_err().to_string();
+    assert!(error.contains("port 7373/udp can't be published"), "{error}");
     for (port, mode) in [(61_000, "ingress"), (64_999, "host")] {
-        let refused = alone.publish("between", &format!("{port}/tcp/{mode}")).unwrap_err().to_string();
-        assert!(refused.contains(&format!("port {port}")) && refused.contains("61000-64999"), "{refused}");
+        let error = node.publish("between", &format!("{port}/tcp/{mode}")).unwrap_err().to_string();
+        assert!(error.contains(&format!("port {port}")) && error.contains("61000-64999"), "{error}");
     }
     let stored = SPEC.replacen('{', r#"{"EndpointSpec": {"Ports": [{"Protocol": "sctp", "TargetPort": 53}]}, "#, 1);
     assert!(spec::parse(&stored).is_ok(), "a spec stored by an earlier version still parses");
@@ -437,176 +453,179 @@ fn what_the_mesh_does_not_carry_is_refused_by_name_but_still_loads() {
 
 /// Both services would compete for the port on every node that runs a task.
 #[test]
-fn a_port_in_host_mode_and_one_in_ingress_mode_do_not_meet() {
-    let mut alone = Alone::founded();
-    let first = alone.publish("a", "9901/tcp/host").unwrap().id;
-    let refused = alone.publish("b", "9901/tcp/ingress").unwrap_err();
-    let says = format!("port '9901' is already in use by service 'a' ({first}) as a host-published port");
-    assert!(matches!(&refused, io::Refused::Invalid(why) if why.contains(&says)), "{refused}");
-    alone.publish("c", "9901/tcp/host").expect("the scheduler resolves conflicts between host ports");
-    alone.publish("d", "9902/tcp/ingress").unwrap();
+fn host_port_conflicts_with_ingress_port() {
+    let mut node = SingleNode::new_leader();
+    let first = node.publish("a", "9901/tcp/host").unwrap().id;
+    let error = node.publish("b", "9901/tcp/ingress").unwrap_err();
+    let expected = format!("port '9901' is already in use by service 'a' ({first}) as a host-published port");
+    assert!(matches!(&error, io::RequestError::Invalid(reason) if reason.contains(&expected)), "{error}");
+    node.publish("c", "9901/tcp/host").expect("the scheduler resolves conflicts between host ports");
+    node.publish("d", "9902/tcp/ingress").unwrap();
     for mode in ["host", "ingress"] {
-        let refused = alone.publish("e", &format!("9902/tcp/{mode}")).unwrap_err().to_string();
-        assert!(refused.contains("in use by service 'd'") && refused.contains("as an ingress port"), "{refused}");
+        let error = node.publish("e", &format!("9902/tcp/{mode}")).unwrap_err().to_string();
+        assert!(error.contains("in use by service 'd'") && error.contains("as an ingress port"), "{error}");
     }
     // Automatic assignment also skips ports that are used in host mode.
-    alone.publish("f", "30000/tcp/host").unwrap();
-    alone.publish("g", "0/tcp/ingress").unwrap();
-    let chosen = alone.core.services().into_iter().find(|s| s.service.name == "g").unwrap().service.ports[0].published;
+    node.publish("f", "30000/tcp/host").unwrap();
+    node.publish("g", "0/tcp/ingress").unwrap();
+    let chosen = node.core.services().into_iter().find(|s| s.service.name == "g").unwrap().service.ports[0].published;
     assert_eq!(chosen, 30_001);
 }
 
 /// Both writes were accepted because neither node had received the other's record.
 #[test]
-fn of_two_services_with_one_port_the_later_one_is_told_and_can_still_be_changed() {
-    let mut alone = Alone::founded();
-    let first: ServiceId = alone.publish("a", "9901/tcp/ingress").unwrap().id.parse().unwrap();
-    alone.wait(Duration::from_secs(1));
-    let later: ServiceId = alone.publish("b", "9902/tcp/ingress").unwrap().id.parse().unwrap();
-    let ports = alone.core.store.service(first).unwrap().ports.clone();
-    let elsewhere = Service { ports: ports.clone(), ..alone.core.store.service(later).unwrap().clone() };
-    let now = alone.now();
-    alone.core.store.write(vec![(Key::Service(later), Some(Value::Service(elsewhere)))], Term::ZERO, now);
-    alone.wait(Duration::ZERO);
-    let told = "port 9901/tcp routes to service a, which published it concurrently on another node: b is unreachable on that port; give it another port, or remove a";
-    assert_eq!(alone.warnings, [told]);
-    let seen = |name: &str| alone.core.services().into_iter().find(|s| s.service.name == name).unwrap().contested;
-    assert_eq!(seen("b").into_iter().collect::<Vec<_>>(), [((spec::Protocol::Tcp, 9901), told.to_owned())]);
-    assert!(seen("a").is_empty());
+fn service_with_port_conflict_gets_warning_and_stays_updatable() {
+    let mut node = SingleNode::new_leader();
+    let first: ServiceId = node.publish("a", "9901/tcp/ingress").unwrap().id.parse().unwrap();
+    node.advance(Duration::from_secs(1));
+    let later: ServiceId = node.publish("b", "9902/tcp/ingress").unwrap().id.parse().unwrap();
+    let ports = node.core.store.service(first).unwrap().ports.clone();
+    let conflicting = Service { ports: ports.clone(), ..node.core.store.service(later).unwrap().clone() };
+    let now = node.now();
+    node.core.store.write(vec![(Key::Service(later), Some(Value::Service(conflicting)))], Term::ZERO, now);
+    node.advance(Duration::ZERO);
+    let warning = "port 9901/tcp routes to service a, which published it concurrently on another node: b is unreachable on that port; give it another port, or remove a";
+    assert_eq!(node.warnings, [warning]);
+    let conflicts_of =
+        |name: &str| node.core.services().into_iter().find(|s| s.service.name == name).unwrap().port_conflicts;
+    assert_eq!(conflicts_of("b").into_iter().collect::<Vec<_>>(), [((spec::Protocol::Tcp, 9901), warning.to_owned())]);
+    assert!(conflicts_of("a").is_empty());
 
-    let revision = alone.core.store.service(later).unwrap().current;
-    let spec = alone.core.store.revision(later, revision).unwrap().spec_json.replace("9902", "9901");
+    let revision = node.core.store.service(later).unwrap().current;
+    let spec = node.core.store.revision(later, revision).unwrap().spec_json.replace("9902", "9901");
     let mut change = |spec_json: &str| {
-        alone.ask(Request::UpdateService { id: later, version: None, spec_json: spec_json.into(), auth: None }).unwrap()
+        node.request(Request::UpdateService { id: later, version: None, spec_json: spec_json.into(), auth: None })
+            .unwrap()
     };
-    assert_eq!(change(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings, [told]);
+    assert_eq!(change(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings, [warning]);
     assert!(change(&spec.replace("9901", "9903")).warnings.is_empty());
-    assert!(alone.core.routes.router_table().ports.contains_key(&(spec::Protocol::Tcp, 9903)));
+    assert!(node.core.routes.router_table().ports.contains_key(&(spec::Protocol::Tcp, 9903)));
 }
 
 /// Regression: after `service rm` and `service create` with the same name, the old revisions were
 /// listed and were valid rollback targets.
 #[test]
-fn a_service_made_anew_under_an_old_name_has_no_history() {
-    let mut alone = Alone::founded();
-    let first = alone.publish("web", "9901/tcp/host").unwrap().id;
+fn recreated_service_has_no_history() {
+    let mut node = SingleNode::new_leader();
+    let first = node.publish("web", "9901/tcp/host").unwrap().id;
     let service = first.parse().unwrap();
-    let before = alone.core.revisions(service)[0].revision.id;
-    alone.ask(Request::RemoveService { id: service }).unwrap();
-    assert_eq!(alone.publish("web", "9902/tcp/host").unwrap().id, first);
+    let before = node.core.revisions(service)[0].revision.id;
+    node.request(Request::RemoveService { id: service }).unwrap();
+    assert_eq!(node.publish("web", "9902/tcp/host").unwrap().id, first);
     assert!(
-        alone.core.store.revision(service, before).is_some(),
+        node.core.store.revision(service, before).is_some(),
         "the old revision is kept for tasks that are still stopping"
     );
-    let revisions = alone.core.revisions(service);
+    let revisions = node.core.revisions(service);
     assert_eq!(revisions.len(), 1, "{revisions:?}");
     assert!(revisions[0].current && revisions[0].revision.spec_json.contains("9902"));
     let rollback = Request::RollbackService { id: service, version: None, to: Some(before) };
-    assert!(matches!(alone.ask(rollback), Err(io::Refused::Invalid(_))));
-    alone.wait(Duration::from_secs(10));
-    assert_eq!(alone.core.revisions(service).len(), 1);
+    assert!(matches!(node.request(rollback), Err(io::RequestError::Invalid(_))));
+    node.advance(Duration::from_secs(10));
+    assert_eq!(node.core.revisions(service).len(), 1);
 }
 
 /// Regression: after two failed updates, a rollback returned to the first failed one.
 #[test]
-fn the_way_back_leads_past_what_has_paused() {
-    let mut alone = Alone::founded();
-    let service: ServiceId = alone.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
-    let before = alone.core.revisions(service)[0].revision.id;
+fn rollback_target_skips_paused_updates() {
+    let mut node = SingleNode::new_leader();
+    let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+    let before = node.core.revisions(service)[0].revision.id;
     for image in ["nginx:2", "nginx:3"] {
         let spec_json = SPEC.replace("nginx", image);
-        alone.ask(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
-        let tried = alone.core.store.service(service).unwrap().clone();
-        assert_eq!(tried.previous, Some(before), "{image}");
-        alone.decide(service, before, tried.current, RolloutState::Paused);
+        node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
+        let updated = node.core.store.service(service).unwrap().clone();
+        assert_eq!(updated.previous, Some(before), "{image}");
+        node.write_rollout(service, before, updated.current, RolloutState::Paused);
     }
 }
 
 /// Regression: revision numbers changed between `service history` and `rollback --to`.
 #[test]
-fn a_revision_keeps_its_number_when_earlier_ones_are_swept_away() {
-    let mut alone = Alone::founded();
-    let service: ServiceId = alone.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+fn revision_keeps_its_number_when_older_ones_are_deleted() {
+    let mut node = SingleNode::new_leader();
+    let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
     for n in 2..=limits::MAX_REVISIONS + 5 {
         let spec_json = SPEC.replace("nginx", &format!("nginx:{n}"));
-        alone.ask(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
+        node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
     }
-    alone.wait(Duration::from_secs(120));
-    let revisions = alone.core.revisions(service);
+    node.advance(Duration::from_secs(120));
+    let revisions = node.core.revisions(service);
     assert!(revisions.len() <= limits::MAX_REVISIONS + 1, "{}", revisions.len());
     // The first revision is kept because the tasks still run it.
-    let swept = revisions.windows(2).find(|two| two[1].revision.id.number() != two[0].revision.id.number() + 1);
-    assert!(swept.is_some_and(|two| two[0].revision.id.number() == 1), "{revisions:?}");
-    let is_its = |r: &view::RevisionView| r.revision.spec_json.contains(&format!("nginx:{}\"", r.revision.id.number()));
-    assert!(revisions.iter().skip(1).all(is_its), "{revisions:?}");
+    let gap = revisions.windows(2).find(|pair| pair[1].revision.id.number() != pair[0].revision.id.number() + 1);
+    assert!(gap.is_some_and(|pair| pair[0].revision.id.number() == 1), "{revisions:?}");
+    let number_matches_image =
+        |r: &view::RevisionView| r.revision.spec_json.contains(&format!("nginx:{}\"", r.revision.id.number()));
+    assert!(revisions.iter().skip(1).all(number_matches_image), "{revisions:?}");
 }
 
 /// Regression: the first start used two writes, and a power failure lost the one with the join
 /// secret.
 #[test]
-fn a_first_start_is_one_write() {
-    let (mut core, _) = Alone::founding();
+fn first_boot_is_persisted_atomically() {
+    let (mut core, _) = SingleNode::first_boot();
     let first = std::iter::from_fn(|| core.poll_effect()).find_map(|effect| match effect {
         Effect::Persist { writes, .. } => Some(writes),
         _ => None,
     });
     let disk: BTreeMap<Vec<u8>, Vec<u8>> = first.unwrap().into_iter().filter_map(|(k, v)| Some((k, v?))).collect();
-    assert!(disk.contains_key(DISK_LEASE) && disk.contains_key(DISK_BUMP));
-    assert!(disk.record(&Key::Cluster).is_some() && disk.record(&Key::NodePolicy(ME)).is_some());
+    assert!(disk.contains_key(DISK_LEASE) && disk.contains_key(DISK_GENERATION));
+    assert!(disk.record(&Key::Cluster).is_some() && disk.record(&Key::NodeSpec(ME)).is_some());
 }
 
 /// Regression: the failed revision is still `current`, so returning to it started no rollout and
 /// its failures were ignored.
 #[test]
-fn a_release_that_was_rolled_back_by_itself_is_rolled_out_anew() {
-    let mut alone = Alone::founded();
-    let service: ServiceId = alone.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
-    let before = alone.core.revisions(service)[0].revision.id;
+fn returning_to_automatically_rolled_back_revision_creates_new_revision() {
+    let mut node = SingleNode::new_leader();
+    let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
+    let before = node.core.revisions(service)[0].revision.id;
     let spec_json = SPEC.replace("nginx", "nginx:2");
-    alone.ask(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
-    let failed = alone.core.store.service(service).unwrap().current;
-    alone.decide(service, before, failed, RolloutState::RollbackCompleted);
-    alone.ask(Request::RollbackService { id: service, version: None, to: Some(failed) }).unwrap();
-    let now = alone.core.store.service(service).unwrap().clone();
-    assert!(now.current != failed && now.rolled_back && now.previous == Some(before), "{now:?}");
-    assert!(alone.core.store.revision(service, now.current).unwrap().spec_json.contains("nginx:2"));
+    node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
+    let failed = node.core.store.service(service).unwrap().current;
+    node.write_rollout(service, before, failed, RolloutState::RollbackCompleted);
+    node.request(Request::RollbackService { id: service, version: None, to: Some(failed) }).unwrap();
+    let current = node.core.store.service(service).unwrap().clone();
+    assert!(current.current != failed && current.rolled_back && current.previous == Some(before), "{current:?}");
+    assert!(node.core.store.revision(service, current.current).unwrap().spec_json.contains("nginx:2"));
 }
 
 #[test]
-fn an_image_that_no_engine_can_pull_is_refused_by_name() {
-    let is_fine = |image: &str| requests::check_image(image).is_ok();
+fn image_with_uppercase_repository_is_rejected() {
+    let is_valid = |image: &str| requests::check_image(image).is_ok();
     for image in ["web", "web:V1", "localhost/web:V1", "Registry.example:5000/shop/web@sha256:AB", "shop/web"] {
-        assert!(is_fine(image), "{image}");
+        assert!(is_valid(image), "{image}");
     }
-    assert!(!is_fine("Web:1") && !is_fine("UPPER/case:1") && !is_fine("registry.example/Shop/web"));
+    assert!(!is_valid("Web:1") && !is_valid("UPPER/case:1") && !is_valid("registry.example/Shop/web"));
 }
 
 #[test]
-fn an_engine_that_goes_and_comes_back_is_told_once_each() {
-    let mut alone = Alone::founded();
-    let gone = || Event::Engine(EngineEvent::Unreachable("connection refused".into()));
-    let back = || Event::Engine(EngineEvent::Reachable(EngineInfo::default()));
-    for event in [gone(), gone(), back(), back(), gone()] {
-        alone.feed(event);
+fn engine_outage_and_recovery_are_each_logged_once() {
+    let mut node = SingleNode::new_leader();
+    let unreachable = || Event::Engine(EngineEvent::Unreachable("connection refused".into()));
+    let reachable = || Event::Engine(EngineEvent::Reachable(EngineInfo::default()));
+    for event in [unreachable(), unreachable(), reachable(), reachable(), unreachable()] {
+        node.handle(event);
     }
-    let gone = "the engine is unreachable: connection refused; its containers are left as they are";
-    assert_eq!(alone.warnings, [gone, "the engine is reachable again", gone]);
+    let warning = "the engine is unreachable: connection refused; its containers are left as they are";
+    assert_eq!(node.warnings, [warning, "the engine is reachable again", warning]);
 }
 
 /// Regression: the error appeared only in `node inspect`.
 #[test]
-fn a_published_port_that_can_not_be_opened_is_told_with_its_service() {
-    let mut alone = Alone::founded();
-    alone.publish("web", "7373/tcp/ingress").unwrap();
+fn blocked_port_is_logged_with_its_service() {
+    let mut node = SingleNode::new_leader();
+    node.publish("web", "7373/tcp/ingress").unwrap();
     let blocked = |ports: &[u16]| {
-        let why = |port: &u16| (*port, "address in use".to_owned());
-        Event::Mesh(MeshEvent::Blocked(ports.iter().map(why).collect()))
+        let reason = |port: &u16| (*port, "address in use".to_owned());
+        Event::Mesh(MeshEvent::PortsBlocked(ports.iter().map(reason).collect()))
     };
     for event in [blocked(&[7373]), blocked(&[7373, 80]), blocked(&[])] {
-        alone.feed(event);
+        node.handle(event);
     }
     assert_eq!(
-        alone.warnings,
+        node.warnings,
         [
             "port 7373 of service web can't be opened here: address in use",
             "port 80 can't be opened here: address in use",
@@ -618,43 +637,49 @@ fn a_published_port_that_can_not_be_opened_is_told_with_its_service() {
 /// A crash must not leave some services with the new object and others with the old one, or leave
 /// the new object unused.
 #[test]
-fn a_renewed_object_and_all_that_moves_to_it_are_one_write() {
-    let mut alone = Alone::founded();
+fn object_rotation_updates_all_services_atomically() {
+    let mut node = SingleNode::new_leader();
     let object = |name: &str| format!(r#"{{"Name": "{name}"}}"#);
-    let made =
-        alone.ask(Request::CreateObject { kind: ObjectKind::Config, spec_json: object("motd"), data: b"1".to_vec() });
-    let old: ObjectId = made.unwrap().id.parse().unwrap();
-    let uses = |name: &str| {
+    let created = node.request(Request::CreateObject {
+        kind: ObjectKind::Config,
+        spec_json: object("motd"),
+        data: b"1".to_vec(),
+    });
+    let old: ObjectId = created.unwrap().id.parse().unwrap();
+    let spec_with_config = |name: &str| {
         format!(
             r#"{{"Name": "{name}", "TaskTemplate": {{"ContainerSpec": {{"Image": "nginx", "Configs": [
                 {{"ConfigID": "{old}", "ConfigName": "motd", "File": {{"Name": "/motd", "UID": "7"}}}}]}}}}}}"#
         )
     };
     for name in ["a", "b"] {
-        alone.ask(Request::CreateService { spec_json: uses(name), auth: Some("login".into()) }).unwrap();
+        node.request(Request::CreateService { spec_json: spec_with_config(name), auth: Some("login".into()) }).unwrap();
     }
-    alone.ask(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap();
+    node.request(Request::CreateService { spec_json: SPEC.into(), auth: None }).unwrap();
 
     // The whole request fails if any part is invalid.
-    let renew = |name: &str, ids: &[ObjectId]| Request::RenewObject {
+    let rotate = |name: &str, ids: &[ObjectId]| Request::RotateObject {
         kind: ObjectKind::Config,
         old: ids.iter().copied().collect(),
         spec_json: object(name),
         data: b"2".to_vec(),
     };
-    let missing = ObjectId::of_name(ClusterId::from_u128(7), ObjectKind::Config, "nothing");
-    assert!(matches!(alone.ask(renew("motd.v2", &[old, missing])), Err(Refused::NotFound(_))));
-    assert!(matches!(alone.ask(renew("motd", &[old])), Err(Refused::Conflict(_))));
-    assert_eq!(alone.core.objects(ObjectKind::Config).len(), 1);
+    let missing = ObjectId::from_name(ClusterId::from_u128(7), ObjectKind::Config, "nothing");
+    assert!(matches!(node.request(rotate("motd.v2", &[old, missing])), Err(RequestError::NotFound(_))));
+    assert!(matches!(node.request(rotate("motd", &[old])), Err(RequestError::Conflict(_))));
+    assert_eq!(node.core.objects(ObjectKind::Config).len(), 1);
 
-    alone.disk = false;
-    alone.feed(Event::Request { id: RequestId(5), request: renew("motd.v2", &[old]) });
-    let all: Vec<usize> = alone.writes.iter().map(|(_, keys)| keys.len()).collect();
-    assert!(matches!(all[..], [n] if n >= 5), "the object, two services and their revisions in one write: {all:?}");
-    alone.disk = true;
-    alone.persisted();
+    node.auto_persist = false;
+    node.handle(Event::Request { id: RequestId(5), request: rotate("motd.v2", &[old]) });
+    let write_sizes: Vec<usize> = node.unfinished_writes.iter().map(|(_, keys)| keys.len()).collect();
+    assert!(
+        matches!(write_sizes[..], [n] if n >= 5),
+        "the object, two services and their revisions in one write: {write_sizes:?}"
+    );
+    node.auto_persist = true;
+    node.complete_writes();
     let files = |name: &str| {
-        let services = alone.core.services();
+        let services = node.core.services();
         let view = services.iter().find(|view| view.service.name == name).unwrap();
         view.spec.task.container.files.iter().map(|f| (f.name.clone(), f.target.clone(), f.uid)).collect::<Vec<_>>()
     };
@@ -665,23 +690,23 @@ fn a_renewed_object_and_all_that_moves_to_it_are_one_write() {
 }
 
 #[test]
-fn refreshed_credentials_are_no_new_revision() {
-    let mut alone = Alone::founded();
+fn new_credentials_alone_create_no_revision() {
+    let mut node = SingleNode::new_leader();
     let spec = SPEC.replace("web", "private");
     let create = Request::CreateService { spec_json: spec.clone(), auth: Some("old".into()) };
-    let id: ServiceId = alone.ask(create).unwrap().id.parse().unwrap();
-    let before = alone.core.revisions(id);
+    let id: ServiceId = node.request(create).unwrap().id.parse().unwrap();
+    let before = node.core.revisions(id);
     // The docker CLI sends the same spec with a different JSON encoding.
-    let written_anew = spec.replace(r#"{"Name": "private","#, r#"{"Labels": null, "Name":"private","#);
-    assert_ne!(written_anew, spec);
+    let reencoded = spec.replace(r#"{"Name": "private","#, r#"{"Labels": null, "Name":"private","#);
+    assert_ne!(reencoded, spec);
     let refresh = |auth: &str| Request::UpdateService {
         id,
         version: None,
-        spec_json: written_anew.clone(),
+        spec_json: reencoded.clone(),
         auth: Some(auth.into()),
     };
-    alone.ask(refresh("new")).unwrap();
-    let after = alone.core.revisions(id);
+    node.request(refresh("new")).unwrap();
+    let after = node.core.revisions(id);
     assert_eq!(after.len(), 1);
     assert_eq!(after[0].revision.id, before[0].revision.id, "the revision is unchanged");
     assert_eq!(after[0].revision.registry_auth.as_deref(), Some("new"));
@@ -692,98 +717,98 @@ fn refreshed_credentials_are_no_new_revision() {
         spec_json: spec.replace("nginx", "nginx:2"),
         auth: Some("newer".into()),
     };
-    alone.ask(image).unwrap();
-    assert_eq!(alone.core.revisions(id).len(), 2);
+    node.request(image).unwrap();
+    assert_eq!(node.core.revisions(id).len(), 2);
 }
 
-fn voters_are(alone: &mut Alone, voters: &[NodeId], version: u32) {
+fn set_voters(node: &mut SingleNode, voters: &[NodeId], version: u32) {
     let term = Term { round: 9, node: NodeId::from_u128(2) };
-    let id = peer_model::voter_set::ElectorateId { epoch: 1, term, version };
+    let id = peer_model::voter_set::VoterSetId { epoch: 1, term, version };
     let voters = voters.iter().copied().collect();
-    alone.core.lease.learn(peer_model::voter_set::Electorate { id, voters }, alone.mono);
+    node.core.lease.learn_voter_set(peer_model::voter_set::VoterSet { id, voters }, node.mono);
 }
 
 #[test]
-fn of_two_voters_none_is_removed_and_the_last_one_may_be() {
-    let mut alone = Alone::founded();
+fn voter_removal_fails_with_two_voters_and_succeeds_with_one() {
+    let mut node = SingleNode::new_leader();
     let other = NodeId::from_u128(2);
-    voters_are(&mut alone, &[ME, other], 0);
-    let refused = alone.core.may_spare_voter(other).unwrap_err().to_string();
-    assert!(refused.contains("would leave only 1 of 2 voters alive"), "{refused}");
-    voters_are(&mut alone, &[other], 1);
-    assert!(alone.core.may_spare_voter(other).is_ok());
+    set_voters(&mut node, &[ME, other], 0);
+    let error = node.core.check_voter_removal(other).unwrap_err().to_string();
+    assert!(error.contains("would leave only 1 of 2 voters alive"), "{error}");
+    set_voters(&mut node, &[other], 1);
+    assert!(node.core.check_voter_removal(other).is_ok());
 }
 
 /// Regression (swarm, seed 893897484359, S3): another node removed this one, and the resulting
 /// rejections were counted as acknowledgements of its write.
 #[test]
-fn who_is_turned_away_has_not_been_acknowledged() {
-    let mut alone = Alone::founded();
+fn rejection_as_removed_does_not_acknowledge_write() {
+    let mut node = SingleNode::new_leader();
     let labels = Some(BTreeMap::from([("a".to_owned(), "b".to_owned())]));
-    alone.ask(Request::UpdateNode { id: ME, version: None, availability: None, labels }).unwrap();
+    node.request(Request::UpdateNode { id: ME, version: None, availability: None, labels }).unwrap();
     let others = [NodeId::from_u128(2), NodeId::from_u128(3)];
-    voters_are(&mut alone, &[ME, others[0], others[1]], 0);
-    alone.create(7);
+    set_voters(&mut node, &[ME, others[0], others[1]], 0);
+    node.create(7);
     for by in others {
-        alone.feed(Event::TurnedAway { by });
+        node.handle(Event::RejectedAsRemoved { by });
     }
-    assert!(alone.replies.is_empty(), "{:?}", alone.replies);
+    assert!(node.replies.is_empty(), "{:?}", node.replies);
     for _ in 0..3 {
-        alone.wait(Duration::from_secs(1));
+        node.advance(Duration::from_secs(1));
     }
-    let [(RequestId(7), Ok(accepted))] = &alone.replies[..] else { panic!("{:?}", alone.replies) };
-    assert!(accepted.warnings.iter().any(|w| w.starts_with("pending: held by 1 of ")), "{:?}", accepted.warnings);
+    let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
+    assert!(receipt.warnings.iter().any(|w| w.starts_with("pending: held by 1 of ")), "{:?}", receipt.warnings);
 }
 
 /// Regression (rewind, seed 31052 at 600 s, L5): the node exited before its removal was replicated,
 /// so the cluster waited for it as a failed voter.
 #[test]
-fn who_removes_itself_ends_when_the_voters_have_heard_or_time_is_up() {
-    let mut alone = Alone::founded();
-    alone.feed(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
-    alone.feed(Event::Engine(EngineEvent::Observed(Vec::new())));
+fn self_removed_node_exits_only_after_ack_or_timeout() {
+    let mut node = SingleNode::new_leader();
+    node.handle(Event::Engine(EngineEvent::Reachable(EngineInfo::default())));
+    node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
     let other = NodeId::from_u128(2);
     let state = peer_model::wire::message::MemberState::Alive;
     let addr = "10.0.0.2:7373".parse().unwrap();
-    let entry = peer_model::wire::message::MemberEntry { node: other, addr, bump: 1, incarnation: 0, state };
-    alone.core.membership.handle_members(other, vec![entry], false, alone.mono);
-    voters_are(&mut alone, &[other], 0);
-    alone.wait(Duration::ZERO);
-    alone.feed(Event::Request { id: RequestId(7), request: Request::RemoveNode { id: ME, force: true } });
-    alone.feed(Event::Engine(EngineEvent::Observed(Vec::new())));
-    alone.wait(Duration::from_millis(500));
-    assert!(!alone.stopped && alone.replies.is_empty(), "{:?}", alone.replies);
+    let entry = peer_model::wire::message::MemberEntry { node: other, addr, generation: 1, incarnation: 0, state };
+    node.core.membership.handle_members(other, vec![entry], false, node.mono);
+    set_voters(&mut node, &[other], 0);
+    node.advance(Duration::ZERO);
+    node.handle(Event::Request { id: RequestId(7), request: Request::RemoveNode { id: ME, force: true } });
+    node.handle(Event::Engine(EngineEvent::Observed(Vec::new())));
+    node.advance(Duration::from_millis(500));
+    assert!(!node.stopped && node.replies.is_empty(), "{:?}", node.replies);
     for _ in 0..3 {
-        alone.wait(Duration::from_secs(1));
+        node.advance(Duration::from_secs(1));
     }
-    assert!(alone.stopped && matches!(&alone.replies[..], [(RequestId(7), Ok(_))]), "{:?}", alone.replies);
+    assert!(node.stopped && matches!(&node.replies[..], [(RequestId(7), Ok(_))]), "{:?}", node.replies);
 }
 
 /// Regression: with two voters powered off, a node's first write waited 200 ms while later writes
 /// waited 100 ms.
 #[test]
-fn the_first_write_knows_how_quickly_the_voters_answer() {
-    let mut alone = Alone::founded();
+fn first_write_uses_measured_quorum_rtt() {
+    let mut node = SingleNode::new_leader();
     let others = [NodeId::from_u128(2), NodeId::from_u128(3)];
-    let entry = |node: NodeId| peer_model::wire::message::MemberEntry {
-        node,
+    let entry = |member: NodeId| peer_model::wire::message::MemberEntry {
+        node: member,
         addr: "10.0.0.2:7373".parse().unwrap(),
-        bump: 1,
+        generation: 1,
         incarnation: 0,
         state: peer_model::wire::message::MemberState::Alive,
     };
-    alone.core.membership.handle_members(others[0], others.map(entry).to_vec(), false, alone.mono);
-    alone.core.membership.heard_from(others[0], alone.mono);
-    voters_are(&mut alone, &[ME, others[0], others[1]], 0);
-    alone.wait(Duration::ZERO);
-    alone.wait(Duration::from_millis(1));
-    alone.core.membership.heard_from(others[0], alone.mono);
+    node.core.membership.handle_members(others[0], others.map(entry).to_vec(), false, node.mono);
+    node.core.membership.record_message(others[0], node.mono);
+    set_voters(&mut node, &[ME, others[0], others[1]], 0);
+    node.advance(Duration::ZERO);
+    node.advance(Duration::from_millis(1));
+    node.core.membership.record_message(others[0], node.mono);
     // From here on, neither voter responds.
-    alone.wait(Duration::from_millis(1));
-    alone.create(7);
-    alone.wait(Duration::from_millis(80));
-    assert!(alone.replies.is_empty(), "{:?}", alone.replies);
-    alone.wait(Duration::from_millis(10));
-    let [(RequestId(7), Ok(accepted))] = &alone.replies[..] else { panic!("{:?}", alone.replies) };
-    assert!(accepted.warnings.iter().any(|w| w.starts_with("pending: held by 1 of ")), "{:?}", accepted.warnings);
+    node.advance(Duration::from_millis(1));
+    node.create(7);
+    node.advance(Duration::from_millis(80));
+    assert!(node.replies.is_empty(), "{:?}", node.replies);
+    node.advance(Duration::from_millis(10));
+    let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
+    assert!(receipt.warnings.iter().any(|w| w.starts_with("pending: held by 1 of ")), "{:?}", receipt.warnings);
 }

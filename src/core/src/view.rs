@@ -2,14 +2,14 @@
 //! core.
 
 use peer_model::ids::{ClusterId, NodeId, TaskId};
-use peer_model::node::{Liveness, NodeFact, NodePolicy};
+use peer_model::node::{Liveness, NodeDescription, NodeSpec};
 use peer_model::object::Object;
 use peer_model::record::{Hlc, RevisionId, Term};
 use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
 use peer_model::spec::{Mode, ServiceSpec};
 use peer_model::task::{Task, TaskPhase, TaskStatus};
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use peer_routing::Port;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,15 +42,15 @@ pub struct ServiceView {
     /// to have the last write.
     pub pending: Option<String>,
     /// True if the last write is pending and there is no quorum to apply it.
-    pub awaits_majority: bool,
+    pub awaits_quorum: bool,
     /// The service's ports that route to another service, each with a warning.
-    pub contested: BTreeMap<Port, String>,
+    pub port_conflicts: BTreeMap<Port, String>,
 }
 
 impl ServiceView {
     /// Returns how many tasks should run now. For a replicated job, this is at most the remaining
     /// completions.
-    pub fn to_run(&self) -> u32 {
+    pub fn desired_now(&self) -> u32 {
         match self.spec.mode {
             Mode::ReplicatedJob { concurrent, total } => concurrent.min(total.saturating_sub(self.completed)),
             _ => self.desired,
@@ -94,13 +94,13 @@ pub struct TaskView {
     /// True if the task matches the service's effective revision (Docker's `_up-to-date` filter).
     pub up_to_date: bool,
     /// The reason why `status` may be stale, such as "node web3 is down".
-    pub out_of_sight: Option<String>,
+    pub stale_reason: Option<String>,
 }
 
 impl TaskView {
     /// Returns true if the task is running and its node is not down.
-    pub fn runs(&self) -> bool {
-        self.out_of_sight.is_none() && self.status.as_ref().is_some_and(|status| status.phase == TaskPhase::Running)
+    pub fn is_running(&self) -> bool {
+        self.stale_reason.is_none() && self.status.as_ref().is_some_and(|status| status.phase == TaskPhase::Running)
     }
 }
 
@@ -110,20 +110,20 @@ pub struct NodeView {
     /// The node's id.
     pub id: NodeId,
     /// The node's own description. `None` until that record has arrived.
-    pub fact: Option<NodeFact>,
+    pub description: Option<NodeDescription>,
     /// The settings made by operators.
-    pub policy: NodePolicy,
+    pub spec: NodeSpec,
     /// Docker's `Version.Index`, which is the version of the node's spec.
     pub index: Hlc,
     /// The node's state according to the local failure detector.
     pub liveness: Liveness,
     /// When the last direct message from the node arrived, by the local wall clock. `None` if this
     /// generation has received none.
-    pub heard: Option<Wall>,
+    pub last_seen: Option<WallTime>,
     /// True for the local node.
     pub is_self: bool,
     /// True if the node is the leader.
-    pub is_holder: bool,
+    pub is_leader: bool,
     /// True if the node is in the voter set.
     pub is_voter: bool,
 }
@@ -146,20 +146,20 @@ pub struct HealthView {
     pub refuted: u64,
     /// The factor by which this node slows its probes because its own health is poor (Lifeguard's
     /// local health multiplier).
-    pub patience: u32,
+    pub local_health_multiplier: u32,
     /// For each other node that is not down, the number of this generation's writes that it has not
     /// acknowledged.
-    pub lags: Vec<(NodeId, u32)>,
+    pub replication_lags: Vec<(NodeId, u32)>,
 }
 
 /// The local failure detector's view of another member.
-pub use peer_membership::Sighting;
+pub use peer_membership::MemberHealth;
 
 /// The time at which a state began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Since {
+pub struct StartTime {
     /// The time, by the wall clock.
-    pub at: Wall,
+    pub at: WallTime,
     /// If false, the state may have begun earlier.
     pub is_exact: bool,
 }
@@ -172,7 +172,7 @@ pub struct ClusterView {
     /// The local node's id.
     pub node: NodeId,
     /// When the cluster was created. Zero until the cluster's settings have arrived.
-    pub created: Wall,
+    pub created: WallTime,
     /// The secret in the join token. Empty until the cluster's settings have arrived.
     pub join_secret: String,
     /// Docker's `Version.Index` of the cluster's settings.
@@ -180,11 +180,11 @@ pub struct ClusterView {
     /// The current voters.
     pub voters: Vec<NodeId>,
     /// The epoch of the voter set. Only `peer cluster recover` increases it.
-    pub electorate_epoch: u32,
+    pub voter_set_epoch: u32,
     /// The leader and its term, if this node knows of one.
-    pub holder: Option<(NodeId, Term)>,
+    pub leader: Option<(NodeId, Term)>,
     /// Since when that node has been the leader.
-    pub holder_since: Option<Since>,
+    pub leader_since: Option<StartTime>,
     /// True if this node considers a majority of the voters alive.
     pub has_quorum: bool,
     /// How many finished tasks each slot keeps.
@@ -192,9 +192,9 @@ pub struct ClusterView {
     /// The number of records in the local store.
     pub records: usize,
     /// The error message while disk writes are failing.
-    pub disk_trouble: Option<String>,
+    pub disk_error: Option<String>,
     /// The number of received records that the store has rejected.
-    pub refused_records: u64,
+    pub rejected_records: u64,
     /// The tasks assigned to the local node.
-    pub tasks_here: Vec<TaskId>,
+    pub local_tasks: Vec<TaskId>,
 }

@@ -1,17 +1,17 @@
 //! Handlers for dashboard actions. Each action sends the same request to the agent as the
 //! equivalent CLI command.
 
-use super::Shared;
+use super::DashboardState;
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
-use peer_api::{Answer, Failure, ok};
+use peer_api::{ApiError, ApiResult, ok};
 use peer_core::io::Request;
 use peer_core::view::ServiceView;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::Availability;
-use peer_model::spec::resolve_minimum;
+use peer_model::spec::with_required_defaults;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 /// The body of `POST /actions`.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "action", rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Act {
+pub enum Action {
     /// Sets the replica count of a replicated service.
     Scale {
         /// The service to scale.
@@ -54,65 +54,74 @@ pub enum Act {
 }
 
 /// Handles `POST /actions`. Requires the token.
-pub async fn act(
-    State(page): State<Arc<Shared>>,
+pub async fn perform(
+    State(dashboard): State<Arc<DashboardState>>,
     headers: HeaderMap,
-    body: Result<Json<Act>, JsonRejection>,
-) -> Answer {
-    page.guard.may_act(&headers)?;
-    let Json(act) = body.map_err(|error| Failure::invalid(error.body_text()))?;
-    let request = match act {
-        Act::Scale { service, replicas } => {
-            let why = "only a replicated service can be scaled";
-            changed(&find(&page, service).await?, "/Mode/Replicated/Replicas", json!(replicas), why)?
+    body: Result<Json<Action>, JsonRejection>,
+) -> ApiResult {
+    dashboard.authorizer.require_token(&headers)?;
+    let Json(action) = body.map_err(|error| ApiError::invalid(error.body_text()))?;
+    let request = match action {
+        Action::Scale { service, replicas } => {
+            let reason = "only a replicated service can be scaled";
+            update_request(&find(&dashboard, service).await?, "/Mode/Replicated/Replicas", json!(replicas), reason)?
         }
-        Act::UpdateImage { service, image } => {
-            let why = "this service has no image";
-            changed(&find(&page, service).await?, "/TaskTemplate/ContainerSpec/Image", json!(image), why)?
+        Action::UpdateImage { service, image } => {
+            let reason = "this service has no image";
+            update_request(
+                &find(&dashboard, service).await?,
+                "/TaskTemplate/ContainerSpec/Image",
+                json!(image),
+                reason,
+            )?
         }
-        Act::Rollback { service } => {
-            let view = find(&page, service).await?;
+        Action::Rollback { service } => {
+            let view = find(&dashboard, service).await?;
             Request::RollbackService { id: service, version: Some(view.index), to: None }
         }
         // Submitting the same spec again restarts the rollout.
-        Act::Resume { service } => {
-            let ServiceView { service, index, spec_json, rollout, .. } = find(&page, service).await?;
+        Action::Resume { service } => {
+            let ServiceView { service, index, spec_json, rollout, .. } = find(&dashboard, service).await?;
             if !rollout.is_some_and(|rollout| rollout.state.is_paused()) {
-                return Err(Failure::invalid(format!("the update of service {} isn't paused", service.name)));
+                return Err(ApiError::invalid(format!("the update of service {} isn't paused", service.name)));
             }
             Request::UpdateService { id: service.id, version: Some(index), spec_json, auth: None }
         }
-        Act::Availability { node, availability } => {
-            let availability: Availability = availability.parse().map_err(Failure::invalid)?;
+        Action::Availability { node, availability } => {
+            let availability: Availability = availability.parse().map_err(ApiError::invalid)?;
             Request::UpdateNode { id: node, version: None, availability: Some(availability), labels: None }
         }
     };
-    let accepted = page.agent.request(request).await?;
+    let accepted = dashboard.agent.request(request).await?;
     ok(&json!({"id": accepted.id, "warnings": accepted.warnings}))
 }
 
-async fn find(page: &Shared, id: ServiceId) -> Result<ServiceView, Failure> {
-    let view = page.agent.query(move |core| core.service(id)).await?;
-    view.ok_or_else(|| Failure::not_found(format!("service {id} not found")))
+async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, ApiError> {
+    let view = dashboard.agent.query(move |core| core.service(id)).await?;
+    view.ok_or_else(|| ApiError::not_found(format!("service {id} not found")))
 }
 
 /// Builds an update that replaces the spec's value at `pointer`. Fails with `reason` if the spec
 /// has no such value.
-fn changed(view: &ServiceView, pointer: &str, value: Value, why: &str) -> Result<Request, Failure> {
-    let spec = resolve_minimum(&view.spec_json);
-    let mut spec: Value = serde_json::from_str(&spec).map_err(|error| Failure::invalid(error.to_string()))?;
-    *spec.pointer_mut(pointer).ok_or_else(|| Failure::invalid(why))? = value;
+fn update_request(view: &ServiceView, pointer: &str, value: Value, reason: &str) -> Result<Request, ApiError> {
+    let spec = with_required_defaults(&view.spec_json);
+    let mut spec: Value = serde_json::from_str(&spec).map_err(|error| ApiError::invalid(error.to_string()))?;
+    *spec.pointer_mut(pointer).ok_or_else(|| ApiError::invalid(reason))? = value;
     let (id, version) = (view.service.id, Some(view.index));
     Ok(Request::UpdateService { id, version, spec_json: spec.to_string(), auth: None })
 }
 
 /// Handles `GET /history/SERVICE`: returns the revisions, oldest first. Requires the token, because
 /// specs may contain secrets.
-pub async fn history(State(page): State<Arc<Shared>>, headers: HeaderMap, Path(service): Path<ServiceId>) -> Answer {
-    page.guard.may_act(&headers)?;
-    let revisions = page.agent.query(move |core| core.revisions(service)).await?;
+pub async fn history(
+    State(dashboard): State<Arc<DashboardState>>,
+    headers: HeaderMap,
+    Path(service): Path<ServiceId>,
+) -> ApiResult {
+    dashboard.authorizer.require_token(&headers)?;
+    let revisions = dashboard.agent.query(move |core| core.revisions(service)).await?;
     if revisions.is_empty() {
-        return Err(Failure::not_found(format!("service {service} not found")));
+        return Err(ApiError::not_found(format!("service {service} not found")));
     }
     let row = |r: &peer_core::view::RevisionView| {
         let spec = serde_json::from_str::<Value>(&r.revision.spec_json).unwrap_or(Value::Null);

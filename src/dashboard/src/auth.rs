@@ -3,17 +3,17 @@
 use axum::http::HeaderMap;
 use axum::http::StatusCode;
 use axum::http::header::{AUTHORIZATION, HOST};
-use peer_api::Failure;
+use peer_api::ApiError;
 use peer_identity::token::same_secret;
 use std::net::{IpAddr, SocketAddr};
 
 /// Checks the bearer token of dashboard requests.
-pub struct Guard {
+pub struct Authorizer {
     loopback: bool,
     token: String,
 }
 
-impl Guard {
+impl Authorizer {
     /// Creates an authorizer for a dashboard that listens on `addr`.
     pub fn new(addr: SocketAddr, token: String) -> Self {
         Self { loopback: addr.ip().is_loopback(), token }
@@ -21,39 +21,39 @@ impl Guard {
 
     /// Authorizes a read. The token is optional only if both the listener and the `Host` header are
     /// loopback.
-    pub fn may_look(&self, headers: &HeaderMap) -> Result<(), Failure> {
-        match self.token_of(headers)? {
+    pub fn authorize_read(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+        match self.check_token(headers)? {
             Some(()) => Ok(()),
             // Checking the `Host` header blocks DNS rebinding attacks from other web sites.
-            None if self.loopback && names_loopback(headers) => Ok(()),
-            None => Err(wanted("to view this cluster")),
+            None if self.loopback && host_is_loopback(headers) => Ok(()),
+            None => Err(unauthorized("to view this cluster")),
         }
     }
 
     /// Authorizes a change, or a read of sensitive data. The token is always required.
-    pub fn may_act(&self, headers: &HeaderMap) -> Result<(), Failure> {
-        self.token_of(headers)?.ok_or_else(|| wanted("for this operation"))
+    pub fn require_token(&self, headers: &HeaderMap) -> Result<(), ApiError> {
+        self.check_token(headers)?.ok_or_else(|| unauthorized("for this operation"))
     }
 
     /// Returns `None` if the request has no token. A wrong token is an error even if no token is
     /// required.
-    fn token_of(&self, headers: &HeaderMap) -> Result<Option<()>, Failure> {
+    fn check_token(&self, headers: &HeaderMap) -> Result<Option<()>, ApiError> {
         let Some(sent) = headers.get(AUTHORIZATION) else { return Ok(None) };
         let sent = sent.to_str().ok().and_then(|text| text.strip_prefix("Bearer "));
         match sent {
             Some(sent) if same_secret(sent.trim(), &self.token) => Ok(Some(())),
-            _ => Err(wanted("and the one provided is wrong")),
+            _ => Err(unauthorized("and the one provided is wrong")),
         }
     }
 }
 
-fn wanted(what_for: &str) -> Failure {
+fn unauthorized(detail: &str) -> ApiError {
     let text =
-        format!("the dashboard token is required {what_for}: open the link that `peer dashboard` prints on this node");
-    Failure::new(StatusCode::UNAUTHORIZED, text)
+        format!("the dashboard token is required {detail}: open the link that `peer dashboard` prints on this node");
+    ApiError::new(StatusCode::UNAUTHORIZED, text)
 }
 
-fn names_loopback(headers: &HeaderMap) -> bool {
+fn host_is_loopback(headers: &HeaderMap) -> bool {
     let Some(host) = headers.get(HOST).and_then(|h| h.to_str().ok()) else { return false };
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
@@ -76,35 +76,35 @@ mod tests {
         headers
     }
 
-    fn guard(addr: &str) -> Guard {
-        Guard::new(addr.parse().unwrap(), "s3cret".to_owned())
+    fn authorizer(addr: &str) -> Authorizer {
+        Authorizer::new(addr.parse().unwrap(), "s3cret".to_owned())
     }
 
     #[test]
-    fn on_loopback_everybody_may_look_and_nobody_may_act_without_the_token() {
+    fn loopback_requires_token_only_for_actions() {
         for addr in ["127.0.0.1:7373", "[::1]:7373", "127.0.0.4:80"] {
-            let guard = guard(addr);
+            let authorizer = authorizer(addr);
             for host in ["localhost:7373", "127.0.0.1:7373", "[::1]:7373", "127.0.0.1", "LOCALHOST"] {
-                assert!(guard.may_look(&headers(host, None)).is_ok(), "{host}");
-                assert!(guard.may_act(&headers(host, None)).is_err(), "{host}");
+                assert!(authorizer.authorize_read(&headers(host, None)).is_ok(), "{host}");
+                assert!(authorizer.require_token(&headers(host, None)).is_err(), "{host}");
             }
-            assert!(guard.may_act(&headers("localhost", Some("s3cret"))).is_ok());
+            assert!(authorizer.require_token(&headers("localhost", Some("s3cret"))).is_ok());
         }
     }
 
     #[test]
-    fn elsewhere_and_under_foreign_names_looking_takes_the_token_too() {
-        assert!(guard("10.0.0.1:7373").may_look(&headers("127.0.0.1:7373", None)).is_err());
-        assert!(guard("127.0.0.1:7373").may_look(&headers("evil.example:7373", None)).is_err());
-        assert!(guard("127.0.0.1:7373").may_look(&headers("127.0.0.1.evil.example", None)).is_err());
-        assert!(guard("10.0.0.1:7373").may_look(&headers("node1:7373", Some("s3cret"))).is_ok());
+    fn non_loopback_address_or_host_requires_token() {
+        assert!(authorizer("10.0.0.1:7373").authorize_read(&headers("127.0.0.1:7373", None)).is_err());
+        assert!(authorizer("127.0.0.1:7373").authorize_read(&headers("evil.example:7373", None)).is_err());
+        assert!(authorizer("127.0.0.1:7373").authorize_read(&headers("127.0.0.1.evil.example", None)).is_err());
+        assert!(authorizer("10.0.0.1:7373").authorize_read(&headers("node1:7373", Some("s3cret"))).is_ok());
     }
 
     #[test]
-    fn a_wrong_token_is_told_even_where_none_is_needed() {
-        let refused = guard("127.0.0.1:7373").may_look(&headers("localhost", Some("guess"))).unwrap_err();
-        assert_eq!(refused.status, StatusCode::UNAUTHORIZED);
-        assert!(refused.message.contains("wrong") && refused.message.contains("peer dashboard"), "{refused:?}");
-        assert!(guard("127.0.0.1:7373").may_look(&headers("localhost", Some(""))).is_err());
+    fn wrong_token_is_rejected_when_optional() {
+        let error = authorizer("127.0.0.1:7373").authorize_read(&headers("localhost", Some("guess"))).unwrap_err();
+        assert_eq!(error.status, StatusCode::UNAUTHORIZED);
+        assert!(error.message.contains("wrong") && error.message.contains("peer dashboard"), "{error:?}");
+        assert!(authorizer("127.0.0.1:7373").authorize_read(&headers("localhost", Some(""))).is_err());
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! All label values are constants in the code, so the number of series is bounded.
 
-use super::metrics::{Text, labels};
-use peer_core::cluster_events::{Happening, Kind};
+use super::metrics::{MetricsText, labels};
+use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
 use peer_core::io::{Reply, RequestId};
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
-use peer_model::wire::message::family;
+use peer_model::wire::message::traffic_category;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
@@ -32,105 +32,109 @@ impl Histogram {
     }
 
     fn observe(&mut self, seconds: f64) {
-        if let Some(at) = self.bounds.iter().position(|bound| seconds <= *bound) {
-            self.counts[at] += 1;
+        if let Some(bucket) = self.bounds.iter().position(|bound| seconds <= *bound) {
+            self.counts[bucket] += 1;
         }
         self.count += 1;
         self.sum += seconds;
     }
 
-    fn write(&self, text: &mut Text, name: &str, label: (&str, &str)) {
-        let mut below = 0;
+    fn write(&self, text: &mut MetricsText, name: &str, label: (&str, &str)) {
+        let mut cumulative = 0;
         for (bound, count) in self.bounds.iter().zip(&self.counts) {
-            below += count;
-            text.row(&format!("{name}_bucket"), &labels(&[label, ("le", &bound.to_string())]), below);
+            cumulative += count;
+            text.sample(&format!("{name}_bucket"), &labels(&[label, ("le", &bound.to_string())]), cumulative);
         }
-        text.row(&format!("{name}_bucket"), &labels(&[label, ("le", "+Inf")]), self.count);
-        text.row(&format!("{name}_sum"), &labels(&[label]), format!("{:.6}", self.sum));
-        text.row(&format!("{name}_count"), &labels(&[label]), self.count);
+        text.sample(&format!("{name}_bucket"), &labels(&[label, ("le", "+Inf")]), self.count);
+        text.sample(&format!("{name}_sum"), &labels(&[label]), format!("{:.6}", self.sum));
+        text.sample(&format!("{name}_count"), &labels(&[label]), self.count);
     }
 }
 
 /// Records the latency of engine calls, requests and rollouts, and the traffic between nodes.
 #[derive(Default)]
-pub struct Measured(Mutex<Kept>);
+pub struct MetricsRecorder(Mutex<Measurements>);
 
 #[derive(Default)]
-struct Kept {
+struct Measurements {
     calls: BTreeMap<&'static str, Histogram>,
     call_errors: BTreeMap<&'static str, u64>,
     /// Engine calls in flight, with their name and start time. The core bounds their number.
-    calling: BTreeMap<OpId, (&'static str, Instant)>,
+    calls_in_flight: BTreeMap<OpId, (&'static str, Instant)>,
     requests: BTreeMap<&'static str, Histogram>,
-    asking: BTreeMap<RequestId, Instant>,
+    requests_in_flight: BTreeMap<RequestId, Instant>,
     /// Message and byte counts by direction and message family.
     traffic: BTreeMap<(&'static str, &'static str), (u64, u64)>,
     rollouts: BTreeMap<&'static str, Histogram>,
     rollout_failures: u64,
-    lease_changes: u64,
+    leader_changes: u64,
 }
 
-impl Measured {
-    fn kept<T>(&self, then: impl FnOnce(&mut Kept) -> T) -> T {
-        then(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+impl MetricsRecorder {
+    fn with_state<T>(&self, update: impl FnOnce(&mut Measurements) -> T) -> T {
+        update(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Counts an encoded message sent to another node.
-    pub fn sent(&self, bytes: &[u8]) {
-        self.kept(|kept| kept.travelled("sent", bytes));
+    pub fn record_sent(&self, bytes: &[u8]) {
+        self.with_state(|measurements| measurements.count_message("sent", bytes));
     }
 
     /// Counts an encoded message received from another node.
-    pub fn received(&self, bytes: &[u8]) {
-        self.kept(|kept| kept.travelled("received", bytes));
+    pub fn record_received(&self, bytes: &[u8]) {
+        self.with_state(|measurements| measurements.count_message("received", bytes));
     }
 
     /// Starts timing an engine call.
-    pub fn engine_is_asked(&self, op: OpId, what: &EngineOp) {
-        self.kept(|kept| kept.calling.insert(op, (call_name(what), Instant::now())));
+    pub fn start_engine_call(&self, op: OpId, operation: &EngineOp) {
+        self.with_state(|measurements| measurements.calls_in_flight.insert(op, (call_name(operation), Instant::now())));
     }
 
     /// Records the duration and result of an engine call if `event` completes one.
-    pub fn engine_said(&self, event: &EngineEvent) {
+    pub fn record_engine_event(&self, event: &EngineEvent) {
         let EngineEvent::Done { op, result } = event else { return };
-        self.kept(|kept| {
-            let Some((name, since)) = kept.calling.remove(op) else { return };
-            let calls = kept.calls.entry(name).or_insert_with(|| Histogram::new(ENGINE_BOUNDS));
+        self.with_state(|measurements| {
+            let Some((name, since)) = measurements.calls_in_flight.remove(op) else { return };
+            let calls = measurements.calls.entry(name).or_insert_with(|| Histogram::new(ENGINE_BOUNDS));
             calls.observe(since.elapsed().as_secs_f64());
-            *kept.call_errors.entry(name).or_default() += u64::from(result.is_err());
+            *measurements.call_errors.entry(name).or_default() += u64::from(result.is_err());
         });
     }
 
     /// Starts timing a write request.
-    pub fn is_asked(&self, id: RequestId) {
-        self.kept(|kept| kept.asking.insert(id, Instant::now()));
+    pub fn start_request(&self, id: RequestId) {
+        self.with_state(|measurements| measurements.requests_in_flight.insert(id, Instant::now()));
     }
 
     /// Records the duration of a write request, labelled by its result.
-    pub fn answers(&self, id: RequestId, reply: &Reply) {
+    pub fn finish_request(&self, id: RequestId, reply: &Reply) {
         let result = match reply {
             Ok(accepted) if accepted.warnings.iter().any(|warning| warning.starts_with("pending: ")) => "pending",
             Ok(_) => "acknowledged",
             Err(_) => "refused",
         };
-        self.kept(|kept| {
-            let Some(since) = kept.asking.remove(&id) else { return };
-            let requests = kept.requests.entry(result).or_insert_with(|| Histogram::new(REQUEST_BOUNDS));
+        self.with_state(|measurements| {
+            let Some(since) = measurements.requests_in_flight.remove(&id) else { return };
+            let requests = measurements.requests.entry(result).or_insert_with(|| Histogram::new(REQUEST_BOUNDS));
             requests.observe(since.elapsed().as_secs_f64());
         });
     }
 
     /// Updates the lease and rollout metrics from cluster events.
-    pub fn happened(&self, events: &[Happening]) {
-        for happening in events {
-            match (happening.kind, happening.action) {
-                (Kind::Lease, "acquire") => self.kept(|kept| kept.lease_changes += 1),
-                (Kind::Rollout, "failure") => self.kept(|kept| kept.rollout_failures += 1),
-                (Kind::Rollout, state) => {
-                    let seconds = happening.attributes.get("seconds").and_then(|text| text.parse().ok());
+    pub fn record_events(&self, events: &[ClusterEvent]) {
+        for event in events {
+            match (event.kind, event.action) {
+                (ClusterEventKind::Lease, "acquire") => {
+                    self.with_state(|measurements| measurements.leader_changes += 1)
+                }
+                (ClusterEventKind::Rollout, "failure") => {
+                    self.with_state(|measurements| measurements.rollout_failures += 1)
+                }
+                (ClusterEventKind::Rollout, state) => {
+                    let seconds = event.attributes.get("seconds").and_then(|text| text.parse().ok());
                     if let Some(seconds) = seconds {
-                        self.kept(|kept| {
-                            let rollouts = kept.rollouts.entry(state);
+                        self.with_state(|measurements| {
+                            let rollouts = measurements.rollouts.entry(state);
                             rollouts.or_insert_with(|| Histogram::new(ROLLOUT_BOUNDS)).observe(seconds);
                         });
                     }
@@ -140,20 +144,20 @@ impl Measured {
         }
     }
 
-    pub(super) fn write(&self, text: &mut Text) {
-        self.kept(|kept| kept.write(text));
+    pub(super) fn write(&self, text: &mut MetricsText) {
+        self.with_state(|measurements| measurements.write(text));
     }
 }
 
-impl Kept {
-    fn travelled(&mut self, direction: &'static str, bytes: &[u8]) {
-        let (messages, total) = self.traffic.entry((direction, family(bytes))).or_default();
+impl Measurements {
+    fn count_message(&mut self, direction: &'static str, bytes: &[u8]) {
+        let (messages, total) = self.traffic.entry((direction, traffic_category(bytes))).or_default();
         *messages += 1;
         *total += bytes.len() as u64;
     }
 
-    fn write(&self, text: &mut Text) {
-        text.head(
+    fn write(&self, text: &mut MetricsText) {
+        text.header(
             "engine_call_seconds",
             "histogram",
             "Duration of calls to this node's engine, including queueing time.",
@@ -162,16 +166,18 @@ impl Kept {
         let errors = self.call_errors.iter().map(|(name, count)| (labels(&[("call", name)]), *count));
         text.metric("engine_call_errors_total", "counter", "Calls to this node's engine that failed.", errors);
 
-        text.head(
+        text.header(
             "request_seconds",
             "histogram",
             "Duration of write requests to this node, by result: acknowledged by a majority of the voters, pending, or refused.",
         );
-        self.requests.iter().for_each(|(result, took)| took.write(text, "request_seconds", ("result", result)));
+        self.requests
+            .iter()
+            .for_each(|(result, histogram)| histogram.write(text, "request_seconds", ("result", result)));
 
-        let traffic = |of: fn(&(u64, u64)) -> u64| {
+        let traffic = |select: fn(&(u64, u64)) -> u64| {
             let row = move |((direction, family), amount): (&(&'static str, &'static str), &(u64, u64))| {
-                (labels(&[("direction", direction), ("family", family)]), of(amount))
+                (labels(&[("direction", direction), ("family", family)]), select(amount))
             };
             self.traffic.iter().map(row).collect::<Vec<_>>()
         };
@@ -188,25 +194,25 @@ impl Kept {
             traffic(|amount| amount.1),
         );
 
-        text.head(
+        text.header(
             "rollout_seconds",
             "histogram",
             "Duration of rollouts that this node saw end, by final state. Every node counts each rollout.",
         );
-        self.rollouts.iter().for_each(|(state, took)| took.write(text, "rollout_seconds", ("state", state)));
-        text.one(
+        self.rollouts.iter().for_each(|(state, histogram)| histogram.write(text, "rollout_seconds", ("state", state)));
+        text.scalar(
             "rollout_task_failures_total",
             "counter",
             "Task failures observed during rollouts. Every node counts them.",
             self.rollout_failures,
         );
 
-        text.one("leader_changes_total", "counter", "Leader changes that this node observed.", self.lease_changes);
+        text.scalar("leader_changes_total", "counter", "Leader changes that this node observed.", self.leader_changes);
     }
 }
 
-fn call_name(what: &EngineOp) -> &'static str {
-    match what {
+fn call_name(operation: &EngineOp) -> &'static str {
+    match operation {
         EngineOp::Pull { .. } => "pull",
         EngineOp::Create(_) => "create",
         EngineOp::Start { .. } => "start",
@@ -220,13 +226,13 @@ fn call_name(what: &EngineOp) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_core::io::Refused;
+    use peer_core::io::RequestError;
 
     #[test]
-    fn a_histograms_buckets_add_up_and_the_slowest_are_in_the_last() {
+    fn histogram_buckets_are_cumulative() {
         let mut histogram = Histogram::new(&[0.1, 1.0]);
         [0.05, 0.1, 0.5, 7.0].into_iter().for_each(|seconds| histogram.observe(seconds));
-        let mut text = Text::default();
+        let mut text = MetricsText::default();
         histogram.write(&mut text, "x_seconds", ("call", "a"));
         let expected = [
             "peer_x_seconds_bucket{call=\"a\",le=\"0.1\"} 2",
@@ -239,24 +245,24 @@ mod tests {
     }
 
     #[test]
-    fn what_was_answered_is_told_apart_by_how() {
-        let measured = Measured::default();
+    fn requests_are_labelled_by_result() {
+        let recorder = MetricsRecorder::default();
         let accepted = |warnings: &[&str]| {
             let warnings = warnings.iter().map(|text| (*text).to_owned()).collect();
-            Ok(peer_core::io::Accepted { id: String::new(), index: Default::default(), warnings })
+            Ok(peer_core::io::WriteReceipt { id: String::new(), index: Default::default(), warnings })
         };
         let replies = [
             accepted(&[]),
             accepted(&["published port 80 is taken on node2"]),
             accepted(&["pending: held by 1 of 3 nodes; spreads when they return"]),
-            Err(Refused::OutOfSequence),
+            Err(RequestError::OutOfSequence),
         ];
         for (n, reply) in replies.iter().enumerate() {
-            measured.is_asked(RequestId(n as u64));
-            measured.answers(RequestId(n as u64), reply);
+            recorder.start_request(RequestId(n as u64));
+            recorder.finish_request(RequestId(n as u64), reply);
         }
-        let mut text = Text::default();
-        measured.write(&mut text);
+        let mut text = MetricsText::default();
+        recorder.write(&mut text);
         for (result, count) in [("acknowledged", 2), ("pending", 1), ("refused", 1)] {
             let line = format!("peer_request_seconds_count{{result=\"{result}\"}} {count}\n");
             assert!(text.0.contains(&line), "{}", text.0);

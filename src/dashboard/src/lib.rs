@@ -10,18 +10,19 @@
 
 mod actions;
 mod auth;
-mod stream;
 mod details;
 mod histograms;
 mod metrics;
 pub mod node_stats;
 mod snapshot;
+mod stream;
 
-pub use histograms::Measured;
-pub use metrics::Counters;
+pub use histograms::MetricsRecorder;
+pub use metrics::NoticeCounters;
 
-use crate::node_stats::Vitals;
+use crate::node_stats::NodeStats;
 use anyhow::Context;
+use auth::Authorizer;
 use axum::Router;
 use axum::extract::Request;
 use axum::http::HeaderValue;
@@ -31,20 +32,19 @@ use axum::http::header::{
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use auth::Guard;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use stream::Watch;
 use peer_api::agent_handle::AgentHandle;
-use peer_api::events::Events;
+use peer_api::events::EventLog;
 use peer_api::logs::LogSource;
 use peer_api::request_id;
 use peer_mesh::DataPlane;
 use peer_runtime::accept_loop;
-use peer_runtime::conn_limit::Places;
+use peer_runtime::conn_limit::ConnectionLimiter;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use stream::Broadcaster;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -55,53 +55,53 @@ pub const DEFAULT_ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::n
 /// Maximum number of concurrent connections. This covers all update streams plus short requests.
 const MAX_CONNECTIONS: usize = 512;
 /// Timeout for the request headers.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running dashboard server.
-pub struct Page {
+pub struct DashboardServer {
     /// The bound address.
     pub addr: SocketAddr,
     token: String,
 }
 
-impl Page {
+impl DashboardServer {
     /// Returns the URL to open in a browser. The token is in the fragment, so servers and proxies
     /// do not see it in the URL. If the dashboard listens on all addresses, the URL uses
     /// `advertised`.
-    pub fn link(&self, known: IpAddr) -> String {
-        let ip = if self.addr.ip().is_unspecified() { known } else { self.addr.ip() };
+    pub fn link(&self, advertised: IpAddr) -> String {
+        let ip = if self.addr.ip().is_unspecified() { advertised } else { self.addr.ip() };
         format!("http://{}/#token={}", SocketAddr::new(ip, self.addr.port()), self.token)
     }
 }
 
 /// The data sources of the dashboard.
 #[derive(Clone)]
-pub struct Sources {
+pub struct DashboardSources {
     /// Handle for queries and actions.
     pub agent: AgentHandle,
     /// Counters for `/metrics`.
-    pub counters: Arc<Counters>,
+    pub counters: Arc<NoticeCounters>,
     /// Histograms and traffic counters for `/metrics`.
-    pub measured: Arc<Measured>,
+    pub recorder: Arc<MetricsRecorder>,
     /// Recent cluster events.
-    pub events: Events,
+    pub events: EventLog,
     /// Reads task logs from any node.
     pub logs: Arc<dyn LogSource>,
     /// The local data plane, for its traffic counters.
     pub mesh: Arc<dyn DataPlane>,
     /// Reads resource usage and peer reachability from any node.
-    pub vitals: Vitals,
+    pub node_stats: NodeStats,
 }
 
-struct Shared {
+struct DashboardState {
     agent: AgentHandle,
-    counters: Arc<Counters>,
+    counters: Arc<NoticeCounters>,
     mesh: Arc<dyn DataPlane>,
-    measured: Arc<Measured>,
+    recorder: Arc<MetricsRecorder>,
     logs: Arc<dyn LogSource>,
-    vitals: Vitals,
-    watch: Watch,
-    guard: Guard,
+    node_stats: NodeStats,
+    broadcaster: Broadcaster,
+    authorizer: Authorizer,
 }
 
 /// Binds `addr` and serves in the background until `stop` is cancelled. Actions require `token`; on
@@ -109,53 +109,58 @@ struct Shared {
 ///
 /// # Errors
 /// Fails if the address cannot be bound.
-pub async fn serve(addr: SocketAddr, token: String, sources: Sources, stop: CancellationToken) -> anyhow::Result<Page> {
+pub async fn serve(
+    addr: SocketAddr,
+    token: String,
+    sources: DashboardSources,
+    stop: CancellationToken,
+) -> anyhow::Result<DashboardServer> {
     let listener = TcpListener::bind(addr).await.with_context(|| format!("--dashboard {addr}: can't listen there"))?;
     let addr = listener.local_addr()?;
-    let Sources { agent, counters, measured, events, logs, mesh, vitals } = sources;
-    let watch = Watch::start(agent.clone(), vitals.clone(), events, stop.clone());
-    let guard = Guard::new(addr, token.clone());
-    let shared = Arc::new(Shared { agent, counters, measured, logs, mesh, vitals, watch, guard });
+    let DashboardSources { agent, counters, recorder, events, logs, mesh, node_stats } = sources;
+    let broadcaster = Broadcaster::start(agent.clone(), node_stats.clone(), events, stop.clone());
+    let authorizer = Authorizer::new(addr, token.clone());
+    let state = Arc::new(DashboardState { agent, counters, recorder, logs, mesh, node_stats, broadcaster, authorizer });
     let router = Router::new()
         .route("/", get(|| asset("text/html; charset=utf-8", include_str!("assets/page.html"))))
         .route("/page.css", get(|| asset("text/css; charset=utf-8", include_str!("assets/page.css"))))
         .route("/page.js", get(|| asset("text/javascript; charset=utf-8", include_str!("assets/page.js"))))
-        .route("/stream", get(stream::stream))
+        .route("/stream", get(stream::serve))
         .route("/metrics", get(metrics::serve))
-        .route("/actions", post(actions::act))
+        .route("/actions", post(actions::perform))
         .route("/history/{service}", get(actions::history))
         .route("/logs/{service}", get(details::logs))
         .route("/network/{node}", get(details::network))
-        .layer(middleware::from_fn(named))
-        .with_state(shared);
-    tokio::spawn(answer(listener, router, stop));
-    Ok(Page { addr, token })
+        .layer(middleware::from_fn(with_request_id))
+        .with_state(state);
+    tokio::spawn(accept_connections(listener, router, stop));
+    Ok(DashboardServer { addr, token })
 }
 
 /// Runs a request in a span with its request id, and adds the id to every response, including
 /// errors.
-async fn named(request: Request, next: Next) -> Response {
-    let id = request_id::of(request.headers());
+async fn with_request_id(request: Request, next: Next) -> Response {
+    let id = request_id::from_headers(request.headers());
     let span = request_id::span(&id, request.method(), request.uri().path());
     let mut response = next.run(request).instrument(span).await;
-    request_id::tell(&id, response.headers_mut());
+    request_id::set_header(&id, response.headers_mut());
     response
 }
 
 /// Accepts connections. Clients are not authenticated yet, so their number is limited and their
 /// headers have a timeout.
-async fn answer(listener: TcpListener, router: Router, stop: CancellationToken) {
-    let places = Places::new(MAX_CONNECTIONS);
-    while let Some((stream, from)) = accept_loop::next(&listener, "the dashboard", &stop).await {
-        let Some(place) = places.take(from.ip()) else { continue };
+async fn accept_connections(listener: TcpListener, router: Router, stop: CancellationToken) {
+    let limiter = ConnectionLimiter::new(MAX_CONNECTIONS);
+    while let Some((stream, from)) = accept_loop::accept(&listener, "the dashboard", &stop).await {
+        let Some(slot) = limiter.try_acquire(from.ip()) else { continue };
         let (service, stop) = (TowerToHyperService::new(router.clone()), stop.clone());
         tokio::spawn(async move {
             let mut builder = hyper::server::conn::http1::Builder::new();
-            builder.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+            builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
             // Update streams never end, so shutdown does not wait for open requests.
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = place.lost() => {}
+                () = slot.evicted() => {}
                 // Client disconnects are normal and are not logged.
                 _ = builder.serve_connection(TokioIo::new(stream), service) => {}
             }
@@ -163,11 +168,11 @@ async fn answer(listener: TcpListener, router: Router, stop: CancellationToken) 
     }
 }
 
-async fn asset(kind: &'static str, text: &'static str) -> Response {
+async fn asset(content_type: &'static str, text: &'static str) -> Response {
     const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src 'self' data:; \
                           base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
     let headers = [
-        (CONTENT_TYPE, HeaderValue::from_static(kind)),
+        (CONTENT_TYPE, HeaderValue::from_static(content_type)),
         (CACHE_CONTROL, HeaderValue::from_static("no-cache")),
         (CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY)),
         (X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),

@@ -10,7 +10,7 @@ use peer_model::ids::NodeId;
 use peer_model::node::{EngineState, Liveness};
 use peer_model::spec::{Mode, Order, PublishMode};
 use peer_model::task::Slot;
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -22,42 +22,44 @@ const MEMORY_STEP: u64 = 1 << 26;
 /// JSON values by key. The keys are `cluster`, `node/ID`, `usage/ID` (a node's resource usage),
 /// `service/ID` and `task/ID`.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Picture(pub BTreeMap<String, Value>);
+pub struct DashboardSnapshot(pub BTreeMap<String, Value>);
 
-impl Picture {
+impl DashboardSnapshot {
     /// Builds a snapshot. Usage is included only for nodes that are alive.
-    pub fn of(seen: &Snapshot, usage: &BTreeMap<NodeId, Usage>) -> Self {
-        let mut entries = BTreeMap::from([("cluster".to_owned(), cluster(&seen.cluster))]);
-        entries.extend(seen.nodes.iter().map(|n| (format!("node/{}", n.id), node(n))));
-        let there = |id: &NodeId| seen.node(*id).is_some_and(|node| node.liveness == Liveness::Alive);
-        entries.extend(usage.iter().filter(|(id, _)| there(id)).map(|(id, u)| (format!("usage/{id}"), used(u))));
-        entries.extend(seen.services.iter().map(|s| (format!("service/{}", s.service.id), service(s))));
-        entries.extend(seen.tasks.iter().map(|t| (format!("task/{}", t.task.id), task(t))));
+    pub fn build(snapshot: &Snapshot, usage: &BTreeMap<NodeId, Usage>) -> Self {
+        let mut entries = BTreeMap::from([("cluster".to_owned(), cluster(&snapshot.cluster))]);
+        entries.extend(snapshot.nodes.iter().map(|n| (format!("node/{}", n.id), node(n))));
+        let is_alive = |id: &NodeId| snapshot.node(*id).is_some_and(|node| node.liveness == Liveness::Alive);
+        entries.extend(
+            usage.iter().filter(|(id, _)| is_alive(id)).map(|(id, u)| (format!("usage/{id}"), resource_usage(u))),
+        );
+        entries.extend(snapshot.services.iter().map(|s| (format!("service/{}", s.service.id), service(s))));
+        entries.extend(snapshot.tasks.iter().map(|t| (format!("task/{}", t.task.id), task(t))));
         Self(entries)
     }
 
     /// Returns the entries that are new or changed since `older`, and `null` for each removed
     /// entry.
-    pub fn since(&self, older: &Picture) -> Picture {
-        let fresh = self.0.iter().filter(|(key, value)| older.0.get(*key) != Some(value));
-        let gone = older.0.keys().filter(|key| !self.0.contains_key(*key)).map(|key| (key.clone(), Value::Null));
-        Picture(fresh.map(|(key, value)| (key.clone(), value.clone())).chain(gone).collect())
+    pub fn diff(&self, older: &DashboardSnapshot) -> DashboardSnapshot {
+        let changed = self.0.iter().filter(|(key, value)| older.0.get(*key) != Some(value));
+        let removed = older.0.keys().filter(|key| !self.0.contains_key(*key)).map(|key| (key.clone(), Value::Null));
+        DashboardSnapshot(changed.map(|(key, value)| (key.clone(), value.clone())).chain(removed).collect())
     }
 }
 
 fn cluster(view: &ClusterView) -> Value {
-    let holder = view.holder.map(|(node, term)| json!({"node": node.to_string(), "term": term.round}));
+    let leader = view.leader.map(|(node, term)| json!({"node": node.to_string(), "term": term.round}));
     json!({
         "id": view.id.to_string(),
         "self": view.node.to_string(),
         "created": millis(view.created),
-        "leader": holder,
-        "leaderSince": view.holder_since.map(|since| seconds(since.at)),
-        "leaderSinceIsExact": view.holder_since.is_some_and(|since| since.is_exact),
+        "leader": leader,
+        "leaderSince": view.leader_since.map(|since| whole_second_millis(since.at)),
+        "leaderSinceIsExact": view.leader_since.is_some_and(|since| since.is_exact),
         "voters": view.voters.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "epoch": view.electorate_epoch,
+        "epoch": view.voter_set_epoch,
         "quorum": view.has_quorum,
-        "diskError": view.disk_trouble,
+        "diskError": view.disk_error,
     })
 }
 
@@ -68,28 +70,28 @@ fn node(view: &NodeView) -> Value {
         Liveness::Away => "away",
         Liveness::Down => "down",
     };
-    let fact = view.fact.as_ref();
-    let trouble = fact.and_then(|f| match &f.engine {
-        EngineState::Unreachable(why) => Some(why.clone()),
+    let description = view.description.as_ref();
+    let engine_error = description.and_then(|f| match &f.engine {
+        EngineState::Unreachable(reason) => Some(reason.clone()),
         EngineState::Unknown | EngineState::Ready => None,
     });
     json!({
         "id": view.id.to_string(),
-        "name": fact.map_or_else(|| view.id.to_string(), |f| f.hostname.clone()),
+        "name": description.map_or_else(|| view.id.to_string(), |f| f.hostname.clone()),
         "status": status,
         // Omitted for a live node, where it would change constantly.
-        "lastSeen": view.heard.filter(|_| view.liveness != Liveness::Alive).map(seconds),
-        "availability": view.policy.availability.as_str(),
-        "addr": fact.map(|f| f.addr.to_string()),
-        "engine": fact.map(|f| f.engine_version.clone()),
-        "agent": fact.map(|f| f.agent_version.clone()),
-        "engineError": trouble,
-        "cpus": fact.map(|f| f.nano_cpus),
-        "memory": fact.map(|f| f.memory_bytes),
-        "labels": view.policy.labels,
-        "blockedPorts": fact.map(|f| f.blocked_ports.clone()),
-        "joined": fact.map(|f| millis(f.joined)),
-        "leader": view.is_holder,
+        "lastSeen": view.last_seen.filter(|_| view.liveness != Liveness::Alive).map(whole_second_millis),
+        "availability": view.spec.availability.as_str(),
+        "addr": description.map(|f| f.addr.to_string()),
+        "engine": description.map(|f| f.engine_version.clone()),
+        "agent": description.map(|f| f.agent_version.clone()),
+        "engineError": engine_error,
+        "cpus": description.map(|f| f.nano_cpus),
+        "memory": description.map(|f| f.memory_bytes),
+        "labels": view.spec.labels,
+        "blockedPorts": description.map(|f| f.blocked_ports.clone()),
+        "joined": description.map(|f| millis(f.joined)),
+        "leader": view.is_leader,
         "voter": view.is_voter,
     })
 }
@@ -122,7 +124,7 @@ fn service(view: &ServiceView) -> Value {
         "mode": mode,
         "replicas": replicas,
         "running": view.running,
-        "desired": view.to_run(),
+        "desired": view.desired_now(),
         "image": view.spec.task.container.image,
         "ports": view.service.ports.iter().map(port).collect::<Vec<_>>(),
         "rollout": rollout,
@@ -159,21 +161,21 @@ fn task(view: &TaskView) -> Value {
 }
 
 /// Renders usage as `[used, total]` pairs. Unavailable values are null.
-fn used(usage: &Usage) -> Value {
+fn resource_usage(usage: &Usage) -> Value {
     let rounded = |value: u64, step: u64| value.saturating_add(step / 2) / step * step;
     json!({
-        "cpu": usage.cpu.map(|cpu| json!([rounded(cpu.used, CPU_STEP), cpu.of])),
-        "memory": usage.memory.map(|memory| json!([rounded(memory.used, MEMORY_STEP), memory.of])),
+        "cpu": usage.cpu.map(|cpu| json!([rounded(cpu.used, CPU_STEP), cpu.total])),
+        "memory": usage.memory.map(|memory| json!([rounded(memory.used, MEMORY_STEP), memory.total])),
     })
 }
 
-fn millis(wall: Wall) -> u64 {
+fn millis(wall: WallTime) -> u64 {
     wall.0
 }
 
 /// Returns milliseconds rounded down to whole seconds. The input is recomputed on each poll, and
 /// its jitter must not produce a diff.
-fn seconds(wall: Wall) -> u64 {
+fn whole_second_millis(wall: WallTime) -> u64 {
     wall.0 / 1_000 * 1_000
 }
 
@@ -181,17 +183,17 @@ fn seconds(wall: Wall) -> u64 {
 mod tests {
     use super::*;
 
-    fn picture(entries: &[(&str, Value)]) -> Picture {
-        Picture(entries.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect())
+    fn snapshot(entries: &[(&str, Value)]) -> DashboardSnapshot {
+        DashboardSnapshot(entries.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect())
     }
 
     #[test]
-    fn the_difference_has_what_changed_what_came_and_what_went() {
-        let older = picture(&[("c", json!(1)), ("t/1", json!("same")), ("t/2", json!("old")), ("t/3", json!(3))]);
-        let newer = picture(&[("c", json!(1)), ("t/1", json!("same")), ("t/2", json!("new")), ("t/4", json!(4))]);
-        let expected = picture(&[("t/2", json!("new")), ("t/3", Value::Null), ("t/4", json!(4))]);
-        assert_eq!(newer.since(&older), expected);
-        assert_eq!(newer.since(&newer), Picture::default());
-        assert_eq!(newer.since(&Picture::default()), newer);
+    fn diff_contains_changed_added_and_removed_entries() {
+        let older = snapshot(&[("c", json!(1)), ("t/1", json!("same")), ("t/2", json!("old")), ("t/3", json!(3))]);
+        let newer = snapshot(&[("c", json!(1)), ("t/1", json!("same")), ("t/2", json!("new")), ("t/4", json!(4))]);
+        let expected = snapshot(&[("t/2", json!("new")), ("t/3", Value::Null), ("t/4", json!(4))]);
+        assert_eq!(newer.diff(&older), expected);
+        assert_eq!(newer.diff(&newer), DashboardSnapshot::default());
+        assert_eq!(newer.diff(&DashboardSnapshot::default()), newer);
     }
 }

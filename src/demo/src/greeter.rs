@@ -4,7 +4,7 @@
 //! server with the same four variants.
 
 use anyhow::Context;
-use peer_engine::demo::greeter::{Order, serve};
+use peer_engine::demo::greeter::{SignalState, serve};
 use std::net::Ipv4Addr;
 use std::str::FromStr;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 /// The port to listen on if `PORT` is not set.
 pub const PORT: u16 = 5000;
 /// How long the `bad` variant runs before it exits.
-const BAD_LASTS: Duration = Duration::from_millis(50);
+const BAD_LIFETIME: Duration = Duration::from_millis(50);
 
 /// A variant of the greeter. Each has its own image tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,26 +56,26 @@ impl FromStr for Greeter {
 /// Serves until SIGTERM or SIGINT, finishes the requests in progress and returns the exit code.
 pub async fn run(greeter: Greeter) -> anyhow::Result<i64> {
     if greeter == Greeter::Bad {
-        tokio::time::sleep(BAD_LASTS).await;
+        tokio::time::sleep(BAD_LIFETIME).await;
         eprintln!("greeter bad: exiting with code 1 on purpose");
         return Ok(1);
     }
     let mut term = signal(SignalKind::terminate())?;
-    let mut int = signal(SignalKind::interrupt())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
     let port = std::env::var("PORT").ok().and_then(|port| port.parse().ok()).unwrap_or(PORT);
     let hello = std::env::var("GREETING").unwrap_or_else(|_| "Hello".to_owned());
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    let door = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await.with_context(|| format!("port {port}"))?;
-    let (orders, heard) = watch::channel(Order::Run);
+    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await.with_context(|| format!("port {port}"))?;
+    let (signal_tx, signal_rx) = watch::channel(SignalState::Run);
     tokio::spawn(async move {
         tokio::select! {
             _ = term.recv() => {}
-            _ = int.recv() => {}
+            _ = interrupt.recv() => {}
         }
         // Fails only if the server has already exited.
-        let _ = orders.send(Order::Term);
+        let _ = signal_tx.send(SignalState::Term);
     });
-    Ok(serve(vec![door], &format!("{hello} from greeter {} (container {host})\n", greeter.tag()), heard).await)
+    Ok(serve(vec![listener], &format!("{hello} from greeter {} (container {host})\n", greeter.tag()), signal_rx).await)
 }
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn greeters_are_known_by_their_tags() {
+    fn greeter_tag_round_trips() {
         for greeter in Greeter::ALL {
             assert_eq!(greeter.tag().parse(), Ok(greeter));
         }

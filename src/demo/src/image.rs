@@ -6,7 +6,7 @@
 //! when the demo ends.
 
 use super::greeter::{Greeter, PORT};
-use super::self_bundle::Program;
+use super::self_bundle::SelfBundle;
 use super::tar::Tar;
 use anyhow::{Context, bail, ensure};
 use bollard::Docker;
@@ -35,14 +35,14 @@ const LABEL_VALUE: &str = "greeter";
 /// An unprivileged user and group. The greeter needs no privileges.
 const USER: &str = "65534:65534";
 /// Timeout for the initial version request.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for every later call, in seconds. Loading the images takes longest.
-const CALL_LIMIT_S: u64 = 120;
+const CALL_TIMEOUT_SECS: u64 = 120;
 /// How long to wait for the test container to respond. Connections to an unreachable container
 /// hang.
-const TRIAL_LIMIT: Duration = Duration::from_secs(5);
-const MAX_GREETING: u64 = 4_096;
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const TEST_CONTAINER_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_GREETING_BYTES: u64 = 4_096;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A Docker Engine on which the demo can run.
 pub struct DemoDocker {
@@ -52,13 +52,13 @@ pub struct DemoDocker {
 impl DemoDocker {
     /// Connects to the engine at `socket`. Fails if it does not respond, is a `peer` agent, or
     /// cannot run this binary.
-    pub async fn find(socket: &Path) -> anyhow::Result<Self> {
+    pub async fn connect(socket: &Path) -> anyhow::Result<Self> {
         let path = socket.to_string_lossy();
-        let docker = Docker::connect_with_unix(&path, CALL_LIMIT_S, bollard::API_DEFAULT_VERSION)?;
-        let version = timeout(ANSWER_LIMIT, docker.version())
+        let docker = Docker::connect_with_unix(&path, CALL_TIMEOUT_SECS, bollard::API_DEFAULT_VERSION)?;
+        let version = timeout(VERSION_TIMEOUT, docker.version())
             .await
-            .map_err(|_| anyhow::anyhow!("no response within {} s", ANSWER_LIMIT.as_secs()))??;
-        suits(&version)?;
+            .map_err(|_| anyhow::anyhow!("no response within {} s", VERSION_TIMEOUT.as_secs()))??;
+        check_compatible(&version)?;
         Ok(Self { docker })
     }
 
@@ -68,43 +68,43 @@ impl DemoDocker {
     /// The check fails on Docker Desktop and rootless engines, whose containers are not reachable
     /// from the host.
     pub async fn prepare(&self) -> anyhow::Result<()> {
-        self.load().await?;
+        self.load_images().await?;
         let image = format!("{REPOSITORY}:{}", Greeter::Version(1).tag());
         let body = ContainerCreateBody { image: Some(image), ..Default::default() };
         let created = self.docker.create_container(None::<CreateContainerOptions>, body).await?;
-        let tried = self.answers(&created.id).await;
+        let result = self.check_container(&created.id).await;
         self.remove_container(&created.id).await?;
-        tried
+        result
     }
 
-    async fn answers(&self, id: &str) -> anyhow::Result<()> {
+    async fn check_container(&self, id: &str) -> anyhow::Result<()> {
         self.docker.start_container(id, None::<StartContainerOptions>).await?;
-        let answered = timeout(TRIAL_LIMIT, self.until_it_answers(id)).await;
-        answered.map_err(|_| anyhow::anyhow!("its containers can't be reached from here"))?
+        let result = timeout(TEST_CONTAINER_TIMEOUT, self.wait_for_greeter(id)).await;
+        result.map_err(|_| anyhow::anyhow!("its containers can't be reached from here"))?
     }
 
-    async fn until_it_answers(&self, id: &str) -> anyhow::Result<()> {
+    async fn wait_for_greeter(&self, id: &str) -> anyhow::Result<()> {
         loop {
-            let seen = self.docker.inspect_container(id, None::<InspectContainerOptions>).await?;
-            let state = seen.state.as_ref();
+            let container = self.docker.inspect_container(id, None::<InspectContainerOptions>).await?;
+            let state = container.state.as_ref();
             if state.and_then(|state| state.running) == Some(false) {
                 bail!(
                     "the greeter exited immediately with code {}",
                     state.and_then(|state| state.exit_code).unwrap_or(-1)
                 );
             }
-            if let Some(ip) = address(&seen)
-                && greets(ip).await.unwrap_or(false)
+            if let Some(ip) = address(&container)
+                && greeter_responds(ip).await.unwrap_or(false)
             {
                 return Ok(());
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn load(&self) -> anyhow::Result<()> {
-        let program = tokio::task::spawn_blocking(Program::of_this_process).await??;
-        let archive = tokio::task::spawn_blocking(move || archive(&program)).await??;
+    async fn load_images(&self) -> anyhow::Result<()> {
+        let bundle = tokio::task::spawn_blocking(SelfBundle::from_current_process).await??;
+        let archive = tokio::task::spawn_blocking(move || archive(&bundle)).await??;
         let mut missing = false;
         for (name, id) in &archive.images {
             match self.docker.inspect_image(name).await {
@@ -123,8 +123,9 @@ impl DemoDocker {
         }
         if missing {
             let options = ImportImageOptionsBuilder::default().quiet(true).build();
-            let mut said = self.docker.import_image(options, bollard::body_full(archive.bytes.into()), None).boxed();
-            while let Some(line) = said.next().await {
+            let mut progress =
+                self.docker.import_image(options, bollard::body_full(archive.bytes.into()), None).boxed();
+            while let Some(line) = progress.next().await {
                 line.context("loading the greeter's images")?;
             }
         }
@@ -133,38 +134,40 @@ impl DemoDocker {
 
     /// Removes the containers of `cluster`. Also removes the images, unless another demo still uses
     /// them.
-    pub async fn clear(&self, cluster: Option<&str>) -> anyhow::Result<()> {
+    pub async fn clean_up(&self, cluster: Option<&str>) -> anyhow::Result<()> {
         if let Some(cluster) = cluster {
-            let ids = self.labelled(LABEL_CLUSTER, cluster).await?;
+            let ids = self.containers_with_label(LABEL_CLUSTER, cluster).await?;
             for removed in join_all(ids.iter().map(|id| self.remove_container(id))).await {
                 removed?;
             }
         }
-        if !self.labelled(LABEL, LABEL_VALUE).await?.is_empty() {
+        if !self.containers_with_label(LABEL, LABEL_VALUE).await?.is_empty() {
             return Ok(());
         }
         for greeter in Greeter::ALL {
             let name = format!("{REPOSITORY}:{}", greeter.tag());
-            gone_is_fine(self.docker.remove_image(&name, None::<RemoveImageOptions>, None).await.map(drop))?;
+            ignore_missing_or_in_use(
+                self.docker.remove_image(&name, None::<RemoveImageOptions>, None).await.map(drop),
+            )?;
         }
         Ok(())
     }
 
-    async fn labelled(&self, key: &str, value: &str) -> anyhow::Result<Vec<String>> {
+    async fn containers_with_label(&self, key: &str, value: &str) -> anyhow::Result<Vec<String>> {
         let filters = HashMap::from([("label".to_owned(), vec![format!("{key}={value}")])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
-        let found = self.docker.list_containers(Some(options)).await?;
-        Ok(found.into_iter().filter_map(|container| container.id).collect())
+        let containers = self.docker.list_containers(Some(options)).await?;
+        Ok(containers.into_iter().filter_map(|container| container.id).collect())
     }
 
     async fn remove_container(&self, id: &str) -> anyhow::Result<()> {
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
-        gone_is_fine(self.docker.remove_container(id, Some(options)).await)
+        ignore_missing_or_in_use(self.docker.remove_container(id, Some(options)).await)
     }
 }
 
 /// Checks that the engine has this binary's platform and is not a `peer` agent.
-fn suits(version: &SystemVersion) -> anyhow::Result<()> {
+fn check_compatible(version: &SystemVersion) -> anyhow::Result<()> {
     let mut names = version.components.iter().flatten().map(|component| component.name.as_str());
     let platform = version.platform.as_ref().map(|platform| platform.name.as_str());
     ensure!(!names.any(|name| name == "peer") && platform != Some("peer"), "it is the socket of a peer agent");
@@ -193,16 +196,16 @@ fn address(container: &ContainerInspectResponse) -> Option<IpAddr> {
 
 /// Returns whether a greeter responds at `ip`. The body is checked because some networks have a
 /// proxy that accepts every connection.
-async fn greets(ip: IpAddr) -> std::io::Result<bool> {
+async fn greeter_responds(ip: IpAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect((ip, PORT)).await?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
-    let mut answer = Vec::new();
-    stream.take(MAX_GREETING).read_to_end(&mut answer).await?;
-    Ok(String::from_utf8_lossy(&answer).contains(" from greeter "))
+    let mut response = Vec::new();
+    stream.take(MAX_GREETING_BYTES).read_to_end(&mut response).await?;
+    Ok(String::from_utf8_lossy(&response).contains(" from greeter "))
 }
 
-fn gone_is_fine(answer: Result<(), Error>) -> anyhow::Result<()> {
-    match answer {
+fn ignore_missing_or_in_use(response: Result<(), Error>) -> anyhow::Result<()> {
+    match response {
         Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(()),
         // The object is already being removed, or is still in use.
         Err(Error::DockerResponseServerError { status_code: 409, .. }) => Ok(()),
@@ -217,15 +220,15 @@ struct Archive {
     images: Vec<(String, String)>,
 }
 
-fn archive(program: &Program) -> anyhow::Result<Archive> {
-    let layer = program.layer()?;
+fn archive(bundle: &SelfBundle) -> anyhow::Result<Archive> {
+    let layer = bundle.layer()?;
     let digest = sha256(&layer);
     let mut tar = Tar::default();
     tar.file("layer.tar", &layer)?;
     drop(layer);
     let (mut manifest, mut images) = (Vec::new(), Vec::new());
     for greeter in Greeter::ALL {
-        let config = config(program, greeter, &digest).to_string();
+        let config = config(bundle, greeter, &digest).to_string();
         let id = sha256(config.as_bytes());
         let name = format!("{REPOSITORY}:{}", greeter.tag());
         tar.file(&format!("{id}.json"), config.as_bytes())?;
@@ -233,17 +236,17 @@ fn archive(program: &Program) -> anyhow::Result<Archive> {
         images.push((name, format!("sha256:{id}")));
     }
     tar.file("manifest.json", Value::from(manifest).to_string().as_bytes())?;
-    Ok(Archive { bytes: tar.end(), images })
+    Ok(Archive { bytes: tar.finish(), images })
 }
 
-fn config(program: &Program, greeter: Greeter, layer: &str) -> Value {
-    const LONG_AGO: &str = "1970-01-01T00:00:00Z";
-    let command = |more: &[&str]| -> Vec<String> {
+fn config(bundle: &SelfBundle, greeter: Greeter, layer: &str) -> Value {
+    const EPOCH: &str = "1970-01-01T00:00:00Z";
+    let command = |extra_args: &[&str]| -> Vec<String> {
         let tag = greeter.tag();
-        let words = ["greeter", &tag].into_iter().chain(more.iter().copied()).map(str::to_owned);
-        program.command().into_iter().chain(words).collect()
+        let args = ["greeter", &tag].into_iter().chain(extra_args.iter().copied()).map(str::to_owned);
+        bundle.command().into_iter().chain(args).collect()
     };
-    let mut own = json!({
+    let mut container_config = json!({
         "Entrypoint": command(&[]),
         "User": USER,
         "ExposedPorts": {format!("{PORT}/tcp"): {}},
@@ -251,15 +254,15 @@ fn config(program: &Program, greeter: Greeter, layer: &str) -> Value {
     });
     if greeter == Greeter::Sick {
         let test: Vec<String> = std::iter::once("CMD".to_owned()).chain(command(&["--check"])).collect();
-        own["Healthcheck"] = json!({"Test": test, "Interval": 1_000_000_000, "Retries": 3});
+        container_config["Healthcheck"] = json!({"Test": test, "Interval": 1_000_000_000, "Retries": 3});
     }
     json!({
         "architecture": architecture(),
         "os": "linux",
-        "created": LONG_AGO,
-        "config": own,
+        "created": EPOCH,
+        "config": container_config,
         "rootfs": {"type": "layers", "diff_ids": [format!("sha256:{layer}")]},
-        "history": [{"created": LONG_AGO, "created_by": "peer demo"}],
+        "history": [{"created": EPOCH, "created_by": "peer demo"}],
     })
 }
 
@@ -273,29 +276,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agents_socket_and_a_foreign_machine_are_refused() {
+    fn agent_socket_and_other_architecture_are_rejected() {
         let version = |json: Value| serde_json::from_value::<SystemVersion>(json).unwrap();
         let docker = json!({"Os": "linux", "Arch": architecture(), "Components": [{"Name": "Engine", "Version": "1"}]});
-        assert_eq!(suits(&version(docker.clone())).is_ok(), cfg!(target_os = "linux"));
+        assert_eq!(check_compatible(&version(docker.clone())).is_ok(), cfg!(target_os = "linux"));
         let mut agent = docker.clone();
         agent["Components"] = json!([{"Name": "Engine", "Version": "1"}, {"Name": "peer", "Version": "1"}]);
-        assert!(suits(&version(agent)).unwrap_err().to_string().contains("a peer agent"));
+        assert!(check_compatible(&version(agent)).unwrap_err().to_string().contains("a peer agent"));
         let mut foreign = docker;
         foreign["Arch"] = json!("s390x");
-        assert!(suits(&version(foreign)).unwrap_err().to_string().starts_with("it runs linux/s390x"));
+        assert!(check_compatible(&version(foreign)).unwrap_err().to_string().starts_with("it runs linux/s390x"));
     }
 
     #[test]
-    fn the_same_binary_makes_the_same_images() {
-        let program = Program::for_test();
-        let (first, again) = (archive(&program).unwrap(), archive(&program).unwrap());
-        assert_eq!(first.images, again.images);
-        assert_eq!(first.bytes, again.bytes);
+    fn archive_is_reproducible() {
+        let bundle = SelfBundle::for_test();
+        let (first, second) = (archive(&bundle).unwrap(), archive(&bundle).unwrap());
+        assert_eq!(first.images, second.images);
+        assert_eq!(first.bytes, second.bytes);
         let names: Vec<&str> = first.images.iter().map(|(name, _)| name.as_str()).collect();
         assert_eq!(names[0], "localhost:1/demo/greeter:1");
         assert_eq!(names.len(), 4);
-        let sick = config(&program, Greeter::Sick, "ab");
+        let sick = config(&bundle, Greeter::Sick, "ab");
         assert_eq!(sick["config"]["Healthcheck"]["Test"][0], "CMD");
-        assert_eq!(config(&program, Greeter::Bad, "ab")["config"].get("Healthcheck"), None);
+        assert_eq!(config(&bundle, Greeter::Bad, "ab")["config"].get("Healthcheck"), None);
     }
 }

@@ -11,7 +11,7 @@ mod self_bundle;
 mod tar;
 
 use anyhow::{Context, bail};
-use peer_agent::{Agent, AgentConfig, Dashboard, EngineChoice, Join, MeshChoice, MeshTransport};
+use peer_agent::{Agent, AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice, MeshTransport};
 use peer_core::io::Timing;
 use peer_engine::{AnyEngine, DemoEngine};
 use std::collections::BTreeMap;
@@ -21,53 +21,53 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long to wait for the cluster to form.
-const UP_LIMIT: Duration = Duration::from_secs(60);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_NODES: usize = 50;
 
 /// An in-process cluster. Call [`DemoCluster::shutdown`] to stop its agents.
-pub struct Demo {
+pub struct DemoCluster {
     /// The agent of each node, or `None` while it is stopped.
     pub agents: Vec<Option<Agent>>,
     /// The configuration of each node.
     pub configs: Vec<AgentConfig>,
     /// The engine that all nodes share.
     pub engine: DemoEngine,
-    dir: tempfile_dir::Dir,
+    dir: temp_dir::PrivateTempDir,
 }
 
-impl Demo {
+impl DemoCluster {
     /// Starts `nodes` agents. The first creates the cluster and the others join it.
     pub async fn start(nodes: usize) -> anyhow::Result<Self> {
         if nodes == 0 || nodes > MAX_NODES {
             bail!("--nodes {nodes}: expected 1 to {MAX_NODES}");
         }
-        let dir = tempfile_dir::Dir::new()?;
+        let dir = temp_dir::PrivateTempDir::new()?;
         let mut demo = Self { agents: Vec::new(), configs: Vec::new(), engine: DemoEngine::new(), dir };
         for number in 1..=nodes {
             let join = match demo.agents.first().and_then(Option::as_ref) {
-                Some(first) => Some(Join { host: first.addr.to_string(), token: first.token().await? }),
+                Some(first) => Some(JoinTarget { host: first.addr.to_string(), token: first.token().await? }),
                 None => None,
             };
             let config = demo.config(number, join)?;
-            let agent = Agent::start(config.clone(), demo.engine_of(&config)).await?;
+            let agent = Agent::start(config.clone(), demo.engine_for(&config)).await?;
             demo.agents.push(Some(agent));
             demo.configs.push(config);
         }
         Ok(demo)
     }
 
-    fn engine_of(&self, config: &AgentConfig) -> AnyEngine {
+    fn engine_for(&self, config: &AgentConfig) -> AnyEngine {
         AnyEngine::Demo(self.engine.on_host(&config.hostname).publishing_on(config.publish_on))
     }
 
-    fn config(&self, number: usize, join: Option<Join>) -> anyhow::Result<AgentConfig> {
+    fn config(&self, number: usize, join: Option<JoinTarget>) -> anyhow::Result<AgentConfig> {
         let config = config(self.dir.path(), number)?;
         let ip = config.publish_on;
         Ok(AgentConfig {
             socket: config.data_dir.join("peer.sock"),
             advertise: Some(config.listen),
             join,
-            dashboard: if number == 1 { Dashboard::Default } else { Dashboard::On(SocketAddr::new(ip, 0)) },
+            dashboard: if number == 1 { DashboardChoice::Default } else { DashboardChoice::On(SocketAddr::new(ip, 0)) },
             ..config
         })
     }
@@ -94,7 +94,7 @@ impl Demo {
     /// Starts a stopped agent again with its existing data directory.
     pub async fn restart(&mut self, index: usize) -> anyhow::Result<()> {
         let config = AgentConfig { join: None, ..self.configs[index].clone() };
-        self.agents[index] = Some(Agent::start(config.clone(), self.engine_of(&config)).await?);
+        self.agents[index] = Some(Agent::start(config.clone(), self.engine_for(&config)).await?);
         Ok(())
     }
 
@@ -102,30 +102,30 @@ impl Demo {
     /// including itself.
     pub async fn wait_formed(&self, count: usize) -> anyhow::Result<()> {
         let agent = self.agents.iter().flatten().next().context("no node is running")?;
-        let deadline = Instant::now() + UP_LIMIT;
+        let deadline = Instant::now() + FORMATION_TIMEOUT;
         loop {
-            let (alive, held) = agent
+            let (alive, has_leader) = agent
                 .handle
                 .query(|core| {
                     let ready = |n: &peer_core::view::NodeView| {
                         n.liveness == peer_model::node::Liveness::Alive
-                            && n.fact.as_ref().is_some_and(|f| f.engine == peer_model::node::EngineState::Ready)
+                            && n.description.as_ref().is_some_and(|f| f.engine == peer_model::node::EngineState::Ready)
                     };
-                    (core.nodes().iter().filter(|n| ready(n)).count(), core.cluster().holder.is_some())
+                    (core.nodes().iter().filter(|n| ready(n)).count(), core.cluster().leader.is_some())
                 })
                 .await?;
-            if alive >= count && held {
+            if alive >= count && has_leader {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                bail!("{alive} of {count} nodes are ready after {} s", UP_LIMIT.as_secs());
+                bail!("{alive} of {count} nodes are ready after {} s", FORMATION_TIMEOUT.as_secs());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
     /// Stops all agents and removes their data directories.
-    pub async fn end(mut self) {
+    pub async fn shutdown(mut self) {
         for index in 0..self.agents.len() {
             self.kill(index).await;
         }
@@ -135,9 +135,9 @@ impl Demo {
 /// Returns a loopback address for node `number`. On Linux, each node gets its own address in 127/8,
 /// so all nodes can publish the same ports.
 pub fn address(number: usize) -> IpAddr {
-    let last = u8::try_from(number).unwrap_or(u8::MAX);
-    let own = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last));
-    if TcpListener::bind((own, 0)).is_ok() { own } else { IpAddr::V4(Ipv4Addr::LOCALHOST) }
+    let last_octet = u8::try_from(number).unwrap_or(u8::MAX);
+    let ip = IpAddr::V4(Ipv4Addr::new(127, 0, 0, last_octet));
+    if TcpListener::bind((ip, 0)).is_ok() { ip } else { IpAddr::V4(Ipv4Addr::LOCALHOST) }
 }
 
 /// Returns the configuration of a node in `dir` that creates a cluster. It uses the built-in engine
@@ -161,7 +161,7 @@ pub fn config(dir: &Path, number: usize) -> anyhow::Result<AgentConfig> {
         publish_on: ip,
         mesh: MeshChoice::Userspace,
         mesh_transport: MeshTransport::Auto,
-        dashboard: Dashboard::None,
+        dashboard: DashboardChoice::None,
         api: None,
         timing: Timing::default(),
         trace_file: None,
@@ -179,15 +179,15 @@ pub fn free_udp_port(ip: IpAddr) -> anyhow::Result<u16> {
 }
 
 /// Private temporary directories.
-pub mod tempfile_dir {
+pub mod temp_dir {
     use peer_identity::random;
     use std::os::unix::fs::DirBuilderExt;
     use std::path::{Path, PathBuf};
 
     /// A temporary directory that is removed on drop.
-    pub struct Dir(PathBuf);
+    pub struct PrivateTempDir(PathBuf);
 
-    impl Dir {
+    impl PrivateTempDir {
         /// Creates a directory that only the current user can access.
         pub fn new() -> anyhow::Result<Self> {
             let name = format!("peer-demo-{:08x}", random::number()? as u32);
@@ -202,7 +202,7 @@ pub mod tempfile_dir {
         }
     }
 
-    impl Drop for Dir {
+    impl Drop for PrivateTempDir {
         fn drop(&mut self) {
             let _ = std::fs::remove_dir_all(&self.0);
         }
@@ -210,7 +210,7 @@ pub mod tempfile_dir {
 }
 
 /// Path accessors for tests.
-impl Demo {
+impl DemoCluster {
     /// Returns the API socket of node `index`.
     pub fn socket(&self, index: usize) -> PathBuf {
         self.configs[index].socket.clone()

@@ -6,20 +6,20 @@ use anyhow::{Context, bail, ensure};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-const SELF: &str = "/proc/self/exe";
-const LIB: &str = "lib";
+const SELF_EXE: &str = "/proc/self/exe";
+const LIB_DIR: &str = "lib";
 
 /// The running binary and the files that it needs to run in an empty container.
-pub struct Program {
+pub struct SelfBundle {
     binary: Vec<u8>,
     /// File name and contents of each library, the loader first. Empty for a static binary.
     libraries: Vec<(String, Vec<u8>)>,
 }
 
-impl Program {
+impl SelfBundle {
     /// Reads this process's binary and libraries.
-    pub fn of_this_process() -> anyhow::Result<Self> {
-        let binary = std::fs::read(SELF).with_context(|| SELF)?;
+    pub fn from_current_process() -> anyhow::Result<Self> {
+        let binary = std::fs::read(SELF_EXE).with_context(|| SELF_EXE)?;
         let paths = if is_static()? { Vec::new() } else { libraries()? };
         let mut libraries = Vec::with_capacity(paths.len());
         for (name, path) in paths {
@@ -35,7 +35,7 @@ impl Program {
         match self.libraries.first() {
             None => vec![binary],
             Some((loader, _)) => {
-                vec![format!("/{LIB}/{loader}"), "--library-path".to_owned(), format!("/{LIB}"), binary]
+                vec![format!("/{LIB_DIR}/{loader}"), "--library-path".to_owned(), format!("/{LIB_DIR}"), binary]
             }
         }
     }
@@ -44,11 +44,11 @@ impl Program {
     pub fn layer(&self) -> anyhow::Result<Vec<u8>> {
         let mut tar = Tar::default();
         tar.file("peer", &self.binary)?;
-        tar.dir(LIB)?;
+        tar.dir(LIB_DIR)?;
         for (name, content) in &self.libraries {
-            tar.file(&format!("{LIB}/{name}"), content)?;
+            tar.file(&format!("{LIB_DIR}/{name}"), content)?;
         }
-        Ok(tar.end())
+        Ok(tar.finish())
     }
 
     /// Returns a bundle with placeholder contents.
@@ -60,19 +60,20 @@ impl Program {
 
 /// Returns whether the binary is the only file mapped as executable.
 fn is_static() -> anyhow::Result<bool> {
-    let own = std::fs::read_link(SELF).with_context(|| SELF)?;
+    let exe = std::fs::read_link(SELF_EXE).with_context(|| SELF_EXE)?;
     let maps = std::fs::read_to_string("/proc/self/maps").context("/proc/self/maps")?;
-    let code = maps.lines().filter(|line| line.split_whitespace().nth(1).is_some_and(|rights| rights.contains('x')));
-    let mut files = code.filter_map(|line| line.find('/').map(|at| Path::new(&line[at..])));
-    Ok(files.all(|file| file == own))
+    let executable_maps =
+        maps.lines().filter(|line| line.split_whitespace().nth(1).is_some_and(|permissions| permissions.contains('x')));
+    let mut files = executable_maps.filter_map(|line| line.find('/').map(|at| Path::new(&line[at..])));
+    Ok(files.all(|file| file == exe))
 }
 
 /// Lists the shared libraries like `ldd`: the loader prints them without running the program.
 fn libraries() -> anyhow::Result<Vec<(String, PathBuf)>> {
-    let mut ask = Command::new(SELF);
-    ask.arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null());
-    let answer = ask.output().context("cannot list this binary's shared libraries")?;
-    parse(&String::from_utf8_lossy(&answer.stdout))
+    let mut command = Command::new(SELF_EXE);
+    command.arg("--version").env("LD_TRACE_LOADED_OBJECTS", "1").stdin(Stdio::null());
+    let output = command.output().context("cannot list this binary's shared libraries")?;
+    parse(&String::from_utf8_lossy(&output.stdout))
 }
 
 /// Parses the loader's output, which has three kinds of lines:
@@ -80,11 +81,11 @@ fn libraries() -> anyhow::Result<Vec<(String, PathBuf)>> {
 /// - `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x…)`: a library.
 /// - `/lib64/ld-linux-x86-64.so.2 (0x…)`: the loader.
 /// - `linux-vdso.so.1 (0x…)`: provided by the kernel, not a file.
-fn parse(said: &str) -> anyhow::Result<Vec<(String, PathBuf)>> {
+fn parse(output: &str) -> anyhow::Result<Vec<(String, PathBuf)>> {
     let (mut loader, mut others) = (None, Vec::new());
-    for line in said.lines() {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        match words.as_slice() {
+    for line in output.lines() {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        match fields.as_slice() {
             [name, "=>", path, ..] => {
                 ensure!(path.starts_with('/'), "cannot find the shared library {name}");
                 others.push(((*name).to_owned(), PathBuf::from(path)));
@@ -105,20 +106,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_loaders_words_are_read() {
-        let said = "\tlinux-vdso.so.1 (0x0000)\n\tlibc.so.6 => /lib/x/libc.so.6 (0x1)\n\t/lib64/ld-linux.so.2 (0x2)\n";
-        let found = parse(said).unwrap();
-        assert_eq!(found[0], ("ld-linux.so.2".to_owned(), PathBuf::from("/lib64/ld-linux.so.2")));
-        assert_eq!(found[1], ("libc.so.6".to_owned(), PathBuf::from("/lib/x/libc.so.6")));
+    fn loader_output_is_parsed() {
+        let output =
+            "\tlinux-vdso.so.1 (0x0000)\n\tlibc.so.6 => /lib/x/libc.so.6 (0x1)\n\t/lib64/ld-linux.so.2 (0x2)\n";
+        let libraries = parse(output).unwrap();
+        assert_eq!(libraries[0], ("ld-linux.so.2".to_owned(), PathBuf::from("/lib64/ld-linux.so.2")));
+        assert_eq!(libraries[1], ("libc.so.6".to_owned(), PathBuf::from("/lib/x/libc.so.6")));
         assert!(parse("peer 0.1.0\n").is_err());
         assert!(parse("\tlibx.so.1 => not found\n").unwrap_err().to_string().contains("libx.so.1"));
     }
 
     #[test]
-    fn the_command_goes_through_the_loader_only_where_there_is_one() {
-        let mut program = Program::for_test();
-        assert_eq!(program.command(), ["/lib/ld.so", "--library-path", "/lib", "/peer"]);
-        program.libraries.clear();
-        assert_eq!(program.command(), ["/peer"]);
+    fn command_uses_loader_only_for_dynamic_binary() {
+        let mut bundle = SelfBundle::for_test();
+        assert_eq!(bundle.command(), ["/lib/ld.so", "--library-path", "/lib", "/peer"]);
+        bundle.libraries.clear();
+        assert_eq!(bundle.command(), ["/peer"]);
     }
 }

@@ -25,7 +25,7 @@ impl Tar {
     }
 
     /// Appends the end marker and returns the archive.
-    pub fn end(mut self) -> Vec<u8> {
+    pub fn finish(mut self) -> Vec<u8> {
         self.0.resize(self.0.len() + 2 * BLOCK, 0);
         self.0
     }
@@ -33,7 +33,7 @@ impl Tar {
     fn header(&mut self, name: &str, size: usize, kind: u8) -> anyhow::Result<()> {
         anyhow::ensure!(name.len() < MAX_NAME, "{name}: the name is too long for a tar archive");
         let mut block = [0; BLOCK];
-        let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
+        let mut put = |offset: usize, bytes: &[u8]| block[offset..offset + bytes.len()].copy_from_slice(bytes);
         put(0, name.as_bytes());
         put(100, b"0000755\0");
         put(108, b"0000000\0");
@@ -58,12 +58,12 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn tar_reads_what_was_written() {
+    fn archive_is_readable_by_system_tar() {
         let mut tar = Tar::default();
         tar.dir("lib").unwrap();
         tar.file("lib/a", b"hello").unwrap();
         tar.file("b", &[7; 1024]).unwrap();
-        let bytes = tar.end();
+        let bytes = tar.finish();
         assert_eq!(bytes.len(), 512 * (1 + 2 + 3 + 2));
         let Ok(mut reader) =
             Command::new("tar").args(["-xOf", "-", "lib/a"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()

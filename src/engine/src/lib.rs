@@ -24,10 +24,11 @@ pub use docker::DockerEngine;
 pub use docker::networks::Bridges;
 pub use runner::{EngineHandle, spawn};
 
-use crate::logs::{LogAsk, LogItem};
+use crate::logs::{LogItem, LogRequest};
 use futures_util::stream::BoxStream;
 use peer_model::engine::{
-    EngineInfo, EngineOp, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_TASK, ObservedContainer, OpError, Owner,
+    ContainerOwner, EngineInfo, EngineOp, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_TASK, ObservedContainer,
+    OpError,
 };
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_ERROR_CHARS;
@@ -37,7 +38,7 @@ use tokio::sync::mpsc;
 
 /// Notifications that the owner's containers may have changed. The stream ends or yields an error
 /// when the engine's event stream breaks.
-pub type Changes = BoxStream<'static, Result<(), OpError>>;
+pub type ChangeStream = BoxStream<'static, Result<(), OpError>>;
 
 /// A container engine. The caller is responsible for timeouts. All calls are cancel-safe.
 pub trait Engine: Send + Sync + 'static {
@@ -48,14 +49,14 @@ pub trait Engine: Send + Sync + 'static {
     fn info(&self) -> impl Future<Output = Result<EngineInfo, OpError>> + Send;
 
     /// Executes an operation. For `List`, use [`Engine::list`] instead.
-    fn execute(&self, owner: Owner, op: EngineOp) -> impl Future<Output = Result<(), OpError>> + Send;
+    fn execute(&self, owner: ContainerOwner, op: EngineOp) -> impl Future<Output = Result<(), OpError>> + Send;
 
     /// Lists the owner's containers. The result reflects every operation that completed before this
     /// call.
-    fn list(&self, owner: Owner) -> impl Future<Output = Result<Vec<ObservedContainer>, OpError>> + Send;
+    fn list(&self, owner: ContainerOwner) -> impl Future<Output = Result<Vec<ObservedContainer>, OpError>> + Send;
 
     /// Subscribes to changes from this call onwards, even if the stream is first polled later.
-    fn changes(&self, owner: Owner) -> Changes;
+    fn changes(&self, owner: ContainerOwner) -> ChangeStream;
 }
 
 /// The engine selected by `--engine`.
@@ -84,7 +85,7 @@ impl AnyEngine {
 
 impl AnyEngine {
     /// Returns the handle for managing networks, or `None` if the engine has no networks.
-    pub fn bridges(&self, owner: Owner) -> Option<Bridges> {
+    pub fn bridges(&self, owner: ContainerOwner) -> Option<Bridges> {
         match self {
             Self::Docker(engine) => Some(Bridges::new(engine.clone(), owner)),
             Self::Demo(_) => None,
@@ -95,14 +96,14 @@ impl AnyEngine {
     /// the log ends.
     pub async fn container_logs(
         &self,
-        owner: Owner,
+        owner: ContainerOwner,
         container: &ObservedContainer,
-        ask: &LogAsk,
+        query: &LogRequest,
         out: &mpsc::Sender<LogItem>,
     ) -> Result<(), OpError> {
         match self {
-            Self::Docker(engine) => engine.container_logs(container, ask, out).await,
-            Self::Demo(engine) => engine.container_logs(owner, container, ask, out).await,
+            Self::Docker(engine) => engine.container_logs(container, query, out).await,
+            Self::Demo(engine) => engine.container_logs(owner, container, query, out).await,
         }
     }
 }
@@ -122,21 +123,21 @@ impl Engine for AnyEngine {
         }
     }
 
-    async fn execute(&self, owner: Owner, op: EngineOp) -> Result<(), OpError> {
+    async fn execute(&self, owner: ContainerOwner, op: EngineOp) -> Result<(), OpError> {
         match self {
             Self::Docker(engine) => engine.execute(owner, op).await,
             Self::Demo(engine) => engine.execute(owner, op).await,
         }
     }
 
-    async fn list(&self, owner: Owner) -> Result<Vec<ObservedContainer>, OpError> {
+    async fn list(&self, owner: ContainerOwner) -> Result<Vec<ObservedContainer>, OpError> {
         match self {
             Self::Docker(engine) => engine.list(owner).await,
             Self::Demo(engine) => engine.list(owner).await,
         }
     }
 
-    fn changes(&self, owner: Owner) -> Changes {
+    fn changes(&self, owner: ContainerOwner) -> ChangeStream {
         match self {
             Self::Docker(engine) => engine.changes(owner),
             Self::Demo(engine) => engine.changes(owner),
@@ -145,24 +146,24 @@ impl Engine for AnyEngine {
 }
 
 /// Returns the task id and attempt from a container's labels, if the container belongs to `owner`.
-fn ours<'a>(owner: Owner, label: impl Fn(&str) -> Option<&'a str>) -> Option<(TaskId, u32)> {
-    let is = |key: &str, want: &str| label(key) == Some(want);
-    if !is(LABEL_CLUSTER, &owner.cluster.to_string()) || !is(LABEL_NODE, &owner.node.to_string()) {
+fn owned_task<'a>(owner: ContainerOwner, label: impl Fn(&str) -> Option<&'a str>) -> Option<(TaskId, u32)> {
+    let has_label = |key: &str, expected: &str| label(key) == Some(expected);
+    if !has_label(LABEL_CLUSTER, &owner.cluster.to_string()) || !has_label(LABEL_NODE, &owner.node.to_string()) {
         return None;
     }
     Some((label(LABEL_TASK)?.parse().ok()?, label(LABEL_ATTEMPT)?.parse().ok()?))
 }
 
 /// Builds a refusal whose message is short enough to store in a task status.
-fn refused(words: impl AsRef<str>) -> OpError {
-    OpError::Refused(clip(words.as_ref()))
+fn refused(message: impl AsRef<str>) -> OpError {
+    OpError::Refused(truncate_message(message.as_ref()))
 }
 
-fn clip(words: &str) -> String {
-    words.trim().chars().take(MAX_ERROR_CHARS).collect()
+fn truncate_message(message: &str) -> String {
+    message.trim().chars().take(MAX_ERROR_CHARS).collect()
 }
 
-fn not_ours(name: &str) -> OpError {
+fn not_owned_error(name: &str) -> OpError {
     refused(format!("container {name:?} does not belong to this node: its ownership labels are missing or different"))
 }
 
@@ -173,7 +174,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn engine_names_are_parsed() {
+    fn engine_flag_accepts_demo_and_unix_socket() {
         assert!(matches!(AnyEngine::parse("demo", "a"), Ok(AnyEngine::Demo(_))));
         assert!(matches!(AnyEngine::parse("unix:///run/docker.sock", "a"), Ok(AnyEngine::Docker(_))));
         assert!(matches!(AnyEngine::parse("/run/docker.sock", "a"), Ok(AnyEngine::Docker(_))));
@@ -182,20 +183,20 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_ours_only_with_every_label() {
-        let owner = Owner { cluster: ClusterId::from_u128(1), node: NodeId::from_u128(2) };
-        let all: BTreeMap<&str, String> = BTreeMap::from([
+    fn ownership_requires_all_labels() {
+        let owner = ContainerOwner { cluster: ClusterId::from_u128(1), node: NodeId::from_u128(2) };
+        let labels: BTreeMap<&str, String> = BTreeMap::from([
             (LABEL_CLUSTER, owner.cluster.to_string()),
             (LABEL_NODE, owner.node.to_string()),
             (LABEL_TASK, TaskId::from_u128(3).to_string()),
             (LABEL_ATTEMPT, "4".to_owned()),
         ]);
-        assert_eq!(ours(owner, |k| all.get(k).map(String::as_str)), Some((TaskId::from_u128(3), 4)));
-        for missing in all.keys() {
-            let rest = |k: &str| all.get(k).filter(|_| k != *missing).map(String::as_str);
-            assert_eq!(ours(owner, rest), None, "without {missing}");
+        assert_eq!(owned_task(owner, |k| labels.get(k).map(String::as_str)), Some((TaskId::from_u128(3), 4)));
+        for missing in labels.keys() {
+            let remaining = |k: &str| labels.get(k).filter(|_| k != *missing).map(String::as_str);
+            assert_eq!(owned_task(owner, remaining), None, "without {missing}");
         }
-        let other = Owner { node: NodeId::from_u128(9), ..owner };
-        assert_eq!(ours(other, |k| all.get(k).map(String::as_str)), None);
+        let other = ContainerOwner { node: NodeId::from_u128(9), ..owner };
+        assert_eq!(owned_task(other, |k| labels.get(k).map(String::as_str)), None);
     }
 }

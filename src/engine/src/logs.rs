@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// Selects the log lines to read.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LogAsk {
+pub struct LogRequest {
     /// The tasks to read. They must all be on the node that receives the request.
     pub tasks: Vec<TaskId>,
     /// Keep streaming new lines, including those of later attempts.
@@ -22,9 +22,9 @@ pub struct LogAsk {
     pub tail: Option<u64>,
 }
 
-impl LogAsk {
+impl LogRequest {
     /// Returns whether `line` is within the requested time range.
-    pub fn takes(&self, line: &LogLine) -> bool {
+    pub fn in_time_range(&self, line: &LogLine) -> bool {
         line.at_ns >= self.since_ns && (self.until_ns == 0 || line.at_ns < self.until_ns)
     }
 }
@@ -48,10 +48,10 @@ pub enum LogItem {
     /// A log line.
     Line(LogLine),
     /// Lines are missing for this task, and possibly for other tasks of the same request.
-    Trouble {
+    Error {
         /// The affected task, or the first task of the request.
         task: TaskId,
         /// The cause, shown to the user.
-        why: String,
+        reason: String,
     },
 }

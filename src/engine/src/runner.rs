@@ -6,7 +6,7 @@
 
 use super::Engine;
 use super::watch::Watcher;
-use peer_model::engine::{EngineEvent, EngineOp, OpError, OpId, Owner};
+use peer_model::engine::{ContainerOwner, EngineEvent, EngineOp, OpError, OpId};
 use peer_model::limits::{CREATE_TIMEOUT, PULL_TIMEOUT, START_TIMEOUT};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::Duration;
@@ -18,17 +18,17 @@ use tracing::{Instrument, Span};
 
 /// Starts and removals are the most expensive operations. Creates have a separate limit, because
 /// populating volumes can take minutes.
-const WORK_LANE: usize = 16;
-const CREATE_LANE: usize = 16;
+const MAX_CONCURRENT_STARTS_AND_REMOVALS: usize = 16;
+const MAX_CONCURRENT_CREATES: usize = 16;
 /// Most pulls only wait for another pull of the same image. The driver limits the actual downloads.
-const PULL_LANE: usize = 256;
+const MAX_CONCURRENT_PULLS: usize = 256;
 /// Stops mostly wait for the grace period. A separate limit keeps them from delaying starts.
-const STOP_LANE: usize = 64;
-const PROBE_LANE: usize = 256;
+const MAX_CONCURRENT_STOPS: usize = 64;
+const MAX_CONCURRENT_PROBES: usize = 256;
 
 /// Time allowed beyond an operation's own grace period or timeout.
-const MARGIN: Duration = Duration::from_secs(15);
-const REMOVE_LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
+const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Submits operations to the runner. Use the cancellation token, not drop, to abort them.
 #[derive(Clone)]
@@ -42,16 +42,16 @@ impl EngineHandle {
     ///
     /// The queue is unbounded, but the core has at most one operation in flight per task. The
     /// operation logs in the caller's tracing span.
-    pub fn submit(&self, op: OpId, what: EngineOp) {
+    pub fn submit(&self, op: OpId, operation: EngineOp) {
         // Fails only if the runner has stopped, and then no result is expected.
-        let _ = self.queue.send((op, what, Span::current()));
+        let _ = self.queue.send((op, operation, Span::current()));
     }
 }
 
 /// Starts the runner and the watcher. Both end when `stop` is cancelled.
 pub fn spawn<E: Engine>(
     engine: E,
-    owner: Owner,
+    owner: ContainerOwner,
     events: mpsc::Sender<EngineEvent>,
     stop: CancellationToken,
 ) -> EngineHandle {
@@ -59,17 +59,17 @@ pub fn spawn<E: Engine>(
         engine,
         owner,
         events,
-        settled: Mutex::new(0),
-        trouble: Notify::new(),
+        completed_ops: Mutex::new(0),
+        check_needed: Notify::new(),
         started: Notify::new(),
-        down: StdMutex::new(None),
-        lanes: Lanes::new(),
+        down_reason: StdMutex::new(None),
+        limits: ConcurrencyLimits::new(),
     });
-    let (queue, orders) = mpsc::unbounded_channel();
-    let (list, lists) = mpsc::unbounded_channel();
-    let watcher = Watcher::new(shared.clone(), lists);
+    let (queue, operations) = mpsc::unbounded_channel();
+    let (list_tx, list_rx) = mpsc::unbounded_channel();
+    let watcher = Watcher::new(shared.clone(), list_rx);
     tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.run()));
-    tokio::spawn(stop.run_until_cancelled_owned(dispatch(shared, orders, list)));
+    tokio::spawn(stop.run_until_cancelled_owned(dispatch(shared, operations, list_tx)));
     EngineHandle { queue }
 }
 
@@ -78,51 +78,51 @@ pub(super) struct Shared<E> {
     /// The engine driver.
     pub engine: E,
     /// The cluster and node whose containers are managed.
-    pub owner: Owner,
+    pub owner: ContainerOwner,
     /// The channel to the agent's loop.
     pub events: mpsc::Sender<EngineEvent>,
     /// The number of completed operations that may have changed a container. The lock is held while
     /// sending `Done` or `Observed`, which orders the two.
-    pub settled: Mutex<u64>,
+    pub completed_ops: Mutex<u64>,
     /// Notified when an operation times out or cannot reach the engine. The watcher then pings it.
-    pub trouble: Notify,
+    pub check_needed: Notify,
     /// Notified when a start completes, so that the watcher promptly reports the running container.
     pub started: Notify,
-    down: StdMutex<Option<String>>,
-    lanes: Lanes,
+    down_reason: StdMutex<Option<String>>,
+    limits: ConcurrencyLimits,
 }
 
 impl<E: Engine> Shared<E> {
     /// Returns why the engine is unreachable, or `None` if the watcher considers it up.
-    pub fn down(&self) -> Option<String> {
-        self.down.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub fn down_reason(&self) -> Option<String> {
+        self.down_reason.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Marks the engine as unreachable, or as up if `reason` is `None`.
-    pub fn set_down(&self, why: Option<String>) {
-        *self.down.lock().unwrap_or_else(PoisonError::into_inner) = why;
+    pub fn set_down(&self, reason: Option<String>) {
+        *self.down_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
     }
 
-    async fn attempt(&self, what: EngineOp) -> Result<(), OpError> {
-        if let Some(why) = self.down() {
-            return Err(OpError::Unreachable(why));
+    async fn execute(&self, operation: EngineOp) -> Result<(), OpError> {
+        if let Some(reason) = self.down_reason() {
+            return Err(OpError::Unreachable(reason));
         }
-        let limit = time_limit(&what);
-        let name = verb(&what);
-        let result = match timeout(limit, self.engine.execute(self.owner, what)).await {
+        let limit = time_limit(&operation);
+        let name = describe(&operation);
+        let result = match timeout(limit, self.engine.execute(self.owner, operation)).await {
             Ok(result) => result,
             Err(_) => {
-                self.trouble.notify_one();
+                self.check_needed.notify_one();
                 Err(OpError::TimedOut(format!("{name} took longer than {} s", limit.as_secs())))
             }
         };
         match result {
-            Err(OpError::TimedOut(_)) if self.down().is_some() => {
-                Err(OpError::Unreachable(self.down().unwrap_or_default()))
+            Err(OpError::TimedOut(_)) if self.down_reason().is_some() => {
+                Err(OpError::Unreachable(self.down_reason().unwrap_or_default()))
             }
-            Err(OpError::Unreachable(why)) => {
-                self.trouble.notify_one();
-                Err(OpError::Unreachable(why))
+            Err(OpError::Unreachable(reason)) => {
+                self.check_needed.notify_one();
+                Err(OpError::Unreachable(reason))
             }
             other => other,
         }
@@ -130,9 +130,9 @@ impl<E: Engine> Shared<E> {
 
     /// Reports an operation's result. If `changed` is set, lists that started earlier are no longer
     /// delivered.
-    async fn settle(&self, op: OpId, changed: bool, result: Result<(), OpError>) {
-        let mut settled = self.settled.lock().await;
-        *settled += u64::from(changed);
+    async fn complete(&self, op: OpId, changed: bool, result: Result<(), OpError>) {
+        let mut completed_ops = self.completed_ops.lock().await;
+        *completed_ops += u64::from(changed);
         // Fails only if the agent has exited.
         let _ = self.events.send(EngineEvent::Done { op, result }).await;
     }
@@ -140,17 +140,17 @@ impl<E: Engine> Shared<E> {
 
 async fn dispatch<E: Engine>(
     shared: Arc<Shared<E>>,
-    mut orders: mpsc::UnboundedReceiver<(OpId, EngineOp, Span)>,
-    lists: mpsc::UnboundedSender<OpId>,
+    mut operations: mpsc::UnboundedReceiver<(OpId, EngineOp, Span)>,
+    list_tx: mpsc::UnboundedSender<OpId>,
 ) {
     // Dropping this future aborts the running operations. The next agent run lists the containers
     // and reconciles them.
     let mut running = JoinSet::new();
     loop {
         tokio::select! {
-            order = orders.recv() => match order {
-                Some((op, EngineOp::List, _)) => { let _ = lists.send(op); }
-                Some((op, what, span)) => { running.spawn(run(shared.clone(), op, what).instrument(span)); }
+            next = operations.recv() => match next {
+                Some((op, EngineOp::List, _)) => { let _ = list_tx.send(op); }
+                Some((op, operation, span)) => { running.spawn(run(shared.clone(), op, operation).instrument(span)); }
                 None => break,
             },
             Some(_) = running.join_next() => {}
@@ -159,50 +159,50 @@ async fn dispatch<E: Engine>(
     while running.join_next().await.is_some() {}
 }
 
-async fn run<E: Engine>(shared: Arc<Shared<E>>, op: OpId, what: EngineOp) {
+async fn run<E: Engine>(shared: Arc<Shared<E>>, op: OpId, operation: EngineOp) {
     // Cannot fail, because the semaphore is never closed.
-    let _place = shared.lanes.of(&what).acquire().await;
-    let changes = !matches!(what, EngineOp::Pull { .. } | EngineOp::Probe { .. });
-    let starts = matches!(what, EngineOp::Start { .. });
-    let (name, begun) = (verb(&what), tokio::time::Instant::now());
-    let result = shared.attempt(what).await;
-    let took_ms = begun.elapsed().as_millis();
+    let _permit = shared.limits.semaphore_for(&operation).acquire().await;
+    let may_change_container = !matches!(operation, EngineOp::Pull { .. } | EngineOp::Probe { .. });
+    let is_start = matches!(operation, EngineOp::Start { .. });
+    let (name, started_at) = (describe(&operation), tokio::time::Instant::now());
+    let result = shared.execute(operation).await;
+    let took_ms = started_at.elapsed().as_millis();
     match &result {
         Ok(()) => tracing::debug!(took_ms, "{name}: done"),
         Err(error) => tracing::debug!(took_ms, %error, "{name}: failed"),
     }
-    shared.settle(op, changes, result).await;
-    if starts {
+    shared.complete(op, may_change_container, result).await;
+    if is_start {
         shared.started.notify_one();
     }
 }
 
-struct Lanes {
-    work: Semaphore,
+struct ConcurrencyLimits {
+    start_and_remove: Semaphore,
     create: Semaphore,
     pull: Semaphore,
     stop: Semaphore,
     probe: Semaphore,
 }
 
-impl Lanes {
+impl ConcurrencyLimits {
     fn new() -> Self {
         Self {
-            work: Semaphore::new(WORK_LANE),
-            create: Semaphore::new(CREATE_LANE),
-            pull: Semaphore::new(PULL_LANE),
-            stop: Semaphore::new(STOP_LANE),
-            probe: Semaphore::new(PROBE_LANE),
+            start_and_remove: Semaphore::new(MAX_CONCURRENT_STARTS_AND_REMOVALS),
+            create: Semaphore::new(MAX_CONCURRENT_CREATES),
+            pull: Semaphore::new(MAX_CONCURRENT_PULLS),
+            stop: Semaphore::new(MAX_CONCURRENT_STOPS),
+            probe: Semaphore::new(MAX_CONCURRENT_PROBES),
         }
     }
 
-    fn of(&self, op: &EngineOp) -> &Semaphore {
+    fn semaphore_for(&self, op: &EngineOp) -> &Semaphore {
         match op {
             EngineOp::Pull { .. } => &self.pull,
             EngineOp::Stop { .. } => &self.stop,
             EngineOp::Probe { .. } => &self.probe,
             EngineOp::Create(_) => &self.create,
-            EngineOp::Start { .. } | EngineOp::Remove { .. } | EngineOp::List => &self.work,
+            EngineOp::Start { .. } | EngineOp::Remove { .. } | EngineOp::List => &self.start_and_remove,
         }
     }
 }
@@ -212,13 +212,13 @@ fn time_limit(op: &EngineOp) -> Duration {
         EngineOp::Pull { .. } => PULL_TIMEOUT,
         EngineOp::Create(_) => CREATE_TIMEOUT,
         EngineOp::Start { .. } => START_TIMEOUT,
-        EngineOp::Stop { grace, .. } => *grace + MARGIN,
-        EngineOp::Probe { within, .. } => *within + MARGIN,
-        EngineOp::Remove { .. } | EngineOp::List => REMOVE_LIMIT,
+        EngineOp::Stop { grace, .. } => *grace + TIMEOUT_MARGIN,
+        EngineOp::Probe { timeout: max_wait, .. } => *max_wait + TIMEOUT_MARGIN,
+        EngineOp::Remove { .. } | EngineOp::List => REMOVE_TIMEOUT,
     }
 }
 
-fn verb(op: &EngineOp) -> &'static str {
+fn describe(op: &EngineOp) -> &'static str {
     match op {
         EngineOp::Pull { .. } => "pulling the image",
         EngineOp::Create(_) => "creating the container",

@@ -5,146 +5,152 @@
 //! then polled. When it recovers, the watcher sends `Reachable` immediately followed by `Observed`.
 
 use super::runner::Shared;
-use super::{Changes, Engine};
+use super::{ChangeStream, Engine};
 use futures_util::StreamExt;
 use peer_model::engine::{EngineEvent, EngineInfo, ObservedContainer, OpError, OpId};
-use peer_runtime::clock::beat;
+use peer_runtime::clock::aligned_interval;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-const PING_EVERY: Duration = Duration::from_secs(2);
-const PING_LIMIT: Duration = Duration::from_secs(2);
+const PING_INTERVAL: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the second ping. It is longer, so that a slow engine on a busy machine does not get
 /// its tasks rescheduled. A refused connection still fails immediately.
-const SECOND_PING_LIMIT: Duration = Duration::from_secs(6);
-const LIST_EVERY: Duration = Duration::from_secs(10);
-const LIST_LIMIT: Duration = Duration::from_secs(5);
+const SECOND_PING_TIMEOUT: Duration = Duration::from_secs(6);
+const LIST_INTERVAL: Duration = Duration::from_secs(10);
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum delay between a change notification and the list. It grows with the duration of a list,
 /// so that listing remains a small part of the engine's load.
-const DEBOUNCE: Duration = Duration::from_millis(25);
-const LONGEST_DEBOUNCE: Duration = Duration::from_millis(500);
+const MIN_DEBOUNCE: Duration = Duration::from_millis(25);
+const MAX_DEBOUNCE: Duration = Duration::from_millis(500);
 /// A completed start triggers a list no sooner than this after the previous list began. This limits
 /// the lists caused by many starts.
-const QUIET: Duration = Duration::from_millis(100);
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MIN_LIST_GAP_AFTER_START: Duration = Duration::from_millis(100);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// How many lists may be discarded as stale before the watcher blocks operation results while it
 /// lists.
-const FREE_LISTS: u32 = 2;
+const OPTIMISTIC_LIST_ATTEMPTS: u32 = 2;
 
 /// Lists the containers and monitors the reachability of one engine.
 pub(super) struct Watcher<E> {
     shared: Arc<Shared<E>>,
-    lists: mpsc::UnboundedReceiver<OpId>,
+    list_requests: mpsc::UnboundedReceiver<OpId>,
     /// `List` operations that the next list completes.
-    waiting: Vec<OpId>,
+    pending_lists: Vec<OpId>,
     /// When the last list began.
-    listed: Instant,
-    cost: Duration,
+    last_list_at: Instant,
+    last_list_duration: Duration,
 }
 
 impl<E: Engine> Watcher<E> {
     /// Creates a watcher. `list_requests` delivers the core's `List` operations.
-    pub fn new(shared: Arc<Shared<E>>, lists: mpsc::UnboundedReceiver<OpId>) -> Self {
-        Self { shared, lists, waiting: Vec::new(), listed: Instant::now(), cost: Duration::ZERO }
+    pub fn new(shared: Arc<Shared<E>>, list_requests: mpsc::UnboundedReceiver<OpId>) -> Self {
+        Self {
+            shared,
+            list_requests,
+            pending_lists: Vec::new(),
+            last_list_at: Instant::now(),
+            last_list_duration: Duration::ZERO,
+        }
     }
 
     /// Runs until the future is dropped.
     pub async fn run(mut self) {
         loop {
-            let changes = self.come_up().await;
-            let why = self.follow(changes).await;
-            self.declare_down(why).await;
+            let changes = self.connect().await;
+            let reason = self.monitor(changes).await;
+            self.report_down(reason).await;
         }
     }
 
-    async fn come_up(&mut self) -> Changes {
-        let mut pause = FIRST_PAUSE;
+    async fn connect(&mut self) -> ChangeStream {
+        let mut backoff = INITIAL_BACKOFF;
         loop {
-            match self.try_up().await {
+            match self.try_connect().await {
                 Ok(changes) => return changes,
-                Err(error) => self.declare_down(error.to_string()).await,
+                Err(error) => self.report_down(error.to_string()).await,
             }
-            self.rest(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            self.back_off(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    async fn try_up(&mut self) -> Result<Changes, OpError> {
-        let info = within(PING_LIMIT, self.shared.engine.info()).await?;
+    async fn try_connect(&mut self) -> Result<ChangeStream, OpError> {
+        let info = with_timeout(PING_TIMEOUT, self.shared.engine.info()).await?;
         let changes = self.shared.engine.changes(self.shared.owner);
         self.publish(Some(info)).await?;
         Ok(changes)
     }
 
     /// Reports the engine as unreachable, once per outage, and fails the pending `List` operations.
-    async fn declare_down(&mut self, why: String) {
-        let why = bare(why);
-        if self.shared.down().is_none() {
-            self.shared.set_down(Some(why.clone()));
-            self.send(EngineEvent::Unreachable(why.clone())).await;
+    async fn report_down(&mut self, reason: String) {
+        let reason = strip_unreachable_prefix(reason);
+        if self.shared.down_reason().is_none() {
+            self.shared.set_down(Some(reason.clone()));
+            self.send(EngineEvent::Unreachable(reason.clone())).await;
         }
-        for op in std::mem::take(&mut self.waiting) {
-            self.send(EngineEvent::Done { op, result: Err(OpError::Unreachable(why.clone())) }).await;
+        for op in std::mem::take(&mut self.pending_lists) {
+            self.send(EngineEvent::Done { op, result: Err(OpError::Unreachable(reason.clone())) }).await;
         }
     }
 
     /// Sleeps for `backoff`. Meanwhile, fails incoming `List` operations as unreachable.
-    async fn rest(&mut self, pause: Duration) {
-        let until = Instant::now() + pause;
+    async fn back_off(&mut self, backoff: Duration) {
+        let deadline = Instant::now() + backoff;
         loop {
             tokio::select! {
-                () = sleep_until(until) => return,
-                Some(op) = self.lists.recv() => {
-                    self.waiting.push(op);
-                    self.declare_down(self.shared.down().unwrap_or_default()).await;
+                () = sleep_until(deadline) => return,
+                Some(op) = self.list_requests.recv() => {
+                    self.pending_lists.push(op);
+                    self.report_down(self.shared.down_reason().unwrap_or_default()).await;
                 }
             }
         }
     }
 
     /// Watches the engine until it becomes unreachable, and returns the reason.
-    async fn follow(&mut self, mut changes: Changes) -> String {
-        let mut ping = beat(PING_EVERY);
-        let mut list_at = Instant::now() + LIST_EVERY;
-        let mut reopen = FIRST_PAUSE;
+    async fn monitor(&mut self, mut changes: ChangeStream) -> String {
+        let mut ping = aligned_interval(PING_INTERVAL);
+        let mut list_at = Instant::now() + LIST_INTERVAL;
+        let mut resubscribe_backoff = INITIAL_BACKOFF;
         loop {
-            let soon = (self.cost * 2).clamp(DEBOUNCE, LONGEST_DEBOUNCE);
-            let trouble = tokio::select! {
+            let debounce = (self.last_list_duration * 2).clamp(MIN_DEBOUNCE, MAX_DEBOUNCE);
+            let result = tokio::select! {
                 () = sleep_until(list_at) => {
-                    list_at = Instant::now() + LIST_EVERY;
-                    self.publish_patiently().await
+                    list_at = Instant::now() + LIST_INTERVAL;
+                    self.publish_with_retry().await
                 }
                 hint = changes.next() => {
-                    list_at = list_at.min(Instant::now() + soon);
+                    list_at = list_at.min(Instant::now() + debounce);
                     if matches!(hint, Some(Ok(()))) {
-                        reopen = FIRST_PAUSE;
+                        resubscribe_backoff = INITIAL_BACKOFF;
                         Ok(())
                     } else {
                         // The stream broke. The engine may be down, or may have sent an unparsable
                         // event.
-                        let alive = self.check().await;
-                        changes = self.reopened(reopen);
-                        reopen = (reopen * 2).min(LONGEST_PAUSE);
+                        let alive = self.check_alive().await;
+                        changes = self.resubscribe(resubscribe_backoff);
+                        resubscribe_backoff = (resubscribe_backoff * 2).min(MAX_BACKOFF);
                         alive
                     }
                 }
-                Some(op) = self.lists.recv() => {
-                    self.waiting.push(op);
+                Some(op) = self.list_requests.recv() => {
+                    self.pending_lists.push(op);
                     list_at = Instant::now();
                     Ok(())
                 }
                 () = self.shared.started.notified() => {
-                    list_at = list_at.min(Instant::now().max(self.listed + soon.max(QUIET)));
+                    list_at = list_at.min(Instant::now().max(self.last_list_at + debounce.max(MIN_LIST_GAP_AFTER_START)));
                     Ok(())
                 }
-                () = self.shared.trouble.notified() => self.check().await,
-                _ = ping.tick() => self.check().await,
+                () = self.shared.check_needed.notified() => self.check_alive().await,
+                _ = ping.tick() => self.check_alive().await,
             };
-            if let Err(error) = trouble {
+            if let Err(error) = result {
                 return error.to_string();
             }
         }
@@ -152,10 +158,10 @@ impl<E: Engine> Watcher<E> {
 
     /// Resubscribes after `backoff`. The new stream starts with a notification, which covers any
     /// missed events.
-    fn reopened(&self, pause: Duration) -> Changes {
+    fn resubscribe(&self, backoff: Duration) -> ChangeStream {
         let shared = self.shared.clone();
         let opened = async move {
-            sleep(pause).await;
+            sleep(backoff).await;
             let changes = shared.engine.changes(shared.owner);
             futures_util::stream::once(async { Ok(()) }).chain(changes)
         };
@@ -163,44 +169,44 @@ impl<E: Engine> Watcher<E> {
     }
 
     /// Pings the engine. Fails only after two consecutive failures.
-    async fn check(&self) -> Result<(), OpError> {
-        if within(PING_LIMIT, self.shared.engine.ping()).await.is_ok() {
+    async fn check_alive(&self) -> Result<(), OpError> {
+        if with_timeout(PING_TIMEOUT, self.shared.engine.ping()).await.is_ok() {
             return Ok(());
         }
-        sleep(FIRST_PAUSE).await;
-        within(SECOND_PING_LIMIT, self.shared.engine.ping()).await
+        sleep(INITIAL_BACKOFF).await;
+        with_timeout(SECOND_PING_TIMEOUT, self.shared.engine.ping()).await
     }
 
-    async fn publish_patiently(&mut self) -> Result<(), OpError> {
+    async fn publish_with_retry(&mut self) -> Result<(), OpError> {
         if self.publish(None).await.is_ok() {
             return Ok(());
         }
-        sleep(FIRST_PAUSE).await;
+        sleep(INITIAL_BACKOFF).await;
         self.publish(None).await
     }
 
     /// Lists the containers and reports them. With `info`, first reports that the engine is
     /// reachable.
     async fn publish(&mut self, info: Option<EngineInfo>) -> Result<(), OpError> {
-        while let Ok(op) = self.lists.try_recv() {
-            self.waiting.push(op);
+        while let Ok(op) = self.list_requests.try_recv() {
+            self.pending_lists.push(op);
         }
         let shared = self.shared.clone();
-        let mut free = FREE_LISTS;
+        let mut optimistic_attempts = OPTIMISTIC_LIST_ATTEMPTS;
         loop {
-            let mut turn = shared.settled.lock().await;
-            let before = *turn;
-            let containers = if free > 0 {
-                drop(turn);
+            let mut completed_ops = shared.completed_ops.lock().await;
+            let before = *completed_ops;
+            let containers = if optimistic_attempts > 0 {
+                drop(completed_ops);
                 let containers = self.list().await?;
-                turn = shared.settled.lock().await;
+                completed_ops = shared.completed_ops.lock().await;
                 containers
             } else {
                 self.list().await?
             };
-            if *turn != before {
+            if *completed_ops != before {
                 // An operation completed during the list, so the result may be stale.
-                free -= 1;
+                optimistic_attempts -= 1;
                 continue;
             }
             return self.deliver(info, containers).await;
@@ -208,9 +214,9 @@ impl<E: Engine> Watcher<E> {
     }
 
     async fn list(&mut self) -> Result<Vec<ObservedContainer>, OpError> {
-        self.listed = Instant::now();
-        let containers = within(LIST_LIMIT, self.shared.engine.list(self.shared.owner)).await;
-        self.cost = self.listed.elapsed();
+        self.last_list_at = Instant::now();
+        let containers = with_timeout(LIST_TIMEOUT, self.shared.engine.list(self.shared.owner)).await;
+        self.last_list_duration = self.last_list_at.elapsed();
         containers
     }
 
@@ -220,7 +226,7 @@ impl<E: Engine> Watcher<E> {
             self.send(EngineEvent::Reachable(info)).await;
         }
         self.send(EngineEvent::Observed(containers)).await;
-        for op in std::mem::take(&mut self.waiting) {
+        for op in std::mem::take(&mut self.pending_lists) {
             self.send(EngineEvent::Done { op, result: Ok(()) }).await;
         }
         Ok(())
@@ -232,7 +238,7 @@ impl<E: Engine> Watcher<E> {
     }
 }
 
-async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, OpError>>) -> Result<T, OpError> {
+async fn with_timeout<T>(limit: Duration, call: impl Future<Output = Result<T, OpError>>) -> Result<T, OpError> {
     match timeout(limit, call).await {
         Ok(result) => result,
         Err(_) => Err(OpError::Unreachable(format!("no response within {} s", limit.as_secs()))),
@@ -240,6 +246,6 @@ async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, OpError
 }
 
 /// Removes the prefix that [`OpError`] adds, which is redundant in an `Unreachable` event.
-fn bare(why: String) -> String {
-    why.strip_prefix("engine unreachable: ").map_or(why.clone(), str::to_owned)
+fn strip_unreachable_prefix(reason: String) -> String {
+    reason.strip_prefix("engine unreachable: ").map_or(reason.clone(), str::to_owned)
 }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use std::cmp::Ordering;
 
-const NAMES: [&str; 22] = [
+const BUILTIN_NAMES: [&str; 22] = [
     "and", "or", "not", "eq", "ne", "lt", "le", "gt", "ge", "len", "index", "print", "println", "printf", "json",
     "join", "split", "lower", "upper", "title", "pad", "truncate",
 ];
@@ -12,54 +12,56 @@ const NAMES: [&str; 22] = [
 const MAX_WIDTH: usize = 1_000;
 
 /// Returns true if `name` is a built-in function.
-pub fn is_known(name: &str) -> bool {
-    NAMES.contains(&name)
+pub fn is_builtin(name: &str) -> bool {
+    BUILTIN_NAMES.contains(&name)
 }
 
 /// Maximum total size in bytes of the separators that `join` inserts.
-const MAX_JOINED: usize = 1024 * 1024;
+const MAX_SEPARATOR_BYTES: usize = 1024 * 1024;
 
 /// Calls the built-in function `name`. Fails if the number or types of the arguments are wrong.
 pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
     // String functions treat a missing value, such as an absent label, as an empty string.
-    let is_for_text = ["split", "lower", "upper", "title", "pad", "truncate"].contains(&name);
-    if is_for_text && args.first().is_some_and(Value::is_null) {
+    let takes_string = ["split", "lower", "upper", "title", "pad", "truncate"].contains(&name);
+    if takes_string && args.first().is_some_and(Value::is_null) {
         let args = [&[Value::String(String::new())], &args[1..]].concat();
         return call(name, &args);
     }
     match (name, args) {
         ("and", [_, ..]) => Ok(args.iter().find(|arg| !is_true(arg)).or(args.last()).cloned().unwrap_or_default()),
         ("or", [_, ..]) => Ok(args.iter().find(|arg| is_true(arg)).or(args.last()).cloned().unwrap_or_default()),
-        ("not", [one]) => Ok(Value::Bool(!is_true(one))),
+        ("not", [arg]) => Ok(Value::Bool(!is_true(arg))),
         ("eq", [first, others @ ..]) if !others.is_empty() => {
             let mut equal = false;
             for other in others {
-                equal |= same(first, other)?;
+                equal |= values_equal(first, other)?;
             }
             Ok(Value::Bool(equal))
         }
-        ("ne", [a, b]) => Ok(Value::Bool(!same(a, b)?)),
-        ("lt", [a, b]) => Ok(Value::Bool(order(a, b)? == Ordering::Less)),
-        ("le", [a, b]) => Ok(Value::Bool(order(a, b)? != Ordering::Greater)),
-        ("gt", [a, b]) => Ok(Value::Bool(order(a, b)? == Ordering::Greater)),
-        ("ge", [a, b]) => Ok(Value::Bool(order(a, b)? != Ordering::Less)),
-        ("len", [one]) => length(one).map(Value::from),
-        ("index", [from, keys @ ..]) if !keys.is_empty() => {
-            keys.iter().try_fold(from.clone(), |from, key| entry(&from, key))
+        ("ne", [a, b]) => Ok(Value::Bool(!values_equal(a, b)?)),
+        ("lt", [a, b]) => Ok(Value::Bool(compare(a, b)? == Ordering::Less)),
+        ("le", [a, b]) => Ok(Value::Bool(compare(a, b)? != Ordering::Greater)),
+        ("gt", [a, b]) => Ok(Value::Bool(compare(a, b)? == Ordering::Greater)),
+        ("ge", [a, b]) => Ok(Value::Bool(compare(a, b)? != Ordering::Less)),
+        ("len", [arg]) => length(arg).map(Value::from),
+        ("index", [collection, keys @ ..]) if !keys.is_empty() => {
+            keys.iter().try_fold(collection.clone(), |collection, key| index_into(&collection, key))
         }
-        ("print", _) => Ok(args.iter().map(go_text).collect::<Vec<_>>().join(" ").into()),
-        ("println", _) => Ok(format!("{}\n", args.iter().map(go_text).collect::<Vec<_>>().join(" ")).into()),
+        ("print", _) => Ok(args.iter().map(format_go_value).collect::<Vec<_>>().join(" ").into()),
+        ("println", _) => Ok(format!("{}\n", args.iter().map(format_go_value).collect::<Vec<_>>().join(" ")).into()),
         ("printf", [Value::String(format), args @ ..]) => printf(format, args).map(Value::String),
-        ("json", [one]) => Ok(one.to_string().into()),
-        ("join", [Value::Array(list), Value::String(by)]) if list.len().saturating_mul(by.len()) > MAX_JOINED => {
-            Err(format!("the output exceeds the limit of {MAX_JOINED} bytes"))
+        ("json", [arg]) => Ok(arg.to_string().into()),
+        ("join", [Value::Array(list), Value::String(separator)])
+            if list.len().saturating_mul(separator.len()) > MAX_SEPARATOR_BYTES =>
+        {
+            Err(format!("the output exceeds the limit of {MAX_SEPARATOR_BYTES} bytes"))
         }
-        ("join", [Value::Array(list), Value::String(by)]) => {
-            Ok(list.iter().map(go_text).collect::<Vec<_>>().join(by).into())
+        ("join", [Value::Array(list), Value::String(separator)]) => {
+            Ok(list.iter().map(format_go_value).collect::<Vec<_>>().join(separator).into())
         }
         ("join", [Value::Null, Value::String(_)]) => Ok(String::new().into()),
-        ("split", [Value::String(text), Value::String(by)]) if !by.is_empty() => {
-            Ok(text.split(by.as_str()).map(Value::from).collect())
+        ("split", [Value::String(text), Value::String(separator)]) if !separator.is_empty() => {
+            Ok(text.split(separator.as_str()).map(Value::from).collect())
         }
         ("lower", [Value::String(text)]) => Ok(text.to_lowercase().into()),
         ("upper", [Value::String(text)]) => Ok(text.to_uppercase().into()),
@@ -68,23 +70,24 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
             Ok(format!("{}{text}{}", " ".repeat(width(before)?), " ".repeat(width(after)?)).into())
         }
         ("pad", [Value::String(_), _, _]) => Ok(String::new().into()),
-        ("truncate", [Value::String(text), most]) => {
-            let most = most.as_u64().and_then(|n| usize::try_from(n).ok()).ok_or("expected a number, 0 or more")?;
-            Ok(text.chars().take(most).collect::<String>().into())
+        ("truncate", [Value::String(text), max_chars]) => {
+            let max_chars =
+                max_chars.as_u64().and_then(|n| usize::try_from(n).ok()).ok_or("expected a number, 0 or more")?;
+            Ok(text.chars().take(max_chars).collect::<String>().into())
         }
-        _ => Err(format!("can't be called with {}", kinds(args))),
+        _ => Err(format!("can't be called with {}", type_names(args))),
     }
 }
 
-fn kinds(args: &[Value]) -> String {
+fn type_names(args: &[Value]) -> String {
     match args {
         [] => "no arguments".to_owned(),
-        args => args.iter().map(kind).collect::<Vec<_>>().join(", "),
+        args => args.iter().map(type_name).collect::<Vec<_>>().join(", "),
     }
 }
 
 /// Returns the value's type name for error messages.
-pub fn kind(value: &Value) -> &'static str {
+pub fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "nil",
         Value::Bool(_) => "a boolean",
@@ -108,36 +111,37 @@ pub fn is_true(value: &Value) -> bool {
 }
 
 /// Formats a value the way Go prints it.
-pub fn go_text(value: &Value) -> String {
+pub fn format_go_value(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
         Value::String(text) => text.clone(),
         Value::Bool(_) | Value::Number(_) => value.to_string(),
-        Value::Array(list) => format!("[{}]", list.iter().map(go_text).collect::<Vec<_>>().join(" ")),
+        Value::Array(list) => format!("[{}]", list.iter().map(format_go_value).collect::<Vec<_>>().join(" ")),
         Value::Object(map) => {
-            let pairs: Vec<String> = map.iter().map(|(key, value)| format!("{key}:{}", go_text(value))).collect();
+            let pairs: Vec<String> =
+                map.iter().map(|(key, value)| format!("{key}:{}", format_go_value(value))).collect();
             format!("map[{}]", pairs.join(" "))
         }
     }
 }
 
-fn same(a: &Value, b: &Value) -> Result<bool, String> {
+fn values_equal(a: &Value, b: &Value) -> Result<bool, String> {
     match (a, b) {
         // A missing value is only equal to another missing value.
         (Value::Null, _) | (_, Value::Null) => Ok(a == b),
         (Value::Bool(a), Value::Bool(b)) => Ok(a == b),
-        _ => order(a, b).map(|order| order == Ordering::Equal),
+        _ => compare(a, b).map(|order| order == Ordering::Equal),
     }
 }
 
-fn order(a: &Value, b: &Value) -> Result<Ordering, String> {
+fn compare(a: &Value, b: &Value) -> Result<Ordering, String> {
     match (a, b) {
         (Value::String(a), Value::String(b)) => Ok(a.cmp(b)),
         (Value::Number(a), Value::Number(b)) => match (a.as_i64(), b.as_i64()) {
             (Some(a), Some(b)) => Ok(a.cmp(&b)),
             _ => a.as_f64().partial_cmp(&b.as_f64()).ok_or_else(|| "not a number".to_owned()),
         },
-        _ => Err(format!("can't compare {} with {}", kind(a), kind(b))),
+        _ => Err(format!("can't compare {} with {}", type_name(a), type_name(b))),
     }
 }
 
@@ -147,21 +151,21 @@ fn length(value: &Value) -> Result<usize, String> {
         Value::String(text) => Ok(text.len()),
         Value::Array(list) => Ok(list.len()),
         Value::Object(map) => Ok(map.len()),
-        other => Err(format!("{} has no length", kind(other))),
+        other => Err(format!("{} has no length", type_name(other))),
     }
 }
 
 /// Implements `index`. As in Go, a missing map key returns a zero value, which is an empty string
 /// here.
-fn entry(from: &Value, key: &Value) -> Result<Value, String> {
-    match (from, key) {
+fn index_into(collection: &Value, key: &Value) -> Result<Value, String> {
+    match (collection, key) {
         (Value::Object(map), Value::String(key)) => Ok(map.get(key).cloned().unwrap_or_else(|| String::new().into())),
         (Value::Null, Value::String(_)) => Ok(String::new().into()),
-        (Value::Array(list), Value::Number(at)) => {
-            let found = at.as_u64().and_then(|at| usize::try_from(at).ok()).and_then(|at| list.get(at));
-            found.cloned().ok_or_else(|| format!("there is no entry {at} in a list of {}", list.len()))
+        (Value::Array(list), Value::Number(index)) => {
+            let found = index.as_u64().and_then(|index| usize::try_from(index).ok()).and_then(|index| list.get(index));
+            found.cloned().ok_or_else(|| format!("there is no entry {index} in a list of {}", list.len()))
         }
-        (from, key) => Err(format!("can't look up {} in {}", kind(key), kind(from))),
+        (collection, key) => Err(format!("can't look up {} in {}", type_name(key), type_name(collection))),
     }
 }
 
@@ -209,17 +213,17 @@ fn printf(format: &str, args: &[Value]) -> Result<String, String> {
         }
         let arg = args.next().ok_or_else(|| format!("no argument for %{verb}"))?;
         let text = match (verb, arg) {
-            ('s' | 'v', arg) => go_text(arg),
+            ('s' | 'v', arg) => format_go_value(arg),
             ('d', Value::Number(n)) if n.as_f64().is_some_and(|n| n.fract() == 0.0) => n.to_string(),
             ('t', Value::Bool(b)) => b.to_string(),
             ('q', Value::String(text)) => format!("{text:?}"),
-            _ => return Err(format!("%{verb} can't format {}", kind(arg))),
+            _ => return Err(format!("%{verb} can't format {}", type_name(arg))),
         };
-        let want: usize = if digits.is_empty() { 0 } else { digits.parse().unwrap_or(usize::MAX) };
-        if want > MAX_WIDTH {
+        let min_width: usize = if digits.is_empty() { 0 } else { digits.parse().unwrap_or(usize::MAX) };
+        if min_width > MAX_WIDTH {
             return Err(format!("a width of {digits} is more than the {MAX_WIDTH} allowed"));
         }
-        let fill = want.saturating_sub(text.chars().count());
+        let fill = min_width.saturating_sub(text.chars().count());
         match (left, zeros) {
             (true, _) => out.extend([text, " ".repeat(fill)]),
             (false, true) => out.extend(["0".repeat(fill), text]),

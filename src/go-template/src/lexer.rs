@@ -4,7 +4,7 @@ use serde_json::{Number, Value};
 
 /// A part of a template: literal text or an action.
 #[derive(Debug, PartialEq)]
-pub enum Piece<'t> {
+pub enum Segment<'t> {
     /// Literal text.
     Text(&'t str),
     /// The text between `{{` and `}}`, without surrounding whitespace and trim markers.
@@ -13,13 +13,13 @@ pub enum Piece<'t> {
 
 /// Splits a template into segments. Drops comments, and the whitespace before `{{-` and after
 /// `-}}`.
-pub fn pieces(text: &str) -> Result<Vec<Piece<'_>>, String> {
+pub fn split_segments(text: &str) -> Result<Vec<Segment<'_>>, String> {
     let mut out = Vec::new();
     let (mut rest, mut trim_start) = (text, false);
     while let Some(open) = rest.find("{{") {
         let (mut before, inside) = (&rest[..open], &rest[open + 2..]);
         let close =
-            end_of_action(inside).ok_or_else(|| format!("unclosed template action: {:?}", shortened(&rest[open..])))?;
+            end_of_action(inside).ok_or_else(|| format!("unclosed template action: {:?}", excerpt(&rest[open..])))?;
         let (mut action, after) = (&inside[..close], &inside[close + 2..]);
         if trim_start {
             before = before.trim_start();
@@ -31,20 +31,20 @@ pub fn pieces(text: &str) -> Result<Vec<Piece<'_>>, String> {
         if let Some(marked) = action.strip_suffix('-').filter(|marked| marked.ends_with(char::is_whitespace)) {
             (action, trim_start) = (marked, true);
         }
-        out.push(Piece::Text(before));
+        out.push(Segment::Text(before));
         let action = action.trim();
         let is_comment = action.starts_with("/*") && action.ends_with("*/") && action.len() >= 4;
         if !is_comment {
-            out.push(Piece::Action(action));
+            out.push(Segment::Action(action));
         }
         rest = after;
     }
-    out.push(Piece::Text(if trim_start { rest.trim_start() } else { rest }));
-    out.retain(|piece| *piece != Piece::Text(""));
+    out.push(Segment::Text(if trim_start { rest.trim_start() } else { rest }));
+    out.retain(|segment| *segment != Segment::Text(""));
     Ok(out)
 }
 
-fn shortened(text: &str) -> &str {
+fn excerpt(text: &str) -> &str {
     text.char_indices().nth(80).map_or(text, |(cut, _)| &text[..cut])
 }
 
@@ -56,9 +56,9 @@ fn end_of_action(text: &str) -> Option<usize> {
         return Some(end + text[end..].find("}}")?);
     }
     let (mut quote, mut escaped) = (None, false);
-    text.char_indices().find_map(|(at, c)| {
+    text.char_indices().find_map(|(offset, c)| {
         match quote {
-            None if text[at..].starts_with("}}") => return Some(at),
+            None if text[offset..].starts_with("}}") => return Some(offset),
             None if matches!(c, '"' | '`' | '\'') => quote = Some(c),
             Some(open) if c == open && !escaped => quote = None,
             _ => {}
@@ -70,7 +70,7 @@ fn end_of_action(text: &str) -> Option<usize> {
 
 /// A token inside an action.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Word {
+pub enum Token {
     /// A field path, such as `.A.B`.
     Field(Vec<String>),
     /// A variable name and a field path, such as `$x.A`.
@@ -80,11 +80,11 @@ pub enum Word {
     /// A string, number, boolean or `nil`.
     Literal(Value),
     /// `|`
-    Bar,
+    Pipe,
     /// `(`
-    Open,
+    OpenParen,
     /// `)` and the field path that follows it.
-    Close(Vec<String>),
+    CloseParen(Vec<String>),
     /// `:=`
     Declare,
     /// `=`
@@ -94,34 +94,34 @@ pub enum Word {
 }
 
 /// Splits an action into tokens.
-pub fn words(action: &str) -> Result<Vec<Word>, String> {
+pub fn tokenize(action: &str) -> Result<Vec<Token>, String> {
     let mut out = Vec::new();
     let mut rest = action.trim_start();
     while let Some(first) = rest.chars().next() {
-        let (word, tail) = match first {
-            '|' => (Word::Bar, &rest[1..]),
-            '(' => (Word::Open, &rest[1..]),
-            ',' => (Word::Comma, &rest[1..]),
-            '=' => (Word::Assign, &rest[1..]),
-            ':' if rest.starts_with(":=") => (Word::Declare, &rest[2..]),
+        let (token, tail) = match first {
+            '|' => (Token::Pipe, &rest[1..]),
+            '(' => (Token::OpenParen, &rest[1..]),
+            ',' => (Token::Comma, &rest[1..]),
+            '=' => (Token::Assign, &rest[1..]),
+            ':' if rest.starts_with(":=") => (Token::Declare, &rest[2..]),
             ')' => {
-                let (names, tail) = names(&rest[1..]);
-                (Word::Close(names), tail)
+                let (names, tail) = field_path(&rest[1..]);
+                (Token::CloseParen(names), tail)
             }
             '.' if !rest[1..].starts_with(|c: char| c.is_ascii_digit()) => {
-                let (names, tail) = names(rest);
+                let (names, tail) = field_path(rest);
                 let tail = if names.is_empty() { &rest[1..] } else { tail };
-                (Word::Field(names), tail)
+                (Token::Field(names), tail)
             }
             '$' => {
                 let (name, tail) = identifier(&rest[1..]);
-                let (names, tail) = names(tail);
-                (Word::Variable(name.to_owned(), names), tail)
+                let (names, tail) = field_path(tail);
+                (Token::Variable(name.to_owned(), names), tail)
             }
-            '"' => text(rest)?,
+            '"' => quoted_string(rest)?,
             '`' => {
-                let end = rest[1..].find('`').ok_or_else(|| unfinished(rest))?;
-                (Word::Literal(Value::String(rest[1..=end].to_owned())), &rest[end + 2..])
+                let end = rest[1..].find('`').ok_or_else(|| unterminated_string_error(rest))?;
+                (Token::Literal(Value::String(rest[1..=end].to_owned())), &rest[end + 2..])
             }
             c if c.is_ascii_digit() || matches!(c, '-' | '+' | '.') => number(rest)?,
             c if c.is_alphabetic() || c == '_' => {
@@ -131,22 +131,23 @@ pub fn words(action: &str) -> Result<Vec<Word>, String> {
             c => return Err(format!("unexpected {c:?}")),
         };
         // As in Go, operands must be separated from each other.
-        let is_operand = !matches!(word, Word::Bar | Word::Open | Word::Comma | Word::Assign | Word::Declare);
+        let is_operand =
+            !matches!(token, Token::Pipe | Token::OpenParen | Token::Comma | Token::Assign | Token::Declare);
         if is_operand && !tail.is_empty() && !tail.starts_with(|c: char| c.is_whitespace() || "|(),=:".contains(c)) {
-            return Err(format!("unexpected {:?}", shortened(tail)));
+            return Err(format!("unexpected {:?}", excerpt(tail)));
         }
-        out.push(word);
+        out.push(token);
         rest = tail.trim_start();
     }
     Ok(out)
 }
 
-fn name_or_literal(name: &str) -> Word {
+fn name_or_literal(name: &str) -> Token {
     match name {
-        "true" => Word::Literal(Value::Bool(true)),
-        "false" => Word::Literal(Value::Bool(false)),
-        "nil" => Word::Literal(Value::Null),
-        name => Word::Name(name.to_owned()),
+        "true" => Token::Literal(Value::Bool(true)),
+        "false" => Token::Literal(Value::Bool(false)),
+        "nil" => Token::Literal(Value::Null),
+        name => Token::Name(name.to_owned()),
     }
 }
 
@@ -157,7 +158,7 @@ fn identifier(text: &str) -> (&str, &str) {
 
 /// Reads a field path such as `.A.B` from the start of `text`. Returns its names and the remaining
 /// text.
-fn names(text: &str) -> (Vec<String>, &str) {
+fn field_path(text: &str) -> (Vec<String>, &str) {
     let (mut names, mut rest) = (Vec::new(), text);
     while let Some(tail) = rest.strip_prefix('.') {
         let (name, tail) = identifier(tail);
@@ -170,17 +171,17 @@ fn names(text: &str) -> (Vec<String>, &str) {
     (names, rest)
 }
 
-fn unfinished(text: &str) -> String {
-    format!("unterminated string: {:?}", shortened(text))
+fn unterminated_string_error(text: &str) -> String {
+    format!("unterminated string: {:?}", excerpt(text))
 }
 
 /// Reads a double-quoted string with Go's escape sequences.
-fn text(from: &str) -> Result<(Word, &str), String> {
+fn quoted_string(input: &str) -> Result<(Token, &str), String> {
     let mut out = String::new();
-    let mut chars = from.char_indices().skip(1);
-    while let Some((at, c)) = chars.next() {
+    let mut chars = input.char_indices().skip(1);
+    while let Some((offset, c)) = chars.next() {
         match c {
-            '"' => return Ok((Word::Literal(Value::String(out)), &from[at + 1..])),
+            '"' => return Ok((Token::Literal(Value::String(out)), &input[offset + 1..])),
             '\\' => match chars.next().map(|(_, c)| c) {
                 Some('n') => out.push('\n'),
                 Some('t') => out.push('\t'),
@@ -192,14 +193,14 @@ fn text(from: &str) -> Result<(Word, &str), String> {
             c => out.push(c),
         }
     }
-    Err(unfinished(from))
+    Err(unterminated_string_error(input))
 }
 
-fn number(from: &str) -> Result<(Word, &str), String> {
-    let end = from[1..].find(|c: char| !(c.is_ascii_digit() || c == '.')).map_or(from.len(), |end| end + 1);
-    let (digits, tail) = from.split_at(end);
-    let whole = digits.parse::<i64>().ok().map(Number::from);
-    let number = whole.or_else(|| digits.parse::<f64>().ok().and_then(Number::from_f64));
+fn number(input: &str) -> Result<(Token, &str), String> {
+    let end = input[1..].find(|c: char| !(c.is_ascii_digit() || c == '.')).map_or(input.len(), |end| end + 1);
+    let (digits, tail) = input.split_at(end);
+    let integer = digits.parse::<i64>().ok().map(Number::from);
+    let number = integer.or_else(|| digits.parse::<f64>().ok().and_then(Number::from_f64));
     let number = number.ok_or_else(|| format!("bad number {digits:?}"))?;
-    Ok((Word::Literal(Value::Number(number)), tail))
+    Ok((Token::Literal(Value::Number(number)), tail))
 }

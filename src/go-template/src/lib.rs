@@ -8,12 +8,12 @@
 //! The nesting depth, the number of evaluation steps and the output size are all limited.
 
 mod functions;
+mod lexer;
 mod parse;
 mod render;
-mod lexer;
 
-pub use functions::go_text;
-pub use render::Data;
+pub use functions::format_go_value;
+pub use render::RenderContext;
 
 use serde_json::Value;
 
@@ -29,17 +29,17 @@ pub struct Template {
 #[derive(Debug, Clone, PartialEq)]
 enum Node {
     Text(String),
-    Print(Pipe),
-    Declare { name: String, value: Pipe },
-    Assign { name: String, value: Pipe },
-    If { arms: Vec<(Pipe, Vec<Node>)>, otherwise: Vec<Node> },
-    With { of: Pipe, body: Vec<Node>, otherwise: Vec<Node> },
-    Range { key: Option<String>, value: Option<String>, of: Pipe, body: Vec<Node>, otherwise: Vec<Node> },
+    Print(Pipeline),
+    Declare { name: String, value: Pipeline },
+    Assign { name: String, value: Pipeline },
+    If { arms: Vec<(Pipeline, Vec<Node>)>, otherwise: Vec<Node> },
+    With { subject: Pipeline, body: Vec<Node>, otherwise: Vec<Node> },
+    Range { key: Option<String>, value: Option<String>, subject: Pipeline, body: Vec<Node>, otherwise: Vec<Node> },
 }
 
 /// A pipeline. The result of each call becomes the last argument of the next call.
 #[derive(Debug, Clone, PartialEq)]
-struct Pipe(Vec<Call>);
+struct Pipeline(Vec<Call>);
 
 #[derive(Debug, Clone, PartialEq)]
 struct Call {
@@ -57,93 +57,99 @@ enum Term {
     Literal(Value),
     Function(String),
     /// A pipeline in parentheses and a field path, such as `(...).A`.
-    Inner(Pipe, Vec<String>),
+    Parenthesized(Pipeline, Vec<String>),
 }
 
 impl Template {
     /// Parses a template. `extra_functions` lists the functions that [`RenderContext::call`]
     /// provides in addition to the built-in ones. Fails on invalid or unsupported syntax.
-    pub fn parse(text: &str, more: &[&str]) -> Result<Self, String> {
-        parse::template(text, more)
+    pub fn parse(text: &str, extra_functions: &[&str]) -> Result<Self, String> {
+        parse::parse_template(text, extra_functions)
     }
 
     /// Returns the last name of each printed field path. These are the column titles if the
     /// template renders a table row.
     pub fn printed_fields(&self) -> Vec<&str> {
         let printed = self.body.iter().filter_map(|node| match node {
-            Node::Print(pipe) => pipe.first_field(),
+            Node::Print(pipeline) => pipeline.first_field(),
             _ => None,
         });
         printed.collect()
     }
 
     /// Renders a table header by replacing each printed field with `title(name)`.
-    pub fn titles(&self, title: impl Fn(&str) -> String) -> String {
-        let part = |node: &Node| match node {
+    pub fn render_header(&self, title: impl Fn(&str) -> String) -> String {
+        let render_node = |node: &Node| match node {
             Node::Text(text) => text.clone(),
-            Node::Print(pipe) => pipe.first_field().map(&title).unwrap_or_default(),
+            Node::Print(pipeline) => pipeline.first_field().map(&title).unwrap_or_default(),
             _ => String::new(),
         };
-        self.body.iter().map(part).collect()
+        self.body.iter().map(render_node).collect()
     }
 
     /// Renders the template. Fails on a type error, an undefined variable or an exceeded limit.
-    pub fn render(&self, data: &Data<'_>) -> Result<String, String> {
+    pub fn render(&self, data: &RenderContext<'_>) -> Result<String, String> {
         render::render(self, data, render::Branches::Taken)
     }
 
     /// Evaluates every branch with sample data, regardless of the conditions. An error means that
     /// some real data with the same types would also fail.
-    pub fn try_all(&self, data: &Data<'_>) -> Result<(), String> {
+    pub fn check_all_branches(&self, data: &RenderContext<'_>) -> Result<(), String> {
         render::render(self, data, render::Branches::All).map(|_| ())
     }
 
     /// Returns the first field path on the root value for which `is_known` returns false.
-    pub fn unknown_field(&self, known: &dyn Fn(&[String]) -> bool) -> Option<String> {
-        unknown_in(&self.body, true, known)
+    pub fn unknown_field(&self, is_known: &dyn Fn(&[String]) -> bool) -> Option<String> {
+        find_unknown_field_in(&self.body, true, is_known)
     }
 }
 
-impl Pipe {
+impl Pipeline {
     fn first_field(&self) -> Option<&str> {
         let call = self.0.first()?;
         let terms = std::iter::once(&call.head).chain(&call.args);
         terms.into_iter().find_map(|term| match term {
             Term::Field(names) | Term::Variable(_, names) => names.last().map(String::as_str),
-            Term::Inner(pipe, _) => pipe.first_field(),
+            Term::Parenthesized(pipeline, _) => pipeline.first_field(),
             Term::Literal(_) | Term::Function(_) => None,
         })
     }
 
     /// Returns the first unknown field path in the pipeline. `dot_is_root` is true if `.` refers to
     /// the root value.
-    fn unknown(&self, at_top: bool, known: &dyn Fn(&[String]) -> bool) -> Option<String> {
+    fn find_unknown_field(&self, dot_is_root: bool, is_known: &dyn Fn(&[String]) -> bool) -> Option<String> {
         let terms = self.0.iter().flat_map(|call| std::iter::once(&call.head).chain(&call.args));
         terms.into_iter().find_map(|term| match term {
-            Term::Field(names) if at_top && !names.is_empty() && !known(names) => Some(format!(".{}", names.join("."))),
-            Term::Variable(name, names) if name.is_empty() && !names.is_empty() && !known(names) => {
+            Term::Field(names) if dot_is_root && !names.is_empty() && !is_known(names) => {
+                Some(format!(".{}", names.join(".")))
+            }
+            Term::Variable(name, names) if name.is_empty() && !names.is_empty() && !is_known(names) => {
                 Some(format!("$.{}", names.join(".")))
             }
-            Term::Inner(pipe, _) => pipe.unknown(at_top, known),
+            Term::Parenthesized(pipeline, _) => pipeline.find_unknown_field(dot_is_root, is_known),
             _ => None,
         })
     }
 }
 
-fn unknown_in(nodes: &[Node], at_top: bool, known: &dyn Fn(&[String]) -> bool) -> Option<String> {
+fn find_unknown_field_in(nodes: &[Node], dot_is_root: bool, is_known: &dyn Fn(&[String]) -> bool) -> Option<String> {
     nodes.iter().find_map(|node| match node {
         Node::Text(_) => None,
-        Node::Print(pipe) | Node::Declare { value: pipe, .. } | Node::Assign { value: pipe, .. } => {
-            pipe.unknown(at_top, known)
+        Node::Print(pipeline) | Node::Declare { value: pipeline, .. } | Node::Assign { value: pipeline, .. } => {
+            pipeline.find_unknown_field(dot_is_root, is_known)
         }
         Node::If { arms, otherwise } => arms
             .iter()
-            .find_map(|(pipe, body)| pipe.unknown(at_top, known).or_else(|| unknown_in(body, at_top, known)))
-            .or_else(|| unknown_in(otherwise, at_top, known)),
-        Node::With { of, body, otherwise } | Node::Range { of, body, otherwise, .. } => of
-            .unknown(at_top, known)
-            .or_else(|| unknown_in(body, false, known))
-            .or_else(|| unknown_in(otherwise, at_top, known)),
+            .find_map(|(pipeline, body)| {
+                pipeline
+                    .find_unknown_field(dot_is_root, is_known)
+                    .or_else(|| find_unknown_field_in(body, dot_is_root, is_known))
+            })
+            .or_else(|| find_unknown_field_in(otherwise, dot_is_root, is_known)),
+        Node::With { subject, body, otherwise } | Node::Range { subject, body, otherwise, .. } => subject
+            .find_unknown_field(dot_is_root, is_known)
+            .or_else(|| find_unknown_field_in(body, false, is_known))
+            .or_else(|| find_unknown_field_in(otherwise, dot_is_root, is_known)),
     })
 }
 

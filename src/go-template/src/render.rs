@@ -1,7 +1,7 @@
 //! Template evaluator. It renders a syntax tree with the given data.
 
-use super::functions::{self, go_text, is_true};
-use super::{Call, Node, Pipe, Template, Term};
+use super::functions::{self, format_go_value, is_true};
+use super::{Call, Node, Pipeline, Template, Term};
 use serde_json::Value;
 
 /// Maximum number of evaluation steps, which stops deeply nested loops over long lists. Reading a
@@ -11,19 +11,19 @@ const MAX_STEPS: usize = 1_000_000;
 const MAX_BYTES: usize = 4 * 1024 * 1024;
 
 /// Calls a custom function by name. Returns `None` if there is no such function.
-pub type Functions<'d> = &'d dyn Fn(&str, &[Value]) -> Option<Result<Value, String>>;
+pub type CustomFunctions<'d> = &'d dyn Fn(&str, &[Value]) -> Option<Result<Value, String>>;
 
 /// The data and options for rendering a template.
-pub struct Data<'d> {
+pub struct RenderContext<'d> {
     /// The root value, which `$` and the initial `.` refer to.
-    pub top: &'d Value,
+    pub root: &'d Value,
     /// The text that is printed for a missing value.
-    pub nothing: &'d str,
+    pub missing_text: &'d str,
     /// If true, a single-name field that `root` lacks (such as the typo `.Nmae`) is an error,
     /// except in the condition of an `if`, `with` or `range`.
     pub strict: bool,
     /// Implements the extra functions whose names were passed to [`Template::parse`].
-    pub call: Functions<'d>,
+    pub call: CustomFunctions<'d>,
 }
 
 /// Selects which branches of `if`, `with` and `range` are evaluated.
@@ -36,29 +36,30 @@ pub enum Branches {
 }
 
 /// Renders `template` with `data`.
-pub fn render(template: &Template, data: &Data<'_>, branches: Branches) -> Result<String, String> {
-    let mut run = Run { data, branches, steps: 0, asking: 0, variables: Vec::new(), out: String::new() };
-    run.nodes(&template.body, data.top)?;
-    Ok(run.out)
+pub fn render(template: &Template, data: &RenderContext<'_>, branches: Branches) -> Result<String, String> {
+    let mut renderer =
+        Renderer { data, branches, steps: 0, condition_depth: 0, variables: Vec::new(), out: String::new() };
+    renderer.nodes(&template.body, data.root)?;
+    Ok(renderer.out)
 }
 
 /// Reading this many bytes of a string costs one step.
-const TEXT_PER_STEP: usize = 64;
+const STRING_BYTES_PER_STEP: usize = 64;
 
-struct Run<'d> {
-    data: &'d Data<'d>,
+struct Renderer<'d> {
+    data: &'d RenderContext<'d>,
     branches: Branches,
     steps: usize,
     /// Number of conditions that are currently being evaluated.
-    asking: usize,
+    condition_depth: usize,
     variables: Vec<(String, Value)>,
     out: String,
 }
 
-impl Run<'_> {
+impl Renderer<'_> {
     fn nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<(), String> {
         for node in nodes {
-            self.take(1)?;
+            self.charge_steps(1)?;
             self.node(node, dot)?;
             if self.out.len() > MAX_BYTES {
                 return Err(format!("the output exceeds the limit of {MAX_BYTES} bytes"));
@@ -67,7 +68,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn take(&mut self, steps: usize) -> Result<(), String> {
+    fn charge_steps(&mut self, steps: usize) -> Result<(), String> {
         self.steps = self.steps.saturating_add(steps);
         if self.steps > MAX_STEPS { Err(format!("rendering exceeds the limit of {MAX_STEPS} steps")) } else { Ok(()) }
     }
@@ -76,35 +77,35 @@ impl Run<'_> {
         let all = self.branches == Branches::All;
         match node {
             Node::Text(text) => self.out.push_str(text),
-            Node::Print(pipe) => {
-                let value = self.pipe(pipe, dot)?;
-                let text = if value.is_null() { self.data.nothing.to_owned() } else { go_text(&value) };
+            Node::Print(pipeline) => {
+                let value = self.pipeline(pipeline, dot)?;
+                let text = if value.is_null() { self.data.missing_text.to_owned() } else { format_go_value(&value) };
                 self.out.push_str(&text);
             }
             Node::Declare { name, value } => {
-                let value = self.pipe(value, dot)?;
+                let value = self.pipeline(value, dot)?;
                 self.variables.push((name.clone(), value));
             }
             Node::Assign { name, value } => {
-                let value = self.pipe(value, dot)?;
+                let value = self.pipeline(value, dot)?;
                 let found = self.variables.iter_mut().rev().find(|(known, _)| known == name);
-                let (_, old) = found.ok_or_else(|| no_variable(name))?;
+                let (_, old) = found.ok_or_else(|| undefined_variable_error(name))?;
                 *old = value;
             }
             Node::If { arms, otherwise } => {
                 for (condition, body) in arms {
-                    let holds = is_true(&self.asked(condition, dot)?);
-                    if holds || all {
+                    let is_met = is_true(&self.eval_condition(condition, dot)?);
+                    if is_met || all {
                         self.scope(body, dot)?;
                     }
-                    if holds && !all {
+                    if is_met && !all {
                         return Ok(());
                     }
                 }
                 self.scope(otherwise, dot)?;
             }
-            Node::With { of, body, otherwise } => {
-                let value = self.asked(of, dot)?;
+            Node::With { subject, body, otherwise } => {
+                let value = self.eval_condition(subject, dot)?;
                 if is_true(&value) || all {
                     self.scope(body, &value)?;
                 }
@@ -112,18 +113,18 @@ impl Run<'_> {
                     self.scope(otherwise, dot)?;
                 }
             }
-            Node::Range { key, value, of, body, otherwise } => {
-                let list = entries(self.asked(of, dot)?)?;
+            Node::Range { key, value, subject, body, otherwise } => {
+                let list = entries(self.eval_condition(subject, dot)?)?;
                 if list.is_empty() || all {
                     self.scope(otherwise, dot)?;
                 }
-                for (at, item) in list {
-                    let before = self.variables.len();
-                    for (name, bound) in [(key, &at), (value, &item)] {
+                for (index, item) in list {
+                    let outer_len = self.variables.len();
+                    for (name, bound) in [(key, &index), (value, &item)] {
                         self.variables.extend(name.iter().map(|name| (name.clone(), bound.clone())));
                     }
                     self.nodes(body, &item)?;
-                    self.variables.truncate(before);
+                    self.variables.truncate(outer_len);
                 }
             }
         }
@@ -131,30 +132,30 @@ impl Run<'_> {
     }
 
     fn scope(&mut self, body: &[Node], dot: &Value) -> Result<(), String> {
-        let before = self.variables.len();
+        let outer_len = self.variables.len();
         self.nodes(body, dot)?;
-        self.variables.truncate(before);
+        self.variables.truncate(outer_len);
         Ok(())
     }
 
     /// Evaluates a condition. A missing field is false here and not an error.
-    fn asked(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, String> {
-        self.asking += 1;
-        let value = self.pipe(pipe, dot);
-        self.asking -= 1;
+    fn eval_condition(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value, String> {
+        self.condition_depth += 1;
+        let value = self.pipeline(pipeline, dot);
+        self.condition_depth -= 1;
         value
     }
 
-    fn pipe(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, String> {
+    fn pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value, String> {
         let mut last = None;
-        for call in &pipe.0 {
+        for call in &pipeline.0 {
             last = Some(self.call(call, last, dot)?);
         }
         Ok(last.unwrap_or_default())
     }
 
     fn call(&mut self, call: &Call, piped: Option<Value>, dot: &Value) -> Result<Value, String> {
-        self.take(1)?;
+        self.charge_steps(1)?;
         let mut args = Vec::new();
         for arg in &call.args {
             args.push(self.term(arg, dot)?);
@@ -170,7 +171,7 @@ impl Run<'_> {
     fn function(&self, name: &str, args: &[Value]) -> Result<Value, String> {
         // Custom functions take precedence over built-in functions.
         let result = (self.data.call)(name, args).unwrap_or_else(|| functions::call(name, args));
-        result.map_err(|why| format!("{name}: {why}"))
+        result.map_err(|reason| format!("{name}: {reason}"))
     }
 
     fn term(&mut self, term: &Term, dot: &Value) -> Result<Value, String> {
@@ -179,10 +180,10 @@ impl Run<'_> {
             Value::Array(list) => list.len(),
             Value::Object(map) => map.len(),
             // Strings also cost steps. Otherwise repeated concatenation could exhaust memory.
-            Value::String(text) => text.len() / TEXT_PER_STEP,
+            Value::String(text) => text.len() / STRING_BYTES_PER_STEP,
             _ => 0,
         };
-        self.take(entries)?;
+        self.charge_steps(entries)?;
         Ok(value)
     }
 
@@ -190,27 +191,27 @@ impl Run<'_> {
         match term {
             Term::Literal(value) => Ok(value.clone()),
             Term::Field(names) => {
-                self.refuse_missing(names, dot)?;
-                fields(dot, names)
+                self.reject_missing_field(names, dot)?;
+                follow_path(dot, names)
             }
             Term::Variable(name, names) if name.is_empty() => {
-                self.refuse_missing(names, self.data.top)?;
-                fields(self.data.top, names)
+                self.reject_missing_field(names, self.data.root)?;
+                follow_path(self.data.root, names)
             }
             Term::Variable(name, names) => {
                 let found = self.variables.iter().rev().find(|(known, _)| known == name);
-                let (_, value) = found.ok_or_else(|| no_variable(name))?;
-                fields(value, names)
+                let (_, value) = found.ok_or_else(|| undefined_variable_error(name))?;
+                follow_path(value, names)
             }
             Term::Function(name) => self.function(name, &[]),
-            Term::Inner(pipe, names) => fields(&self.pipe(pipe, dot)?, names),
+            Term::Parenthesized(pipeline, names) => follow_path(&self.pipeline(pipeline, dot)?, names),
         }
     }
 
-    fn refuse_missing(&self, names: &[String], dot: &Value) -> Result<(), String> {
+    fn reject_missing_field(&self, names: &[String], dot: &Value) -> Result<(), String> {
         let ([name], Value::Object(map)) = (names, dot) else { return Ok(()) };
-        let is_top = std::ptr::eq(dot, self.data.top);
-        if self.data.strict && self.asking == 0 && is_top && !map.contains_key(name) {
+        let is_root = std::ptr::eq(dot, self.data.root);
+        if self.data.strict && self.condition_depth == 0 && is_root && !map.contains_key(name) {
             let known: Vec<&str> = map.keys().map(String::as_str).collect();
             return Err(format!("there is no field {name} (there are {})", known.join(", ")));
         }
@@ -218,17 +219,17 @@ impl Run<'_> {
     }
 }
 
-fn no_variable(name: &str) -> String {
+fn undefined_variable_error(name: &str) -> String {
     format!("there is no variable ${name}")
 }
 
-fn fields(from: &Value, names: &[String]) -> Result<Value, String> {
+fn follow_path(from: &Value, names: &[String]) -> Result<Value, String> {
     let mut found = from;
     for name in names {
         found = match found {
             Value::Object(map) => map.get(name).unwrap_or(&Value::Null),
             Value::Null => &Value::Null,
-            other => return Err(format!("can't read field .{name} of {}", functions::kind(other))),
+            other => return Err(format!("can't read field .{name} of {}", functions::type_name(other))),
         };
     }
     Ok(found.clone())
@@ -237,12 +238,12 @@ fn fields(from: &Value, names: &[String]) -> Result<Value, String> {
 /// Implements `.Label "key"` for Docker's list commands, where the labels can be one string such as
 /// `a=b,c=d`.
 fn label(names: &[String], args: &[Value], dot: &Value) -> Result<Value, String> {
-    let (above, [Value::String(key)]) = (&names[..names.len().saturating_sub(1)], args) else {
+    let (parent_path, [Value::String(key)]) = (&names[..names.len().saturating_sub(1)], args) else {
         return Err("Label: expected one label name, for example .Label \"tier\"".to_owned());
     };
-    let mut path = above.to_vec();
+    let mut path = parent_path.to_vec();
     path.push("Labels".to_owned());
-    Ok(match fields(dot, &path)? {
+    Ok(match follow_path(dot, &path)? {
         Value::Object(map) => map.get(key).cloned().unwrap_or_else(|| Value::String(String::new())),
         Value::String(text) => {
             let pairs = text.split(',').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
@@ -256,8 +257,10 @@ fn label(names: &[String], args: &[Value], dot: &Value) -> Result<Value, String>
 fn entries(value: Value) -> Result<Vec<(Value, Value)>, String> {
     match value {
         Value::Null => Ok(Vec::new()),
-        Value::Array(list) => Ok(list.into_iter().enumerate().map(|(at, item)| (Value::from(at), item)).collect()),
+        Value::Array(list) => {
+            Ok(list.into_iter().enumerate().map(|(index, item)| (Value::from(index), item)).collect())
+        }
         Value::Object(map) => Ok(map.into_iter().map(|(key, item)| (Value::String(key), item)).collect()),
-        other => Err(format!("can't range over {}", functions::kind(&other))),
+        other => Err(format!("can't range over {}", functions::type_name(&other))),
     }
 }

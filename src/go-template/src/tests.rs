@@ -2,9 +2,14 @@
 use super::*;
 use serde_json::json;
 
-fn rendered(text: &str, top: &Value) -> Result<String, String> {
-    let own = |name: &str, args: &[Value]| (name == "twice").then(|| Ok(json!(go_text(&args[0]).repeat(2))));
-    Template::parse(text, &["twice"])?.render(&Data { top, nothing: "<no value>", strict: true, call: &own })
+fn render_text(text: &str, root: &Value) -> Result<String, String> {
+    let custom = |name: &str, args: &[Value]| (name == "twice").then(|| Ok(json!(format_go_value(&args[0]).repeat(2))));
+    Template::parse(text, &["twice"])?.render(&RenderContext {
+        root,
+        missing_text: "<no value>",
+        strict: true,
+        call: &custom,
+    })
 }
 
 fn service() -> Value {
@@ -15,8 +20,8 @@ fn service() -> Value {
 }
 
 #[test]
-fn what_people_write_is_filled_in_as_go_does_it() {
-    for (text, want) in [
+fn common_templates_render_like_go() {
+    for (text, expected) in [
         ("plain }} text { {", "plain }} text { {"),
         ("{{.Name}} has {{ .Replicas }}", "web has 3"),
         ("{{.Update.State}}{{.Update.Nothing}}", "paused<no value>"),
@@ -36,15 +41,15 @@ fn what_people_write_is_filled_in_as_go_does_it() {
         (r#"{{title .Name}}{{pad .Name 1 2}}|{{truncate .Name 2}}{{split "a-b" "-"}}"#, "Web web  |we[a b]"),
         (r#"{{twice .Name}}{{.Name | twice}}{{.Label "tier"}}"#, "webwebwebwebfront"),
     ] {
-        assert_eq!(rendered(text, &service()).as_deref(), Ok(want), "{text}");
+        assert_eq!(render_text(text, &service()).as_deref(), Ok(expected), "{text}");
     }
     let row = json!({ "Labels": "a=1,b=2" });
-    assert_eq!(rendered(r#"{{.Label "b"}}{{.Label "c"}}"#, &row).as_deref(), Ok("2"));
+    assert_eq!(render_text(r#"{{.Label "b"}}{{.Label "c"}}"#, &row).as_deref(), Ok("2"));
 }
 
 #[test]
-fn what_is_not_understood_is_named() {
-    for (text, why) in [
+fn invalid_template_reports_specific_error() {
+    for (text, expected) in [
         ("{{.Nmae}}", "there is no field Nmae (there are "),
         ("{{", "unclosed template action"),
         ("{{}}", "empty"),
@@ -72,48 +77,48 @@ fn what_is_not_understood_is_named() {
         ("{{printf \"%d\" .Name}}", "%d can't format a string"),
         ("{{printf \"%99999d\" 1}}", "more than the 1000 allowed"),
     ] {
-        let error = rendered(text, &service()).expect_err(text);
-        assert!(error.contains(why), "{text}: {error}");
+        let error = render_text(text, &service()).expect_err(text);
+        assert!(error.contains(expected), "{text}: {error}");
     }
     let deep = "{{if .Name}}".repeat(40);
-    assert!(rendered(&deep, &service()).unwrap_err().contains("32 blocks"));
+    assert!(render_text(&deep, &service()).unwrap_err().contains("32 blocks"));
     let brackets = format!("{{{{{}}}}}", "(".repeat(50));
-    assert!(rendered(&brackets, &service()).unwrap_err().contains("32 parentheses"));
+    assert!(render_text(&brackets, &service()).unwrap_err().contains("32 parentheses"));
 }
 
 #[test]
-fn no_template_runs_or_grows_for_ever() {
+fn rendering_stops_at_step_and_size_limits() {
     let long: Value = (0..1_000).collect();
-    let top = json!({ "L": long, "Text": "x".repeat(10_000) });
+    let root = json!({ "L": long, "Text": "x".repeat(10_000) });
     let loops = "{{range $.L}}{{range $.L}}{{range $.L}}{{end}}{{end}}{{end}}";
-    assert!(rendered(loops, &top).unwrap_err().contains("steps"));
+    assert!(render_text(loops, &root).unwrap_err().contains("steps"));
     let grows = "{{range $.L}}{{range $.L}}{{$.Text}}{{end}}{{end}}";
-    assert!(rendered(grows, &top).unwrap_err().contains("bytes"));
+    assert!(render_text(grows, &root).unwrap_err().contains("bytes"));
 }
 
 #[test]
-fn a_trial_takes_every_branch() {
-    let none = |_: &str, _: &[Value]| None;
-    let top = service();
-    let tried = |text: &str| {
-        let data = Data { top: &top, nothing: "", strict: false, call: &none };
-        Template::parse(text, &[]).unwrap().try_all(&data)
+fn check_all_branches_finds_errors_in_untaken_branches() {
+    let no_functions = |_: &str, _: &[Value]| None;
+    let root = service();
+    let check = |text: &str| {
+        let data = RenderContext { root: &root, missing_text: "", strict: false, call: &no_functions };
+        Template::parse(text, &[]).unwrap().check_all_branches(&data)
     };
-    assert_eq!(tried("{{if .Name}}a{{else}}{{.Replicas}}{{end}}"), Ok(()));
-    assert!(tried("{{if .Name}}a{{else}}{{upper .Replicas}}{{end}}").is_err());
-    assert!(tried("{{if .None}}{{eq .Name 1}}{{end}}").is_err());
+    assert_eq!(check("{{if .Name}}a{{else}}{{.Replicas}}{{end}}"), Ok(()));
+    assert!(check("{{if .Name}}a{{else}}{{upper .Replicas}}{{end}}").is_err());
+    assert!(check("{{if .None}}{{eq .Name 1}}{{end}}").is_err());
 }
 
 #[test]
-fn titles_stand_where_fields_do() {
+fn header_replaces_fields_with_titles() {
     let template = Template::parse("{{.ID}}\t{{upper .Name}}: {{.Spec.Mode}}", &[]).unwrap();
-    assert_eq!(template.titles(|name| name.to_uppercase()), "ID\tNAME: MODE");
+    assert_eq!(template.render_header(|name| name.to_uppercase()), "ID\tNAME: MODE");
     assert_eq!(template.printed_fields(), ["ID", "Name", "Mode"]);
 }
 
 proptest::proptest! {
     #[test]
-    fn no_text_panics(text in "([{}\"\\\\`.$|()=:,a-zé -]|\\{\\{|\\}\\}|if |range |end|else|with |\\.Name|index |-){0,40}") {
-        let _ = rendered(&text, &service());
+    fn arbitrary_template_never_panics(text in "([{}\"\\\\`.$|()=:,a-zé -]|\\{\\{|\\}\\}|if |range |end|else|with |\\.Name|index |-){0,40}") {
+        let _ = render_text(&text, &service());
     }
 }

@@ -3,9 +3,9 @@
 //! A node's identity is read only from the DNS name in its certificate:
 //! `<node>.<cluster>.peer.internal`.
 
-use super::random::{self, NoRandomness};
+use super::random::{self, RandomError};
 use peer_model::ids::{ClusterId, NodeId};
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SerialNumber,
@@ -15,29 +15,30 @@ use std::time::Duration;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
-const NODE_LIFE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+const NODE_CERT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// How far a certificate's start is backdated, so that members with slow clocks accept it.
 const BACKDATE: Duration = Duration::from_secs(2 * 24 * 60 * 60);
 /// Upper bound on the current time, about the year 8000. Keeps date arithmetic from overflowing.
-const LATEST_S: u64 = 190_000_000_000;
+const MAX_UNIX_SECS: u64 = 190_000_000_000;
 const DOMAIN: &str = "peer.internal";
 /// Lifetime of the API's client and server certificates.
-const CLIENT_LIFE: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-const MAX_CLIENT_NAME: usize = 40;
+const API_CERT_LIFETIME: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const MAX_CLIENT_NAME_LEN: usize = 40;
 
 const _: () = assert!(BACKDATE.as_secs() >= peer_model::limits::MAX_CLOCK_DRIFT.as_secs());
-const _: () = assert!(NODE_LIFE.as_secs() > 4 * DAY.as_secs() && CA_LIFE.as_secs() > NODE_LIFE.as_secs());
+const _: () =
+    assert!(NODE_CERT_LIFETIME.as_secs() > 4 * DAY.as_secs() && CA_LIFETIME.as_secs() > NODE_CERT_LIFETIME.as_secs());
 
 /// An error from creating or parsing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum CertError {
     /// No serial number could be generated.
     #[error(transparent)]
-    Random(#[from] NoRandomness),
+    Random(#[from] RandomError),
     /// A key or certificate could not be generated, or a signing request is invalid.
     #[error("cannot create a certificate: {0}")]
-    Make(#[from] rcgen::Error),
+    Generate(#[from] rcgen::Error),
     /// The data is not a valid certificate.
     #[error("invalid certificate: {0}")]
     Parse(String),
@@ -90,7 +91,7 @@ impl NodeName {
 
     /// Reads the name from a certificate, which must have exactly one subject alternative name.
     /// Does not verify the signature.
-    pub fn of(cert: &CertificateDer<'_>) -> Result<Self, CertError> {
+    pub fn from_cert(cert: &CertificateDer<'_>) -> Result<Self, CertError> {
         let cert = parse(cert)?;
         let names = cert.subject_alternative_name().ok().flatten().ok_or(CertError::NoName)?;
         match names.value.general_names.as_slice() {
@@ -117,9 +118,13 @@ pub struct ClientName {
 impl ClientName {
     /// Returns whether `name` has 1 to 40 lowercase letters, digits or hyphens, with no hyphen at
     /// either end.
-    pub fn is_fit(name: &str) -> bool {
-        let fits = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
-        fits && !name.is_empty() && name.len() <= MAX_CLIENT_NAME && !name.starts_with('-') && !name.ends_with('-')
+    pub fn is_valid(name: &str) -> bool {
+        let valid_chars = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+        valid_chars
+            && !name.is_empty()
+            && name.len() <= MAX_CLIENT_NAME_LEN
+            && !name.starts_with('-')
+            && !name.ends_with('-')
     }
 
     /// Returns the DNS name in the certificate. It cannot be mistaken for a node's name, which has
@@ -133,7 +138,7 @@ impl ClientName {
         let (generation, rest) = dns.strip_prefix('g')?.split_once('.')?;
         let (name, rest) = rest.split_once('.')?;
         let (cluster, domain) = rest.strip_prefix("client.")?.split_once('.')?;
-        if domain != DOMAIN || !Self::is_fit(name) {
+        if domain != DOMAIN || !Self::is_valid(name) {
             return None;
         }
         Some(Self { name: name.to_owned(), generation: generation.parse().ok()?, cluster: cluster.parse().ok()? })
@@ -141,7 +146,7 @@ impl ClientName {
 
     /// Reads the name from a certificate, which must have exactly one subject alternative name.
     /// Does not verify the signature.
-    pub fn of(cert: &CertificateDer<'_>) -> Result<Self, CertError> {
+    pub fn from_cert(cert: &CertificateDer<'_>) -> Result<Self, CertError> {
         let cert = parse(cert)?;
         let names = cert.subject_alternative_name().ok().flatten().ok_or(CertError::NoName)?;
         match names.value.general_names.as_slice() {
@@ -153,21 +158,21 @@ impl ClientName {
 
 impl Validity {
     /// Reads the validity period from a certificate.
-    pub fn of(cert: &CertificateDer<'_>) -> Result<Self, CertError> {
+    pub fn from_cert(cert: &CertificateDer<'_>) -> Result<Self, CertError> {
         let cert = parse(cert)?;
         let validity = cert.validity();
         Ok(Self { from_s: validity.not_before.timestamp(), until_s: validity.not_after.timestamp() })
     }
 
     /// Returns whether half of the period has elapsed, which makes the certificate due for renewal.
-    pub fn is_half_over(&self, now: Wall) -> bool {
+    pub fn is_half_elapsed(&self, now: WallTime) -> bool {
         let half_s = self.from_s.saturating_add(self.until_s.saturating_sub(self.from_s) / 2);
         seconds(now) >= half_s
     }
 
     /// Returns whether the period starts in the future. Either the issuer's clock was ahead or the
     /// local clock is behind.
-    pub fn is_unbegun(&self, now: Wall) -> bool {
+    pub fn is_not_yet_valid(&self, now: WallTime) -> bool {
         seconds(now) < self.from_s
     }
 }
@@ -184,13 +189,13 @@ fn parse<'a>(cert: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertEr
 ///
 /// Every member holds the CA key and can sign any certificate. To impersonate a node, it would also
 /// need that node's private key.
-pub fn node_of_key(public: &[u8]) -> NodeId {
+pub fn node_id_from_key(public: &[u8]) -> NodeId {
     NodeId::from_u128(short_digest("peer node", public))
 }
 
 /// Derives a cluster id from the CA's public key. Clusters created before ids were derived from
 /// keys have a random id instead.
-pub fn cluster_of_key(ca_public: &[u8]) -> ClusterId {
+pub fn cluster_id_from_key(ca_public: &[u8]) -> ClusterId {
     ClusterId::from_u128(short_digest("peer cluster", ca_public))
 }
 
@@ -211,8 +216,8 @@ pub fn new_key() -> Result<KeyPair, CertError> {
 }
 
 /// Creates a self-signed CA that is valid for ten years.
-pub fn new_ca(cluster: ClusterId, key: &KeyPair, now: Wall) -> Result<NewCa, CertError> {
-    let mut params = base(&format!("peer cluster {cluster}"), CA_LIFE, now)?;
+pub fn new_ca(cluster: ClusterId, key: &KeyPair, now: WallTime) -> Result<NewCa, CertError> {
+    let mut params = base_params(&format!("peer cluster {cluster}"), CA_LIFETIME, now)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let cert = params.self_signed(key)?;
@@ -224,10 +229,10 @@ pub fn issue(
     name: NodeName,
     public: &impl PublicKeyData,
     ca: &Issuer<'_, KeyPair>,
-    now: Wall,
+    now: WallTime,
 ) -> Result<String, CertError> {
-    let params = base(&format!("peer node {}", name.node), NODE_LIFE, now)?;
-    leaf(
+    let params = base_params(&format!("peer node {}", name.node), NODE_CERT_LIFETIME, now)?;
+    sign_leaf(
         params,
         vec![name.dns()],
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
@@ -241,10 +246,10 @@ pub fn issue_client(
     name: &ClientName,
     public: &impl PublicKeyData,
     ca: &Issuer<'_, KeyPair>,
-    now: Wall,
+    now: WallTime,
 ) -> Result<String, CertError> {
-    let params = base(&format!("peer client {}", name.name), CLIENT_LIFE, now)?;
-    leaf(params, vec![name.dns()], vec![ExtendedKeyUsagePurpose::ClientAuth], public, ca)
+    let params = base_params(&format!("peer client {}", name.name), API_CERT_LIFETIME, now)?;
+    sign_leaf(params, vec![name.dns()], vec![ExtendedKeyUsagePurpose::ClientAuth], public, ca)
 }
 
 /// Issues an API server certificate for the given host names and addresses, as PEM.
@@ -252,49 +257,49 @@ pub fn issue_server(
     names: Vec<String>,
     public: &impl PublicKeyData,
     ca: &Issuer<'_, KeyPair>,
-    now: Wall,
+    now: WallTime,
 ) -> Result<String, CertError> {
-    let params = base("peer API", CLIENT_LIFE, now)?;
-    leaf(params, names, vec![ExtendedKeyUsagePurpose::ServerAuth], public, ca)
+    let params = base_params("peer API", API_CERT_LIFETIME, now)?;
+    sign_leaf(params, names, vec![ExtendedKeyUsagePurpose::ServerAuth], public, ca)
 }
 
 /// Signs an end-entity certificate and returns it as PEM.
-fn leaf(
+fn sign_leaf(
     mut params: CertificateParams,
     names: Vec<String>,
-    uses: Vec<ExtendedKeyUsagePurpose>,
+    usages: Vec<ExtendedKeyUsagePurpose>,
     public: &impl PublicKeyData,
     ca: &Issuer<'_, KeyPair>,
 ) -> Result<String, CertError> {
     params.subject_alt_names = CertificateParams::new(names)?.subject_alt_names;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = uses;
+    params.extended_key_usages = usages;
     params.use_authority_key_identifier_extension = true;
     Ok(params.signed_by(public, ca)?.pem())
 }
 
 /// Creates a certificate signing request (DER), which proves possession of `key`. The issuer uses
 /// only its public key: see [`verify_request`].
-pub fn request(name: NodeName, key: &KeyPair) -> Result<Vec<u8>, CertError> {
+pub fn signing_request(name: NodeName, key: &KeyPair) -> Result<Vec<u8>, CertError> {
     let request = CertificateParams::new(vec![name.dns()])?.serialize_request(key)?;
     Ok(request.der().to_vec())
 }
 
 /// Verifies the signature of a certificate signing request and returns its public key.
-pub fn requested_key(request_der: &[u8]) -> Result<rcgen::PublicKey, CertError> {
+pub fn verify_request(request_der: &[u8]) -> Result<rcgen::PublicKey, CertError> {
     let request = CertificateSigningRequestParams::from_der(&CertificateSigningRequestDer::from(request_der))?;
     Ok(request.public_key)
 }
 
-fn base(common_name: &str, life: Duration, now: Wall) -> Result<CertificateParams, CertError> {
+fn base_params(common_name: &str, lifetime: Duration, now: WallTime) -> Result<CertificateParams, CertError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     // Certificate dates have a resolution of one second and end with the year 9999.
-    let now = Duration::from_secs((now.0 / 1_000).min(LATEST_S));
+    let now = Duration::from_secs((now.0 / 1_000).min(MAX_UNIX_SECS));
     params.not_before = epoch + now.saturating_sub(BACKDATE);
-    params.not_after = epoch + (now + life);
+    params.not_after = epoch + (now + lifetime);
     let mut serial = random::bytes::<16>()?;
     // Serial numbers must be positive.
     serial[0] = serial[0] & 0x7f | 0x01;
@@ -302,7 +307,7 @@ fn base(common_name: &str, life: Duration, now: Wall) -> Result<CertificateParam
     Ok(params)
 }
 
-fn seconds(wall: Wall) -> i64 {
+fn seconds(wall: WallTime) -> i64 {
     i64::try_from(wall.0 / 1_000).unwrap_or(i64::MAX)
 }
 
@@ -311,7 +316,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_reads_back_and_strangers_have_none() {
+    fn node_name_round_trips_and_rejects_other_names() {
         let name = NodeName { node: NodeId::from_u128(5), cluster: ClusterId::from_u128(u128::MAX) };
         assert_eq!(NodeName::parse(&name.dns()), Some(name));
         for dns in ["", "peer.internal", "a.b.peer.internal", "example.org", &format!("x.{}", name.dns())] {
@@ -320,55 +325,55 @@ mod tests {
     }
 
     #[test]
-    fn half_a_life_is_when_to_renew() {
+    fn renewal_is_due_at_half_lifetime() {
         let validity = Validity { from_s: 100, until_s: 300 };
-        assert!(!validity.is_half_over(Wall(199_999)));
-        assert!(validity.is_half_over(Wall(200_000)));
-        assert!(!validity.is_half_over(Wall(0)) && validity.is_unbegun(Wall(0)));
+        assert!(!validity.is_half_elapsed(WallTime(199_999)));
+        assert!(validity.is_half_elapsed(WallTime(200_000)));
+        assert!(!validity.is_half_elapsed(WallTime(0)) && validity.is_not_yet_valid(WallTime(0)));
     }
 
     #[test]
-    fn garbage_is_no_request_and_no_certificate() {
-        assert!(requested_key(b"").is_err());
-        assert!(requested_key(&[0x30; 200]).is_err());
-        assert!(NodeName::of(&CertificateDer::from(vec![0x30, 3, 1, 2, 3])).is_err());
+    fn garbage_request_and_certificate_are_rejected() {
+        assert!(verify_request(b"").is_err());
+        assert!(verify_request(&[0x30; 200]).is_err());
+        assert!(NodeName::from_cert(&CertificateDer::from(vec![0x30, 3, 1, 2, 3])).is_err());
     }
 
     proptest::proptest! {
         #[test]
-        fn bytes_of_a_stranger_never_panic(
+        fn parsing_arbitrary_bytes_never_panics(
             bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..600),
-            at in 0usize..300,
+            offset in 0usize..300,
         ) {
-            let _ = requested_key(&bytes);
-            let _ = NodeName::of(&CertificateDer::from(bytes.as_slice()));
+            let _ = verify_request(&bytes);
+            let _ = NodeName::from_cert(&CertificateDer::from(bytes.as_slice()));
             let name = NodeName { node: NodeId::from_u128(1), cluster: ClusterId::from_u128(2) };
-            let mut request = request(name, &new_key().unwrap()).unwrap();
-            let at = at % request.len();
-            request.splice(at.., bytes);
-            let _ = requested_key(&request);
+            let mut request = signing_request(name, &new_key().unwrap()).unwrap();
+            let offset = offset % request.len();
+            request.splice(offset.., bytes);
+            let _ = verify_request(&request);
         }
     }
 
     #[test]
-    fn a_request_with_another_key_spliced_in_is_refused() {
+    fn request_with_bad_signature_is_rejected() {
         let name = NodeName { node: NodeId::from_u128(1), cluster: ClusterId::from_u128(2) };
-        let mut der = request(name, &new_key().unwrap()).unwrap();
-        assert!(requested_key(&der).is_ok());
+        let mut der = signing_request(name, &new_key().unwrap()).unwrap();
+        assert!(verify_request(&der).is_ok());
         let last = der.len() - 1;
         der[last] ^= 1;
-        assert!(requested_key(&der).is_err());
+        assert!(verify_request(&der).is_err());
     }
 
     #[test]
-    fn a_clients_name_is_never_a_nodes_and_comes_back_whole() {
+    fn client_name_round_trips_and_differs_from_node_name() {
         let name = ClientName { name: "ann-2".into(), generation: 3, cluster: ClusterId::from_u128(7) };
         assert_eq!(ClientName::parse(&name.dns()), Some(name.clone()));
         assert_eq!(NodeName::parse(&name.dns()), None);
         let node = NodeName { node: NodeId::from_u128(1), cluster: ClusterId::from_u128(7) };
         assert_eq!(ClientName::parse(&node.dns()), None);
         for bad in ["", "a.b", "A", "-a", "a-", "a_b", &"x".repeat(41)] {
-            assert!(!ClientName::is_fit(bad), "{bad}");
+            assert!(!ClientName::is_valid(bad), "{bad}");
         }
     }
 }

@@ -6,9 +6,9 @@
 //! - An unreadable file is reported by name and never modified.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use super::{Identity, IdentityError, NodeName, Part, Pem};
+use super::{Identity, IdentityError, IdentityPart, NodeName, PemBundle};
 use peer_model::ids::{ClusterId, NodeId};
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
@@ -28,9 +28,9 @@ const STATE: &str = "state.redb";
 const LOCK: &str = "lock";
 /// Marker file that exists while the identity is being removed. [`DataDir::open`] resumes the
 /// removal.
-const FORGETTING: &str = "forgetting";
+const REMOVAL_MARKER: &str = "forgetting";
 /// The agent's bootstrap file. Removed with the identity.
-pub const FIRST: &str = "first.bin";
+pub const BOOTSTRAP: &str = "first.bin";
 /// The saved advertised address. Removed with the identity.
 pub const ADDR: &str = "addr";
 /// The settings from `docker swarm init` or `join`. Removed with the identity.
@@ -60,16 +60,16 @@ pub enum DataDirError {
         pid: Option<u32>,
     },
     /// A file has invalid contents. It was not modified.
-    #[error("{}: {why}; it was not modified", path.display())]
+    #[error("{}: {reason}; it was not modified", path.display())]
     Corrupt {
         /// The invalid file.
         path: PathBuf,
         /// The problem that was detected.
-        why: String,
+        reason: String,
     },
     /// The identity file has a format version that this build cannot read.
     #[error("{} has version {found}, but this build reads only version {VERSION}: upgrade peer on this node", path.display())]
-    Newer {
+    UnsupportedVersion {
         /// The identity file.
         path: PathBuf,
         /// The file's format version.
@@ -91,8 +91,8 @@ pub enum DataDirError {
 
 /// How long to wait for an exiting agent to release the lock. A killed process keeps its locks
 /// until its last thread ends, slightly after its pid appears dead.
-const LET_GO: Duration = Duration::from_secs(3);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// An open data directory. It stays locked until this value is dropped.
 #[derive(Debug)]
@@ -118,18 +118,18 @@ impl DataDir {
         create_private_dir(&path)?;
         let lock = take_lock(&path)?;
         let dir = Self { path, _lock: lock };
-        if dir.read_private(FORGETTING)?.is_some() {
-            dir.forget()?;
+        if dir.read_private(REMOVAL_MARKER)?.is_some() {
+            dir.remove_identity()?;
         }
         Ok(dir)
     }
 
     /// Like [`Self::open`], but blocks for up to 3 s while another agent holds the lock.
-    pub fn take_over(path: impl AsRef<Path>) -> Result<Self, DataDirError> {
-        let deadline = Instant::now() + LET_GO;
+    pub fn open_with_retry(path: impl AsRef<Path>) -> Result<Self, DataDirError> {
+        let deadline = Instant::now() + LOCK_RELEASE_TIMEOUT;
         loop {
             match Self::open(&path) {
-                Err(DataDirError::InUse { .. }) if Instant::now() < deadline => thread::sleep(LOOK_AGAIN),
+                Err(DataDirError::InUse { .. }) if Instant::now() < deadline => thread::sleep(LOCK_RETRY_INTERVAL),
                 result => return result,
             }
         }
@@ -143,14 +143,15 @@ impl DataDir {
     /// Loads the identity. Returns `None` if the directory has neither an identity nor a state
     /// file.
     pub fn load(&self) -> Result<Option<Identity>, DataDirError> {
-        let Some(text) = self.read_if_there(IDENTITY)? else {
-            let lost = self.state_path().exists();
-            return if lost { Err(DataDirError::LostIdentity { dir: self.path.clone() }) } else { Ok(None) };
+        let Some(text) = self.read_if_exists(IDENTITY)? else {
+            let has_state = self.state_path().exists();
+            return if has_state { Err(DataDirError::LostIdentity { dir: self.path.clone() }) } else { Ok(None) };
         };
         let file = self.parse_identity(&text)?;
-        let pem = Pem { ca: self.read(CA)?, ca_key: self.read(CA_KEY)?, cert: self.read(CERT)?, key: self.read(KEY)? };
+        let pem =
+            PemBundle { ca: self.read(CA)?, ca_key: self.read(CA_KEY)?, cert: self.read(CERT)?, key: self.read(KEY)? };
         let name = NodeName { node: file.node_id, cluster: file.cluster_id };
-        Identity::assemble(name, Wall(file.created_ms), pem).map(Some).map_err(|e| self.corrupt_part(e))
+        Identity::from_parts(name, WallTime(file.created_ms), pem).map(Some).map_err(|e| self.corrupt_part(e))
     }
 
     /// Writes all identity files, `identity.json` last. Also used to save a renewed certificate.
@@ -171,10 +172,10 @@ impl DataDir {
 
     /// Removes the identity, the state and related files, `identity.json` first. If this is
     /// interrupted, the next [`Self::open`] completes it.
-    pub fn forget(&self) -> Result<(), DataDirError> {
-        self.write_private(FORGETTING, &[])?;
-        let all = [IDENTITY, CA, CA_KEY, CERT, KEY, STATE, FIRST, ADDR, MEMBER, FORGETTING];
-        all.into_iter().try_for_each(|name| self.remove_private(name))
+    pub fn remove_identity(&self) -> Result<(), DataDirError> {
+        self.write_private(REMOVAL_MARKER, &[])?;
+        let files = [IDENTITY, CA, CA_KEY, CERT, KEY, STATE, BOOTSTRAP, ADDR, MEMBER, REMOVAL_MARKER];
+        files.into_iter().try_for_each(|name| self.remove_private(name))
     }
 
     /// Returns the directory's path.
@@ -190,7 +191,7 @@ impl DataDir {
     /// Replaces a file atomically and durably. Only the current user can read it.
     pub fn write_private(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         // Skip unchanged files, so that an agent can restart on a full disk.
-        if self.read_private(name).is_ok_and(|there| there.as_deref() == Some(bytes)) {
+        if self.read_private(name).is_ok_and(|existing| existing.as_deref() == Some(bytes)) {
             return Ok(());
         }
         let temporary = format!("{name}.new");
@@ -238,33 +239,35 @@ impl DataDir {
         let value: serde_json::Value = serde_json::from_str(text).map_err(|e| self.corrupt(IDENTITY, e.to_string()))?;
         match value.get("version").and_then(serde_json::Value::as_u64) {
             Some(VERSION) => {}
-            Some(found) => return Err(DataDirError::Newer { path: self.path.join(IDENTITY), found }),
+            Some(found) => return Err(DataDirError::UnsupportedVersion { path: self.path.join(IDENTITY), found }),
             None => return Err(self.corrupt(IDENTITY, "not a peer identity file: it has no version".to_owned())),
         }
         serde_json::from_value(value).map_err(|e| self.corrupt(IDENTITY, e.to_string()))
     }
 
     fn read(&self, name: &str) -> Result<String, DataDirError> {
-        self.read_if_there(name)?.ok_or_else(|| DataDirError::Missing { path: self.path.join(name) })
+        self.read_if_exists(name)?.ok_or_else(|| DataDirError::Missing { path: self.path.join(name) })
     }
 
-    fn read_if_there(&self, name: &str) -> Result<Option<String>, DataDirError> {
+    fn read_if_exists(&self, name: &str) -> Result<Option<String>, DataDirError> {
         let Some(bytes) = self.read_private(name)? else { return Ok(None) };
         String::from_utf8(bytes).map(Some).map_err(|_| self.corrupt(name, "not valid UTF-8".to_owned()))
     }
 
     fn corrupt_part(&self, error: IdentityError) -> DataDirError {
         let name = match &error {
-            IdentityError::Part { part: Part::Ca, .. } => CA,
-            IdentityError::Part { part: Part::CaKey, .. } => CA_KEY,
-            IdentityError::Part { part: Part::Key, .. } => KEY,
-            IdentityError::Part { part: Part::Cert, .. } | IdentityError::Cert(_) | IdentityError::NotOfItsKey => CERT,
+            IdentityError::InvalidPart { part: IdentityPart::Ca, .. } => CA,
+            IdentityError::InvalidPart { part: IdentityPart::CaKey, .. } => CA_KEY,
+            IdentityError::InvalidPart { part: IdentityPart::Key, .. } => KEY,
+            IdentityError::InvalidPart { part: IdentityPart::Cert, .. }
+            | IdentityError::Cert(_)
+            | IdentityError::IdKeyMismatch => CERT,
         };
         self.corrupt(name, error.to_string())
     }
 
-    fn corrupt(&self, name: &str, why: String) -> DataDirError {
-        DataDirError::Corrupt { path: self.path.join(name), why }
+    fn corrupt(&self, name: &str, reason: String) -> DataDirError {
+        DataDirError::Corrupt { path: self.path.join(name), reason }
     }
 
     fn io(&self, name: &str, error: io::Error) -> DataDirError {
@@ -294,8 +297,8 @@ fn create_private_dir(path: &Path) -> Result<(), DataDirError> {
         Ok(meta) => {
             // Restrict the mode only if the directory is empty or was used by an agent. The files
             // are private in any case.
-            let ours = path.join(LOCK).exists() || is_empty(path).map_err(io_error)?;
-            if meta.permissions().mode() & 0o077 != 0 && ours {
+            let is_dedicated = path.join(LOCK).exists() || is_empty(path).map_err(io_error)?;
+            if meta.permissions().mode() & 0o077 != 0 && is_dedicated {
                 fs::set_permissions(path, Permissions::from_mode(0o700)).map_err(io_error)?;
             }
             Ok(())
@@ -338,9 +341,9 @@ fn take_lock(dir: &Path) -> Result<Lock, DataDirError> {
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {}
         Err(Errno::WOULDBLOCK) => {
-            let mut holder = String::new();
-            let read = (&file).take(32).read_to_string(&mut holder);
-            let pid = read.ok().and_then(|_| holder.trim().parse().ok());
+            let mut pid_text = String::new();
+            let read = (&file).take(32).read_to_string(&mut pid_text);
+            let pid = read.ok().and_then(|_| pid_text.trim().parse().ok());
             return Err(DataDirError::InUse { dir: dir.to_owned(), pid });
         }
         Err(e) => return Err(io_error(e.into())),
@@ -364,18 +367,18 @@ mod tests {
     fn fresh() -> (tempfile::TempDir, DataDir, Identity) {
         let root = tempfile::tempdir().unwrap();
         let dir = DataDir::open(root.path().join("deep/data")).unwrap();
-        let identity = Identity::found(wall()).unwrap();
+        let identity = Identity::new_cluster(wall()).unwrap();
         dir.save(&identity).unwrap();
         (root, dir, identity)
     }
 
     #[test]
-    fn a_fresh_directory_holds_nobody_and_then_whom_we_saved() {
+    fn saved_identity_loads_and_files_are_private() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("data");
         let dir = DataDir::open(&path).unwrap();
         assert!(dir.load().unwrap().is_none());
-        let identity = Identity::found(wall()).unwrap();
+        let identity = Identity::new_cluster(wall()).unwrap();
         dir.save(&identity).unwrap();
         let loaded = dir.load().unwrap().expect("saved");
         assert_eq!(loaded.name(), identity.name());
@@ -398,28 +401,28 @@ mod tests {
     }
 
     #[test]
-    fn who_follows_an_agent_that_is_ending_gets_its_directory() {
+    fn open_with_retry_succeeds_after_lock_is_released() {
         let (_root, dir, _) = fresh();
         let path = dir.path().to_owned();
-        let next = thread::spawn(move || DataDir::take_over(path).map(|next| next.is_member()));
+        let next = thread::spawn(move || DataDir::open_with_retry(path).map(|next| next.is_member()));
         // The first attempt may run before or after the lock is released. Both cases must succeed.
-        thread::sleep(LOOK_AGAIN);
+        thread::sleep(LOCK_RETRY_INTERVAL);
         drop(dir);
         assert!(next.join().unwrap().unwrap());
     }
 
     #[test]
-    fn a_first_start_cut_short_is_a_fresh_directory() {
+    fn interrupted_first_start_loads_as_empty() {
         let (_root, dir, _) = fresh();
         fs::remove_file(dir.path().join(IDENTITY)).unwrap();
         assert!(dir.load().unwrap().is_none());
-        let next = Identity::found(wall()).unwrap();
+        let next = Identity::new_cluster(wall()).unwrap();
         dir.save(&next).unwrap();
         assert_eq!(dir.load().unwrap().expect("saved").name(), next.name());
     }
 
     #[test]
-    fn state_without_an_identity_is_not_taken_for_a_fresh_directory() {
+    fn state_without_identity_is_an_error() {
         let (_root, dir, _) = fresh();
         fs::remove_file(dir.path().join(IDENTITY)).unwrap();
         fs::write(dir.state_path(), b"x").unwrap();
@@ -427,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_corrupt_foreign_or_newer_is_named_and_left_alone() {
+    fn invalid_files_are_reported_and_not_modified() {
         let newer = br#"{"version": 2, "shape": "unknown"}"#.as_slice();
         let cases: [(&str, &[u8]); 8] = [
             (IDENTITY, b""),
@@ -444,16 +447,16 @@ mod tests {
             let path = dir.path().join(name);
             fs::write(&path, bytes).unwrap();
             let error = dir.load().unwrap_err();
-            assert_eq!(matches!(error, DataDirError::Newer { found: 2, .. }), bytes == newer, "{error}");
+            assert_eq!(matches!(error, DataDirError::UnsupportedVersion { found: 2, .. }), bytes == newer, "{error}");
             assert!(error.to_string().contains(&path.display().to_string()), "{error}");
             assert_eq!(fs::read(&path).unwrap(), bytes);
         }
     }
 
     #[test]
-    fn a_missing_part_and_a_part_of_another_cluster_are_named() {
+    fn missing_or_mismatched_key_is_reported_by_file_name() {
         let (_root, dir, _) = fresh();
-        let other = Identity::found(wall()).unwrap();
+        let other = Identity::new_cluster(wall()).unwrap();
         dir.write_private(KEY, other.pem().key.as_bytes()).unwrap();
         let error = dir.load().unwrap_err().to_string();
         assert!(error.contains(KEY) && error.contains("does not match"), "{error}");
@@ -463,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_directory_of_somebody_else_keeps_its_mode() {
+    fn unrelated_non_empty_directory_keeps_its_mode() {
         let root = tempfile::tempdir().unwrap();
         fs::set_permissions(root.path(), Permissions::from_mode(0o755)).unwrap();
         fs::write(root.path().join("theirs"), b"x").unwrap();
@@ -473,22 +476,22 @@ mod tests {
 
     /// Simulates a crash after each step of the removal.
     #[test]
-    fn an_identity_whose_removal_was_begun_is_removed_by_the_next_who_opens() {
-        let all = [IDENTITY, CA, CA_KEY, CERT, KEY, STATE, FIRST, ADDR, MEMBER];
-        for gone in 0..=all.len() {
+    fn open_completes_interrupted_identity_removal() {
+        let files = [IDENTITY, CA, CA_KEY, CERT, KEY, STATE, BOOTSTRAP, ADDR, MEMBER];
+        for removed_count in 0..=files.len() {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("data");
-            let open = DataDir::open(&path).unwrap();
-            open.save(&Identity::found(Wall(1_780_000_000_000)).unwrap()).unwrap();
-            open.write_private(STATE, b"state").unwrap();
-            open.write_private("settings.json", b"{}").unwrap();
-            open.write_private(FORGETTING, &[]).unwrap();
-            drop(open);
-            all[..gone].iter().for_each(|name| drop(fs::remove_file(path.join(name))));
-            let open = DataDir::open(&path).unwrap();
-            assert!(open.load().unwrap().is_none() && !open.is_member());
-            let left: Vec<_> = fs::read_dir(&path).unwrap().map(|f| f.unwrap().file_name()).collect();
-            assert!(left.iter().all(|name| name == LOCK || name == "settings.json"), "{left:?}");
+            let data_dir = DataDir::open(&path).unwrap();
+            data_dir.save(&Identity::new_cluster(WallTime(1_780_000_000_000)).unwrap()).unwrap();
+            data_dir.write_private(STATE, b"state").unwrap();
+            data_dir.write_private("settings.json", b"{}").unwrap();
+            data_dir.write_private(REMOVAL_MARKER, &[]).unwrap();
+            drop(data_dir);
+            files[..removed_count].iter().for_each(|name| drop(fs::remove_file(path.join(name))));
+            let data_dir = DataDir::open(&path).unwrap();
+            assert!(data_dir.load().unwrap().is_none() && !data_dir.is_member());
+            let remaining: Vec<_> = fs::read_dir(&path).unwrap().map(|f| f.unwrap().file_name()).collect();
+            assert!(remaining.iter().all(|name| name == LOCK || name == "settings.json"), "{remaining:?}");
         }
     }
 }

@@ -7,30 +7,30 @@ use ring::rand::{SecureRandom, SystemRandom};
 /// The operating system's random number generator failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the operating system's random number generator failed")]
-pub struct NoRandomness;
+pub struct RandomError;
 
 /// Returns `N` random bytes.
-pub fn bytes<const N: usize>() -> Result<[u8; N], NoRandomness> {
+pub fn bytes<const N: usize>() -> Result<[u8; N], RandomError> {
     let mut out = [0; N];
-    SystemRandom::new().fill(&mut out).map_err(|_| NoRandomness)?;
+    SystemRandom::new().fill(&mut out).map_err(|_| RandomError)?;
     Ok(out)
 }
 
 /// Returns a random 64-bit number.
-pub fn number() -> Result<u64, NoRandomness> {
+pub fn number() -> Result<u64, RandomError> {
     bytes().map(u64::from_be_bytes)
 }
 
 /// Returns a seed for a pseudorandom generator.
-pub fn seed() -> Result<[u8; 32], NoRandomness> {
+pub fn seed() -> Result<[u8; 32], RandomError> {
     bytes()
 }
 
 /// Returns 128 random bits as 25 base-36 characters, the same format as ids.
-pub fn secret() -> Result<String, NoRandomness> {
+pub fn secret() -> Result<String, RandomError> {
     number128().map(|value| TaskId::from_u128(value).to_string())
 }
 
-fn number128() -> Result<u128, NoRandomness> {
+fn number128() -> Result<u128, RandomError> {
     bytes().map(u128::from_be_bytes)
 }

@@ -6,10 +6,10 @@
 //!
 //! A sealed secret consists of a version byte, the nonce, the ciphertext and the tag.
 
-use crate::random::NoRandomness;
+use crate::random::RandomError;
 use peer_model::engine::{ContainerPlan, EngineOp};
 use peer_model::ids::ObjectId;
-use peer_model::object::{Content, ObjectKind};
+use peer_model::object::{FileContent, ObjectKind};
 use peer_model::spec::{target_path, template};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
@@ -21,27 +21,27 @@ const PURPOSE: &[u8] = b"secrets at rest, version 1";
 
 /// An error from encrypting or decrypting a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum VaultError {
+pub enum CipherError {
     /// The ciphertext is damaged, or belongs to another key or secret id.
     #[error("encrypted with another cluster's key, or damaged")]
-    Broken,
+    InvalidCiphertext,
     /// The ciphertext has this unknown format version.
     #[error("encrypted with format version {0}, which this build does not support: upgrade peer on this node")]
-    Newer(u8),
+    UnsupportedVersion(u8),
     /// The plaintext exceeds the AES-GCM limit.
     #[error("the secret is too long to encrypt")]
     TooLong,
     /// No nonce could be generated.
     #[error(transparent)]
-    Random(#[from] NoRandomness),
+    Random(#[from] RandomError),
 }
 
 /// Encrypts and decrypts the secrets of one cluster.
-pub struct Vault {
+pub struct SecretCipher {
     key: LessSafeKey,
 }
 
-impl Vault {
+impl SecretCipher {
     /// Derives the encryption key from the cluster's CA key, given as PEM.
     pub fn new(cluster_key_pem: &str) -> Self {
         // Ignore whitespace, because the PEM text may have been rewrapped in transit.
@@ -53,64 +53,65 @@ impl Vault {
     }
 
     /// Encrypts the secret `id` with a new random nonce.
-    pub fn seal(&self, id: ObjectId, plain: &[u8]) -> Result<Vec<u8>, VaultError> {
+    pub fn seal(&self, id: ObjectId, plaintext: &[u8]) -> Result<Vec<u8>, CipherError> {
         let mut nonce = [0; NONCE_LEN];
-        SystemRandom::new().fill(&mut nonce).map_err(|_| NoRandomness)?;
-        let mut body = plain.to_vec();
+        SystemRandom::new().fill(&mut nonce).map_err(|_| RandomError)?;
+        let mut body = plaintext.to_vec();
         self.key
             .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), aad(id), &mut body)
-            .map_err(|_| VaultError::TooLong)?;
+            .map_err(|_| CipherError::TooLong)?;
         Ok([&[VERSION], nonce.as_slice(), &body].concat())
     }
 
     /// Decrypts and authenticates the secret `id`.
-    pub fn open(&self, id: ObjectId, sealed: &[u8]) -> Result<Vec<u8>, VaultError> {
-        let (version, rest) = sealed.split_first().ok_or(VaultError::Broken)?;
+    pub fn open(&self, id: ObjectId, sealed: &[u8]) -> Result<Vec<u8>, CipherError> {
+        let (version, rest) = sealed.split_first().ok_or(CipherError::InvalidCiphertext)?;
         if *version != VERSION {
-            return Err(VaultError::Newer(*version));
+            return Err(CipherError::UnsupportedVersion(*version));
         }
-        let (nonce, body) = rest.split_at_checked(NONCE_LEN).ok_or(VaultError::Broken)?;
-        let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| VaultError::Broken)?;
+        let (nonce, body) = rest.split_at_checked(NONCE_LEN).ok_or(CipherError::InvalidCiphertext)?;
+        let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| CipherError::InvalidCiphertext)?;
         let mut body = body.to_vec();
-        let plain = self.key.open_in_place(nonce, aad(id), &mut body).map_err(|_| VaultError::Broken)?.len();
-        body.truncate(plain);
+        let plaintext_len =
+            self.key.open_in_place(nonce, aad(id), &mut body).map_err(|_| CipherError::InvalidCiphertext)?.len();
+        body.truncate(plaintext_len);
         Ok(body)
     }
 
     /// Decrypts the secrets and expands the file templates of a `Create` operation. A secret that
     /// fails to decrypt stays sealed, and the engine driver rejects it.
-    pub fn open_for(&self, op: &mut EngineOp) {
+    pub fn prepare_files(&self, op: &mut EngineOp) {
         let EngineOp::Create(plan) = op else { return };
         for planned in &mut plan.files {
-            let Content::Sealed(sealed) = &planned.content else { continue };
+            let FileContent::Encrypted(sealed) = &planned.content else { continue };
             match self.open(planned.file.object, sealed) {
-                Ok(plain) => planned.content = Content::Plain(plain),
+                Ok(plaintext) => planned.content = FileContent::Plain(plaintext),
                 Err(error) => tracing::error!(secret = planned.file.name, %error, "cannot decrypt a secret"),
             }
         }
-        fill_templates(plan);
+        expand_templates(plan);
     }
 }
 
 /// Expands the plan's file templates in the task's context. A template may include the task's other
 /// files, in their unexpanded form.
-fn fill_templates(plan: &mut ContainerPlan) {
+fn expand_templates(plan: &mut ContainerPlan) {
     if !plan.files.iter().any(|planned| planned.is_template) {
         return;
     }
     let raw = plan.files.clone();
     let file = |kind: ObjectKind, name: &str| {
-        let wanted = target_path(kind, name);
-        let found = raw.iter().find(|planned| planned.file.kind == kind && planned.file.target == wanted);
+        let target = target_path(kind, name);
+        let found = raw.iter().find(|planned| planned.file.kind == kind && planned.file.target == target);
         match found.map(|planned| &planned.content) {
-            Some(Content::Plain(bytes)) => text_of(bytes).map(str::to_owned),
+            Some(FileContent::Plain(bytes)) => as_utf8(bytes).map(str::to_owned),
             Some(_) => Err(format!("{} {name} is not available", kind.as_str())),
             None => Err(format!("the service has no {} with the target {name}", kind.as_str())),
         }
     };
     let variable = |name: &str| {
         let mut pairs = plan.env.iter().filter_map(|env| env.split_once('='));
-        pairs.find(|(known, _)| *known == name).map(|(_, value)| value.to_owned()).unwrap_or_default()
+        pairs.find(|(key, _)| *key == name).map(|(_, value)| value.to_owned()).unwrap_or_default()
     };
     let lookup = |kind: &str, name: &str| match kind {
         "secret" => file(ObjectKind::Secret, name),
@@ -118,17 +119,17 @@ fn fill_templates(plan: &mut ContainerPlan) {
         _ => Ok(variable(name)),
     };
     for planned in plan.files.iter_mut().filter(|planned| planned.is_template) {
-        let Content::Plain(bytes) = &planned.content else { continue };
-        let filled = text_of(bytes).and_then(|text| template::expand_content(text, &plan.context, &lookup));
-        planned.content = match filled {
-            Ok(text) => Content::Plain(text.into_bytes()),
-            Err(why) => Content::Unfilled(why),
+        let FileContent::Plain(bytes) = &planned.content else { continue };
+        let expanded = as_utf8(bytes).and_then(|text| template::expand_content(text, &plan.context, &lookup));
+        planned.content = match expanded {
+            Ok(text) => FileContent::Plain(text.into_bytes()),
+            Err(reason) => FileContent::TemplateError(reason),
         };
         planned.is_template = false;
     }
 }
 
-fn text_of(bytes: &[u8]) -> Result<&str, String> {
+fn as_utf8(bytes: &[u8]) -> Result<&str, String> {
     std::str::from_utf8(bytes).map_err(|_| "the content is not valid UTF-8".to_owned())
 }
 
@@ -149,15 +150,19 @@ mod tests {
     const ID: ObjectId = ObjectId::from_u128(7);
 
     #[test]
-    fn what_is_sealed_opens_only_with_its_key_and_under_its_id() {
-        let vault = Vault::new("KEY");
-        let sealed = vault.seal(ID, b"hunter2").unwrap();
+    fn sealed_secret_opens_only_with_same_key_and_id() {
+        let cipher = SecretCipher::new("KEY");
+        let sealed = cipher.seal(ID, b"hunter2").unwrap();
         assert!(!sealed.windows(7).any(|w| w == b"hunter2"));
-        assert_eq!(vault.open(ID, &sealed).unwrap(), b"hunter2");
-        assert_eq!(Vault::new(" KE\nY\n").open(ID, &sealed).unwrap(), b"hunter2", "whitespace must not change the key");
-        assert_eq!(Vault::new("OTHER").open(ID, &sealed), Err(VaultError::Broken));
-        assert_eq!(vault.open(ObjectId::from_u128(8), &sealed), Err(VaultError::Broken));
-        assert_ne!(vault.seal(ID, b"hunter2").unwrap(), sealed, "each encryption must use a new nonce");
+        assert_eq!(cipher.open(ID, &sealed).unwrap(), b"hunter2");
+        assert_eq!(
+            SecretCipher::new(" KE\nY\n").open(ID, &sealed).unwrap(),
+            b"hunter2",
+            "whitespace must not change the key"
+        );
+        assert_eq!(SecretCipher::new("OTHER").open(ID, &sealed), Err(CipherError::InvalidCiphertext));
+        assert_eq!(cipher.open(ObjectId::from_u128(8), &sealed), Err(CipherError::InvalidCiphertext));
+        assert_ne!(cipher.seal(ID, b"hunter2").unwrap(), sealed, "each encryption must use a new nonce");
     }
 
     fn plan(files: Vec<PlannedFile>) -> ContainerPlan {
@@ -190,18 +195,19 @@ mod tests {
         }
     }
 
-    fn file(kind: ObjectKind, id: u128, target: &str, content: Content, is_template: bool) -> PlannedFile {
+    fn file(kind: ObjectKind, id: u128, target: &str, content: FileContent, is_template: bool) -> PlannedFile {
         let (object, target) = (ObjectId::from_u128(id), target.to_owned());
         let file = FileRef { kind, object, name: "x".to_owned(), target, uid: 0, gid: 0, mode: 0o444 };
         PlannedFile { file, content, is_template }
     }
 
     #[test]
-    fn templates_are_filled_in_behind_the_seal_and_may_name_the_tasks_other_files() {
-        let vault = Vault::new("KEY");
-        let sealed =
-            |id: u128, text: &str| Content::Sealed(vault.seal(ObjectId::from_u128(id), text.as_bytes()).unwrap());
-        let plain = |text: &str| Content::Plain(text.as_bytes().to_vec());
+    fn templates_expand_after_decryption_and_can_include_other_files() {
+        let cipher = SecretCipher::new("KEY");
+        let sealed = |id: u128, text: &str| {
+            FileContent::Encrypted(cipher.seal(ObjectId::from_u128(id), text.as_bytes()).unwrap())
+        };
+        let plain = |text: &str| FileContent::Plain(text.as_bytes().to_vec());
         let config = r#"{{.Service.Name}}.{{.Task.Slot}}@{{.Node.Hostname}} {{env "LEVEL"}} {{secret "token"}} {{config "/etc/raw"}}"#;
         let mut op = EngineOp::Create(Box::new(plan(vec![
             file(ObjectKind::Secret, 1, "/run/secrets/token", sealed(1, "hush"), false),
@@ -210,9 +216,9 @@ mod tests {
             file(ObjectKind::Config, 4, "/etc/raw", plain("{{.Not.Touched}}"), false),
             file(ObjectKind::Config, 5, "/etc/bad", plain(r#"{{secret "other"}}"#), true),
         ])));
-        vault.open_for(&mut op);
+        cipher.prepare_files(&mut op);
         let EngineOp::Create(plan) = op else { unreachable!() };
-        let contents: Vec<Content> = plan.files.into_iter().map(|file| file.content).collect();
+        let contents: Vec<FileContent> = plan.files.into_iter().map(|file| file.content).collect();
         assert_eq!(
             contents,
             [
@@ -220,20 +226,20 @@ mod tests {
                 plain("pg://hush@db"),
                 plain("web.3@n1 debug hush {{.Not.Touched}}"),
                 plain("{{.Not.Touched}}"),
-                Content::Unfilled("secret: the service has no secret with the target other".to_owned()),
+                FileContent::TemplateError("secret: the service has no secret with the target other".to_owned()),
             ]
         );
     }
 
     #[test]
-    fn damage_and_newer_versions_are_told_apart() {
-        let vault = Vault::new("KEY");
-        let sealed = vault.seal(ID, b"").unwrap();
-        assert_eq!(vault.open(ID, &sealed).unwrap(), b"");
+    fn damage_and_unsupported_version_return_different_errors() {
+        let cipher = SecretCipher::new("KEY");
+        let sealed = cipher.seal(ID, b"").unwrap();
+        assert_eq!(cipher.open(ID, &sealed).unwrap(), b"");
         for cut in 0..sealed.len() {
-            assert_eq!(vault.open(ID, &sealed[..cut]), Err(VaultError::Broken), "cut to {cut}");
+            assert_eq!(cipher.open(ID, &sealed[..cut]), Err(CipherError::InvalidCiphertext), "cut to {cut}");
         }
         let newer = [&[2], &sealed[1..]].concat();
-        assert_eq!(vault.open(ID, &newer), Err(VaultError::Newer(2)));
+        assert_eq!(cipher.open(ID, &newer), Err(CipherError::UnsupportedVersion(2)));
     }
 }

@@ -3,7 +3,7 @@
 //! The joining node authenticates the cluster by the digest. The cluster authenticates the joining
 //! node by the secret. Errors and `Debug` output never contain the secret.
 
-use super::random::{self, NoRandomness};
+use super::random::{self, RandomError};
 use peer_model::ids::{ID_TEXT_LEN, TaskId};
 use std::fmt;
 use std::str::FromStr;
@@ -24,7 +24,7 @@ pub struct Token {
 
 /// An error from parsing a join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum BadToken {
+pub enum TokenError {
     /// The text is empty.
     #[error("the token is empty")]
     Empty,
@@ -38,14 +38,14 @@ pub enum BadToken {
     #[error("a token of version {0:?}, but this build reads only version {VERSION}: upgrade peer on this node")]
     Version(String),
     /// The digest or the secret is too short.
-    #[error("the token is cut short: its {part} has {got} of {want} characters")]
+    #[error("the token is cut short: its {part} has {actual} of {expected} characters")]
     Truncated {
         /// The name of the short part.
         part: &'static str,
         /// The part's actual length.
-        got: usize,
+        actual: usize,
         /// The part's required length.
-        want: usize,
+        expected: usize,
     },
     /// The named part is too long or has invalid characters.
     #[error("the token's {0} is malformed")]
@@ -53,7 +53,7 @@ pub enum BadToken {
 }
 
 /// Generates a new join secret.
-pub fn generate_secret() -> Result<String, NoRandomness> {
+pub fn generate_secret() -> Result<String, RandomError> {
     random::secret()
 }
 
@@ -64,27 +64,27 @@ pub fn same_secret(a: &str, b: &str) -> bool {
 
 impl Token {
     /// Builds a token. Fails if `secret` is not in the format of [`generate_secret`].
-    pub fn new(ca: CaDigest, secret: &str) -> Result<Self, BadToken> {
+    pub fn new(ca: CaDigest, secret: &str) -> Result<Self, TokenError> {
         let secret = check_secret(secret)?;
         Ok(Self { ca, secret })
     }
 
     /// Parses a token, ignoring surrounding whitespace.
-    pub fn parse(text: &str) -> Result<Self, BadToken> {
+    pub fn parse(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         if text.is_empty() {
-            return Err(BadToken::Empty);
+            return Err(TokenError::Empty);
         }
         let mut parts = text.split('-');
         match parts.next() {
             Some(PREFIX) => {}
-            Some("SWMTKN") => return Err(BadToken::Swarm),
-            _ => return Err(BadToken::Prefix),
+            Some("SWMTKN") => return Err(TokenError::Swarm),
+            _ => return Err(TokenError::Prefix),
         }
         match parts.next() {
             Some(VERSION) => {}
-            Some("") | None => return Err(BadToken::Prefix),
-            Some(other) => return Err(BadToken::Version(other.chars().take(8).collect())),
+            Some("") | None => return Err(TokenError::Prefix),
+            Some(other) => return Err(TokenError::Version(other.chars().take(8).collect())),
         }
         let digest = parts.next().unwrap_or_default();
         let secret = parts.next().unwrap_or_default();
@@ -92,7 +92,7 @@ impl Token {
         let token = Self::new(ca, secret)?;
         match parts.next() {
             None => Ok(token),
-            Some(_) => Err(BadToken::Malformed("end")),
+            Some(_) => Err(TokenError::Malformed("end")),
         }
     }
 
@@ -107,31 +107,31 @@ impl Token {
     }
 }
 
-fn parse_digest(text: &str) -> Result<CaDigest, BadToken> {
+fn parse_digest(text: &str) -> Result<CaDigest, TokenError> {
     const PART: &str = "CA digest";
     check_len(PART, text, DIGEST_TEXT_LEN)?;
     let (Some(high), Some(low)) = (text.get(..ID_TEXT_LEN), text.get(ID_TEXT_LEN..)) else {
-        return Err(BadToken::Malformed(PART));
+        return Err(TokenError::Malformed(PART));
     };
     let mut digest = [0; 32];
     for (half, out) in [high, low].into_iter().zip(digest.chunks_exact_mut(16)) {
-        let value: TaskId = half.parse().map_err(|_| BadToken::Malformed(PART))?;
+        let value: TaskId = half.parse().map_err(|_| TokenError::Malformed(PART))?;
         out.copy_from_slice(&value.as_u128().to_be_bytes());
     }
     Ok(digest)
 }
 
-fn check_secret(text: &str) -> Result<String, BadToken> {
+fn check_secret(text: &str) -> Result<String, TokenError> {
     const PART: &str = "secret";
     check_len(PART, text, ID_TEXT_LEN)?;
-    text.parse::<TaskId>().map_err(|_| BadToken::Malformed(PART))?;
+    text.parse::<TaskId>().map_err(|_| TokenError::Malformed(PART))?;
     Ok(text.to_owned())
 }
 
-fn check_len(part: &'static str, text: &str, want: usize) -> Result<(), BadToken> {
+fn check_len(part: &'static str, text: &str, expected: usize) -> Result<(), TokenError> {
     match text.len() {
-        got if got < want => Err(BadToken::Truncated { part, got, want }),
-        got if got > want => Err(BadToken::Malformed(part)),
+        actual if actual < expected => Err(TokenError::Truncated { part, actual, expected }),
+        actual if actual > expected => Err(TokenError::Malformed(part)),
         _ => Ok(()),
     }
 }
@@ -154,8 +154,8 @@ impl fmt::Debug for Token {
 }
 
 impl FromStr for Token {
-    type Err = BadToken;
-    fn from_str(text: &str) -> Result<Self, BadToken> {
+    type Err = TokenError;
+    fn from_str(text: &str) -> Result<Self, TokenError> {
         Self::parse(text)
     }
 }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn text_round_trips_and_survives_a_sloppy_copy() {
+    fn token_round_trips_and_ignores_surrounding_whitespace() {
         let token = token();
         assert_eq!(Token::parse(&token.to_string()), Ok(token.clone()));
         assert_eq!(Token::parse(&format!("  {token}\n")), Ok(token.clone()));
@@ -180,40 +180,40 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_is_told_as_such_or_as_no_token() {
+    fn truncated_token_is_rejected_at_every_length() {
         let text = token().to_string();
         for len in 0..text.len() {
             match Token::parse(&text[..len]) {
-                Err(BadToken::Truncated { .. }) => assert!(len >= "PEERTKN-1".len()),
-                Err(BadToken::Empty | BadToken::Prefix) => assert!(len <= "PEERTKN-1".len()),
+                Err(TokenError::Truncated { .. }) => assert!(len >= "PEERTKN-1".len()),
+                Err(TokenError::Empty | TokenError::Prefix) => assert!(len <= "PEERTKN-1".len()),
                 other => panic!("cut to {len}: {other:?}"),
             }
         }
     }
 
     #[test]
-    fn names_what_is_wrong() {
+    fn parse_error_identifies_the_problem() {
         let text = token().to_string();
-        assert_eq!(Token::parse("SWMTKN-1-abc-def"), Err(BadToken::Swarm));
-        assert_eq!(Token::parse("hello"), Err(BadToken::Prefix));
-        assert_eq!(Token::parse(&text.replacen("-1-", "-2-", 1)), Err(BadToken::Version("2".to_owned())));
-        assert_eq!(Token::parse(&format!("{text}x")), Err(BadToken::Malformed("secret")));
-        assert_eq!(Token::parse(&format!("{text}-x")), Err(BadToken::Malformed("end")));
-        assert_eq!(Token::parse(&text.to_uppercase()), Err(BadToken::Malformed("CA digest")));
-        let odd = format!("PEERTKN-1-{}é-{}", "0".repeat(48), "0".repeat(25));
-        assert_eq!(Token::parse(&odd), Err(BadToken::Malformed("CA digest")));
+        assert_eq!(Token::parse("SWMTKN-1-abc-def"), Err(TokenError::Swarm));
+        assert_eq!(Token::parse("hello"), Err(TokenError::Prefix));
+        assert_eq!(Token::parse(&text.replacen("-1-", "-2-", 1)), Err(TokenError::Version("2".to_owned())));
+        assert_eq!(Token::parse(&format!("{text}x")), Err(TokenError::Malformed("secret")));
+        assert_eq!(Token::parse(&format!("{text}-x")), Err(TokenError::Malformed("end")));
+        assert_eq!(Token::parse(&text.to_uppercase()), Err(TokenError::Malformed("CA digest")));
+        let non_ascii = format!("PEERTKN-1-{}é-{}", "0".repeat(48), "0".repeat(25));
+        assert_eq!(Token::parse(&non_ascii), Err(TokenError::Malformed("CA digest")));
     }
 
     proptest::proptest! {
         #[test]
-        fn no_text_panics(text in ".*", tail in "[-0-9a-zé]{0,90}") {
+        fn parsing_arbitrary_text_never_panics(text in ".*", tail in "[-0-9a-zé]{0,90}") {
             let _ = Token::parse(&text);
             let _ = Token::parse(&format!("PEERTKN-1-{tail}"));
         }
     }
 
     #[test]
-    fn secrets_differ_and_compare() {
+    fn same_secret_matches_only_equal_secrets() {
         let (a, b) = (generate_secret().unwrap(), generate_secret().unwrap());
         assert!(same_secret(&a, &a.clone()));
         assert!(!same_secret(&a, &b));

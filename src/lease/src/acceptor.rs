@@ -7,12 +7,12 @@
 //! restarted voter therefore assumes that it has just granted the lease to the node that has its
 //! last promise.
 
-use super::{Durable, Lease, MAX_ROUND, Timing, is_sane};
+use super::{DurableState, Lease, MAX_ROUND, Timing, is_valid_voter_set};
 use peer_model::ids::NodeId;
-use peer_model::injected_bugs::{Bug, is_planted};
-use peer_model::voter_set::{Electorate, ElectorateId};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::record::Term;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
+use peer_model::voter_set::{VoterSet, VoterSetId};
 use peer_model::wire::message::LeaseMessage;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub(super) struct Grant {
     /// The ballot of the accepted proposal.
     pub ballot: Term,
     /// The expiry time on this voter's clock.
-    pub expires: Mono,
+    pub expires: MonoTime,
 }
 
 impl Grant {
@@ -42,33 +42,35 @@ impl Grant {
     /// After a restart, all other candidates must wait for one grant duration, but that node need
     /// not. A voter whose last promise was to itself can lead again immediately, in a higher round,
     /// because its previous generation can no longer act. Single-voter clusters rely on this.
-    pub fn of_an_earlier_life(durable: &Durable, timing: Timing, now: Mono) -> Option<Self> {
-        (durable.promised != Term::ZERO).then_some(Self { ballot: durable.promised, expires: now + timing.acceptor })
+    pub fn assumed_after_restart(durable: &DurableState, timing: Timing, now: MonoTime) -> Option<Self> {
+        (durable.promised != Term::ZERO)
+            .then_some(Self { ballot: durable.promised, expires: now + timing.grant_duration })
     }
 }
 
 impl Lease {
     /// Returns the expiry time of this voter's grant, if it is unexpired and not for `node`.
-    pub(super) fn granted_to_another(&self, node: NodeId, now: Mono) -> Option<Mono> {
+    pub(super) fn conflicting_grant_expiry(&self, node: NodeId, now: MonoTime) -> Option<MonoTime> {
         self.grant.filter(|g| g.ballot.node != node && g.expires > now).map(|g| g.expires)
     }
 
     /// Promises `ballot` unless the ballot is too low, the candidate's voter set is outdated, or
     /// another node has an unexpired grant (R1).
-    pub(super) fn on_prepare(&mut self, from: NodeId, ballot: Term, electorate: &Electorate, now: Mono) {
-        if !is_own(from, ballot) || !is_sane(electorate) {
+    pub(super) fn on_prepare(&mut self, from: NodeId, ballot: Term, voter_set: &VoterSet, now: MonoTime) {
+        if !is_valid_ballot(from, ballot) || !is_valid_voter_set(voter_set) {
             return;
         }
-        self.saw_round(ballot.round);
-        if electorate.id < self.durable.electorate.id && !is_planted(Bug::OldElectorates) {
-            let electorate = self.durable.electorate.clone();
-            self.send(from, LeaseMessage::Newer { electorate });
+        self.observe_round(ballot.round);
+        if voter_set.id < self.durable.voter_set.id && !is_injected(Bug::AcceptsStaleVoterSet) {
+            let voter_set = self.durable.voter_set.clone();
+            self.send(from, LeaseMessage::StaleVoterSet { voter_set });
             return;
         }
-        let taken = self.granted_to_another(from, now).is_some() && !is_planted(Bug::PromiseWhileGranted);
+        let has_conflicting_grant =
+            self.conflicting_grant_expiry(from, now).is_some() && !is_injected(Bug::PromiseWhileGranted);
         // An equal ballot is a retransmission after a lost response. It is safe to promise it
         // again.
-        if ballot < self.durable.least() || taken {
+        if ballot < self.durable.min_ballot() || has_conflicting_grant {
             self.refuse(from, now);
             return;
         }
@@ -85,46 +87,46 @@ impl Lease {
     ///
     /// Ignores the message if this node has a different voter set. The leader then gets no response
     /// and resends the full proposal.
-    pub(super) fn on_renew(&mut self, from: NodeId, seq: u64, id: ElectorateId, now: Mono) {
-        if self.durable.electorate.id == id {
-            let electorate = self.durable.electorate.clone();
-            let answer = LeaseMessage::Renewed { round: id.term.round, seq };
-            self.accept(from, id.term, electorate, answer, now);
+    pub(super) fn on_renew(&mut self, from: NodeId, seq: u64, id: VoterSetId, now: MonoTime) {
+        if self.durable.voter_set.id == id {
+            let voter_set = self.durable.voter_set.clone();
+            let response = LeaseMessage::Renewed { round: id.term.round, seq };
+            self.accept(from, id.term, voter_set, response, now);
         }
     }
 
-    pub(super) fn on_propose(&mut self, from: NodeId, ballot: Term, seq: u64, electorate: Electorate, now: Mono) {
-        self.accept(from, ballot, electorate, LeaseMessage::Accepted { ballot, seq }, now);
+    pub(super) fn on_propose(&mut self, from: NodeId, ballot: Term, seq: u64, voter_set: VoterSet, now: MonoTime) {
+        self.accept(from, ballot, voter_set, LeaseMessage::Accepted { ballot, seq }, now);
     }
 
     /// Accepts a proposal and starts a new grant, unless the ballot is too low or released, or the
     /// voter set is outdated (R2).
-    fn accept(&mut self, from: NodeId, ballot: Term, electorate: Electorate, answer: LeaseMessage, now: Mono) {
-        if !is_own(from, ballot) || !is_sane(&electorate) {
+    fn accept(&mut self, from: NodeId, ballot: Term, voter_set: VoterSet, response: LeaseMessage, now: MonoTime) {
+        if !is_valid_ballot(from, ballot) || !is_valid_voter_set(&voter_set) {
             return;
         }
-        self.saw_round(ballot.round);
-        if ballot < self.durable.least() {
+        self.observe_round(ballot.round);
+        if ballot < self.durable.min_ballot() {
             self.refuse(from, now);
             return;
         }
-        if electorate.id < self.durable.electorate.id && !is_planted(Bug::OldElectorates) {
-            let electorate = self.durable.electorate.clone();
-            self.send(from, LeaseMessage::Newer { electorate });
+        if voter_set.id < self.durable.voter_set.id && !is_injected(Bug::AcceptsStaleVoterSet) {
+            let voter_set = self.durable.voter_set.clone();
+            self.send(from, LeaseMessage::StaleVoterSet { voter_set });
             return;
         }
-        let mut changed = electorate.id > self.durable.electorate.id;
+        let mut changed = voter_set.id > self.durable.voter_set.id;
         if changed {
-            self.adopt(electorate);
+            self.adopt(voter_set);
         }
         if self.released == Some(ballot) {
             return;
         }
         changed |= ballot != self.durable.promised;
         self.durable.promised = ballot;
-        self.grant = Some(Grant { ballot, expires: now + self.timing.acceptor });
+        self.grant = Some(Grant { ballot, expires: now + self.timing.grant_duration });
         self.save(changed);
-        self.send(from, answer);
+        self.send(from, response);
         if from != self.me {
             self.follow(ballot, now);
         }
@@ -134,30 +136,30 @@ impl Lease {
     ///
     /// Drops only a grant for the released ballot. A delayed proposal with that ballot does not
     /// renew the grant.
-    pub(super) fn on_release(&mut self, from: NodeId, ballot: Term, now: Mono) {
-        if !is_own(from, ballot) {
+    pub(super) fn on_release(&mut self, from: NodeId, ballot: Term, now: MonoTime) {
+        if !is_valid_ballot(from, ballot) {
             return;
         }
         self.released = self.released.max(Some(ballot));
         if self.grant.is_some_and(|g| g.ballot == ballot) {
             self.grant = None;
         }
-        if self.hearsay.is_some_and(|(term, _)| term == ballot) {
-            self.hearsay = None;
+        if self.leader_hint.is_some_and(|(term, _)| term == ballot) {
+            self.leader_hint = None;
         }
         if from != self.me {
-            self.lease_came_free(from, now);
+            self.on_lease_released(from, now);
         }
     }
 
-    fn refuse(&mut self, to: NodeId, now: Mono) {
-        let alive = self.grant.filter(|g| g.expires > now);
-        let remaining = alive.map_or(Duration::ZERO, |g| g.expires.since(now));
+    fn refuse(&mut self, to: NodeId, now: MonoTime) {
+        let active_grant = self.grant.filter(|g| g.expires > now);
+        let remaining = active_grant.map_or(Duration::ZERO, |g| g.expires.since(now));
         self.send(
             to,
-            LeaseMessage::Held {
-                promised: self.durable.least(),
-                holder: alive.map(|g| g.ballot.node),
+            LeaseMessage::Rejected {
+                promised: self.durable.min_ballot(),
+                holder: active_grant.map(|g| g.ballot.node),
                 // Round up, because a retry that is a millisecond early would be refused again.
                 remaining_ms: u32::try_from(remaining.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX),
             },
@@ -166,6 +168,6 @@ impl Lease {
 }
 
 /// Returns true if `ballot` is in range and belongs to `from`. A node may use only its own ballots.
-fn is_own(from: NodeId, ballot: Term) -> bool {
+fn is_valid_ballot(from: NodeId, ballot: Term) -> bool {
     ballot.node == from && ballot != Term::ZERO && ballot.round <= MAX_ROUND
 }

@@ -7,31 +7,31 @@
 //! it no longer matters. Every struct is destructured in full, so that a new field does not compile
 //! until it is hashed or explicitly ignored.
 
-use super::recovery::{Answer, Doubt, MAX_BACKOFF};
+use super::proposer::{Leading, PendingChange, Preparing, Proposal, Role};
 use super::reconfiguration::Members;
-use super::proposer::{Change, Leading, Preparing, Role, Round};
-use super::{Durable, Lease};
-use peer_model::time::Mono;
+use super::recovery::{MAX_BACKOFF_EXPONENT, Recovery, RecoveryResponse};
+use super::{DurableState, Lease};
+use peer_model::time::MonoTime;
 use std::hash::{Hash, Hasher};
 use std::time::Duration;
 
 /// Converts instants to a number of clock steps from now.
 #[derive(Clone, Copy)]
-struct Steps {
-    now: Mono,
+struct StepClock {
+    now: MonoTime,
     step: u64,
 }
 
-impl Steps {
+impl StepClock {
     /// Returns the number of steps until `at`, rounded up.
-    fn until(self, at: Mono) -> u64 {
+    fn until(self, at: MonoTime) -> u64 {
         at.0.saturating_sub(self.now.0).div_ceil(self.step)
     }
 
     /// Returns the number of steps since `at`. All ages above `max_age` give the same result.
-    fn since(self, at: Mono, relevant: Duration) -> u64 {
-        let relevant = u64::try_from(relevant.as_micros()).unwrap_or(u64::MAX) / self.step;
-        (self.now.0.saturating_sub(at.0) / self.step).min(relevant.saturating_add(1))
+    fn since(self, at: MonoTime, max_age: Duration) -> u64 {
+        let max_age = u64::try_from(max_age.as_micros()).unwrap_or(u64::MAX) / self.step;
+        (self.now.0.saturating_sub(at.0) / self.step).min(max_age.saturating_add(1))
     }
 }
 
@@ -40,115 +40,121 @@ impl Lease {
     ///
     /// The clock must advance in multiples of `step`, and the outputs must have been drained. The
     /// timing, the reconfiguration timeouts and the gating of changes must stay constant.
-    pub fn outline(&self, now: Mono, step: Duration, into: &mut impl Hasher) {
+    pub fn fingerprint(&self, now: MonoTime, step: Duration, hasher: &mut impl Hasher) {
         let Self {
             me: _,
             timing: _,
-            upkeep: _,
-            durable: Durable { promised, electorate, round_used, floor, put_back },
+            reconfig_timeouts: _,
+            durable: DurableState { promised, voter_set, round_used, promise_floor, restored },
             unsaved,
-            doubt,
-            trusts_its_disk,
+            recovery,
+            disk_unverified,
             grant,
             released,
             role,
             campaign_at,
             // Only affects the jitter.
-            failures: _,
+            failed_campaigns: _,
             highest_round,
             // Informational only.
-            hearsay: _,
-            retired,
+            leader_hint: _,
+            shutting_down,
             changes_allowed,
-            gated: _,
+            changes_gated: _,
             removed,
-            members: Members { states, gone },
-            chance: _,
+            members: Members { states, departed },
+            jitter_rng: _,
             outputs,
         } = self;
         debug_assert!(outputs.is_empty());
-        let steps = Steps { now, step: u64::try_from(step.as_micros()).unwrap_or(u64::MAX).max(1) };
-        (promised, electorate.id, &electorate.voters, round_used, floor, put_back).hash(into);
-        trusts_its_disk.hash(into);
-        doubt.as_ref().map(|doubt| outline_doubt(doubt, steps, into)).is_some().hash(into);
-        (unsaved, released, highest_round, retired, changes_allowed).hash(into);
-        grant.filter(|g| g.expires > now).map(|g| (g.ballot, steps.until(g.expires))).hash(into);
-        campaign_at.map(|at| steps.until(at)).hash(into);
+        let clock = StepClock { now, step: u64::try_from(step.as_micros()).unwrap_or(u64::MAX).max(1) };
+        (promised, voter_set.id, &voter_set.voters, round_used, promise_floor, restored).hash(hasher);
+        disk_unverified.hash(hasher);
+        recovery.as_ref().map(|recovery| fingerprint_recovery(recovery, clock, hasher)).is_some().hash(hasher);
+        (unsaved, released, highest_round, shutting_down, changes_allowed).hash(hasher);
+        grant.filter(|g| g.expires > now).map(|g| (g.ballot, clock.until(g.expires))).hash(hasher);
+        campaign_at.map(|at| clock.until(at)).hash(hasher);
         // The age of a member's liveness affects only reconfiguration.
-        let relevant = self.upkeep.replace_after.max(self.upkeep.admit_after).max(self.upkeep.admit_first_after);
+        let max_age = self
+            .reconfig_timeouts
+            .replace_after
+            .max(self.reconfig_timeouts.admit_after)
+            .max(self.reconfig_timeouts.bootstrap_admit_after);
         for (node, (state, since)) in states {
-            (node, *state as u8, changes_allowed.then(|| steps.since(*since, relevant))).hash(into);
+            (node, *state as u8, changes_allowed.then(|| clock.since(*since, max_age))).hash(hasher);
         }
-        (gone, removed).hash(into);
+        (departed, removed).hash(hasher);
         match role {
-            Role::Follower => 0u8.hash(into),
-            Role::Preparing(preparing) => outline_preparing(preparing, steps, into),
-            Role::Leading(leading) => self.outline_leading(leading, steps, into),
+            Role::Follower => 0u8.hash(hasher),
+            Role::Preparing(preparing) => fingerprint_preparing(preparing, clock, hasher),
+            Role::Leading(leading) => self.fingerprint_leading(leading, clock, hasher),
         }
     }
 
-    fn outline_leading(&self, leading: &Leading, steps: Steps, into: &mut impl Hasher) {
+    fn fingerprint_leading(&self, leading: &Leading, clock: StepClock, hasher: &mut impl Hasher) {
         let Leading {
             ballot,
-            began,
+            started_at,
             seq,
-            rounds,
-            until,
+            proposals,
+            lease_end,
             committed,
             change,
             no_change_before,
-            heard,
-            estranged,
+            last_accepted,
+            promised_higher,
             // Only selects between the compact and the full form of a proposal.
-            unread: _,
+            unanswered_renewals: _,
             renew_at,
             resend_at,
         } = leading;
-        let holder = self.timing.holder;
-        (2u8, ballot, seq, committed, estranged).hash(into);
-        (until.map(|at| steps.until(at)), steps.until(*renew_at), resend_at.map(|at| steps.until(at))).hash(into);
-        for (seq, Round { began, accepted }) in rounds {
-            (seq, steps.since(*began, holder), accepted).hash(into);
+        let lease_duration = self.timing.lease_duration;
+        (2u8, ballot, seq, committed, promised_higher).hash(hasher);
+        (lease_end.map(|at| clock.until(at)), clock.until(*renew_at), resend_at.map(|at| clock.until(at))).hash(hasher);
+        for (seq, Proposal { started_at, accepted }) in proposals {
+            (seq, clock.since(*started_at, lease_duration), accepted).hash(hasher);
         }
         // The times of the last acceptances affect only reconfiguration and the choice of spares.
-        let spares = self.members.states.keys().any(|n| !self.durable.electorate.voters.contains(n));
-        if self.changes_allowed || spares {
-            let upkeep = self.upkeep.replace_after.max(self.upkeep.replace_mute_after);
-            let relevant = self.timing.acceptor.max(upkeep);
-            steps.since(*began, relevant).hash(into);
-            steps.until(*no_change_before).hash(into);
-            for (node, at) in heard {
-                (node, steps.since(*at, relevant)).hash(into);
+        let has_spares = self.members.states.keys().any(|n| !self.durable.voter_set.voters.contains(n));
+        if self.changes_allowed || has_spares {
+            let replace_timeout =
+                self.reconfig_timeouts.replace_after.max(self.reconfig_timeouts.replace_unresponsive_after);
+            let max_age = self.timing.grant_duration.max(replace_timeout);
+            clock.since(*started_at, max_age).hash(hasher);
+            clock.until(*no_change_before).hash(hasher);
+            for (node, at) in last_accepted {
+                (node, clock.since(*at, max_age)).hash(hasher);
             }
         }
-        if until.is_none() {
-            steps.since(*began, holder).hash(into);
+        if lease_end.is_none() {
+            clock.since(*started_at, lease_duration).hash(hasher);
         }
-        if let Some(Change { since, previous }) = change {
-            (steps.since(*since, holder / 3), previous).hash(into);
+        if let Some(PendingChange { since, previous }) = change {
+            (clock.since(*since, lease_duration / 3), previous).hash(hasher);
         }
     }
 }
 
-fn outline_preparing(preparing: &Preparing, steps: Steps, into: &mut impl Hasher) {
-    let Preparing { ballot, promised, asked_self, granted_until, tries, resend_at } = preparing;
-    (1u8, ballot, promised, asked_self, steps.until(*resend_at)).hash(into);
+fn fingerprint_preparing(preparing: &Preparing, clock: StepClock, hasher: &mut impl Hasher) {
+    let Preparing { ballot, promised, sent_to_self, granted_until, attempts, resend_at } = preparing;
+    (1u8, ballot, promised, sent_to_self, clock.until(*resend_at)).hash(hasher);
     // The backoff stops growing after the third attempt.
-    (*tries).min(3).hash(into);
+    (*attempts).min(3).hash(hasher);
     for (node, until) in granted_until {
-        let left = steps.until(*until);
+        let left = clock.until(*until);
         if left > 0 {
-            (node, left).hash(into);
+            (node, left).hash(hasher);
         }
     }
 }
 
-fn outline_doubt(doubt: &Doubt, steps: Steps, into: &mut impl Hasher) {
-    let Doubt { nonce, answers, grants_end, trust_at, ask_at, tries } = doubt;
-    (nonce, steps.until(*grants_end), trust_at.map(|at| steps.until(at)), steps.until(*ask_at)).hash(into);
+fn fingerprint_recovery(recovery: &Recovery, clock: StepClock, hasher: &mut impl Hasher) {
+    let Recovery { nonce, responses, old_grants_expire_at, trust_disk_at, next_query_at, attempts } = recovery;
+    (nonce, clock.until(*old_grants_expire_at), trust_disk_at.map(|at| clock.until(at)), clock.until(*next_query_at))
+        .hash(hasher);
     // The backoff stops growing at this limit.
-    (*tries).min(MAX_BACKOFF).hash(into);
-    for (node, Answer { promised, sure }) in answers {
-        (node, promised, sure).hash(into);
+    (*attempts).min(MAX_BACKOFF_EXPONENT).hash(hasher);
+    for (node, RecoveryResponse { promised, recovered }) in responses {
+        (node, promised, recovered).hash(hasher);
     }
 }

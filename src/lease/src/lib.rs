@@ -19,28 +19,28 @@
 //! - `fingerprint`: the state hash for the model checker.
 
 mod acceptor;
-mod recovery;
-mod reconfiguration;
 mod fingerprint;
-mod proposer;
 #[cfg(test)]
 mod harness;
+mod proposer;
+mod reconfiguration;
+mod recovery;
 #[cfg(test)]
 mod tests;
 
 use acceptor::Grant;
-use recovery::Doubt;
-use reconfiguration::Members;
 use peer_model::ids::NodeId;
-use peer_model::injected_bugs::{Bug, is_planted};
-use peer_model::voter_set::{Electorate, ElectorateId};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
 use peer_model::record::Term;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
+use peer_model::voter_set::{VoterSet, VoterSetId};
 use peer_model::wire::message::LeaseMessage;
 use proposer::Role;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
+use reconfiguration::Members;
+use recovery::Recovery;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -48,89 +48,89 @@ use std::time::Duration;
 /// The largest valid voter set. No correct leader creates a larger one, so it is ignored.
 pub const MAX_VOTERS: usize = 16;
 /// The maximum number of voters after a forced recovery. More would only slow it down.
-const MAX_RECOVERED_VOTERS: usize = 5;
+const MAX_FORCED_VOTERS: usize = 5;
 /// The highest valid round. The limit leaves headroom for later rounds.
 const MAX_ROUND: u64 = u64::MAX / 2;
 /// How many rounds a forced recovery skips, to exceed those that the lost voters may have used.
-const RECOVERY_ROUNDS: u64 = 1_000;
+const FORCED_RECOVERY_ROUND_GAP: u64 = 1_000;
 
 /// The durations of the lease protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     /// How long a voter's grant lasts, measured from when the voter receives the proposal.
-    pub acceptor: Duration,
+    pub grant_duration: Duration,
     /// How long the leader's lease lasts, measured from before it sends the proposal.
     ///
     /// If clock rates are within 1 ± r, this must be at most `grant_duration * (1 - r) / (1 + r)`.
     /// It is capped at 94% of `grant_duration`, which allows r = 3%.
-    pub holder: Duration,
+    pub lease_duration: Duration,
     /// How often the leader renews its lease. Capped at half of `lease_duration`. That is often
     /// enough, because unanswered proposals are resent long before the next renewal.
-    pub renew: Duration,
+    pub renew_interval: Duration,
 }
 
 impl Timing {
-    fn bounded(self) -> Self {
-        let acceptor = self.acceptor.max(Duration::from_millis(10));
-        let holder = self.holder.min(acceptor * 94 / 100).max(Duration::from_millis(6));
-        let renew = self.renew.clamp(Duration::from_millis(1), holder / 2);
-        let holder = if is_planted(Bug::PastTheLease) { acceptor * 2 } else { holder };
-        let holder = if is_planted(Bug::NoDriftMargin) { acceptor } else { holder };
-        Self { acceptor, holder, renew }
+    fn clamped(self) -> Self {
+        let grant_duration = self.grant_duration.max(Duration::from_millis(10));
+        let lease_duration = self.lease_duration.min(grant_duration * 94 / 100).max(Duration::from_millis(6));
+        let renew_interval = self.renew_interval.clamp(Duration::from_millis(1), lease_duration / 2);
+        let lease_duration = if is_injected(Bug::ActsAfterLeaseExpiry) { grant_duration * 2 } else { lease_duration };
+        let lease_duration = if is_injected(Bug::NoDriftMargin) { grant_duration } else { lease_duration };
+        Self { grant_duration, lease_duration, renew_interval }
     }
 
     /// Returns how long before the end of its lease the leader stops acting. This gives its last
     /// decisions time to be sent.
-    fn margin(self) -> Duration {
-        self.holder / 18
+    fn safety_margin(self) -> Duration {
+        self.lease_duration / 18
     }
 
     /// Returns the delay between successive candidates, so that the first usually wins before the
     /// second starts.
-    fn slot(self) -> Duration {
-        self.holder / 28
+    fn candidate_stagger(self) -> Duration {
+        self.lease_duration / 28
     }
 
     /// Returns how long to wait for a response before resending a message.
-    fn resend(self) -> Duration {
-        self.holder / 10
+    fn resend_interval(self) -> Duration {
+        self.lease_duration / 10
     }
 }
 
 /// The timeouts after which the leader changes the voter set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Upkeep {
+pub struct ReconfigTimeouts {
     /// How long a voter must be both down and silent towards the leader before it is replaced. A
     /// value that is too short replaces voters that are only restarting.
     pub replace_after: Duration,
     /// How long a live voter may ignore lease messages (for example, because its disk is stalled)
     /// before it is replaced. Replacement requires another node that does respond.
-    pub replace_mute_after: Duration,
+    pub replace_unresponsive_after: Duration,
     /// How long a node must have been alive before it can become a voter.
     pub admit_after: Duration,
     /// Replaces `admit_after` while there are fewer than three voters. It is short because losing a
     /// single voter then loses the quorum and possibly all cluster state.
-    pub admit_first_after: Duration,
+    pub bootstrap_admit_after: Duration,
 }
 
-impl Default for Upkeep {
+impl Default for ReconfigTimeouts {
     fn default() -> Self {
         Self {
             replace_after: Duration::from_secs(10),
-            replace_mute_after: Duration::from_secs(30),
+            replace_unresponsive_after: Duration::from_secs(30),
             admit_after: Duration::from_secs(2),
-            admit_first_after: Duration::from_millis(200),
+            bootstrap_admit_after: Duration::from_millis(200),
         }
     }
 }
 
 /// The lease state that must survive a restart. It is persisted atomically.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Durable {
+pub struct DurableState {
     /// The highest ballot that this voter has promised. It accepts no lower ballot.
     pub promised: Term,
     /// The latest voter set that this node has seen. It may not be committed yet.
-    pub electorate: Electorate,
+    pub voter_set: VoterSet,
     /// The highest round that this node has used as a candidate.
     pub round_used: u64,
     /// The highest ballot that other voters reported during recovery. This voter promises and
@@ -138,26 +138,26 @@ pub struct Durable {
     ///
     /// It is separate from `promised`, which also identifies the node that may have a grant. It is
     /// stored under its own disk key.
-    #[serde(skip, default = "nothing")]
-    pub floor: Term,
+    #[serde(skip, default = "zero_term")]
+    pub promise_floor: Term,
     /// True if the disk is known to be restored from a snapshot and recovery has not completed yet.
     #[serde(skip)]
-    pub put_back: bool,
+    pub restored: bool,
 }
 
-fn nothing() -> Term {
+fn zero_term() -> Term {
     Term::ZERO
 }
 
-impl Durable {
+impl DurableState {
     /// Returns the state of a node that has never voted.
-    pub fn new(electorate: Electorate) -> Self {
-        Self { promised: Term::ZERO, electorate, round_used: 0, floor: Term::ZERO, put_back: false }
+    pub fn new(voter_set: VoterSet) -> Self {
+        Self { promised: Term::ZERO, voter_set, round_used: 0, promise_floor: Term::ZERO, restored: false }
     }
 
     /// Returns the lowest ballot that this voter may promise or accept.
-    fn least(&self) -> Term {
-        self.promised.max(self.floor)
+    fn min_ballot(&self) -> Term {
+        self.promised.max(self.promise_floor)
     }
 }
 
@@ -165,7 +165,7 @@ impl Durable {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Write this state to disk. Every later `Send` must wait until the write is durable.
-    Persist(Durable),
+    Persist(DurableState),
     /// Send a message. Delivery is best effort.
     Send {
         /// The recipient, which may be this node.
@@ -179,14 +179,14 @@ pub enum Output {
     Lost(Term),
     /// A majority of this voter set has accepted it. Emitted at the start of a term and after each
     /// change. The leader writes the set to the replicated store.
-    Electorate(Electorate),
+    VoterSetCommitted(VoterSet),
 }
 
 /// The source of jitter. `None` disables jitter and all optional delays, for the model checker.
 #[derive(Debug)]
-struct Chance(Option<ChaCha8Rng>);
+struct JitterRng(Option<ChaCha8Rng>);
 
-impl Clone for Chance {
+impl Clone for JitterRng {
     fn clone(&self) -> Self {
         Self(self.0.as_ref().map(|rng| ChaCha8Rng::deserialize_state(&rng.serialize_state())))
     }
@@ -197,17 +197,17 @@ impl Clone for Chance {
 pub struct Lease {
     me: NodeId,
     timing: Timing,
-    upkeep: Upkeep,
-    durable: Durable,
+    reconfig_timeouts: ReconfigTimeouts,
+    durable: DurableState,
     /// True after a failed write. The state is written again before the next send that depends on
     /// it.
     unsaved: bool,
 
     // Acceptor state.
     /// The recovery in progress. Until it completes, this node promises and accepts nothing.
-    doubt: Option<Doubt>,
+    recovery: Option<Recovery>,
     /// True if the last recovery ended by timeout, without enough responses to verify the disk.
-    trusts_its_disk: bool,
+    disk_unverified: bool,
     /// Nodes that were permanently removed from the cluster. Recovery does not wait for them.
     removed: BTreeSet<NodeId>,
     grant: Option<Grant>,
@@ -217,21 +217,21 @@ pub struct Lease {
     // Proposer state.
     role: Role,
     /// When to start the next election, unless an event postpones it.
-    campaign_at: Option<Mono>,
+    campaign_at: Option<MonoTime>,
     /// The number of failed campaigns since the last successful election. Used for backoff.
-    failures: u32,
+    failed_campaigns: u32,
     /// The highest round that this node has used or seen in any message.
     highest_round: u64,
     /// The leader's term according to recent messages, and when that information expires.
-    hearsay: Option<(Term, Mono)>,
+    leader_hint: Option<(Term, MonoTime)>,
     /// True while the agent is shutting down. The node still votes but does not campaign.
-    retired: bool,
+    shutting_down: bool,
     changes_allowed: bool,
     /// True if the caller must allow each change of the voter set individually.
-    gated: bool,
+    changes_gated: bool,
     members: Members,
 
-    chance: Chance,
+    jitter_rng: JitterRng,
     outputs: VecDeque<Output>,
 }
 
@@ -241,62 +241,74 @@ impl Lease {
     /// Pass `is_first_start` only if this node has never made a promise, so that no grant from an
     /// earlier generation can exist. Otherwise the node starts with the boot wait and recovery
     /// (R10).
-    pub fn new(me: NodeId, timing: Timing, durable: Durable, first_life: bool, seed: u64, now: Mono) -> Self {
-        let timing = timing.bounded();
-        let forgets = is_planted(Bug::ForgottenPromise) && !first_life;
-        let durable = if forgets { Durable { promised: Term::ZERO, ..durable } } else { durable };
-        let grant = if first_life || is_planted(Bug::NoBootWait) {
+    pub fn new(
+        me: NodeId,
+        timing: Timing,
+        durable: DurableState,
+        is_first_start: bool,
+        seed: u64,
+        now: MonoTime,
+    ) -> Self {
+        let timing = timing.clamped();
+        let drops_promise = is_injected(Bug::ForgottenPromise) && !is_first_start;
+        let durable = if drops_promise { DurableState { promised: Term::ZERO, ..durable } } else { durable };
+        let grant = if is_first_start || is_injected(Bug::NoBootWait) {
             None
         } else {
-            Grant::of_an_earlier_life(&durable, timing, now)
+            Grant::assumed_after_restart(&durable, timing, now)
         };
         let mut lease = Self {
             me,
             timing,
-            upkeep: Upkeep::default(),
-            highest_round: durable.round_used.max(durable.least().round).max(durable.electorate.id.term.round),
+            reconfig_timeouts: ReconfigTimeouts::default(),
+            highest_round: durable.round_used.max(durable.min_ballot().round).max(durable.voter_set.id.term.round),
             durable,
             unsaved: false,
-            doubt: None,
-            trusts_its_disk: false,
+            recovery: None,
+            disk_unverified: false,
             removed: BTreeSet::new(),
             grant,
             released: None,
             role: Role::Follower,
             campaign_at: None,
-            failures: 0,
-            hearsay: None,
-            retired: false,
+            failed_campaigns: 0,
+            leader_hint: None,
+            shutting_down: false,
             changes_allowed: true,
-            gated: false,
+            changes_gated: false,
             members: Members::default(),
-            chance: Chance(Some(ChaCha8Rng::seed_from_u64(seed))),
+            jitter_rng: JitterRng(Some(ChaCha8Rng::seed_from_u64(seed))),
             outputs: VecDeque::new(),
         };
         // Recovery would mask these injected bugs, so it is skipped when one of them is active.
-        let made_up_for =
-            [Bug::NoBootWait, Bug::ForgottenPromise, Bug::AckBeforeFsync, Bug::OldElectorates, Bug::NoDoubt];
-        let certain = made_up_for.into_iter().any(is_planted);
-        if !first_life && !certain {
-            let nonce = lease.draw();
-            lease.doubt = Some(Doubt::new(nonce, now + timing.acceptor, now));
+        let masked_by_recovery = [
+            Bug::NoBootWait,
+            Bug::ForgottenPromise,
+            Bug::AckBeforeFsync,
+            Bug::AcceptsStaleVoterSet,
+            Bug::NoPromiseRecovery,
+        ];
+        let skip_recovery = masked_by_recovery.into_iter().any(is_injected);
+        if !is_first_start && !skip_recovery {
+            let nonce = lease.random_nonce();
+            lease.recovery = Some(Recovery::new(nonce, now + timing.grant_duration, now));
         }
-        lease.plan_campaign(now);
+        lease.schedule_campaign(now);
         lease
     }
 
     /// Replaces the default reconfiguration timeouts.
-    pub fn with_upkeep(mut self, upkeep: Upkeep) -> Self {
-        self.upkeep = upkeep;
+    pub fn with_reconfig_timeouts(mut self, reconfig_timeouts: ReconfigTimeouts) -> Self {
+        self.reconfig_timeouts = reconfig_timeouts;
         self
     }
 
     /// Disables jitter and all optional delays, so that deadlines are as early as safety allows.
     ///
     /// Intended for the model checker, which explores later calls by itself.
-    pub fn impatient(mut self, now: Mono) -> Self {
-        self.chance = Chance(None);
-        self.plan_campaign(now);
+    pub fn without_optional_delays(mut self, now: MonoTime) -> Self {
+        self.jitter_rng = JitterRng(None);
+        self.schedule_campaign(now);
         self
     }
 
@@ -304,19 +316,19 @@ impl Lease {
 
     /// Returns the term if this node may act as the leader at `now`. Call it again before each
     /// decision.
-    pub fn held(&self, now: Mono) -> Option<Term> {
+    pub fn held_term(&self, now: MonoTime) -> Option<Term> {
         match &self.role {
-            Role::Leading(leading) if leading.in_force(now, self.timing) => Some(leading.ballot),
+            Role::Leading(leading) if leading.holds_lease(now, self.timing) => Some(leading.ballot),
             _ => None,
         }
     }
 
     /// Like [`Lease::held_term`], but also returns when the node must stop acting unless a renewal
     /// succeeds.
-    pub fn held_until(&self, now: Mono) -> Option<(Term, Mono)> {
+    pub fn held_until(&self, now: MonoTime) -> Option<(Term, MonoTime)> {
         match &self.role {
-            Role::Leading(leading) if leading.in_force(now, self.timing) => {
-                Some((leading.ballot, leading.lapses_at(self.timing)))
+            Role::Leading(leading) if leading.holds_lease(now, self.timing) => {
+                Some((leading.ballot, leading.expires_at(self.timing)))
             }
             _ => None,
         }
@@ -324,25 +336,26 @@ impl Lease {
 
     /// Returns this node's best guess of the current leader and its term. The result is
     /// informational and must not be used for decisions that affect safety.
-    pub fn holder(&self, now: Mono) -> Option<(NodeId, Term)> {
-        if let Some(term) = self.held(now) {
+    pub fn leader(&self, now: MonoTime) -> Option<(NodeId, Term)> {
+        if let Some(term) = self.held_term(now) {
             return Some((self.me, term));
         }
         // Recovery may leave a placeholder grant to `NO_NODE`, which does not identify a leader.
-        let held_by = |g: &Grant| g.expires > now && g.ballot.node != self.me && g.ballot.node != recovery::NOBODY;
-        let by_grant = self.grant.filter(held_by).map(|g| g.ballot);
-        let by_hearsay = self.hearsay.filter(|(_, until)| *until > now).map(|(term, _)| term);
+        let names_leader =
+            |g: &Grant| g.expires > now && g.ballot.node != self.me && g.ballot.node != recovery::NO_NODE;
+        let by_grant = self.grant.filter(names_leader).map(|g| g.ballot);
+        let by_hint = self.leader_hint.filter(|(_, until)| *until > now).map(|(term, _)| term);
         // A non-voter receives no renewals, so it reports the author of the latest voter set.
-        let author = self.durable.electorate.id.term;
+        let author = self.durable.voter_set.id.term;
         let by_record =
             (!self.is_voter() && author != Term::ZERO && self.members.may_be_up(author.node)).then_some(author);
-        let term = by_grant.or(by_hearsay).or(by_record)?;
+        let term = by_grant.or(by_hint).or(by_record)?;
         (term.node != self.me).then_some((term.node, term))
     }
 
     /// Returns how often the leader and the voters exchange renewal messages.
-    pub fn renews_every(&self) -> Duration {
-        self.timing.renew
+    pub fn renew_interval(&self) -> Duration {
+        self.timing.renew_interval
     }
 
     /// Returns the highest ballot that this voter has promised.
@@ -351,7 +364,7 @@ impl Lease {
     }
 
     /// Returns the ballot and expiry time of this voter's grant, if it is unexpired.
-    pub fn granted(&self, now: Mono) -> Option<(Term, Mono)> {
+    pub fn granted(&self, now: MonoTime) -> Option<(Term, MonoTime)> {
         self.grant.filter(|g| g.expires > now).map(|g| (g.ballot, g.expires))
     }
 
@@ -361,7 +374,7 @@ impl Lease {
     }
 
     /// Returns this node's ballot if a majority has promised it, even if it has no lease yet.
-    pub fn proposes(&self) -> Option<Term> {
+    pub fn proposing_ballot(&self) -> Option<Term> {
         match &self.role {
             Role::Leading(leading) => Some(leading.ballot),
             _ => None,
@@ -369,19 +382,19 @@ impl Lease {
     }
 
     /// Returns the latest voter set that this node has seen. It may not be committed yet.
-    pub fn electorate(&self) -> &Electorate {
-        &self.durable.electorate
+    pub fn voter_set(&self) -> &VoterSet {
+        &self.durable.voter_set
     }
 
     /// Returns true if this node is in its latest voter set.
     pub fn is_voter(&self) -> bool {
-        self.durable.electorate.voters.contains(&self.me)
+        self.durable.voter_set.voters.contains(&self.me)
     }
 
     /// Returns when [`Lease::handle_deadline`] must be called next.
-    pub fn deadline(&self) -> Option<Mono> {
+    pub fn deadline(&self) -> Option<MonoTime> {
         match &self.role {
-            _ if self.doubt.is_some() => self.doubt.as_ref().map(|d| d.deadline(!self.durable.put_back)),
+            _ if self.recovery.is_some() => self.recovery.as_ref().map(|d| d.deadline(!self.durable.restored)),
             Role::Follower => self.campaign_at,
             Role::Preparing(preparing) => Some(preparing.resend_at),
             Role::Leading(leading) => Some(leading.deadline(self.timing)),
@@ -397,65 +410,65 @@ impl Lease {
 
     /// Handles a message from a member or from this node. The caller must have authenticated
     /// `from`.
-    pub fn handle(&mut self, from: NodeId, message: LeaseMessage, now: Mono) {
-        self.step_down_if_lapsed(now);
+    pub fn handle(&mut self, from: NodeId, message: LeaseMessage, now: MonoTime) {
+        self.step_down_if_expired(now);
         match message {
             LeaseMessage::Prepare { ballot: Term { round, .. }, .. }
             | LeaseMessage::Propose { ballot: Term { round, .. }, .. }
             | LeaseMessage::Renew { round, .. }
-                if self.doubt.is_some() =>
+                if self.recovery.is_some() =>
             {
-                self.saw_round(round);
+                self.observe_round(round);
             }
-            LeaseMessage::Prepare { ballot, electorate } => self.on_prepare(from, ballot, &electorate, now),
-            LeaseMessage::Propose { ballot, seq, electorate } => self.on_propose(from, ballot, seq, electorate, now),
+            LeaseMessage::Prepare { ballot, voter_set } => self.on_prepare(from, ballot, &voter_set, now),
+            LeaseMessage::Propose { ballot, seq, voter_set } => self.on_propose(from, ballot, seq, voter_set, now),
             LeaseMessage::Renew { round, seq, epoch, version } => {
-                let id = ElectorateId { epoch, term: Term { round, node: from }, version };
+                let id = VoterSetId { epoch, term: Term { round, node: from }, version };
                 self.on_renew(from, seq, id, now);
             }
             LeaseMessage::Renewed { round, seq } => self.on_renewed(from, round, seq, now),
             LeaseMessage::Release { ballot } => self.on_release(from, ballot, now),
             LeaseMessage::Promise { ballot } => self.on_promise(from, ballot, now),
             LeaseMessage::Accepted { ballot, seq } => self.on_accepted(from, ballot, seq, now),
-            LeaseMessage::Held { promised, holder, remaining_ms } => {
-                self.on_held(from, promised, holder, Duration::from_millis(remaining_ms.into()), now);
+            LeaseMessage::Rejected { promised, holder, remaining_ms } => {
+                self.on_refused(from, promised, holder, Duration::from_millis(remaining_ms.into()), now);
             }
-            LeaseMessage::Newer { electorate } => self.learn(electorate, now),
-            LeaseMessage::Recall { nonce } => self.on_recall(from, nonce),
-            LeaseMessage::Recalled { nonce, promised, electorate, sure } => {
-                self.on_recalled(from, nonce, promised, electorate, sure, now);
+            LeaseMessage::StaleVoterSet { voter_set } => self.learn_voter_set(voter_set, now),
+            LeaseMessage::RecoveryRequest { nonce } => self.on_recovery_request(from, nonce),
+            LeaseMessage::RecoveryResponse { nonce, promised, voter_set, recovered } => {
+                self.on_recovery_response(from, nonce, promised, voter_set, recovered, now);
             }
         }
     }
 
     /// Runs the work that is due at `now`: recovery queries, a campaign, a resend or a renewal.
-    pub fn handle_deadline(&mut self, now: Mono) {
-        self.step_down_if_lapsed(now);
+    pub fn handle_deadline(&mut self, now: MonoTime) {
+        self.step_down_if_expired(now);
         match &self.role {
-            _ if self.doubt.is_some() => self.doubt_on(now),
+            _ if self.recovery.is_some() => self.continue_recovery(now),
             Role::Follower if self.campaign_at.is_some_and(|at| at <= now) => self.campaign(now),
             Role::Follower => {}
-            Role::Preparing(_) => self.prepare_again(now),
-            Role::Leading(_) => self.lead_on(now),
+            Role::Preparing(_) => self.send_prepares(now),
+            Role::Leading(_) => self.handle_leader_deadline(now),
         }
     }
 
     /// Adopts a voter set from the store or from a refusal, if it is newer than the local one.
     ///
     /// Adopting it ends this node's campaign or leadership (R7).
-    pub fn learn(&mut self, electorate: Electorate, now: Mono) {
-        if electorate.id <= self.durable.electorate.id || !is_sane(&electorate) {
+    pub fn learn_voter_set(&mut self, voter_set: VoterSet, now: MonoTime) {
+        if voter_set.id <= self.durable.voter_set.id || !is_valid_voter_set(&voter_set) {
             return;
         }
-        self.adopt(electorate);
+        self.adopt(voter_set);
         self.save(true);
-        if is_planted(Bug::NoStepDown) {
+        if is_injected(Bug::NoStepDown) {
             return;
         }
         self.step_down(now);
         // The set's author is probably still the leader, so wait for its next renewal.
-        if self.is_voter() && self.durable.electorate.voters.len() > 1 {
-            self.plan_campaign(now + self.courtesy(self.timing.acceptor));
+        if self.is_voter() && self.durable.voter_set.voters.len() > 1 {
+            self.schedule_campaign(now + self.optional_delay(self.timing.grant_duration));
         }
     }
 
@@ -464,26 +477,26 @@ impl Lease {
     ///
     /// This keeps terms increasing when a sole voter's disk was restored from a snapshot and it
     /// lost its own later terms.
-    pub fn saw_term(&mut self, term: Term, now: Mono) {
-        self.saw_round(term.round);
+    pub fn observe_term(&mut self, term: Term, now: MonoTime) {
+        self.observe_round(term.round);
         if self.role.ballot().is_some_and(|own| own < term) {
             self.step_down(now);
         }
     }
 
     /// Sets the liveness of all members that have not been removed, including this node.
-    pub fn set_live(&mut self, live: &BTreeMap<NodeId, Liveness>, now: Mono) {
+    pub fn set_members(&mut self, live: &BTreeMap<NodeId, Liveness>, now: MonoTime) {
         self.members.set_live(live, now);
-        self.resolve_doubt(now);
-        self.maintain(now);
+        self.try_finish_recovery(now);
+        self.reconfigure(now);
     }
 
     /// Updates the liveness of new or changed members. After a removal, call [`Lease::set_members`]
     /// instead.
-    pub fn saw(&mut self, changed: &[(NodeId, Liveness)], now: Mono) {
-        changed.iter().for_each(|(node, state)| self.members.saw(*node, *state, now));
-        self.resolve_doubt(now);
-        self.maintain(now);
+    pub fn update_members(&mut self, changed: &[(NodeId, Liveness)], now: MonoTime) {
+        changed.iter().for_each(|(node, state)| self.members.update(*node, *state, now));
+        self.try_finish_recovery(now);
+        self.reconfigure(now);
     }
 
     /// Makes every further change of the voter set wait for [`Lease::allow_changes`].
@@ -491,13 +504,13 @@ impl Lease {
     /// The caller uses this to replicate the writes that the old voters acknowledged to the new
     /// voters before the next change.
     pub fn forbid_changes(&mut self) {
-        (self.changes_allowed, self.gated) = (false, true);
+        (self.changes_allowed, self.changes_gated) = (false, true);
     }
 
     /// Allows one change of the voter set. Returns true if a change was proposed immediately.
-    pub fn allow_changes(&mut self, now: Mono) -> bool {
+    pub fn allow_changes(&mut self, now: MonoTime) -> bool {
         self.changes_allowed = true;
-        self.maintain(now)
+        self.reconfigure(now)
     }
 
     /// Records that a write failed and that the caller dropped the sends queued behind it. The
@@ -508,11 +521,11 @@ impl Lease {
 
     /// Releases the lease for a graceful shutdown, so that another node can acquire it immediately.
     /// This node does not campaign again.
-    pub fn release(&mut self, now: Mono) {
-        self.retired = true;
+    pub fn release(&mut self, now: MonoTime) {
+        self.shutting_down = true;
         if let Role::Leading(leading) = &self.role {
             let ballot = leading.ballot;
-            for to in self.others() {
+            for to in self.other_voters() {
                 self.send(to, LeaseMessage::Release { ballot });
             }
             if self.grant.is_some_and(|g| g.ballot == ballot) {
@@ -533,22 +546,22 @@ impl Lease {
     /// own ballot. The higher id wins when the two sides communicate. If the old majority is still
     /// running behind a partition, there are two leaders until it heals. The operator accepts that
     /// risk.
-    pub fn recover(&mut self, voters: BTreeSet<NodeId>, now: Mono) {
+    pub fn force_recover(&mut self, voters: BTreeSet<NodeId>, now: MonoTime) {
         self.step_down(now);
-        self.doubt = None;
-        self.durable.put_back = false;
-        self.retired = false;
-        let others = voters.into_iter().filter(|n| *n != self.me).take(MAX_RECOVERED_VOTERS - 1);
-        let voters: BTreeSet<NodeId> = others.chain([self.me]).collect();
-        let round = self.highest_round.saturating_add(RECOVERY_ROUNDS).min(MAX_ROUND);
+        self.recovery = None;
+        self.durable.restored = false;
+        self.shutting_down = false;
+        let other_voters = voters.into_iter().filter(|n| *n != self.me).take(MAX_FORCED_VOTERS - 1);
+        let voters: BTreeSet<NodeId> = other_voters.chain([self.me]).collect();
+        let round = self.highest_round.saturating_add(FORCED_RECOVERY_ROUND_GAP).min(MAX_ROUND);
         self.highest_round = round;
         self.durable.round_used = round;
-        let epoch = self.durable.electorate.id.epoch.saturating_add(1);
-        let id = ElectorateId { epoch, term: Term { round, node: self.me }, version: 0 };
-        self.durable.electorate = Electorate { id, voters };
+        let epoch = self.durable.voter_set.id.epoch.saturating_add(1);
+        let id = VoterSetId { epoch, term: Term { round, node: self.me }, version: 0 };
+        self.durable.voter_set = VoterSet { id, voters };
         self.save(true);
-        self.failures = 0;
-        self.plan_campaign(now);
+        self.failed_campaigns = 0;
+        self.schedule_campaign(now);
     }
 
     /// Makes this node the sole voter after all voters were permanently removed.
@@ -557,13 +570,13 @@ impl Lease {
     /// This node therefore makes no promise for one grant duration. A removed sole voter behind a
     /// partition keeps renewing until it learns of the removal. The operator who removes it accepts
     /// that risk, as with [`Lease::force_recover`].
-    pub fn inherit(&mut self, now: Mono) {
-        let before = self.durable.electorate.voters.iter().find(|n| **n != self.me).copied();
-        self.recover(BTreeSet::from([self.me]), now);
-        if let Some(node) = before {
+    pub fn replace_removed_voters(&mut self, now: MonoTime) {
+        let removed_voter = self.durable.voter_set.voters.iter().find(|n| **n != self.me).copied();
+        self.force_recover(BTreeSet::from([self.me]), now);
+        if let Some(node) = removed_voter {
             let ballot = Term { round: self.durable.promised.round, node };
-            self.grant = Some(Grant { ballot, expires: now + self.timing.acceptor });
-            self.plan_campaign(now);
+            self.grant = Some(Grant { ballot, expires: now + self.timing.grant_duration });
+            self.schedule_campaign(now);
         }
     }
 
@@ -582,36 +595,36 @@ impl Lease {
         self.outputs.push_back(Output::Send { to, message });
     }
 
-    fn adopt(&mut self, electorate: Electorate) {
-        self.saw_round(electorate.id.term.round);
-        self.durable.electorate = electorate;
+    fn adopt(&mut self, voter_set: VoterSet) {
+        self.observe_round(voter_set.id.term.round);
+        self.durable.voter_set = voter_set;
     }
 
-    fn saw_round(&mut self, round: u64) {
+    fn observe_round(&mut self, round: u64) {
         self.highest_round = self.highest_round.max(round.min(MAX_ROUND));
     }
 
-    fn draw(&mut self) -> u64 {
-        self.chance.0.as_mut().map_or(0, |rng| rng.random())
+    fn random_nonce(&mut self) -> u64 {
+        self.jitter_rng.0.as_mut().map_or(0, |rng| rng.random())
     }
 
     /// Returns all voters except this node.
-    fn others(&self) -> Vec<NodeId> {
-        self.durable.electorate.voters.iter().copied().filter(|n| *n != self.me).collect()
+    fn other_voters(&self) -> Vec<NodeId> {
+        self.durable.voter_set.voters.iter().copied().filter(|n| *n != self.me).collect()
     }
 
     /// Returns `wait`, or zero in the model checker. Use it for delays that only reduce traffic or
     /// collisions between candidates. No invariant may depend on them.
-    fn courtesy(&self, wait: Duration) -> Duration {
-        if self.chance.0.is_some() { wait } else { Duration::ZERO }
+    fn optional_delay(&self, wait: Duration) -> Duration {
+        if self.jitter_rng.0.is_some() { wait } else { Duration::ZERO }
     }
 
     fn jitter(&mut self, up_to: Duration) -> Duration {
         let micros = u64::try_from(up_to.as_micros()).unwrap_or(u64::MAX);
-        Duration::from_micros(self.chance.0.as_mut().map_or(0, |rng| rng.random_range(0..=micros)))
+        Duration::from_micros(self.jitter_rng.0.as_mut().map_or(0, |rng| rng.random_range(0..=micros)))
     }
 }
 
-fn is_sane(electorate: &Electorate) -> bool {
-    (1..=MAX_VOTERS).contains(&electorate.voters.len()) && electorate.id.term.round <= MAX_ROUND
+fn is_valid_voter_set(voter_set: &VoterSet) -> bool {
+    (1..=MAX_VOTERS).contains(&voter_set.voters.len()) && voter_set.id.term.round <= MAX_ROUND
 }

@@ -24,64 +24,71 @@
 //! case the node queries all members.
 
 use super::acceptor::Grant;
-use super::{Lease, Output, is_sane};
+use super::{Lease, Output, is_valid_voter_set};
 use peer_model::ids::NodeId;
-use peer_model::voter_set::Electorate;
 use peer_model::record::Term;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
+use peer_model::voter_set::VoterSet;
 use peer_model::wire::message::LeaseMessage;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The maximum number of times that the interval between recovery queries doubles.
-pub(super) const MAX_BACKOFF: u32 = 3;
+pub(super) const MAX_BACKOFF_EXPONENT: u32 = 3;
 /// An id that no node has. A grant to it blocks promises to all candidates.
-pub(super) const NOBODY: NodeId = NodeId::from_u128(0);
+pub(super) const NO_NODE: NodeId = NodeId::from_u128(0);
 
 /// The state of a recovery in progress.
 #[derive(Debug, Clone)]
-pub(super) struct Doubt {
+pub(super) struct Recovery {
     /// Identifies this recovery, so that responses to an earlier one are ignored.
     pub nonce: u64,
     /// The latest response from each node.
-    pub answers: BTreeMap<NodeId, Answer>,
+    pub responses: BTreeMap<NodeId, RecoveryResponse>,
     /// The time by which all grants of earlier generations have expired.
-    pub grants_end: Mono,
+    pub old_grants_expire_at: MonoTime,
     /// When the node falls back to trusting its disk. Set once a majority has responded.
-    pub trust_at: Option<Mono>,
+    pub trust_disk_at: Option<MonoTime>,
     /// When to send the next queries.
-    pub ask_at: Mono,
+    pub next_query_at: MonoTime,
     /// How many times the queries have been sent.
-    pub tries: u32,
+    pub attempts: u32,
 }
 
 /// One node's response to a recovery query.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Answer {
+pub(super) struct RecoveryResponse {
     /// The highest ballot that the node has promised, is using, or has in its voter set's id.
     pub promised: Term,
     /// True if the node is not recovering itself.
-    pub sure: bool,
+    pub recovered: bool,
 }
 
-impl Doubt {
+impl Recovery {
     /// Starts a recovery whose first queries are due immediately.
-    pub fn new(nonce: u64, grants_end: Mono, now: Mono) -> Self {
-        Self { nonce, answers: BTreeMap::new(), grants_end, trust_at: None, ask_at: now, tries: 0 }
+    pub fn new(nonce: u64, old_grants_expire_at: MonoTime, now: MonoTime) -> Self {
+        Self {
+            nonce,
+            responses: BTreeMap::new(),
+            old_grants_expire_at,
+            trust_disk_at: None,
+            next_query_at: now,
+            attempts: 0,
+        }
     }
 
-    fn highest(&self) -> Term {
-        self.answers.values().map(|a| a.promised).max().unwrap_or(Term::ZERO)
+    fn highest_promise(&self) -> Term {
+        self.responses.values().map(|a| a.promised).max().unwrap_or(Term::ZERO)
     }
 
     /// Returns the time of the next query or, if earlier and allowed, of the disk fallback.
-    pub fn deadline(&self, may_trust: bool) -> Mono {
-        self.trust_at.filter(|_| may_trust).map_or(self.ask_at, |at| at.min(self.ask_at))
+    pub fn deadline(&self, may_trust_disk: bool) -> MonoTime {
+        self.trust_disk_at.filter(|_| may_trust_disk).map_or(self.next_query_at, |at| at.min(self.next_query_at))
     }
 }
 
 /// Returns how many other voters must respond in order to intersect every majority that includes
 /// this voter, both in a set of size `voters` and in its successor.
-fn enough(voters: usize) -> usize {
+fn required_responses(voters: usize) -> usize {
     let majority = |n: usize| n / 2 + 1;
     // A majority of a grown set may include this voter and the new voter. Neither of them counts.
     let grown = majority(voters + 1).saturating_sub(2);
@@ -91,149 +98,155 @@ fn enough(voters: usize) -> usize {
 
 impl Lease {
     /// Returns true while this node is recovering its promises and therefore does not vote.
-    pub fn is_in_doubt(&self) -> bool {
-        self.doubt.is_some()
+    pub fn is_recovering(&self) -> bool {
+        self.recovery.is_some()
     }
 
     /// Returns the nonce of the recovery in progress, if any.
-    pub fn asks(&self) -> Option<u64> {
-        self.doubt.as_ref().map(|doubt| doubt.nonce)
+    pub fn recovery_nonce(&self) -> Option<u64> {
+        self.recovery.as_ref().map(|recovery| recovery.nonce)
     }
 
     /// Records that the disk was restored from a snapshot: peers have writes that this node lost.
     ///
     /// If the last recovery ended by trusting the disk, the node steps down and recovers again.
-    pub fn disk_was_put_back(&mut self, now: Mono) {
-        if std::mem::take(&mut self.trusts_its_disk) {
-            let nonce = self.draw();
-            self.doubt = Some(Doubt::new(nonce, now + self.timing.acceptor, now));
+    pub fn on_disk_restored(&mut self, now: MonoTime) {
+        if std::mem::take(&mut self.disk_unverified) {
+            let nonce = self.random_nonce();
+            self.recovery = Some(Recovery::new(nonce, now + self.timing.grant_duration, now));
             self.step_down(now);
         }
-        if self.doubt.is_some() && !self.durable.put_back {
+        if self.recovery.is_some() && !self.durable.restored {
             // Persist the flag, in case the node restarts before the recovery completes.
-            self.durable.put_back = true;
+            self.durable.restored = true;
             self.save(true);
         }
     }
 
     /// Returns the nodes to query during recovery.
-    fn witnesses(&self) -> BTreeSet<NodeId> {
-        let mut witnesses = self.durable.electorate.voters.clone();
-        if witnesses.len() <= 2 {
-            witnesses.extend(self.members.all());
+    fn recovery_peers(&self) -> BTreeSet<NodeId> {
+        let mut peers = self.durable.voter_set.voters.clone();
+        if peers.len() <= 2 {
+            peers.extend(self.members.all());
         }
-        witnesses.remove(&self.me);
-        witnesses.retain(|n| !self.removed.contains(n));
-        witnesses
+        peers.remove(&self.me);
+        peers.retain(|n| !self.removed.contains(n));
+        peers
     }
 
     /// Records that `node` was removed from the cluster, so that recovery stops waiting for it.
     ///
     /// Members ignore a removed node, so its ballots cannot succeed, and it no longer responds.
-    pub fn forget_voter(&mut self, node: NodeId, now: Mono) {
+    pub fn forget_voter(&mut self, node: NodeId, now: MonoTime) {
         self.removed.insert(node);
-        self.resolve_doubt(now);
+        self.try_finish_recovery(now);
     }
 
     /// Finishes the recovery if possible, and otherwise resends the queries when they are due.
-    pub(super) fn doubt_on(&mut self, now: Mono) {
-        self.resolve_doubt(now);
-        if self.doubt.is_none() {
+    pub(super) fn continue_recovery(&mut self, now: MonoTime) {
+        self.try_finish_recovery(now);
+        if self.recovery.is_none() {
             return;
         }
-        let patience = self.courtesy(self.timing.resend());
-        let witnesses = self.witnesses();
-        let Some(doubt) = &mut self.doubt else { return };
-        if doubt.ask_at > now {
+        let resend_interval = self.optional_delay(self.timing.resend_interval());
+        let peers = self.recovery_peers();
+        let Some(recovery) = &mut self.recovery else { return };
+        if recovery.next_query_at > now {
             return;
         }
-        doubt.ask_at = now + patience * (1 << doubt.tries.min(MAX_BACKOFF));
-        doubt.tries += 1;
-        let nonce = doubt.nonce;
-        let unsure = |n: &NodeId| !doubt.answers.get(n).is_some_and(|a| a.sure);
-        for to in witnesses.into_iter().filter(unsure) {
-            self.outputs.push_back(Output::Send { to, message: LeaseMessage::Recall { nonce } });
+        recovery.next_query_at = now + resend_interval * (1 << recovery.attempts.min(MAX_BACKOFF_EXPONENT));
+        recovery.attempts += 1;
+        let nonce = recovery.nonce;
+        let needs_query = |n: &NodeId| !recovery.responses.get(n).is_some_and(|a| a.recovered);
+        for to in peers.into_iter().filter(needs_query) {
+            self.outputs.push_back(Output::Send { to, message: LeaseMessage::RecoveryRequest { nonce } });
         }
     }
 
     /// Responds to a recovery query. The response is queued behind pending writes, so it reports
     /// only durable state.
-    pub(super) fn on_recall(&mut self, from: NodeId, nonce: u64) {
-        let promised = self.durable.least().max(self.role.ballot().unwrap_or(Term::ZERO));
-        let electorate = self.durable.electorate.clone();
-        let sure = self.doubt.is_none();
+    pub(super) fn on_recovery_request(&mut self, from: NodeId, nonce: u64) {
+        let promised = self.durable.min_ballot().max(self.role.ballot().unwrap_or(Term::ZERO));
+        let voter_set = self.durable.voter_set.clone();
+        let recovered = self.recovery.is_none();
         self.save(false);
-        self.send(from, LeaseMessage::Recalled { nonce, promised, electorate, sure });
+        self.send(from, LeaseMessage::RecoveryResponse { nonce, promised, voter_set, recovered });
     }
 
-    pub(super) fn on_recalled(
+    pub(super) fn on_recovery_response(
         &mut self,
         from: NodeId,
         nonce: u64,
         promised: Term,
-        electorate: Electorate,
-        sure: bool,
-        now: Mono,
+        voter_set: VoterSet,
+        recovered: bool,
+        now: MonoTime,
     ) {
-        let Some(doubt) = self.doubt.as_mut().filter(|d| d.nonce == nonce) else { return };
-        doubt.answers.insert(from, Answer { promised: promised.max(electorate.id.term), sure });
-        self.saw_round(promised.round);
-        if electorate.id > self.durable.electorate.id && is_sane(&electorate) {
-            self.adopt(electorate);
+        let Some(recovery) = self.recovery.as_mut().filter(|d| d.nonce == nonce) else { return };
+        recovery.responses.insert(from, RecoveryResponse { promised: promised.max(voter_set.id.term), recovered });
+        self.observe_round(promised.round);
+        if voter_set.id > self.durable.voter_set.id && is_valid_voter_set(&voter_set) {
+            self.adopt(voter_set);
             self.save(true);
             // The new voter set may contain nodes that have not been queried yet.
-            if let Some(doubt) = &mut self.doubt {
-                doubt.ask_at = now;
+            if let Some(recovery) = &mut self.recovery {
+                recovery.next_query_at = now;
             }
         }
-        self.resolve_doubt(now);
+        self.try_finish_recovery(now);
     }
 
     /// Ends the recovery if one of the conditions in the module documentation holds.
-    pub(super) fn resolve_doubt(&mut self, now: Mono) {
-        if self.doubt.is_none() {
+    pub(super) fn try_finish_recovery(&mut self, now: MonoTime) {
+        if self.recovery.is_none() {
             return;
         }
         // There is no node to query until the voter set is known and, for a small set, the members.
-        let voters = self.durable.electorate.voters.len();
-        let knows = voters > 2 || (voters > 0 && self.members.are_known());
-        let witnesses = if knows { self.witnesses() } else { BTreeSet::new() };
-        let Some(doubt) = &mut self.doubt else { return };
-        let voters = &self.durable.electorate.voters;
-        if doubt.trust_at.is_none() && self.durable.electorate.is_majority(doubt.answers.keys().chain([&self.me])) {
-            doubt.trust_at = Some(now + self.timing.acceptor);
+        let voters = self.durable.voter_set.voters.len();
+        let peers_are_known = voters > 2 || (voters > 0 && self.members.are_known());
+        let peers = if peers_are_known { self.recovery_peers() } else { BTreeSet::new() };
+        let Some(recovery) = &mut self.recovery else { return };
+        let voters = &self.durable.voter_set.voters;
+        if recovery.trust_disk_at.is_none()
+            && self.durable.voter_set.is_majority(recovery.responses.keys().chain([&self.me]))
+        {
+            recovery.trust_disk_at = Some(now + self.timing.grant_duration);
         }
-        let sure = voters.iter().filter(|n| doubt.answers.get(n).is_some_and(|a| a.sure)).count();
-        let all = witnesses.iter().all(|n| doubt.answers.contains_key(n));
-        let told = (knows && all) || (voters.len() > 2 && sure >= enough(voters.len()));
-        let trusts = !self.durable.put_back && doubt.trust_at.is_some_and(|at| at <= now);
-        if !told && !trusts {
+        let recovered_count = voters.iter().filter(|n| recovery.responses.get(n).is_some_and(|a| a.recovered)).count();
+        let all_responded = peers.iter().all(|n| recovery.responses.contains_key(n));
+        let confirmed_by_peers = (peers_are_known && all_responded)
+            || (voters.len() > 2 && recovered_count >= required_responses(voters.len()));
+        let disk_fallback_due = !self.durable.restored && recovery.trust_disk_at.is_some_and(|at| at <= now);
+        if !confirmed_by_peers && !disk_fallback_due {
             return;
         }
-        let (highest, grants_end) = (doubt.highest(), doubt.grants_end);
-        self.trusts_its_disk = !told;
-        self.doubt = None;
-        let news = highest > self.durable.promised;
-        let put_back = std::mem::take(&mut self.durable.put_back);
-        let higher = highest > self.durable.least();
-        self.durable.floor = self.durable.floor.max(highest);
-        if higher || put_back {
+        let (highest_promise, old_grants_expire_at) = (recovery.highest_promise(), recovery.old_grants_expire_at);
+        self.disk_unverified = !confirmed_by_peers;
+        self.recovery = None;
+        let missed_promise = highest_promise > self.durable.promised;
+        let restored = std::mem::take(&mut self.durable.restored);
+        let raises_floor = highest_promise > self.durable.min_ballot();
+        self.durable.promise_floor = self.durable.promise_floor.max(highest_promise);
+        if raises_floor || restored {
             self.save(true);
         }
-        if news || put_back {
-            self.grant = Some(Grant { ballot: Term { round: highest.round, node: NOBODY }, expires: grants_end });
+        if missed_promise || restored {
+            self.grant = Some(Grant {
+                ballot: Term { round: highest_promise.round, node: NO_NODE },
+                expires: old_grants_expire_at,
+            });
         }
-        self.plan_campaign(now);
+        self.schedule_campaign(now);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::enough;
+    use super::required_responses;
 
     #[test]
-    fn enough_meet_every_majority_that_a_voter_can_have_been_one_of() {
-        let ways: Vec<(usize, usize)> = (1..=6).map(|voters| (voters, enough(voters))).collect();
-        assert_eq!(ways, [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4)]);
+    fn required_responses_intersect_every_possible_majority() {
+        let required: Vec<(usize, usize)> = (1..=6).map(|voters| (voters, required_responses(voters))).collect();
+        assert_eq!(required, [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4)]);
     }
 }

@@ -1,25 +1,25 @@
 //! Tests of the lease protocol: random faults, injected bugs and fixed scenarios.
 //!
 //! Most of them run on the discrete-event harness, which checks the invariants after every event.
-use super::harness::{MS, SECOND, Weather, World, node_id, timing};
+use super::harness::{Conditions, MS, SECOND, World, node_id, timing};
 use super::*;
 use peer_model::injected_bugs::inject_in_thread;
 use std::collections::BTreeSet;
 
 /// Creates a cluster with short reconfiguration timeouts, so that a short run has many changes.
-fn hasty(seed: u64, size: usize, voters: usize) -> World {
+fn world_with_fast_reconfig(seed: u64, size: usize, voters: usize) -> World {
     let mut world = World::new(seed, size, voters);
-    world.upkeep = Upkeep {
+    world.reconfig_timeouts = ReconfigTimeouts {
         replace_after: Duration::from_millis(1_500),
-        replace_mute_after: Duration::from_secs(5),
+        replace_unresponsive_after: Duration::from_secs(5),
         admit_after: Duration::from_millis(200),
-        admit_first_after: Duration::from_millis(50),
+        bootstrap_admit_after: Duration::from_millis(50),
     };
     world
 }
 
 /// Injects one random fault.
-fn strike(world: &mut World) {
+fn inject_fault(world: &mut World) {
     let size = world.nodes.len();
     let victim = world.rng.random_range(0..size);
     match world.rng.random_range(0..15) {
@@ -33,16 +33,16 @@ fn strike(world: &mut World) {
         5..=7 => (0..size).for_each(|node| world.start(node)),
         8 => {
             let side: Vec<usize> = (0..size).filter(|_| world.chance(50)).collect();
-            world.split(&side);
+            world.partition(&side);
         }
         9 => {
             let other = world.rng.random_range(0..size);
-            world.cut.insert((victim, other));
+            world.blocked_links.insert((victim, other));
         }
         10..=11 => world.heal(),
         12 => {
-            let length = world.rng.random_range(SECOND..6 * SECOND);
-            world.pause(victim, length);
+            let duration = world.rng.random_range(SECOND..6 * SECOND);
+            world.pause(victim, duration);
         }
         _ if world.chance(50) => world.fail_writes(victim),
         _ => {
@@ -54,46 +54,47 @@ fn strike(world: &mut World) {
 }
 
 /// Restarts a random node from an older snapshot of its disk, and notifies it shortly afterwards.
-fn strike_memory(world: &mut World) {
+fn inject_disk_restore(world: &mut World) {
     // Recovery cannot repair a sole voter, because no other node has its promises.
-    if world.check.committed.last().is_none_or(|e| e.voters.len() < 3) {
+    if world.checker.committed.last().is_none_or(|e| e.voters.len() < 3) {
         return;
     }
     let victim = world.rng.random_range(0..world.nodes.len());
-    world.put_back(victim);
-    let length = world.rng.random_range(MS..SECOND);
-    world.run(length);
+    world.restore_disk(victim);
+    let duration = world.rng.random_range(MS..SECOND);
+    world.run(duration);
     // Operators must start a restored node only while the other voters are reachable and recovered.
     world.heal();
     (0..world.nodes.len()).filter(|node| *node != victim).for_each(|node| world.start(node));
-    let knows = |world: &World, node: usize| world.nodes[node].lease.as_ref().is_some_and(|lease| !lease.is_in_doubt());
-    world.run_until(10 * SECOND, |w| (0..w.nodes.len()).all(|node| node == victim || knows(w, node)));
+    let is_recovered =
+        |world: &World, node: usize| world.nodes[node].lease.as_ref().is_some_and(|lease| !lease.is_recovering());
+    world.run_until(10 * SECOND, |w| (0..w.nodes.len()).all(|node| node == victim || is_recovered(w, node)));
     world.start(victim);
-    let length = world.rng.random_range(MS..2 * SECOND);
-    world.run(length);
-    world.tell_that_it_was_put_back(victim);
+    let duration = world.rng.random_range(MS..2 * SECOND);
+    world.run(duration);
+    world.notify_disk_restored(victim);
 }
 
-fn rough_life(seed: u64) -> Result<Life, String> {
-    live_through(seed, false)
+fn run_with_faults(seed: u64) -> Result<RunStats, String> {
+    run_fault_scenario(seed, false)
 }
 
-fn forgetful_life(seed: u64) -> Result<Life, String> {
-    live_through(seed, true)
+fn run_with_disk_restores(seed: u64) -> Result<RunStats, String> {
+    run_fault_scenario(seed, true)
 }
 
 /// Injects random faults, then stops and checks that the cluster converges on one leader and the
 /// right number of voters. Returns a description of the first failure.
-fn live_through(seed: u64, forgets: bool) -> Result<Life, String> {
+fn run_fault_scenario(seed: u64, restore_disks: bool) -> Result<RunStats, String> {
     let size = 3 + (seed % 4) as usize;
     let voters = [1, 3, size, 2][(seed / 4 % 4) as usize].min(size);
-    let mut world = hasty(seed, size, voters);
-    world.rumours = seed.is_multiple_of(3);
-    world.weather = Weather {
+    let mut world = world_with_fast_reconfig(seed, size, voters);
+    world.unreliable_membership = seed.is_multiple_of(3);
+    world.conditions = Conditions {
         loss_percent: [0, 5, 25][(seed % 3) as usize],
-        double_percent: 10,
+        duplicate_percent: 10,
         slow_percent: [0, 3, 20][(seed / 3 % 3) as usize],
-        slow_us: 5 * SECOND,
+        max_delay_us: 5 * SECOND,
         slow_disk_percent: 3,
     };
     for node in 0..size {
@@ -102,21 +103,21 @@ fn live_through(seed: u64, forgets: bool) -> Result<Life, String> {
     for _ in 0..20 {
         let pause = world.rng.random_range(50 * MS..3 * SECOND);
         world.run(pause);
-        if forgets && world.chance(30) {
-            strike_memory(&mut world);
+        if restore_disks && world.chance(30) {
+            inject_disk_restore(&mut world);
         } else {
-            strike(&mut world);
+            inject_fault(&mut world);
         }
-        if let Some(violation) = world.check.violation {
+        if let Some(violation) = world.checker.violation {
             return Err(violation);
         }
     }
 
     // Stop all faults.
-    world.weather = Weather::default();
-    world.rumours = false;
-    for node in world.up() {
-        if world.nodes[node].lease.as_ref().is_some_and(|l| l.retired) {
+    world.conditions = Conditions::default();
+    world.unreliable_membership = false;
+    for node in world.running_nodes() {
+        if world.nodes[node].lease.as_ref().is_some_and(|l| l.shutting_down) {
             world.crash(node);
         }
     }
@@ -124,249 +125,251 @@ fn live_through(seed: u64, forgets: bool) -> Result<Life, String> {
     world.heal();
     let since = world.now;
     // Allow six seconds for a pause to end, three for a grant to expire, and three for elections.
-    let found = world.run_until(12 * SECOND, |w| w.holder().is_some());
+    let found = world.run_until(12 * SECOND, |w| w.leader().is_some());
     let waited = world.now - since;
     world.run(25 * SECOND);
-    let reign = world.check.last;
+    let expected_leader = world.checker.last_leader;
     world.run(8 * SECOND);
-    let wanted = [1, 1, 1, 3, 3, 5][size.min(5)];
-    let wrong = match (world.check.violation.take(), world.check.holder) {
+    let expected = [1, 1, 1, 3, 3, 5][size.min(5)];
+    let failure = match (world.checker.violation.take(), world.checker.leader) {
         (Some(violation), _) => violation,
         (None, _) if !found => format!("no leader {waited} us after the last fault"),
-        (None, now) if now != reign => format!("leader changed without faults: {reign:?}, then {now:?}"),
-        (None, _) if world.voters().len() != wanted => format!("{size} nodes, voters {:?}", world.voters()),
-        _ => return Ok(Life { reigns: world.check.reigns, waited }),
+        (None, leader) if leader != expected_leader => {
+            format!("leader changed without faults: {expected_leader:?}, then {leader:?}")
+        }
+        (None, _) if world.voters().len() != expected => format!("{size} nodes, voters {:?}", world.voters()),
+        _ => return Ok(RunStats { terms: world.checker.terms, waited }),
     };
-    Err(wrong)
+    Err(failure)
 }
 
-struct Life {
-    reigns: u32,
+struct RunStats {
+    terms: u32,
     waited: u64,
 }
 
 /// Runs two voters that cannot reach each other and a third, reachable by both, that keeps
 /// restarting.
-fn a_weak_bridge(seed: u64) -> Result<Life, String> {
+fn run_with_restarting_bridge(seed: u64) -> Result<RunStats, String> {
     let mut world = World::new(seed, 3, 3);
-    world.weather.slow_disk_percent = 20;
+    world.conditions.slow_disk_percent = 20;
     (0..3).for_each(|node| world.start(node));
     world.run(2 * SECOND);
     for _ in 0..12 {
         let bridge = world.rng.random_range(0..3);
-        let banks: Vec<usize> = (0..3).filter(|n| *n != bridge).collect();
-        world.cut = BTreeSet::from([(banks[0], banks[1]), (banks[1], banks[0])]);
+        let ends: Vec<usize> = (0..3).filter(|n| *n != bridge).collect();
+        world.blocked_links = BTreeSet::from([(ends[0], ends[1]), (ends[1], ends[0])]);
         for _ in 0..8 {
-            let length = world.rng.random_range(20 * MS..900 * MS);
-            world.run(length);
+            let duration = world.rng.random_range(20 * MS..900 * MS);
+            world.run(duration);
             world.crash(bridge);
-            let length = world.rng.random_range(MS..100 * MS);
-            world.run(length);
+            let duration = world.rng.random_range(MS..100 * MS);
+            world.run(duration);
             world.start(bridge);
         }
-        if let Some(violation) = world.check.violation {
+        if let Some(violation) = world.checker.violation {
             return Err(violation);
         }
     }
-    Ok(Life { reigns: world.check.reigns, waited: 0 })
+    Ok(RunStats { terms: world.checker.terms, waited: 0 })
 }
 
 #[test]
-fn a_rough_life_never_sees_two_holders_and_always_finds_one_again() {
-    lead_rough_lives(0..1_000);
+fn random_faults_keep_single_leader_and_converge() {
+    check_fault_seeds(0..1_000);
 }
 
 #[test]
-fn a_rough_life_never_sees_two_holders_and_always_finds_one_again_more_seeds() {
-    lead_rough_lives(1_000..2_000);
+fn random_faults_keep_single_leader_and_converge_more_seeds() {
+    check_fault_seeds(1_000..2_000);
 }
 
 #[test]
-fn disks_that_were_put_back_never_make_two_holders() {
+fn restored_disks_never_cause_two_leaders() {
     for seed in 0..600 {
-        forgetful_life(seed).unwrap_or_else(|what| panic!("seed {seed}: {what}"));
+        run_with_disk_restores(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
 /// Takes several minutes. Run it after changing the protocol.
 #[test]
 #[ignore = "soak test that takes minutes; run it after changing the protocol"]
-fn a_forgetful_life_soak() {
+fn soak_with_restored_disks() {
     for seed in 10_000..20_000 {
-        forgetful_life(seed).unwrap_or_else(|what| panic!("seed {seed}: {what}"));
+        run_with_disk_restores(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
 
 /// Takes several minutes. Run it after changing the protocol.
 #[test]
 #[ignore = "soak test that takes minutes; run it after changing the protocol"]
-fn a_rough_life_soak() {
-    lead_rough_lives(10_000..30_000);
+fn soak_with_random_faults() {
+    check_fault_seeds(10_000..30_000);
 }
 
-fn lead_rough_lives(seeds: std::ops::Range<u64>) {
-    let lives = seeds.end - seeds.start;
-    let (mut reigns, mut longest) = (0, 0);
+fn check_fault_seeds(seeds: std::ops::Range<u64>) {
+    let runs = seeds.end - seeds.start;
+    let (mut terms, mut longest) = (0, 0);
     for seed in seeds {
-        let life = rough_life(seed).unwrap_or_else(|what| panic!("seed {seed}: {what}"));
-        reigns += u64::from(life.reigns);
-        longest = longest.max(life.waited);
+        let stats = run_with_faults(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        terms += u64::from(stats.terms);
+        longest = longest.max(stats.waited);
     }
-    assert!(reigns > lives * 5 / 2, "too few elections for a meaningful test: {reigns}");
+    assert!(terms > runs * 5 / 2, "too few elections for a meaningful test: {terms}");
     // After the last fault, a pause may last six seconds and a grant three.
     assert!(longest < 10 * SECOND, "waited {longest} us for a leader");
 }
 
 #[test]
-fn a_weak_bridge_never_sees_two_holders() {
-    let mut reigns = 0;
+fn restarting_bridge_voter_never_causes_two_leaders() {
+    let mut terms = 0;
     for seed in 0..200 {
-        let life = a_weak_bridge(seed).unwrap_or_else(|what| panic!("seed {seed}: {what}"));
-        reigns += life.reigns;
+        let stats = run_with_restarting_bridge(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        terms += stats.terms;
     }
-    assert!(reigns > 1_000, "{reigns}");
+    assert!(terms > 1_000, "{terms}");
 }
 
 #[test]
-fn one_seed_is_one_story() {
-    let mut stories = [0, 1].map(|_| {
+fn same_seed_gives_same_run() {
+    let mut outcomes = [0, 1].map(|_| {
         let mut world = World::all_up(11, 5, 3);
-        world.weather.loss_percent = 20;
+        world.conditions.loss_percent = 20;
         world.run(30 * SECOND);
-        (world.check.last, world.check.committed, world.rng.random::<u64>())
+        (world.checker.last_leader, world.checker.committed, world.rng.random::<u64>())
     });
-    let again = stories[1].clone();
-    assert_eq!(stories[0], again);
-    stories[0].0 = None;
-    assert_ne!(stories[0], again);
+    let second_outcome = outcomes[1].clone();
+    assert_eq!(outcomes[0], second_outcome);
+    outcomes[0].0 = None;
+    assert_ne!(outcomes[0], second_outcome);
 }
 
 // Each test below disables one rule and checks that the harness detects the resulting violation.
 
-fn first_violation(run: fn(u64) -> Result<Life, String>, bug: Bug, seeds: u64) -> String {
+fn first_violation(run: fn(u64) -> Result<RunStats, String>, bug: Bug, seeds: u64) -> String {
     inject_in_thread(Some(bug));
     let found = (0..seeds).map(run).find_map(Result::err);
     found.unwrap_or_else(|| panic!("injected bug {} caused no violation", bug.name()))
 }
 
 #[test]
-fn without_refusing_while_a_grant_lives_two_hold() {
-    assert!(first_violation(a_weak_bridge, Bug::PromiseWhileGranted, 100).contains("two leaders"));
+fn promising_during_grant_causes_two_leaders() {
+    assert!(first_violation(run_with_restarting_bridge, Bug::PromiseWhileGranted, 100).contains("two leaders"));
 }
 
 #[test]
-fn without_the_boot_wait_two_hold() {
-    assert!(first_violation(a_weak_bridge, Bug::NoBootWait, 100).contains("two leaders"));
+fn skipping_boot_wait_causes_two_leaders() {
+    assert!(first_violation(run_with_restarting_bridge, Bug::NoBootWait, 100).contains("two leaders"));
 }
 
 #[test]
-fn without_the_doubt_disks_that_were_put_back_break_the_law() {
-    first_violation(forgetful_life, Bug::NoDoubt, 300);
+fn skipping_recovery_with_restored_disks_violates_invariant() {
+    first_violation(run_with_disk_restores, Bug::NoPromiseRecovery, 300);
 }
 
 #[test]
-fn with_forgotten_promises_two_hold() {
-    assert!(first_violation(a_weak_bridge, Bug::ForgottenPromise, 100).contains("two leaders"));
+fn forgetting_promises_causes_two_leaders() {
+    assert!(first_violation(run_with_restarting_bridge, Bug::ForgottenPromise, 100).contains("two leaders"));
 }
 
 #[test]
-fn with_sends_that_overtake_their_persist_a_law_breaks() {
-    first_violation(a_weak_bridge, Bug::AckBeforeFsync, 400);
+fn sending_before_fsync_violates_invariant() {
+    first_violation(run_with_restarting_bridge, Bug::AckBeforeFsync, 400);
 }
 
 #[test]
-fn with_a_holder_that_acts_past_its_lease_two_hold() {
-    assert!(first_violation(rough_life, Bug::PastTheLease, 300).contains("two leaders"));
+fn acting_after_lease_expiry_causes_two_leaders() {
+    assert!(first_violation(run_with_faults, Bug::ActsAfterLeaseExpiry, 300).contains("two leaders"));
 }
 
 #[test]
-fn without_refusing_old_electorates_majorities_part() {
-    first_violation(rough_life, Bug::OldElectorates, 300);
+fn accepting_old_voter_sets_violates_invariant() {
+    first_violation(run_with_faults, Bug::AcceptsStaleVoterSet, 300);
 }
 
 #[test]
-fn with_two_changes_at_a_time_majorities_part() {
-    assert!(first_violation(rough_life, Bug::ChangesOverlap, 20).contains("may not intersect"));
+fn overlapping_changes_cause_disjoint_majorities() {
+    assert!(first_violation(run_with_faults, Bug::OverlappingVoterChanges, 20).contains("may not intersect"));
 }
 
 #[test]
-fn with_a_voter_swapped_in_one_step_majorities_part() {
-    assert!(first_violation(rough_life, Bug::WithoutTheOldMajority, 300).contains("may not intersect"));
+fn swapping_voter_in_one_step_causes_disjoint_majorities() {
+    assert!(first_violation(run_with_faults, Bug::SingleStepVoterSwap, 300).contains("may not intersect"));
 }
 
 #[test]
-fn without_the_restamp_an_electorate_comes_into_force_twice() {
-    assert!(first_violation(rough_life, Bug::NoRestamp, 20).contains("committed after"));
+fn skipping_restamp_commits_voter_set_twice() {
+    assert!(first_violation(run_with_faults, Bug::ReusesVoterSetId, 20).contains("committed after"));
 }
 
 /// Tests R7: a candidate accepts another node's higher proposal, and then receives delayed promises
 /// for its own ballot.
 ///
 /// Returns true if the candidate continues with its own ballot, which would revert its voter set.
-fn clings_to_its_round() -> bool {
+fn candidate_keeps_preempted_ballot() -> bool {
     let [me, other, third] = [1, 2, 3].map(NodeId::from_u128);
-    let id = ElectorateId { epoch: 0, term: Term::ZERO, version: 0 };
-    let first = Electorate { id, voters: [me, other, third].into() };
-    let mut lease = Lease::new(me, timing(), Durable::new(first.clone()), true, 1, Mono(0));
-    let now = Mono(SECOND);
+    let id = VoterSetId { epoch: 0, term: Term::ZERO, version: 0 };
+    let first = VoterSet { id, voters: [me, other, third].into() };
+    let mut lease = Lease::new(me, timing(), DurableState::new(first.clone()), true, 1, MonoTime(0));
+    let now = MonoTime(SECOND);
     lease.handle_deadline(now);
     let own = lease.ballot().unwrap();
 
     let ballot = Term { round: 9, node: third };
-    lease.handle(third, LeaseMessage::Prepare { ballot, electorate: first.clone() }, now);
-    let id = ElectorateId { term: ballot, ..id };
-    let changed = Electorate { id, voters: first.voters };
-    lease.handle(third, LeaseMessage::Propose { ballot, seq: 1, electorate: changed.clone() }, now);
+    lease.handle(third, LeaseMessage::Prepare { ballot, voter_set: first.clone() }, now);
+    let id = VoterSetId { term: ballot, ..id };
+    let changed = VoterSet { id, voters: first.voters };
+    lease.handle(third, LeaseMessage::Propose { ballot, seq: 1, voter_set: changed.clone() }, now);
     while lease.poll_output().is_some() {}
 
     lease.handle(other, LeaseMessage::Promise { ballot: own }, now);
     lease.handle(third, LeaseMessage::Promise { ballot: own }, now);
-    lease.poll_output().is_some() || *lease.electorate() != changed
+    lease.poll_output().is_some() || *lease.voter_set() != changed
 }
 
 #[test]
-fn a_candidate_that_follows_another_drops_its_round() {
-    assert!(!clings_to_its_round());
+fn candidate_drops_ballot_after_accepting_higher_proposal() {
+    assert!(!candidate_keeps_preempted_ballot());
     inject_in_thread(Some(Bug::NoStepDown));
-    assert!(clings_to_its_round(), "the test must detect the injected bug");
+    assert!(candidate_keeps_preempted_ballot(), "the test must detect the injected bug");
 }
 
 // Fixed scenarios.
 
 /// Runs until the voter set is exactly `expected` and there is a leader.
 #[track_caller]
-fn expect_voters(world: &mut World, within: u64, wanted: &[usize]) {
-    let wanted: BTreeSet<usize> = wanted.iter().copied().collect();
-    let done = world.run_until(within, |w| w.voters() == wanted && w.holder().is_some());
-    world.assert_lawful();
-    assert!(done, "voters {:?}, leader {:?}, expected {wanted:?}", world.voters(), world.holder());
+fn expect_voters(world: &mut World, within: u64, expected: &[usize]) {
+    let expected: BTreeSet<usize> = expected.iter().copied().collect();
+    let done = world.run_until(within, |w| w.voters() == expected && w.leader().is_some());
+    world.assert_no_violation();
+    assert!(done, "voters {:?}, leader {:?}, expected {expected:?}", world.voters(), world.leader());
 }
 
 #[track_caller]
-fn expect_holder(world: &mut World, within: u64) -> usize {
-    let found = world.run_until(within, |w| w.holder().is_some());
-    world.assert_lawful();
+fn expect_leader(world: &mut World, within: u64) -> usize {
+    let found = world.run_until(within, |w| w.leader().is_some());
+    world.assert_no_violation();
     assert!(found, "no leader within {within} us");
-    world.holder().unwrap()
+    world.leader().unwrap()
 }
 
 #[test]
-fn a_founding_node_leads_at_once_and_again_after_a_restart() {
+fn sole_voter_leads_immediately_after_start_and_restart() {
     for seed in 0..20 {
         let mut world = World::all_up(seed, 1, 1);
-        expect_holder(&mut world, 50 * MS);
-        let (_, first) = world.check.last.unwrap();
+        expect_leader(&mut world, 50 * MS);
+        let (_, first) = world.checker.last_leader.unwrap();
         world.crash(0);
         world.run(10 * MS);
         world.start(0);
         // The node's last promise was to itself, so the boot wait does not apply.
-        expect_holder(&mut world, 50 * MS);
-        assert!(world.check.last.unwrap().1 > first);
+        expect_leader(&mut world, 50 * MS);
+        assert!(world.checker.last_leader.unwrap().1 > first);
     }
 }
 
 #[test]
-fn the_electorate_grows_with_the_cluster_one_three_five() {
+fn voter_set_grows_to_three_then_five_as_nodes_join() {
     for seed in 0..10 {
         let mut world = World::new(seed, 6, 1);
         world.start(0);
@@ -382,72 +385,72 @@ fn the_electorate_grows_with_the_cluster_one_three_five() {
         world.start(4);
         world.start(5);
         expect_voters(&mut world, 15 * SECOND, &[0, 1, 2, 3, 4]);
-        let sizes: Vec<usize> = world.check.committed.iter().map(|e| e.voters.len()).collect();
+        let sizes: Vec<usize> = world.checker.committed.iter().map(|e| e.voters.len()).collect();
         assert_eq!(sizes, [1, 2, 3, 4, 5], "each step adds one voter and is committed before the next");
-        assert_eq!(world.check.reigns, 1, "growing must not cause an election");
+        assert_eq!(world.checker.terms, 1, "growing must not cause an election");
     }
 }
 
 #[test]
-fn nodes_die_one_after_another_down_to_a_survivor() {
+fn cluster_keeps_leader_as_nodes_fail_one_by_one() {
     for seed in 0..10 {
         let mut world = World::all_up(seed, 7, 1);
         world.run(20 * SECOND);
         assert_eq!(world.voters().len(), 5);
-        for left in (1..7).rev() {
+        for survivors in (1..7).rev() {
             // Two nodes have only one voter, so the cluster survives only the failure of the other
             // node.
-            let up = world.up();
-            let holder = world.holder();
-            let mortal: Vec<usize> = up.into_iter().filter(|n| left > 1 || Some(*n) != holder).collect();
-            let victim = mortal[world.rng.random_range(0..mortal.len())];
+            let up = world.running_nodes();
+            let leader = world.leader();
+            let possible_victims: Vec<usize> = up.into_iter().filter(|n| survivors > 1 || Some(*n) != leader).collect();
+            let victim = possible_victims[world.rng.random_range(0..possible_victims.len())];
             world.crash(victim);
             world.run(45 * SECOND);
-            expect_holder(&mut world, 0);
-            let wanted = [0, 1, 1, 3, 3, 5, 5][left];
-            assert_eq!(world.voters().len(), wanted, "{left} nodes left: {:?}", world.voters());
+            expect_leader(&mut world, 0);
+            let expected = [0, 1, 1, 3, 3, 5, 5][survivors];
+            assert_eq!(world.voters().len(), expected, "{survivors} nodes left: {:?}", world.voters());
             assert!(world.voters().iter().all(|v| world.nodes[*v].lease.is_some()), "a dead node is still a voter");
         }
     }
 }
 
 #[test]
-fn everybody_can_name_the_holder() {
+fn every_node_reports_current_leader() {
     let mut world = World::all_up(9, 6, 1);
     world.run(30 * SECOND);
-    let (holder, term) = world.check.last.unwrap();
-    let wanted = Some((node_id(holder), term));
-    let latest = world.check.committed.last().unwrap().clone();
+    let (leader, term) = world.checker.last_leader.unwrap();
+    let expected = Some((node_id(leader), term));
+    let latest = world.checker.committed.last().unwrap().clone();
     for index in 0..6 {
         // A non-voter learns the leader from the replicated voter set.
-        world.call(index, |lease, now| lease.learn(latest.clone(), now));
-        world.call(index, |lease, now| assert_eq!(lease.holder(now), wanted));
+        world.call(index, |lease, now| lease.learn_voter_set(latest.clone(), now));
+        world.call(index, |lease, now| assert_eq!(lease.leader(now), expected));
     }
 }
 
 #[test]
-fn a_removed_voter_is_replaced_without_waiting() {
+fn removed_voter_is_replaced_immediately() {
     let mut world = World::all_up(3, 4, 1);
     expect_voters(&mut world, 20 * SECOND, &[0, 1, 2]);
-    let victim = (0..3).find(|n| world.holder() != Some(*n)).unwrap();
+    let victim = (0..3).find(|n| world.leader() != Some(*n)).unwrap();
     world.remove(victim);
     let rest: Vec<usize> = (0..4).filter(|n| *n != victim).collect();
     expect_voters(&mut world, 6 * SECOND, &rest);
 }
 
 #[test]
-fn a_lost_voter_is_dropped_once_its_successor_votes() {
+fn failed_voter_is_removed_after_replacement_is_added() {
     for seed in 0..10 {
         let mut world = World::all_up(seed, 4, 3);
-        let holder = expect_holder(&mut world, 2 * SECOND);
+        let leader = expect_leader(&mut world, 2 * SECOND);
         world.run(5 * SECOND);
-        let victim = (holder + 1) % 3;
+        let victim = (leader + 1) % 3;
         world.crash(victim);
         let rest: Vec<usize> = (0..4).filter(|n| *n != victim).collect();
         expect_voters(&mut world, 20 * SECOND, &rest);
-        let sizes: Vec<usize> = world.check.committed.iter().map(|e| e.voters.len()).collect();
+        let sizes: Vec<usize> = world.checker.committed.iter().map(|e| e.voters.len()).collect();
         assert_eq!(sizes, [3, 4, 3], "seed {seed}");
-        assert_eq!(world.check.reigns, 1, "seed {seed}");
+        assert_eq!(world.checker.terms, 1, "seed {seed}");
     }
 }
 
@@ -456,150 +459,151 @@ fn a_lost_voter_is_dropped_once_its_successor_votes() {
 ///
 /// The leader cannot detect the crash in time, so the step is never committed. Checks that there is
 /// a leader again after the partition heals.
-fn lost_before_the_step(seed: u64, nodes: usize, before: u64) {
-    let begin = || {
+fn crash_voter_before_reconfig_step(seed: u64, nodes: usize, lead_time: u64) {
+    let set_up = || {
         let mut world = World::all_up(seed, nodes, 3);
-        let holder = expect_holder(&mut world, 2 * SECOND);
+        let leader = expect_leader(&mut world, 2 * SECOND);
         world.run(5 * SECOND);
-        world.split(&[(holder + 1) % 3]);
-        (world, holder)
+        world.partition(&[(leader + 1) % 3]);
+        (world, leader)
     };
-    let (mut world, holder) = begin();
+    let (mut world, leader) = set_up();
     let since = world.now;
-    let steps = |w: &World| w.nodes[holder].lease.as_ref().is_some_and(|l| l.electorate().voters.len() != 3);
-    assert!(world.run_until(20 * SECOND, steps), "seed {seed}: the leader never changed the voter set");
-    let step = world.now - since;
+    let has_stepped = |w: &World| w.nodes[leader].lease.as_ref().is_some_and(|l| l.voter_set().voters.len() != 3);
+    assert!(world.run_until(20 * SECOND, has_stepped), "seed {seed}: the leader never changed the voter set");
+    let time_to_step = world.now - since;
 
-    let (mut world, holder) = begin();
-    world.run(step - before);
-    world.crash((holder + 2) % 3);
+    let (mut world, leader) = set_up();
+    world.run(time_to_step - lead_time);
+    world.crash((leader + 2) % 3);
     world.run(12 * SECOND);
     world.heal();
     world.run(8 * SECOND);
-    world.assert_lawful();
-    assert!(world.holder().is_some(), "seed {seed}, {nodes} nodes, crash {before} us before the step: no leader");
+    world.assert_no_violation();
+    assert!(world.leader().is_some(), "seed {seed}, {nodes} nodes, crash {lead_time} us before the step: no leader");
 }
 
 /// Regression test for a violation of L5 (simulator profile `swarm`, seed 34158, 600 s).
 #[test]
-fn a_voter_lost_before_a_step_costs_no_majority_that_comes_back() {
+fn quorum_returns_when_voter_crashes_just_before_reconfig_step() {
     for seed in 0..10 {
-        for before in (1..26).map(|tenth| tenth * 100 * MS) {
-            lost_before_the_step(seed, 4, before);
+        for lead_time in (1..26).map(|tenth| tenth * 100 * MS) {
+            crash_voter_before_reconfig_step(seed, 4, lead_time);
             // Without a spare, the partitioned voter is removed first. That step is reverted no
             // later than the end of the lease.
-            lost_before_the_step(seed, 3, before);
+            crash_voter_before_reconfig_step(seed, 3, lead_time);
         }
     }
 }
 
 #[test]
-fn a_graceful_stop_hands_over_at_once() {
+fn graceful_stop_hands_over_lease_immediately() {
     for seed in 0..50 {
         let mut world = World::all_up(seed, 3, 3);
-        let old = expect_holder(&mut world, 2 * SECOND);
+        let old = expect_leader(&mut world, 2 * SECOND);
         world.run(5 * SECOND);
         world.call(old, Lease::release);
-        assert_eq!(world.holder(), None);
-        let new = expect_holder(&mut world, 500 * MS);
+        assert_eq!(world.leader(), None);
+        let new = expect_leader(&mut world, 500 * MS);
         assert_ne!(new, old);
         world.run(20 * SECOND);
-        world.assert_lawful();
-        assert_ne!(world.holder(), Some(old), "a node that is shutting down must not lead again");
-        assert_eq!(world.check.reigns, 2);
+        world.assert_no_violation();
+        assert_ne!(world.leader(), Some(old), "a node that is shutting down must not lead again");
+        assert_eq!(world.checker.terms, 2);
     }
 }
 
 #[test]
-fn a_crash_costs_one_grant_and_an_election() {
+fn leader_crash_fails_over_within_one_grant_and_one_election() {
     let mut longest = 0;
     for seed in 0..50 {
         let mut world = World::all_up(seed, 5, 5);
-        let old = expect_holder(&mut world, 2 * SECOND);
+        let old = expect_leader(&mut world, 2 * SECOND);
         world.run(5 * SECOND);
         world.crash(old);
         let since = world.now;
-        while world.holder().is_none() && world.now < since + 10 * SECOND {
+        while world.leader().is_none() && world.now < since + 10 * SECOND {
             world.run(10 * MS);
         }
         longest = longest.max(world.now - since);
-        expect_holder(&mut world, 0);
+        expect_leader(&mut world, 0);
     }
     assert!(longest < 4 * SECOND, "{longest} us");
 }
 
 #[test]
-fn a_power_cut_brings_the_same_holder_back_without_a_wait() {
+fn previous_leader_skips_boot_wait_after_power_failure() {
     let mut world = World::all_up(5, 3, 3);
-    let old = expect_holder(&mut world, 2 * SECOND);
+    let old = expect_leader(&mut world, 2 * SECOND);
     world.run(5 * SECOND);
     (0..3).for_each(|node| world.crash(node));
     world.run(SECOND);
     (0..3).for_each(|node| world.start(node));
     world.run(1_500 * MS);
-    assert_eq!(expect_holder(&mut world, 0), old, "the other voters' last promise was to the old leader");
+    assert_eq!(expect_leader(&mut world, 0), old, "the other voters' last promise was to the old leader");
 }
 
 #[test]
-fn followers_that_restart_one_by_one_cost_no_election() {
+fn rolling_restart_of_followers_causes_no_election() {
     let mut world = World::all_up(8, 3, 3);
-    let holder = expect_holder(&mut world, 2 * SECOND);
+    let leader = expect_leader(&mut world, 2 * SECOND);
     for _ in 0..3 {
-        for node in (0..3).filter(|n| *n != holder) {
+        for node in (0..3).filter(|n| *n != leader) {
             world.crash(node);
             world.run(500 * MS);
             world.start(node);
             world.run(1_500 * MS);
         }
     }
-    assert_eq!(world.check.reigns, 1, "a restarted voter accepts renewals during the boot wait");
+    assert_eq!(world.checker.terms, 1, "a restarted voter accepts renewals during the boot wait");
 }
 
 #[test]
-fn a_voter_that_was_cut_off_returns_without_disturbing_the_reign() {
+fn partitioned_voter_rejoins_without_election() {
     for seed in 0..10 {
         let mut world = World::all_up(seed, 3, 3);
-        let holder = expect_holder(&mut world, 2 * SECOND);
-        let stray = (holder + 1) % 3;
-        world.split(&[stray]);
+        let leader = expect_leader(&mut world, 2 * SECOND);
+        let isolated = (leader + 1) % 3;
+        world.partition(&[isolated]);
         world.run(9 * SECOND);
         world.heal();
         world.run(5 * SECOND);
-        assert_eq!(world.check.reigns, 1, "seed {seed}");
+        assert_eq!(world.checker.terms, 1, "seed {seed}");
         // The voter counts again, so the cluster survives a crash of the other follower.
-        world.crash((holder + 2) % 3);
+        world.crash((leader + 2) % 3);
         world.run(6 * SECOND);
-        assert_eq!((world.check.reigns, world.holder()), (1, Some(holder)), "seed {seed}");
+        assert_eq!((world.checker.terms, world.leader()), (1, Some(leader)), "seed {seed}");
     }
 }
 
 #[test]
-fn voters_bound_to_a_failed_candidate_are_won_back() {
+fn leader_raises_ballot_when_voters_promised_failed_candidate() {
     let mut world = World::all_up(4, 5, 5);
-    let holder = expect_holder(&mut world, 2 * SECOND);
-    let strays = [(holder + 1) % 5, (holder + 2) % 5];
-    world.split(&strays);
+    let leader = expect_leader(&mut world, 2 * SECOND);
+    let isolated = [(leader + 1) % 5, (leader + 2) % 5];
+    world.partition(&isolated);
     world.run(9 * SECOND);
-    let bound = |w: &World| strays.iter().any(|s| w.nodes[*s].disk.promised > w.check.last.unwrap().1);
-    assert!(bound(&world), "one partitioned voter must have promised the other's ballot");
+    let has_higher_promise =
+        |w: &World| isolated.iter().any(|s| w.nodes[*s].disk.promised > w.checker.last_leader.unwrap().1);
+    assert!(has_higher_promise(&world), "one partitioned voter must have promised the other's ballot");
     world.heal();
     world.run(6 * SECOND);
-    assert_eq!(world.holder(), Some(holder));
-    assert!(!bound(&world), "all voters must accept the leader's new term");
-    world.assert_lawful();
+    assert_eq!(world.leader(), Some(leader));
+    assert!(!has_higher_promise(&world), "all voters must accept the leader's new term");
+    world.assert_no_violation();
 }
 
 #[test]
-fn a_step_onto_a_node_that_dies_is_taken_back() {
+fn adding_voter_is_reverted_when_it_crashes() {
     for seed in 0..10 {
         let mut world = World::all_up(seed, 3, 1);
-        let stepping = |w: &World| w.nodes[0].lease.as_ref().is_some_and(|l| l.electorate().voters.len() == 2);
+        let stepping = |w: &World| w.nodes[0].lease.as_ref().is_some_and(|l| l.voter_set().voters.len() == 2);
         assert!(world.run_until(20 * SECOND, stepping));
         world.crash(1);
         world.crash(2);
         world.run(20 * SECOND);
         expect_voters(&mut world, 0, &[0]);
-        assert_eq!(world.check.reigns, 1, "the leader must keep its lease through the failed step");
+        assert_eq!(world.checker.terms, 1, "the leader must keep its lease through the failed step");
         world.start(1);
         world.start(2);
         expect_voters(&mut world, 30 * SECOND, &[0, 1, 2]);
@@ -607,63 +611,63 @@ fn a_step_onto_a_node_that_dies_is_taken_back() {
 }
 
 #[test]
-fn an_operator_recovers_from_a_lost_majority() {
+fn forced_recovery_elects_leader_after_quorum_loss() {
     let mut world = World::all_up(6, 5, 5);
-    expect_holder(&mut world, 2 * SECOND);
+    expect_leader(&mut world, 2 * SECOND);
     world.run(5 * SECOND);
     [0, 1, 2].into_iter().for_each(|node| world.crash(node));
     world.run(60 * SECOND);
-    assert_eq!(world.holder(), None, "automatic recovery without a quorum would be unsafe");
-    world.call(3, |lease, now| lease.recover([node_id(3), node_id(4)].into(), now));
-    let holder = expect_holder(&mut world, 5 * SECOND);
-    assert!([3, 4].contains(&holder));
+    assert_eq!(world.leader(), None, "automatic recovery without a quorum would be unsafe");
+    world.call(3, |lease, now| lease.force_recover([node_id(3), node_id(4)].into(), now));
+    let leader = expect_leader(&mut world, 5 * SECOND);
+    assert!([3, 4].contains(&leader));
     // The old majority returns and adopts the voter set with the higher epoch.
     [0, 1, 2].into_iter().for_each(|node| world.start(node));
     expect_voters(&mut world, 60 * SECOND, &[0, 1, 2, 3, 4]);
-    let epochs: BTreeSet<u32> = world.nodes.iter().map(|n| n.disk.electorate.id.epoch).collect();
+    let epochs: BTreeSet<u32> = world.nodes.iter().map(|n| n.disk.voter_set.id.epoch).collect();
     assert_eq!(epochs, [1].into());
-    assert_eq!(world.holder(), Some(holder));
+    assert_eq!(world.leader(), Some(leader));
 }
 
 /// Regression test for a violation of L1 (simulator profile `one`, seed 30516, 600 s). The sole
 /// voter was removed while it held the lease, and its successor acquired the lease before the old
 /// leader learned of the removal.
 #[test]
-fn who_inherits_the_vote_waits_for_the_lease_to_end_that_may_be_held_yet() {
+fn successor_of_removed_sole_voter_waits_for_lease_expiry() {
     let [me, removed] = [1, 2].map(NodeId::from_u128);
-    let mut lease = Lease::new(me, timing(), Durable::new(Electorate::first(removed)), true, 1, Mono(0));
-    let begun = Mono(SECOND);
-    lease.inherit(begun);
-    let mut now = begun;
-    while lease.held(now).is_none() {
+    let mut lease = Lease::new(me, timing(), DurableState::new(VoterSet::initial(removed)), true, 1, MonoTime(0));
+    let started_at = MonoTime(SECOND);
+    lease.replace_removed_voters(started_at);
+    let mut now = started_at;
+    while lease.held_term(now).is_none() {
         while let Some(output) = lease.poll_output() {
             if let Output::Send { to, message } = output {
                 assert_eq!(to, me);
                 lease.handle(me, message, now);
             }
         }
-        if lease.held(now).is_none() {
+        if lease.held_term(now).is_none() {
             now = lease.deadline().unwrap();
             lease.handle_deadline(now);
         }
     }
-    assert!(now.since(begun) >= timing().acceptor, "{now:?}");
-    assert!(now.since(begun) < 2 * timing().acceptor, "{now:?}");
-    assert_eq!(lease.electorate().voters, BTreeSet::from([me]));
+    assert!(now.since(started_at) >= timing().grant_duration, "{now:?}");
+    assert!(now.since(started_at) < 2 * timing().grant_duration, "{now:?}");
+    assert_eq!(lease.voter_set().voters, BTreeSet::from([me]));
 }
 
 #[test]
-fn nobody_speaks_for_another() {
+fn foreign_ballots_and_invalid_messages_are_ignored() {
     let me = NodeId::from_u128(1);
-    let electorate = Electorate::first(me);
-    let mut lease = Lease::new(me, timing(), Durable::new(electorate.clone()), true, 1, Mono(0));
+    let voter_set = VoterSet::initial(me);
+    let mut lease = Lease::new(me, timing(), DurableState::new(voter_set.clone()), true, 1, MonoTime(0));
     let [other, third] = [2, 3].map(NodeId::from_u128);
     let ballot = Term { round: 9, node: third };
-    lease.handle(other, LeaseMessage::Prepare { ballot, electorate: electorate.clone() }, Mono(1));
-    lease.handle(other, LeaseMessage::Propose { ballot, seq: 1, electorate: electorate.clone() }, Mono(1));
+    lease.handle(other, LeaseMessage::Prepare { ballot, voter_set: voter_set.clone() }, MonoTime(1));
+    lease.handle(other, LeaseMessage::Propose { ballot, seq: 1, voter_set: voter_set.clone() }, MonoTime(1));
     let ballot = Term { round: u64::MAX, node: other };
-    lease.handle(other, LeaseMessage::Prepare { ballot, electorate }, Mono(1));
-    let nobody = Electorate { id: ElectorateId { epoch: 7, term: ballot, version: 0 }, voters: BTreeSet::new() };
-    lease.handle(other, LeaseMessage::Newer { electorate: nobody }, Mono(1));
+    lease.handle(other, LeaseMessage::Prepare { ballot, voter_set }, MonoTime(1));
+    let empty_set = VoterSet { id: VoterSetId { epoch: 7, term: ballot, version: 0 }, voters: BTreeSet::new() };
+    lease.handle(other, LeaseMessage::StaleVoterSet { voter_set: empty_set }, MonoTime(1));
     assert_eq!(lease.poll_output(), None);
 }

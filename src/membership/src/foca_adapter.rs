@@ -16,7 +16,7 @@ use std::num::{NonZeroU8, NonZeroU32, NonZeroUsize};
 use std::time::Duration;
 
 // The `unwrap` calls below are evaluated at compile time.
-const THREE: NonZeroUsize = NonZeroUsize::new(3).unwrap();
+const INDIRECT_PROBES: NonZeroUsize = NonZeroUsize::new(3).unwrap();
 /// The minimum number of times that an update is gossiped. It exceeds foca's formula in small
 /// clusters, where retransmissions are cheap and there are few paths.
 const MIN_TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(8).unwrap();
@@ -24,7 +24,7 @@ const PACKET_BYTES: NonZeroUsize = NonZeroUsize::new(MAX_GOSSIP_PACKET_BYTES).un
 
 /// The effects of one call to foca.
 #[derive(Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct FocaEffects {
     /// The packets to send, with their recipients.
     pub sends: Vec<(Identity, Vec<u8>)>,
     /// The timers to set, with their delays.
@@ -39,7 +39,7 @@ pub(super) struct Wanted {
     pub failed: bool,
 }
 
-impl foca::Runtime<Identity> for Wanted {
+impl foca::Runtime<Identity> for FocaEffects {
     fn notify(&mut self, notification: Notification<'_, Identity>) {
         match notification {
             Notification::MemberUp(id) | Notification::MemberDown(id) | Notification::Rename(_, id) => {
@@ -63,7 +63,7 @@ impl foca::Runtime<Identity> for Wanted {
 
 type Inner = Foca<Identity, PacketCodec, ChaCha8Rng, NoCustomBroadcast>;
 
-pub(super) struct Swim {
+pub(super) struct FocaAdapter {
     foca: Inner,
     config: Config,
     /// The cluster size that foca is currently configured for, rounded up to a power of two.
@@ -74,64 +74,64 @@ pub(super) struct Swim {
     token: foca::TimerToken,
     /// A cache of each member's position in foca's list, which avoids a linear search. foca
     /// shuffles the list once per probe cycle, so a cached position is always verified.
-    places: BTreeMap<NodeId, u32>,
+    positions: BTreeMap<NodeId, u32>,
 }
 
-impl Swim {
+impl FocaAdapter {
     /// Creates a foca instance with no other members.
     pub fn new(me: Identity, config: Config, seed: u64) -> Self {
-        let size = quantised(1);
+        let size = round_up_size(1);
         let foca = Foca::new(me, foca_config(config, size), ChaCha8Rng::seed_from_u64(seed), PacketCodec);
-        Self { foca, config, size, incarnation: 0, token: 0, places: BTreeMap::new() }
+        Self { foca, config, size, incarnation: 0, token: 0, positions: BTreeMap::new() }
     }
 
-    fn call(&mut self, act: impl FnOnce(&mut Inner, &mut Wanted) -> Result<(), foca::Error>) -> Wanted {
-        let mut wanted = Wanted::default();
-        wanted.failed = act(&mut self.foca, &mut wanted).is_err();
-        if let Some(token) = wanted.timers.iter().rev().find_map(|(_, timer)| token_of(timer)) {
+    fn call(&mut self, operation: impl FnOnce(&mut Inner, &mut FocaEffects) -> Result<(), foca::Error>) -> FocaEffects {
+        let mut effects = FocaEffects::default();
+        effects.failed = operation(&mut self.foca, &mut effects).is_err();
+        if let Some(token) = effects.timers.iter().rev().find_map(|(_, timer)| token_of(timer)) {
             self.token = token;
         }
-        if let Some(incarnation) = wanted.sends.last().and_then(|(_, packet)| peek_incarnation(packet)) {
+        if let Some(incarnation) = effects.sends.last().and_then(|(_, packet)| peek_incarnation(packet)) {
             self.incarnation = incarnation;
         }
-        wanted
+        effects
     }
 
     /// Passes a received packet to foca.
-    pub fn packet(&mut self, bytes: &[u8]) -> Wanted {
-        self.call(|foca, wanted| foca.handle_data(bytes, wanted))
+    pub fn handle_packet(&mut self, bytes: &[u8]) -> FocaEffects {
+        self.call(|foca, effects| foca.handle_data(bytes, effects))
     }
 
     /// Passes an expired timer to foca.
-    pub fn timer(&mut self, event: Timer) -> Wanted {
-        self.call(|foca, wanted| foca.handle_timer(event, wanted))
+    pub fn handle_timer(&mut self, event: Timer) -> FocaEffects {
+        self.call(|foca, effects| foca.handle_timer(event, effects))
     }
 
     /// Applies member updates. If `broadcast` is true, foca also gossips them.
-    pub fn apply(&mut self, members: Vec<Member>, spread: bool) -> Wanted {
-        self.call(|foca, wanted| foca.apply_many(members.into_iter(), spread, wanted))
+    pub fn apply(&mut self, members: Vec<Member>, broadcast: bool) -> FocaEffects {
+        self.call(|foca, effects| foca.apply_many(members.into_iter(), broadcast, effects))
     }
 
     /// Sends an announcement, to which the recipient responds with some of its members.
-    pub fn announce(&mut self, to: Identity) -> Wanted {
-        self.call(|foca, wanted| foca.announce(to, wanted))
+    pub fn announce(&mut self, to: Identity) -> FocaEffects {
+        self.call(|foca, effects| foca.announce(to, effects))
     }
 
     /// Returns true if there are updates left to gossip.
-    pub fn has_news(&self) -> bool {
+    pub fn has_pending_updates(&self) -> bool {
         self.foca.updates_backlog() > 0
     }
 
     /// Sends the pending updates to a few random members.
-    pub fn gossip(&mut self) -> Wanted {
-        self.call(|foca, wanted| foca.gossip(wanted))
+    pub fn gossip(&mut self) -> FocaEffects {
+        self.call(|foca, effects| foca.gossip(effects))
     }
 
     /// Removes a down member from foca's list.
-    pub fn forget_down(&mut self, node: NodeId) -> Wanted {
+    pub fn forget_down(&mut self, node: NodeId) -> FocaEffects {
         match self.find(node).map(|member| member.id().clone()) {
-            Some(identity) => self.timer(Timer::RemoveDown(identity)),
-            None => Wanted::default(),
+            Some(identity) => self.handle_timer(Timer::RemoveDown(identity)),
+            None => FocaEffects::default(),
         }
     }
 
@@ -153,34 +153,36 @@ impl Swim {
 
     /// Returns foca's entry for `node`.
     pub fn find(&self, node: NodeId) -> Option<&Member> {
-        self.foca.iter_membership_state().nth(self.place(node)?)
+        self.foca.iter_membership_state().nth(self.position(node)?)
     }
 
     /// Returns foca's entries for `nodes`, in the order of its list. Skips unknown nodes.
     pub fn find_all(&mut self, nodes: &[NodeId]) -> impl Iterator<Item = &Member> {
-        let mut places = Vec::with_capacity(nodes.len());
+        let mut positions = Vec::with_capacity(nodes.len());
         for node in nodes {
-            if let Some(place) = self.place(*node) {
-                self.places.insert(*node, place as u32);
-                places.push(place);
+            if let Some(position) = self.position(*node) {
+                self.positions.insert(*node, position as u32);
+                positions.push(position);
             }
         }
-        places.sort_unstable();
-        places.dedup();
-        places.into_iter().filter_map(|place| self.foca.iter_membership_state().nth(place))
+        positions.sort_unstable();
+        positions.dedup();
+        positions.into_iter().filter_map(|position| self.foca.iter_membership_state().nth(position))
     }
 
-    fn place(&self, node: NodeId) -> Option<usize> {
-        let is_it = |member: &Member| member.id().node == node;
-        let last = self.places.get(&node).map(|place| *place as usize);
-        let still = last.filter(|place| self.foca.iter_membership_state().nth(*place).is_some_and(is_it));
-        still.or_else(|| self.foca.iter_membership_state().position(is_it))
+    fn position(&self, node: NodeId) -> Option<usize> {
+        let matches_node = |member: &Member| member.id().node == node;
+        let cached = self.positions.get(&node).map(|position| *position as usize);
+        let verified =
+            cached.filter(|position| self.foca.iter_membership_state().nth(*position).is_some_and(matches_node));
+        verified.or_else(|| self.foca.iter_membership_state().position(matches_node))
     }
 
     /// Rebuilds the position cache, which becomes stale when foca shuffles its list.
-    pub fn note_places(&mut self) {
-        let places = (0..).zip(self.foca.iter_membership_state()).map(|(place, member)| (member.id().node, place));
-        self.places = places.collect();
+    pub fn rebuild_positions(&mut self) {
+        let positions =
+            (0..).zip(self.foca.iter_membership_state()).map(|(position, member)| (member.id().node, position));
+        self.positions = positions.collect();
     }
 
     /// Returns this node's SWIM incarnation number.
@@ -189,7 +191,7 @@ impl Swim {
     }
 
     /// Returns the timer that foca itself would set to mark `suspect` as down.
-    pub fn verdict_on(&self, suspect: &Member) -> Timer {
+    pub fn down_timer_for(&self, suspect: &Member) -> Timer {
         Timer::ChangeSuspectToDown {
             member_id: suspect.id().clone(),
             incarnation: suspect.incarnation(),
@@ -201,7 +203,7 @@ impl Swim {
     ///
     /// Such a timer must not reach foca. Version 2.0.0 would leave its state unchanged but still
     /// notify the member that it is down, causing a needless rejoin after every false suspicion.
-    pub fn is_moot(&self, timer: &Timer) -> bool {
+    pub fn is_stale_timer(&self, timer: &Timer) -> bool {
         let Timer::ChangeSuspectToDown { member_id, incarnation, .. } = timer else { return false };
         !self.members().any(|member| {
             member.id() == member_id && member.incarnation() == *incarnation && member.state() == foca::State::Suspect
@@ -210,15 +212,15 @@ impl Swim {
 
     /// Adapts foca's configuration to the cluster size. The size is rounded up to a power of two,
     /// so that small changes have no effect.
-    pub fn fit(&mut self) {
-        let size = quantised(self.foca.num_members() + 1);
+    pub fn resize_config(&mut self) {
+        let size = round_up_size(self.foca.num_members() + 1);
         if size != self.size && self.foca.set_config(foca_config(self.config, size)).is_ok() {
             self.size = size;
         }
     }
 }
 
-pub(super) fn is_verdict(timer: &Timer) -> bool {
+pub(super) fn is_down_timer(timer: &Timer) -> bool {
     matches!(timer, Timer::ChangeSuspectToDown { .. })
 }
 
@@ -234,7 +236,7 @@ fn token_of(timer: &Timer) -> Option<foca::TimerToken> {
     }
 }
 
-fn quantised(size: usize) -> u32 {
+fn round_up_size(size: usize) -> u32 {
     u32::try_from(size).ok().and_then(u32::checked_next_power_of_two).unwrap_or(u32::MAX)
 }
 
@@ -244,7 +246,7 @@ fn foca_config(config: Config, size: u32) -> foca::Config {
         // The indirect probe must precede the next probe, or foca reports an error.
         probe_period: config.probe_period.max(rtt + rtt / 2),
         probe_rtt: rtt,
-        num_indirect_probes: THREE,
+        num_indirect_probes: INDIRECT_PROBES,
         max_transmissions: foca::Config::new_lan(NonZeroU32::new(size).unwrap_or(NonZeroU32::MIN))
             .max_transmissions
             .max(MIN_TRANSMISSIONS),

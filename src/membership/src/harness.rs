@@ -3,11 +3,11 @@
 //! It has seeded latency and loss, partitions, crashes and stalls. Messages are sent in encoded
 //! form. A stream survives packet loss, at the cost of a retransmission delay, but not a partition.
 
-use super::{Config, Membership, Output, Regulars};
+use super::{Config, HeartbeatPeers, Membership, Output};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::node::Liveness;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
 use peer_model::wire::codec;
 use peer_model::wire::message::{MemberEntry, MemberState, Message};
 use rand::rngs::ChaCha8Rng;
@@ -22,12 +22,12 @@ pub const SEC: Duration = Duration::from_secs(1);
 pub const MS: Duration = Duration::from_millis(1);
 
 /// How often the hub exchanges heartbeats with all other nodes.
-pub const BEAT: Duration = Duration::from_millis(1_250);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(1_250);
 
 enum Event {
     Deliver { from: usize, bytes: Vec<u8> },
     Wake,
-    Beat,
+    Heartbeat,
 }
 
 /// A simulated machine.
@@ -35,22 +35,22 @@ pub struct Node {
     /// The state machine under test.
     pub membership: Membership,
     up: bool,
-    stalled_until: Mono,
-    next_wake: Option<Mono>,
+    stalled_until: MonoTime,
+    next_wake: Option<MonoTime>,
     /// The persisted generation.
-    pub bump: u64,
+    pub generation: u64,
     /// How many times the node has rejoined.
-    pub renewals: u32,
+    pub rejoins: u32,
 }
 
 /// A liveness change that one node reported about another.
-pub struct Report {
+pub struct LivenessReport {
     /// When the change was reported.
-    pub at: Mono,
+    pub at: MonoTime,
     /// The index of the reporting node.
-    pub by: usize,
+    pub observer: usize,
     /// The index of the node whose liveness changed.
-    pub about: usize,
+    pub target: usize,
     /// The new state.
     pub to: Liveness,
 }
@@ -58,11 +58,11 @@ pub struct Report {
 /// A simulated cluster with its event queue.
 pub struct Sim {
     /// The current virtual time.
-    pub now: Mono,
+    pub now: MonoTime,
     /// The machines, by index.
     pub nodes: Vec<Node>,
     /// All liveness changes, in order.
-    pub reports: Vec<Report>,
+    pub reports: Vec<LivenessReport>,
     /// The probability that a packet is lost.
     pub loss: f64,
     /// Each node's side of a partition. Nodes on different sides cannot communicate.
@@ -73,7 +73,7 @@ pub struct Sim {
     pub packets: u64,
     /// The number of bytes sent.
     pub bytes: u64,
-    events: BTreeMap<(Mono, u64), (usize, Event)>,
+    events: BTreeMap<(MonoTime, u64), (usize, Event)>,
     serial: u64,
     rng: ChaCha8Rng,
 }
@@ -98,8 +98,9 @@ fn index(node: NodeId) -> usize {
 }
 
 /// Returns entries for the first `count` nodes, all alive in generation 1.
-pub fn list(count: usize) -> Vec<MemberEntry> {
-    let entry = |i| MemberEntry { node: id(i), addr: addr(i), bump: 1, incarnation: 0, state: MemberState::Alive };
+pub fn member_entries(count: usize) -> Vec<MemberEntry> {
+    let entry =
+        |i| MemberEntry { node: id(i), addr: addr(i), generation: 1, incarnation: 0, state: MemberState::Alive };
     (0..count).map(entry).collect()
 }
 
@@ -107,7 +108,7 @@ impl Sim {
     /// Starts `count` nodes at the same time, each with the full member list.
     pub fn new(count: usize, seed: u64) -> Self {
         let mut sim = Self {
-            now: Mono(1_000_000),
+            now: MonoTime(1_000_000),
             nodes: Vec::new(),
             reports: Vec::new(),
             loss: 0.0,
@@ -126,11 +127,12 @@ impl Sim {
     }
 
     /// Starts one more node with a list of the first `known_count` nodes. Returns its index.
-    pub fn add(&mut self, known: usize) -> usize {
+    pub fn add(&mut self, known_count: usize) -> usize {
         let i = self.nodes.len();
         let mut membership = Membership::new(id(i), addr(i), 1, timing(), self.rng.random(), self.now);
-        membership.restore(list(known), self.now);
-        let node = Node { membership, up: true, stalled_until: Mono(0), next_wake: None, bump: 1, renewals: 0 };
+        membership.restore(member_entries(known_count), self.now);
+        let node =
+            Node { membership, up: true, stalled_until: MonoTime(0), next_wake: None, generation: 1, rejoins: 0 };
         self.nodes.push(node);
         self.side.push(0);
         self.drain(i);
@@ -159,22 +161,25 @@ impl Sim {
         for i in 0..self.nodes.len() {
             let nodes =
                 if i == hub { (0..self.nodes.len()).filter(|n| *n != i).map(id).collect() } else { vec![id(hub)] };
-            self.act(i, |membership, now| {
-                membership.listen_to(Regulars { nodes, every: BEAT, are_all_missed: true }, now);
+            self.with_node(i, |membership, now| {
+                membership.set_heartbeat_peers(
+                    HeartbeatPeers { nodes, interval: HEARTBEAT_INTERVAL, covers_all_members: true },
+                    now,
+                );
             });
         }
-        self.push(self.now, hub, Event::Beat);
+        self.push(self.now, hub, Event::Heartbeat);
     }
 
     /// Returns the liveness of `target` as seen by `observer`.
-    pub fn sees(&self, by: usize, about: usize) -> Option<Liveness> {
-        self.nodes[by].membership.member(id(about)).map(|member| member.liveness)
+    pub fn liveness(&self, observer: usize, target: usize) -> Option<Liveness> {
+        self.nodes[observer].membership.member(id(target)).map(|member| member.liveness)
     }
 
     /// Returns true if all running nodes see each other as alive.
     pub fn all_alive(&self) -> bool {
         let up: Vec<usize> = (0..self.nodes.len()).filter(|i| self.nodes[*i].up).collect();
-        up.iter().all(|a| up.iter().all(|b| a == b || self.sees(*a, *b) == Some(Liveness::Alive)))
+        up.iter().all(|a| up.iter().all(|b| a == b || self.liveness(*a, *b) == Some(Liveness::Alive)))
     }
 
     /// Stops the node without a leave message.
@@ -184,12 +189,12 @@ impl Sim {
 
     /// Restarts the node from its persisted member table, with the next generation.
     pub fn restart(&mut self, i: usize) {
-        let members = self.nodes[i].membership.table();
-        let bump = self.nodes[i].bump + 1;
-        let mut membership = Membership::new(id(i), addr(i), bump, timing(), self.rng.random(), self.now);
+        let members = self.nodes[i].membership.snapshot();
+        let generation = self.nodes[i].generation + 1;
+        let mut membership = Membership::new(id(i), addr(i), generation, timing(), self.rng.random(), self.now);
         membership.restore(members, self.now);
         let node = &mut self.nodes[i];
-        (node.membership, node.up, node.bump, node.next_wake) = (membership, true, bump, None);
+        (node.membership, node.up, node.generation, node.next_wake) = (membership, true, generation, None);
         self.drain(i);
     }
 
@@ -201,19 +206,19 @@ impl Sim {
     }
 
     /// Suspends the node for `duration`.
-    pub fn stall(&mut self, i: usize, length: Duration) {
-        self.nodes[i].stalled_until = self.now + length;
+    pub fn stall(&mut self, i: usize, duration: Duration) {
+        self.nodes[i].stalled_until = self.now + duration;
     }
 
     /// Runs `action` on the node's state machine and processes the outputs.
-    pub fn act(&mut self, i: usize, action: impl FnOnce(&mut Membership, Mono)) {
+    pub fn with_node(&mut self, i: usize, action: impl FnOnce(&mut Membership, MonoTime)) {
         action(&mut self.nodes[i].membership, self.now);
         self.drain(i);
     }
 
     /// Advances virtual time by `duration`.
-    pub fn run(&mut self, length: Duration) {
-        self.run_until(length, |_| false);
+    pub fn run(&mut self, duration: Duration) {
+        self.run_until(duration, |_| false);
     }
 
     /// Runs until `done` returns true. Returns false if that does not happen within `limit`.
@@ -224,11 +229,11 @@ impl Sim {
                 return true;
             }
             // Evaluate the condition every 10 ms.
-            let look = (self.now + 10 * MS).min(end);
-            while self.events.first_key_value().is_some_and(|((at, _), _)| *at <= look) {
+            let next_check = (self.now + 10 * MS).min(end);
+            while self.events.first_key_value().is_some_and(|((at, _), _)| *at <= next_check) {
                 self.step();
             }
-            self.now = look;
+            self.now = next_check;
         }
         done(self)
     }
@@ -258,30 +263,30 @@ impl Sim {
                     node.membership.handle_deadline(at);
                 }
             }
-            Event::Beat => {
-                self.push(at + BEAT, i, Event::Beat);
+            Event::Heartbeat => {
+                self.push(at + HEARTBEAT_INTERVAL, i, Event::Heartbeat);
                 for to in (0..self.nodes.len()).filter(|to| *to != i) {
-                    self.send(i, to, &Message::Same { hash: 0 }, false);
+                    self.send(i, to, &Message::HashMatch { hash: 0 }, false);
                 }
             }
             Event::Deliver { from, bytes } => {
                 let message = codec::decode(&bytes, MAX_MESSAGE_BYTES).unwrap();
-                node.membership.heard_from(id(from), at);
+                node.membership.record_message(id(from), at);
                 match message {
-                    Message::Same { .. } if self.hub == Some(from) => {
-                        self.send(i, from, &Message::Same { hash: 0 }, false)
+                    Message::HashMatch { .. } if self.hub == Some(from) => {
+                        self.send(i, from, &Message::HashMatch { hash: 0 }, false)
                     }
-                    Message::Same { .. } => {}
+                    Message::HashMatch { .. } => {}
                     Message::Gossip(packet) => node.membership.handle_gossip(id(from), &packet, at),
-                    Message::Members { members, reply } => {
+                    Message::Members { members, reply_requested: reply } => {
                         node.membership.handle_members(id(from), members, reply, at);
                     }
-                    Message::MembersHash { buckets } => node.membership.handle_members_hash(id(from), &buckets, at),
-                    Message::MembersPart { of, buckets, members, reply } => {
-                        let part = super::MembersPart { of, buckets, members, reply };
+                    Message::MemberHashes { buckets } => node.membership.handle_members_hash(id(from), &buckets, at),
+                    Message::MemberBuckets { bucket_count, buckets, members, reply_requested: reply } => {
+                        let part = super::MembersPart { bucket_count, buckets, members, reply };
                         node.membership.handle_members_part(id(from), part, at);
                     }
-                    Message::Leaving { for_good } => node.membership.handle_leaving(id(from), for_good, at),
+                    Message::Leaving { permanent } => node.membership.handle_leaving(id(from), permanent, at),
                     _ => unreachable!(),
                 }
             }
@@ -289,7 +294,7 @@ impl Sim {
         self.drain(i);
     }
 
-    fn push(&mut self, at: Mono, i: usize, event: Event) {
+    fn push(&mut self, at: MonoTime, i: usize, event: Event) {
         self.serial += 1;
         self.events.insert((at, self.serial), (i, event));
     }
@@ -303,15 +308,15 @@ impl Sim {
                 }
                 Output::Changed { node, from, to } => {
                     assert_ne!(from, Some(to));
-                    self.reports.push(Report { at: self.now, by: i, about: index(node), to });
+                    self.reports.push(LivenessReport { at: self.now, observer: i, target: index(node), to });
                 }
-                Output::Bump(bump) => {
+                Output::NewGeneration(generation) => {
                     let node = &mut self.nodes[i];
-                    assert!(bump > node.bump, "the generation must increase");
-                    node.bump = bump;
-                    node.renewals += 1;
+                    assert!(generation > node.generation, "the generation must increase");
+                    node.generation = generation;
+                    node.rejoins += 1;
                 }
-                Output::AddrChanged { .. } | Output::Reach(_) => {}
+                Output::AddrChanged { .. } | Output::ReachabilityChanged(_) => {}
             }
         }
         let node = &mut self.nodes[i];

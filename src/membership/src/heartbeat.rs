@@ -7,94 +7,101 @@
 //! open check or suspicion restores the normal probe rate.
 
 use super::Membership;
-use super::table::Known;
+use super::table::MemberInfo;
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The factor by which the probe period grows while heartbeats cover every member.
-const RARELY: u32 = 12;
+const IDLE_PROBE_MULTIPLIER: u32 = 12;
 /// The same factor for a node that receives heartbeats from all members itself.
-const HARDLY_EVER: u32 = 5 * RARELY;
+const HUB_PROBE_MULTIPLIER: u32 = 5 * IDLE_PROBE_MULTIPLIER;
 
 /// The members that regularly send messages to this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Regulars {
+pub struct HeartbeatPeers {
     /// The ids of those members.
     pub nodes: Vec<NodeId>,
     /// The maximum time between two messages from one of them.
-    pub every: Duration,
+    pub interval: Duration,
     /// True if every member sends heartbeats to some node, so that any failure is detected without
     /// probes.
-    pub are_all_missed: bool,
+    pub covers_all_members: bool,
 }
 
 /// Tracks when the next heartbeat from each peer is due.
 #[derive(Debug, Default)]
-pub(super) struct Listener {
-    regulars: Regulars,
+pub(super) struct HeartbeatMonitor {
+    peers: HeartbeatPeers,
     /// When the wait for each peer started, in detector time. A later message from the peer takes
     /// precedence.
-    waits: BTreeMap<NodeId, Mono>,
+    waiting_since: BTreeMap<NodeId, MonoTime>,
 }
 
 impl Membership {
     /// Sets the members from which this node expects heartbeats.
-    pub fn listen_to(&mut self, regulars: Regulars, now: Mono) {
-        if !self.enter(now) || self.listener.regulars == regulars {
+    pub fn set_heartbeat_peers(&mut self, peers: HeartbeatPeers, now: MonoTime) {
+        if !self.begin_input(now) || self.heartbeats.peers == peers {
             return;
         }
-        let clock = self.timers.clock(self.now);
-        let waits = regulars.nodes.iter().map(|node| (*node, clock)).collect();
-        self.listener = Listener { regulars, waits };
-        self.quicken();
+        let clock = self.timers.detector_time(self.now);
+        let waiting_since = peers.nodes.iter().map(|node| (*node, clock)).collect();
+        self.heartbeats = HeartbeatMonitor { peers, waiting_since };
+        self.restore_probe_rate();
     }
 
     /// Restarts the wait for a member that has just become alive.
     ///
     /// The change may come from gossip, so its last direct message may be old. The resulting
     /// overdue deadline would be mistaken for a local stall.
-    pub(super) fn await_anew(&mut self, node: NodeId) {
-        let clock = self.timers.clock(self.now);
-        if let Some(waited) = self.listener.waits.get_mut(&node) {
-            *waited = clock;
+    pub(super) fn reset_heartbeat_wait(&mut self, node: NodeId) {
+        let clock = self.timers.detector_time(self.now);
+        if let Some(wait_start) = self.heartbeats.waiting_since.get_mut(&node) {
+            *wait_start = clock;
         }
     }
 
     /// Returns when the heartbeat from `node` is overdue, in detector time. Returns `None` if the
     /// member is not alive or is already being checked.
-    fn late_at(&self, node: NodeId, waited: Mono) -> Option<Mono> {
-        let known = self.table.get(node).filter(|known| known.liveness == Liveness::Alive)?;
-        let last = known.heard.map_or(waited, |heard| heard.max(waited));
-        (!self.docket.is_asking(node)).then_some(last + self.listener.regulars.every + self.config.probe_rtt / 4)
+    fn heartbeat_deadline(&self, node: NodeId, wait_start: MonoTime) -> Option<MonoTime> {
+        let info = self.table.get(node).filter(|info| info.liveness == Liveness::Alive)?;
+        let last = info.last_seen.map_or(wait_start, |last_seen| last_seen.max(wait_start));
+        (!self.suspicions.is_investigating(node))
+            .then_some(last + self.heartbeats.peers.interval + self.config.probe_rtt / 4)
     }
 
     /// Returns the earliest time at which a heartbeat is overdue.
-    pub(super) fn next_silence(&self) -> Option<Mono> {
-        let first = self.listener.waits.iter().filter_map(|(node, waited)| self.late_at(*node, *waited)).min()?;
-        Some(self.timers.wall(first))
+    pub(super) fn next_heartbeat_deadline(&self) -> Option<MonoTime> {
+        let first = self
+            .heartbeats
+            .waiting_since
+            .iter()
+            .filter_map(|(node, wait_start)| self.heartbeat_deadline(*node, *wait_start))
+            .min()?;
+        Some(self.timers.to_monotonic(first))
     }
 
-    pub(super) fn miss_the_late(&mut self) {
-        let clock = self.timers.clock(self.now);
-        let is_late =
-            |(node, waited): (&NodeId, &Mono)| self.late_at(*node, *waited).filter(|at| *at <= clock).map(|_| *node);
-        let late: Vec<NodeId> = self.listener.waits.iter().filter_map(is_late).collect();
+    pub(super) fn check_late_heartbeats(&mut self) {
+        let clock = self.timers.detector_time(self.now);
+        let is_late = |(node, wait_start): (&NodeId, &MonoTime)| {
+            self.heartbeat_deadline(*node, *wait_start).filter(|at| *at <= clock).map(|_| *node)
+        };
+        let late: Vec<NodeId> = self.heartbeats.waiting_since.iter().filter_map(is_late).collect();
         for node in &late {
-            self.listener.waits.insert(*node, clock);
+            self.heartbeats.waiting_since.insert(*node, clock);
             // A member that failed its last check but is alive according to gossip is unreachable
             // only from this node. Leave the decision to SWIM probes, which also use indirect
             // paths.
-            if self.table.get(*node).is_some_and(|known| known.mute) {
-                self.check(*node);
+            if self.table.get(*node).is_some_and(|info| info.unresponsive) {
+                self.start_check(*node);
             } else {
-                self.doubt(*node);
+                self.check_and_suspect(*node);
             }
         }
-        if !late.is_empty() && self.listener.regulars.are_all_missed {
-            self.doubt_the_unheard(clock);
+        if !late.is_empty() && self.heartbeats.peers.covers_all_members {
+            self.check_silent_members(clock);
         }
     }
 
@@ -102,33 +109,33 @@ impl Membership {
     ///
     /// A member may be partitioned together with the peer that monitors it. No node on this side
     /// would otherwise detect that before the next rare probe.
-    fn doubt_the_unheard(&mut self, clock: Mono) {
-        let lately = |at: Mono| clock.since(at) <= self.listener.regulars.every;
-        let unheard = |(node, known): (NodeId, &Known)| {
-            (known.liveness == Liveness::Alive && !known.heard.is_some_and(lately)).then_some(node)
+    fn check_silent_members(&mut self, clock: MonoTime) {
+        let is_recent = |at: MonoTime| clock.since(at) <= self.heartbeats.peers.interval;
+        let silent = |(node, info): (NodeId, &MemberInfo)| {
+            (info.liveness == Liveness::Alive && !info.last_seen.is_some_and(is_recent)).then_some(node)
         };
-        let unheard: Vec<NodeId> = self.table.iter().filter_map(unheard).collect();
-        unheard.into_iter().for_each(|node| self.doubt(node));
+        let silent: Vec<NodeId> = self.table.iter().filter_map(silent).collect();
+        silent.into_iter().for_each(|node| self.check_and_suspect(node));
     }
 
     /// Returns true if heartbeats cover every member and there is no sign of a failure.
-    pub(super) fn is_at_leisure(&self) -> bool {
-        self.listener.regulars.are_all_missed && self.docket.is_at_peace()
+    pub(super) fn can_probe_slowly(&self) -> bool {
+        self.heartbeats.peers.covers_all_members && self.suspicions.is_idle()
     }
 
     /// Returns the factor by which heartbeats allow the probe period to grow.
-    pub(super) fn leisure(&self) -> u32 {
-        match self.is_at_leisure() {
+    pub(super) fn probe_slowdown(&self) -> u32 {
+        match self.can_probe_slowly() {
             false => 1,
-            true if self.listener.regulars.nodes.len() >= self.swim.active_count() => HARDLY_EVER,
-            true => RARELY,
+            true if self.heartbeats.peers.nodes.len() >= self.swim.active_count() => HUB_PROBE_MULTIPLIER,
+            true => IDLE_PROBE_MULTIPLIER,
         }
     }
 
     /// Moves the next probe forward to the normal period, unless probing may remain slow.
-    pub(super) fn quicken(&mut self) {
-        if !self.is_at_leisure() {
-            self.timers.hasten_probe(self.config.probe_period * self.docket.patience(), self.now);
+    pub(super) fn restore_probe_rate(&mut self) {
+        if !self.can_probe_slowly() {
+            self.timers.advance_probe(self.config.probe_period * self.suspicions.local_health_multiplier(), self.now);
         }
     }
 }

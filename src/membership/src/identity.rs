@@ -17,9 +17,9 @@ use std::net::{SocketAddr, SocketAddrV6};
 
 /// The highest valid generation. Gossip with a higher one is rejected, so that it cannot overflow a
 /// node's counter or override a tombstone.
-pub(super) const MAX_BUMP: u64 = u64::MAX / 2;
+pub(super) const MAX_GENERATION: u64 = u64::MAX / 2;
 /// Higher than every valid generation. See [`Identity::tombstone`].
-const TOMBSTONE_BUMP: u64 = u64::MAX;
+const TOMBSTONE_GENERATION: u64 = u64::MAX;
 /// The maximum encoded size of a header or member. A header contains at most three identities of at
 /// most 45 bytes each.
 const MAX_ITEM_BYTES: usize = 192;
@@ -32,23 +32,23 @@ pub(super) struct Identity {
     /// The address at which this generation listens.
     pub addr: SocketAddr,
     /// The generation number, which increases with every restart and rejoin.
-    pub bump: u64,
+    pub generation: u64,
 }
 
 impl Identity {
     /// Creates an identity with a normalized address.
-    pub fn new(node: NodeId, addr: SocketAddr, bump: u64) -> Self {
+    pub fn new(node: NodeId, addr: SocketAddr, generation: u64) -> Self {
         // The flow label and scope are not serialized, so they must not affect equality.
         let addr = match addr {
             SocketAddr::V6(v6) => SocketAddr::V6(SocketAddrV6::new(*v6.ip(), v6.port(), 0, 0)),
             v4 @ SocketAddr::V4(_) => v4,
         };
-        Self { node, addr, bump }
+        Self { node, addr, generation }
     }
 
     /// Returns the identity that marks a removed node as down. No gossip can override it.
     pub fn tombstone(node: NodeId) -> Self {
-        Self { node, addr: SocketAddr::from(([0, 0, 0, 0], 0)), bump: TOMBSTONE_BUMP }
+        Self { node, addr: SocketAddr::from(([0, 0, 0, 0], 0)), generation: TOMBSTONE_GENERATION }
     }
 }
 
@@ -65,7 +65,7 @@ impl foca::Identity for Identity {
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
         // A generation has only one address. Comparing addresses merely makes the order total.
-        (self.bump, self.addr) > (adversary.bump, adversary.addr)
+        (self.generation, self.addr) > (adversary.generation, adversary.addr)
     }
 }
 
@@ -77,7 +77,7 @@ pub(super) fn to_entry(member: &Member) -> MemberEntry {
     MemberEntry {
         node: member.id().node,
         addr: member.id().addr,
-        bump: member.id().bump,
+        generation: member.id().generation,
         incarnation: member.incarnation(),
         state: match member.state() {
             foca::State::Alive => MemberState::Alive,
@@ -93,7 +93,7 @@ pub(super) fn from_entry(entry: &MemberEntry) -> Member {
         MemberState::Suspect => foca::State::Suspect,
         MemberState::Down => foca::State::Down,
     };
-    Member::new(Identity::new(entry.node, entry.addr, entry.bump), entry.incarnation, state)
+    Member::new(Identity::new(entry.node, entry.addr, entry.generation), entry.incarnation, state)
 }
 
 /// An error in encoding or decoding a gossip packet.
@@ -107,7 +107,7 @@ pub(super) enum PacketError {
     Malformed,
     /// An identity's generation is above [`MAX_GENERATION`].
     #[error("generation {0} exceeds the maximum")]
-    Bump(u64),
+    GenerationTooHigh(u64),
 }
 
 /// Encodes foca's packets with the common wire codec. A packet has no version of its own, because
@@ -117,7 +117,7 @@ pub(super) struct PacketCodec;
 
 fn write<T: Serialize>(item: &T, mut buf: impl BufMut) -> Result<(), PacketError> {
     let mut scratch = [0u8; MAX_ITEM_BYTES];
-    let used = codec::write_bare(item, &mut scratch).ok_or(PacketError::Full)?;
+    let used = codec::encode_headerless(item, &mut scratch).ok_or(PacketError::Full)?;
     let bytes = scratch.get(..used).ok_or(PacketError::Full)?;
     // foca requires that nothing is written unless the whole item fits.
     if bytes.len() > buf.remaining_mut() {
@@ -139,28 +139,28 @@ fn read<T>(mut buf: impl Buf, take: impl FnOnce(&mut &[u8]) -> Option<T>) -> Res
 // messages are gossip packets, and each is decoded twice (here and by foca).
 
 fn take_header(bytes: &mut &[u8]) -> Option<Header> {
-    let (src, src_incarnation) = (take_identity(bytes)?, codec::take_plain(bytes)?);
+    let (src, src_incarnation) = (take_identity(bytes)?, codec::take_primitive(bytes)?);
     Some(Header { src, src_incarnation, dst: take_identity(bytes)?, message: take_variant(bytes)? })
 }
 
 fn take_member(bytes: &mut &[u8]) -> Option<Member> {
-    Some(Member::new(take_identity(bytes)?, codec::take_plain(bytes)?, take_variant(bytes)?))
+    Some(Member::new(take_identity(bytes)?, codec::take_primitive(bytes)?, take_variant(bytes)?))
 }
 
 #[inline(always)]
 fn take_identity(bytes: &mut &[u8]) -> Option<Identity> {
     let node = NodeId::from_u128(bytes.try_get_u128().ok()?);
-    Some(Identity { node, addr: codec::take_plain(bytes)?, bump: codec::take_plain(bytes)? })
+    Some(Identity { node, addr: codec::take_primitive(bytes)?, generation: codec::take_primitive(bytes)? })
 }
 
 fn take_variant<T: DeserializeOwned>(bytes: &mut &[u8]) -> Option<T> {
-    let (variant, rest) = codec::read_bare(bytes).ok()?;
+    let (variant, rest) = codec::decode_headerless(bytes).ok()?;
     *bytes = rest;
     Some(variant)
 }
 
-fn checked(identity: &Identity) -> Result<(), PacketError> {
-    if identity.bump > MAX_BUMP { Err(PacketError::Bump(identity.bump)) } else { Ok(()) }
+fn check_generation(identity: &Identity) -> Result<(), PacketError> {
+    if identity.generation > MAX_GENERATION { Err(PacketError::GenerationTooHigh(identity.generation)) } else { Ok(()) }
 }
 
 impl foca::Codec<Identity> for PacketCodec {
@@ -172,11 +172,15 @@ impl foca::Codec<Identity> for PacketCodec {
 
     fn decode_header(&mut self, buf: impl Buf) -> Result<Header, PacketError> {
         let header = read(buf, take_header)?;
-        checked(&header.src)?;
-        checked(&header.dst)?;
+        check_generation(&header.src)?;
+        check_generation(&header.dst)?;
         match &header.message {
-            foca::Message::PingReq { target, .. } | foca::Message::IndirectAck { target, .. } => checked(target)?,
-            foca::Message::IndirectPing { origin, .. } | foca::Message::ForwardedAck { origin, .. } => checked(origin)?,
+            foca::Message::PingReq { target, .. } | foca::Message::IndirectAck { target, .. } => {
+                check_generation(target)?
+            }
+            foca::Message::IndirectPing { origin, .. } | foca::Message::ForwardedAck { origin, .. } => {
+                check_generation(origin)?
+            }
             _ => {}
         }
         Ok(header)
@@ -188,45 +192,45 @@ impl foca::Codec<Identity> for PacketCodec {
 
     fn decode_member(&mut self, buf: impl Buf) -> Result<Member, PacketError> {
         let member = read(buf, take_member)?;
-        checked(member.id())?;
+        check_generation(member.id())?;
         Ok(member)
     }
 }
 
 /// A partly decoded packet, for validation before it is passed to foca.
-pub(super) struct Peek<'a> {
+pub(super) struct PacketView<'a> {
     /// The decoded header.
     pub header: Header,
     /// The number of piggybacked membership updates.
-    pub updates: u16,
-    head: &'a [u8],
-    tail: &'a [u8],
+    pub update_count: u16,
+    header_bytes: &'a [u8],
+    update_bytes: &'a [u8],
 }
 
-pub(super) fn peek(packet: &[u8]) -> Result<Peek<'_>, PacketError> {
+pub(super) fn peek(packet: &[u8]) -> Result<PacketView<'_>, PacketError> {
     let mut rest = packet;
     let header = foca::Codec::decode_header(&mut PacketCodec, &mut rest)?;
-    let head = packet.get(..packet.len() - rest.len()).unwrap_or_default();
-    let updates = if rest.len() >= 2 { rest.get_u16() } else { 0 };
-    Ok(Peek { header, updates, head, tail: rest })
+    let header_bytes = packet.get(..packet.len() - rest.len()).unwrap_or_default();
+    let update_count = if rest.len() >= 2 { rest.get_u16() } else { 0 };
+    Ok(PacketView { header, update_count, header_bytes, update_bytes: rest })
 }
 
 /// Returns the sender's incarnation from the header of a locally built packet.
 pub(super) fn peek_incarnation(mut packet: &[u8]) -> Option<u16> {
     take_identity(&mut packet)?;
-    codec::take_plain(&mut packet)
+    codec::take_primitive(&mut packet)
 }
 
-impl Peek<'_> {
+impl PacketView<'_> {
     /// Returns the packet without its piggybacked updates.
-    pub fn bare(&self) -> &[u8] {
-        self.head
+    pub fn without_updates(&self) -> &[u8] {
+        self.header_bytes
     }
 
     /// Decodes the piggybacked updates. Stops without an error at the first invalid one.
-    pub fn rumours(&self) -> Vec<Member> {
-        let mut rest = self.tail;
-        (0..self.updates).map_while(|_| foca::Codec::decode_member(&mut PacketCodec, &mut rest).ok()).collect()
+    pub fn updates(&self) -> Vec<Member> {
+        let mut rest = self.update_bytes;
+        (0..self.update_count).map_while(|_| foca::Codec::decode_member(&mut PacketCodec, &mut rest).ok()).collect()
     }
 }
 
@@ -238,43 +242,43 @@ mod tests {
     use peer_model::limits::MAX_GOSSIP_PACKET_BYTES;
     use peer_model::wire::message::Message;
 
-    fn id(n: u128, bump: u64) -> Identity {
-        Identity::new(NodeId::from_u128(n), "[fd00::1]:7946".parse().unwrap(), bump)
+    fn id(n: u128, generation: u64) -> Identity {
+        Identity::new(NodeId::from_u128(n), "[fd00::1]:7946".parse().unwrap(), generation)
     }
 
     #[test]
-    fn a_later_life_wins_and_a_tombstone_wins_always() {
+    fn higher_generation_and_tombstone_win_conflicts() {
         assert!(id(1, 2).win_addr_conflict(&id(1, 1)));
         assert!(!id(1, 1).win_addr_conflict(&id(1, 2)));
         assert!(!id(1, 1).win_addr_conflict(&id(1, 1)));
-        assert!(Identity::tombstone(NodeId::from_u128(1)).win_addr_conflict(&id(1, MAX_BUMP)));
+        assert!(Identity::tombstone(NodeId::from_u128(1)).win_addr_conflict(&id(1, MAX_GENERATION)));
     }
 
     #[test]
-    fn the_scope_of_an_address_does_not_make_another_identity() {
+    fn identity_ignores_ipv6_scope_and_flow_label() {
         let scoped = SocketAddr::V6(SocketAddrV6::new("fe80::1".parse().unwrap(), 1, 7, 3));
         let plain = SocketAddr::V6(SocketAddrV6::new("fe80::1".parse().unwrap(), 1, 0, 0));
         assert_eq!(Identity::new(NodeId::from_u128(1), scoped, 1), Identity::new(NodeId::from_u128(1), plain, 1));
     }
 
     #[test]
-    fn writes_nothing_when_it_does_not_fit() {
+    fn encoder_writes_nothing_when_item_does_not_fit() {
         let member = Member::alive(id(7, 3));
-        let mut whole = Vec::new();
-        PacketCodec.encode_member(&member, &mut whole).unwrap();
-        let mut short = Vec::new().limit(whole.len() - 1);
+        let mut encoded = Vec::new();
+        PacketCodec.encode_member(&member, &mut encoded).unwrap();
+        let mut short = Vec::new().limit(encoded.len() - 1);
         assert!(PacketCodec.encode_member(&member, &mut short).is_err());
         assert!(short.get_ref().is_empty());
-        assert_eq!(PacketCodec.decode_member(&mut whole.as_slice()).unwrap(), member);
+        assert_eq!(PacketCodec.decode_member(&mut encoded.as_slice()).unwrap(), member);
     }
 
     #[test]
-    fn the_largest_header_fits_its_scratch_and_the_largest_packet_a_datagram() {
+    fn largest_header_and_packet_fit_their_buffers() {
         let header = Header {
-            src: id(u128::MAX, MAX_BUMP),
+            src: id(u128::MAX, MAX_GENERATION),
             src_incarnation: u16::MAX,
-            dst: id(u128::MAX, MAX_BUMP),
-            message: foca::Message::PingReq { target: id(u128::MAX, MAX_BUMP), probe_number: u8::MAX },
+            dst: id(u128::MAX, MAX_GENERATION),
+            message: foca::Message::PingReq { target: id(u128::MAX, MAX_GENERATION), probe_number: u8::MAX },
         };
         let mut bytes = Vec::new();
         PacketCodec.encode_header(&header, &mut bytes).unwrap();
@@ -285,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incarnation_is_read_off_a_packets_head() {
+    fn incarnation_is_read_from_packet_header() {
         let message = foca::Message::Ping(3);
         let header = Header { src: id(1, 2), src_incarnation: 700, dst: id(3, 4), message };
         let mut bytes = Vec::new();
@@ -296,30 +300,30 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn whole_damaged_or_cut_short_an_item_reads_as_serde_would_read_it(
-            node: u128, addr: SocketAddr, bump: u64, incarnation: u16, damage: (u8, u8), cut: u8,
+        fn decoder_matches_serde_on_valid_corrupt_and_truncated_input(
+            node: u128, addr: SocketAddr, generation: u64, incarnation: u16, damage: (u8, u8), cut: u8,
         ) {
-            let src = Identity::new(NodeId::from_u128(node), addr, bump);
-            let harmed = |mut bytes: Vec<u8>| {
+            let src = Identity::new(NodeId::from_u128(node), addr, generation);
+            let corrupt = |mut bytes: Vec<u8>| {
                 if let Some(byte) = bytes.get_mut(usize::from(damage.0)) {
                     *byte = damage.1;
                 }
                 bytes.into_iter().skip(2).take(cut.into()).collect::<Vec<u8>>()
             };
-            let member = harmed(codec::encode(&Member::new(src.clone(), incarnation, foca::State::Suspect)));
+            let member = corrupt(codec::encode(&Member::new(src.clone(), incarnation, foca::State::Suspect)));
             let message = foca::Message::Ack(7);
-            let header = harmed(codec::encode(&Header { src, src_incarnation: incarnation, dst: id(3, 4), message }));
+            let header = corrupt(codec::encode(&Header { src, src_incarnation: incarnation, dst: id(3, 4), message }));
             let mut rest = member.as_slice();
-            assert_eq!(take_member(&mut rest).map(|read| (read, rest)), codec::read_bare(&member).ok());
+            assert_eq!(take_member(&mut rest).map(|read| (read, rest)), codec::decode_headerless(&member).ok());
             let mut rest = header.as_slice();
-            assert_eq!(take_header(&mut rest).map(|read| (read, rest)), codec::read_bare(&header).ok());
+            assert_eq!(take_header(&mut rest).map(|read| (read, rest)), codec::decode_headerless(&header).ok());
         }
     }
 
     #[test]
-    fn refuses_a_bump_beyond_the_highest() {
+    fn decoder_rejects_generation_above_maximum() {
         let mut bytes = Vec::new();
-        PacketCodec.encode_member(&Member::alive(id(1, MAX_BUMP + 1)), &mut bytes).unwrap();
-        assert!(matches!(PacketCodec.decode_member(&mut bytes.as_slice()), Err(PacketError::Bump(_))));
+        PacketCodec.encode_member(&Member::alive(id(1, MAX_GENERATION + 1)), &mut bytes).unwrap();
+        assert!(matches!(PacketCodec.decode_member(&mut bytes.as_slice()), Err(PacketError::GenerationTooHigh(_))));
     }
 }

@@ -17,46 +17,46 @@
 //! `suspicion` decides when a suspect is down, `heartbeat` reduces probing, `rejoin` repairs
 //! partitions, and `timers` compensates for local stalls.
 
-mod rejoin;
-mod identity;
-mod heartbeat;
+mod foca_adapter;
 #[cfg(test)]
 mod harness;
-mod suspicion;
+mod heartbeat;
+mod identity;
+mod push_pull;
+mod rejoin;
 #[cfg(test)]
 mod statistical_tests;
-mod foca_adapter;
-mod push_pull;
+mod suspicion;
 mod table;
 #[cfg(test)]
 mod tests;
 mod timers;
 
-use rejoin::Schedule;
+use foca_adapter::{FocaAdapter, FocaEffects};
+use heartbeat::HeartbeatMonitor;
+pub use heartbeat::HeartbeatPeers;
 use identity::{Identity, Member as FocaMember};
-use heartbeat::Listener;
-pub use heartbeat::Regulars;
 use peer_model::ids::NodeId;
 use peer_model::limits::{self, MAX_MEMBERS, RESTART_GRACE};
 use peer_model::node::Liveness;
-use peer_model::time::{Mono, sooner};
+use peer_model::time::{MonoTime, earlier_deadline};
 use peer_model::wire::message::{MemberEntry, MemberState, Message};
+pub use push_pull::MembersPart;
 use rand::SeedableRng;
 use rand::rngs::ChaCha8Rng;
+use rejoin::Schedule;
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::Duration;
-use suspicion::Docket;
-use foca_adapter::{Swim, Wanted};
-pub use push_pull::MembersPart;
-use table::{Change, Table};
-use timers::{Pending, Timers};
+use suspicion::SuspicionTable;
+use table::{LivenessChange, MemberTable};
+use timers::{TimerEvent, Timers};
 
 /// The delay before a change is gossiped. It batches changes that arrive together.
-const SPREAD_AFTER: Duration = Duration::from_millis(10);
+const GOSSIP_DELAY: Duration = Duration::from_millis(10);
 /// The gossip period while any update has not been retransmitted often enough.
-const SPREAD_AGAIN: Duration = Duration::from_millis(200);
+const GOSSIP_PERIOD: Duration = Duration::from_millis(200);
 
 /// The timing of the failure detector. A crash is detected after about two probe periods plus
 /// `suspect_to_down`.
@@ -95,25 +95,25 @@ pub struct Member {
     /// The member's current state.
     pub liveness: Liveness,
     /// When `liveness` last changed, or when the member was first seen.
-    pub since: Mono,
+    pub since: MonoTime,
 }
 
 /// The failure detector's current evidence about another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sighting {
+pub struct MemberHealth {
     /// The member's stable id.
     pub node: NodeId,
     /// The member's current state.
     pub liveness: Liveness,
     /// The time since `liveness` last changed.
-    pub since: Duration,
+    pub state_age: Duration,
     /// The time since the member's last direct message, or `None` if there was none since this
     /// agent started.
-    pub heard: Option<Duration>,
+    pub last_seen_ago: Option<Duration>,
     /// True if the member failed a direct check and has sent nothing since.
-    pub mute: bool,
+    pub unresponsive: bool,
     /// The time until this node's suspicion of the member times out, if it has one.
-    pub verdict: Option<Duration>,
+    pub suspicion_remaining: Option<Duration>,
 }
 
 /// An action or notification for the caller.
@@ -141,7 +141,7 @@ pub enum Output {
         to: Liveness,
     },
     /// This node rejoined with a new generation, which the caller must persist.
-    Bump(u64),
+    NewGeneration(u64),
     /// A member's address changed.
     AddrChanged {
         /// The member.
@@ -151,13 +151,13 @@ pub enum Output {
     },
     /// This member stopped or resumed responding to this node, regardless of its liveness. See
     /// [`Membership::is_unresponsive`].
-    Reach(NodeId),
+    ReachabilityChanged(NodeId),
 }
 
 /// The members whose state an input may have changed without a notification from foca.
-enum Scope {
-    Nobody,
-    These(Vec<NodeId>),
+enum SyncScope {
+    NoMembers,
+    Members(Vec<NodeId>),
     All,
 }
 
@@ -168,94 +168,94 @@ pub struct Membership {
     seed: u64,
     rng: ChaCha8Rng,
     /// The latest time that the caller passed in.
-    now: Mono,
-    swim: Swim,
+    now: MonoTime,
+    swim: FocaAdapter,
     timers: Timers,
-    table: Table,
+    table: MemberTable,
     removed: BTreeSet<NodeId>,
-    docket: Docket,
-    listener: Listener,
-    spread_at: Option<Mono>,
+    suspicions: SuspicionTable,
+    heartbeats: HeartbeatMonitor,
+    gossip_at: Option<MonoTime>,
     schedule: Schedule,
-    left: bool,
+    has_left: bool,
     /// The cached result of [`Membership::deadline`]. Every input clears it.
-    deadline: Cell<Option<Mono>>,
+    deadline: Cell<Option<MonoTime>>,
     rejected: u64,
-    out: VecDeque<Output>,
+    outputs: VecDeque<Output>,
 }
 
 impl Membership {
     /// Creates the state machine with no other members. `generation` must be higher than any that
     /// this node has used before.
-    pub fn new(me: NodeId, addr: SocketAddr, bump: u64, config: Config, seed: u64, now: Mono) -> Self {
-        let me = Identity::new(me, addr, bump.min(identity::MAX_BUMP));
+    pub fn new(me: NodeId, addr: SocketAddr, generation: u64, config: Config, seed: u64, now: MonoTime) -> Self {
+        let me = Identity::new(me, addr, generation.min(identity::MAX_GENERATION));
         Self {
-            swim: Swim::new(me.clone(), config, seed),
+            swim: FocaAdapter::new(me.clone(), config, seed),
             me,
             config,
             seed,
             rng: ChaCha8Rng::seed_from_u64(seed ^ 0x6d65_6d62_6572),
             now,
             timers: Timers::default(),
-            table: Table::default(),
+            table: MemberTable::default(),
             removed: BTreeSet::new(),
-            docket: Docket::new(now),
-            listener: Listener::default(),
-            spread_at: None,
+            suspicions: SuspicionTable::new(now),
+            heartbeats: HeartbeatMonitor::default(),
+            gossip_at: None,
             schedule: Schedule::new(now),
-            left: false,
+            has_left: false,
             deadline: Cell::new(None),
             rejected: 0,
-            out: VecDeque::new(),
+            outputs: VecDeque::new(),
         }
     }
 
     /// Returns all other known members, including those that are down.
     pub fn members(&self) -> impl Iterator<Item = Member> {
-        self.table.iter().map(|(node, known)| Member {
+        self.table.iter().map(|(node, info)| Member {
             node,
-            addr: known.addr,
-            liveness: known.liveness,
-            since: known.since,
+            addr: info.addr,
+            liveness: info.liveness,
+            since: info.since,
         })
     }
 
     /// Returns Lifeguard's local health multiplier, by which this node slows its probes. It is 1 on
     /// a healthy node.
-    pub fn patience(&self) -> u32 {
-        self.docket.patience()
+    pub fn local_health_multiplier(&self) -> u32 {
+        self.suspicions.local_health_multiplier()
     }
 
     /// Returns the failure detector's evidence about every other member.
-    pub fn sightings(&self) -> impl Iterator<Item = Sighting> {
+    pub fn member_health(&self) -> impl Iterator<Item = MemberHealth> {
         // Message times and suspicion deadlines use detector time, which pauses during local
         // stalls.
-        let clock = self.timers.clock(self.now);
-        self.table.iter().map(move |(node, known)| Sighting {
+        let clock = self.timers.detector_time(self.now);
+        self.table.iter().map(move |(node, info)| MemberHealth {
             node,
-            liveness: known.liveness,
-            since: self.now.since(known.since),
-            heard: known.heard.map(|at| clock.since(at)),
-            mute: known.mute,
-            verdict: self.docket.due(node).map(|at| at.since(clock)),
+            liveness: info.liveness,
+            state_age: self.now.since(info.since),
+            last_seen_ago: info.last_seen.map(|at| clock.since(at)),
+            unresponsive: info.unresponsive,
+            suspicion_remaining: self.suspicions.expires_at(node).map(|at| at.since(clock)),
         })
     }
 
     /// Returns true if `node` failed a direct check and has sent nothing to this node since. Other
     /// members may still be able to reach it.
-    pub fn is_mute(&self, node: NodeId) -> bool {
-        self.table.get(node).is_some_and(|known| known.mute)
+    pub fn is_unresponsive(&self, node: NodeId) -> bool {
+        self.table.get(node).is_some_and(|info| info.unresponsive)
     }
 
     /// Returns the member with this id, or `None` if it is unknown, removed or this node.
     pub fn member(&self, node: NodeId) -> Option<Member> {
-        let known = self.table.get(node)?;
-        Some(Member { node, addr: known.addr, liveness: known.liveness, since: known.since })
+        let info = self.table.get(node)?;
+        Some(Member { node, addr: info.addr, liveness: info.liveness, since: info.since })
     }
 
     /// Returns the number of other members that are alive or suspect.
     pub fn live_count(&self) -> usize {
-        self.table.live()
+        self.table.live_count()
     }
 
     /// Returns the members that were added since the last call, regardless of liveness.
@@ -264,23 +264,23 @@ impl Membership {
     }
 
     /// Returns a counter that increases whenever a member is removed from the table.
-    pub fn taken_out(&self) -> u64 {
-        self.table.taken_out()
+    pub fn removal_count(&self) -> u64 {
+        self.table.removal_count()
     }
 
     /// Returns this node's current generation.
-    pub fn bump(&self) -> u64 {
-        self.me.bump
+    pub fn generation(&self) -> u64 {
+        self.me.generation
     }
 
     /// Returns the latest known generation of `node` and its liveness.
-    pub fn life(&self, node: NodeId) -> Option<(u64, Liveness)> {
-        self.table.get(node).map(|known| (known.bump, known.liveness))
+    pub fn member_generation(&self, node: NodeId) -> Option<(u64, Liveness)> {
+        self.table.get(node).map(|info| (info.generation, info.liveness))
     }
 
     /// Returns the time of the next announcements to members that are down or away.
-    pub fn announces_at(&self) -> Mono {
-        self.schedule.announces_at()
+    pub fn next_announce_at(&self) -> MonoTime {
+        self.schedule.next_announce_at()
     }
 
     /// Returns the number of inputs that were dropped as malformed, misaddressed or over a limit.
@@ -292,17 +292,17 @@ impl Membership {
     ///
     /// The result is only suitable for [`Membership::restore`], which treats it as a list of
     /// addresses. It includes members that have not been seen in this generation.
-    pub fn table(&self) -> Vec<MemberEntry> {
-        let mut entries = self.spoken();
+    pub fn snapshot(&self) -> Vec<MemberEntry> {
+        let mut entries = self.shared_entries();
         // A member that left gracefully is expected to return, even after this node restarts.
         for entry in entries.iter_mut().filter(|e| self.table.liveness(e.node) == Some(Liveness::Away)) {
             entry.state = MemberState::Suspect;
         }
-        let told: BTreeSet<NodeId> = entries.iter().map(|entry| entry.node).collect();
-        let unheard = self.table.iter().filter(|(node, _)| !told.contains(node)).map(|(node, known)| {
-            known.as_entry(node, if known.hopeful { MemberState::Suspect } else { MemberState::Down })
+        let listed: BTreeSet<NodeId> = entries.iter().map(|entry| entry.node).collect();
+        let unlisted = self.table.iter().filter(|(node, _)| !listed.contains(node)).map(|(node, info)| {
+            info.as_entry(node, if info.presumed_alive { MemberState::Suspect } else { MemberState::Down })
         });
-        entries.extend(unheard);
+        entries.extend(unlisted);
         entries.truncate(MAX_MEMBERS);
         // foca shuffles its list. Sort it, so that an unchanged table is not persisted again.
         entries.get_mut(1..).unwrap_or_default().sort_by_key(|entry| entry.node);
@@ -310,8 +310,8 @@ impl Membership {
     }
 
     /// Returns the entries that this node shares with others: its own and those in foca's list.
-    fn spoken(&self) -> Vec<MemberEntry> {
-        let others = self.swim.members().filter(|member| self.concerns_another(member.id().node));
+    fn shared_entries(&self) -> Vec<MemberEntry> {
+        let others = self.swim.members().filter(|member| self.is_valid_peer(member.id().node));
         std::iter::once(self.own_entry()).chain(others.map(identity::to_entry)).take(MAX_MEMBERS).collect()
     }
 
@@ -320,7 +320,7 @@ impl Membership {
         identity::to_entry(&FocaMember::new(self.me.clone(), incarnation, foca::State::Alive))
     }
 
-    fn concerns_another(&self, node: NodeId) -> bool {
+    fn is_valid_peer(&self, node: NodeId) -> bool {
         node != self.me.node && !self.removed.contains(&node)
     }
 
@@ -329,75 +329,76 @@ impl Membership {
     ///
     /// They are not considered alive yet. The first member that responds sends its whole table,
     /// which updates all the others.
-    pub fn restore(&mut self, members: Vec<MemberEntry>, now: Mono) {
+    pub fn restore(&mut self, members: Vec<MemberEntry>, now: MonoTime) {
         self.now = now;
         self.deadline.take();
         for entry in members.iter().take(MAX_MEMBERS) {
-            if self.concerns_another(entry.node) && entry.bump <= identity::MAX_BUMP {
-                let identity = Identity::new(entry.node, entry.addr, entry.bump);
-                let hopeful = entry.state != MemberState::Down;
+            if self.is_valid_peer(entry.node) && entry.generation <= identity::MAX_GENERATION {
+                let identity = Identity::new(entry.node, entry.addr, entry.generation);
+                let presumed_alive = entry.state != MemberState::Down;
                 let is_known = self.table.get(entry.node).is_some();
-                if self.table.candidate(&identity, hopeful, now) && hopeful && !is_known {
+                if self.table.add_candidate(&identity, presumed_alive, now) && presumed_alive && !is_known {
                     // After a cluster-wide power failure, the machines start at different times.
                     self.table.set_away(entry.node, now + RESTART_GRACE, now);
                 }
-            } else if entry.node == self.me.node && entry.bump > self.me.bump {
-                self.renew(entry.bump.saturating_add(1), None);
+            } else if entry.node == self.me.node && entry.generation > self.me.generation {
+                self.rejoin(entry.generation.saturating_add(1), None);
             }
         }
         self.schedule.announce_now(now);
     }
 
     /// Handles a foca packet. The caller must have authenticated `from`.
-    pub fn handle_gossip(&mut self, from: NodeId, packet: &[u8], now: Mono) {
-        if !self.enter(now) || !self.concerns_another(from) {
+    pub fn handle_gossip(&mut self, from: NodeId, packet: &[u8], now: MonoTime) {
+        if !self.begin_input(now) || !self.is_valid_peer(from) {
             return;
         }
-        let Ok(peek) = identity::peek(packet) else { return self.reject() };
-        let header = &peek.header;
+        let Ok(view) = identity::peek(packet) else { return self.reject() };
+        let header = &view.header;
         if header.src.node != from || header.dst.node != self.me.node {
             return self.reject();
         }
-        self.heard(from);
-        if header.dst.bump > self.me.bump {
+        self.on_direct_message(from);
+        if header.dst.generation > self.me.generation {
             // The local disk lost a generation, or the sender's table is corrupt. Jump above that
             // generation in one step.
-            self.renew(header.dst.bump.saturating_add(1), Some(from));
+            self.rejoin(header.dst.generation.saturating_add(1), Some(from));
         }
-        if self.table.get(from).is_some_and(|known| known.bump > header.src.bump) {
-            return self.tell_of_a_later_life(from);
+        if self.table.get(from).is_some_and(|info| info.generation > header.src.generation) {
+            return self.send_newer_generation(from);
         }
-        let known = self.table.get(from);
-        let as_known = known.is_some_and(|k| k.liveness == Liveness::Alive && k.bump == header.src.bump);
-        let mut scope = if as_known { Vec::new() } else { vec![from] };
-        let rumours = peek.rumours();
-        let (kept, all) = self.sift(&rumours);
-        let wanted = if all {
-            scope.extend(rumours.iter().map(|member| member.id().node));
-            self.swim.packet(packet)
+        let info = self.table.get(from);
+        let sender_unchanged =
+            info.is_some_and(|k| k.liveness == Liveness::Alive && k.generation == header.src.generation);
+        let mut scope = if sender_unchanged { Vec::new() } else { vec![from] };
+        let updates = view.updates();
+        let (accepted, all_accepted) = self.filter_updates(&updates);
+        let effects = if all_accepted {
+            scope.extend(updates.iter().map(|member| member.id().node));
+            self.swim.handle_packet(packet)
         } else if self.admit(&FocaMember::alive(header.src.clone())) {
-            self.swim.packet(peek.bare())
+            self.swim.handle_packet(view.without_updates())
         } else {
             return self.reject();
         };
-        self.settle(wanted, Scope::These(scope), Some(from));
+        self.apply_effects(effects, SyncScope::Members(scope), Some(from));
         if matches!(header.message, foca::Message::Ack(_))
             && let Some(timer) = self.timers.take_indirect_probe(from)
         {
             // The ack makes the indirect probe unnecessary. Fire its timer now to avoid a wakeup.
-            self.handle_focas(timer);
+            self.handle_foca_timer(timer);
         }
-        if !all && self.table.liveness(from).is_some_and(|liveness| liveness < Liveness::Away) {
-            let kept: Vec<FocaMember> = kept.into_iter().filter(|member| self.admit(member)).collect();
-            let about = kept.iter().map(|member| member.id().node).collect();
-            let wanted = self.swim.apply(kept, true);
-            self.settle(wanted, Scope::These(about), None);
+        if !all_accepted && self.table.liveness(from).is_some_and(|liveness| liveness < Liveness::Away) {
+            let accepted: Vec<FocaMember> = accepted.into_iter().filter(|member| self.admit(member)).collect();
+            let affected = accepted.iter().map(|member| member.id().node).collect();
+            let effects = self.swim.apply(accepted, true);
+            self.apply_effects(effects, SyncScope::Members(affected), None);
         }
-        if header.dst.bump < self.me.bump && header.message != foca::Message::Announce {
+        if header.dst.generation < self.me.generation && header.message != foca::Message::Announce {
             // The sender addresses an old generation of this node and would declare it down for not
             // responding.
-            let wanted = self.swim.announce(header.src.clone());
-            self.settle(wanted, Scope::Nobody, None);
+            let effects = self.swim.announce(header.src.clone());
+            self.apply_effects(effects, SyncScope::NoMembers, None);
         }
     }
 
@@ -406,43 +407,43 @@ impl Membership {
     ///
     /// Drops updates about outdated generations. foca may have forgotten the newer generation that
     /// the table has, and the state of an old generation does not apply to it.
-    fn sift(&mut self, rumours: &[FocaMember]) -> (Vec<FocaMember>, bool) {
-        let mut kept = Vec::new();
-        for member in rumours {
+    fn filter_updates(&mut self, updates: &[FocaMember]) -> (Vec<FocaMember>, bool) {
+        let mut accepted = Vec::new();
+        for member in updates {
             let (id, state) = (member.id(), member.state());
             if *id == self.me && state == foca::State::Suspect && member.incarnation() >= self.swim.incarnation() {
-                self.was_suspected();
+                self.on_self_suspected();
             }
-            if self.table.get(id.node).is_some_and(|known| known.bump > id.bump) {
+            if self.table.get(id.node).is_some_and(|info| info.generation > id.generation) {
                 continue;
             }
-            let told = state != foca::State::Down || id.node == self.me.node;
-            if told || self.believes_in_the_death_of(id.node, id.bump) {
-                kept.push(member.clone());
+            let needs_no_check = state != foca::State::Down || id.node == self.me.node;
+            if needs_no_check || self.accept_down_report(id.node, id.generation) {
+                accepted.push(member.clone());
             }
         }
-        let all = kept.len() == rumours.len() && self.table.len() + rumours.len() < MAX_MEMBERS;
-        (kept, all)
+        let all_accepted = accepted.len() == updates.len() && self.table.len() + updates.len() < MAX_MEMBERS;
+        (accepted, all_accepted)
     }
 
     /// Handles a member's graceful leave. The member is down immediately if the leave is permanent.
     /// Otherwise it is away for the restart grace period.
-    pub fn handle_leaving(&mut self, from: NodeId, for_good: bool, now: Mono) {
-        if !self.enter(now) || !self.concerns_another(from) {
+    pub fn handle_leaving(&mut self, from: NodeId, permanent: bool, now: MonoTime) {
+        if !self.begin_input(now) || !self.is_valid_peer(from) {
             return;
         }
-        self.docket.drop_all_about(from);
+        self.suspicions.forget_member(from);
         let change = match self.table.liveness(from) {
-            Some(_) if for_good => self.table.set_down(from, now),
+            Some(_) if permanent => self.table.set_down(from, now),
             Some(Liveness::Alive | Liveness::Suspect) => self.table.set_away(from, now + RESTART_GRACE, now),
             _ => return,
         };
-        self.report(change, None);
+        self.report_change(change, None);
         // Do not gossip a temporary leave. A node that missed the leave message would mark the
         // member as down sooner than its failure detector would.
-        let over = self.swim.find(from).map(|member| FocaMember::down(member.id().clone()));
-        let wanted = self.swim.apply(over.into_iter().collect(), for_good);
-        self.settle(wanted, Scope::These(vec![from]), None);
+        let down_update = self.swim.find(from).map(|member| FocaMember::down(member.id().clone()));
+        let effects = self.swim.apply(down_update.into_iter().collect(), permanent);
+        self.apply_effects(effects, SyncScope::Members(vec![from]), None);
     }
 
     /// Permanently removes a member on an operator's command. This node never announces to it
@@ -452,111 +453,114 @@ impl Membership {
             return;
         }
         self.deadline.take();
-        self.docket.drop_all_about(node);
-        if let Some(known) = self.table.remove(node)
-            && known.liveness != Liveness::Down
+        self.suspicions.forget_member(node);
+        if let Some(info) = self.table.remove(node)
+            && info.liveness != Liveness::Down
         {
-            self.out.push_back(Output::Changed { node, from: Some(known.liveness), to: Liveness::Down });
+            self.outputs.push_back(Output::Changed { node, from: Some(info.liveness), to: Liveness::Down });
         }
-        let wanted = self.swim.apply(vec![FocaMember::down(Identity::tombstone(node))], false);
-        self.settle(wanted, Scope::These(vec![node]), None);
+        let effects = self.swim.apply(vec![FocaMember::down(Identity::tombstone(node))], false);
+        self.apply_effects(effects, SyncScope::Members(vec![node]), None);
     }
 
     /// Sends a leave message to all live members. Afterwards this node sends nothing and ignores
     /// messages.
-    pub fn leave(&mut self, for_good: bool, now: Mono) {
-        if !self.enter(now) {
+    pub fn leave(&mut self, permanent: bool, now: MonoTime) {
+        if !self.begin_input(now) {
             return;
         }
         let live: Vec<Identity> = self.swim.active().map(|member| member.id().clone()).collect();
         for Identity { node, addr, .. } in live {
-            let message = Message::Leaving { for_good };
-            self.out.push_back(Output::Send { to: node, addr, message, datagram: false });
+            let message = Message::Leaving { permanent };
+            self.outputs.push_back(Output::Send { to: node, addr, message, datagram: false });
         }
-        self.left = true;
+        self.has_left = true;
         self.timers.clear();
     }
 
     /// Returns when [`Membership::handle_deadline`] must be called next, or `None` after leaving.
-    pub fn deadline(&self) -> Option<Mono> {
-        if self.left {
+    pub fn deadline(&self) -> Option<MonoTime> {
+        if self.has_left {
             return None;
         }
         if self.deadline.get().is_none() {
-            let detects = sooner(sooner(self.timers.deadline(), self.next_silence()), self.table.next_grace_end());
-            let tells = sooner(self.spread_at, Some(self.schedule.deadline()));
-            self.deadline.set(sooner(detects, tells));
+            let detector_deadline = earlier_deadline(
+                earlier_deadline(self.timers.deadline(), self.next_heartbeat_deadline()),
+                self.table.next_grace_end(),
+            );
+            let gossip_deadline = earlier_deadline(self.gossip_at, Some(self.schedule.deadline()));
+            self.deadline.set(earlier_deadline(detector_deadline, gossip_deadline));
         }
         self.deadline.get()
     }
 
     /// Runs the work that is due at `now`: probes, timeouts, gossip, announcements and push-pull.
-    pub fn handle_deadline(&mut self, now: Mono) {
-        if !self.enter(now) {
+    pub fn handle_deadline(&mut self, now: MonoTime) {
+        if !self.begin_input(now) {
             return;
         }
         while let Some(pending) = self.timers.pop_due(now) {
             match pending {
-                Pending::Foca(timer) => self.handle_focas(timer),
-                Pending::Check(node) => self.end_check(node),
-                Pending::Verdict(node) => self.reach_verdict(node),
-                Pending::Remind(node) => self.remind(node),
-                Pending::Outcome(node) => self.miss_the_outcome(node),
+                TimerEvent::Foca(timer) => self.handle_foca_timer(timer),
+                TimerEvent::CheckTimeout(node) => self.finish_check(node),
+                TimerEvent::SuspicionTimeout(node) => self.handle_suspicion_timeout(node),
+                TimerEvent::RenotifySuspect(node) => self.renotify_suspect(node),
+                TimerEvent::OutcomeTimeout(node) => self.request_missing_outcome(node),
             }
         }
-        self.miss_the_late();
+        self.check_late_heartbeats();
         while let Some(node) = self.table.overdue(now) {
             let change = self.table.set_down(node, now);
-            self.report(change, None);
+            self.report_change(change, None);
         }
-        if self.spread_at.take_if(|at| *at <= now).is_some() && self.swim.has_news() {
-            let wanted = self.swim.gossip();
-            self.settle(wanted, Scope::Nobody, None);
+        if self.gossip_at.take_if(|at| *at <= now).is_some() && self.swim.has_pending_updates() {
+            let effects = self.swim.gossip();
+            self.apply_effects(effects, SyncScope::NoMembers, None);
         }
-        self.keep_schedule();
+        self.run_scheduled_work();
     }
 
-    fn handle_focas(&mut self, timer: identity::Timer) {
-        let probe = matches!(timer, identity::Timer::ProbeRandomMember(_));
+    fn handle_foca_timer(&mut self, timer: identity::Timer) {
+        let starts_probe = matches!(timer, identity::Timer::ProbeRandomMember(_));
         let probed =
             if let identity::Timer::SendIndirectProbe { probed_id, .. } = &timer { Some(probed_id.node) } else { None };
-        let wanted = self.swim.timer(timer);
+        let effects = self.swim.handle_timer(timer);
         // If foca sends indirect probes, the member did not answer the direct probe.
-        let silent = probed.filter(|_| !wanted.sends.is_empty());
-        if probe {
-            self.judge_ourselves(wanted.timers.iter().any(|(_, timer)| foca_adapter::is_verdict(timer)));
+        let silent = probed.filter(|_| !effects.sends.is_empty());
+        if starts_probe {
+            self.update_local_health(effects.timers.iter().any(|(_, timer)| foca_adapter::is_down_timer(timer)));
         }
-        self.settle(wanted, Scope::Nobody, None);
+        self.apply_effects(effects, SyncScope::NoMembers, None);
         if let Some(node) = silent {
-            self.check(node);
+            self.start_check(node);
         }
     }
 
     /// Removes and returns the next output. Drain the outputs after every input.
     pub fn poll_output(&mut self) -> Option<Output> {
-        limits::give_back(&mut self.out);
-        self.out.pop_front()
+        limits::shrink_if_empty(&mut self.outputs);
+        self.outputs.pop_front()
     }
 
     /// Advances the time and detects local stalls before an input. Returns false if this node has
     /// left.
-    fn enter(&mut self, now: Mono) -> bool {
+    fn begin_input(&mut self, now: MonoTime) -> bool {
         self.deadline.take();
-        let unasked_for = now.since(self.now);
+        let since_last_input = now.since(self.now);
         self.now = self.now.max(now);
-        if self.left {
+        if self.has_left {
             return false;
         }
         // The caller follows every input with `handle_deadline` at the same instant. All work that
         // was due at the last call is therefore done, and no deadline can be later than the time
         // since that call.
         let tolerance = self.config.probe_rtt;
-        if unasked_for > tolerance
-            && let Some(late) = self.timers.notice_stall(self.next_silence(), now, tolerance)
-            && late > self.config.suspect_to_down
+        if since_last_input > tolerance
+            && let Some(stall) = self.timers.detect_stall(self.next_heartbeat_deadline(), now, tolerance)
+            && stall > self.config.suspect_to_down
         {
             // Other members may have marked this node as down. Start a push-pull to find out.
-            self.schedule.exchange_now(now);
+            self.schedule.push_pull_now(now);
         }
         true
     }
@@ -566,24 +570,24 @@ impl Membership {
     }
 
     /// Records that `from` sent a message of another protocol, which shows that it is alive.
-    pub fn heard_from(&mut self, from: NodeId, now: Mono) {
-        if self.enter(now) && self.concerns_another(from) {
-            self.heard(from);
+    pub fn record_message(&mut self, from: NodeId, now: MonoTime) {
+        if self.begin_input(now) && self.is_valid_peer(from) {
+            self.on_direct_message(from);
         }
     }
 
     /// Pings `node`. The response needs no disk write, so a caller that waits for a slower response
     /// can detect early that the member is unreachable.
-    pub fn ask_for_a_word(&mut self, node: NodeId, now: Mono) {
-        if self.enter(now) {
-            self.tell_of_itself(node, true);
+    pub fn ping(&mut self, node: NodeId, now: MonoTime) {
+        if self.begin_input(now) {
+            self.send_member_its_entry(node, true);
         }
     }
 
     /// Returns true if `node` has sent a direct message at or after `since`.
-    pub fn was_heard_since(&self, node: NodeId, since: Mono) -> bool {
-        let since = self.timers.clock(since);
-        self.table.get(node).and_then(|known| known.heard).is_some_and(|at| at >= since)
+    pub fn was_seen_since(&self, node: NodeId, since: MonoTime) -> bool {
+        let since = self.timers.detector_time(since);
+        self.table.get(node).and_then(|info| info.last_seen).is_some_and(|at| at >= since)
     }
 
     /// Adds `member` to the table if necessary, and returns false if that is not possible. If the
@@ -593,7 +597,7 @@ impl Membership {
         if node == self.me.node || self.table.get(node).is_some() {
             return true;
         }
-        if !self.concerns_another(node) {
+        if !self.is_valid_peer(node) {
             return false;
         }
         if self.table.len() >= MAX_MEMBERS
@@ -601,27 +605,27 @@ impl Membership {
             && let Some(dead) = self.table.longest_down()
         {
             self.table.remove(dead);
-            let wanted = self.swim.forget_down(dead);
-            self.settle(wanted, Scope::Nobody, None);
+            let effects = self.swim.forget_down(dead);
+            self.apply_effects(effects, SyncScope::NoMembers, None);
         }
-        self.table.candidate(member.id(), false, self.now)
+        self.table.add_candidate(member.id(), false, self.now)
     }
 
     /// Executes foca's effects and updates the table. `sender` is the member whose direct message
     /// caused them, if any.
-    fn settle(&mut self, wanted: Wanted, scope: Scope, heard: Option<NodeId>) {
-        if wanted.failed {
+    fn apply_effects(&mut self, effects: FocaEffects, scope: SyncScope, sender: Option<NodeId>) {
+        if effects.failed {
             self.rejected += 1;
         }
-        for (to, packet) in wanted.sends {
-            if self.concerns_another(to.node) {
+        for (to, packet) in effects.sends {
+            if self.is_valid_peer(to.node) {
                 let message = Message::Gossip(packet);
-                self.out.push_back(Output::Send { to: to.node, addr: to.addr, message, datagram: true });
+                self.outputs.push_back(Output::Send { to: to.node, addr: to.addr, message, datagram: true });
             }
         }
-        let mut changed = wanted.changed;
+        let mut changed = effects.changed;
         let mut suspects = Vec::new();
-        for (after, timer) in wanted.timers {
+        for (after, timer) in effects.timers {
             match &timer {
                 identity::Timer::ChangeSuspectToDown { member_id, .. } => {
                     changed.push(member_id.node);
@@ -629,52 +633,56 @@ impl Membership {
                     continue;
                 }
                 identity::Timer::SendIndirectProbe { .. } => {
-                    self.timers.put(Pending::Foca(timer), after * self.docket.patience(), self.now);
+                    self.timers.schedule(
+                        TimerEvent::Foca(timer),
+                        after * self.suspicions.local_health_multiplier(),
+                        self.now,
+                    );
                 }
                 identity::Timer::ProbeRandomMember(_) => {
-                    let wait = after * self.docket.patience() * self.leisure();
-                    self.timers.put(Pending::Foca(timer), wait, self.now);
+                    let wait = after * self.suspicions.local_health_multiplier() * self.probe_slowdown();
+                    self.timers.schedule(TimerEvent::Foca(timer), wait, self.now);
                 }
-                _ => self.timers.put(Pending::Foca(timer), after, self.now),
+                _ => self.timers.schedule(TimerEvent::Foca(timer), after, self.now),
             }
         }
         match scope {
-            Scope::All => self.compare(None, heard),
-            Scope::Nobody if changed.is_empty() => {}
-            Scope::Nobody => self.compare(Some(changed), heard),
-            Scope::These(nodes) => {
+            SyncScope::All => self.sync_table(None, sender),
+            SyncScope::NoMembers if changed.is_empty() => {}
+            SyncScope::NoMembers => self.sync_table(Some(changed), sender),
+            SyncScope::Members(nodes) => {
                 changed.extend(nodes);
                 if !changed.is_empty() {
-                    self.compare(Some(changed), heard);
+                    self.sync_table(Some(changed), sender);
                 }
             }
         }
-        for (node, verdict) in suspects {
-            self.open(node, verdict);
+        for (node, timeout) in suspects {
+            self.open_suspicion(node, timeout);
         }
-        if self.swim.has_news() && self.swim.active_count() > 0 {
-            self.spread_within(SPREAD_AGAIN);
+        if self.swim.has_pending_updates() && self.swim.active_count() > 0 {
+            self.gossip_within(GOSSIP_PERIOD);
         }
-        if wanted.idle {
-            self.table.hope();
+        if effects.idle {
+            self.table.presume_down_members_alive();
         }
-        if wanted.idle || wanted.defunct {
-            self.renew(self.me.bump.saturating_add(1), heard.filter(|_| wanted.defunct));
+        if effects.idle || effects.defunct {
+            self.rejoin(self.me.generation.saturating_add(1), sender.filter(|_| effects.defunct));
         }
     }
 
-    fn spread_within(&mut self, wait: Duration) {
+    fn gossip_within(&mut self, wait: Duration) {
         let at = self.now + wait;
-        self.spread_at = Some(self.spread_at.map_or(at, |earlier| earlier.min(at)));
+        self.gossip_at = Some(self.gossip_at.map_or(at, |earlier| earlier.min(at)));
     }
 
     /// Updates the table from foca's list for the members in `subset`, or for all members if
     /// `None`.
-    fn compare(&mut self, about: Option<Vec<NodeId>>, heard: Option<NodeId>) {
-        let members: Vec<FocaMember> = match about {
+    fn sync_table(&mut self, subset: Option<Vec<NodeId>>, sender: Option<NodeId>) {
+        let members: Vec<FocaMember> = match subset {
             Some(nodes) => self.swim.find_all(&nodes).cloned().collect(),
             None => {
-                self.swim.note_places();
+                self.swim.rebuild_positions();
                 self.swim.members().cloned().collect()
             }
         };
@@ -684,50 +692,50 @@ impl Membership {
             if identity.node == self.me.node || self.removed.contains(&identity.node) {
                 continue;
             }
-            let (change, moved) = self.table.observe(member, self.now);
+            let (change, addr_changed) = self.table.observe(member, self.now);
             changes.extend(change);
-            if moved {
-                self.out.push_back(Output::AddrChanged { node: identity.node, addr: identity.addr });
+            if addr_changed {
+                self.outputs.push_back(Output::AddrChanged { node: identity.node, addr: identity.addr });
             }
         }
         if !changes.is_empty() {
-            self.spread_within(SPREAD_AFTER);
+            self.gossip_within(GOSSIP_DELAY);
         }
         for change in changes {
-            self.report(Some(change), heard);
+            self.report_change(Some(change), sender);
         }
-        self.swim.fit();
+        self.swim.resize_config();
     }
 
-    fn report(&mut self, change: Option<Change>, heard: Option<NodeId>) {
-        let Some(Change { node, from, to }) = change else { return };
-        self.out.push_back(Output::Changed { node, from, to });
+    fn report_change(&mut self, change: Option<LivenessChange>, sender: Option<NodeId>) {
+        let Some(LivenessChange { node, from, to }) = change else { return };
+        self.outputs.push_back(Output::Changed { node, from, to });
         if to == Liveness::Alive {
-            self.await_anew(node);
+            self.reset_heartbeat_wait(node);
         }
         match to {
-            Liveness::Alive if from != Some(Liveness::Suspect) && heard == Some(node) => self.meet(node),
-            Liveness::Suspect => self.look_into(node),
+            Liveness::Alive if from != Some(Liveness::Suspect) && sender == Some(node) => self.send_full_table(node),
+            Liveness::Suspect => self.on_member_suspected(node),
             _ => {}
         }
     }
 
-    fn tell(&mut self, to: NodeId, members: Vec<MemberEntry>, reply: bool) {
-        self.tell_message(to, Message::Members { members, reply }, false);
+    fn send_entries(&mut self, to: NodeId, members: Vec<MemberEntry>, reply: bool) {
+        self.send_message(to, Message::Members { members, reply_requested: reply }, false);
     }
 
-    fn tell_message(&mut self, to: NodeId, message: Message, datagram: bool) {
-        let Some(known) = self.table.get(to) else { return };
-        self.out.push_back(Output::Send { to, addr: known.addr, message, datagram });
+    fn send_message(&mut self, to: NodeId, message: Message, datagram: bool) {
+        let Some(info) = self.table.get(to) else { return };
+        self.outputs.push_back(Output::Send { to, addr: info.addr, message, datagram });
     }
 
     /// Sends `node` the local entry about it, over a reliable stream.
     ///
     /// A suspect refutes the suspicion, and a member that is marked down rejoins. If `reply` is
     /// true, the member responds with its own entry.
-    fn tell_of_itself(&mut self, node: NodeId, reply: bool) {
+    fn send_member_its_entry(&mut self, node: NodeId, reply: bool) {
         if let Some(entry) = self.swim.find(node).map(identity::to_entry) {
-            self.tell(node, vec![entry, self.own_entry()], reply);
+            self.send_entries(node, vec![entry, self.own_entry()], reply);
         }
     }
 }

@@ -12,11 +12,11 @@
 //!   a higher generation. It keeps the live members and announces to the rest.
 
 use super::identity::{self, Identity, Member as FocaMember};
-use super::{Membership, Output, Scope, Swim};
+use super::{FocaAdapter, Membership, Output, SyncScope};
 use peer_model::ids::NodeId;
-use peer_model::injected_bugs::{Bug, is_planted};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::Liveness;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
 use peer_model::wire::message::MemberState;
 use rand::RngExt;
 use rand::rngs::ChaCha8Rng;
@@ -26,84 +26,84 @@ use std::time::Duration;
 const ANNOUNCE_PERIOD: Duration = Duration::from_secs(5);
 /// The announcement period while this node is alone, for [`STARTUP_PHASE`] after a start.
 const ANNOUNCE_PERIOD_ALONE: Duration = Duration::from_secs(1);
-const YOUTH: Duration = Duration::from_secs(10);
+const STARTUP_PHASE: Duration = Duration::from_secs(10);
 const ANNOUNCES_PER_TICK: usize = 32;
-const EXCHANGE_PERIOD: Duration = Duration::from_secs(5);
+const PUSH_PULL_PERIOD: Duration = Duration::from_secs(5);
 /// The push-pull period while heartbeats replace most probes.
-const EXCHANGE_PERIOD_AT_LEISURE: Duration = Duration::from_secs(10);
+const PUSH_PULL_PERIOD_IDLE: Duration = Duration::from_secs(10);
 /// The push-pull period for [`STARTUP_PHASE`] after a start, when many nodes may be starting.
-const EXCHANGE_PERIOD_YOUNG: Duration = Duration::from_millis(700);
+const PUSH_PULL_PERIOD_STARTUP: Duration = Duration::from_millis(700);
 /// The rate limit for sending the whole table to members that come up.
-const MEETINGS_PER_SECOND: u32 = 4;
+const FULL_SYNCS_PER_SECOND: u32 = 4;
 /// The maximum number of stale suspicions that are reopened per push-pull.
-const REMINDERS_PER_TICK: usize = 8;
+const STALE_SUSPECTS_PER_TICK: usize = 8;
 /// A suspicion is stale after this multiple of the minimum suspicion timeout. The node that raised
 /// it has probably failed.
-const STUCK_AFTER: u32 = 4;
+const STALE_SUSPICION_MULTIPLIER: u32 = 4;
 /// The minimum time between rejoins. Two agents with the same id would otherwise supersede each
 /// other in a tight loop.
-const RENEW_GAP: Duration = Duration::from_millis(200);
+const MIN_REJOIN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The deadlines and rate limits for announcements, push-pull and rejoins.
 #[derive(Debug)]
 pub(super) struct Schedule {
-    announce_at: Mono,
-    exchange_at: Mono,
-    young_until: Mono,
+    announce_at: MonoTime,
+    push_pull_at: MonoTime,
+    startup_until: MonoTime,
     /// If true, the next announcements prefer members that are presumed alive. Alternates each
     /// time.
-    hopeful_first: bool,
-    renewed_at: Option<Mono>,
+    presumed_alive_first: bool,
+    last_rejoin_at: Option<MonoTime>,
     /// A rejoin delayed by the rate limit: its time, its generation and the member that triggered
     /// it.
-    renew_due: Option<(Mono, u64, Option<NodeId>)>,
-    meeting_window: Mono,
-    meetings: u32,
+    pending_rejoin: Option<(MonoTime, u64, Option<NodeId>)>,
+    full_sync_window_start: MonoTime,
+    full_syncs_in_window: u32,
 }
 
 impl Schedule {
     /// Creates a schedule whose first announcements are due immediately.
-    pub fn new(now: Mono) -> Self {
+    pub fn new(now: MonoTime) -> Self {
         Self {
             announce_at: now,
-            exchange_at: now + EXCHANGE_PERIOD_YOUNG,
-            young_until: now + YOUTH,
-            hopeful_first: true,
-            renewed_at: None,
-            renew_due: None,
-            meeting_window: now,
-            meetings: 0,
+            push_pull_at: now + PUSH_PULL_PERIOD_STARTUP,
+            startup_until: now + STARTUP_PHASE,
+            presumed_alive_first: true,
+            last_rejoin_at: None,
+            pending_rejoin: None,
+            full_sync_window_start: now,
+            full_syncs_in_window: 0,
         }
     }
 
     /// Returns the time of the next scheduled action.
-    pub fn deadline(&self) -> Mono {
-        let next = self.announce_at.min(self.exchange_at);
-        self.renew_due.as_ref().map_or(next, |(at, ..)| next.min(*at))
+    pub fn deadline(&self) -> MonoTime {
+        let next = self.announce_at.min(self.push_pull_at);
+        self.pending_rejoin.as_ref().map_or(next, |(at, ..)| next.min(*at))
     }
 
     /// Returns the time of the next announcements.
-    pub fn announces_at(&self) -> Mono {
+    pub fn next_announce_at(&self) -> MonoTime {
         self.announce_at
     }
 
     /// Makes announcements due now, starting with the members that are presumed alive.
-    pub fn announce_now(&mut self, now: Mono) {
+    pub fn announce_now(&mut self, now: MonoTime) {
         self.announce_at = now;
-        self.hopeful_first = true;
+        self.presumed_alive_first = true;
     }
 
     /// Makes a push-pull due now.
-    pub fn exchange_now(&mut self, now: Mono) {
-        self.exchange_at = now;
+    pub fn push_pull_now(&mut self, now: MonoTime) {
+        self.push_pull_at = now;
     }
 
-    fn may_meet(&mut self, now: Mono) -> bool {
-        if now.since(self.meeting_window) >= Duration::from_secs(1) {
-            (self.meeting_window, self.meetings) = (now, 0);
+    fn allow_full_sync(&mut self, now: MonoTime) -> bool {
+        if now.since(self.full_sync_window_start) >= Duration::from_secs(1) {
+            (self.full_sync_window_start, self.full_syncs_in_window) = (now, 0);
         }
-        self.meetings += 1;
-        self.meetings <= MEETINGS_PER_SECOND
+        self.full_syncs_in_window += 1;
+        self.full_syncs_in_window <= FULL_SYNCS_PER_SECOND
     }
 }
 
@@ -112,74 +112,75 @@ fn jittered(period: Duration, rng: &mut ChaCha8Rng) -> Duration {
 }
 
 impl Membership {
-    pub(super) fn keep_schedule(&mut self) {
-        if let Some((_, bump, told_by)) = self.schedule.renew_due.take_if(|(at, ..)| *at <= self.now) {
-            self.renew(bump, told_by);
+    pub(super) fn run_scheduled_work(&mut self) {
+        if let Some((_, generation, reported_by)) = self.schedule.pending_rejoin.take_if(|(at, ..)| *at <= self.now) {
+            self.rejoin(generation, reported_by);
         }
         if self.schedule.announce_at <= self.now {
-            self.announce_to_the_lost();
+            self.announce_to_unreachable();
         }
-        if self.schedule.exchange_at <= self.now {
-            self.exchange_with_one();
+        if self.schedule.push_pull_at <= self.now {
+            self.start_push_pull();
         }
     }
 
-    fn announce_to_the_lost(&mut self) {
-        let hopeful_first = self.schedule.hopeful_first;
-        self.schedule.hopeful_first = !hopeful_first;
-        let lost = self.table.iter().filter(|(_, known)| known.liveness >= Liveness::Away);
-        let lost = lost.filter(|_| !is_planted(Bug::NoReannounce));
-        let mut lost: Vec<(bool, Identity)> =
-            lost.map(|(node, known)| (known.hopeful, Identity::new(node, known.addr, known.bump))).collect();
-        lost.shuffle(&mut self.rng);
-        if hopeful_first {
-            lost.sort_by_key(|(hopeful, _)| !hopeful);
+    fn announce_to_unreachable(&mut self) {
+        let presumed_alive_first = self.schedule.presumed_alive_first;
+        self.schedule.presumed_alive_first = !presumed_alive_first;
+        let unreachable = self.table.iter().filter(|(_, info)| info.liveness >= Liveness::Away);
+        let unreachable = unreachable.filter(|_| !is_injected(Bug::NoReannounce));
+        let mut unreachable: Vec<(bool, Identity)> = unreachable
+            .map(|(node, info)| (info.presumed_alive, Identity::new(node, info.addr, info.generation)))
+            .collect();
+        unreachable.shuffle(&mut self.rng);
+        if presumed_alive_first {
+            unreachable.sort_by_key(|(presumed_alive, _)| !presumed_alive);
         }
-        for (_, identity) in lost.into_iter().take(ANNOUNCES_PER_TICK) {
-            let wanted = self.swim.announce(identity);
-            self.settle(wanted, Scope::Nobody, None);
+        for (_, identity) in unreachable.into_iter().take(ANNOUNCES_PER_TICK) {
+            let effects = self.swim.announce(identity);
+            self.apply_effects(effects, SyncScope::NoMembers, None);
         }
-        let alone = self.swim.active_count() == 0 && self.now < self.schedule.young_until;
+        let alone = self.swim.active_count() == 0 && self.now < self.schedule.startup_until;
         let period = if alone { ANNOUNCE_PERIOD_ALONE } else { ANNOUNCE_PERIOD };
         self.schedule.announce_at = self.now + jittered(period, &mut self.rng);
     }
 
-    fn exchange_with_one(&mut self) {
-        let period = match self.now < self.schedule.young_until {
-            true => EXCHANGE_PERIOD_YOUNG,
-            false if self.is_at_leisure() => EXCHANGE_PERIOD_AT_LEISURE,
-            false => EXCHANGE_PERIOD,
+    fn start_push_pull(&mut self) {
+        let period = match self.now < self.schedule.startup_until {
+            true => PUSH_PULL_PERIOD_STARTUP,
+            false if self.can_probe_slowly() => PUSH_PULL_PERIOD_IDLE,
+            false => PUSH_PULL_PERIOD,
         };
-        self.schedule.exchange_at = self.now + jittered(period, &mut self.rng);
+        self.schedule.push_pull_at = self.now + jittered(period, &mut self.rng);
         // Also repair any difference between foca's list and the table that was missed.
-        self.compare(None, None);
-        self.remind_old_suspects();
-        if let Some(node) = self.random_live() {
-            self.offer_table(node);
-            self.ask_after_the_missed(node);
+        self.sync_table(None, None);
+        self.reopen_stale_suspicions();
+        if let Some(node) = self.random_live_member() {
+            self.send_table_hashes(node);
+            self.query_missing_members(node);
         }
     }
 
-    fn random_live(&mut self) -> Option<NodeId> {
+    fn random_live_member(&mut self) -> Option<NodeId> {
         self.swim.active().map(|member| member.id().node).choose(&mut self.rng)
     }
 
     /// Takes over stale suspicions. Only the node that raises a suspicion has a timer for it. If
     /// that node fails or the refutation is lost, the member would stay suspect forever.
-    fn remind_old_suspects(&mut self) {
-        let old = STUCK_AFTER * self.config.suspect_to_down;
-        let suspects = self.table.iter().filter(|(_, known)| known.liveness == Liveness::Suspect);
-        let stuck = suspects.filter(|(_, known)| self.now.since(known.since) > old).map(|(node, _)| node);
-        let stuck: Vec<NodeId> = stuck.take(REMINDERS_PER_TICK).collect();
-        for node in stuck {
-            self.accuse(node);
+    fn reopen_stale_suspicions(&mut self) {
+        let max_age = STALE_SUSPICION_MULTIPLIER * self.config.suspect_to_down;
+        let suspects = self.table.iter().filter(|(_, info)| info.liveness == Liveness::Suspect);
+        let stale = suspects.filter(|(_, info)| self.now.since(info.since) > max_age).map(|(node, _)| node);
+        let stale: Vec<NodeId> = stale.take(STALE_SUSPECTS_PER_TICK).collect();
+        for node in stale {
+            self.mark_suspect(node);
         }
     }
 
     /// Sends the whole table to a member that came up and contacted this node directly.
-    pub(super) fn meet(&mut self, node: NodeId) {
-        if self.schedule.may_meet(self.now) {
-            self.tell(node, self.spoken(), true);
+    pub(super) fn send_full_table(&mut self, node: NodeId) {
+        if self.schedule.allow_full_sync(self.now) {
+            self.send_entries(node, self.shared_entries(), true);
         }
     }
 
@@ -187,45 +188,51 @@ impl Membership {
     ///
     /// Either the message was delayed or the member's disk lost the newer generation. In the second
     /// case the member rejoins with a generation above both. Until then its gossip is ignored.
-    pub(super) fn tell_of_a_later_life(&mut self, node: NodeId) {
-        let Some(known) = self.table.get(node) else { return };
+    pub(super) fn send_newer_generation(&mut self, node: NodeId) {
+        let Some(info) = self.table.get(node) else { return };
         // Report it as alive, so that a member which is running that generation ignores the entry.
-        let later = known.as_entry(node, MemberState::Alive);
-        self.tell(node, vec![later, self.own_entry()], false);
+        let newer_entry = info.as_entry(node, MemberState::Alive);
+        self.send_entries(node, vec![newer_entry, self.own_entry()], false);
     }
 
     /// Restarts the protocol with at least `generation`, and always above the current generation.
-    pub(super) fn renew(&mut self, bump: u64, told_by: Option<NodeId>) {
-        let bump = bump.max(self.me.bump.saturating_add(1));
-        if bump > identity::MAX_BUMP {
+    pub(super) fn rejoin(&mut self, generation: u64, reported_by: Option<NodeId>) {
+        let generation = generation.max(self.me.generation.saturating_add(1));
+        if generation > identity::MAX_GENERATION {
             self.rejected += 1;
             return;
         }
-        if let Some(free) = self.schedule.renewed_at.map(|at| at + RENEW_GAP).filter(|free| *free > self.now) {
-            let bump = self.schedule.renew_due.as_ref().map_or(bump, |(_, due, _)| bump.max(*due));
-            self.schedule.renew_due = Some((free, bump, told_by));
+        if let Some(allowed_at) =
+            self.schedule.last_rejoin_at.map(|at| at + MIN_REJOIN_INTERVAL).filter(|allowed_at| *allowed_at > self.now)
+        {
+            let generation = self
+                .schedule
+                .pending_rejoin
+                .as_ref()
+                .map_or(generation, |(_, pending_generation, _)| generation.max(*pending_generation));
+            self.schedule.pending_rejoin = Some((allowed_at, generation, reported_by));
             return;
         }
-        self.schedule.renewed_at = Some(self.now);
-        self.schedule.renew_due = None;
-        self.me.bump = bump;
-        self.out.push_back(Output::Bump(bump));
+        self.schedule.last_rejoin_at = Some(self.now);
+        self.schedule.pending_rejoin = None;
+        self.me.generation = generation;
+        self.outputs.push_back(Output::NewGeneration(generation));
 
-        let carried = self.carried_over();
-        self.timers.drop_focas();
-        self.docket.dismiss();
-        self.table.forget_held();
-        let seed = self.seed.wrapping_add(bump.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        self.swim = Swim::new(self.me.clone(), self.config, seed);
-        let wanted = self.swim.apply(carried, false);
-        self.settle(wanted, Scope::All, None);
-        self.introduce_ourselves(told_by);
+        let retained = self.members_to_retain();
+        self.timers.drop_foca_timers();
+        self.suspicions.clear_suspicions();
+        self.table.clear_foca_state();
+        let seed = self.seed.wrapping_add(generation.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        self.swim = FocaAdapter::new(self.me.clone(), self.config, seed);
+        let effects = self.swim.apply(retained, false);
+        self.apply_effects(effects, SyncScope::All, None);
+        self.announce_rejoin(reported_by);
     }
 
     /// Returns the members that a new foca instance starts with: live, away and removed ones.
-    fn carried_over(&self) -> Vec<FocaMember> {
-        let kept = self.swim.members().filter(|member| self.concerns_another(member.id().node));
-        let kept = kept.filter_map(|member| match self.table.liveness(member.id().node)? {
+    fn members_to_retain(&self) -> Vec<FocaMember> {
+        let retained = self.swim.members().filter(|member| self.is_valid_peer(member.id().node));
+        let retained = retained.filter_map(|member| match self.table.liveness(member.id().node)? {
             // This node's suspicions are as unreliable as its list of down members.
             Liveness::Alive | Liveness::Suspect => {
                 Some(FocaMember::new(member.id().clone(), member.incarnation(), foca::State::Alive))
@@ -233,19 +240,19 @@ impl Membership {
             Liveness::Away => Some(FocaMember::down(member.id().clone())),
             Liveness::Down => None,
         });
-        kept.chain(self.removed.iter().map(|node| FocaMember::down(Identity::tombstone(*node)))).collect()
+        retained.chain(self.removed.iter().map(|node| FocaMember::down(Identity::tombstone(*node)))).collect()
     }
 
-    fn introduce_ourselves(&mut self, told_by: Option<NodeId>) {
+    fn announce_rejoin(&mut self, reported_by: Option<NodeId>) {
         self.schedule.announce_now(self.now);
         if self.swim.active_count() == 0 {
-            self.schedule.young_until = self.now + YOUTH;
+            self.schedule.startup_until = self.now + STARTUP_PHASE;
         } else {
-            let wanted = self.swim.gossip();
-            self.settle(wanted, Scope::Nobody, None);
+            let effects = self.swim.gossip();
+            self.apply_effects(effects, SyncScope::NoMembers, None);
         }
-        if let Some(node) = told_by.filter(|node| self.concerns_another(*node)).or_else(|| self.random_live()) {
-            self.tell(node, self.spoken(), true);
+        if let Some(node) = reported_by.filter(|node| self.is_valid_peer(*node)).or_else(|| self.random_live_member()) {
+            self.send_entries(node, self.shared_entries(), true);
         }
     }
 }

@@ -7,18 +7,18 @@
 use super::harness::{MS, SEC, Sim};
 use super::*;
 
-fn at(sorted: &[Duration], share: f64) -> Duration {
-    sorted[((sorted.len() - 1) as f64 * share) as usize]
+fn percentile(sorted: &[Duration], fraction: f64) -> Duration {
+    sorted[((sorted.len() - 1) as f64 * fraction) as usize]
 }
 
 #[allow(clippy::disallowed_methods)] // The variable configures only these tests.
-fn times() -> u64 {
+fn sample_scale() -> u64 {
     std::env::var("PEER_SWEEP").ok().and_then(|n| n.parse().ok()).unwrap_or(1)
 }
 
 /// Returns the sorted times from each crash until each survivor marks the crashed node as down.
-fn detections(count: usize, crashes: u64, loss: f64) -> Vec<Duration> {
-    let mut took = Vec::new();
+fn detection_times(count: usize, crashes: u64, loss: f64) -> Vec<Duration> {
+    let mut latencies = Vec::new();
     let mut sim = Sim::joined(count, 40 + count as u64);
     sim.loss = loss;
     for n in 0..crashes {
@@ -29,28 +29,29 @@ fn detections(count: usize, crashes: u64, loss: f64) -> Vec<Duration> {
         let start = sim.now;
         assert!(
             sim.run_until(30 * SEC, |sim| (0..count)
-                .all(|by| by == victim || sim.sees(by, victim) == Some(Liveness::Down))),
+                .all(|observer| observer == victim || sim.liveness(observer, victim) == Some(Liveness::Down))),
             "{count} nodes, crash {n}"
         );
         let downs = sim.reports.iter().filter(|r| r.to == Liveness::Down);
-        assert!(downs.clone().all(|r| r.about == victim), "a healthy node was marked down");
-        took.extend(downs.map(|r| r.at.since(start)));
+        assert!(downs.clone().all(|r| r.target == victim), "a healthy node was marked down");
+        latencies.extend(downs.map(|r| r.at.since(start)));
         sim.restart(victim);
         assert!(sim.run_until(10 * SEC, Sim::all_alive));
     }
-    took.sort();
-    took
+    latencies.sort();
+    latencies
 }
 
 #[test]
-fn half_of_all_see_a_crash_within_two_and_a_half_seconds_and_nearly_all_within_five() {
+fn crash_detection_meets_p50_and_p99_targets() {
     let all = [(5, 40), (30, 40), (3, 200), (10, 100), (100, 60), (300, 30)];
-    let sizes = if times() == 1 { &all[..2] } else { &all };
+    let sizes = if sample_scale() == 1 { &all[..2] } else { &all };
     for &(count, crashes) in sizes {
         for loss in [0.0, 0.05] {
-            let took = detections(count, crashes, loss);
-            let (p50, p99, most) = (at(&took, 0.5), at(&took, 0.99), at(&took, 1.0));
-            println!("{count} nodes, loss {loss}: p50 {p50:?}, p99 {p99:?}, most {most:?}");
+            let latencies = detection_times(count, crashes, loss);
+            let (p50, p99, max) =
+                (percentile(&latencies, 0.5), percentile(&latencies, 0.99), percentile(&latencies, 1.0));
+            println!("{count} nodes, loss {loss}: p50 {p50:?}, p99 {p99:?}, most {max:?}");
             assert!(p50 <= 2_500 * MS && p99 <= 5 * SEC);
         }
     }
@@ -59,43 +60,48 @@ fn half_of_all_see_a_crash_within_two_and_a_half_seconds_and_nearly_all_within_f
 /// Partitions `minority` of `count` nodes for `duration`, after running for `warmup`.
 ///
 /// Returns how often a node was marked as down by a node on its own side.
-fn blamed(count: usize, cut: usize, before: Duration, length: Duration, seed: u64) -> usize {
+fn count_false_positives(count: usize, minority: usize, warmup: Duration, duration: Duration, seed: u64) -> usize {
     let mut sim = Sim::joined(count, seed);
-    sim.run(before);
-    (0..cut).for_each(|i| sim.side[i] = 1);
-    sim.run(length);
+    sim.run(warmup);
+    (0..minority).for_each(|i| sim.side[i] = 1);
+    sim.run(duration);
     sim.side.fill(0);
     sim.run(15 * SEC);
-    assert!(sim.all_alive(), "{cut} of {count} partitioned for {length:?} after {before:?}, seed {seed}");
-    let same_side = |r: &&super::harness::Report| (r.by < cut) == (r.about < cut);
+    assert!(sim.all_alive(), "{minority} of {count} partitioned for {duration:?} after {warmup:?}, seed {seed}");
+    let same_side = |r: &&super::harness::LivenessReport| (r.observer < minority) == (r.target < minority);
     sim.reports.iter().filter(|r| r.to == Liveness::Down).filter(same_side).count()
 }
 
 #[test]
-fn a_cut_leaves_nobody_blamed_who_was_not_behind_it() {
-    let (mut runs, mut wrong) = (0, Vec::new());
-    for (count, cut) in [(3, 1), (5, 1), (5, 2), (9, 1), (9, 3), (20, 1), (20, 4)] {
-        let most = if times() == 1 && count > 9 { 1 } else { 2 * times() };
-        for n in 0..most {
-            let step = if times() == 1 { 2 } else { 1 };
-            for length in (1..=24).step_by(step).map(|half| half * 500 * MS) {
-                let before = Duration::from_millis(331 * n % 3_000);
+fn partition_marks_no_node_down_on_same_side() {
+    let (mut runs, mut failures) = (0, Vec::new());
+    for (count, minority) in [(3, 1), (5, 1), (5, 2), (9, 1), (9, 3), (20, 1), (20, 4)] {
+        let seeds = if sample_scale() == 1 && count > 9 { 1 } else { 2 * sample_scale() };
+        for n in 0..seeds {
+            let step = if sample_scale() == 1 { 2 } else { 1 };
+            for duration in (1..=24).step_by(step).map(|half| half * 500 * MS) {
+                let warmup = Duration::from_millis(331 * n % 3_000);
                 runs += 1;
-                let blames = blamed(count, cut, before, length, 1_000 * n + count as u64);
-                if blames > 0 {
-                    wrong.push((count, cut, before, length, n, blames));
+                let false_positives =
+                    count_false_positives(count, minority, warmup, duration, 1_000 * n + count as u64);
+                if false_positives > 0 {
+                    failures.push((count, minority, warmup, duration, n, false_positives));
                 }
             }
         }
     }
-    println!("{} of {runs} partitions caused false positives: {:?}", wrong.len(), &wrong[..wrong.len().min(20)]);
-    assert!(wrong.is_empty());
+    println!(
+        "{} of {runs} partitions caused false positives: {:?}",
+        failures.len(),
+        &failures[..failures.len().min(20)]
+    );
+    assert!(failures.is_empty());
 }
 
 #[test]
-fn one_packet_in_twenty_lost_buries_nobody_for_hours() {
+fn five_percent_loss_for_hours_marks_no_node_down() {
     let (mut suspicions, mut downs, mut hours) = (0, 0, 0.0);
-    for seed in 0..times() {
+    for seed in 0..sample_scale() {
         let count = [20, 50, 100][seed as usize % 3];
         let mut sim = Sim::joined(count, 900 + seed);
         sim.loss = 0.05;

@@ -7,45 +7,45 @@ use super::identity::{Identity, Member, to_entry};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MEMBERS;
 use peer_model::node::Liveness;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
 use peer_model::wire::message::{MemberEntry, MemberState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// The local state of one member.
 #[derive(Debug, Clone)]
-pub(super) struct Known {
+pub(super) struct MemberInfo {
     /// The address of the latest known generation.
     pub addr: SocketAddr,
     /// The latest known generation.
-    pub bump: u64,
+    pub generation: u64,
     /// The member's current state.
     pub liveness: Liveness,
     /// When `liveness` last changed, or when the member was added.
-    pub since: Mono,
+    pub since: MonoTime,
     /// True if the member was probably alive when this node restarted or lost contact, and has not
     /// been seen since. Announcements prefer such members.
-    pub hopeful: bool,
+    pub presumed_alive: bool,
     /// When the member last sent a direct message, in detector time.
-    pub heard: Option<Mono>,
+    pub last_seen: Option<MonoTime>,
     /// True if the member failed a direct check and has sent nothing since.
-    pub mute: bool,
+    pub unresponsive: bool,
     /// The incarnation and state that foca has for this generation, if any.
-    held: Option<(u16, MemberState)>,
-    away_until: Option<Mono>,
+    foca_state: Option<(u16, MemberState)>,
+    away_until: Option<MonoTime>,
 }
 
-impl Known {
+impl MemberInfo {
     /// Returns an entry to send to other nodes. Its incarnation is zero, because only foca tracks
     /// incarnations.
     pub fn as_entry(&self, node: NodeId, state: MemberState) -> MemberEntry {
-        MemberEntry { node, addr: self.addr, bump: self.bump, incarnation: 0, state }
+        MemberEntry { node, addr: self.addr, generation: self.generation, incarnation: 0, state }
     }
 }
 
 /// A change of one member's liveness.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Change {
+pub(super) struct LivenessChange {
     /// The member.
     pub node: NodeId,
     /// The previous state, or `None` for a new member.
@@ -56,34 +56,34 @@ pub(super) struct Change {
 
 /// All other members, with an index of the grace periods of those that are away.
 #[derive(Debug, Default)]
-pub(super) struct Table {
-    known: BTreeMap<NodeId, Known>,
-    away: BTreeSet<(Mono, NodeId)>,
-    live: usize,
+pub(super) struct MemberTable {
+    members: BTreeMap<NodeId, MemberInfo>,
+    away: BTreeSet<(MonoTime, NodeId)>,
+    live_count: usize,
     /// The members added since the last call to `take_added`.
     added: BTreeSet<NodeId>,
     /// The number of members removed so far.
-    taken_out: u64,
+    removal_count: u64,
 }
 
 fn is_live(liveness: Liveness) -> bool {
     matches!(liveness, Liveness::Alive | Liveness::Suspect)
 }
 
-impl Table {
+impl MemberTable {
     /// Returns the state of `node`.
-    pub fn get(&self, node: NodeId) -> Option<&Known> {
-        self.known.get(&node)
+    pub fn get(&self, node: NodeId) -> Option<&MemberInfo> {
+        self.members.get(&node)
     }
 
     /// Returns all members in order of id.
-    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Known)> {
-        self.known.iter().map(|(node, known)| (*node, known))
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &MemberInfo)> {
+        self.members.iter().map(|(node, info)| (*node, info))
     }
 
     /// Returns the number of members, including those that are down.
     pub fn len(&self) -> usize {
-        self.known.len()
+        self.members.len()
     }
 
     /// Returns the members added since the last call.
@@ -92,188 +92,194 @@ impl Table {
     }
 
     /// Returns the number of members removed so far.
-    pub fn taken_out(&self) -> u64 {
-        self.taken_out
+    pub fn removal_count(&self) -> u64 {
+        self.removal_count
     }
 
     /// Returns the number of members that are alive or suspect.
-    pub fn live(&self) -> usize {
-        self.live
+    pub fn live_count(&self) -> usize {
+        self.live_count
     }
 
     /// Returns the liveness of `node`.
     pub fn liveness(&self, node: NodeId) -> Option<Liveness> {
-        self.known.get(&node).map(|known| known.liveness)
+        self.members.get(&node).map(|info| info.liveness)
     }
 
     /// Adds a member to announce to. It counts as down until it is seen. Returns false if the table
     /// is full.
-    pub fn candidate(&mut self, identity: &Identity, hopeful: bool, now: Mono) -> bool {
-        if self.known.len() >= MAX_MEMBERS && !self.known.contains_key(&identity.node) {
+    pub fn add_candidate(&mut self, identity: &Identity, presumed_alive: bool, now: MonoTime) -> bool {
+        if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&identity.node) {
             return false;
         }
         let added = &mut self.added;
-        let known = self.known.entry(identity.node).or_insert_with(|| {
+        let info = self.members.entry(identity.node).or_insert_with(|| {
             added.insert(identity.node);
-            Known {
+            MemberInfo {
                 addr: identity.addr,
-                bump: identity.bump,
+                generation: identity.generation,
                 liveness: Liveness::Down,
                 since: now,
-                hopeful,
-                heard: None,
-                mute: false,
-                held: None,
+                presumed_alive,
+                last_seen: None,
+                unresponsive: false,
+                foca_state: None,
                 away_until: None,
             }
         });
-        if identity.bump > known.bump && !is_live(known.liveness) {
-            (known.addr, known.bump, known.held) = (identity.addr, identity.bump, None);
+        if identity.generation > info.generation && !is_live(info.liveness) {
+            (info.addr, info.generation, info.foca_state) = (identity.addr, identity.generation, None);
         }
         true
     }
 
     /// Returns true if foca already has exactly this entry, so that applying it would change
     /// nothing.
-    pub fn holds(&self, entry: &MemberEntry) -> bool {
-        let Some(known) = self.known.get(&entry.node) else { return false };
-        known.bump == entry.bump
-            && known.addr == entry.addr
-            && known.held.is_some_and(|(incarnation, state)| {
+    pub fn foca_has_entry(&self, entry: &MemberEntry) -> bool {
+        let Some(info) = self.members.get(&entry.node) else { return false };
+        info.generation == entry.generation
+            && info.addr == entry.addr
+            && info.foca_state.is_some_and(|(incarnation, state)| {
                 state == entry.state && (incarnation == entry.incarnation || state == MemberState::Down)
             })
     }
 
     /// Clears the cached foca state when a new foca instance starts.
-    pub fn forget_held(&mut self) {
-        self.known.values_mut().for_each(|known| known.held = None);
+    pub fn clear_foca_state(&mut self) {
+        self.members.values_mut().for_each(|info| info.foca_state = None);
     }
 
     /// Records a direct message from `node`. Returns true if it was marked unresponsive.
-    pub fn hear(&mut self, node: NodeId, now: Mono) -> bool {
-        let Some(known) = self.known.get_mut(&node) else { return false };
-        known.heard = Some(now);
-        std::mem::take(&mut known.mute)
+    pub fn record_message(&mut self, node: NodeId, now: MonoTime) -> bool {
+        let Some(info) = self.members.get_mut(&node) else { return false };
+        info.last_seen = Some(now);
+        std::mem::take(&mut info.unresponsive)
     }
 
     /// Marks `node` as unresponsive. Returns true if this is a change.
-    pub fn found_mute(&mut self, node: NodeId) -> bool {
-        self.known.get_mut(&node).is_some_and(|known| !std::mem::replace(&mut known.mute, true))
+    pub fn mark_unresponsive(&mut self, node: NodeId) -> bool {
+        self.members.get_mut(&node).is_some_and(|info| !std::mem::replace(&mut info.unresponsive, true))
     }
 
     /// Returns the member to evict from a full table: the one that has been down, or unseen, the
     /// longest.
     pub fn longest_down(&self) -> Option<NodeId> {
-        let down = self.known.iter().filter(|(_, known)| known.liveness == Liveness::Down || known.hopeful);
-        down.min_by_key(|(node, known)| (known.since, **node)).map(|(node, _)| *node)
+        let down = self.members.iter().filter(|(_, info)| info.liveness == Liveness::Down || info.presumed_alive);
+        down.min_by_key(|(node, info)| (info.since, **node)).map(|(node, _)| *node)
     }
 
     /// Updates a member from foca's entry. Returns the liveness change and whether the address
     /// changed.
-    pub fn observe(&mut self, member: &Member, now: Mono) -> (Option<Change>, bool) {
+    pub fn observe(&mut self, member: &Member, now: MonoTime) -> (Option<LivenessChange>, bool) {
         let identity = member.id();
         let before = self.liveness(identity.node);
-        if before.is_none() && !self.candidate(identity, false, now) {
+        if before.is_none() && !self.add_candidate(identity, false, now) {
             return (None, false);
         }
-        let Some(known) = self.known.get_mut(&identity.node) else { return (None, false) };
+        let Some(info) = self.members.get_mut(&identity.node) else { return (None, false) };
         let to = match member.state() {
             foca::State::Alive => Liveness::Alive,
             foca::State::Suspect => Liveness::Suspect,
-            foca::State::Down if known.away_until.is_some() && !known.hopeful => Liveness::Away,
+            foca::State::Down if info.away_until.is_some() && !info.presumed_alive => Liveness::Away,
             foca::State::Down => Liveness::Down,
         };
-        let mut moved = false;
-        if identity.bump >= known.bump {
-            moved = before.is_some() && known.addr != identity.addr;
-            (known.addr, known.bump) = (identity.addr, identity.bump);
+        let mut addr_changed = false;
+        if identity.generation >= info.generation {
+            addr_changed = before.is_some() && info.addr != identity.addr;
+            (info.addr, info.generation) = (identity.addr, identity.generation);
             let entry = to_entry(member);
-            known.held = Some((entry.incarnation, entry.state));
+            info.foca_state = Some((entry.incarnation, entry.state));
         }
         if before == Some(to) && to != Liveness::Down {
-            return (None, moved);
+            return (None, addr_changed);
         }
         if to == Liveness::Down {
-            known.hopeful = false;
+            info.presumed_alive = false;
         }
-        (self.turn(identity.node, before, to, now), moved)
+        (self.transition(identity.node, before, to, now), addr_changed)
     }
 
-    fn turn(&mut self, node: NodeId, from: Option<Liveness>, to: Liveness, now: Mono) -> Option<Change> {
-        let known = self.known.get_mut(&node)?;
-        let was = known.liveness;
-        if was == to && from.is_some() {
+    fn transition(
+        &mut self,
+        node: NodeId,
+        from: Option<Liveness>,
+        to: Liveness,
+        now: MonoTime,
+    ) -> Option<LivenessChange> {
+        let info = self.members.get_mut(&node)?;
+        let previous = info.liveness;
+        if previous == to && from.is_some() {
             return None;
         }
-        known.liveness = to;
-        if was != to {
-            known.since = now;
+        info.liveness = to;
+        if previous != to {
+            info.since = now;
         }
         if to != Liveness::Away
-            && let Some(until) = known.away_until.take()
+            && let Some(until) = info.away_until.take()
         {
             self.away.remove(&(until, node));
         }
         if is_live(to) {
-            known.hopeful = false;
+            info.presumed_alive = false;
         }
-        self.live = self.live + usize::from(is_live(to)) - usize::from(is_live(was));
+        self.live_count = self.live_count + usize::from(is_live(to)) - usize::from(is_live(previous));
         // Do not report a new member that is already down.
-        if from.is_none() && to == Liveness::Down { None } else { Some(Change { node, from, to }) }
+        if from.is_none() && to == Liveness::Down { None } else { Some(LivenessChange { node, from, to }) }
     }
 
     /// Marks a member as away and expects it back before `until`.
     ///
     /// The member either left gracefully or was alive before this node restarted. In the second
     /// case, a down report from any node ends the grace period early.
-    pub fn set_away(&mut self, node: NodeId, until: Mono, now: Mono) -> Option<Change> {
-        let known = self.known.get_mut(&node)?;
-        if let Some(old) = known.away_until.replace(until) {
+    pub fn set_away(&mut self, node: NodeId, until: MonoTime, now: MonoTime) -> Option<LivenessChange> {
+        let info = self.members.get_mut(&node)?;
+        if let Some(old) = info.away_until.replace(until) {
             self.away.remove(&(old, node));
         }
         self.away.insert((until, node));
-        let from = Some(known.liveness);
-        self.turn(node, from, Liveness::Away, now)
+        let from = Some(info.liveness);
+        self.transition(node, from, Liveness::Away, now)
     }
 
     /// Marks a member as down and ends its grace period.
-    pub fn set_down(&mut self, node: NodeId, now: Mono) -> Option<Change> {
-        let known = self.known.get_mut(&node)?;
-        known.hopeful = false;
-        if let Some(until) = known.away_until.take() {
+    pub fn set_down(&mut self, node: NodeId, now: MonoTime) -> Option<LivenessChange> {
+        let info = self.members.get_mut(&node)?;
+        info.presumed_alive = false;
+        if let Some(until) = info.away_until.take() {
             self.away.remove(&(until, node));
         }
-        let from = Some(known.liveness);
-        self.turn(node, from, Liveness::Down, now)
+        let from = Some(info.liveness);
+        self.transition(node, from, Liveness::Down, now)
     }
 
     /// Returns when the next grace period ends.
-    pub fn next_grace_end(&self) -> Option<Mono> {
+    pub fn next_grace_end(&self) -> Option<MonoTime> {
         self.away.first().map(|(until, _)| *until)
     }
 
     /// Returns a member whose grace period has ended, if any.
-    pub fn overdue(&self, now: Mono) -> Option<NodeId> {
+    pub fn overdue(&self, now: MonoTime) -> Option<NodeId> {
         self.away.first().filter(|(until, _)| *until <= now).map(|(_, node)| *node)
     }
 
     /// Marks all down members as presumed alive, after this node concludes that it was partitioned.
-    pub fn hope(&mut self) {
-        for known in self.known.values_mut().filter(|known| known.liveness == Liveness::Down) {
-            known.hopeful = true;
+    pub fn presume_down_members_alive(&mut self) {
+        for info in self.members.values_mut().filter(|info| info.liveness == Liveness::Down) {
+            info.presumed_alive = true;
         }
     }
 
     /// Removes a member and returns its state.
-    pub fn remove(&mut self, node: NodeId) -> Option<Known> {
-        let known = self.known.remove(&node)?;
-        self.taken_out += 1;
+    pub fn remove(&mut self, node: NodeId) -> Option<MemberInfo> {
+        let info = self.members.remove(&node)?;
+        self.removal_count += 1;
         self.added.remove(&node);
-        if let Some(until) = known.away_until {
+        if let Some(until) = info.away_until {
             self.away.remove(&(until, node));
         }
-        self.live -= usize::from(is_live(known.liveness));
-        Some(known)
+        self.live_count -= usize::from(is_live(info.liveness));
+        Some(info)
     }
 }
 
@@ -282,58 +288,58 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    fn member(n: u128, bump: u64, state: foca::State) -> Member {
-        Member::new(Identity::new(NodeId::from_u128(n), ([10, 0, 0, 1], 1).into(), bump), 0, state)
+    fn member(n: u128, generation: u64, state: foca::State) -> Member {
+        Member::new(Identity::new(NodeId::from_u128(n), ([10, 0, 0, 1], 1).into(), generation), 0, state)
     }
 
     #[test]
-    fn a_goodbye_outlives_focas_verdict_and_ends_with_the_grace_or_the_return() {
+    fn away_member_stays_away_until_return_or_grace_end() {
         let node = NodeId::from_u128(1);
-        let mut table = Table::default();
-        let (up, _) = table.observe(&member(1, 1, foca::State::Alive), Mono(1));
-        assert_eq!(up, Some(Change { node, from: None, to: Liveness::Alive }));
-        let until = Mono(1) + Duration::from_secs(30);
-        assert!(table.set_away(node, until, Mono(2)).is_some());
-        assert_eq!(table.observe(&member(1, 1, foca::State::Down), Mono(3)), (None, false));
-        assert_eq!((table.liveness(node), table.live()), (Some(Liveness::Away), 0));
-        assert_eq!((table.next_grace_end(), table.overdue(Mono(3))), (Some(until), None));
+        let mut table = MemberTable::default();
+        let (up, _) = table.observe(&member(1, 1, foca::State::Alive), MonoTime(1));
+        assert_eq!(up, Some(LivenessChange { node, from: None, to: Liveness::Alive }));
+        let until = MonoTime(1) + Duration::from_secs(30);
+        assert!(table.set_away(node, until, MonoTime(2)).is_some());
+        assert_eq!(table.observe(&member(1, 1, foca::State::Down), MonoTime(3)), (None, false));
+        assert_eq!((table.liveness(node), table.live_count()), (Some(Liveness::Away), 0));
+        assert_eq!((table.next_grace_end(), table.overdue(MonoTime(3))), (Some(until), None));
 
-        let (back, _) = table.observe(&member(1, 2, foca::State::Alive), Mono(4));
-        assert_eq!(back, Some(Change { node, from: Some(Liveness::Away), to: Liveness::Alive }));
-        assert_eq!((table.next_grace_end(), table.live()), (None, 1));
+        let (back, _) = table.observe(&member(1, 2, foca::State::Alive), MonoTime(4));
+        assert_eq!(back, Some(LivenessChange { node, from: Some(Liveness::Away), to: Liveness::Alive }));
+        assert_eq!((table.next_grace_end(), table.live_count()), (None, 1));
 
-        table.set_away(node, until, Mono(5));
+        table.set_away(node, until, MonoTime(5));
         assert_eq!(table.overdue(until), Some(node));
         let down = table.set_down(node, until);
-        assert_eq!(down, Some(Change { node, from: Some(Liveness::Away), to: Liveness::Down }));
+        assert_eq!(down, Some(LivenessChange { node, from: Some(Liveness::Away), to: Liveness::Down }));
         assert_eq!(table.overdue(until), None);
     }
 
     /// A caller that tracks only additions needs the removal count to detect when to reload all
     /// members.
     #[test]
-    fn newcomers_are_named_once_and_who_is_taken_out_is_counted() {
-        let mut table = Table::default();
-        table.candidate(member(1, 1, foca::State::Alive).id(), true, Mono(1));
-        table.observe(&member(2, 1, foca::State::Alive), Mono(1));
+    fn additions_are_reported_once_and_removals_are_counted() {
+        let mut table = MemberTable::default();
+        table.add_candidate(member(1, 1, foca::State::Alive).id(), true, MonoTime(1));
+        table.observe(&member(2, 1, foca::State::Alive), MonoTime(1));
         assert_eq!(table.take_added(), BTreeSet::from([1, 2].map(NodeId::from_u128)));
-        table.observe(&member(2, 1, foca::State::Suspect), Mono(2));
-        assert_eq!((table.take_added().len(), table.taken_out()), (0, 0));
-        table.observe(&member(3, 1, foca::State::Alive), Mono(3));
+        table.observe(&member(2, 1, foca::State::Suspect), MonoTime(2));
+        assert_eq!((table.take_added().len(), table.removal_count()), (0, 0));
+        table.observe(&member(3, 1, foca::State::Alive), MonoTime(3));
         table.remove(NodeId::from_u128(3));
-        assert_eq!((table.take_added().len(), table.taken_out()), (0, 1));
+        assert_eq!((table.take_added().len(), table.removal_count()), (0, 1));
     }
 
     #[test]
-    fn is_bounded_and_knows_who_has_to_make_room() {
-        let mut table = Table::default();
+    fn full_table_rejects_members_and_selects_longest_down() {
+        let mut table = MemberTable::default();
         for n in 0..MAX_MEMBERS as u128 {
-            assert!(table.candidate(member(n, 1, foca::State::Alive).id(), true, Mono(100 + n as u64)));
+            assert!(table.add_candidate(member(n, 1, foca::State::Alive).id(), true, MonoTime(100 + n as u64)));
         }
-        assert!(!table.candidate(member(u128::MAX, 1, foca::State::Alive).id(), true, Mono(0)));
-        assert_eq!(table.observe(&member(u128::MAX, 1, foca::State::Alive), Mono(0)), (None, false));
+        assert!(!table.add_candidate(member(u128::MAX, 1, foca::State::Alive).id(), true, MonoTime(0)));
+        assert_eq!(table.observe(&member(u128::MAX, 1, foca::State::Alive), MonoTime(0)), (None, false));
         assert_eq!(table.longest_down(), Some(NodeId::from_u128(0)));
         table.remove(NodeId::from_u128(0));
-        assert!(table.observe(&member(u128::MAX, 1, foca::State::Alive), Mono(0)).0.is_some());
+        assert!(table.observe(&member(u128::MAX, 1, foca::State::Alive), MonoTime(0)).0.is_some());
     }
 }

@@ -1,6 +1,6 @@
 //! Membership scenarios for whole clusters on virtual time.
 
-use super::harness::{MS, Report, SEC, Sim, addr, id, list, timing};
+use super::harness::{LivenessReport, MS, SEC, Sim, addr, id, member_entries, timing};
 use super::*;
 use peer_model::limits::RESTART_GRACE;
 use rand::RngExt;
@@ -10,16 +10,16 @@ fn median(mut values: Vec<Duration>) -> Duration {
     values[values.len() / 2]
 }
 
-fn downs(sim: &Sim) -> usize {
+fn down_reports(sim: &Sim) -> usize {
     sim.reports.iter().filter(|report| report.to == Liveness::Down).count()
 }
 
-fn renewals(sim: &Sim, who: impl Iterator<Item = usize>) -> u32 {
-    who.map(|i| sim.nodes[i].renewals).sum()
+fn rejoins(sim: &Sim, nodes: impl Iterator<Item = usize>) -> u32 {
+    nodes.map(|i| sim.nodes[i].rejoins).sum()
 }
 
 #[test]
-fn all_who_start_with_the_list_know_each_other_in_two_seconds() {
+fn nodes_started_with_full_list_converge_in_two_seconds() {
     for count in [1, 2, 3, 10, 50, 100] {
         let mut sim = Sim::new(count, 7 + count as u64);
         let start = sim.now;
@@ -29,7 +29,7 @@ fn all_who_start_with_the_list_know_each_other_in_two_seconds() {
 }
 
 #[test]
-fn one_joiner_who_knows_one_member_knows_all_at_once() {
+fn joining_through_one_member_discovers_all_quickly() {
     let mut sim = Sim::joined(60, 3);
     let start = sim.now;
     sim.add(1);
@@ -38,7 +38,7 @@ fn one_joiner_who_knows_one_member_knows_all_at_once() {
 }
 
 #[test]
-fn a_crash_is_seen_by_all_in_a_few_seconds() {
+fn crash_is_detected_by_all_nodes_within_seconds() {
     for (count, seeds) in [(3, 9), (10, 9), (30, 3)] {
         let (mut first, mut last) = (Vec::new(), Vec::new());
         for seed in 0..seeds {
@@ -46,9 +46,11 @@ fn a_crash_is_seen_by_all_in_a_few_seconds() {
             sim.run(Duration::from_millis(137 * seed));
             sim.crash(0);
             let start = sim.now;
-            let done = sim.run_until(20 * SEC, |sim| (1..count).all(|by| sim.sees(by, 0) == Some(Liveness::Down)));
+            let done = sim.run_until(20 * SEC, |sim| {
+                (1..count).all(|observer| sim.liveness(observer, 0) == Some(Liveness::Down))
+            });
             assert!(done, "{count} nodes, seed {seed}");
-            assert!(sim.reports.iter().all(|report| report.about == 0), "only the crashed node may be reported");
+            assert!(sim.reports.iter().all(|report| report.target == 0), "only the crashed node may be reported");
             first.push(sim.reports.iter().find(|report| report.to == Liveness::Down).unwrap().at.since(start));
             last.push(sim.now.since(start));
         }
@@ -60,20 +62,20 @@ fn a_crash_is_seen_by_all_in_a_few_seconds() {
 }
 
 #[test]
-fn who_is_heard_anyway_is_hardly_probed_and_missed_as_soon() {
+fn heartbeats_reduce_probes_without_slowing_detection() {
     let cost = |hub: Option<usize>| {
         let mut sim = Sim::joined(5, 8);
         hub.into_iter().for_each(|hub| sim.set_hub(hub));
         sim.run(10 * SEC);
         let before = sim.packets;
         sim.run(60 * SEC);
-        let beats = if hub.is_some() { 2 * 4 * 80 } else { 0 };
-        (sim.packets - before).saturating_sub(beats)
+        let heartbeats = if hub.is_some() { 2 * 4 * 80 } else { 0 };
+        (sim.packets - before).saturating_sub(heartbeats)
     };
     let (usual, with_a_hub) = (cost(None), cost(Some(2)));
     println!("{usual} messages per minute without a hub, {with_a_hub} plus heartbeats with one");
     assert!(with_a_hub * 3 < usual);
-    let mut took = Vec::new();
+    let mut elapsed = Vec::new();
     for seed in 0..40 {
         let mut sim = Sim::joined(5, seed);
         sim.set_hub(2);
@@ -82,20 +84,22 @@ fn who_is_heard_anyway_is_hardly_probed_and_missed_as_soon() {
         sim.reports.clear();
         sim.crash(victim);
         let start = sim.now;
-        let survivors = || (0..5).filter(|by| *by != victim);
-        let done = sim.run_until(20 * SEC, |sim| survivors().all(|by| sim.sees(by, victim) == Some(Liveness::Down)));
-        assert!(done && sim.reports.iter().all(|report| report.about == victim), "seed {seed}");
-        took.push(sim.now.since(start));
+        let survivors = || (0..5).filter(|observer| *observer != victim);
+        let done = sim.run_until(20 * SEC, |sim| {
+            survivors().all(|observer| sim.liveness(observer, victim) == Some(Liveness::Down))
+        });
+        assert!(done && sim.reports.iter().all(|report| report.target == victim), "seed {seed}");
+        elapsed.push(sim.now.since(start));
     }
-    let most = took.iter().max().copied().unwrap();
-    println!("a crash is seen by all after {:?} (p50), {most:?} at most", median(took.clone()));
-    assert!(median(took) <= 2_500 * MS && most <= 3_500 * MS);
+    let max = elapsed.iter().max().copied().unwrap();
+    println!("a crash is seen by all after {:?} (p50), {max:?} at most", median(elapsed.clone()));
+    assert!(median(elapsed) <= 2_500 * MS && max <= 3_500 * MS);
 }
 
 /// A node that is partitioned together with the hub has no heartbeat peer on the other side.
 #[test]
-fn who_falls_silent_together_with_the_hub_is_missed_with_it() {
-    let mut took = Vec::new();
+fn node_partitioned_with_hub_is_detected_as_fast_as_hub() {
+    let mut elapsed = Vec::new();
     for seed in 0..40 {
         let mut sim = Sim::joined(5, seed);
         sim.set_hub(2);
@@ -103,190 +107,204 @@ fn who_falls_silent_together_with_the_hub_is_missed_with_it() {
         sim.reports.clear();
         (sim.side[2], sim.side[4]) = (1, 1);
         let start = sim.now;
-        let are_missed = |sim: &Sim, by| [2, 4].iter().all(|about| sim.sees(by, *about) == Some(Liveness::Down));
-        assert!(sim.run_until(20 * SEC, |sim| [0, 1, 3].iter().all(|by| are_missed(sim, *by))), "seed {seed}");
-        let blamed = |report: &Report| report.about == 2 || report.about == 4;
-        assert!(sim.reports.iter().filter(|report| [0, 1, 3].contains(&report.by)).all(blamed), "seed {seed}");
-        took.push(sim.now.since(start));
+        let sees_both_down =
+            |sim: &Sim, observer| [2, 4].iter().all(|target| sim.liveness(observer, *target) == Some(Liveness::Down));
+        assert!(
+            sim.run_until(20 * SEC, |sim| [0, 1, 3].iter().all(|observer| sees_both_down(sim, *observer))),
+            "seed {seed}"
+        );
+        let is_about_partitioned = |report: &LivenessReport| report.target == 2 || report.target == 4;
+        assert!(
+            sim.reports.iter().filter(|report| [0, 1, 3].contains(&report.observer)).all(is_about_partitioned),
+            "seed {seed}"
+        );
+        elapsed.push(sim.now.since(start));
     }
-    let most = took.iter().max().copied().unwrap();
-    println!("the others marked both as down after {:?} (p50), {most:?} (max)", median(took.clone()));
-    assert!(median(took) <= 2_600 * MS && most <= 3_500 * MS);
+    let max = elapsed.iter().max().copied().unwrap();
+    println!("the others marked both as down after {:?} (p50), {max:?} (max)", median(elapsed.clone()));
+    assert!(median(elapsed) <= 2_600 * MS && max <= 3_500 * MS);
 }
 
 #[test]
-fn a_dead_connection_speeds_the_verdict() {
+fn broken_connection_hint_speeds_up_detection() {
     let mut sim = Sim::joined(10, 4);
     sim.crash(0);
     let start = sim.now;
-    sim.act(5, |membership, now| membership.hint_unreachable(id(0), now));
-    assert!(sim.run_until(20 * SEC, |sim| sim.sees(5, 0) == Some(Liveness::Down)));
-    let took = sim.now.since(start);
-    println!("down {took:?} after the hint");
-    assert!(took <= 2 * timing().probe_rtt + timing().suspect_to_down + 50 * MS);
+    sim.with_node(5, |membership, now| membership.hint_unreachable(id(0), now));
+    assert!(sim.run_until(20 * SEC, |sim| sim.liveness(5, 0) == Some(Liveness::Down)));
+    let elapsed = sim.now.since(start);
+    println!("down {elapsed:?} after the hint");
+    assert!(elapsed <= 2 * timing().probe_rtt + timing().suspect_to_down + 50 * MS);
 }
 
 #[test]
-fn a_wrong_hint_harms_nobody() {
+fn false_hint_marks_no_node_down() {
     let mut sim = Sim::joined(10, 4);
-    for by in 1..10 {
-        sim.act(by, |membership, now| membership.hint_unreachable(id(0), now));
+    for observer in 1..10 {
+        sim.with_node(observer, |membership, now| membership.hint_unreachable(id(0), now));
     }
     sim.run(10 * SEC);
     assert!(sim.reports.is_empty());
     // A member that only one node suspects refutes the suspicion and is not marked as down.
-    sim.act(1, |membership, _| membership.accuse(id(0)));
-    assert_eq!(sim.sees(1, 0), Some(Liveness::Suspect));
+    sim.with_node(1, |membership, _| membership.mark_suspect(id(0)));
+    assert_eq!(sim.liveness(1, 0), Some(Liveness::Suspect));
     sim.run(10 * SEC);
-    assert!(sim.all_alive() && downs(&sim) == 0);
+    assert!(sim.all_alive() && down_reports(&sim) == 0);
 }
 
 #[test]
-fn two_nodes_cut_from_each_other_find_back() {
+fn two_nodes_reconnect_after_partition() {
     for seed in 0..5 {
         let mut sim = Sim::joined(2, seed);
         sim.side[1] = 1;
         sim.run(90 * SEC);
-        assert_eq!((sim.sees(0, 1), sim.sees(1, 0)), (Some(Liveness::Down), Some(Liveness::Down)));
+        assert_eq!((sim.liveness(0, 1), sim.liveness(1, 0)), (Some(Liveness::Down), Some(Liveness::Down)));
         sim.side[1] = 0;
         assert!(sim.run_until(7 * SEC, Sim::all_alive), "seed {seed}");
     }
 }
 
 #[test]
-fn two_halves_find_back_without_burying_each_other() {
+fn partition_halves_merge_without_false_positives() {
     for seed in 0..3 {
         let mut sim = Sim::joined(20, seed);
         (10..20).for_each(|i| sim.side[i] = 1);
         sim.run(40 * SEC);
-        assert_eq!(sim.sees(3, 15), Some(Liveness::Down));
+        assert_eq!(sim.liveness(3, 15), Some(Liveness::Down));
         sim.side.fill(0);
         sim.reports.clear();
         let start = sim.now;
         assert!(sim.run_until(10 * SEC, Sim::all_alive), "seed {seed}");
-        let took = sim.now.since(start);
+        let elapsed = sim.now.since(start);
         sim.run(20 * SEC);
-        let renewed = renewals(&sim, 0..20);
-        println!("10|10 healed in {took:?}, {renewed} rejoins, {} downs", downs(&sim));
+        let rejoin_count = rejoins(&sim, 0..20);
+        println!("10|10 healed in {elapsed:?}, {rejoin_count} rejoins, {} downs", down_reports(&sim));
         assert!(sim.all_alive());
-        assert!(renewed <= 40);
+        assert!(rejoin_count <= 40);
         // No node marked a member of its own side as down.
-        let own = |i: usize| i / 10;
-        let buried = sim.reports.iter().filter(|r| r.to == Liveness::Down && own(r.by) == own(r.about)).count();
-        assert_eq!(buried, 0, "seed {seed}");
+        let side_of = |i: usize| i / 10;
+        let false_positives =
+            sim.reports.iter().filter(|r| r.to == Liveness::Down && side_of(r.observer) == side_of(r.target)).count();
+        assert_eq!(false_positives, 0, "seed {seed}");
     }
 }
 
 #[test]
-fn one_who_was_cut_off_alone_renews_alone() {
+fn only_isolated_node_rejoins_after_partition() {
     for seed in 0..3 {
         let mut sim = Sim::joined(20, seed);
         sim.side[4] = 1;
         sim.run(40 * SEC);
-        assert!((0..20).filter(|by| *by != 4).all(|by| sim.sees(by, 4) == Some(Liveness::Down)));
+        assert!(
+            (0..20).filter(|observer| *observer != 4).all(|observer| sim.liveness(observer, 4) == Some(Liveness::Down))
+        );
         sim.side[4] = 0;
         let start = sim.now;
         assert!(sim.run_until(8 * SEC, Sim::all_alive), "seed {seed}");
         println!("one of 20 came back in {:?}", sim.now.since(start));
         sim.run(20 * SEC);
         assert!(sim.all_alive());
-        assert_eq!(renewals(&sim, (0..20).filter(|i| *i != 4)), 0, "seed {seed}");
-        assert!(sim.nodes[4].renewals >= 1);
+        assert_eq!(rejoins(&sim, (0..20).filter(|i| *i != 4)), 0, "seed {seed}");
+        assert!(sim.nodes[4].rejoins >= 1);
     }
 }
 
 #[test]
-fn one_who_was_cut_off_for_a_moment_blames_nobody() {
-    for length in [3, 4, 5, 7] {
-        let mut sim = Sim::joined(20, length);
+fn briefly_isolated_node_causes_no_false_positives() {
+    for duration in [3, 4, 5, 7] {
+        let mut sim = Sim::joined(20, duration);
         sim.side[4] = 1;
-        sim.run(Duration::from_secs(length));
+        sim.run(Duration::from_secs(duration));
         sim.side[4] = 0;
         sim.run(20 * SEC);
-        assert!(sim.all_alive(), "partitioned for {length} s");
-        let blamed = sim.reports.iter().filter(|r| r.to == Liveness::Down && r.by != 4 && r.about != 4).count();
-        assert_eq!(blamed, 0, "partitioned for {length} s");
+        assert!(sim.all_alive(), "partitioned for {duration} s");
+        let false_positives =
+            sim.reports.iter().filter(|r| r.to == Liveness::Down && r.observer != 4 && r.target != 4).count();
+        assert_eq!(false_positives, 0, "partitioned for {duration} s");
     }
 }
 
 #[test]
-fn one_who_hears_nobody_holds_his_verdicts_back_and_then_takes_himself_for_the_lost_one() {
+fn isolated_node_defers_suspicion_timeouts_then_rejoins() {
     for seed in 0..3 {
         let mut sim = Sim::joined(20, seed);
         sim.side[4] = 1;
         sim.run(5_500 * MS);
-        assert_eq!(sim.reports.iter().filter(|r| r.by == 4 && r.to == Liveness::Down).count(), 0, "seed {seed}");
+        assert_eq!(sim.reports.iter().filter(|r| r.observer == 4 && r.to == Liveness::Down).count(), 0, "seed {seed}");
         assert!(sim.run_until(3 * SEC, |sim| sim.nodes[4].membership.live_count() == 0), "seed {seed}");
-        assert_eq!(sim.nodes[4].renewals, 1);
+        assert_eq!(sim.nodes[4].rejoins, 1);
     }
 }
 
 #[test]
-fn who_is_heard_by_its_accuser_is_not_dead() {
+fn suspect_that_sends_messages_is_not_marked_down() {
     let mut sim = Sim::joined(5, 1);
-    sim.act(1, |membership, _| membership.accuse(id(2)));
+    sim.with_node(1, |membership, _| membership.mark_suspect(id(2)));
     // Messages of other protocols from node 2 must keep it alive even if no refutation arrives.
     for _ in 0..20 {
         let until = sim.now + 400 * MS;
-        sim.act(1, |membership, now| membership.heard_from(id(2), now));
+        sim.with_node(1, |membership, now| membership.record_message(id(2), now));
         while sim.now < until {
             sim.run(100 * MS);
         }
     }
-    assert_eq!(downs(&sim), 0);
+    assert_eq!(down_reports(&sim), 0);
 }
 
 #[test]
-fn witnesses_speed_a_verdict_that_is_right() {
-    let verdict = |silent_witnesses: bool| {
+fn confirmations_shorten_suspicion_timeout() {
+    let time_to_down = |partition_confirmers: bool| {
         let mut sim = Sim::joined(10, 3);
         sim.crash(0);
-        if silent_witnesses {
+        if partition_confirmers {
             // Partition the confirmers. The loop below keeps node 1 from considering itself
             // isolated.
             (2..10).for_each(|i| sim.side[i] = 1);
         }
         let start = sim.now;
-        sim.act(1, |membership, _| membership.accuse(id(0)));
-        let signs = |sim: &mut Sim| sim.act(1, |membership, now| membership.heard_from(id(5), now));
-        while sim.sees(1, 0) != Some(Liveness::Down) {
+        sim.with_node(1, |membership, _| membership.mark_suspect(id(0)));
+        let keep_connected = |sim: &mut Sim| sim.with_node(1, |membership, now| membership.record_message(id(5), now));
+        while sim.liveness(1, 0) != Some(Liveness::Down) {
             sim.run(100 * MS);
-            signs(&mut sim);
+            keep_connected(&mut sim);
             assert!(sim.now.since(start) < 10 * SEC);
         }
         sim.now.since(start)
     };
-    let (alone, confirmed) = (verdict(true), verdict(false));
+    let (unconfirmed, confirmed) = (time_to_down(true), time_to_down(false));
     assert!(confirmed < timing().suspect_to_down + 200 * MS, "{confirmed:?}");
-    assert!(alone > timing().suspect_to_down * 2, "{alone:?}");
+    assert!(unconfirmed > timing().suspect_to_down * 2, "{unconfirmed:?}");
 }
 
 #[test]
-fn tables_that_are_equal_are_not_shipped() {
+fn push_pull_sends_only_differing_buckets() {
     let mut sim = Sim::joined(60, 1);
     let before = sim.bytes;
     sim.run(20 * SEC);
-    let each = (sim.bytes - before) / (60 * 20);
-    println!("{each} bytes per node per second when idle");
-    assert!(each < 400);
+    let bytes_per_node = (sim.bytes - before) / (60 * 20);
+    println!("{bytes_per_node} bytes per node per second when idle");
+    assert!(bytes_per_node < 400);
     // An update that is not gossiped still reaches all nodes, at the cost of a few buckets.
-    let news = FocaMember::new(Identity::new(id(7), addr(7), 1), 3, foca::State::Alive);
-    drop(sim.nodes[3].membership.swim.apply(vec![news], false));
+    let update = FocaMember::new(Identity::new(id(7), addr(7), 1), 3, foca::State::Alive);
+    drop(sim.nodes[3].membership.swim.apply(vec![update], false));
     let before = sim.bytes;
-    let knows = |sim: &Sim, n: usize| n == 7 || sim.nodes[n].membership.swim.find(id(7)).unwrap().incarnation() == 3;
-    assert!(sim.run_until(60 * SEC, |sim| (0..60).all(|n| knows(sim, n))));
+    let has_update =
+        |sim: &Sim, n: usize| n == 7 || sim.nodes[n].membership.swim.find(id(7)).unwrap().incarnation() == 3;
+    assert!(sim.run_until(60 * SEC, |sim| (0..60).all(|n| has_update(sim, n))));
     println!("the update reached all nodes in {} bytes", sim.bytes - before);
 }
 
 /// Regression test: after a large partition healed, every table exchange raised hundreds of
 /// suspicions, each with messages to the suspect and its confirmers.
 #[test]
-fn a_table_that_calls_many_dead_makes_few_accusations() {
-    let now = Mono(1_000_000);
+fn table_with_many_down_entries_raises_few_suspicions() {
+    let now = MonoTime(1_000_000);
     let mut membership = Membership::new(id(0), addr(0), 1, timing(), 1, now);
-    membership.handle_members(id(1), list(100), false, now);
+    membership.handle_members(id(1), member_entries(100), false, now);
     assert_eq!(membership.live_count(), 99);
-    let dead = |count| list(100).into_iter().skip(2).take(count).map(|e| MemberEntry { state: MemberState::Down, ..e });
+    let dead = |count| {
+        member_entries(100).into_iter().skip(2).take(count).map(|e| MemberEntry { state: MemberState::Down, ..e })
+    };
     let suspects = |membership: &Membership| {
         membership.members().filter(|member| member.liveness == Liveness::Suspect).map(|member| member.node).collect()
     };
@@ -300,39 +318,39 @@ fn a_table_that_calls_many_dead_makes_few_accusations() {
 }
 
 #[test]
-fn whoever_foca_shuffles_is_found_where_he_is() {
+fn member_lookup_works_after_foca_shuffles_list() {
     let me = Identity::new(id(0), addr(0), 1);
-    let mut swim = Swim::new(me, timing(), 1);
+    let mut swim = FocaAdapter::new(me, timing(), 1);
     for n in 1..200 {
         drop(swim.apply(vec![FocaMember::alive(Identity::new(id(n), addr(n), 1))], false));
         if n == 50 {
             // foca swaps each later member with a random one, which makes the cache stale.
-            swim.note_places();
+            swim.rebuild_positions();
         }
     }
     assert!((1..200).all(|n| swim.find(id(n)).unwrap().id().node == id(n)));
     assert!(swim.find(id(200)).is_none());
-    let some: Vec<NodeId> = (150..260).map(id).collect();
-    let found: Vec<NodeId> = swim.find_all(&some).map(|member| member.id().node).collect();
+    let requested: Vec<NodeId> = (150..260).map(id).collect();
+    let found: Vec<NodeId> = swim.find_all(&requested).map(|member| member.id().node).collect();
     let listed: Vec<NodeId> =
-        swim.members().map(|member| member.id().node).filter(|node| some.contains(node)).collect();
+        swim.members().map(|member| member.id().node).filter(|node| requested.contains(node)).collect();
     assert_eq!((found.len(), &found), (50, &listed), "in the order of foca's list");
 }
 
 #[test]
-fn a_quick_restart_is_no_event() {
+fn quick_restart_does_not_mark_node_down() {
     let mut sim = Sim::joined(5, 1);
     sim.crash(2);
     sim.run(500 * MS);
     sim.restart(2);
     sim.run(20 * SEC);
     assert!(sim.all_alive());
-    assert!(sim.reports.iter().all(|report| report.by == 2 || report.to != Liveness::Down));
-    assert_eq!(sim.nodes[0].membership.swim.find(id(2)).unwrap().id().bump, 2);
+    assert!(sim.reports.iter().all(|report| report.observer == 2 || report.to != Liveness::Down));
+    assert_eq!(sim.nodes[0].membership.swim.find(id(2)).unwrap().id().generation, 2);
 }
 
 #[test]
-fn a_whole_cluster_that_restarts_needs_no_introduction() {
+fn cluster_reconnects_from_persisted_tables_after_full_restart() {
     let mut sim = Sim::joined(10, 1);
     (0..10).for_each(|i| sim.crash(i));
     sim.run(60 * SEC);
@@ -342,104 +360,104 @@ fn a_whole_cluster_that_restarts_needs_no_introduction() {
 }
 
 #[test]
-fn a_goodbye_is_away_at_once_and_down_after_the_grace() {
+fn leaving_node_is_away_immediately_and_down_after_grace() {
     let mut sim = Sim::joined(5, 1);
-    sim.act(2, |membership, now| membership.leave(false, now));
+    sim.with_node(2, |membership, now| membership.leave(false, now));
     sim.crash(2);
     sim.run(10 * MS);
-    assert!([0, 1, 3, 4].iter().all(|by| sim.sees(*by, 2) == Some(Liveness::Away)));
+    assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away)));
     sim.run(10 * SEC);
     sim.restart(2);
     assert!(sim.run_until(2 * SEC, Sim::all_alive));
-    assert_eq!(downs(&sim), 0);
+    assert_eq!(down_reports(&sim), 0);
 
-    sim.act(2, |membership, now| membership.leave(false, now));
+    sim.with_node(2, |membership, now| membership.leave(false, now));
     sim.crash(2);
     sim.run(RESTART_GRACE - SEC);
-    assert!([0, 1, 3, 4].iter().all(|by| sim.sees(*by, 2) == Some(Liveness::Away)));
+    assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Away)));
     sim.run(2 * SEC);
-    assert!([0, 1, 3, 4].iter().all(|by| sim.sees(*by, 2) == Some(Liveness::Down)));
+    assert!([0, 1, 3, 4].iter().all(|observer| sim.liveness(*observer, 2) == Some(Liveness::Down)));
 
-    sim.act(3, |membership, now| membership.leave(true, now));
+    sim.with_node(3, |membership, now| membership.leave(true, now));
     sim.crash(3);
     sim.run(10 * MS);
-    assert!([0, 1, 4].iter().all(|by| sim.sees(*by, 3) == Some(Liveness::Down)));
+    assert!([0, 1, 4].iter().all(|observer| sim.liveness(*observer, 3) == Some(Liveness::Down)));
 }
 
 #[test]
-fn the_last_one_left_keeps_the_grace_of_the_other() {
+fn last_remaining_node_keeps_grace_period_of_leaving_node() {
     let mut sim = Sim::joined(2, 1);
-    sim.act(1, |membership, now| membership.leave(false, now));
+    sim.with_node(1, |membership, now| membership.leave(false, now));
     sim.crash(1);
     sim.run(RESTART_GRACE - SEC);
-    assert_eq!(sim.sees(0, 1), Some(Liveness::Away));
+    assert_eq!(sim.liveness(0, 1), Some(Liveness::Away));
     sim.restart(1);
     assert!(sim.run_until(6 * SEC, Sim::all_alive));
-    assert_eq!(downs(&sim), 0);
+    assert_eq!(down_reports(&sim), 0);
 }
 
 /// Regression test: the survivor had marked both other nodes as down long ago. A returning node
 /// still gave the third node the full restart grace period, which delayed rescheduling by 30 s.
 #[test]
-fn who_comes_back_hears_of_the_others_death_from_the_survivor() {
+fn restarted_node_learns_of_failures_from_survivor() {
     let mut sim = Sim::joined(3, 1);
     sim.crash(1);
     sim.crash(2);
     sim.run(20 * SEC);
-    assert_eq!([1, 2].map(|n| sim.sees(0, n)), [Some(Liveness::Down); 2]);
+    assert_eq!([1, 2].map(|n| sim.liveness(0, n)), [Some(Liveness::Down); 2]);
     sim.restart(1);
-    assert!(sim.run_until(5 * SEC, |sim| sim.sees(1, 2) == Some(Liveness::Down)));
-    assert_eq!(sim.sees(1, 0), Some(Liveness::Alive));
+    assert!(sim.run_until(5 * SEC, |sim| sim.liveness(1, 2) == Some(Liveness::Down)));
+    assert_eq!(sim.liveness(1, 0), Some(Liveness::Alive));
     sim.restart(2);
     assert!(sim.run_until(6 * SEC, Sim::all_alive));
 }
 
 /// Nodes that restart together have no evidence about a node that starts more slowly.
 #[test]
-fn after_a_power_cut_of_all_nobody_tells_of_a_death() {
+fn slow_node_keeps_grace_period_after_full_restart() {
     let mut sim = Sim::joined(3, 1);
     (0..3).for_each(|n| sim.crash(n));
     sim.run(5 * SEC);
     sim.restart(0);
     sim.restart(1);
     sim.run(RESTART_GRACE - 5 * SEC);
-    assert_eq!([0, 1].map(|n| sim.sees(n, 2)), [Some(Liveness::Away); 2]);
+    assert_eq!([0, 1].map(|n| sim.liveness(n, 2)), [Some(Liveness::Away); 2]);
     sim.restart(2);
     assert!(sim.run_until(6 * SEC, Sim::all_alive));
 }
 
 #[test]
-fn one_packet_in_twenty_lost_buries_nobody() {
+fn five_percent_loss_marks_no_node_down() {
     for seed in 0..3 {
         let mut sim = Sim::joined(10, seed);
         sim.loss = 0.05;
         sim.run(600 * SEC);
         let suspicions = sim.reports.iter().filter(|report| report.to == Liveness::Suspect).count();
-        println!("5 % loss for 10 minutes: {suspicions} suspicions, {} downs", downs(&sim));
-        assert_eq!(downs(&sim), 0, "seed {seed}");
-        assert_eq!(renewals(&sim, 0..10), 0);
+        println!("5 % loss for 10 minutes: {suspicions} suspicions, {} downs", down_reports(&sim));
+        assert_eq!(down_reports(&sim), 0, "seed {seed}");
+        assert_eq!(rejoins(&sim, 0..10), 0);
     }
 }
 
 #[test]
-fn one_who_was_stalled_is_back_within_a_second_and_blames_nobody() {
+fn stalled_node_recovers_in_one_second_and_suspects_no_others() {
     for seed in 0..12 {
         let mut sim = Sim::joined(10, seed);
-        let length = Duration::from_millis(4_000 + 180 * seed);
-        sim.stall(6, length);
-        sim.run(length);
+        let duration = Duration::from_millis(4_000 + 180 * seed);
+        sim.stall(6, duration);
+        sim.run(duration);
         let start = sim.now;
         assert!(sim.run_until(SEC, Sim::all_alive), "seed {seed}");
-        println!("back {:?} after the stall, {} downs", sim.now.since(start), downs(&sim));
+        println!("back {:?} after the stall, {} downs", sim.now.since(start), down_reports(&sim));
         sim.run(20 * SEC);
         assert!(sim.all_alive());
-        assert!(sim.reports.iter().all(|report| report.by != 6 && report.about == 6), "seed {seed}");
-        assert_eq!(renewals(&sim, (0..10).filter(|i| *i != 6)), 0);
+        assert!(sim.reports.iter().all(|report| report.observer != 6 && report.target == 6), "seed {seed}");
+        assert_eq!(rejoins(&sim, (0..10).filter(|i| *i != 6)), 0);
     }
 }
 
 #[test]
-fn short_stalls_of_many_bury_nobody() {
+fn frequent_short_stalls_mark_no_node_down() {
     let mut sim = Sim::joined(10, 2);
     for round in 0..60 {
         for i in 0..3 {
@@ -447,19 +465,19 @@ fn short_stalls_of_many_bury_nobody() {
         }
         sim.run(2 * SEC);
     }
-    assert_eq!(downs(&sim), 0);
+    assert_eq!(down_reports(&sim), 0);
 }
 
 #[test]
-fn a_removed_node_never_comes_back() {
+fn removed_node_never_returns() {
     let mut sim = Sim::joined(5, 1);
-    for by in 0..3 {
-        sim.act(by, |membership, _| membership.remove(id(4)));
+    for observer in 0..3 {
+        sim.with_node(observer, |membership, _| membership.remove(id(4)));
     }
     // Nodes 3 and 4 have not seen the removal and keep gossiping about node 4.
     for _ in 0..3 {
         sim.run(20 * SEC);
-        assert!((0..3).all(|by| sim.sees(by, 4).is_none()));
+        assert!((0..3).all(|observer| sim.liveness(observer, 4).is_none()));
         sim.crash(4);
         sim.run(SEC);
         sim.restart(4);
@@ -469,86 +487,90 @@ fn a_removed_node_never_comes_back() {
     sim.run(20 * SEC);
     sim.side[0] = 0;
     sim.run(20 * SEC);
-    assert!(sim.nodes[0].renewals > 0);
-    assert!((0..3).all(|by| sim.sees(by, 4).is_none()));
-    assert!((0..3).all(|a| (0..4).all(|b| a == b || sim.sees(a, b) == Some(Liveness::Alive))));
+    assert!(sim.nodes[0].rejoins > 0);
+    assert!((0..3).all(|observer| sim.liveness(observer, 4).is_none()));
+    assert!((0..3).all(|a| (0..4).all(|b| a == b || sim.liveness(a, b) == Some(Liveness::Alive))));
 }
 
 #[test]
-fn one_whose_disk_forgot_its_lives_goes_above_them_in_one_step() {
+fn node_with_restored_disk_jumps_above_lost_generations() {
     let mut sim = Sim::joined(5, 1);
-    sim.act(2, |membership, _| membership.renew(5_000, None));
+    sim.with_node(2, |membership, _| membership.rejoin(5_000, None));
     sim.run(5 * SEC);
     sim.crash(2);
-    sim.nodes[2].bump = 3;
+    sim.nodes[2].generation = 3;
     sim.run(10 * SEC);
     let before = sim.packets;
-    let renewals = sim.nodes[2].renewals;
+    let rejoins = sim.nodes[2].rejoins;
     sim.restart(2);
     assert!(sim.run_until(3 * SEC, Sim::all_alive));
-    assert!(sim.nodes[2].bump > 5_000);
-    assert!(sim.nodes[2].renewals - renewals <= 3 && sim.packets - before < 500, "{}", sim.packets - before);
+    assert!(sim.nodes[2].generation > 5_000);
+    assert!(sim.nodes[2].rejoins - rejoins <= 3 && sim.packets - before < 500, "{}", sim.packets - before);
 }
 
 #[test]
-fn a_stuck_suspicion_is_cleared() {
+fn suspicion_without_timer_is_eventually_cleared() {
     let mut sim = Sim::joined(3, 1);
     // Only node 0 has the suspicion. It has no timer and is not gossiped.
     let suspect = FocaMember::new(Identity::new(id(1), addr(1), 1), 0, foca::State::Suspect);
-    sim.act(0, |membership, _| {
-        let wanted = membership.swim.apply(vec![suspect], false);
-        membership.compare(None, None);
-        membership.out.clear();
-        drop(wanted);
+    sim.with_node(0, |membership, _| {
+        let effects = membership.swim.apply(vec![suspect], false);
+        membership.sync_table(None, None);
+        membership.outputs.clear();
+        drop(effects);
     });
-    assert_eq!(sim.sees(0, 1), Some(Liveness::Suspect));
+    assert_eq!(sim.liveness(0, 1), Some(Liveness::Suspect));
     sim.run(15 * SEC);
-    assert!(sim.all_alive() && downs(&sim) == 0);
+    assert!(sim.all_alive() && down_reports(&sim) == 0);
 }
 
 /// Gossip about an update eventually stops, sometimes before it has reached every node.
 #[test]
-fn who_missed_the_word_of_a_death_asks_for_it_soon() {
-    let mut took = Vec::new();
+fn node_that_missed_down_gossip_catches_up_quickly() {
+    let mut elapsed = Vec::new();
     for seed in 0..5 {
         let mut sim = Sim::joined(40, seed);
         sim.crash(0);
-        let seen_down = |sim: &Sim| (1..40).any(|by| sim.sees(by, 0) == Some(Liveness::Down));
+        let seen_down = |sim: &Sim| (1..40).any(|observer| sim.liveness(observer, 0) == Some(Liveness::Down));
         assert!(sim.run_until(10 * SEC, seen_down));
-        let waits = |by: &usize| sim.nodes[*by].membership.docket.due(id(0)).is_none();
-        let Some(deaf) = (1..40).find(|by| sim.sees(*by, 0) == Some(Liveness::Suspect) && waits(by)) else { continue };
-        sim.side[deaf] = 1;
+        let has_no_timer = |observer: &usize| sim.nodes[*observer].membership.suspicions.expires_at(id(0)).is_none();
+        let Some(isolated) =
+            (1..40).find(|observer| sim.liveness(*observer, 0) == Some(Liveness::Suspect) && has_no_timer(observer))
+        else {
+            continue;
+        };
+        sim.side[isolated] = 1;
         sim.run(SEC);
-        sim.side[deaf] = 0;
+        sim.side[isolated] = 0;
         let start = sim.now;
-        assert!(sim.run_until(20 * SEC, |sim| sim.sees(deaf, 0) == Some(Liveness::Down)), "seed {seed}");
-        took.push(sim.now.since(start));
+        assert!(sim.run_until(20 * SEC, |sim| sim.liveness(isolated, 0) == Some(Liveness::Down)), "seed {seed}");
+        elapsed.push(sim.now.since(start));
     }
-    let most = took.iter().max().copied().unwrap();
+    let max = elapsed.iter().max().copied().unwrap();
     println!(
-        "{} nodes that missed the update learned it after {:?} (p50), {most:?} (max)",
-        took.len(),
-        median(took.clone())
+        "{} nodes that missed the update learned it after {:?} (p50), {max:?} (max)",
+        elapsed.len(),
+        median(elapsed.clone())
     );
-    assert!(took.len() >= 3 && most <= 2 * SEC);
+    assert!(elapsed.len() >= 3 && max <= 2 * SEC);
 }
 
 #[test]
-fn what_was_asked_of_a_life_that_is_over_buries_no_later_one() {
+fn failed_check_of_old_generation_does_not_affect_new_one() {
     let mut sim = Sim::joined(5, 9);
     sim.crash(0);
     // A down report starts a check. The next generation appears before that check fails.
-    sim.act(1, |membership, now| {
-        assert!(!membership.believes_in_the_death_of(id(0), 1));
-        let reborn = MemberEntry { bump: 2, ..list(1)[0] };
-        membership.handle_members(id(2), vec![reborn], false, now);
+    sim.with_node(1, |membership, now| {
+        assert!(!membership.accept_down_report(id(0), 1));
+        let next_generation = MemberEntry { generation: 2, ..member_entries(1)[0] };
+        membership.handle_members(id(2), vec![next_generation], false, now);
     });
     sim.run(3 * timing().probe_rtt);
-    assert!(sim.sees(1, 0) < Some(Liveness::Away), "{:?}", sim.sees(1, 0));
+    assert!(sim.liveness(1, 0) < Some(Liveness::Away), "{:?}", sim.liveness(1, 0));
 }
 
 #[test]
-fn what_does_not_come_from_whom_it_says_is_dropped() {
+fn spoofed_and_malformed_packets_are_rejected() {
     let mut sim = Sim::joined(3, 1);
     let packet = {
         let membership = &mut sim.nodes[1].membership;
@@ -566,43 +588,53 @@ fn what_does_not_come_from_whom_it_says_is_dropped() {
 }
 
 #[test]
-fn knows_no_more_than_the_limit_and_the_dead_make_room() {
-    let now = Mono(1_000_000);
+fn full_table_evicts_down_members_for_live_ones() {
+    let now = MonoTime(1_000_000);
     let mut membership = Membership::new(id(0), addr(0), 1, timing(), 1, now);
-    membership.restore(list(2 * MAX_MEMBERS), now);
+    membership.restore(member_entries(2 * MAX_MEMBERS), now);
     assert_eq!(membership.members().count(), MAX_MEMBERS - 1);
-    let far = 3 * MAX_MEMBERS;
-    let strangers = |range: std::ops::Range<usize>, state| -> Vec<MemberEntry> {
-        range.map(|i| MemberEntry { node: id(i), addr: addr(i), bump: 1, incarnation: 0, state }).collect()
+    let first_new_index = 3 * MAX_MEMBERS;
+    let new_members = |range: std::ops::Range<usize>, state| -> Vec<MemberEntry> {
+        range.map(|i| MemberEntry { node: id(i), addr: addr(i), generation: 1, incarnation: 0, state }).collect()
     };
-    membership.handle_members(id(1), strangers(far..far + 100, MemberState::Down), false, now);
-    assert!(membership.member(id(far)).is_some() && membership.member(id(far + 99)).is_none());
-    membership.handle_members(id(1), strangers(far + 100..far + 150, MemberState::Alive), false, now);
+    membership.handle_members(
+        id(1),
+        new_members(first_new_index..first_new_index + 100, MemberState::Down),
+        false,
+        now,
+    );
+    assert!(membership.member(id(first_new_index)).is_some() && membership.member(id(first_new_index + 99)).is_none());
+    membership.handle_members(
+        id(1),
+        new_members(first_new_index + 100..first_new_index + 150, MemberState::Alive),
+        false,
+        now,
+    );
     assert_eq!((membership.members().count(), membership.live_count()), (MAX_MEMBERS, 50));
-    assert!(membership.table().len() <= MAX_MEMBERS);
+    assert!(membership.snapshot().len() <= MAX_MEMBERS);
     assert!(membership.rejected() > 0);
 }
 
 #[test]
-fn whatever_happened_they_find_back_when_it_ends() {
+fn cluster_converges_after_random_faults_stop() {
     for seed in 0..6 {
-        let mut dice = ChaCha8Rng::seed_from_u64(seed);
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut sim = Sim::joined(8, seed);
         for _ in 0..25 {
-            let victim = dice.random_range(0..8);
-            match dice.random_range(0..7) {
+            let victim = rng.random_range(0..8);
+            match rng.random_range(0..7) {
                 0 => sim.crash(victim),
                 1 => sim.restart(victim),
-                2 => sim.stall(victim, dice.random_range(1..8) * SEC),
-                3 => sim.side[victim] = dice.random_range(0..3),
+                2 => sim.stall(victim, rng.random_range(1..8) * SEC),
+                3 => sim.side[victim] = rng.random_range(0..3),
                 4 => sim.side.fill(0),
-                5 => sim.loss = [0.0, 0.1, 0.4][dice.random_range(0..3)],
+                5 => sim.loss = [0.0, 0.1, 0.4][rng.random_range(0..3)],
                 _ => {
-                    let about = id(dice.random_range(0..8));
-                    sim.act(victim, |membership, now| membership.hint_unreachable(about, now));
+                    let target = id(rng.random_range(0..8));
+                    sim.with_node(victim, |membership, now| membership.hint_unreachable(target, now));
                 }
             }
-            sim.run(dice.random_range(50..4_000) * MS);
+            sim.run(rng.random_range(50..4_000) * MS);
         }
         sim.side.fill(0);
         sim.loss = 0.0;
@@ -610,7 +642,7 @@ fn whatever_happened_they_find_back_when_it_ends() {
         let start = sim.now;
         // A stall may continue for up to 8 s.
         assert!(sim.run_until(20 * SEC, Sim::all_alive), "seed {seed}");
-        println!("seed {seed}: converged after {:?}, {} rejoins", sim.now.since(start), renewals(&sim, 0..8));
+        println!("seed {seed}: converged after {:?}, {} rejoins", sim.now.since(start), rejoins(&sim, 0..8));
         sim.run(15 * SEC);
         assert!(sim.all_alive(), "seed {seed}");
     }
@@ -619,60 +651,63 @@ fn whatever_happened_they_find_back_when_it_ends() {
 /// Node 1's disk was restored from a snapshot. Node 0 has restarted since, so only its table has
 /// node 1's newer generation and foca does not.
 #[test]
-fn who_speaks_in_an_earlier_life_than_is_known_is_told_of_the_later() {
-    let now = Mono(1_000_000);
-    let mut knows = Membership::new(id(0), addr(0), 1, timing(), 1, now);
-    let mut known = list(2);
-    known[1].bump = 3;
-    knows.restore(known, now);
-    let mut forgot = Membership::new(id(1), addr(1), 2, timing(), 2, now);
-    forgot.restore(list(1), now);
+fn node_with_outdated_generation_is_notified_and_rejoins() {
+    let now = MonoTime(1_000_000);
+    let mut observer = Membership::new(id(0), addr(0), 1, timing(), 1, now);
+    let mut entries = member_entries(2);
+    entries[1].generation = 3;
+    observer.restore(entries, now);
+    let mut restored = Membership::new(id(1), addr(1), 2, timing(), 2, now);
+    restored.restore(member_entries(1), now);
     // Gossip about the old generation does not apply to the newer one.
-    let over = FocaMember::new(Identity::new(id(1), addr(1), 2), 0, foca::State::Down);
-    assert!(knows.sift(&[over]).0.is_empty());
+    let old_generation_down = FocaMember::new(Identity::new(id(1), addr(1), 2), 0, foca::State::Down);
+    assert!(observer.filter_updates(&[old_generation_down]).0.is_empty());
 
-    let mut seen = Vec::new();
+    let mut observed = Vec::new();
     for _ in 0..3 {
-        forgot.handle_deadline(now);
-        while let Some(output) = forgot.poll_output() {
+        restored.handle_deadline(now);
+        while let Some(output) = restored.poll_output() {
             match output {
-                Output::Send { message: Message::Gossip(packet), .. } => knows.handle_gossip(id(1), &packet, now),
-                Output::Send { message: Message::Members { members, reply }, .. } => {
-                    knows.handle_members(id(1), members, reply, now);
+                Output::Send { message: Message::Gossip(packet), .. } => observer.handle_gossip(id(1), &packet, now),
+                Output::Send { message: Message::Members { members, reply_requested: reply }, .. } => {
+                    observer.handle_members(id(1), members, reply, now);
                 }
                 _ => {}
             }
-            seen.push(knows.life(id(1)).unwrap());
+            observed.push(observer.member_generation(id(1)).unwrap());
         }
-        while let Some(output) = knows.poll_output() {
-            if let Output::Send { to, message: Message::Members { members, reply }, .. } = output {
+        while let Some(output) = observer.poll_output() {
+            if let Output::Send { to, message: Message::Members { members, reply_requested: reply }, .. } = output {
                 assert_eq!(to, id(1));
-                forgot.handle_members(id(0), members, reply, now);
+                restored.handle_members(id(0), members, reply, now);
             }
         }
     }
-    assert_eq!(forgot.bump(), 4);
-    assert!(seen.iter().all(|(bump, liveness)| *bump == 4 || *liveness >= Liveness::Away), "{seen:?}");
-    assert_eq!(seen.last(), Some(&(4, Liveness::Alive)));
+    assert_eq!(restored.generation(), 4);
+    assert!(
+        observed.iter().all(|(generation, liveness)| *generation == 4 || *liveness >= Liveness::Away),
+        "{observed:?}"
+    );
+    assert_eq!(observed.last(), Some(&(4, Liveness::Alive)));
 }
 
 #[test]
-fn is_deterministic() {
-    let story = |seed| {
+fn same_seed_gives_same_run() {
+    let run = |seed| {
         let mut sim = Sim::joined(8, seed);
         sim.loss = 0.1;
         sim.crash(3);
         sim.run(30 * SEC);
-        let reports: Vec<_> = sim.reports.iter().map(|r| (r.at, r.by, r.about, r.to)).collect();
+        let reports: Vec<_> = sim.reports.iter().map(|r| (r.at, r.observer, r.target, r.to)).collect();
         (sim.packets, reports)
     };
-    assert_eq!(story(5), story(5));
+    assert_eq!(run(5), run(5));
 }
 
 /// Measures cluster sizes that are too slow for a debug build.
 #[test]
 #[ignore = "benchmark; run it in a release build"]
-fn large_clusters() {
+fn benchmark_large_clusters() {
     let mut sim = Sim::new(300, 1);
     let start = sim.now;
     assert!(sim.run_until(5 * SEC, Sim::all_alive));
@@ -683,20 +718,20 @@ fn large_clusters() {
     sim.side.fill(0);
     let start = sim.now;
     assert!(sim.run_until(30 * SEC, Sim::all_alive));
-    println!("50|50 healed in {:?}, {} rejoins", sim.now.since(start), renewals(&sim, 0..100));
+    println!("50|50 healed in {:?}, {} rejoins", sim.now.since(start), rejoins(&sim, 0..100));
     let before = sim.packets;
     sim.run(10 * SEC);
     println!("idle: {} messages per node per second", (sim.packets - before) as f64 / 1_000.0);
     sim.crash(0);
     let start = sim.now;
-    assert!(sim.run_until(30 * SEC, |sim| (1..100).all(|by| sim.sees(by, 0) == Some(Liveness::Down))));
+    assert!(sim.run_until(30 * SEC, |sim| (1..100).all(|observer| sim.liveness(observer, 0) == Some(Liveness::Down))));
     println!("a crash of one of 100 seen by all in {:?}", sim.now.since(start));
 }
 
 #[test]
-fn a_list_of_a_thousand_is_known_at_once() {
-    let now = Mono(1_000_000);
+fn table_of_thousand_members_is_merged_in_one_message() {
+    let now = MonoTime(1_000_000);
     let mut membership = Membership::new(id(0), addr(0), 1, timing(), 1, now);
-    membership.handle_members(id(1), list(1_000), false, now);
+    membership.handle_members(id(1), member_entries(1_000), false, now);
     assert_eq!(membership.live_count(), 999);
 }

@@ -15,36 +15,36 @@
 
 use super::identity::Timer;
 use peer_model::ids::NodeId;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The action to take when a timer fires.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Pending {
+pub(super) enum TimerEvent {
     /// Pass one of foca's own timers back to it.
     Foca(Timer),
     /// Evaluate the direct check of this member.
-    Check(NodeId),
+    CheckTimeout(NodeId),
     /// Mark this member as down if its suspicion has timed out.
-    Verdict(NodeId),
+    SuspicionTimeout(NodeId),
     /// Notify this suspect again.
-    Remind(NodeId),
+    RenotifySuspect(NodeId),
     /// Start a push-pull if the suspicion of this member is still unresolved.
-    Outcome(NodeId),
+    OutcomeTimeout(NodeId),
 }
 
-impl Pending {
+impl TimerEvent {
     /// Returns the firing order among timers with the same deadline, as foca requires it.
     fn rank(&self) -> u8 {
         match self {
-            Pending::Foca(Timer::SendIndirectProbe { .. }) => 0,
-            Pending::Foca(Timer::ProbeRandomMember(_)) => 1,
-            Pending::Foca(_) => 3,
-            Pending::Check(_) => 4,
-            Pending::Remind(_) => 5,
-            Pending::Verdict(_) => 6,
-            Pending::Outcome(_) => 7,
+            TimerEvent::Foca(Timer::SendIndirectProbe { .. }) => 0,
+            TimerEvent::Foca(Timer::ProbeRandomMember(_)) => 1,
+            TimerEvent::Foca(_) => 3,
+            TimerEvent::CheckTimeout(_) => 4,
+            TimerEvent::RenotifySuspect(_) => 5,
+            TimerEvent::SuspicionTimeout(_) => 6,
+            TimerEvent::OutcomeTimeout(_) => 7,
         }
     }
 }
@@ -53,83 +53,88 @@ impl Pending {
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     /// Keyed by deadline in detector time, rank and insertion order.
-    queue: BTreeMap<(Mono, u8, u64), Pending>,
-    arrivals: u64,
+    queue: BTreeMap<(MonoTime, u8, u64), TimerEvent>,
+    next_sequence: u64,
     /// The total time for which detector time has been paused.
-    frozen: Duration,
+    paused_for: Duration,
     /// True if a stall has added the extra tolerance and no timer has fired since.
-    excused: bool,
+    tolerance_granted: bool,
 }
 
 impl Timers {
     /// Schedules `event` to fire `after` from now.
-    pub fn put(&mut self, what: Pending, after: Duration, now: Mono) {
-        self.arrivals += 1;
-        self.queue.insert(((now - self.frozen) + after, what.rank(), self.arrivals), what);
+    pub fn schedule(&mut self, event: TimerEvent, after: Duration, now: MonoTime) {
+        self.next_sequence += 1;
+        self.queue.insert(((now - self.paused_for) + after, event.rank(), self.next_sequence), event);
     }
 
     /// Converts `now` to detector time, which pauses during local stalls.
-    pub fn clock(&self, now: Mono) -> Mono {
-        now - self.frozen
+    pub fn detector_time(&self, now: MonoTime) -> MonoTime {
+        now - self.paused_for
     }
 
     /// Converts detector time to the caller's monotonic time, assuming no further stall.
-    pub fn wall(&self, clock: Mono) -> Mono {
-        clock + self.frozen
+    pub fn to_monotonic(&self, detector_time: MonoTime) -> MonoTime {
+        detector_time + self.paused_for
     }
 
     /// Returns the earliest deadline, in the caller's monotonic time.
-    pub fn deadline(&self) -> Option<Mono> {
-        self.queue.first_key_value().map(|((at, _, _), _)| *at + self.frozen)
+    pub fn deadline(&self) -> Option<MonoTime> {
+        self.queue.first_key_value().map(|((at, _, _), _)| *at + self.paused_for)
     }
 
     /// Removes and returns the next timer that is due at `now`.
-    pub fn pop_due(&mut self, now: Mono) -> Option<Pending> {
+    pub fn pop_due(&mut self, now: MonoTime) -> Option<TimerEvent> {
         if self.deadline()? > now {
             return None;
         }
-        self.excused = false;
-        self.queue.pop_first().map(|(_, what)| what)
+        self.tolerance_granted = false;
+        self.queue.pop_first().map(|(_, event)| event)
     }
 
     /// Removes and returns the indirect probe timer for `probed`. foca requires this timer to fire
     /// even if the direct probe was answered.
     pub fn take_indirect_probe(&mut self, probed: NodeId) -> Option<Timer> {
-        let asks = |what: &Pending| matches!(what, Pending::Foca(Timer::SendIndirectProbe { probed_id, .. }) if probed_id.node == probed);
-        let place = self.queue.iter().find(|(_, what)| asks(what)).map(|(place, _)| *place)?;
-        match self.queue.remove(&place) {
-            Some(Pending::Foca(timer)) => Some(timer),
+        let is_indirect_probe = |event: &TimerEvent| matches!(event, TimerEvent::Foca(Timer::SendIndirectProbe { probed_id, .. }) if probed_id.node == probed);
+        let key = self.queue.iter().find(|(_, event)| is_indirect_probe(event)).map(|(key, _)| *key)?;
+        match self.queue.remove(&key) {
+            Some(TimerEvent::Foca(timer)) => Some(timer),
             _ => None,
         }
     }
 
     /// Moves the next probe forward so that it fires within `wait`.
-    pub fn hasten_probe(&mut self, wait: Duration, now: Mono) {
-        let latest = self.clock(now) + wait;
-        let is_late = |(at, _, _): &(Mono, u8, u64), what: &Pending| {
-            *at > latest && matches!(what, Pending::Foca(Timer::ProbeRandomMember(_)))
+    pub fn advance_probe(&mut self, wait: Duration, now: MonoTime) {
+        let latest = self.detector_time(now) + wait;
+        let is_late = |(at, _, _): &(MonoTime, u8, u64), event: &TimerEvent| {
+            *at > latest && matches!(event, TimerEvent::Foca(Timer::ProbeRandomMember(_)))
         };
-        let late: Vec<_> = self.queue.extract_if(.., |place, what| is_late(place, what)).collect();
-        self.queue.extend(late.into_iter().map(|((_, rank, arrival), what)| ((latest, rank, arrival), what)));
+        let late: Vec<_> = self.queue.extract_if(.., |key, event| is_late(key, event)).collect();
+        self.queue.extend(late.into_iter().map(|((_, rank, sequence), event)| ((latest, rank, sequence), event)));
     }
 
     /// Pauses detector time if a deadline was missed by more than `tolerance`, and returns the
     /// delay.
     ///
     /// `other_deadline` is an additional deadline that is not in this queue.
-    pub fn notice_stall(&mut self, other: Option<Mono>, now: Mono, tolerance: Duration) -> Option<Duration> {
-        let late = now.since(self.deadline().into_iter().chain(other).min()?);
+    pub fn detect_stall(
+        &mut self,
+        other_deadline: Option<MonoTime>,
+        now: MonoTime,
+        tolerance: Duration,
+    ) -> Option<Duration> {
+        let late = now.since(self.deadline().into_iter().chain(other_deadline).min()?);
         if late <= tolerance {
             return None;
         }
-        self.frozen += if self.excused { late } else { late + tolerance };
-        self.excused = true;
+        self.paused_for += if self.tolerance_granted { late } else { late + tolerance };
+        self.tolerance_granted = true;
         Some(late)
     }
 
     /// Drops foca's timers. They are invalid for a new foca instance.
-    pub fn drop_focas(&mut self) {
-        self.queue.retain(|_, what| !matches!(what, Pending::Foca(_)));
+    pub fn drop_foca_timers(&mut self) {
+        self.queue.retain(|_, event| !matches!(event, TimerEvent::Foca(_)));
     }
 
     /// Drops all timers.
@@ -144,56 +149,60 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn at(ms: u64) -> Mono {
-        Mono(ms * 1_000)
+    fn at(ms: u64) -> MonoTime {
+        MonoTime(ms * 1_000)
     }
 
-    fn check(n: u128) -> Pending {
-        Pending::Check(NodeId::from_u128(n))
+    fn check(n: u128) -> TimerEvent {
+        TimerEvent::CheckTimeout(NodeId::from_u128(n))
     }
 
     #[test]
-    fn due_at_once_means_in_focas_order() {
+    fn simultaneous_timers_fire_in_foca_order() {
         let mut timers = Timers::default();
         let probed = super::super::identity::Identity::tombstone(NodeId::from_u128(1));
-        timers.put(check(9), 10 * MS, at(0));
-        timers.put(Pending::Foca(Timer::ProbeRandomMember(0)), 10 * MS, at(0));
-        timers.put(Pending::Foca(Timer::SendIndirectProbe { probed_id: probed.clone(), token: 0 }), 10 * MS, at(0));
+        timers.schedule(check(9), 10 * MS, at(0));
+        timers.schedule(TimerEvent::Foca(Timer::ProbeRandomMember(0)), 10 * MS, at(0));
+        timers.schedule(
+            TimerEvent::Foca(Timer::SendIndirectProbe { probed_id: probed.clone(), token: 0 }),
+            10 * MS,
+            at(0),
+        );
         assert_eq!(timers.pop_due(at(9)), None);
         let first = timers.pop_due(at(10));
-        assert_eq!(first, Some(Pending::Foca(Timer::SendIndirectProbe { probed_id: probed, token: 0 })));
-        assert_eq!(timers.pop_due(at(10)), Some(Pending::Foca(Timer::ProbeRandomMember(0))));
+        assert_eq!(first, Some(TimerEvent::Foca(Timer::SendIndirectProbe { probed_id: probed, token: 0 })));
+        assert_eq!(timers.pop_due(at(10)), Some(TimerEvent::Foca(Timer::ProbeRandomMember(0))));
         assert_eq!(timers.pop_due(at(10)), Some(check(9)));
         assert_eq!(timers.deadline(), None);
     }
 
     #[test]
-    fn a_stall_moves_everything_and_keeps_the_distances() {
+    fn stall_shifts_all_timers_and_preserves_intervals() {
         let mut timers = Timers::default();
-        timers.put(check(1), 100 * MS, at(0));
-        timers.put(check(2), 400 * MS, at(0));
-        assert_eq!(timers.notice_stall(None, at(250), 300 * MS), None);
-        assert_eq!(timers.notice_stall(None, at(5_100), 300 * MS), Some(5_000 * MS));
+        timers.schedule(check(1), 100 * MS, at(0));
+        timers.schedule(check(2), 400 * MS, at(0));
+        assert_eq!(timers.detect_stall(None, at(250), 300 * MS), None);
+        assert_eq!(timers.detect_stall(None, at(5_100), 300 * MS), Some(5_000 * MS));
         // The first timer fires after one tolerance. The second still fires 300 ms after the first.
         assert_eq!(timers.deadline(), Some(at(5_400)));
         assert_eq!(timers.pop_due(at(5_399)), None);
         assert_eq!(timers.pop_due(at(5_400)), Some(check(1)));
         assert_eq!(timers.deadline(), Some(at(5_700)));
-        timers.put(check(3), 100 * MS, at(5_400));
+        timers.schedule(check(3), 100 * MS, at(5_400));
         assert_eq!(timers.deadline(), Some(at(5_500)));
     }
 
     #[test]
-    fn a_node_that_is_always_late_still_gets_on() {
+    fn timers_fire_when_node_is_always_late() {
         let mut timers = Timers::default();
         for n in 0..5 {
-            timers.put(check(n), 100 * MS, at(0));
+            timers.schedule(check(n), 100 * MS, at(0));
         }
         let (mut fired, mut now) = (0, at(0));
         for _ in 0..20 {
             let Some(deadline) = timers.deadline() else { break };
             now = now.max(deadline + 500 * MS);
-            timers.notice_stall(None, now, 300 * MS);
+            timers.detect_stall(None, now, 300 * MS);
             while timers.pop_due(now).is_some() {
                 fired += 1;
             }

@@ -14,8 +14,8 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod connector;
 mod copy;
-mod udp_framing;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 mod http;
@@ -25,20 +25,20 @@ pub mod kernel;
 #[path = "no_kernel.rs"]
 pub mod kernel;
 mod load_balancer;
-mod userspace;
 mod proxy_protocol;
-mod connector;
 mod routing;
 #[cfg(test)]
 mod tests;
 mod tunnel;
 mod udp;
+mod udp_framing;
+mod userspace;
 mod view;
 
-pub use copy::tune;
-pub use userspace::Userspace;
-pub use tunnel::{Kind as TunnelKind, TUNNEL_TIMEOUT, TunnelFuture, Tunnels};
-pub use view::{PortView, ReplicaState, ReplicaView, Totals, View};
+pub use copy::configure_socket;
+pub use tunnel::{TUNNEL_TIMEOUT, TunnelFuture, TunnelKind, TunnelOpener};
+pub use userspace::UserspaceDataPlane;
+pub use view::{MeshView, PortTotals, PortView, ReplicaState, ReplicaView};
 
 use futures_util::future::BoxFuture;
 use peer_model::ids::{NodeId, TaskId};
@@ -53,13 +53,13 @@ pub trait DataPlane: Send + Sync {
     fn apply(&self, version: u64, table: Arc<RouteTable>);
     /// Sends [`MeshEvent::Drained`] when all connections through this node to `task` are closed or
     /// idle. `deregistered_everywhere` is true if no node routes new connections to the task.
-    fn await_drained(&self, task: TaskId, everywhere: bool);
+    fn await_drained(&self, task: TaskId, deregistered_everywhere: bool);
     /// Serves a tunnel that another node opened to a local replica. The caller has already read the
     /// first byte, which encodes `kind`.
-    fn accept(&self, kind: TunnelKind, from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream);
+    fn accept_tunnel(&self, kind: TunnelKind, from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream);
     /// Returns the current ports, replicas and counters of this node's data plane.
-    fn view(&self) -> View {
-        View::default()
+    fn view(&self) -> MeshView {
+        MeshView::default()
     }
     /// Shuts down gracefully. Stops accepting connections, closes HTTP connections between
     /// requests, and waits a bounded time for traffic in progress.
@@ -68,10 +68,10 @@ pub trait DataPlane: Send + Sync {
     }
     /// Removes all state that would outlive the process, such as nftables rules. Called when this
     /// node leaves the cluster.
-    fn retire(&self) -> BoxFuture<'static, ()> {
+    fn uninstall(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 }
 
 /// The channel on which a data plane sends its events.
-pub type Events = tokio::sync::mpsc::Sender<MeshEvent>;
+pub type MeshEventSender = tokio::sync::mpsc::Sender<MeshEvent>;

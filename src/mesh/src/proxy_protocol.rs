@@ -15,7 +15,7 @@ const V2_TCP6: u8 = 0x21;
 
 /// Encodes a header. `from` is the client's address, and `to` is the address to which it connected.
 pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
-    let (source, destination) = alike(from.ip().to_canonical(), to.ip().to_canonical());
+    let (source, destination) = same_family(from.ip().to_canonical(), to.ip().to_canonical());
     match version {
         ProxyProtocol::V1 => {
             let family = if source.is_ipv4() { "TCP4" } else { "TCP6" };
@@ -43,12 +43,16 @@ pub fn encode(version: ProxyProtocol, from: SocketAddr, to: SocketAddr) -> Vec<u
 }
 
 /// Maps both addresses to IPv6 if their families differ. A header can have only one family.
-fn alike(source: IpAddr, destination: IpAddr) -> (IpAddr, IpAddr) {
-    let wide = |ip: IpAddr| match ip {
+fn same_family(source: IpAddr, destination: IpAddr) -> (IpAddr, IpAddr) {
+    let to_ipv6 = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => ip.to_ipv6_mapped().into(),
         IpAddr::V6(_) => ip,
     };
-    if source.is_ipv4() == destination.is_ipv4() { (source, destination) } else { (wide(source), wide(destination)) }
+    if source.is_ipv4() == destination.is_ipv4() {
+        (source, destination)
+    } else {
+        (to_ipv6(source), to_ipv6(destination))
+    }
 }
 
 /// Decodes a header as a replica would, following the specification. Returns the source, the
@@ -59,14 +63,18 @@ pub fn decode(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, usize)> {
         let (&[version, family, high, low], rest) = rest.split_first_chunk::<4>()?;
         let length = usize::from(u16::from_be_bytes([high, low]));
         let addresses = rest.get(..length).filter(|_| version == V2_PROXY)?;
-        let port = |at: usize| Some(u16::from_be_bytes(*addresses.get(at..at + 2)?.first_chunk()?));
+        let port = |offset: usize| Some(u16::from_be_bytes(*addresses.get(offset..offset + 2)?.first_chunk()?));
         let (from, to, ports): (IpAddr, IpAddr, usize) = match family {
             V2_TCP4 => {
-                let ip = |at: usize| Some(std::net::Ipv4Addr::from(*addresses.get(at..at + 4)?.first_chunk::<4>()?));
+                let ip = |offset: usize| {
+                    Some(std::net::Ipv4Addr::from(*addresses.get(offset..offset + 4)?.first_chunk::<4>()?))
+                };
                 (ip(0)?.into(), ip(4)?.into(), 8)
             }
             V2_TCP6 => {
-                let ip = |at: usize| Some(std::net::Ipv6Addr::from(*addresses.get(at..at + 16)?.first_chunk::<16>()?));
+                let ip = |offset: usize| {
+                    Some(std::net::Ipv6Addr::from(*addresses.get(offset..offset + 16)?.first_chunk::<16>()?))
+                };
                 (ip(0)?.into(), ip(16)?.into(), 32)
             }
             _ => return None,
@@ -76,16 +84,16 @@ pub fn decode(bytes: &[u8]) -> Option<(SocketAddr, SocketAddr, usize)> {
     // A version 1 header has at most 107 bytes, including the CRLF.
     let end = bytes.iter().take(107).position(|b| *b == b'\n')?;
     let line = std::str::from_utf8(bytes.get(..end)?).ok()?.strip_suffix('\r')?;
-    let words: Vec<&str> = line.split(' ').collect();
-    let &["PROXY", family, from, to, from_port, to_port] = words.as_slice() else { return None };
+    let fields: Vec<&str> = line.split(' ').collect();
+    let &["PROXY", family, from, to, from_port, to_port] = fields.as_slice() else { return None };
     let (from, to): (IpAddr, IpAddr) = (from.parse().ok()?, to.parse().ok()?);
-    let right = match family {
+    let family_matches = match family {
         "TCP4" => from.is_ipv4() && to.is_ipv4(),
         "TCP6" => from.is_ipv6() && to.is_ipv6(),
         _ => false,
     };
-    let at = |ip, port: &str| Some(SocketAddr::new(ip, port.parse().ok()?));
-    Some((at(from, from_port)?, at(to, to_port)?, end + 1)).filter(|_| right)
+    let socket_addr = |ip, port: &str| Some(SocketAddr::new(ip, port.parse().ok()?));
+    Some((socket_addr(from, from_port)?, socket_addr(to, to_port)?, end + 1)).filter(|_| family_matches)
 }
 
 #[cfg(test)]
@@ -94,7 +102,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn as_the_specification_shows_them() {
+    fn encoding_matches_specification() {
         let addr = |text: &str| text.parse::<SocketAddr>().unwrap();
         let v1 = encode(ProxyProtocol::V1, addr("192.168.0.1:56324"), addr("192.168.0.11:443"));
         assert_eq!(v1, b"PROXY TCP4 192.168.0.1 192.168.0.11 56324 443\r\n");
@@ -115,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_reader_finds_the_client_and_where_its_bytes_begin(from in address(), to in address(), v2: bool, rest: Vec<u8>) {
+        fn header_round_trips_and_truncated_header_is_rejected(from in address(), to in address(), v2: bool, rest: Vec<u8>) {
             let version = if v2 { ProxyProtocol::V2 } else { ProxyProtocol::V1 };
             let header = encode(version, from, to);
             let (read_from, read_to, length) = decode(&[&header[..], &rest].concat()).unwrap();
@@ -128,7 +136,7 @@ mod tests {
         }
 
         #[test]
-        fn the_reader_takes_any_bytes(bytes: Vec<u8>) {
+        fn decoder_does_not_panic_on_arbitrary_input(bytes: Vec<u8>) {
             let _ = decode(&bytes);
             let _ = decode(&[&V2_SIGNATURE[..], &bytes].concat());
         }

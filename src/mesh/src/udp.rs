@@ -5,13 +5,13 @@
 //! first reply, the last datagram is resent to another replica. Otherwise, datagrams may be lost,
 //! as usual for UDP.
 
-use super::udp_framing::{self, ANSWERED_FOR, MAX_BYTES, UNANSWERED_FOR};
-use super::http::Gate;
-use super::userspace::{EMPTY_WAIT, MAX_TRIES};
-use super::connector::Replica;
-use super::routing::{Counted, Pick, QUIET_AFTER, Shared};
-use super::tunnel::Kind;
-use peer_routing::{Backend, Port, Reach};
+use super::connector::ReplicaStream;
+use super::http::ProxyContext;
+use super::routing::{DRAIN_IDLE_TIME, RoutingState, Selection, TrackedConnection};
+use super::tunnel::TunnelKind;
+use super::udp_framing::{self, MAX_DATAGRAM_BYTES, REPLIED_TIMEOUT, UNREPLIED_TIMEOUT};
+use super::userspace::{MAX_ATTEMPTS, REPLICA_WAIT_TIMEOUT};
+use peer_routing::{Backend, BackendAddress, Port};
 use quinn::udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use std::collections::BTreeMap;
 use std::io::{self, IoSliceMut};
@@ -33,123 +33,126 @@ use tokio_util::sync::CancellationToken;
 /// from new clients are dropped.
 pub const MAX_FLOWS: usize = 4_096;
 /// Minimum idle time before a flow may be evicted.
-const MAY_GO_AFTER: Duration = Duration::from_secs(2);
+const EVICTABLE_AFTER: Duration = Duration::from_secs(2);
 /// Number of flows that are evicted at once, so that not every new flow needs a scan.
-const GO_AT_ONCE: usize = MAX_FLOWS / 16;
+const EVICTION_BATCH: usize = MAX_FLOWS / 16;
 /// Delay before the next scan after one found no flow to evict.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const EVICTION_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of queued datagrams per flow. Further ones are dropped to keep the queueing delay
 /// low.
-const MAX_WAITING: usize = 64;
+const MAX_QUEUED_DATAGRAMS: usize = 64;
 /// Maximum number of queued bytes across all ports of this node.
-const MAX_WAITING_BYTES: usize = 32 * 1024 * 1024;
+const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
 /// Maximum number of queued bytes per port. A port without replicas queues datagrams for a while,
 /// and must not starve the other ports.
-const MAX_PORT_BYTES: usize = 4 * 1024 * 1024;
+const MAX_QUEUED_BYTES_PER_PORT: usize = 4 * 1024 * 1024;
 /// Ended flows are removed from a port's map once per this many new flows.
-const SWEEP_AFTER: usize = 256;
-const TELL_AGAIN: Duration = Duration::from_secs(10);
+const CLEANUP_EVERY_FLOWS: usize = 256;
+const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Node-wide limits on UDP flows and queued bytes. Clones share their state.
 #[derive(Clone)]
-pub struct Room {
-    flows: Arc<Mutex<Flows>>,
-    bytes: Arc<Semaphore>,
+pub struct FlowLimits {
+    flows: Arc<Mutex<FlowTable>>,
+    queued_bytes: Arc<Semaphore>,
 }
 
 #[derive(Default)]
-struct Flows {
-    begun: u64,
-    places: BTreeMap<u64, Arc<Place>>,
+struct FlowTable {
+    flows_started: u64,
+    slots: BTreeMap<u64, Arc<FlowSlot>>,
     /// The time of the last scan, if it found no flow to evict.
-    full: Option<Instant>,
+    full_at: Option<Instant>,
 }
 
 /// One flow's entry in the flow table.
-struct Place {
-    number: u64,
+struct FlowSlot {
+    id: u64,
     /// Time of the last datagram in either direction.
-    moved: Mutex<Instant>,
-    answered: AtomicBool,
+    last_active: Mutex<Instant>,
+    replied: AtomicBool,
     /// Cancelled when the flow is evicted.
-    out: CancellationToken,
+    evicted: CancellationToken,
 }
 
-impl Place {
+impl FlowSlot {
     fn touch(&self) {
-        *self.moved.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.last_active.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    fn rests(&self) -> Duration {
-        self.moved.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+    fn idle_time(&self) -> Duration {
+        self.last_active.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 }
 
 /// A datagram that waits to be forwarded. Holds permits for its bytes from the port's and the
 /// node's limits.
-struct Waiting {
+struct QueuedDatagram {
     datagram: Vec<u8>,
-    _room: [OwnedSemaphorePermit; 2],
+    _permits: [OwnedSemaphorePermit; 2],
 }
 
-impl Room {
+impl FlowLimits {
     /// Creates the limits with no flows and no queued bytes.
     pub fn new() -> Self {
-        Self { flows: Arc::default(), bytes: Arc::new(Semaphore::new(MAX_WAITING_BYTES)) }
+        Self { flows: Arc::default(), queued_bytes: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)) }
     }
 
     /// Allocates a slot for a new flow, and evicts idle flows if necessary. Returns `None` if no
     /// flow can be evicted.
-    fn take(&self) -> Option<Arc<Place>> {
+    fn allocate_slot(&self) -> Option<Arc<FlowSlot>> {
         let mut flows = self.flows.lock().unwrap_or_else(PoisonError::into_inner);
-        if flows.places.len() >= MAX_FLOWS {
-            if flows.full.is_some_and(|at| at.elapsed() < LOOK_AGAIN) {
+        if flows.slots.len() >= MAX_FLOWS {
+            if flows.full_at.is_some_and(|at| at.elapsed() < EVICTION_RETRY_DELAY) {
                 return None;
             }
-            flows.make_room();
-            flows.full = (flows.places.len() >= MAX_FLOWS).then(Instant::now);
-            if flows.full.is_some() {
+            flows.evict_idle();
+            flows.full_at = (flows.slots.len() >= MAX_FLOWS).then(Instant::now);
+            if flows.full_at.is_some() {
                 return None;
             }
         }
-        flows.begun += 1;
-        let (number, moved, out) = (flows.begun, Mutex::new(Instant::now()), CancellationToken::new());
-        let place = Arc::new(Place { number, moved, answered: AtomicBool::new(false), out });
-        flows.places.insert(number, place.clone());
-        Some(place)
+        flows.flows_started += 1;
+        let (id, last_active, evicted) = (flows.flows_started, Mutex::new(Instant::now()), CancellationToken::new());
+        let slot = Arc::new(FlowSlot { id, last_active, replied: AtomicBool::new(false), evicted });
+        flows.slots.insert(id, slot.clone());
+        Some(slot)
     }
 
-    fn give_back(&self, place: &Place) {
-        self.flows.lock().unwrap_or_else(PoisonError::into_inner).places.remove(&place.number);
+    fn release_slot(&self, slot: &FlowSlot) {
+        self.flows.lock().unwrap_or_else(PoisonError::into_inner).slots.remove(&slot.id);
     }
 
     /// Copies `datagram` for queueing. Returns `None` if it would exceed the port's or the node's
     /// byte limit.
-    fn keep(&self, datagram: &[u8], port: &Arc<Semaphore>) -> Option<Waiting> {
-        let bytes = u32::try_from(datagram.len()).ok()?;
-        let room = |of: &Arc<Semaphore>| of.clone().try_acquire_many_owned(bytes).ok();
-        Some(Waiting { _room: [room(port)?, room(&self.bytes)?], datagram: datagram.to_vec() })
+    fn reserve(&self, datagram: &[u8], port_bytes: &Arc<Semaphore>) -> Option<QueuedDatagram> {
+        let length = u32::try_from(datagram.len()).ok()?;
+        let acquire = |semaphore: &Arc<Semaphore>| semaphore.clone().try_acquire_many_owned(length).ok();
+        Some(QueuedDatagram {
+            _permits: [acquire(port_bytes)?, acquire(&self.queued_bytes)?],
+            datagram: datagram.to_vec(),
+        })
     }
 }
 
-impl Flows {
-    fn make_room(&mut self) {
-        let may_go = |place: &Arc<Place>| {
-            let rests = place.rests();
-            (place.answered.load(Ordering::Relaxed) && rests >= MAY_GO_AFTER).then_some((rests, place.number))
+impl FlowTable {
+    fn evict_idle(&mut self) {
+        let evictable = |slot: &Arc<FlowSlot>| {
+            let idle_time = slot.idle_time();
+            (slot.replied.load(Ordering::Relaxed) && idle_time >= EVICTABLE_AFTER).then_some((idle_time, slot.id))
         };
-        let mut resting: Vec<(Duration, u64)> = self.places.values().filter_map(may_go).collect();
-        resting.sort_unstable_by(|a, b| b.cmp(a));
-        for (_, number) in resting.into_iter().take(GO_AT_ONCE) {
-            if let Some(place) = self.places.remove(&number) {
-                place.out.cancel();
+        let mut candidates: Vec<(Duration, u64)> = self.slots.values().filter_map(evictable).collect();
+        candidates.sort_unstable_by(|a, b| b.cmp(a));
+        for (_, id) in candidates.into_iter().take(EVICTION_BATCH) {
+            if let Some(slot) = self.slots.remove(&id) {
+                slot.evicted.cancel();
             }
         }
     }
 }
 
 /// Identifies a flow by the client's address and the local address to which it sent.
-type Client = (SocketAddr, Option<IpAddr>);
+type FlowKey = (SocketAddr, Option<IpAddr>);
 
 /// The socket of a published UDP port.
 pub struct Listener {
@@ -178,7 +181,7 @@ impl Listener {
         }
         socket.bind(&addr.into())?;
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
-        may_fragment(&socket, addr.is_ipv6());
+        allow_fragmentation(&socket, addr.is_ipv6());
         Ok(Self { socket: UdpSocket::from_std(socket.into())?, state })
     }
 
@@ -192,7 +195,7 @@ impl Listener {
     }
 
     /// Sends a reply to a client. Drops it if the socket buffer is full.
-    fn answer(&self, (to, from): Client, datagram: &[u8]) {
+    fn send_reply(&self, (to, from): FlowKey, datagram: &[u8]) {
         let transmit = Transmit { destination: to, ecn: None, contents: datagram, segment_size: None, src_ip: from };
         let _ =
             self.socket.try_io(Interest::WRITABLE, || self.state.try_send(UdpSockRef::from(&self.socket), &transmit));
@@ -201,7 +204,7 @@ impl Listener {
 
 /// Allows IP fragmentation again. quinn's socket setup disables it, but a replica's replies can
 /// have any size.
-fn may_fragment(socket: &socket2::Socket, v6: bool) {
+fn allow_fragmentation(socket: &socket2::Socket, v6: bool) {
     #[cfg(target_os = "linux")]
     {
         use rustix::net::sockopt::{
@@ -217,12 +220,18 @@ fn may_fragment(socket: &socket2::Socket, v6: bool) {
 }
 
 /// Proxies datagrams on `port` until `stop` is cancelled.
-pub async fn serve(listener: Listener, port: Port, gate: Arc<Gate>, room: Room, stop: CancellationToken) {
+pub async fn serve(
+    listener: Listener,
+    port: Port,
+    context: Arc<ProxyContext>,
+    limits: FlowLimits,
+    stop: CancellationToken,
+) {
     let listener = Arc::new(listener);
-    let mut flows: BTreeMap<Client, mpsc::Sender<Waiting>> = BTreeMap::new();
-    let bytes = Arc::new(Semaphore::new(MAX_PORT_BYTES));
-    let (mut begun, mut told) = (0usize, None::<Instant>);
-    let mut buffer = vec![0; MAX_BYTES];
+    let mut flows: BTreeMap<FlowKey, mpsc::Sender<QueuedDatagram>> = BTreeMap::new();
+    let queued_bytes = Arc::new(Semaphore::new(MAX_QUEUED_BYTES_PER_PORT));
+    let (mut flows_started, mut last_warning) = (0usize, None::<Instant>);
+    let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
     loop {
         let received = tokio::select! {
             () = stop.cancelled() => return,
@@ -241,17 +250,17 @@ pub async fn serve(listener: Listener, port: Port, gate: Arc<Gate>, room: Room, 
         loop {
             let (datagram, more) = rest.split_at(meta.stride.min(rest.len()));
             rest = more;
-            let mut unheard = room.keep(datagram, &bytes);
+            let mut undelivered = limits.reserve(datagram, &queued_bytes);
             if let Some(flow) = flows.get(&client)
-                && let Some(waiting) = unheard.take()
-                && let Err(TrySendError::Closed(waiting)) = flow.try_send(waiting)
+                && let Some(queued) = undelivered.take()
+                && let Err(TrySendError::Closed(queued)) = flow.try_send(queued)
             {
-                unheard = Some(waiting);
+                undelivered = Some(queued);
             }
-            if let Some(waiting) = unheard {
-                let Some(place) = room.take() else {
-                    if told.is_none_or(|told| told.elapsed() >= TELL_AGAIN) {
-                        told = Some(Instant::now());
+            if let Some(queued) = undelivered {
+                let Some(slot) = limits.allocate_slot() else {
+                    if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= LIMIT_WARNING_INTERVAL) {
+                        last_warning = Some(Instant::now());
                         tracing::warn!(
                             port = port.1,
                             "reached the limit of {MAX_FLOWS} UDP flows; dropping datagrams from new clients"
@@ -259,20 +268,20 @@ pub async fn serve(listener: Listener, port: Port, gate: Arc<Gate>, room: Room, 
                     }
                     break;
                 };
-                begun += 1;
-                if begun.is_multiple_of(SWEEP_AFTER) {
+                flows_started += 1;
+                if flows_started.is_multiple_of(CLEANUP_EVERY_FLOWS) {
                     flows.retain(|_, flow| !flow.is_closed());
                 }
-                let (flow, said) = mpsc::channel(MAX_WAITING);
-                let _ = flow.try_send(waiting);
+                let (flow, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
+                let _ = flow.try_send(queued);
                 flows.insert(client, flow);
-                let (gate, listener, room) = (gate.clone(), listener.clone(), room.clone());
+                let (context, listener, limits) = (context.clone(), listener.clone(), limits.clone());
                 tokio::spawn(async move {
                     tokio::select! {
-                        () = carry(&listener, client, said, port, &gate, &place) => {}
-                        () = place.out.cancelled() => {}
+                        () = proxy_flow(&listener, client, queue, port, &context, &slot) => {}
+                        () = slot.evicted.cancelled() => {}
                     }
-                    room.give_back(&place);
+                    limits.release_slot(&slot);
                 });
             }
             if rest.is_empty() {
@@ -284,159 +293,169 @@ pub async fn serve(listener: Listener, port: Port, gate: Arc<Gate>, room: Room, 
 
 /// Proxies one client's flow to a replica. Tries another replica if one fails before its first
 /// reply.
-async fn carry(
+async fn proxy_flow(
     listener: &Listener,
-    client: Client,
-    said: mpsc::Receiver<Waiting>,
+    client: FlowKey,
+    queue: mpsc::Receiver<QueuedDatagram>,
     port: Port,
-    gate: &Gate,
-    place: &Place,
+    context: &ProxyContext,
+    slot: &FlowSlot,
 ) {
-    let shared = &gate.shared;
-    let patience = Instant::now() + EMPTY_WAIT;
-    let mut flow = Flow { listener, client, said, place, last: Mutex::default() };
-    let (mut tried, mut tries) = (Vec::new(), 0);
-    while tries < MAX_TRIES {
+    let routing = &context.routing;
+    let deadline = Instant::now() + REPLICA_WAIT_TIMEOUT;
+    let mut flow = Flow { listener, client, queue, slot, last_sent: Mutex::default() };
+    let (mut tried, mut attempts) = (Vec::new(), 0);
+    while attempts < MAX_ATTEMPTS {
         // Subscribe before reading the table, so that no update is missed.
-        let swap = shared.next_swap();
-        let Some(Pick { backend, counted, picking, .. }) = shared.pick(port, client.0.ip(), &tried) else {
-            if timeout_at(patience, swap).await.is_err() {
+        let table_changed = routing.next_table_change();
+        let Some(Selection { backend, connection, connect_guard, .. }) = routing.select(port, client.0.ip(), &tried)
+        else {
+            if timeout_at(deadline, table_changed).await.is_err() {
                 break;
             }
             tried.clear();
             continue;
         };
-        tries += 1;
-        let ended = match flow.connect(&backend, gate).await {
-            Ok(way) => {
-                drop(picking);
+        attempts += 1;
+        let result = match flow.connect(&backend, context).await {
+            Ok(upstream) => {
+                drop(connect_guard);
                 tokio::select! {
-                    ended = flow.talk(&counted, way) => ended,
+                    result = flow.relay(&connection, upstream) => result,
                     // End an idle flow to a deregistered replica, so that the client's next
                     // datagram goes to a routable one.
-                    () = quiet_once_withdrawn(shared, port, &backend, &counted) => Ok(()),
-                    () = shared.node_down(&backend) => Err(io::ErrorKind::NotConnected.into()),
-                    () = shared.gone(backend.task, (port.0, backend.target)), if matches!(backend.reach, Reach::Local(_)) => {
+                    () = wait_until_deregistered_and_idle(routing, port, &backend, &connection) => Ok(()),
+                    () = routing.wait_for_node_down(&backend) => Err(io::ErrorKind::NotConnected.into()),
+                    () = routing.wait_for_local_removal(backend.task, (port.0, backend.target)), if matches!(backend.address, BackendAddress::Local(_)) => {
                         Err(io::ErrorKind::NotConnected.into())
                     }
                 }
             }
             Err(error) => Err(error),
         };
-        match ended {
+        match result {
             Ok(()) => return,
             // The client's next datagram starts a new flow, which selects a replica again.
-            Err(_) if place.answered.load(Ordering::Relaxed) => return,
+            Err(_) if slot.replied.load(Ordering::Relaxed) => return,
             Err(error) => {
                 tracing::debug!(port = port.1, task = %backend.task, %error, "a replica could not be reached; trying another")
             }
         }
-        shared.replica_failed(port, backend.task);
+        routing.record_replica_failure(port, backend.task);
         tried.push(backend.task);
     }
-    shared.client_failed(port);
+    routing.record_client_failure(port);
 }
 
 /// Completes when `backend` is deregistered and the flow has been idle for [`DRAIN_IDLE_TIME`].
-async fn quiet_once_withdrawn(shared: &Shared, port: Port, backend: &Backend, counted: &Counted) {
+async fn wait_until_deregistered_and_idle(
+    routing: &RoutingState,
+    port: Port,
+    backend: &Backend,
+    connection: &TrackedConnection,
+) {
     loop {
-        let swap = shared.next_swap();
-        if !shared.is_routed(port, backend.task) {
-            return udp_framing::rest(counted, || QUIET_AFTER).await;
+        let table_changed = routing.next_table_change();
+        if !routing.is_routable(port, backend.task) {
+            return udp_framing::wait_until_idle(connection, || DRAIN_IDLE_TIME).await;
         }
-        swap.await;
+        table_changed.await;
     }
 }
 
 struct Flow<'a> {
     listener: &'a Listener,
-    client: Client,
-    said: mpsc::Receiver<Waiting>,
-    place: &'a Place,
+    client: FlowKey,
+    queue: mpsc::Receiver<QueuedDatagram>,
+    slot: &'a FlowSlot,
     /// The last datagram sent, kept until the first reply so that it can be resent to another
     /// replica.
-    last: Mutex<Option<Vec<u8>>>,
+    last_sent: Mutex<Option<Vec<u8>>>,
 }
 
-enum Way {
-    Near(UdpSocket),
-    Far(Replica),
+enum Upstream {
+    Local(UdpSocket),
+    Remote(ReplicaStream),
 }
 
 impl Flow<'_> {
-    async fn connect(&self, backend: &Backend, gate: &Gate) -> io::Result<Way> {
-        match backend.reach {
-            Reach::Local(ip) => udp_framing::to(SocketAddr::new(ip, backend.target)).await.map(Way::Near),
-            Reach::Remote { .. } => gate.ways.connect(backend, Kind::Datagrams, true).await.map(Way::Far),
+    async fn connect(&self, backend: &Backend, context: &ProxyContext) -> io::Result<Upstream> {
+        match backend.address {
+            BackendAddress::Local(ip) => {
+                udp_framing::connect(SocketAddr::new(ip, backend.target)).await.map(Upstream::Local)
+            }
+            BackendAddress::Remote { .. } => {
+                context.connector.connect(backend, TunnelKind::Datagrams, true).await.map(Upstream::Remote)
+            }
         }
     }
 
     /// Relays datagrams until the flow times out or the port is closed. An error means that the
     /// replica or its tunnel failed.
-    async fn talk(&mut self, counted: &Counted, way: Way) -> io::Result<()> {
-        let Self { listener, client, said, place, last } = self;
-        let (answered, last) = (&place.answered, &*last);
-        counted.touch();
-        let note = |datagram: &[u8]| {
-            place.touch();
-            counted.touch();
-            counted.sent(datagram.len());
-            let unanswered = !answered.load(Ordering::Relaxed);
-            *last.lock().unwrap_or_else(PoisonError::into_inner) = unanswered.then(|| datagram.to_vec());
+    async fn relay(&mut self, connection: &TrackedConnection, upstream: Upstream) -> io::Result<()> {
+        let Self { listener, client, queue, slot, last_sent } = self;
+        let (replied, last_sent) = (&slot.replied, &*last_sent);
+        connection.touch();
+        let on_send = |datagram: &[u8]| {
+            slot.touch();
+            connection.touch();
+            connection.record_sent(datagram.len());
+            let unreplied = !replied.load(Ordering::Relaxed);
+            *last_sent.lock().unwrap_or_else(PoisonError::into_inner) = unreplied.then(|| datagram.to_vec());
         };
-        let answer = |datagram: &[u8]| {
-            answered.store(true, Ordering::Relaxed);
-            place.touch();
-            counted.touch();
-            counted.received(datagram.len());
-            listener.answer(*client, datagram);
+        let on_reply = |datagram: &[u8]| {
+            replied.store(true, Ordering::Relaxed);
+            slot.touch();
+            connection.touch();
+            connection.record_received(datagram.len());
+            listener.send_reply(*client, datagram);
         };
-        let mut again = last.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let limit = || if answered.load(Ordering::Relaxed) { ANSWERED_FOR } else { UNANSWERED_FOR };
-        let rests = udp_framing::rest(counted, limit);
-        match way {
-            Way::Near(socket) => {
-                let there = async {
-                    while let Some(datagram) = next(&mut again, said).await {
-                        note(&datagram);
+        let mut resend = last_sent.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let limit = || if replied.load(Ordering::Relaxed) { REPLIED_TIMEOUT } else { UNREPLIED_TIMEOUT };
+        let idle_timeout = udp_framing::wait_until_idle(connection, limit);
+        match upstream {
+            Upstream::Local(socket) => {
+                let to_replica = async {
+                    while let Some(datagram) = next_datagram(&mut resend, queue).await {
+                        on_send(&datagram);
                         socket.send(&datagram).await?;
                     }
                     Ok(())
                 };
-                let back = async {
+                let to_client = async {
                     loop {
-                        udp_framing::receive(&socket, answer).await?;
+                        udp_framing::receive(&socket, on_reply).await?;
                     }
                 };
-                tokio::select! { ended = there => ended, ended = back => ended, () = rests => Ok(()) }
+                tokio::select! { result = to_replica => result, result = to_client => result, () = idle_timeout => Ok(()) }
             }
-            Way::Far(replica) => {
-                let (mut from, mut to) = tokio::io::split(replica);
-                let there = async {
-                    while let Some(datagram) = next(&mut again, said).await {
-                        note(&datagram);
-                        udp_framing::write(&mut to, &datagram).await?;
+            Upstream::Remote(replica) => {
+                let (mut reader, mut writer) = tokio::io::split(replica);
+                let to_replica = async {
+                    while let Some(datagram) = next_datagram(&mut resend, queue).await {
+                        on_send(&datagram);
+                        udp_framing::write_frame(&mut writer, &datagram).await?;
                     }
                     Ok(())
                 };
-                let back = async {
+                let to_client = async {
                     let mut datagram = Vec::new();
-                    while udp_framing::read(&mut from, &mut datagram).await? {
-                        answer(&datagram);
+                    while udp_framing::read_frame(&mut reader, &mut datagram).await? {
+                        on_reply(&datagram);
                     }
                     Err(io::ErrorKind::UnexpectedEof.into())
                 };
-                tokio::select! { ended = there => ended, ended = back => ended, () = rests => Ok(()) }
+                tokio::select! { result = to_replica => result, result = to_client => result, () = idle_timeout => Ok(()) }
             }
         }
     }
 }
 
 /// Returns the next datagram to forward. A datagram that another replica refused comes first.
-async fn next(again: &mut Option<Vec<u8>>, said: &mut mpsc::Receiver<Waiting>) -> Option<Vec<u8>> {
-    match again.take() {
-        Some(again) => Some(again),
-        None => said.recv().await.map(|waiting| waiting.datagram),
+async fn next_datagram(resend: &mut Option<Vec<u8>>, queue: &mut mpsc::Receiver<QueuedDatagram>) -> Option<Vec<u8>> {
+    match resend.take() {
+        Some(resend) => Some(resend),
+        None => queue.recv().await.map(|queued| queued.datagram),
     }
 }
 
@@ -446,18 +465,18 @@ mod tests {
 
     /// Regression test: DNS clients that sent one query each occupied all slots for two minutes.
     #[tokio::test(start_paused = true)]
-    async fn who_was_answered_and_rests_makes_room_for_newcomers() {
-        let room = Room::new();
-        let places: Vec<Arc<Place>> = (0..MAX_FLOWS).map(|_| room.take().unwrap()).collect();
-        places[7].answered.store(true, Ordering::Relaxed);
-        assert!(room.take().is_none(), "a flow with a recent reply must not be evicted");
-        tokio::time::advance(MAY_GO_AFTER).await;
-        places[8].answered.store(true, Ordering::Relaxed);
-        places[8].touch();
-        assert!(room.take().is_some() && places[7].out.is_cancelled());
-        assert!(room.take().is_none() && !places[8].out.is_cancelled());
-        tokio::time::advance(LOOK_AGAIN).await;
-        room.give_back(&places[9]);
-        assert!(room.take().is_some());
+    async fn idle_replied_flow_is_evicted_at_limit() {
+        let limits = FlowLimits::new();
+        let slots: Vec<Arc<FlowSlot>> = (0..MAX_FLOWS).map(|_| limits.allocate_slot().unwrap()).collect();
+        slots[7].replied.store(true, Ordering::Relaxed);
+        assert!(limits.allocate_slot().is_none(), "a flow with a recent reply must not be evicted");
+        tokio::time::advance(EVICTABLE_AFTER).await;
+        slots[8].replied.store(true, Ordering::Relaxed);
+        slots[8].touch();
+        assert!(limits.allocate_slot().is_some() && slots[7].evicted.is_cancelled());
+        assert!(limits.allocate_slot().is_none() && !slots[8].evicted.is_cancelled());
+        tokio::time::advance(EVICTION_RETRY_DELAY).await;
+        limits.release_slot(&slots[9]);
+        assert!(limits.allocate_slot().is_some());
     }
 }

@@ -3,7 +3,7 @@
 //! In a tunnel, each datagram has a two-byte big-endian length prefix. A tunnel is reliable and
 //! ordered, which UDP does not require but tolerates.
 
-use super::routing::Counted;
+use super::routing::TrackedConnection;
 use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,38 +12,38 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::UdpSocket;
 
 /// Upper bound on the size of a datagram, for both IPv4 and IPv6.
-pub const MAX_BYTES: usize = u16::MAX as usize;
+pub const MAX_DATAGRAM_BYTES: usize = u16::MAX as usize;
 /// Idle timeout of a flow before the replica's first reply. Matches the kernel's conntrack default.
-pub const UNANSWERED_FOR: Duration = Duration::from_secs(30);
+pub const UNREPLIED_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle timeout of a flow after the replica's first reply. Matches the kernel's conntrack default.
-pub const ANSWERED_FOR: Duration = Duration::from_secs(120);
+pub const REPLIED_TIMEOUT: Duration = Duration::from_secs(120);
 
 thread_local! {
-    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_BYTES]);
+    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_DATAGRAM_BYTES]);
 }
 
 /// Creates the socket for one flow and connects it to a replica's `target` address.
-pub async fn to(target: SocketAddr) -> io::Result<UdpSocket> {
-    let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
+pub async fn connect(target: SocketAddr) -> io::Result<UdpSocket> {
+    let bind_ip: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((bind_ip, 0)).await?;
     socket.connect(target).await?;
     Ok(socket)
 }
 
 /// Receives the next datagram and passes it to `handle`. An error usually means that nothing
 /// listens on the remote port.
-pub async fn receive<T>(socket: &UdpSocket, mut take: impl FnMut(&[u8]) -> T) -> io::Result<T> {
+pub async fn receive<T>(socket: &UdpSocket, mut handle: impl FnMut(&[u8]) -> T) -> io::Result<T> {
     loop {
         if socket.ready(Interest::READABLE | Interest::ERROR).await?.is_error() {
-            let refused = || socket.take_error()?.map_or(Err(io::ErrorKind::WouldBlock.into()), Err);
-            match socket.try_io::<()>(Interest::ERROR, refused) {
+            let take_error = || socket.take_error()?.map_or(Err(io::ErrorKind::WouldBlock.into()), Err);
+            match socket.try_io::<()>(Interest::ERROR, take_error) {
                 Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
                 _ => {}
             }
         }
         let received = BUFFER.with_borrow_mut(|buffer| {
             let count = socket.try_recv(buffer)?;
-            Ok(take(buffer.get(..count).unwrap_or_default()))
+            Ok(handle(buffer.get(..count).unwrap_or_default()))
         });
         match received {
             Err(error) if io::Error::kind(&error) == io::ErrorKind::WouldBlock => {}
@@ -53,66 +53,71 @@ pub async fn receive<T>(socket: &UdpSocket, mut take: impl FnMut(&[u8]) -> T) ->
 }
 
 /// Reads one framed datagram into `datagram`. Returns false at the end of the tunnel.
-pub async fn read<R: AsyncRead + Unpin>(from: &mut R, datagram: &mut Vec<u8>) -> io::Result<bool> {
+pub async fn read_frame<R: AsyncRead + Unpin>(reader: &mut R, datagram: &mut Vec<u8>) -> io::Result<bool> {
     let mut length = [0; 2];
-    if from.read(&mut length[..1]).await? == 0 {
+    if reader.read(&mut length[..1]).await? == 0 {
         return Ok(false);
     }
-    from.read_exact(&mut length[1..]).await?;
+    reader.read_exact(&mut length[1..]).await?;
     datagram.clear();
     // Grow the buffer as bytes arrive. Do not allocate the announced length in advance.
     let length = u16::from_be_bytes(length);
-    if (&mut *from).take(length.into()).read_to_end(datagram).await? < length.into() {
+    if (&mut *reader).take(length.into()).read_to_end(datagram).await? < length.into() {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
     Ok(true)
 }
 
 /// Writes and flushes one framed datagram. Fails if it is longer than [`MAX_DATAGRAM_BYTES`].
-pub async fn write<W: AsyncWrite + Unpin>(to: &mut W, datagram: &[u8]) -> io::Result<()> {
+pub async fn write_frame<W: AsyncWrite + Unpin>(writer: &mut W, datagram: &[u8]) -> io::Result<()> {
     let length = u16::try_from(datagram.len()).map_err(io::Error::other)?;
     let mut framed = Vec::with_capacity(2 + datagram.len());
     framed.extend(length.to_be_bytes());
     framed.extend(datagram);
-    to.write_all(&framed).await?;
-    to.flush().await
+    writer.write_all(&framed).await?;
+    writer.flush().await
 }
 
 /// Relays datagrams between a tunnel and a local replica. Returns when the other node closes the
 /// tunnel, the replica refuses a datagram, or the flow times out.
-pub async fn exchange<S, R>(counted: &Counted, socket: &UdpSocket, send: &mut S, recv: &mut R) -> io::Result<()>
+pub async fn relay<S, R>(
+    connection: &TrackedConnection,
+    socket: &UdpSocket,
+    send: &mut S,
+    recv: &mut R,
+) -> io::Result<()>
 where
     S: AsyncWrite + Unpin,
     R: AsyncRead + Unpin,
 {
-    let there = async {
+    let to_replica = async {
         let mut datagram = Vec::new();
-        while read(recv, &mut datagram).await? {
-            counted.touch();
+        while read_frame(recv, &mut datagram).await? {
+            connection.touch();
             socket.send(&datagram).await?;
         }
         Ok(())
     };
-    let back = async {
+    let to_client = async {
         loop {
             let datagram = receive(socket, <[u8]>::to_vec).await?;
-            counted.touch();
-            write(send, &datagram).await?;
+            connection.touch();
+            write_frame(send, &datagram).await?;
         }
     };
     tokio::select! {
-        ended = there => ended,
-        ended = back => ended,
+        result = to_replica => result,
+        result = to_client => result,
         // The node that opened the tunnel closes idle flows. This timeout cleans up if it never
         // does.
-        () = rest(counted, || 2 * ANSWERED_FOR) => Ok(()),
+        () = wait_until_idle(connection, || 2 * REPLIED_TIMEOUT) => Ok(()),
     }
 }
 
 /// Completes when `connection` has been idle for the duration that `limit` returns.
-pub async fn rest(counted: &Counted, limit: impl Fn() -> Duration) {
-    while let Some(left) = limit().checked_sub(counted.idle()).filter(|left| !left.is_zero()) {
-        tokio::time::sleep(left).await;
+pub async fn wait_until_idle(connection: &TrackedConnection, limit: impl Fn() -> Duration) {
+    while let Some(remaining) = limit().checked_sub(connection.idle_time()).filter(|remaining| !remaining.is_zero()) {
+        tokio::time::sleep(remaining).await;
     }
 }
 
@@ -127,28 +132,28 @@ mod tests {
 
     proptest! {
         #[test]
-        fn datagrams_keep_their_boundaries_and_one_cut_short_is_none(
-            sent in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..80), 0..6), cut in 0usize..40
+        fn framing_preserves_boundaries_and_rejects_truncated_datagram(
+            sent in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..80), 0..6), truncate_by in 0usize..40
         ) {
             run(async {
                 let mut bytes = Vec::new();
                 for datagram in &sent {
-                    write(&mut bytes, datagram).await.unwrap();
+                    write_frame(&mut bytes, datagram).await.unwrap();
                 }
-                let whole = bytes.len();
-                bytes.truncate(whole.saturating_sub(cut));
-                let (mut from, mut datagram, mut got) = (&bytes[..], Vec::new(), Vec::new());
-                let end = loop {
-                    match read(&mut from, &mut datagram).await {
-                        Ok(true) => got.push(datagram.clone()),
-                        end => break end,
+                let full_len = bytes.len();
+                bytes.truncate(full_len.saturating_sub(truncate_by));
+                let (mut reader, mut datagram, mut received) = (&bytes[..], Vec::new(), Vec::new());
+                let result = loop {
+                    match read_frame(&mut reader, &mut datagram).await {
+                        Ok(true) => received.push(datagram.clone()),
+                        result => break result,
                     }
                 };
-                assert!(sent.starts_with(&got));
-                assert!(cut > 0 || got == sent && end.is_ok());
+                assert!(sent.starts_with(&received));
+                assert!(truncate_by > 0 || received == sent && result.is_ok());
                 // Truncation at a frame boundary is a normal end of the tunnel.
-                let kept: usize = got.iter().map(|datagram| datagram.len() + 2).sum();
-                assert_eq!(end.is_ok(), kept == bytes.len());
+                let consumed: usize = received.iter().map(|datagram| datagram.len() + 2).sum();
+                assert_eq!(result.is_ok(), consumed == bytes.len());
             });
         }
     }

@@ -4,13 +4,15 @@
 //! HTTP-aware port, by a reverse proxy ([`super::http`]). Each published UDP port has one socket
 //! ([`super::udp`]).
 
-use super::copy::{IDLE_TIMEOUT, break_off, copy_for, end_follows, ended, tune};
-use super::http::{self, Entry, Gate, Pool};
-use super::connector::Ways;
-use super::routing::{Pick, Shared};
-use super::tunnel::{self, Kind, Tunnels};
-use super::view::View;
-use super::{DataPlane, Events, proxy_protocol, udp};
+use super::connector::Connector;
+use super::copy::{
+    IDLE_TIMEOUT, close_gracefully, configure_socket, copy_with_timeout, cork_until_close, reset_on_close,
+};
+use super::http::{self, ClientInfo, Pool, ProxyContext};
+use super::routing::{RoutingState, Selection};
+use super::tunnel::{self, TunnelKind, TunnelOpener};
+use super::view::MeshView;
+use super::{DataPlane, MeshEventSender, proxy_protocol, udp};
 use futures_util::future::BoxFuture;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::Protocol;
@@ -36,40 +38,40 @@ const MAX_PORT_CONNECTIONS: usize = 12_288;
 /// Maximum number of concurrent requests across all HTTP-aware ports.
 const MAX_REQUESTS: usize = 16_384;
 /// Minimum interval between warnings that a port has reached a connection limit.
-const FULL_AGAIN: Duration = Duration::from_secs(10);
+const LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of replicas that are tried for one connection or request before a pause. Also
 /// limits how many replicas in total may receive one HTTP request.
-pub const MAX_TRIES: usize = 4;
+pub const MAX_ATTEMPTS: usize = 4;
 /// Pause before failed replicas are tried again. The agent on the only replica's node may be
 /// starting.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a client waits for a reachable replica. This is longer than the gap while a port's only
 /// replica is replaced.
-pub const EMPTY_WAIT: Duration = Duration::from_secs(5);
+pub const REPLICA_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that traffic in progress gets to finish when the agent stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between attempts to bind a port that another program owns.
-const REBIND_EVERY: Duration = Duration::from_secs(2);
+const REBIND_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval between checks of a draining replica's connections.
-const DRAIN_LOOK: Duration = Duration::from_millis(20);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum time for which connection attempts that used an older route table delay
 /// [`MeshEvent::Applied`].
-const PICKING_TIMEOUT: Duration = Duration::from_secs(2);
+const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The data plane that proxies all traffic through this process.
-pub struct Userspace {
-    shared: Arc<Shared>,
+pub struct UserspaceDataPlane {
+    routing: Arc<RoutingState>,
     /// The tasks that serve client connections on HTTP-aware ports.
-    clients: TaskTracker,
+    http_clients: TaskTracker,
     /// Cancelled to stop listening and to close HTTP connections between requests.
     closing: CancellationToken,
     tables: mpsc::UnboundedSender<(u64, Arc<RouteTable>)>,
     drains: mpsc::UnboundedSender<TaskId>,
-    slots: Arc<Semaphore>,
+    connection_permits: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
-impl Userspace {
+impl UserspaceDataPlane {
     /// Starts the data plane. It binds the published ports on `bind` and runs until `stop` is
     /// cancelled.
     ///
@@ -77,46 +79,51 @@ impl Userspace {
     /// also uses them to reach other nodes that accept them.
     pub fn start(
         bind: IpAddr,
-        plain: Option<SocketAddr>,
-        tunnels: Arc<dyn Tunnels>,
-        events: Events,
+        plaintext_addr: Option<SocketAddr>,
+        tunnels: Arc<dyn TunnelOpener>,
+        events: MeshEventSender,
         stop: CancellationToken,
     ) -> Self {
-        let shared = Shared::new();
+        let routing = RoutingState::new();
         let (tables, table_queue) = mpsc::unbounded_channel();
         let (drains, drain_queue) = mpsc::unbounded_channel();
-        let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        let gate = Arc::new(Gate {
-            shared: shared.clone(),
-            ways: Ways::new(tunnels, plain.is_some()),
-            pool: Pool::start(shared.clone(), stop.clone()),
-            requests: Arc::new(Semaphore::new(MAX_REQUESTS)),
-            replays: Arc::new(Semaphore::new(http::MAX_REPLAYS)),
+        let connection_permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+        let context = Arc::new(ProxyContext {
+            routing: routing.clone(),
+            connector: Connector::new(tunnels, plaintext_addr.is_some()),
+            pool: Pool::start(routing.clone(), stop.clone()),
+            request_permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
+            buffered_body_permits: Arc::new(Semaphore::new(http::MAX_BUFFERED_BODIES)),
             stop: stop.clone(),
         });
-        let (clients, closing) = (TaskTracker::new(), stop.child_token());
+        let (http_clients, closing) = (TaskTracker::new(), stop.child_token());
         let listeners = Listeners {
             bind,
-            gate,
+            context,
             events: events.clone(),
-            slots: slots.clone(),
-            datagrams: udp::Room::new(),
-            clients: clients.clone(),
+            connection_permits: connection_permits.clone(),
+            udp_limits: udp::FlowLimits::new(),
+            http_clients: http_clients.clone(),
             stop: closing.clone(),
             open: BTreeMap::new(),
             blocked: BTreeMap::new(),
         };
         tokio::spawn(listeners.run(table_queue));
-        tokio::spawn(watch_drains(shared.clone(), drain_queue, events, stop.clone()));
-        if let Some(addr) = plain {
+        tokio::spawn(watch_drains(routing.clone(), drain_queue, events, stop.clone()));
+        if let Some(addr) = plaintext_addr {
             match listen(addr) {
-                Ok(listener) => drop(tokio::spawn(take_plain(listener, shared.clone(), slots.clone(), stop.clone()))),
+                Ok(listener) => drop(tokio::spawn(accept_plaintext_tunnels(
+                    listener,
+                    routing.clone(),
+                    connection_permits.clone(),
+                    stop.clone(),
+                ))),
                 Err(error) => {
                     tracing::warn!(%addr, %error, "cannot listen for plaintext TCP tunnels; other nodes will use QUIC tunnels")
                 }
             }
         }
-        Self { shared, clients, closing, tables, drains, slots, stop }
+        Self { routing, http_clients, closing, tables, drains, connection_permits, stop }
     }
 
     /// Returns a sender for the queue behind [`DataPlane::await_drained`].
@@ -125,65 +132,70 @@ impl Userspace {
     }
 }
 
-impl DataPlane for Userspace {
+impl DataPlane for UserspaceDataPlane {
     fn apply(&self, version: u64, table: Arc<RouteTable>) {
         // Sending fails only after shutdown, when no caller waits for the result.
         let _ = self.tables.send((version, table));
     }
 
-    fn await_drained(&self, task: TaskId, _everywhere: bool) {
+    fn await_drained(&self, task: TaskId, _deregistered_everywhere: bool) {
         let _ = self.drains.send(task);
     }
 
-    fn accept(&self, kind: Kind, _from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream) {
-        let Ok(slot) = self.slots.clone().try_acquire_owned() else { return };
-        let (shared, stop) = (self.shared.clone(), self.stop.clone());
+    fn accept_tunnel(&self, kind: TunnelKind, _from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream) {
+        let Ok(permit) = self.connection_permits.clone().try_acquire_owned() else { return };
+        let (routing, stop) = (self.routing.clone(), self.stop.clone());
         tokio::spawn(async move {
-            if let Err(mut send) = tunnel::serve(shared, stop, kind, send, recv).await {
+            if let Err(mut send) = tunnel::serve(routing, stop, kind, send, recv).await {
                 // This fails only if the connection, and with it the stream, is already closed.
                 let _ = send.reset(quinn::VarInt::from_u32(0));
             }
-            drop(slot);
+            drop(permit);
         });
     }
 
-    fn view(&self) -> View {
-        self.shared.view()
+    fn view(&self) -> MeshView {
+        self.routing.view()
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {
-        let (shared, clients) = (self.shared.clone(), self.clients.clone());
+        let (routing, http_clients) = (self.routing.clone(), self.http_clients.clone());
         self.closing.cancel();
-        clients.close();
+        http_clients.close();
         Box::pin(async move {
-            let ended = async {
-                clients.wait().await;
-                while !shared.is_all_quiet() {
-                    tokio::time::sleep(DRAIN_LOOK).await;
+            let finished = async {
+                http_clients.wait().await;
+                while !routing.is_all_idle() {
+                    tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
                 }
             };
             // Traffic that is still in progress after the timeout is aborted.
-            let _ = timeout(CLOSE_TIMEOUT, ended).await;
+            let _ = timeout(CLOSE_TIMEOUT, finished).await;
         })
     }
 }
 
-impl Userspace {
+impl UserspaceDataPlane {
     /// Returns true if all connections to `task` are closed or idle.
     #[cfg(test)]
-    pub fn is_quiet(&self, task: TaskId) -> bool {
-        self.shared.is_quiet(task)
+    pub fn is_idle(&self, task: TaskId) -> bool {
+        self.routing.is_idle(task)
     }
 
     /// Returns the routing state. The kernel data plane reads the bound ports from it.
-    pub(super) fn shared(&self) -> &Arc<Shared> {
-        &self.shared
+    pub(super) fn routing(&self) -> &Arc<RoutingState> {
+        &self.routing
     }
 }
 
 /// Accepts plaintext TCP tunnels from other nodes. They use the same protocol as QUIC tunnels. As
 /// in the kernel data plane, a member is authenticated only by its source address.
-async fn take_plain(listener: TcpListener, shared: Arc<Shared>, slots: Arc<Semaphore>, stop: CancellationToken) {
+async fn accept_plaintext_tunnels(
+    listener: TcpListener,
+    routing: Arc<RoutingState>,
+    connection_permits: Arc<Semaphore>,
+    stop: CancellationToken,
+) {
     loop {
         let accepted = tokio::select! {
             () = stop.cancelled() => return,
@@ -193,31 +205,31 @@ async fn take_plain(listener: TcpListener, shared: Arc<Shared>, slots: Arc<Semap
             tokio::time::sleep(Duration::from_millis(50)).await;
             continue;
         };
-        let slot = slots.clone().try_acquire_owned().ok().filter(|_| shared.is_member(from.ip()));
-        let Some(slot) = slot else {
-            break_off(&stream);
+        let permit = connection_permits.clone().try_acquire_owned().ok().filter(|_| routing.is_member(from.ip()));
+        let Some(permit) = permit else {
+            reset_on_close(&stream);
             continue;
         };
-        let (shared, stop) = (shared.clone(), stop.clone());
+        let (routing, stop) = (routing.clone(), stop.clone());
         tokio::spawn(async move {
             let Ok(Ok(byte)) = timeout(tunnel::TUNNEL_TIMEOUT, stream.read_u8()).await else { return };
-            let Some(kind) = Kind::of(byte) else { return break_off(&stream) };
+            let Some(kind) = TunnelKind::from_byte(byte) else { return reset_on_close(&stream) };
             let (recv, send) = stream.into_split();
-            if let Err(send) = tunnel::serve(shared, stop, kind, send, recv).await {
-                break_off(send.as_ref());
+            if let Err(send) = tunnel::serve(routing, stop, kind, send, recv).await {
+                reset_on_close(send.as_ref());
                 // Dropping the write half would send a FIN before the reset.
                 send.forget();
             }
-            drop(slot);
+            drop(permit);
         });
     }
 }
 
 /// Sends [`MeshEvent::Drained`] for each queued task once its connections are closed or idle.
 async fn watch_drains(
-    shared: Arc<Shared>,
+    routing: Arc<RoutingState>,
     mut queue: mpsc::UnboundedReceiver<TaskId>,
-    events: Events,
+    events: MeshEventSender,
     stop: CancellationToken,
 ) {
     let mut waiting: BTreeSet<TaskId> = BTreeSet::new();
@@ -228,10 +240,10 @@ async fn watch_drains(
                 Some(task) => drop(waiting.insert(task)),
                 None => return,
             },
-            () = tokio::time::sleep(DRAIN_LOOK), if !waiting.is_empty() => {}
+            () = tokio::time::sleep(DRAIN_POLL_INTERVAL), if !waiting.is_empty() => {}
         }
-        let quiet: Vec<TaskId> = waiting.iter().copied().filter(|task| shared.is_quiet(*task)).collect();
-        for task in quiet {
+        let drained: Vec<TaskId> = waiting.iter().copied().filter(|task| routing.is_idle(*task)).collect();
+        for task in drained {
             waiting.remove(&task);
             if events.send(MeshEvent::Drained { task }).await.is_err() {
                 return;
@@ -243,40 +255,40 @@ async fn watch_drains(
 /// The background task that applies route tables and opens and closes listeners.
 struct Listeners {
     bind: IpAddr,
-    gate: Arc<Gate>,
-    events: Events,
-    slots: Arc<Semaphore>,
+    context: Arc<ProxyContext>,
+    events: MeshEventSender,
+    connection_permits: Arc<Semaphore>,
     /// Limits on UDP flows, shared by all ports.
-    datagrams: udp::Room,
-    clients: TaskTracker,
+    udp_limits: udp::FlowLimits,
+    http_clients: TaskTracker,
     stop: CancellationToken,
     open: BTreeMap<Port, CancellationToken>,
     blocked: BTreeMap<Port, String>,
 }
 
 /// An active route table for which [`MeshEvent::Applied`] has not been sent yet.
-struct Settling {
+struct PendingTable {
     version: u64,
     /// Closes when every connection that was routed with the previous table has connected or
     /// failed.
-    picked_before: mpsc::Receiver<()>,
-    until: Instant,
+    earlier_connects: mpsc::Receiver<()>,
+    deadline: Instant,
 }
 
 /// Completes when `oldest` can be reported as applied. Never completes for `None`.
-async fn settled(first: Option<&mut Settling>) {
-    match first {
-        Some(settling) => drop(tokio::time::timeout_at(settling.until, settling.picked_before.recv()).await),
+async fn wait_until_applied(oldest: Option<&mut PendingTable>) {
+    match oldest {
+        Some(pending) => drop(tokio::time::timeout_at(pending.deadline, pending.earlier_connects.recv()).await),
         None => std::future::pending().await,
     }
 }
 
 impl Listeners {
     async fn run(mut self, mut tables: mpsc::UnboundedReceiver<(u64, Arc<RouteTable>)>) {
-        let mut rebind = Instant::now() + REBIND_EVERY;
+        let mut rebind = Instant::now() + REBIND_INTERVAL;
         // Each table stays in this queue until all connections that were routed with earlier tables
         // have connected.
-        let mut settling: VecDeque<Settling> = VecDeque::new();
+        let mut pending: VecDeque<PendingTable> = VecDeque::new();
         loop {
             let next = tokio::select! {
                 () = self.stop.cancelled() => return,
@@ -287,8 +299,8 @@ impl Listeners {
                     }
                     Some(next)
                 }
-                () = settled(settling.front_mut()) => {
-                    let version = settling.pop_front().map_or(0, |settling| settling.version);
+                () = wait_until_applied(pending.front_mut()) => {
+                    let version = pending.pop_front().map_or(0, |pending| pending.version);
                     if self.events.send(MeshEvent::Applied { version }).await.is_err() {
                         return;
                     }
@@ -297,55 +309,64 @@ impl Listeners {
                 () = tokio::time::sleep_until(rebind), if !self.blocked.is_empty() => None,
             };
             if let Some((version, table)) = next {
-                let picked_before = self.gate.shared.swap(table.clone());
-                self.gate.pool.follow(&table);
-                settling.push_back(Settling { version, picked_before, until: Instant::now() + PICKING_TIMEOUT });
+                let earlier_connects = self.context.routing.replace_table(table.clone());
+                self.context.pool.retain_routable(&table);
+                pending.push_back(PendingTable {
+                    version,
+                    earlier_connects,
+                    deadline: Instant::now() + PENDING_CONNECT_TIMEOUT,
+                });
             }
-            rebind = Instant::now() + REBIND_EVERY;
-            self.follow_ports().await;
+            rebind = Instant::now() + REBIND_INTERVAL;
+            self.reconcile_listeners().await;
         }
     }
 
     /// Opens a listener for each port in the route table and closes all others.
-    async fn follow_ports(&mut self) {
-        let wanted: BTreeSet<Port> = self.gate.shared.ports().into_iter().collect();
+    async fn reconcile_listeners(&mut self) {
+        let desired: BTreeSet<Port> = self.context.routing.ports().into_iter().collect();
         self.open.retain(|port, listener| {
-            let keep = wanted.contains(port);
+            let keep = desired.contains(port);
             if !keep {
                 listener.cancel();
             }
             keep
         });
         let mut blocked = BTreeMap::new();
-        for port in wanted {
+        for port in desired {
             if self.open.contains_key(&port) {
                 continue;
             }
             let stop = self.stop.child_token();
-            match self.open(port, stop.clone()) {
+            match self.open_listener(port, stop.clone()) {
                 Ok(()) => drop(self.open.insert(port, stop)),
                 Err(error) => drop(blocked.insert(port, error.to_string())),
             }
         }
         if blocked != self.blocked {
             self.blocked.clone_from(&blocked);
-            self.gate.shared.set_blocked(blocked.clone());
-            let told = blocked.into_iter().map(|((_, number), why)| (number, why)).collect();
-            let _ = self.events.send(MeshEvent::Blocked(told)).await;
+            self.context.routing.set_blocked(blocked.clone());
+            let errors_by_port = blocked.into_iter().map(|((_, number), reason)| (number, reason)).collect();
+            let _ = self.events.send(MeshEvent::PortsBlocked(errors_by_port)).await;
         }
     }
 
-    fn open(&self, port: Port, stop: CancellationToken) -> io::Result<()> {
-        let (at, gate) = (SocketAddr::new(self.bind, port.1), self.gate.clone());
+    fn open_listener(&self, port: Port, stop: CancellationToken) -> io::Result<()> {
+        let (addr, context) = (SocketAddr::new(self.bind, port.1), self.context.clone());
         if port.0 == Protocol::Udp {
-            let listener = udp::Listener::bind(at)?;
-            tokio::spawn(udp::serve(listener, port, gate, self.datagrams.clone(), stop));
+            let listener = udp::Listener::bind(addr)?;
+            tokio::spawn(udp::serve(listener, port, context, self.udp_limits.clone(), stop));
             return Ok(());
         }
-        let listener = listen(at)?;
-        let here = Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS));
-        let places = Places { port: port.1, here, all: self.slots.clone(), told: None };
-        tokio::spawn(accept_loop(listener, port, gate, places, self.clients.clone(), stop));
+        let listener = listen(addr)?;
+        let port_permits = Arc::new(Semaphore::new(MAX_PORT_CONNECTIONS));
+        let limits = ConnectionLimits {
+            port: port.1,
+            port_permits,
+            node_permits: self.connection_permits.clone(),
+            last_warning: None,
+        };
+        tokio::spawn(accept_loop(listener, port, context, limits, self.http_clients.clone(), stop));
         Ok(())
     }
 }
@@ -369,43 +390,43 @@ fn listen_on(addr: SocketAddr) -> io::Result<TcpListener> {
     }
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
-    tune(&socket);
+    configure_socket(&socket);
     socket.bind(&addr.into())?;
     socket.listen(4096)?;
     TcpListener::from_std(socket.into())
 }
 
 /// The per-port and per-node connection limits of one listener.
-struct Places {
+struct ConnectionLimits {
     port: u16,
-    here: Arc<Semaphore>,
-    all: Arc<Semaphore>,
-    told: Option<Instant>,
+    port_permits: Arc<Semaphore>,
+    node_permits: Arc<Semaphore>,
+    last_warning: Option<Instant>,
 }
 
-impl Places {
+impl ConnectionLimits {
     /// Waits for a permit from both limits. Meanwhile, new clients wait in the listener's backlog.
-    async fn take(&mut self) -> Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)> {
-        let free = self.here.available_permits().min(self.all.available_permits());
-        if free == 0 && self.told.is_none_or(|told| told.elapsed() >= FULL_AGAIN) {
-            self.told = Some(Instant::now());
-            let whose = if self.here.available_permits() == 0 { "this port" } else { "this node's mesh" };
+    async fn acquire(&mut self) -> Option<(OwnedSemaphorePermit, OwnedSemaphorePermit)> {
+        let free = self.port_permits.available_permits().min(self.node_permits.available_permits());
+        if free == 0 && self.last_warning.is_none_or(|last_warning| last_warning.elapsed() >= LIMIT_WARNING_INTERVAL) {
+            self.last_warning = Some(Instant::now());
+            let scope = if self.port_permits.available_permits() == 0 { "this port" } else { "this node's mesh" };
             tracing::warn!(
                 port = self.port,
-                "{whose} has reached its connection limit ({MAX_PORT_CONNECTIONS} per port, {MAX_CONNECTIONS} per node); new connections must wait"
+                "{scope} has reached its connection limit ({MAX_PORT_CONNECTIONS} per port, {MAX_CONNECTIONS} per node); new connections must wait"
             );
         }
-        let here = self.here.clone().acquire_owned().await.ok()?;
-        Some((here, self.all.clone().acquire_owned().await.ok()?))
+        let port_permit = self.port_permits.clone().acquire_owned().await.ok()?;
+        Some((port_permit, self.node_permits.clone().acquire_owned().await.ok()?))
     }
 }
 
 async fn accept_loop(
     listener: TcpListener,
     port: Port,
-    gate: Arc<Gate>,
-    mut places: Places,
-    clients: TaskTracker,
+    context: Arc<ProxyContext>,
+    mut limits: ConnectionLimits,
+    http_clients: TaskTracker,
     stop: CancellationToken,
 ) {
     loop {
@@ -423,54 +444,55 @@ async fn accept_loop(
                 continue;
             }
         };
-        let place = tokio::select! {
+        let permits = tokio::select! {
             () = stop.cancelled() => return,
-            place = places.take() => place,
+            permits = limits.acquire() => permits,
         };
-        let Some((here, slot)) = place else { return };
-        let from = plain(from);
-        if gate.shared.options(port).is_http() {
+        let Some((port_permit, permit)) = permits else { return };
+        let from = canonical(from);
+        if context.routing.options(port).is_http() {
             // This fails if the client has already disconnected.
-            let Ok(to) = client.local_addr().map(plain) else { continue };
-            let (gate, stop) = (gate.clone(), stop.clone());
-            let entry = Entry { port, from, to, _place: Arc::new((here, slot)) };
-            clients.spawn(http::serve(client, gate, entry, stop));
+            let Ok(to) = client.local_addr().map(canonical) else { continue };
+            let (context, stop) = (context.clone(), stop.clone());
+            let client_info =
+                ClientInfo { port, remote_addr: from, local_addr: to, _permits: Arc::new((port_permit, permit)) };
+            http_clients.spawn(http::serve(client, context, client_info, stop));
         } else {
-            let gate = gate.clone();
+            let context = context.clone();
             tokio::spawn(async move {
-                carry(client, port, from, &gate).await;
-                drop((here, slot));
+                proxy_connection(client, port, from, &context).await;
+                drop((port_permit, permit));
             });
         }
     }
 }
 
 /// Returns true if the client has already sent data.
-fn has_spoken(client: &TcpStream) -> bool {
+fn has_pending_data(client: &TcpStream) -> bool {
     socket2::SockRef::from(client).peek(&mut [std::mem::MaybeUninit::uninit()]).is_ok_and(|count| count > 0)
 }
 
 /// Converts an IPv4-mapped IPv6 address, as a dual-stack listener reports it, to the IPv4 address
 /// that replicas expect.
-fn plain(addr: SocketAddr) -> SocketAddr {
+fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
 }
 
 /// Retry state for one client connection or request.
-pub struct Tries {
+pub struct Attempts {
     /// The time at which the client stops waiting for a replica.
-    until: Instant,
+    deadline: Instant,
     failed: Vec<TaskId>,
 }
 
-impl Tries {
+impl Attempts {
     /// Starts a wait of at most [`REPLICA_WAIT_TIMEOUT`].
     pub fn new() -> Self {
-        Self { until: Instant::now() + EMPTY_WAIT, failed: Vec::new() }
+        Self { deadline: Instant::now() + REPLICA_WAIT_TIMEOUT, failed: Vec::new() }
     }
 
     /// Excludes `task` from selection until the next pause.
-    pub fn failed(&mut self, task: TaskId) {
+    pub fn record_failure(&mut self, task: TaskId) {
         self.failed.push(task);
     }
 
@@ -478,18 +500,18 @@ impl Tries {
     ///
     /// If no replica is left, waits for a new route table or for [`RETRY_DELAY`], and then tries
     /// all replicas again. A new table may contain a replica that has just become ready.
-    pub async fn next(&mut self, shared: &Arc<Shared>, port: Port, client: IpAddr) -> Option<Pick> {
+    pub async fn next(&mut self, routing: &Arc<RoutingState>, port: Port, client: IpAddr) -> Option<Selection> {
         loop {
             // Subscribe before reading the table, so that no update is missed.
-            let swap = shared.next_swap();
-            if self.failed.len() < MAX_TRIES
-                && let Some(pick) = shared.pick(port, client, &self.failed)
+            let table_changed = routing.next_table_change();
+            if self.failed.len() < MAX_ATTEMPTS
+                && let Some(selection) = routing.select(port, client, &self.failed)
             {
-                return Some(pick);
+                return Some(selection);
             }
-            let again = (Instant::now() + AGAIN_AFTER).min(self.until);
-            let _ = tokio::time::timeout_at(again, swap).await;
-            if Instant::now() >= self.until {
+            let retry_at = (Instant::now() + RETRY_DELAY).min(self.deadline);
+            let _ = tokio::time::timeout_at(retry_at, table_changed).await;
+            if Instant::now() >= self.deadline {
                 return None;
             }
             self.failed.clear();
@@ -500,38 +522,40 @@ impl Tries {
 /// Proxies one client connection to a replica, and tries others if it is unreachable. If the
 /// transfer fails or the replica's node goes down, both sides are reset so that truncated data does
 /// not look complete.
-async fn carry(mut client: TcpStream, port: Port, from: SocketAddr, gate: &Gate) {
-    let shared = &gate.shared;
-    let mut tries = Tries::new();
-    while let Some(Pick { backend, options, counted, picking }) = tries.next(shared, port, from.ip()).await {
+async fn proxy_connection(mut client: TcpStream, port: Port, from: SocketAddr, context: &ProxyContext) {
+    let routing = &context.routing;
+    let mut attempts = Attempts::new();
+    while let Some(Selection { backend, options, connection, connect_guard }) =
+        attempts.next(routing, port, from.ip()).await
+    {
         let connected = async {
             // The futures are boxed because they are large. An idle connection should not keep
             // their memory.
-            let speaks = options.proxy_protocol.is_some() || has_spoken(&client);
-            let mut replica = Box::pin(gate.ways.connect(&backend, Kind::Connection, speaks)).await?;
+            let has_data = options.proxy_protocol.is_some() || has_pending_data(&client);
+            let mut replica = Box::pin(context.connector.connect(&backend, TunnelKind::Connection, has_data)).await?;
             if let Some(version) = options.proxy_protocol {
-                let header = proxy_protocol::encode(version, from, plain(client.local_addr()?));
+                let header = proxy_protocol::encode(version, from, canonical(client.local_addr()?));
                 timeout(tunnel::CONNECT_TIMEOUT, replica.write_all(&header)).await??;
             }
             Ok::<_, io::Error>(replica)
         };
         match Box::pin(connected).await {
             Ok(mut replica) => {
-                drop((picking, tries));
+                drop((connect_guard, attempts));
                 // Reset by default until the copy succeeds, because the agent may exit during the
                 // transfer.
-                break_off(&client);
+                reset_on_close(&client);
                 let copied = Box::pin(async {
                     tokio::select! {
-                        copied = copy_for(&counted, &mut client, &mut replica, IDLE_TIMEOUT, |client| end_follows(client)) => copied,
+                        copied = copy_with_timeout(&connection, &mut client, &mut replica, IDLE_TIMEOUT, |client| cork_until_close(client)) => copied,
                         // A tunnel is slow to detect a dead node, so also watch the membership
                         // state.
-                        () = shared.node_down(&backend) => Err(io::ErrorKind::NotConnected.into()),
+                        () = routing.wait_for_node_down(&backend) => Err(io::ErrorKind::NotConnected.into()),
                     }
                 });
                 match copied.await {
-                    Ok(()) => ended(&client),
-                    Err(_) => replica.break_off(),
+                    Ok(()) => close_gracefully(&client),
+                    Err(_) => replica.reset_on_close(),
                 }
                 return;
             }
@@ -539,10 +563,10 @@ async fn carry(mut client: TcpStream, port: Port, from: SocketAddr, gate: &Gate)
                 tracing::debug!(port = port.1, task = %backend.task, %error, "a replica could not be reached; trying another");
             }
         }
-        shared.replica_failed(port, backend.task);
-        tries.failed(backend.task);
+        routing.record_replica_failure(port, backend.task);
+        attempts.record_failure(backend.task);
     }
-    shared.client_failed(port);
+    routing.record_client_failure(port);
     // No replica is reachable. A reset makes the client fail immediately.
-    break_off(&client);
+    reset_on_close(&client);
 }

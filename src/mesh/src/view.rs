@@ -5,7 +5,7 @@ use peer_model::spec::{PortOptions, Protocol};
 
 /// The current state of this node's data plane.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct View {
+pub struct MeshView {
     /// The data plane in use: `kernel` or `userspace`.
     pub plane: &'static str,
     /// The published ports.
@@ -27,7 +27,7 @@ pub struct PortView {
     /// The error, if the port could not be bound on this node.
     pub blocked: Option<String>,
     /// The traffic counters.
-    pub totals: Totals,
+    pub totals: PortTotals,
     /// The routable and the draining replicas.
     pub replicas: Vec<ReplicaView>,
 }
@@ -35,7 +35,7 @@ pub struct PortView {
 /// Counters since the port was opened on this node. An HTTP-aware port counts requests instead of
 /// connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Totals {
+pub struct PortTotals {
     /// Number of connections, including attempts that a replica refused.
     pub connections: u64,
     /// Number of connections that are open now.

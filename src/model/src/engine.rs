@@ -6,7 +6,7 @@ use crate::ids::{ClusterId, NodeId, ServiceId, TaskId};
 use crate::object::{PlannedFile, PlannedNetwork};
 use crate::spec::template::TemplateContext;
 use crate::spec::{PublishedPort, TaskSpec};
-use crate::time::Wall;
+use crate::time::WallTime;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub const LABEL_NETWORK: &str = "peer.network";
 
 /// The cluster and node whose containers an agent manages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Owner {
+pub struct ContainerOwner {
     /// Value of the [`LABEL_CLUSTER`] label.
     pub cluster: ClusterId,
     /// Value of the [`LABEL_NODE`] label.
@@ -80,7 +80,7 @@ pub enum EngineOp {
         /// Container port to connect to.
         port: u16,
         /// The operation fails after this time.
-        within: Duration,
+        timeout: Duration,
     },
     /// Lists all containers of the [`ContainerOwner`] in an [`EngineEvent::Observed`].
     List,
@@ -187,7 +187,7 @@ pub struct ObservedContainer {
     /// IP address at which this node can reach the container while it is running.
     pub address: Option<IpAddr>,
     /// Value of the container's [`crate::generic_resources::RESOURCE_NAMES_LABEL`] label.
-    pub pieces: String,
+    pub named_resources: String,
 }
 
 /// Lifecycle state of a container.
@@ -207,7 +207,7 @@ pub enum ContainerState {
         /// The engine's error message, or an empty string.
         error: String,
         /// When the container stopped.
-        at: Wall,
+        at: WallTime,
     },
 }
 

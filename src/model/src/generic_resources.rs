@@ -12,13 +12,13 @@
 use std::collections::BTreeMap;
 
 /// Engine label that lists how many units of each kind a node has.
-pub const LABEL: &str = "peer.generic-resources";
+pub const RESOURCE_COUNTS_LABEL: &str = "peer.generic-resources";
 /// Label that lists named units. On a node it lists all units. On a container it lists the units
 /// assigned to that container.
-pub const NAMES: &str = "peer.generic-resource-names";
+pub const RESOURCE_NAMES_LABEL: &str = "peer.generic-resource-names";
 /// Prefix of the environment variables that contain a container's unit names or unit count for each
 /// kind.
-pub const ENV: &str = "DOCKER_RESOURCE_";
+pub const RESOURCE_ENV_PREFIX: &str = "DOCKER_RESOURCE_";
 
 const MAX_KINDS: usize = 50;
 const MAX_KIND_CHARS: usize = 64;
@@ -26,14 +26,14 @@ const MAX_KIND_CHARS: usize = 64;
 const MAX_NAMES: usize = 1_000;
 
 /// Number of units of each resource kind.
-pub type Generic = BTreeMap<String, u64>;
+pub type GenericResources = BTreeMap<String, u64>;
 
 /// Unit names of each resource kind that has named units.
-pub type Names = BTreeMap<String, Vec<String>>;
+pub type ResourceNames = BTreeMap<String, Vec<String>>;
 
 /// Parses `gpu=UUID1,gpu=UUID2`. Skips duplicate names and invalid entries.
-pub fn parse_names(text: &str) -> Names {
-    let mut out = Names::new();
+pub fn parse_names(text: &str) -> ResourceNames {
+    let mut out = ResourceNames::new();
     for (kind, name) in text.split(',').take(MAX_NAMES).filter_map(|entry| entry.split_once('=')) {
         let names: &mut Vec<String> = out.entry(kind.to_owned()).or_default();
         if !name.is_empty() && !names.iter().any(|known| known == name) {
@@ -44,14 +44,14 @@ pub fn parse_names(text: &str) -> Names {
 }
 
 /// Formats unit names in the form that [`parse_names`] reads.
-pub fn names_text(names: &Names) -> String {
-    let each = names.iter().flat_map(|(kind, names)| names.iter().map(move |name| format!("{kind}={name}")));
-    each.collect::<Vec<_>>().join(",")
+pub fn format_names(names: &ResourceNames) -> String {
+    let entries = names.iter().flat_map(|(kind, names)| names.iter().map(move |name| format!("{kind}={name}")));
+    entries.collect::<Vec<_>>().join(",")
 }
 
 /// Parses `gpu=2,ssd=3`. Fails if an entry is invalid or a kind appears twice.
-pub fn parse(text: &str) -> Result<Generic, String> {
-    let mut out = Generic::new();
+pub fn parse(text: &str) -> Result<GenericResources, String> {
+    let mut out = GenericResources::new();
     for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let (kind, count) =
             entry.split_once('=').ok_or_else(|| format!("{entry:?}: expected KIND=NUMBER, for example gpu=2"))?;
@@ -65,31 +65,31 @@ pub fn parse(text: &str) -> Result<Generic, String> {
 
 /// Adds `count` units of `kind`. A count of 0 adds nothing. Fails if the kind is invalid or already
 /// present, or if there are too many kinds.
-pub fn add(to: &mut Generic, kind: &str, count: u64) -> Result<(), String> {
-    let fits = |c: char| c.is_alphanumeric() || "-_.".contains(c);
-    if kind.is_empty() || kind.chars().count() > MAX_KIND_CHARS || !kind.chars().all(fits) {
+pub fn add(resources: &mut GenericResources, kind: &str, count: u64) -> Result<(), String> {
+    let is_valid_char = |c: char| c.is_alphanumeric() || "-_.".contains(c);
+    if kind.is_empty() || kind.chars().count() > MAX_KIND_CHARS || !kind.chars().all(is_valid_char) {
         return Err(format!(
             "{kind:?} is not a valid resource kind: expected 1 to {MAX_KIND_CHARS} letters, digits, - _ or ."
         ));
     }
-    if count > 0 && to.insert(kind.to_owned(), count).is_some() {
+    if count > 0 && resources.insert(kind.to_owned(), count).is_some() {
         return Err(format!("{kind} is given twice"));
     }
-    if to.len() > MAX_KINDS {
+    if resources.len() > MAX_KINDS {
         return Err(format!("more than the {MAX_KINDS} kinds allowed"));
     }
     Ok(())
 }
 
 /// Formats resource counts in the form that [`parse`] reads.
-pub fn text(generic: &Generic) -> String {
-    generic.iter().map(|(kind, count)| format!("{kind}={count}")).collect::<Vec<_>>().join(",")
+pub fn format_counts(resources: &GenericResources) -> String {
+    resources.iter().map(|(kind, count)| format!("{kind}={count}")).collect::<Vec<_>>().join(",")
 }
 
 /// Returns the resources that a node's engine labels advertise. An invalid label counts as no
 /// resources.
-pub fn of_node(engine_labels: &BTreeMap<String, String>) -> Generic {
-    engine_labels.get(LABEL).and_then(|text| parse(text).ok()).unwrap_or_default()
+pub fn from_engine_labels(engine_labels: &BTreeMap<String, String>) -> GenericResources {
+    engine_labels.get(RESOURCE_COUNTS_LABEL).and_then(|text| parse(text).ok()).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -97,12 +97,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
-        let generic = parse("ssd=3, gpu=2,none=0").unwrap();
-        assert_eq!(text(&generic), "gpu=2,ssd=3");
-        assert_eq!(parse(&text(&generic)).unwrap(), generic);
-        assert_eq!(parse("").unwrap(), Generic::new());
-        for (bad, why) in [
+    fn generic_resources_round_trip_and_reject_invalid_text() {
+        let resources = parse("ssd=3, gpu=2,none=0").unwrap();
+        assert_eq!(format_counts(&resources), "gpu=2,ssd=3");
+        assert_eq!(parse(&format_counts(&resources)).unwrap(), resources);
+        assert_eq!(parse("").unwrap(), GenericResources::new());
+        for (bad, expected) in [
             ("gpu", "expected KIND=NUMBER"),
             ("gpu=UUID1", "expected a whole number"),
             ("gpu=-1", "expected a whole number"),
@@ -110,11 +110,11 @@ mod tests {
             ("=1", "not a valid resource kind"),
             ("a b=1", "not a valid resource kind"),
         ] {
-            assert!(parse(bad).unwrap_err().contains(why), "{bad}");
+            assert!(parse(bad).unwrap_err().contains(expected), "{bad}");
         }
         let names = parse_names("gpu=UUID2,ssd=a,gpu=UUID1,gpu=UUID2,odd,x=");
-        assert_eq!(names_text(&names), "gpu=UUID2,gpu=UUID1,ssd=a");
-        let labels = BTreeMap::from([(LABEL.to_owned(), "gpu=x".to_owned())]);
-        assert_eq!(of_node(&labels), Generic::new());
+        assert_eq!(format_names(&names), "gpu=UUID2,gpu=UUID1,ssd=a");
+        let labels = BTreeMap::from([(RESOURCE_COUNTS_LABEL.to_owned(), "gpu=x".to_owned())]);
+        assert_eq!(from_engine_labels(&labels), GenericResources::new());
     }
 }

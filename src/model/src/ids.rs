@@ -14,17 +14,17 @@ pub const ID_TEXT_LEN: usize = 25;
 /// Error for a string that is not a valid id. Holds the first 64 characters of the string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid id {0:?}: expected {ID_TEXT_LEN} characters from 0-9 and a-z")]
-pub struct BadId(String);
+pub struct InvalidId(String);
 
 fn write_base36(mut value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     // Convert 12 digits at a time. They fit in 64 bits, and 64-bit division is much faster.
-    const TWELVE: u128 = 36u128.pow(12);
+    const CHUNK_BASE: u128 = 36u128.pow(12);
     let mut text = [b'0'; ID_TEXT_LEN];
-    for part in text.rchunks_mut(12) {
-        let mut low = (value % TWELVE) as u64;
-        value /= TWELVE;
-        for place in part.iter_mut().rev() {
-            *place = b"0123456789abcdefghijklmnopqrstuvwxyz"[(low % 36) as usize];
+    for chunk in text.rchunks_mut(12) {
+        let mut low = (value % CHUNK_BASE) as u64;
+        value /= CHUNK_BASE;
+        for digit in chunk.iter_mut().rev() {
+            *digit = b"0123456789abcdefghijklmnopqrstuvwxyz"[(low % 36) as usize];
             low /= 36;
         }
     }
@@ -32,14 +32,14 @@ fn write_base36(mut value: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     f.pad(std::str::from_utf8(&text).unwrap_or_default())
 }
 
-fn read_base36(text: &str) -> Result<u128, BadId> {
-    let bad = || BadId(text.chars().take(64).collect());
+fn read_base36(text: &str) -> Result<u128, InvalidId> {
+    let invalid = || InvalidId(text.chars().take(64).collect());
     if text.len() != ID_TEXT_LEN {
-        return Err(bad());
+        return Err(invalid());
     }
     text.chars().try_fold(0u128, |value, c| {
-        let digit = c.to_digit(36).filter(|_| !c.is_ascii_uppercase()).ok_or_else(bad)?;
-        value.checked_mul(36).and_then(|v| v.checked_add(u128::from(digit))).ok_or_else(bad)
+        let digit = c.to_digit(36).filter(|_| !c.is_ascii_uppercase()).ok_or_else(invalid)?;
+        value.checked_mul(36).and_then(|v| v.checked_add(u128::from(digit))).ok_or_else(invalid)
     })
 }
 
@@ -48,13 +48,13 @@ fn read_base36(text: &str) -> Result<u128, BadId> {
 /// bincode writes an `f64` as one 8-byte block, but it writes a `[u8; 16]` byte by byte, which cost
 /// a busy agent about 8% of its CPU time. The encoded bytes are the same as for a big-endian `[u8;
 /// 16]`. No arithmetic is done on the values, so NaN bit patterns are preserved.
-fn halves(id: u128) -> (f64, f64) {
+fn to_f64_pair(id: u128) -> (f64, f64) {
     let half = |half: u128| f64::from_bits((half as u64).swap_bytes());
     (half(id >> 64), half(id))
 }
 
 /// Reverses [`to_f64_pair`].
-fn whole((high, low): (f64, f64)) -> u128 {
+fn from_f64_pair((high, low): (f64, f64)) -> u128 {
     let half = |half: f64| u128::from(half.to_bits().swap_bytes());
     half(high) << 64 | half(low)
 }
@@ -93,8 +93,8 @@ macro_rules! id {
         }
 
         impl FromStr for $name {
-            type Err = BadId;
-            fn from_str(text: &str) -> Result<Self, BadId> {
+            type Err = InvalidId;
+            fn from_str(text: &str) -> Result<Self, InvalidId> {
                 read_base36(text).map(Self)
             }
         }
@@ -102,7 +102,7 @@ macro_rules! id {
         // Human-readable formats such as JSON use the text form. Binary formats use 16 bytes.
         impl Serialize for $name {
             fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-                if s.is_human_readable() { s.collect_str(self) } else { halves(self.0).serialize(s) }
+                if s.is_human_readable() { s.collect_str(self) } else { to_f64_pair(self.0).serialize(s) }
             }
         }
 
@@ -111,7 +111,7 @@ macro_rules! id {
                 if d.is_human_readable() {
                     String::deserialize(d)?.parse().map_err(serde::de::Error::custom)
                 } else {
-                    <(f64, f64)>::deserialize(d).map(|halves| Self(whole(halves)))
+                    <(f64, f64)>::deserialize(d).map(|to_f64_pair| Self(from_f64_pair(to_f64_pair)))
                 }
             }
         }
@@ -146,14 +146,14 @@ impl ServiceId {
     ///
     /// The caller must have validated the name (short, `[a-zA-Z0-9_.-]`). The hash is not
     /// cryptographic: an operator who constructs a collision only merges two of their own services.
-    pub fn of_name(cluster: ClusterId, name: &str) -> Self {
+    pub fn from_name(cluster: ClusterId, name: &str) -> Self {
         Self(fnv1a(cluster, name))
     }
 }
 
 impl ObjectId {
     /// Derives the id by hashing the cluster id and a string that is unique within the cluster.
-    pub fn derived(cluster: ClusterId, text: &str) -> Self {
+    pub fn from_unique_name(cluster: ClusterId, text: &str) -> Self {
         Self(fnv1a(cluster, text))
     }
 }
@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_round_trips_and_keeps_the_order() {
+    fn id_text_round_trips_and_preserves_order() {
         let values = [0u128, 1, 35, 36, u128::MAX / 3, u128::MAX];
         let texts: Vec<String> = values.iter().map(|v| TaskId::from_u128(*v).to_string()).collect();
         for (value, text) in values.iter().zip(&texts) {
@@ -181,11 +181,11 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_those_of_a_list_of_sixteen() {
+    fn id_encodes_like_a_16_byte_array() {
         use crate::wire::codec::{decode, encode};
         // These include quiet NaNs, signalling NaNs and signed zeros.
-        let odd = [0x7ff0_0000_0000_0001, 0xfff8_0000_0000_0000, 0x0100_0000_0000_f07f, 0x80, u64::MAX, 0];
-        for (high, low) in odd.iter().flat_map(|high| odd.map(|low| (*high, low))) {
+        let special_patterns = [0x7ff0_0000_0000_0001, 0xfff8_0000_0000_0000, 0x0100_0000_0000_f07f, 0x80, u64::MAX, 0];
+        for (high, low) in special_patterns.iter().flat_map(|high| special_patterns.map(|low| (*high, low))) {
             let id = TaskId::from_u128(u128::from(high) << 64 | u128::from(low));
             assert_eq!(encode(&id), encode(&id.as_u128().to_be_bytes()));
             assert_eq!(decode(&encode(&id), 18), Ok(id));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn rejects_what_is_no_id() {
+    fn id_parse_rejects_invalid_text() {
         for text in ["", "abc", "ABCDEFGHIJKLMNOPQRSTUVWXY", "zzzzzzzzzzzzzzzzzzzzzzzzz", "-000000000000000000000000"] {
             assert!(text.parse::<NodeId>().is_err(), "{text}");
         }

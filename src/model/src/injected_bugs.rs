@@ -32,7 +32,7 @@ bugs! {
     /// be valid.
     NoBootWait = "no-boot-wait",
     /// The leader keeps acting after the voters' grants have expired.
-    PastTheLease = "acts-after-lease-expiry",
+    ActsAfterLeaseExpiry = "acts-after-lease-expiry",
     // Bugs in the lease protocol. The model checker (`netsim model`) finds them.
     /// The leader assumes that a grant lasts as long as the voter does, with no margin for clock
     /// drift.
@@ -40,52 +40,52 @@ bugs! {
     /// A voter makes a promise while its grant to another node is still valid.
     PromiseWhileGranted = "promise-while-granted",
     /// A voter promises and accepts under a voter set that is older than its own.
-    OldElectorates = "accepts-stale-voter-set",
+    AcceptsStaleVoterSet = "accepts-stale-voter-set",
     /// A node continues with its own ballot after it promised or accepted another node's ballot.
     NoStepDown = "no-step-down",
     /// A new leader proposes the existing voter set with the old id, not with an id from its own
     /// term.
-    NoRestamp = "reuses-voter-set-id",
+    ReusesVoterSetId = "reuses-voter-set-id",
     /// A change of the voter set starts before the previous change is committed.
-    ChangesOverlap = "overlapping-voter-changes",
+    OverlappingVoterChanges = "overlapping-voter-changes",
     /// One voter replaces another in a single step, so a majority of the new voter set may not
     /// overlap a majority of the old one.
-    WithoutTheOldMajority = "single-step-voter-swap",
+    SingleStepVoterSwap = "single-step-voter-swap",
     /// Promises and acknowledgements are sent before they are on disk.
     AckBeforeFsync = "ack-before-fsync",
     /// A pushed record advances the version vector although earlier records are missing.
-    DigestOverGap = "version-vector-skips-gap",
+    VersionVectorSkipsGap = "version-vector-skips-gap",
     /// A new generation continues the previous generation's log from the last number on disk.
-    OneLogForAllLives = "reuses-log-after-restart",
+    ReusesLogAfterRestart = "reuses-log-after-restart",
     /// A restarted voter skips recovery and trusts its disk, which may lack its latest promises.
-    NoDoubt = "no-promise-recovery",
+    NoPromiseRecovery = "no-promise-recovery",
     /// A task receives SIGTERM before all nodes have stopped routing to it.
-    StopBeforeWithdraw = "stop-before-deregister",
+    StopBeforeDeregister = "stop-before-deregister",
     /// A task counts as running as soon as it starts, regardless of its health check and port.
     ReadyBeforeHealthy = "ready-before-healthy",
     /// A start-first update stops the old task when the new task is created, not when it is
     /// running.
-    KillsForTheUnproven = "stops-old-before-new-runs",
+    StopsOldBeforeNewRuns = "stops-old-before-new-runs",
     /// Replacements ignore the parallelism limit.
-    NoBudget = "no-disruption-budget",
+    NoDisruptionBudget = "no-disruption-budget",
     /// A node never contacts members that are marked down again.
     NoReannounce = "no-reannounce",
     /// While an update is paused, lost tasks are recreated from the failing revision.
-    PausedSpreads = "paused-update-uses-new-revision",
+    PausedUpdateUsesNewRevision = "paused-update-uses-new-revision",
     /// A rollout counts only the failures of tasks of exactly its target revision.
-    FailuresOfOthers = "counts-only-target-failures",
+    CountsOnlyTargetFailures = "counts-only-target-failures",
     /// Tombstones are collected before the retention period ends.
-    TombstoneEarly = "tombstone-collected-early",
+    TombstoneCollectedEarly = "tombstone-collected-early",
     /// Tombstones are collected after the retention period even if some members do not have them.
-    TombstoneUnseen = "tombstone-collected-unacked",
+    TombstoneCollectedUnacked = "tombstone-collected-unacked",
     /// A new leader resets the failure count of a rollout.
-    CountsReset = "new-leader-resets-failures",
+    NewLeaderResetsFailures = "new-leader-resets-failures",
     /// Replacements for a drained node ignore the parallelism limit.
     DrainIgnoresBudget = "drain-ignores-budget",
     /// When the response to a start request is lost, the worker starts a second container.
     DuplicateAfterLostReply = "duplicate-after-lost-reply",
     /// A node does not write the status of its own task again after that status was deleted.
-    NoInsisting = "deleted-status-not-rewritten",
+    DeletedStatusNotRewritten = "deleted-status-not-rewritten",
     /// The hybrid logical clock accepts any remote timestamp, however far ahead it is.
     HlcUnbounded = "hlc-unbounded",
     /// The agent's monotonic clock stops while the machine is suspended. The simulator's clock
@@ -93,7 +93,7 @@ bugs! {
     ClockStopsInSuspend = "clock-stops-in-suspend",
     /// The leader starts an at-most-once task although the previous task in its slot may still be
     /// running.
-    NoDisconnectWait = "no-fencing-wait",
+    NoFencingWait = "no-fencing-wait",
 }
 
 pub use switch::*;
@@ -108,7 +108,7 @@ mod switch {
     thread_local!(static IN_THREAD: Cell<Option<Bug>> = const { Cell::new(None) });
 
     /// Enables `bug` for the whole process. Call this before any core is created.
-    pub fn plant(bug: Option<Bug>) {
+    pub fn inject(bug: Option<Bug>) {
         IN_PROCESS.store(bug.map_or(usize::MAX, |bug| bug as usize), Ordering::SeqCst);
     }
 
@@ -119,7 +119,7 @@ mod switch {
 
     /// Returns whether `bug` is enabled for this process or this thread.
     #[inline]
-    pub fn is_planted(bug: Bug) -> bool {
+    pub fn is_injected(bug: Bug) -> bool {
         IN_PROCESS.load(Ordering::Relaxed) == bug as usize || IN_THREAD.get() == Some(bug)
     }
 }
@@ -128,7 +128,7 @@ mod switch {
 mod switch {
     /// Returns `false`: this build contains no injected bugs.
     #[inline]
-    pub const fn is_planted(_: super::Bug) -> bool {
+    pub const fn is_injected(_: super::Bug) -> bool {
         false
     }
 }

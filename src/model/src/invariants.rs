@@ -16,10 +16,10 @@ pub fn status_moves_forward(old: &TaskStatus, new: &TaskStatus) -> bool {
 
 /// Checks L6: every majority of voter set `a` shares a node with every majority of voter set `b`.
 /// This prevents two leaders from acting at the same time under two consecutive voter sets.
-pub fn majorities_meet(a: &BTreeSet<NodeId>, b: &BTreeSet<NodeId>) -> bool {
+pub fn majorities_intersect(a: &BTreeSet<NodeId>, b: &BTreeSet<NodeId>) -> bool {
     let shared = a.intersection(b).count();
-    let needed = |x: &BTreeSet<NodeId>| (x.len() / 2 + 1).saturating_sub(x.len() - shared);
-    needed(a) + needed(b) > shared
+    let shared_needed = |x: &BTreeSet<NodeId>| (x.len() / 2 + 1).saturating_sub(x.len() - shared);
+    shared_needed(a) + shared_needed(b) > shared
 }
 
 /// Returns true if `phase` ends an attempt.
@@ -45,14 +45,14 @@ pub fn rollout_moves_forward(old: &Rollout, new: &Rollout) -> bool {
     if (old.to, old.started) != (new.to, new.started) {
         return true;
     }
-    let turned = old.state == Updating && new.state.is_rollback();
-    let may = match old.state {
+    let rollback_began = old.state == Updating && new.state.is_rollback();
+    let transition_allowed = match old.state {
         // Any state may follow: a rollback that has nothing to replace completes immediately.
         Updating => true,
         RollbackStarted => matches!(new.state, RollbackStarted | RollbackPaused | RollbackCompleted),
         Paused | Completed | RollbackPaused | RollbackCompleted => new.state == old.state,
     };
-    may && old.from == new.from && (turned || new.failed.is_superset(&old.failed))
+    transition_allowed && old.from == new.from && (rollback_began || new.failed.is_superset(&old.failed))
 }
 
 #[cfg(test)]
@@ -60,65 +60,67 @@ mod tests {
     use super::*;
     use crate::ids::{ServiceId, TaskId};
     use crate::record::{Hlc, RevisionId};
-    use crate::task::{Desired, Slot};
-    use crate::time::Wall;
+    use crate::task::{DesiredState, Slot};
+    use crate::time::WallTime;
 
     const REVISION: RevisionId = RevisionId { hlc: Hlc(1), author: NodeId::from_u128(1) };
 
     #[test]
-    fn which_majorities_meet() {
+    fn majorities_intersect_only_for_single_voter_changes() {
         let set = |nodes: &[u128]| nodes.iter().map(|n| NodeId::from_u128(*n)).collect();
-        assert!(majorities_meet(&set(&[1, 2, 3]), &set(&[1, 2, 3, 4])));
-        assert!(majorities_meet(&set(&[1]), &set(&[1, 2])));
-        assert!(!majorities_meet(&set(&[1, 2, 3]), &set(&[2, 3, 4])), "swapping a voter in one step is unsafe");
-        assert!(!majorities_meet(&set(&[1]), &set(&[1, 2, 3])));
+        assert!(majorities_intersect(&set(&[1, 2, 3]), &set(&[1, 2, 3, 4])));
+        assert!(majorities_intersect(&set(&[1]), &set(&[1, 2])));
+        assert!(!majorities_intersect(&set(&[1, 2, 3]), &set(&[2, 3, 4])), "swapping a voter in one step is unsafe");
+        assert!(!majorities_intersect(&set(&[1]), &set(&[1, 2, 3])));
     }
 
     #[test]
-    fn a_task_stays_and_what_is_desired_of_it_rises() {
+    fn task_update_keeps_node_and_only_advances_desired_state() {
         let old = Task {
             id: TaskId::from_u128(1),
             service: ServiceId::from_u128(1),
             slot: Slot::Replica(1),
             node: None,
             revision: REVISION,
-            desired: Desired::Ready,
-            created: Wall(0),
-            updated: Wall(0),
+            desired: DesiredState::Ready,
+            created: WallTime(0),
+            updated: WallTime(0),
             replaces: None,
             in_rollout: false,
             message: String::new(),
         };
-        let placed = Task { node: Some(NodeId::from_u128(2)), desired: Desired::Running, ..old.clone() };
+        let placed = Task { node: Some(NodeId::from_u128(2)), desired: DesiredState::Running, ..old.clone() };
         let moved = Task { node: Some(NodeId::from_u128(3)), ..placed.clone() };
         assert!(task_moves_forward(&old, &placed));
         assert!(!task_moves_forward(&placed, &moved));
-        assert!(!task_moves_forward(&placed, &Task { desired: Desired::Ready, ..placed.clone() }));
+        assert!(!task_moves_forward(&placed, &Task { desired: DesiredState::Ready, ..placed.clone() }));
         assert!(!task_moves_forward(&placed, &Task { slot: Slot::Replica(2), ..placed.clone() }));
     }
 
     #[test]
-    fn a_rollout_forgets_no_failure_and_leaves_no_end() {
+    fn rollout_update_keeps_failures_and_final_states() {
         let failed = |ids: &[u128]| ids.iter().map(|id| TaskId::from_u128(*id)).collect::<BTreeSet<_>>();
         let rollout = |state, ids: &[u128]| Rollout {
             service: ServiceId::from_u128(1),
             from: None,
             to: REVISION,
             state,
-            started: Wall(0),
+            started: WallTime(0),
             completed: None,
             message: String::new(),
             total: 3,
             failed: failed(ids),
         };
-        let law = |old, had: &[u128], new, has: &[u128]| rollout_moves_forward(&rollout(old, had), &rollout(new, has));
+        let allowed = |old, old_failed: &[u128], new, new_failed: &[u128]| {
+            rollout_moves_forward(&rollout(old, old_failed), &rollout(new, new_failed))
+        };
         use RolloutState::*;
-        assert!(law(Updating, &[1], Updating, &[1, 2]));
-        assert!(!law(Updating, &[1], Updating, &[]), "a new leader must keep the failure count");
-        assert!(law(Updating, &[1], RollbackStarted, &[]), "a rollback has its own failure count");
-        assert!(!law(Paused, &[1], Updating, &[1]));
-        assert!(!law(Completed, &[], RollbackStarted, &[]));
-        let later = Rollout { started: Wall(9), ..rollout(Updating, &[]) };
+        assert!(allowed(Updating, &[1], Updating, &[1, 2]));
+        assert!(!allowed(Updating, &[1], Updating, &[]), "a new leader must keep the failure count");
+        assert!(allowed(Updating, &[1], RollbackStarted, &[]), "a rollback has its own failure count");
+        assert!(!allowed(Paused, &[1], Updating, &[1]));
+        assert!(!allowed(Completed, &[], RollbackStarted, &[]));
+        let later = Rollout { started: WallTime(9), ..rollout(Updating, &[]) };
         assert!(rollout_moves_forward(&rollout(Paused, &[1]), &later), "an operator started a new rollout");
     }
 }

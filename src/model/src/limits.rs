@@ -21,7 +21,7 @@ pub const MAX_DELTA_BYTES: usize = 512 * 1024;
 pub const MAX_DELTA_RECORDS: usize = 2_000;
 /// Maximum number of pages in one delta. The receiver buffers all pages until the last one arrives.
 /// The limit is more than ten times what 1,000 nodes and 50,000 tasks need.
-pub const MAX_ANSWER_PAGES: usize = 1_024;
+pub const MAX_DELTA_PAGES: usize = 1_024;
 /// Maximum size of a service spec as JSON text.
 pub const MAX_SPEC_BYTES: usize = 1024 * 1024;
 /// Maximum size of a secret's content. Same as Docker's limit.
@@ -31,7 +31,7 @@ pub const MAX_CONFIG_BYTES: usize = 1000 * 1024;
 /// Maximum number of members that a node tracks.
 pub const MAX_MEMBERS: usize = 4_096;
 /// With at most this many live nodes, a new record is pushed directly to all of them.
-pub const PUSH_TO_ALL_NODES: usize = 32;
+pub const MAX_DIRECT_PUSH_NODES: usize = 32;
 /// Maximum number of replicas of one service.
 pub const MAX_REPLICAS: u64 = 50_000;
 /// Maximum size of the body of an API request.
@@ -44,7 +44,7 @@ pub const MAX_PAST_ATTEMPTS: usize = 4;
 pub const MAX_REVISIONS: usize = 20;
 /// Default number of finished tasks kept for each slot. `ps` shows them. Swarm's default of 5
 /// includes the running task.
-pub const TASK_HISTORY: usize = 4;
+pub const DEFAULT_TASK_HISTORY: usize = 4;
 /// Highest task history limit that an operator can set. Every node stores the whole history.
 pub const MAX_TASK_HISTORY: usize = 99;
 /// Maximum number of messages that wait for an unfinished disk write. Above this limit the oldest
@@ -53,12 +53,12 @@ pub const MAX_GATED_EFFECTS: usize = 50_000;
 
 /// Capacity that an empty queue keeps. Memory allocated for a burst, such as thousands of nodes
 /// joining, is released.
-const QUEUE_KEPT: usize = 64;
+const IDLE_QUEUE_CAPACITY: usize = 64;
 
 /// Releases the excess capacity of `queue` if it is empty. Call it wherever a queue is drained.
-pub fn give_back<T>(queue: &mut VecDeque<T>) {
+pub fn shrink_if_empty<T>(queue: &mut VecDeque<T>) {
     if queue.is_empty() {
-        queue.shrink_to(QUEUE_KEPT);
+        queue.shrink_to(IDLE_QUEUE_CAPACITY);
     }
 }
 
@@ -71,13 +71,13 @@ pub const WRITE_TIMEOUT: Duration = Duration::from_millis(1_500);
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a worker waits for all live nodes to deregister a task. After that it stops the task
 /// anyway.
-pub const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(3);
+pub const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long open connections to a deregistered task may continue before SIGTERM, if the service
 /// sets no stop grace period.
 pub const DRAIN_GRACE: Duration = Duration::from_secs(10);
 /// Replaces [`DRAIN_GRACE`] when the port has no other replica. It is shorter because new clients
 /// must wait until the replacement runs.
-pub const LAST_DRAIN_GRACE: Duration = Duration::from_secs(3);
+pub const LAST_REPLICA_DRAIN_GRACE: Duration = Duration::from_secs(3);
 /// A task fails if it is not running this long after it was started. Pulling the image does not
 /// count.
 pub const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -91,19 +91,19 @@ pub const RESTART_GRACE: Duration = Duration::from_secs(30);
 /// Range of node ports. A node allocates one for each published target port of its replicas, and
 /// the kernels of other nodes forward traffic to it. The range is above Linux's ephemeral ports and
 /// does not overlap the range for automatically assigned published ports.
-pub const DELIVERY_PORTS: std::ops::RangeInclusive<u16> = 61_000..=64_999;
+pub const NODE_PORT_RANGE: std::ops::RangeInclusive<u16> = 61_000..=64_999;
 /// Number of emptied logs (logs with no current record) that the store remembers, so that it does
 /// not accept their collected tombstones again.
-pub const ENDED_LOGS: usize = 2_048;
+pub const MAX_EMPTIED_LOGS: usize = 2_048;
 /// Minimum value of `stop-after-disconnect`: how long an at-most-once task may run without contact
 /// with the leader. A leader change alone could exceed a shorter time.
-pub const MIN_DISCONNECT: Duration = Duration::from_secs(10);
+pub const MIN_STOP_AFTER_DISCONNECT: Duration = Duration::from_secs(10);
 /// Maximum value of `stop-after-disconnect`. With a longer time, a lost task would not be replaced
 /// for hours.
-pub const MAX_DISCONNECT: Duration = Duration::from_secs(60 * 60);
+pub const MAX_STOP_AFTER_DISCONNECT: Duration = Duration::from_secs(60 * 60);
 /// Extra time, after the stop grace period, that the engine gets to stop an at-most-once task
 /// before another task takes its slot.
-pub const DISCONNECT_SLACK: Duration = Duration::from_secs(5);
+pub const FENCING_MARGIN: Duration = Duration::from_secs(5);
 /// Minimum age of a tombstone before it is collected. Every member must also have received it.
 pub const TOMBSTONE_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -1,14 +1,14 @@
 //! Node records: the description that a node publishes, and the spec that operators set.
 
 use crate::ids::NodeId;
-use crate::time::Wall;
+use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 /// A node's description of itself. Only that node writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeFact {
+pub struct NodeDescription {
     /// The node's id.
     pub id: NodeId,
     /// The node's hostname.
@@ -32,9 +32,9 @@ pub struct NodeFact {
     /// State of the agent's connection to the engine.
     pub engine: EngineState,
     /// Random value chosen at every agent start, so that other nodes can detect a restart.
-    pub boot: u64,
+    pub boot_id: u64,
     /// When the node joined the cluster.
-    pub joined: Wall,
+    pub joined: WallTime,
     /// Published ports that the mesh could not open on this node, each with the reason. Ingress on
     /// these ports is degraded on this node.
     pub blocked_ports: BTreeMap<u16, String>,
@@ -54,7 +54,7 @@ pub enum EngineState {
 /// The settings that operators choose for a node. A node without this record uses
 /// [`NodeSpec::new`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodePolicy {
+pub struct NodeSpec {
     /// The node's id.
     pub id: NodeId,
     /// Controls whether the node receives and keeps tasks.
@@ -65,7 +65,7 @@ pub struct NodePolicy {
     pub removed: bool,
 }
 
-impl NodePolicy {
+impl NodeSpec {
     /// Returns the default spec: active, with no labels.
     pub fn new(id: NodeId) -> Self {
         Self { id, availability: Availability::Active, labels: BTreeMap::new(), removed: false }

@@ -8,7 +8,7 @@
 
 use crate::ids::{ClusterId, ObjectId};
 use crate::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
-use crate::time::Wall;
+use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -64,9 +64,9 @@ pub struct Object {
     /// The content of a config, or the encrypted content of a secret.
     pub data: Vec<u8>,
     /// When the object was created.
-    pub created: Wall,
+    pub created: WallTime,
     /// When the object was last changed.
-    pub updated: Wall,
+    pub updated: WallTime,
 }
 
 impl fmt::Debug for Object {
@@ -78,14 +78,14 @@ impl fmt::Debug for Object {
 impl ObjectId {
     /// Derives the id from the kind and name, so that two network partitions that create the same
     /// object write the same record.
-    pub fn of_name(cluster: ClusterId, kind: ObjectKind, name: &str) -> Self {
-        Self::derived(cluster, &format!("{}/{name}", kind.as_str()))
+    pub fn from_name(cluster: ClusterId, kind: ObjectKind, name: &str) -> Self {
+        Self::from_unique_name(cluster, &format!("{}/{name}", kind.as_str()))
     }
 }
 
 /// The name and labels from the Docker spec of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Heading {
+pub struct ObjectMeta {
     /// The validated name.
     pub name: String,
     /// The labels.
@@ -97,28 +97,28 @@ const MAX_NAME_CHARS: usize = 64;
 
 /// Parses the name and labels of a spec. Fails if the JSON or the name is invalid. An error about
 /// the name starts with `Name:`.
-pub fn heading(spec_json: &str) -> Result<Heading, String> {
+pub fn parse_object_meta(spec_json: &str) -> Result<ObjectMeta, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Wanted {
+    struct SpecFields {
         #[serde(default)]
         name: Option<String>,
         #[serde(default)]
         labels: Option<BTreeMap<String, String>>,
     }
-    let wanted: Wanted = serde_json::from_str(spec_json).map_err(|error| format!("invalid JSON: {error}"))?;
-    let name = wanted.name.unwrap_or_default();
-    let edge = |c: char| c.is_ascii_alphanumeric();
-    let inner = |c: char| edge(c) || "-_.".contains(c);
+    let fields: SpecFields = serde_json::from_str(spec_json).map_err(|error| format!("invalid JSON: {error}"))?;
+    let name = fields.name.unwrap_or_default();
+    let is_edge_char = |c: char| c.is_ascii_alphanumeric();
+    let is_inner_char = |c: char| is_edge_char(c) || "-_.".contains(c);
     if name.is_empty() || name.len() > MAX_NAME_CHARS {
         return Err(format!("Name: expected 1 to {MAX_NAME_CHARS} characters, found {}", name.len()));
     }
-    if !name.starts_with(edge) || !name.ends_with(edge) || !name.chars().all(inner) {
+    if !name.starts_with(is_edge_char) || !name.ends_with(is_edge_char) || !name.chars().all(is_inner_char) {
         return Err(format!(
             "Name: {name:?} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends"
         ));
     }
-    Ok(Heading { name, labels: wanted.labels.unwrap_or_default() })
+    Ok(ObjectMeta { name, labels: fields.labels.unwrap_or_default() })
 }
 
 impl Object {
@@ -132,7 +132,7 @@ impl Object {
 pub fn template_driver(spec_json: &str) -> Option<String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
-    struct Wanted {
+    struct SpecFields {
         #[serde(default)]
         templating: Option<Driver>,
     }
@@ -146,8 +146,8 @@ pub fn template_driver(spec_json: &str) -> Option<String> {
     if !spec_json.contains("Templating") {
         return None;
     }
-    let wanted: Wanted = serde_json::from_str(spec_json).ok()?;
-    wanted.templating.map(|driver| driver.name).filter(|name| !name.is_empty())
+    let fields: SpecFields = serde_json::from_str(spec_json).ok()?;
+    fields.templating.map(|driver| driver.name).filter(|name| !name.is_empty())
 }
 
 /// A service's reference to a secret or config, and the file that holds it in the container.
@@ -184,7 +184,7 @@ pub struct PlannedFile {
     /// Path, owner and permissions of the file.
     pub file: FileRef,
     /// The content, or the reason why it is unavailable.
-    pub content: Content,
+    pub content: FileContent,
     /// True if the content is a template that has not been expanded yet.
     pub is_template: bool,
 }
@@ -192,36 +192,38 @@ pub struct PlannedFile {
 impl PlannedFile {
     /// Returns the file's plaintext, or an error that explains why it is unavailable.
     pub fn bytes(&self) -> Result<&[u8], String> {
-        let (what, name) = (self.file.kind.as_str(), &self.file.name);
+        let (kind, name) = (self.file.kind.as_str(), &self.file.name);
         match &self.content {
-            Content::Plain(bytes) => Ok(bytes),
-            Content::Gone => Err(format!("{what} {name} was removed")),
-            Content::Unfilled(why) => Err(format!("failed to expand the template in {what} {name}: {why}")),
-            Content::Sealed(_) => Err(format!("{what} {name} could not be decrypted on this node")),
+            FileContent::Plain(bytes) => Ok(bytes),
+            FileContent::Removed => Err(format!("{kind} {name} was removed")),
+            FileContent::TemplateError(reason) => {
+                Err(format!("failed to expand the template in {kind} {name}: {reason}"))
+            }
+            FileContent::Encrypted(_) => Err(format!("{kind} {name} could not be decrypted on this node")),
         }
     }
 }
 
 /// The content of a [`PlannedFile`].
 #[derive(Clone, PartialEq)]
-pub enum Content {
+pub enum FileContent {
     /// The secret or config was removed, so the container cannot be created.
-    Gone,
+    Removed,
     /// Expanding the template failed with this error.
-    Unfilled(String),
+    TemplateError(String),
     /// Content that is still encrypted.
-    Sealed(Vec<u8>),
+    Encrypted(Vec<u8>),
     /// Plaintext content.
     Plain(Vec<u8>),
 }
 
-impl fmt::Debug for Content {
+impl fmt::Debug for FileContent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Content::Gone => f.write_str("Removed"),
-            Content::Unfilled(why) => write!(f, "TemplateError({why:?})"),
-            Content::Sealed(bytes) => write!(f, "Encrypted({} bytes)", bytes.len()),
-            Content::Plain(bytes) => write!(f, "Plain({} bytes)", bytes.len()),
+            FileContent::Removed => f.write_str("Removed"),
+            FileContent::TemplateError(reason) => write!(f, "TemplateError({reason:?})"),
+            FileContent::Encrypted(bytes) => write!(f, "Encrypted({} bytes)", bytes.len()),
+            FileContent::Plain(bytes) => write!(f, "Plain({} bytes)", bytes.len()),
         }
     }
 }
@@ -245,35 +247,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_heading_is_a_name_and_labels_or_names_what_is_wrong() {
-        let read = heading(r#"{"Name":"token","Labels":{"a":"b"},"Data":"eA=="}"#).unwrap();
-        assert_eq!((read.name.as_str(), read.labels["a"].as_str()), ("token", "b"));
-        assert!(heading(r#"{"Name":"x","Labels":null}"#).unwrap().labels.is_empty());
+    fn object_meta_parses_name_and_labels_and_rejects_invalid_names() {
+        let meta = parse_object_meta(r#"{"Name":"token","Labels":{"a":"b"},"Data":"eA=="}"#).unwrap();
+        assert_eq!((meta.name.as_str(), meta.labels["a"].as_str()), ("token", "b"));
+        assert!(parse_object_meta(r#"{"Name":"x","Labels":null}"#).unwrap().labels.is_empty());
         for bad in [r#"{}"#, r#"{"Name":""}"#, r#"{"Name":"a b"}"#, r#"{"Name":"-a"}"#, r#"{"Name":"a/b"}"#] {
-            assert!(heading(bad).unwrap_err().starts_with("Name:"), "{bad}");
+            assert!(parse_object_meta(bad).unwrap_err().starts_with("Name:"), "{bad}");
         }
-        assert!(heading(&format!(r#"{{"Name":"{}"}}"#, "x".repeat(65))).is_err());
+        assert!(parse_object_meta(&format!(r#"{{"Name":"{}"}}"#, "x".repeat(65))).is_err());
     }
 
     #[test]
-    fn templates_are_told_by_their_driver() {
+    fn template_driver_is_read_from_templating_field() {
         assert_eq!(template_driver(r#"{"Name":"x","Templating":{"Name":"golang"}}"#).as_deref(), Some("golang"));
-        for none in [r#"{"Name":"Templating"}"#, r#"{"Templating":null}"#, r#"{"Templating":{}}"#, "Templating"] {
-            assert_eq!(template_driver(none), None, "{none}");
+        for spec_json in [r#"{"Name":"Templating"}"#, r#"{"Templating":null}"#, r#"{"Templating":{}}"#, "Templating"] {
+            assert_eq!(template_driver(spec_json), None, "{spec_json}");
         }
     }
 
     #[test]
-    fn the_same_name_is_another_object_in_another_kind_or_cluster() {
-        let id = |cluster, kind| ObjectId::of_name(ClusterId::from_u128(cluster), kind, "a");
+    fn object_id_differs_by_kind_and_cluster() {
+        let id = |cluster, kind| ObjectId::from_name(ClusterId::from_u128(cluster), kind, "a");
         assert_eq!(id(1, ObjectKind::Secret), id(1, ObjectKind::Secret));
         assert_ne!(id(1, ObjectKind::Secret), id(1, ObjectKind::Config));
         assert_ne!(id(1, ObjectKind::Secret), id(2, ObjectKind::Secret));
     }
 
     #[test]
-    fn nothing_printed_for_debugging_shows_content() {
-        let text = format!("{:?} {:?}", Content::Plain(b"hunter2".to_vec()), Content::Sealed(b"hunter2".to_vec()));
+    fn debug_output_hides_file_content() {
+        let text =
+            format!("{:?} {:?}", FileContent::Plain(b"hunter2".to_vec()), FileContent::Encrypted(b"hunter2".to_vec()));
         assert_eq!(text, "Plain(7 bytes) Encrypted(7 bytes)");
     }
 }

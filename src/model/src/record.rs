@@ -6,8 +6,8 @@
 
 use crate::ids::{NodeId, ObjectId, ServiceId, TaskId};
 use crate::object::{Object, ObjectKind};
-use crate::time::Wall;
-use crate::{voter_set::Electorate, node::*, rollout::Rollout, service::*, task::*};
+use crate::time::WallTime;
+use crate::{node::*, rollout::Rollout, service::*, task::*, voter_set::VoterSet};
 use serde::{Deserialize, Serialize};
 
 /// A hybrid logical clock (HLC) timestamp.
@@ -19,15 +19,15 @@ pub struct Hlc(pub u64);
 
 impl Hlc {
     /// Creates a timestamp from a wall time and a counter.
-    pub fn new(wall: Wall, count: u16) -> Self {
-        Self(wall.0 << 16 | u64::from(count))
+    pub fn new(wall: WallTime, counter: u16) -> Self {
+        Self(wall.0 << 16 | u64::from(counter))
     }
     /// Returns the wall-clock part.
-    pub fn wall(self) -> Wall {
-        Wall(self.0 >> 16)
+    pub fn wall(self) -> WallTime {
+        WallTime(self.0 >> 16)
     }
     /// Returns the counter part.
-    pub fn count(self) -> u16 {
+    pub fn counter(self) -> u16 {
         self.0 as u16
     }
 }
@@ -76,7 +76,7 @@ impl RevisionId {
     /// Two revisions that different nodes accepted concurrently can have the same number. Revisions
     /// written by early agent versions have an arbitrary number, often 0.
     pub fn number(self) -> u16 {
-        self.hlc.count()
+        self.hlc.counter()
     }
 }
 
@@ -86,11 +86,11 @@ pub enum Key {
     /// Cluster-wide settings. Written by operators.
     Cluster,
     /// The voter set. Written by the leader.
-    Electorate,
+    VoterSet,
     /// A node's description of itself. Written by that node.
-    NodeFact(NodeId),
+    NodeDescription(NodeId),
     /// The availability and labels of a node. Written by operators.
-    NodePolicy(NodeId),
+    NodeSpec(NodeId),
     /// A service. Written by operators.
     Service(ServiceId),
     /// One immutable revision of a service's spec. Written by operators.
@@ -105,7 +105,7 @@ pub enum Key {
     Object(ObjectKind, ObjectId),
     /// The number of finished tasks kept for each slot. The default is
     /// [`crate::limits::DEFAULT_TASK_HISTORY`]. Written by operators.
-    History,
+    TaskHistoryLimit,
 }
 
 /// The value of a replicated record.
@@ -116,11 +116,11 @@ pub enum Value {
     /// Value of [`Key::Cluster`].
     Cluster(ClusterSettings),
     /// Value of [`Key::VoterSet`].
-    Electorate(Electorate),
+    VoterSet(VoterSet),
     /// Value of [`Key::NodeDescription`].
-    NodeFact(NodeFact),
+    NodeDescription(NodeDescription),
     /// Value of [`Key::NodeSpec`].
-    NodePolicy(NodePolicy),
+    NodeSpec(NodeSpec),
     /// Value of [`Key::Service`].
     Service(Service),
     /// Value of [`Key::Revision`].
@@ -134,7 +134,7 @@ pub enum Value {
     /// Value of [`Key::Object`].
     Object(Object),
     /// Value of [`Key::TaskHistoryLimit`].
-    History(u32),
+    TaskHistoryLimit(u32),
 }
 
 /// One version of one key.
@@ -158,41 +158,41 @@ pub struct Record {
 /// Replication tracks progress per log. Only one process ever appends to a log. Therefore two
 /// records never have the same position, even if the author's disk is restored from a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Log {
+pub struct LogId {
     /// The node that writes the log.
     pub author: NodeId,
     /// Identifies the run of the agent. The value is random, so it does not order generations.
-    pub life: u32,
+    pub generation: u32,
 }
 
-impl Log {
+impl LogId {
     /// Splits a record's author and `seq` into the log and the record's number in that log.
-    pub fn of(author: NodeId, seq: u64) -> (Self, u32) {
-        (Self { author, life: (seq >> 32) as u32 }, seq as u32)
+    pub fn from_seq(author: NodeId, seq: u64) -> (Self, u32) {
+        (Self { author, generation: (seq >> 32) as u32 }, seq as u32)
     }
 
     /// Returns the `seq` of the record with this number in the log.
     pub fn seq(self, number: u32) -> u64 {
-        u64::from(self.life) << 32 | u64::from(number)
+        u64::from(self.generation) << 32 | u64::from(number)
     }
 }
 
 impl Record {
     /// Returns the record's log and its number in that log.
-    pub fn place(&self) -> (Log, u32) {
-        Log::of(self.stamp.author, self.seq)
+    pub fn position(&self) -> (LogId, u32) {
+        LogId::from_seq(self.stamp.author, self.seq)
     }
 }
 
 impl Key {
     /// Returns true if `value` has the right type and id for this key. Code that decodes records
     /// from the disk or the network must check this.
-    pub fn fits(&self, value: &Value) -> bool {
+    pub fn matches_value(&self, value: &Value) -> bool {
         match (self, value) {
-            (Key::Cluster, Value::Cluster(_)) | (Key::Electorate, Value::Electorate(_)) => true,
-            (Key::History, Value::History(_)) => true,
-            (Key::NodeFact(id), Value::NodeFact(fact)) => fact.id == *id,
-            (Key::NodePolicy(id), Value::NodePolicy(policy)) => policy.id == *id,
+            (Key::Cluster, Value::Cluster(_)) | (Key::VoterSet, Value::VoterSet(_)) => true,
+            (Key::TaskHistoryLimit, Value::TaskHistoryLimit(_)) => true,
+            (Key::NodeDescription(id), Value::NodeDescription(description)) => description.id == *id,
+            (Key::NodeSpec(id), Value::NodeSpec(spec)) => spec.id == *id,
             (Key::Service(id), Value::Service(service)) => service.id == *id,
             (Key::Revision(service, id), Value::Revision(r)) => r.service == *service && r.id == *id,
             (Key::Rollout(id), Value::Rollout(rollout)) => rollout.service == *id,
@@ -204,8 +204,8 @@ impl Key {
     }
 
     /// Returns true if only the leader writes this key, under its term.
-    pub fn is_decision(&self) -> bool {
-        matches!(self, Key::Electorate | Key::Rollout(_) | Key::Task(_))
+    pub fn is_leader_owned(&self) -> bool {
+        matches!(self, Key::VoterSet | Key::Rollout(_) | Key::Task(_))
     }
 }
 
@@ -213,7 +213,7 @@ impl Key {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterSettings {
     /// When the cluster was created.
-    pub created: Wall,
+    pub created: WallTime,
     /// The secret part of the join token.
     pub join_secret: String,
 }

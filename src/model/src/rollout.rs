@@ -4,7 +4,7 @@
 
 use crate::ids::{ServiceId, TaskId};
 use crate::record::RevisionId;
-use crate::time::Wall;
+use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -22,9 +22,9 @@ pub struct Rollout {
     /// Current state.
     pub state: RolloutState,
     /// When the rollout started.
-    pub started: Wall,
+    pub started: WallTime,
     /// When the rollout finished, if it has.
-    pub completed: Option<Wall>,
+    pub completed: Option<WallTime>,
     /// Human-readable status, reported as Docker's `UpdateStatus.Message`.
     pub message: String,
     /// Number of slots that needed replacement at the start. This is the denominator of the failure

@@ -5,7 +5,7 @@
 use crate::ids::ServiceId;
 use crate::record::RevisionId;
 use crate::spec::PublishedPort;
-use crate::time::Wall;
+use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 /// A service, and the revision that it should run.
@@ -16,9 +16,9 @@ pub struct Service {
     /// Name, unique within the cluster.
     pub name: String,
     /// When the service was created.
-    pub created: Wall,
+    pub created: WallTime,
     /// When the service was last changed.
-    pub updated: Wall,
+    pub updated: WallTime,
     /// The revision that the service should run.
     pub current: RevisionId,
     /// The revision that `current` replaced, which is the target of a rollback. Unlike in Swarm, an
@@ -33,7 +33,7 @@ pub struct Service {
 impl Service {
     /// Returns true if `revision` belongs to an earlier, removed service with the same name and
     /// therefore the same id. The remaining tasks of that service may still need the revision.
-    pub fn is_of_earlier(&self, revision: RevisionId) -> bool {
+    pub fn is_revision_of_predecessor(&self, revision: RevisionId) -> bool {
         revision.hlc.wall() < self.created
     }
 }
@@ -52,5 +52,5 @@ pub struct Revision {
     /// refreshed without a new revision. It is never displayed or logged.
     pub registry_auth: Option<String>,
     /// When the revision was accepted.
-    pub created: Wall,
+    pub created: WallTime,
 }

@@ -9,7 +9,7 @@
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::record::RevisionId;
 use crate::spec::Protocol;
-use crate::time::Wall;
+use crate::time::WallTime;
 use serde::{Deserialize, Serialize};
 
 /// The position in a service that a task fills.
@@ -23,7 +23,7 @@ pub enum Slot {
 
 /// The desired state of a task. The leader sets it, and it only moves forward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Desired {
+pub enum DesiredState {
     /// Pull the image and create the container, but do not start it.
     Ready,
     /// Run the container.
@@ -48,11 +48,11 @@ pub struct Task {
     /// The revision of the service that the task runs.
     pub revision: RevisionId,
     /// The desired state.
-    pub desired: Desired,
+    pub desired: DesiredState,
     /// When the task was created.
-    pub created: Wall,
+    pub created: WallTime,
     /// When `desired` last changed.
-    pub updated: Wall,
+    pub updated: WallTime,
     /// The task in the same slot that this task replaces.
     pub replaces: Option<TaskId>,
     /// True if a rollout created the task. Its failures then count for that rollout.
@@ -108,19 +108,19 @@ impl TaskPhase {
     }
 }
 
-impl Desired {
+impl DesiredState {
     /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
         match self {
-            Desired::Ready => "ready",
-            Desired::Running => "running",
-            Desired::Shutdown => "shutdown",
-            Desired::Remove => "remove",
+            DesiredState::Ready => "ready",
+            DesiredState::Running => "running",
+            DesiredState::Shutdown => "shutdown",
+            DesiredState::Remove => "remove",
         }
     }
     /// Returns true if the task should run now or soon (`Ready` or `Running`).
     pub fn is_live(self) -> bool {
-        self <= Desired::Running
+        self <= DesiredState::Running
     }
 }
 
@@ -136,7 +136,7 @@ pub struct TaskStatus {
     /// Phase of the current attempt.
     pub phase: TaskPhase,
     /// When the task entered this phase, on the node's wall clock.
-    pub since: Wall,
+    pub since: WallTime,
     /// Human-readable progress, such as "pulling image" or "waiting for port 5000".
     pub message: String,
     /// Why the task failed or was rejected, using the engine's message if there is one. Empty
@@ -149,41 +149,41 @@ pub struct TaskStatus {
     /// Id of the container's main process, if it is known.
     pub pid: Option<i64>,
     /// Earlier attempts, oldest first. There are at most [`crate::limits::MAX_PAST_ATTEMPTS`].
-    pub past: Vec<PastAttempt>,
+    pub past_attempts: Vec<PastAttempt>,
     /// If the restart policy allows another attempt, the earliest time for it, on the node's wall
     /// clock.
-    pub retry_at: Option<Wall>,
+    pub retry_at: Option<WallTime>,
     /// Additional information that depends on the phase.
-    pub standing: Standing,
+    pub detail: StatusDetail,
 }
 
 /// Error prefix for an attempt that ended while the engine or the agent was not running, most
 /// likely because the machine went down. It is a prefix and not a field because older agents must
 /// be able to decode the record.
-pub const ENDED_AWAY: &str = "container stopped while the engine or the agent was away";
+pub const ERROR_STOPPED_WHILE_OFFLINE: &str = "container stopped while the engine or the agent was away";
 /// Error prefix for an at-most-once task that stopped itself because it lost contact with the
 /// leader.
-pub const CUT_OFF: &str = "stopped itself: no contact with the leader";
+pub const ERROR_LOST_LEADER_CONTACT: &str = "stopped itself: no contact with the leader";
 
 /// Phase-dependent information in a [`TaskStatus`].
 ///
 /// The first two variants are encoded like the `given_up: bool` field that this type replaced, so
 /// older records can still be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum StatusDetail {
     /// No additional information.
-    Plain,
+    Empty,
     /// The phase is terminal, and the restart policy allows no further attempt.
-    GivenUp,
+    WillNotRestart,
     /// The task is running. Other nodes can reach it at these ports of its node, without passing
     /// through an agent.
-    Delivers(Vec<Delivery>),
+    NodePorts(Vec<NodePort>),
 }
 
 /// A port on a task's node that forwards traffic from other members to exactly one published target
 /// port of that task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delivery {
+pub struct NodePort {
     /// Transport protocol.
     pub protocol: Protocol,
     /// The container's port.
@@ -200,7 +200,7 @@ pub struct PastAttempt {
     /// The phase in which the attempt ended.
     pub phase: TaskPhase,
     /// When the attempt ended, on the node's wall clock.
-    pub since: Wall,
+    pub since: WallTime,
     /// Why the attempt failed, or an empty string.
     pub error: String,
     /// Exit code, if the container exited.
@@ -211,7 +211,7 @@ pub struct PastAttempt {
 
 impl TaskStatus {
     /// Returns the status of an assigned task whose node has not reported anything yet.
-    pub fn new(task: TaskId, node: NodeId, now: Wall) -> Self {
+    pub fn new(task: TaskId, node: NodeId, now: WallTime) -> Self {
         Self {
             task,
             node,
@@ -223,32 +223,34 @@ impl TaskStatus {
             exit_code: None,
             container_id: None,
             pid: None,
-            past: Vec::new(),
+            past_attempts: Vec::new(),
             retry_at: None,
-            standing: Standing::Plain,
+            detail: StatusDetail::Empty,
         }
     }
 
     /// Returns true if the task has ended and the restart policy allows no further attempt.
-    pub fn is_given_up(&self) -> bool {
-        self.standing == Standing::GivenUp
+    pub fn will_not_restart(&self) -> bool {
+        self.detail == StatusDetail::WillNotRestart
     }
 
     /// Returns the task's node ports. The slice is empty unless the task is running.
-    pub fn deliveries(&self) -> &[Delivery] {
-        match &self.standing {
-            Standing::Delivers(deliveries) => deliveries,
-            Standing::Plain | Standing::GivenUp => &[],
+    pub fn node_ports(&self) -> &[NodePort] {
+        match &self.detail {
+            StatusDetail::NodePorts(node_ports) => node_ports,
+            StatusDetail::Empty | StatusDetail::WillNotRestart => &[],
         }
     }
 
     /// Counts the recorded attempts that ended unexpectedly, which indicates a problem with the
     /// image or the node. Attempts that ended because the engine or agent was down, or because
     /// contact with the leader was lost, do not count.
-    pub fn own_failures(&self) -> usize {
-        let is_own = |error: &str| ![ENDED_AWAY, CUT_OFF].iter().any(|why| error.starts_with(why));
-        let past = self.past.iter().filter(|past| past.phase >= TaskPhase::Complete && is_own(&past.error));
-        past.count() + usize::from(self.phase >= TaskPhase::Failed && is_own(&self.error))
+    pub fn crash_count(&self) -> usize {
+        let is_crash = |error: &str| {
+            ![ERROR_STOPPED_WHILE_OFFLINE, ERROR_LOST_LEADER_CONTACT].iter().any(|prefix| error.starts_with(prefix))
+        };
+        let past = self.past_attempts.iter().filter(|past| past.phase >= TaskPhase::Complete && is_crash(&past.error));
+        past.count() + usize::from(self.phase >= TaskPhase::Failed && is_crash(&self.error))
     }
 
     /// Returns true if any attempt has failed, even if a later attempt is running.
@@ -258,7 +260,7 @@ impl TaskStatus {
 
     /// Returns true if the current attempt has ended. The node may still start another attempt (see
     /// `retry_at`).
-    pub fn is_over(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.phase >= TaskPhase::Complete
     }
 }
@@ -270,15 +272,15 @@ mod tests {
 
     /// Records written before node ports existed ended with `given_up: bool`.
     #[test]
-    fn a_status_without_deliveries_reads_and_writes_as_it_always_did() {
-        let plain = TaskStatus::new(TaskId::from_u128(1), NodeId::from_u128(2), Wall(3));
-        let (mut old, mut given_up) = (codec::encode(&plain), plain.clone());
+    fn status_without_node_ports_keeps_legacy_encoding() {
+        let plain = TaskStatus::new(TaskId::from_u128(1), NodeId::from_u128(2), WallTime(3));
+        let (mut old, mut not_restarting) = (codec::encode(&plain), plain.clone());
         assert_eq!(old.pop(), Some(0));
         old.push(1);
-        given_up.standing = Standing::GivenUp;
-        assert_eq!(codec::decode::<TaskStatus>(&old, 1_000).unwrap(), given_up);
-        let delivery = Delivery { protocol: Protocol::Udp, target: 53, port: 61_000 };
-        let delivers = TaskStatus { standing: Standing::Delivers(vec![delivery]), ..plain };
-        assert_eq!(codec::decode::<TaskStatus>(&codec::encode(&delivers), 1_000).unwrap(), delivers);
+        not_restarting.detail = StatusDetail::WillNotRestart;
+        assert_eq!(codec::decode::<TaskStatus>(&old, 1_000).unwrap(), not_restarting);
+        let node_port = NodePort { protocol: Protocol::Udp, target: 53, port: 61_000 };
+        let with_node_ports = TaskStatus { detail: StatusDetail::NodePorts(vec![node_port]), ..plain };
+        assert_eq!(codec::decode::<TaskStatus>(&codec::encode(&with_node_ports), 1_000).unwrap(), with_node_ports);
     }
 }

@@ -13,51 +13,51 @@ use std::time::Duration;
 /// Microseconds on this node's monotonic clock. The agent uses `CLOCK_BOOTTIME`, which keeps
 /// running during suspend. A value has no meaning on another node or after a reboot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Mono(pub u64);
+pub struct MonoTime(pub u64);
 
 /// Milliseconds since the Unix epoch on a node's wall clock, which can be wrong and can jump.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct Wall(pub u64);
+pub struct WallTime(pub u64);
 
 /// The current time on both clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
     /// Monotonic time.
-    pub mono: Mono,
+    pub mono: MonoTime,
     /// Wall-clock time.
-    pub wall: Wall,
+    pub wall: WallTime,
 }
 
-impl Mono {
+impl MonoTime {
     /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
-    pub fn since(self, earlier: Mono) -> Duration {
+    pub fn since(self, earlier: MonoTime) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 }
 
 /// Returns the earlier of two deadlines. `None` means no deadline.
-pub fn sooner(one: Option<Mono>, other: Option<Mono>) -> Option<Mono> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(one.min(other)),
-        _ => one.or(other),
+pub fn earlier_deadline(first: Option<MonoTime>, second: Option<MonoTime>) -> Option<MonoTime> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(first.min(second)),
+        _ => first.or(second),
     }
 }
 
-impl Add<Duration> for Mono {
-    type Output = Mono;
-    fn add(self, d: Duration) -> Mono {
-        Mono(self.0.saturating_add(u64::try_from(d.as_micros()).unwrap_or(u64::MAX)))
+impl Add<Duration> for MonoTime {
+    type Output = MonoTime;
+    fn add(self, duration: Duration) -> MonoTime {
+        MonoTime(self.0.saturating_add(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)))
     }
 }
 
-impl Sub<Duration> for Mono {
-    type Output = Mono;
-    fn sub(self, d: Duration) -> Mono {
-        Mono(self.0.saturating_sub(u64::try_from(d.as_micros()).unwrap_or(u64::MAX)))
+impl Sub<Duration> for MonoTime {
+    type Output = MonoTime;
+    fn sub(self, duration: Duration) -> MonoTime {
+        MonoTime(self.0.saturating_sub(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)))
     }
 }
 
-impl Wall {
+impl WallTime {
     /// Formats the time as RFC 3339 with nanoseconds, as Docker does.
     pub fn rfc3339(self) -> String {
         let ms = i64::try_from(self.0).unwrap_or(i64::MAX);
@@ -65,7 +65,7 @@ impl Wall {
     }
 
     /// Returns the time elapsed since `earlier`, or zero if the clock went backward.
-    pub fn since(self, earlier: Wall) -> Duration {
+    pub fn since(self, earlier: WallTime) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 }
@@ -73,10 +73,10 @@ impl Wall {
 impl Now {
     /// Converts the monotonic time `at` to wall time, using the current offset between the two
     /// clocks.
-    pub fn wall_at(&self, at: Mono) -> Wall {
+    pub fn wall_at(&self, at: MonoTime) -> WallTime {
         let ago = self.mono.since(at).as_millis();
         let ahead = at.since(self.mono).as_millis();
         let ms = u128::from(self.wall.0).saturating_sub(ago).saturating_add(ahead);
-        Wall(u64::try_from(ms).unwrap_or(u64::MAX))
+        WallTime(u64::try_from(ms).unwrap_or(u64::MAX))
     }
 }

@@ -7,16 +7,16 @@ use std::collections::BTreeSet;
 
 /// One version of the voter set. A version with a higher `id` replaces one with a lower `id`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Electorate {
+pub struct VoterSet {
     /// Identifies and orders this version.
-    pub id: ElectorateId,
+    pub id: VoterSetId,
     /// The voting nodes.
     pub voters: BTreeSet<NodeId>,
 }
 
 /// Version of a voter set. Versions are ordered by epoch, then term, then counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ElectorateId {
+pub struct VoterSetId {
     /// Increased only by `peer cluster recover`.
     pub epoch: u32,
     /// Term of the leader that wrote this version.
@@ -25,10 +25,10 @@ pub struct ElectorateId {
     pub version: u32,
 }
 
-impl Electorate {
+impl VoterSet {
     /// Returns the voter set of a new cluster, which contains only its first node.
-    pub fn first(node: NodeId) -> Self {
-        Self { id: ElectorateId { epoch: 0, term: Term::ZERO, version: 0 }, voters: BTreeSet::from([node]) }
+    pub fn initial(node: NodeId) -> Self {
+        Self { id: VoterSetId { epoch: 0, term: Term::ZERO, version: 0 }, voters: BTreeSet::from([node]) }
     }
 
     /// Returns the number of voters that form a majority.

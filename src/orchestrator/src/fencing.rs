@@ -18,143 +18,151 @@
 //! leader reassigns the slot before the permit expires.
 
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::injected_bugs::{Bug, is_planted};
-use peer_model::limits::DISCONNECT_SLACK;
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::limits::FENCING_MARGIN;
 use peer_model::spec::ServiceSpec;
-use peer_model::task::{Desired, Task};
-use peer_model::time::Mono;
-use peer_model::wire::message::Wish;
+use peer_model::task::{DesiredState, Task};
+use peer_model::time::MonoTime;
+use peer_model::wire::message::PermitRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Tracks the permit requests that this leader has received and the permits that it has granted.
 #[derive(Debug, Default, Clone)]
-pub struct Permits {
+pub struct PermitTable {
     /// The start of this leader's term.
-    since: Mono,
-    said: BTreeMap<NodeId, Said>,
+    term_start: MonoTime,
+    reports: BTreeMap<NodeId, NodeReport>,
     /// The last time at which each node's machine was seen up without an agent to stop its
     /// containers.
-    unattended: BTreeMap<NodeId, Mono>,
+    agent_missing_at: BTreeMap<NodeId, MonoTime>,
     /// Tasks that this leader has granted a permit to. There is at most one per slot.
-    given: BTreeSet<TaskId>,
+    granted: BTreeSet<TaskId>,
 }
 
 /// The latest permit request message from a node.
 #[derive(Debug, Clone)]
-struct Said {
-    number: u64,
-    at: Mono,
+struct NodeReport {
+    sequence: u64,
+    received_at: MonoTime,
     /// Tasks that may be running on the node: those that it reported, and those granted a permit
     /// since.
-    holds: BTreeSet<TaskId>,
+    active_tasks: BTreeSet<TaskId>,
     /// Requests that have not been granted or denied yet.
-    open: Vec<Wish>,
-    answered: bool,
+    pending: Vec<PermitRequest>,
+    responded: bool,
 }
 
 /// Returns how long after its node's last request a task has certainly stopped. Allows for 3% clock
 /// drift in either direction (see `Timing` in `peer-lease`).
-fn given_up_after(disconnect: Duration, spec: &ServiceSpec) -> Duration {
-    disconnect + disconnect / 16 + spec.task.container.stop_grace() + DISCONNECT_SLACK
+fn fencing_timeout(disconnect_timeout: Duration, spec: &ServiceSpec) -> Duration {
+    disconnect_timeout + disconnect_timeout / 16 + spec.task.container.stop_grace() + FENCING_MARGIN
 }
 
-impl Permits {
+impl PermitTable {
     /// Creates an empty table for a leader whose term starts at `term_start`.
-    pub fn new(since: Mono) -> Self {
-        Self { since, ..Self::default() }
+    pub fn new(term_start: MonoTime) -> Self {
+        Self { term_start, ..Self::default() }
     }
 
     /// Returns the time until which the task may still be running, even if it was shut down or its
     /// node is unreachable.
     ///
     /// Returns `None` if the task is certainly not running or is not an at-most-once task.
-    pub fn may_run(&self, task: &Task, spec: &ServiceSpec, now: Mono) -> Option<Mono> {
-        let disconnect = spec.task.container.stop_after_disconnect?;
+    pub fn may_run_until(&self, task: &Task, spec: &ServiceSpec, now: MonoTime) -> Option<MonoTime> {
+        let disconnect_timeout = spec.task.container.stop_after_disconnect?;
         let node = task.node?;
         // The task never had a permit. A permit is granted only after a majority of the voters has
         // stored the desired state `Running`.
-        if task.desired == Desired::Ready || is_planted(Bug::NoDisconnectWait) {
+        if task.desired == DesiredState::Ready || is_injected(Bug::NoFencingWait) {
             return None;
         }
-        let heard = match self.said.get(&node) {
-            Some(said) if !said.holds.contains(&task.id) => return None,
-            Some(said) => said.at,
-            None => self.since,
+        let last_contact = match self.reports.get(&node) {
+            Some(report) if !report.active_tasks.contains(&task.id) => return None,
+            Some(report) => report.received_at,
+            None => self.term_start,
         };
-        let heard = self.unattended.get(&node).copied().unwrap_or_default().max(heard);
-        Some(heard + given_up_after(disconnect, spec)).filter(|until| *until > now)
+        let last_contact = self.agent_missing_at.get(&node).copied().unwrap_or_default().max(last_contact);
+        Some(last_contact + fencing_timeout(disconnect_timeout, spec)).filter(|until| *until > now)
     }
 
     /// Records a node's permit requests and returns the tasks whose reported state has changed.
     ///
     /// Returns `None` and ignores the message if its sequence number is not higher than the last
     /// one.
-    pub fn hear(&mut self, from: NodeId, number: u64, wishes: Vec<Wish>, now: Mono) -> Option<BTreeSet<TaskId>> {
-        let before = self.said.get(&from);
-        if before.is_some_and(|said| said.number >= number) {
+    pub fn record_requests(
+        &mut self,
+        from: NodeId,
+        sequence: u64,
+        requests: Vec<PermitRequest>,
+        now: MonoTime,
+    ) -> Option<BTreeSet<TaskId>> {
+        let previous = self.reports.get(&from);
+        if previous.is_some_and(|report| report.sequence >= sequence) {
             return None;
         }
-        let holds: BTreeSet<TaskId> = wishes.iter().filter(|wish| wish.holds).map(|wish| wish.task).collect();
-        let held = before.map(|said| said.holds.clone());
+        let active_tasks: BTreeSet<TaskId> =
+            requests.iter().filter(|request| request.may_be_running).map(|request| request.task).collect();
+        let previously_active = previous.map(|report| report.active_tasks.clone());
         // In a node's first message, every task counts as changed.
-        let changed = match &held {
-            Some(held) => held.symmetric_difference(&holds).copied().collect(),
-            None => wishes.iter().map(|wish| wish.task).collect(),
+        let changed = match &previously_active {
+            Some(previously_active) => previously_active.symmetric_difference(&active_tasks).copied().collect(),
+            None => requests.iter().map(|request| request.task).collect(),
         };
-        for gone in held.iter().flatten().filter(|task| !holds.contains(task)) {
-            self.given.remove(gone);
+        for released in previously_active.iter().flatten().filter(|task| !active_tasks.contains(task)) {
+            self.granted.remove(released);
         }
-        self.said.insert(from, Said { number, at: now, holds, open: wishes, answered: false });
+        self.reports
+            .insert(from, NodeReport { sequence, received_at: now, active_tasks, pending: requests, responded: false });
         Some(changed)
     }
 
     /// Records that the node's machine is up without an agent. This restarts the fencing timeout of
     /// its tasks.
-    pub fn runs_unattended(&mut self, node: NodeId, now: Mono) {
-        self.unattended.insert(node, now);
+    pub fn record_agent_missing(&mut self, node: NodeId, now: MonoTime) {
+        self.agent_missing_at.insert(node, now);
     }
 
     /// Returns each node that awaits a response, with its sequence number and its pending requests.
-    pub fn open(&self) -> Vec<(NodeId, u64, Vec<Wish>)> {
-        let open = self.said.iter().filter(|(_, said)| !said.answered || !said.open.is_empty());
-        open.map(|(node, said)| (*node, said.number, said.open.clone())).collect()
+    pub fn pending_requests(&self) -> Vec<(NodeId, u64, Vec<PermitRequest>)> {
+        let pending = self.reports.iter().filter(|(_, report)| !report.responded || !report.pending.is_empty());
+        pending.map(|(node, report)| (*node, report.sequence, report.pending.clone())).collect()
     }
 
     /// Returns whether the request renews a permit that this leader granted.
-    pub fn goes_on(&self, wish: &Wish) -> bool {
-        wish.holds && self.given.contains(&wish.task)
+    pub fn is_renewal(&self, request: &PermitRequest) -> bool {
+        request.may_be_running && self.granted.contains(&request.task)
     }
 
     /// Returns whether this leader has granted the task a permit that has not been released or
     /// replaced.
-    pub fn is_given(&self, task: TaskId) -> bool {
-        self.given.contains(&task)
+    pub fn is_granted(&self, task: TaskId) -> bool {
+        self.granted.contains(&task)
     }
 
     /// Grants `task` a permit. `others` are the other tasks of its slot, whose permits must have
     /// expired or been released.
-    pub fn give(&mut self, node: NodeId, task: TaskId, others: impl IntoIterator<Item = TaskId>) {
+    pub fn grant(&mut self, node: NodeId, task: TaskId, others: impl IntoIterator<Item = TaskId>) {
         for other in others {
-            self.given.remove(&other);
+            self.granted.remove(&other);
         }
-        self.given.insert(task);
-        if let Some(said) = self.said.get_mut(&node) {
-            said.holds.insert(task);
-            said.open.retain(|wish| wish.task != task);
+        self.granted.insert(task);
+        if let Some(report) = self.reports.get_mut(&node) {
+            report.active_tasks.insert(task);
+            report.pending.retain(|request| request.task != task);
         }
     }
 
     /// Marks the node's latest message as responded to. Returns `true` if this is the first
     /// response.
-    pub fn answer(&mut self, node: NodeId) -> bool {
-        self.said.get_mut(&node).is_some_and(|said| !std::mem::replace(&mut said.answered, true))
+    pub fn mark_responded(&mut self, node: NodeId) -> bool {
+        self.reports.get_mut(&node).is_some_and(|report| !std::mem::replace(&mut report.responded, true))
     }
 
     /// Denies a pending request. It is not evaluated again until the node repeats it.
-    pub fn drop_wish(&mut self, node: NodeId, task: TaskId) {
-        if let Some(said) = self.said.get_mut(&node) {
-            said.open.retain(|wish| wish.task != task);
+    pub fn deny(&mut self, node: NodeId, task: TaskId) {
+        if let Some(report) = self.reports.get_mut(&node) {
+            report.pending.retain(|request| request.task != task);
         }
     }
 }
@@ -165,12 +173,12 @@ mod tests {
     use peer_model::ids::ServiceId;
     use peer_model::record::{Hlc, RevisionId};
     use peer_model::task::Slot;
-    use peer_model::time::Wall;
+    use peer_model::time::WallTime;
 
     const DAY: u64 = 86_400;
 
-    fn at(secs: u64) -> Mono {
-        Mono((DAY + secs) * 1_000_000)
+    fn at(secs: u64) -> MonoTime {
+        MonoTime((DAY + secs) * 1_000_000)
     }
 
     /// Returns a spec with a 30 s disconnect timeout and 10 s of stop grace. Its fencing timeout is
@@ -180,7 +188,7 @@ mod tests {
         peer_model::spec::parse(json).unwrap()
     }
 
-    fn task(id: u128, node: u128, desired: Desired) -> Task {
+    fn task(id: u128, node: u128, desired: DesiredState) -> Task {
         Task {
             id: TaskId::from_u128(id),
             service: ServiceId::from_u128(1),
@@ -188,56 +196,60 @@ mod tests {
             node: Some(NodeId::from_u128(node)),
             revision: RevisionId { hlc: Hlc(1), author: NodeId::from_u128(1) },
             desired,
-            created: Wall(0),
-            updated: Wall(0),
+            created: WallTime(0),
+            updated: WallTime(0),
             replaces: None,
             in_rollout: false,
             message: String::new(),
         }
     }
 
-    fn wish(id: u128, holds: bool) -> Wish {
-        Wish { task: TaskId::from_u128(id), holds, valid: holds }
+    fn permit_request(id: u128, is_held: bool) -> PermitRequest {
+        PermitRequest { task: TaskId::from_u128(id), may_be_running: is_held, permit_valid: is_held }
     }
 
     #[test]
-    fn nobody_is_believed_gone_before_its_leave_has_run_out_by_any_clock() {
+    fn task_may_run_until_fencing_timeout_expires() {
         let (spec, node) = (spec(), NodeId::from_u128(7));
-        let mut permits = Permits::new(at(0));
-        let one = task(1, 7, Desired::Running);
-        let until = |permits: &Permits, secs| permits.may_run(&one, &spec, at(secs));
-        assert_eq!(until(&permits, 46), Some(Mono(at(46).0 + 875_000)), "a previous leader may have granted a permit");
+        let mut permits = PermitTable::new(at(0));
+        let first_task = task(1, 7, DesiredState::Running);
+        let until = |permits: &PermitTable, secs| permits.may_run_until(&first_task, &spec, at(secs));
+        assert_eq!(
+            until(&permits, 46),
+            Some(MonoTime(at(46).0 + 875_000)),
+            "a previous leader may have granted a permit"
+        );
         assert_eq!(until(&permits, 47), None);
-        permits.hear(node, 5, vec![wish(1, true)], at(40));
+        permits.record_requests(node, 5, vec![permit_request(1, true)], at(40));
         assert!(until(&permits, 86).is_some() && until(&permits, 87).is_none());
-        assert_eq!(permits.hear(node, 4, Vec::new(), at(41)), None, "an older message is ignored");
+        assert_eq!(permits.record_requests(node, 4, Vec::new(), at(41)), None, "an older message is ignored");
         assert!(until(&permits, 50).is_some());
         // The agent has died, so nothing can stop the container.
-        permits.runs_unattended(node, at(45));
+        permits.record_agent_missing(node, at(45));
         assert!(until(&permits, 91).is_some() && until(&permits, 92).is_none());
-        let changed = permits.hear(node, 6, vec![wish(1, false)], at(50)).unwrap();
-        assert!(changed.contains(&one.id) && until(&permits, 50).is_none());
+        let changed = permits.record_requests(node, 6, vec![permit_request(1, false)], at(50)).unwrap();
+        assert!(changed.contains(&first_task.id) && until(&permits, 50).is_none());
         // After a new permit, the task may be running again.
-        permits.give(node, one.id, []);
-        assert!(until(&permits, 50).is_some() && permits.open().len() == 1);
-        assert!(permits.answer(node) && !permits.answer(node) && permits.open().is_empty());
+        permits.grant(node, first_task.id, []);
+        assert!(until(&permits, 50).is_some() && permits.pending_requests().len() == 1);
+        assert!(permits.mark_responded(node) && !permits.mark_responded(node) && permits.pending_requests().is_empty());
         assert_eq!(
-            permits.may_run(&task(1, 7, Desired::Ready), &spec, at(50)),
+            permits.may_run_until(&task(1, 7, DesiredState::Ready), &spec, at(50)),
             None,
             "a task with desired state Ready never had a permit"
         );
     }
 
     #[test]
-    fn only_the_last_of_a_slot_that_was_given_leave_goes_on() {
-        let mut permits = Permits::new(at(0));
-        permits.hear(NodeId::from_u128(7), 1, vec![wish(1, false)], at(1));
-        permits.give(NodeId::from_u128(7), TaskId::from_u128(1), []);
-        assert!(permits.goes_on(&wish(1, true)) && !permits.goes_on(&wish(1, false)));
-        permits.hear(NodeId::from_u128(8), 1, vec![wish(2, false)], at(90));
-        permits.give(NodeId::from_u128(8), TaskId::from_u128(2), [TaskId::from_u128(1)]);
+    fn only_latest_permit_of_slot_is_renewed() {
+        let mut permits = PermitTable::new(at(0));
+        permits.record_requests(NodeId::from_u128(7), 1, vec![permit_request(1, false)], at(1));
+        permits.grant(NodeId::from_u128(7), TaskId::from_u128(1), []);
+        assert!(permits.is_renewal(&permit_request(1, true)) && !permits.is_renewal(&permit_request(1, false)));
+        permits.record_requests(NodeId::from_u128(8), 1, vec![permit_request(2, false)], at(90));
+        permits.grant(NodeId::from_u128(8), TaskId::from_u128(2), [TaskId::from_u128(1)]);
         assert!(
-            permits.goes_on(&wish(2, true)) && !permits.goes_on(&wish(1, true)),
+            permits.is_renewal(&permit_request(2, true)) && !permits.is_renewal(&permit_request(1, true)),
             "a delayed request does not renew a replaced permit"
         );
     }

@@ -11,14 +11,14 @@
 //! after a day. A new leader reads the completed slots from the task records, whereas Swarm reruns
 //! jobs after a leader change (moby#53632).
 
-use super::slots::Slots;
+use super::slots::DesiredSlots;
 use super::*;
 use peer_model::spec::Mode;
 
 /// The state of one slot in the current run.
 #[derive(Debug, Default)]
-struct Tally {
-    done: bool,
+struct JobSlotState {
+    completed: bool,
     /// The slot's task has exhausted its restarts.
     failed: bool,
     /// Tasks that are running or about to run, most advanced phase first.
@@ -27,121 +27,127 @@ struct Tally {
     stopping: bool,
 }
 
-impl Tally {
-    fn is_free(&self) -> bool {
-        !self.done && !self.failed && !self.stopping && self.active.is_empty()
+impl JobSlotState {
+    fn needs_task(&self) -> bool {
+        !self.completed && !self.failed && !self.stopping && self.active.is_empty()
     }
 }
 
-impl ServicePlan<'_> {
-    pub(super) fn run_job(
+impl ServiceReconciler<'_> {
+    pub(super) fn reconcile_job(
         &mut self,
         spec: &ServiceSpec,
-        memory: &mut Memory,
-        placer: &mut Placer,
+        soft_state: &mut SoftState,
+        scheduler: &mut Scheduler,
         new_id: &mut dyn FnMut() -> TaskId,
     ) {
         self.rollout = None;
-        self.end_earlier_runs();
-        self.give_up_lost(&Slots { wanted: self.tasks.all().map(|t| t.slot).collect() }, memory);
-        if let Some(at) = memory.next_engine_loss(self.now.mono) {
-            self.wake_at(at);
+        self.remove_previous_runs();
+        self.stop_tasks_on_lost_nodes(
+            &DesiredSlots { desired: self.tasks.all().map(|t| t.slot).collect() },
+            soft_state,
+        );
+        if let Some(deadline) = soft_state.next_engine_loss(self.now.mono) {
+            self.wake_at(deadline);
         }
-        self.leave_drained();
-        self.leave_where_it_fails(spec, placer);
-        self.end_surplus(memory);
-        for slot in self.slots_to_begin(spec, memory, placer) {
+        self.evict_from_drained_nodes();
+        self.evict_repeatedly_failing(spec, scheduler);
+        self.stop_surplus_tasks(soft_state);
+        for slot in self.slots_to_start(spec, soft_state, scheduler) {
             let revision = self.service.current;
-            self.create(new_id(), slot, revision, None, Desired::Running, placer);
+            self.create_task(new_id(), slot, revision, None, DesiredState::Running, scheduler);
         }
-        self.place_waiting(placer);
+        self.place_pending_tasks(scheduler);
         // Keep the tasks of every slot. They are the only record of which slots have completed.
-        self.reap(&Slots { wanted: self.tasks.all().map(|t| t.slot).collect() }, memory);
+        self.reap(&DesiredSlots { desired: self.tasks.all().map(|t| t.slot).collect() }, soft_state);
     }
 
-    fn end_earlier_runs(&mut self) {
+    fn remove_previous_runs(&mut self) {
         let earlier: Vec<TaskId> =
             self.tasks.all().filter(|t| t.revision != self.service.current).map(|t| t.id).collect();
         for id in earlier {
-            self.raise(id, Desired::Remove, "the job was updated");
+            self.advance_desired_state(id, DesiredState::Remove, "the job was updated");
         }
     }
 
     /// Shuts down unfinished tasks on drained or removed nodes. Finished tasks keep their result.
-    fn leave_drained(&mut self) {
+    fn evict_from_drained_nodes(&mut self) {
         let drained = |node: NodeId| {
-            let policy = self.nodes.get(&node).map(|n| &n.policy);
-            policy.is_some_and(|p| p.removed || p.availability == Availability::Drain)
+            let node_spec = self.nodes.get(&node).map(|n| &n.spec);
+            node_spec.is_some_and(|node_spec| node_spec.removed || node_spec.availability == Availability::Drain)
         };
-        let leave: Vec<TaskId> =
+        let to_evict: Vec<TaskId> =
             self.tasks.live().filter(|t| t.node.is_some_and(drained) && !self.has_ended(t)).map(|t| t.id).collect();
-        for id in leave {
-            self.raise(id, Desired::Shutdown, "node is drained");
+        for id in to_evict {
+            self.advance_desired_state(id, DesiredState::Shutdown, "node is drained");
         }
     }
 
     /// Shuts down tasks with unlimited restarts that keep failing on their node, so that their
     /// slots move to another node.
-    fn leave_where_it_fails(&mut self, spec: &ServiceSpec, placer: &Placer) {
-        let may_go = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && t.desired.is_live() && !self.has_ended(t);
-        let fails = |t: &&Task| self.phase(t.id) >= TaskPhase::Failed && self.fails_here_for_good(t, spec, placer);
-        let leave: Vec<TaskId> = self.tasks.all().filter(may_go).filter(fails).map(|t| t.id).collect();
-        for id in leave {
-            self.raise(id, Desired::Shutdown, "failed repeatedly on this node");
+    fn evict_repeatedly_failing(&mut self, spec: &ServiceSpec, scheduler: &Scheduler) {
+        let is_movable = |t: &&Task| matches!(t.slot, Slot::Replica(_)) && t.desired.is_live() && !self.has_ended(t);
+        let keeps_failing =
+            |t: &&Task| self.phase(t.id) >= TaskPhase::Failed && self.should_move_after_failures(t, spec, scheduler);
+        let to_evict: Vec<TaskId> = self.tasks.all().filter(is_movable).filter(keeps_failing).map(|t| t.id).collect();
+        for id in to_evict {
+            self.advance_desired_state(id, DesiredState::Shutdown, "failed repeatedly on this node");
         }
     }
 
     fn has_ended(&self, task: &Task) -> bool {
-        self.phase(task.id) == TaskPhase::Complete || self.tasks.status(task.id).is_some_and(|s| s.is_given_up())
+        self.phase(task.id) == TaskPhase::Complete || self.tasks.status(task.id).is_some_and(|s| s.will_not_restart())
     }
 
     /// Shuts down active tasks in completed slots, and duplicates that different leaders created
     /// for one slot.
-    fn end_surplus(&mut self, memory: &Memory) {
-        for tally in self.tallies(memory).into_values() {
-            let enough = usize::from(!tally.done);
-            for id in tally.active.into_iter().skip(enough) {
-                self.raise(id, Desired::Shutdown, "another task has its slot");
+    fn stop_surplus_tasks(&mut self, soft_state: &SoftState) {
+        for slot_state in self.job_slot_states(soft_state).into_values() {
+            let keep_count = usize::from(!slot_state.completed);
+            for id in slot_state.active.into_iter().skip(keep_count) {
+                self.advance_desired_state(id, DesiredState::Shutdown, "another task has its slot");
             }
         }
     }
 
-    fn tallies(&mut self, memory: &Memory) -> BTreeMap<Slot, Tally> {
-        let told = |t: &&Task| t.revision == self.service.current && !t.desired.is_live();
-        let told: Vec<TaskId> = self.tasks.all().filter(told).map(|t| t.id).collect();
-        let stopping: BTreeSet<TaskId> = told.into_iter().filter(|id| !self.has_stopped(Some(*id), memory)).collect();
-        let mut tallies: BTreeMap<Slot, Tally> = BTreeMap::new();
+    fn job_slot_states(&mut self, soft_state: &SoftState) -> BTreeMap<Slot, JobSlotState> {
+        let is_shut_down = |t: &&Task| t.revision == self.service.current && !t.desired.is_live();
+        let shut_down: Vec<TaskId> = self.tasks.all().filter(is_shut_down).map(|t| t.id).collect();
+        let stopping: BTreeSet<TaskId> =
+            shut_down.into_iter().filter(|id| !self.has_stopped(Some(*id), soft_state)).collect();
+        let mut slot_states: BTreeMap<Slot, JobSlotState> = BTreeMap::new();
         for task in self.tasks.all().filter(|t| t.revision == self.service.current) {
-            let tally = tallies.entry(task.slot).or_default();
+            let slot_state = slot_states.entry(task.slot).or_default();
             if self.phase(task.id) == TaskPhase::Complete {
-                tally.done = true;
+                slot_state.completed = true;
             } else if !task.desired.is_live() {
-                tally.stopping |= stopping.contains(&task.id) || self.may_run(task, memory).is_some();
+                slot_state.stopping |= stopping.contains(&task.id) || self.may_run_until(task, soft_state).is_some();
             } else if self.has_ended(task) {
-                tally.failed = true;
+                slot_state.failed = true;
             } else {
-                tally.active.push(task.id);
+                slot_state.active.push(task.id);
             }
         }
-        for tally in tallies.values_mut() {
-            tally.active.sort_by_key(|id| (std::cmp::Reverse(self.phase(*id)), self.tasks[*id].created, *id));
+        for slot_state in slot_states.values_mut() {
+            slot_state.active.sort_by_key(|id| (std::cmp::Reverse(self.phase(*id)), self.tasks[*id].created, *id));
         }
-        tallies
+        slot_states
     }
 
-    fn slots_to_begin(&mut self, spec: &ServiceSpec, memory: &Memory, placer: &Placer) -> Vec<Slot> {
-        let tallies = self.tallies(memory);
-        let is_free = |slot: &Slot| tallies.get(slot).is_none_or(Tally::is_free);
+    fn slots_to_start(&mut self, spec: &ServiceSpec, soft_state: &SoftState, scheduler: &Scheduler) -> Vec<Slot> {
+        let slot_states = self.job_slot_states(soft_state);
+        let needs_task = |slot: &Slot| slot_states.get(slot).is_none_or(JobSlotState::needs_task);
         match spec.mode {
             Mode::ReplicatedJob { concurrent, total } => {
-                let busy = tallies.values().filter(|t| !t.done && (t.stopping || !t.active.is_empty())).count();
+                let busy =
+                    slot_states.values().filter(|t| !t.completed && (t.stopping || !t.active.is_empty())).count();
                 // Slots are numbered from 0, as in Swarm. The docker CLI's progress display depends
                 // on this.
-                let open = (0..total).map(Slot::Replica).filter(is_free);
+                let open = (0..total).map(Slot::Replica).filter(needs_task);
                 open.take((concurrent as usize).saturating_sub(busy)).collect()
             }
             // As in Swarm, a global job also runs on nodes that join or return later.
-            _ => self.wanted_slots(spec, placer).wanted.into_iter().filter(is_free).collect(),
+            _ => self.desired_slots(spec, scheduler).desired.into_iter().filter(needs_task).collect(),
         }
     }
 }

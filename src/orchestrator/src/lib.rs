@@ -19,35 +19,35 @@
 //! - The last serving task of a slot is stopped only after its successor was observed serving
 //!   (start-first) or ready to start (stop-first).
 
-mod job;
-mod soft_state;
 mod fencing;
+mod job;
 mod placement;
-mod task_reaper;
 mod rolling_update;
 mod rollout_status;
 mod slots;
+mod soft_state;
 mod task_overlay;
+mod task_reaper;
 #[cfg(test)]
 mod tests;
 
-pub use soft_state::Memory;
+pub use soft_state::SoftState;
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::injected_bugs::{Bug, is_planted};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::node::{Availability, EngineState, Liveness};
 use peer_model::object::FileRef;
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
 use peer_model::service::Service;
 use peer_model::spec::{ServiceSpec, UpdateConfig};
-use peer_model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
-use peer_model::time::{Mono, Now, sooner};
-use peer_scheduler::{Demand, NodeInfo, Placer, Vacating};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::time::{MonoTime, Now, earlier_deadline};
+use peer_scheduler::{NodeInfo, PlacementRequest, ReplacedTask, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use task_overlay::Tasks;
+use task_overlay::TaskOverlay;
 
 /// An engine that is unreachable for this long is treated like a down node. The value is close to
 /// the time needed to detect a node failure, and long enough for a quick engine restart that keeps
@@ -55,7 +55,7 @@ use task_overlay::Tasks;
 const ENGINE_GRACE: Duration = Duration::from_secs(2);
 
 /// The cluster state that [`reconcile`] reads.
-pub struct View<'a> {
+pub struct ReconcileInput<'a> {
     /// All services, with their tasks.
     pub services: BTreeMap<ServiceId, ServiceState<'a>>,
     /// All nodes.
@@ -65,7 +65,7 @@ pub struct View<'a> {
     /// Tasks that a previous leader created and that have no node in the local store.
     pub inherited: BTreeSet<TaskId>,
     /// Number of ended tasks to keep per slot.
-    pub history: usize,
+    pub history_limit: usize,
     /// Returns whether a secret or config is a template that is rendered separately for each task.
     pub is_template: Box<dyn Fn(&FileRef) -> bool + 'a>,
 }
@@ -95,10 +95,10 @@ pub struct ServiceState<'a> {
 
 impl ServiceState<'_> {
     /// Returns whether a rollback's target revision is missing from the local store.
-    fn lacks_the_way_back(&self) -> bool {
-        let back = self.rollout.filter(|r| r.to == self.service.current && r.state.is_rollback());
+    fn is_rollback_target_missing(&self) -> bool {
+        let rollback = self.rollout.filter(|r| r.to == self.service.current && r.state.is_rollback());
         let known = |revision: &RevisionId| self.specs.contains_key(revision);
-        back.is_some_and(|r| !known(&r.target(self.service.rolled_back))) && known(&self.service.current)
+        rollback.is_some_and(|r| !known(&r.target(self.service.rolled_back))) && known(&self.service.current)
     }
 }
 
@@ -108,7 +108,7 @@ pub struct Plan {
     /// The records to write or delete. There is at most one change per task.
     pub changes: Vec<Change>,
     /// The time at which to reconcile again, even if nothing has changed.
-    pub wake: Option<Mono>,
+    pub wake_at: Option<MonoTime>,
 }
 
 /// A write to the replicated store.
@@ -128,151 +128,157 @@ pub enum Change {
 ///
 /// Idle services are skipped, so the caller must report changes with [`SoftState::mark_dirty`].
 /// `new_id` must return a unique id on each call.
-pub fn plan(view: &View, memory: &mut Memory, now: Now, new_id: &mut dyn FnMut() -> TaskId) -> Plan {
-    memory.observe(view, now.mono);
-    let mut placer = Placer::new(view.nodes);
-    occupy(view, &mut placer);
-    let mut out = Plan::default();
-    memory.begin_moves(view, now.mono);
-    for (id, state) in &view.services {
-        let wake = match memory.rests(*id, now.mono) {
-            Some(wake) => wake,
-            None => plan_service(view, state, memory, &mut placer, now, new_id, &mut out.changes),
+pub fn reconcile(
+    input: &ReconcileInput,
+    soft_state: &mut SoftState,
+    now: Now,
+    new_id: &mut dyn FnMut() -> TaskId,
+) -> Plan {
+    soft_state.observe(input, now.mono);
+    let mut scheduler = Scheduler::new(input.nodes);
+    reserve_existing_tasks(input, &mut scheduler);
+    let mut plan = Plan::default();
+    soft_state.refill_reschedule_tokens(input, now.mono);
+    for (id, state) in &input.services {
+        let next_timer = match soft_state.idle_until(*id, now.mono) {
+            Some(next_timer) => next_timer,
+            None => reconcile_service(input, state, soft_state, &mut scheduler, now, new_id, &mut plan.changes),
         };
-        out.wake = sooner(out.wake, wake);
+        plan.wake_at = earlier_deadline(plan.wake_at, next_timer);
     }
-    task_reaper::orphans(view, memory, now, &mut out);
-    out
+    task_reaper::reap_orphans(input, soft_state, now, &mut plan);
+    plan
 }
 
 /// Reconciles one service and returns its next timer, if any.
-fn plan_service(
-    view: &View,
+fn reconcile_service(
+    input: &ReconcileInput,
     state: &ServiceState,
-    memory: &mut Memory,
-    placer: &mut Placer,
+    soft_state: &mut SoftState,
+    scheduler: &mut Scheduler,
     now: Now,
     new_id: &mut dyn FnMut() -> TaskId,
     changes: &mut Vec<Change>,
-) -> Option<Mono> {
-    let before = changes.len();
-    let wake = ServicePlan::new(view, state, now).run(memory, placer, new_id, changes);
+) -> Option<MonoTime> {
+    let change_count = changes.len();
+    let next_timer = ServiceReconciler::new(input, state, now).run(soft_state, scheduler, new_id, changes);
     // A service with unplaced tasks is never idle, because other services may free capacity at any
     // time.
-    let waits = state.tasks.iter().any(|(task, _)| task.node.is_none() && task.desired.is_live());
-    if changes.len() == before && !waits {
-        memory.rest(state.service.id, wake, now.mono);
+    let has_unplaced_tasks = state.tasks.iter().any(|(task, _)| task.node.is_none() && task.desired.is_live());
+    if changes.len() == change_count && !has_unplaced_tasks {
+        soft_state.mark_idle(state.service.id, next_timer, now.mono);
     }
-    wake
+    next_timer
 }
 
 /// Records the reservations of all existing tasks in the scheduler.
-fn occupy(view: &View, placer: &mut Placer) {
-    let mut occupy = |task: &Task, status: Option<&TaskStatus>, spec: Option<&Arc<ServiceSpec>>, waits: bool| {
+fn reserve_existing_tasks(input: &ReconcileInput, scheduler: &mut Scheduler) {
+    let mut reserve = |task: &Task, status: Option<&TaskStatus>, spec: Option<&Arc<ServiceSpec>>, is_deferred: bool| {
         let (Some(node), Some(spec)) = (task.node, spec) else { return };
-        match takes_room(task, status) {
+        match holds_reservation(task, status) {
             false => {}
-            true if waits => placer.occupy_in_turn(node, task.service, spec),
-            true => placer.occupy(node, task.service, spec),
+            true if is_deferred => scheduler.reserve_deferred(node, task.service, spec),
+            true => scheduler.reserve(node, task.service, spec),
         }
     };
-    for state in view.services.values() {
+    for state in input.services.values() {
         for (task, status) in &state.tasks {
-            let runs_here = |old: TaskId| {
+            let is_on_same_node = |old: TaskId| {
                 let mut tasks = state.tasks.iter();
-                tasks.any(|(t, s)| t.id == old && t.node == task.node && takes_room(t, *s))
+                tasks.any(|(t, s)| t.id == old && t.node == task.node && holds_reservation(t, *s))
             };
             // A task that is stopping, or that waits for its predecessor on the same node, must not
             // evict running tasks.
-            let ends = !task.desired.is_live();
-            let waits = ends || task.desired == Desired::Ready && task.replaces.is_some_and(runs_here);
-            occupy(task, *status, state.specs.get(&task.revision), waits);
+            let is_stopping = !task.desired.is_live();
+            let is_deferred =
+                is_stopping || task.desired == DesiredState::Ready && task.replaces.is_some_and(is_on_same_node);
+            reserve(task, *status, state.specs.get(&task.revision), is_deferred);
         }
     }
-    for orphan in &view.orphans {
-        occupy(orphan.task, orphan.status, orphan.spec.as_ref(), false);
+    for orphan in &input.orphans {
+        reserve(orphan.task, orphan.status, orphan.spec.as_ref(), false);
     }
 }
 
 /// Returns whether the task holds its reservation. A failed task that will be restarted keeps it.
-fn takes_room(task: &Task, status: Option<&TaskStatus>) -> bool {
-    !status.is_some_and(|s| s.is_over() && (!task.desired.is_live() || s.is_given_up()))
+fn holds_reservation(task: &Task, status: Option<&TaskStatus>) -> bool {
+    !status.is_some_and(|s| s.has_ended() && (!task.desired.is_live() || s.will_not_restart()))
 }
 
 /// Reconciles one service. Decisions accumulate in an overlay and are emitted as changes at the
 /// end.
-struct ServicePlan<'a> {
+struct ServiceReconciler<'a> {
     service: &'a Service,
     specs: &'a BTreeMap<RevisionId, Arc<ServiceSpec>>,
     nodes: &'a BTreeMap<NodeId, NodeInfo>,
     inherited: &'a BTreeSet<TaskId>,
-    history: usize,
+    history_limit: usize,
     is_template: &'a dyn Fn(&FileRef) -> bool,
-    tasks: Tasks<'a>,
+    tasks: TaskOverlay<'a>,
     /// Set when any task's desired state advances. The rolling update clears it before each pass.
-    raised: bool,
-    rollout_before: Option<&'a Rollout>,
+    desired_state_changed: bool,
+    stored_rollout: Option<&'a Rollout>,
     rollout: Option<Rollout>,
     now: Now,
-    wake: Option<Mono>,
+    next_timer: Option<MonoTime>,
 }
 
-impl<'a> ServicePlan<'a> {
-    fn new(view: &'a View<'a>, state: &'a ServiceState, now: Now) -> Self {
+impl<'a> ServiceReconciler<'a> {
+    fn new(input: &'a ReconcileInput<'a>, state: &'a ServiceState, now: Now) -> Self {
         // Ignore a rollout for any revision other than the current one. It is obsolete.
         let rollout = state.rollout.filter(|r| r.to == state.service.current).cloned();
         Self {
             service: state.service,
             specs: &state.specs,
-            nodes: view.nodes,
-            inherited: &view.inherited,
-            history: view.history,
-            is_template: &view.is_template,
-            tasks: Tasks::new(&state.tasks),
-            raised: false,
-            rollout_before: state.rollout,
+            nodes: input.nodes,
+            inherited: &input.inherited,
+            history_limit: input.history_limit,
+            is_template: &input.is_template,
+            tasks: TaskOverlay::new(&state.tasks),
+            desired_state_changed: false,
+            stored_rollout: state.rollout,
             rollout,
             now,
-            wake: None,
+            next_timer: None,
         }
     }
 
     fn run(
         mut self,
-        memory: &mut Memory,
-        placer: &mut Placer,
+        soft_state: &mut SoftState,
+        scheduler: &mut Scheduler,
         new_id: &mut dyn FnMut() -> TaskId,
         changes: &mut Vec<Change>,
-    ) -> Option<Mono> {
-        self.cant_go_back(memory);
+    ) -> Option<MonoTime> {
+        self.pause_if_rollback_target_missing(soft_state);
         // The target spec has not been replicated to this node yet. Wait for it.
-        let Some(spec) = self.specs.get(&self.target()).cloned() else { return self.wake };
+        let Some(spec) = self.specs.get(&self.target_revision()).cloned() else { return self.next_timer };
         if spec.mode.is_job() {
-            self.run_job(&spec, memory, placer, new_id);
-            let wake = self.wake;
+            self.reconcile_job(&spec, soft_state, scheduler, new_id);
+            let next_timer = self.next_timer;
             self.emit(changes);
-            return wake;
+            return next_timer;
         }
-        let slots = self.wanted_slots(&spec, placer);
-        self.begin_rollout(&spec, &slots, placer);
-        self.account_failures(memory);
+        let slots = self.desired_slots(&spec, scheduler);
+        self.begin_rollout(&spec, &slots, scheduler);
+        self.count_failures(soft_state);
         // The failures may have triggered a rollback to a revision with different slots. Recompute
         // the slots before stopping any task.
-        let (spec, slots) = match self.specs.get(&self.target()) {
-            Some(other) if !Arc::ptr_eq(other, &spec) => (other.clone(), self.wanted_slots(other, placer)),
+        let (spec, slots) = match self.specs.get(&self.target_revision()) {
+            Some(other) if !Arc::ptr_eq(other, &spec) => (other.clone(), self.desired_slots(other, scheduler)),
             _ => (spec, slots),
         };
-        self.let_go(&spec, &slots);
-        self.fill_and_replace(&spec, &slots, memory, placer, new_id);
-        self.finish_rollout(&spec, &slots, memory, placer);
-        self.reap(&slots, memory);
-        let wake = self.wake;
+        self.stop_undesired_slots(&spec, &slots);
+        self.reconcile_slots(&spec, &slots, soft_state, scheduler, new_id);
+        self.finish_rollout(&spec, &slots, soft_state, scheduler);
+        self.reap(&slots, soft_state);
+        let next_timer = self.next_timer;
         self.emit(changes);
-        wake
+        next_timer
     }
 
     fn emit(self, changes: &mut Vec<Change>) {
-        match (self.rollout_before, self.rollout) {
+        match (self.stored_rollout, self.rollout) {
             (Some(old), Some(new)) if *old == new => {}
             (None, None) => {}
             (_, Some(new)) => changes.push(Change::PutRollout(new)),
@@ -282,7 +288,7 @@ impl<'a> ServicePlan<'a> {
     }
 
     /// Returns the revision that all slots should run.
-    fn target(&self) -> RevisionId {
+    fn target_revision(&self) -> RevisionId {
         self.rollout.as_ref().map_or(self.service.current, |r| r.target(self.service.rolled_back))
     }
 
@@ -290,20 +296,20 @@ impl<'a> ServicePlan<'a> {
     ///
     /// While a rollout is paused, this is the revision from before the rollout. A bad release
     /// therefore does not spread when nodes fail, as it does in Swarm.
-    fn revision_to_make(&self) -> RevisionId {
+    fn revision_for_new_tasks(&self) -> RevisionId {
         let pinned = self.rollout.as_ref().filter(|r| r.state.is_paused()).and_then(|r| r.from);
-        let pinned = pinned.filter(|_| !is_planted(Bug::PausedSpreads));
-        pinned.filter(|r| self.specs.contains_key(r)).unwrap_or_else(|| self.target())
+        let pinned = pinned.filter(|_| !is_injected(Bug::PausedUpdateUsesNewRevision));
+        pinned.filter(|r| self.specs.contains_key(r)).unwrap_or_else(|| self.target_revision())
     }
 
-    fn config(&self, spec: &ServiceSpec) -> UpdateConfig {
+    fn update_config(&self, spec: &ServiceSpec) -> UpdateConfig {
         let rolling_back = self.rollout.as_ref().is_some_and(|r| r.state.is_rollback());
         if rolling_back { spec.rollback } else { spec.update }
     }
 
-    fn wake_at(&mut self, at: Mono) {
+    fn wake_at(&mut self, at: MonoTime) {
         if at > self.now.mono {
-            self.wake = Some(self.wake.map_or(at, |w| w.min(at)));
+            self.next_timer = Some(self.next_timer.map_or(at, |w| w.min(at)));
         }
     }
 
@@ -313,40 +319,46 @@ impl<'a> ServicePlan<'a> {
         self.tasks.status(id).map_or(TaskPhase::Pending, |s| s.phase)
     }
 
-    fn is_over(&self, id: TaskId) -> bool {
+    fn is_terminal(&self, id: TaskId) -> bool {
         self.phase(id) >= TaskPhase::Complete
     }
 
     /// Returns whether the task is reported as running and its node is not down or removed.
-    fn serves(&self, task: &Task) -> bool {
+    fn is_serving(&self, task: &Task) -> bool {
         self.phase(task.id) == TaskPhase::Running && task.node.is_some_and(|n| !self.is_down(n))
     }
 
     fn is_down(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|n| n.policy.removed || n.liveness == Liveness::Down)
+        self.nodes.get(&node).is_some_and(|n| n.spec.removed || n.liveness == Liveness::Down)
     }
 
     /// Returns whether the node is down or its engine is lost, so that it cannot start or stop
     /// tasks.
-    fn is_lost(&self, node: NodeId, memory: &Memory) -> bool {
-        self.is_down(node) || memory.engine_gone(node, self.now.mono)
+    fn is_lost(&self, node: NodeId, soft_state: &SoftState) -> bool {
+        self.is_down(node) || soft_state.is_engine_lost(node, self.now.mono)
     }
 
     /// Returns the time until which an at-most-once task may still be running, even if it was shut
     /// down or its node is lost.
-    fn may_run(&self, task: &Task, memory: &Memory) -> Option<Mono> {
-        memory.permits.may_run(task, self.specs.get(&task.revision)?, self.now.mono)
+    fn may_run_until(&self, task: &Task, soft_state: &SoftState) -> Option<MonoTime> {
+        soft_state.permits.may_run_until(task, self.specs.get(&task.revision)?, self.now.mono)
     }
 
     /// Returns whether a task of `revision` may start in `slot`. For an at-most-once service, every
     /// task of the slot other than `except` must have stopped.
-    fn is_free(&mut self, slot: Slot, but: Option<TaskId>, revision: RevisionId, memory: &Memory) -> bool {
-        let once = |spec: &Arc<ServiceSpec>| spec.task.container.stop_after_disconnect.is_some();
-        if !self.specs.get(&revision).is_some_and(once) {
+    fn can_start_in_slot(
+        &mut self,
+        slot: Slot,
+        except: Option<TaskId>,
+        revision: RevisionId,
+        soft_state: &SoftState,
+    ) -> bool {
+        let is_at_most_once = |spec: &Arc<ServiceSpec>| spec.task.container.stop_after_disconnect.is_some();
+        if !self.specs.get(&revision).is_some_and(is_at_most_once) {
             return true;
         }
-        let others = self.tasks.all().filter(|t| t.slot == slot && Some(t.id) != but);
-        let until = others.filter_map(|t| self.may_run(t, memory)).max();
+        let others = self.tasks.all().filter(|t| t.slot == slot && Some(t.id) != except);
+        let until = others.filter_map(|t| self.may_run_until(t, soft_state)).max();
         if let Some(until) = until {
             self.wake_at(until);
         }
@@ -354,10 +366,10 @@ impl<'a> ServicePlan<'a> {
     }
 
     /// Advances a task's desired state and records the reason. Never moves the state backward.
-    fn raise(&mut self, id: TaskId, desired: Desired, why: &str) {
+    fn advance_desired_state(&mut self, id: TaskId, desired: DesiredState, reason: &str) {
         if let Some(task) = self.tasks.get(id).filter(|t| t.desired < desired) {
-            self.raised = true;
-            self.tasks.put(Task { desired, updated: self.now.wall, message: why.to_owned(), ..*task });
+            self.desired_state_changed = true;
+            self.tasks.put(Task { desired, updated: self.now.wall, message: reason.to_owned(), ..*task });
         }
     }
 }

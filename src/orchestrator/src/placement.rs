@@ -5,43 +5,50 @@
 use super::*;
 
 /// How long a node is still avoided after a task that failed there has recovered.
-const AVOIDED_FOR: Duration = Duration::from_secs(10 * 60);
+const FAILURE_PENALTY_DURATION: Duration = Duration::from_secs(10 * 60);
 
-impl ServicePlan<'_> {
-    pub(super) fn place(&self, task: &mut Task, placer: &mut Placer) {
+impl ServiceReconciler<'_> {
+    pub(super) fn place(&self, task: &mut Task, scheduler: &mut Scheduler) {
         let Some(spec) = self.specs.get(&task.revision) else { return };
-        match self.find_place(task, spec, placer) {
+        match self.find_node(task, spec, scheduler) {
             Ok(node) => {
                 task.node = Some(node);
                 task.message.clear();
                 let old = task.replaces.and_then(|id| self.tasks.get(id));
-                let is_there = |old: &Task| old.node == Some(node) && self.takes_room(old);
-                match task.desired == Desired::Ready && old.is_some_and(is_there) {
-                    true => placer.occupy_in_turn(node, task.service, spec),
-                    false => placer.occupy(node, task.service, spec),
+                let is_on_same_node = |old: &Task| old.node == Some(node) && self.holds_reservation(old);
+                match task.desired == DesiredState::Ready && old.is_some_and(is_on_same_node) {
+                    true => scheduler.reserve_deferred(node, task.service, spec),
+                    false => scheduler.reserve(node, task.service, spec),
                 }
             }
-            Err(why) => task.message = why,
+            Err(reason) => task.message = reason,
         }
     }
 
-    fn find_place(&self, task: &Task, spec: &ServiceSpec, placer: &Placer) -> Result<NodeId, String> {
-        let avoid = self.failures_by_node(task.revision);
-        let old = task.replaces.and_then(|id| self.tasks.get(id)).filter(|t| t.desired.is_live() && self.takes_room(t));
+    fn find_node(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> Result<NodeId, String> {
+        let recent_failures = self.failures_by_node(task.revision);
+        let old = task
+            .replaces
+            .and_then(|id| self.tasks.get(id))
+            .filter(|t| t.desired.is_live() && self.holds_reservation(t));
         // The old task's spec may be unavailable, if it belonged to a removed service with the same
         // name.
-        let frees = old.filter(|_| task.desired == Desired::Ready).and_then(|t| self.specs.get(&t.revision));
-        let instead_of = old.and_then(|t| t.node).map(|node| Vacating { node, frees: frees.map(Arc::as_ref) });
-        let demand = Demand { service: task.service, spec, avoid: &avoid, instead_of };
+        let released_spec =
+            old.filter(|_| task.desired == DesiredState::Ready).and_then(|t| self.specs.get(&t.revision));
+        let replaces =
+            old.and_then(|t| t.node).map(|node| ReplacedTask { node, released_spec: released_spec.map(Arc::as_ref) });
+        let request = PlacementRequest { service: task.service, spec, recent_failures: &recent_failures, replaces };
         match task.slot {
-            Slot::Node(node) => placer.admit(node, &demand).map(|()| node).map_err(|unfit| unfit.to_string()),
-            Slot::Replica(_) => placer.place(&demand).map_err(|no_fit| no_fit.to_string()),
+            Slot::Node(node) => {
+                scheduler.check_new_task(node, &request).map(|()| node).map_err(|error| error.to_string())
+            }
+            Slot::Replica(_) => scheduler.select_node(&request).map_err(|error| error.to_string()),
         }
     }
 
     /// Returns whether some node has capacity for the successor while the old task keeps running.
-    pub(super) fn starts_beside(&self, successor: &Task, placer: &Placer) -> bool {
-        self.fits_as(Desired::Running, successor, placer)
+    pub(super) fn fits_start_first(&self, successor: &Task, scheduler: &Scheduler) -> bool {
+        self.fits_with_desired_state(DesiredState::Running, successor, scheduler)
     }
 
     /// Returns whether an unplaced start-first successor should use stop-first instead.
@@ -50,31 +57,31 @@ impl ServicePlan<'_> {
     /// old task is failing and has a different spec. Stopping that task first costs no
     /// availability. Without the fallback, the update that fixes the failure might never be placed.
     /// An identical spec is excluded because running it again on the same node would fix nothing.
-    pub(super) fn takes_the_old_ones_room(&self, successor: &Task, placer: &Placer) -> bool {
-        if successor.node.is_some() || successor.desired != Desired::Running {
+    pub(super) fn needs_stop_first_fallback(&self, successor: &Task, scheduler: &Scheduler) -> bool {
+        if successor.node.is_some() || successor.desired != DesiredState::Running {
             return false;
         }
         let Some(old) = successor.replaces.and_then(|id| self.tasks.get(id)) else { return false };
         let Some(spec) = self.specs.get(&successor.revision) else { return false };
-        let fails = !self.serves(old) && self.tasks.status(old.id).is_some_and(|s| s.ever_failed());
-        fails
-            && self.asks_for_other_than(old, spec)
-            && !self.fits_as(Desired::Running, successor, placer)
-            && self.fits_as(Desired::Ready, successor, placer)
+        let is_failing = !self.is_serving(old) && self.tasks.status(old.id).is_some_and(|s| s.ever_failed());
+        is_failing
+            && self.differs_from_spec(old, spec)
+            && !self.fits_with_desired_state(DesiredState::Running, successor, scheduler)
+            && self.fits_with_desired_state(DesiredState::Ready, successor, scheduler)
     }
 
     /// Returns whether `old` must be replaced in order to run `spec`.
-    pub(super) fn asks_for_other_than(&self, old: &Task, spec: &ServiceSpec) -> bool {
-        self.specs.get(&old.revision).is_some_and(|has| spec.needs_replacement(has))
+    pub(super) fn differs_from_spec(&self, old: &Task, spec: &ServiceSpec) -> bool {
+        self.specs.get(&old.revision).is_some_and(|old_spec| spec.needs_replacement(old_spec))
     }
 
-    fn fits_as(&self, desired: Desired, successor: &Task, placer: &Placer) -> bool {
+    fn fits_with_desired_state(&self, desired: DesiredState, successor: &Task, scheduler: &Scheduler) -> bool {
         let task = Task { desired, ..successor.clone() };
-        self.specs.get(&task.revision).is_some_and(|spec| self.find_place(&task, spec, placer).is_ok())
+        self.specs.get(&task.revision).is_some_and(|spec| self.find_node(&task, spec, scheduler).is_ok())
     }
 
-    fn takes_room(&self, task: &Task) -> bool {
-        takes_room(task, self.tasks.status(task.id))
+    fn holds_reservation(&self, task: &Task) -> bool {
+        holds_reservation(task, self.tasks.status(task.id))
     }
 
     /// Counts the tasks of `revision` that failed on each node. Tasks that recovered long ago are
@@ -83,7 +90,7 @@ impl ServicePlan<'_> {
         let mut failures = BTreeMap::new();
         for (task, status) in self.tasks.failed().filter(|(task, _)| task.revision == revision) {
             if let Some(node) = task.node
-                && (status.phase >= TaskPhase::Failed || self.now.wall.since(status.since) < AVOIDED_FOR)
+                && (status.phase >= TaskPhase::Failed || self.now.wall.since(status.since) < FAILURE_PENALTY_DURATION)
             {
                 *failures.entry(node).or_default() += 1;
             }
@@ -96,28 +103,30 @@ impl ServicePlan<'_> {
     /// Leaders that had not seen each other's writes can assign one host port to two slots. The
     /// engine would reject the second task forever, and its reservation would block updates of the
     /// first. After the shutdown, its slot waits for a suitable node instead.
-    pub(super) fn give_up_crowded_out(&mut self) {
+    pub(super) fn stop_tasks_with_port_conflict(&mut self) {
         let ports = |task: &Task| {
             let ports = self.specs.get(&task.revision).into_iter().flat_map(|spec| spec.host_ports());
             ports.filter(|port| port.published != 0).map(|port| (port.protocol, port.published))
         };
-        let is_crowded_out = |task: &Task| {
-            let beside = || self.tasks.live().filter(|t| t.node == task.node && t.slot != task.slot && self.serves(t));
-            ports(task).any(|port| beside().flat_map(ports).any(|taken| taken == port))
+        let has_port_conflict = |task: &Task| {
+            let neighbors =
+                || self.tasks.live().filter(|t| t.node == task.node && t.slot != task.slot && self.is_serving(t));
+            ports(task).any(|port| neighbors().flat_map(ports).any(|taken| taken == port))
         };
-        let refused = self.tasks.failed().filter(|(t, s)| t.desired.is_live() && s.phase == TaskPhase::Rejected);
-        let out: Vec<TaskId> = refused.filter(|(task, _)| is_crowded_out(task)).map(|(task, _)| task.id).collect();
-        for id in out {
-            self.raise(id, Desired::Shutdown, "host port is in use by another task on this node");
+        let rejected = self.tasks.failed().filter(|(t, s)| t.desired.is_live() && s.phase == TaskPhase::Rejected);
+        let conflicting: Vec<TaskId> =
+            rejected.filter(|(task, _)| has_port_conflict(task)).map(|(task, _)| task.id).collect();
+        for id in conflicting {
+            self.advance_desired_state(id, DesiredState::Shutdown, "host port is in use by another task on this node");
         }
     }
 
-    pub(super) fn place_waiting(&mut self, placer: &mut Placer) {
-        let waiting: Vec<TaskId> =
+    pub(super) fn place_pending_tasks(&mut self, scheduler: &mut Scheduler) {
+        let pending: Vec<TaskId> =
             self.tasks.all().filter(|t| t.node.is_none() && t.desired.is_live()).map(|t| t.id).collect();
-        for id in waiting {
+        for id in pending {
             let mut task = self.tasks[id].clone();
-            self.place(&mut task, placer);
+            self.place(&mut task, scheduler);
             self.tasks.put(task);
         }
     }

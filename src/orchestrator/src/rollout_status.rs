@@ -3,34 +3,34 @@
 //! The rollout record stores no progress. Progress is derived from the revisions that the slots
 //! run. The tasks themselves are replaced in `rolling_update`.
 
-use super::slots::Slots;
+use super::slots::DesiredSlots;
 use super::*;
-use peer_model::injected_bugs::{Bug, is_planted};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::START_TIMEOUT;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::FailureAction;
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 
 /// How long to wait for the rollback target's record to be replicated before treating it as lost.
-const LOST_WAY_GRACE: Duration = Duration::from_secs(10);
+const ROLLBACK_TARGET_GRACE: Duration = Duration::from_secs(10);
 
-impl ServicePlan<'_> {
+impl ServiceReconciler<'_> {
     /// Starts a rollout if a live task does not match the current revision's spec or placement
     /// rules.
     ///
     /// A manual rollback always starts a rollout, even if no task has to change, so that the
     /// operator sees it complete.
-    pub(super) fn begin_rollout(&mut self, spec: &ServiceSpec, slots: &Slots, placer: &Placer) {
+    pub(super) fn begin_rollout(&mut self, spec: &ServiceSpec, slots: &DesiredSlots, scheduler: &Scheduler) {
         if self.rollout.is_some() {
             return;
         }
-        if let Some(paused) = self.stays_paused(spec) {
+        if let Some(paused) = self.paused_rollout_after_scaling(spec) {
             self.rollout = Some(paused);
             return;
         }
-        let live = self.tasks.live().filter(|t| slots.wanted.contains(&t.slot));
+        let live = self.tasks.live().filter(|t| slots.desired.contains(&t.slot));
         let dirty: Vec<&Task> = live
-            .filter(|t| self.is_dirty(t) || self.is_sent_away(t, spec) && self.is_misplaced(t, spec, placer))
+            .filter(|t| self.is_outdated(t) || self.placement_changed(t, spec) && self.is_misplaced(t, spec, scheduler))
             .collect();
         let total = dirty.iter().map(|t| t.slot).collect::<BTreeSet<_>>().len();
         let manual = self.service.rolled_back;
@@ -39,10 +39,10 @@ impl ServicePlan<'_> {
         }
         // The service may have been removed and recreated while its old tasks still ran. Their
         // revision is not a valid rollback target.
-        let running = dirty.iter().map(|t| t.revision).find(|r| !self.service.is_of_earlier(*r));
-        let from = self.proven_before().or(running);
-        if !self.takes_over() {
-            self.acquit_what_is_there();
+        let running = dirty.iter().map(|t| t.revision).find(|r| !self.service.is_revision_of_predecessor(*r));
+        let from = self.last_good_revision().or(running);
+        if !self.continues_previous_rollout() {
+            self.exclude_up_to_date_tasks();
         }
         self.rollout = Some(Rollout {
             service: self.service.id,
@@ -59,38 +59,40 @@ impl ServicePlan<'_> {
 
     /// Returns the paused rollout, retargeted to the current revision, if that revision only scales
     /// the service. Scaling does not retry a paused update.
-    fn stays_paused(&self, spec: &ServiceSpec) -> Option<Rollout> {
-        let paused = self.rollout_before.filter(|r| r.state == RolloutState::Paused && !self.service.rolled_back)?;
-        let tried = self.specs.get(&paused.to)?;
-        let is_scaled = tried.mode != spec.mode && ServiceSpec { mode: tried.mode, ..spec.clone() } == **tried;
+    fn paused_rollout_after_scaling(&self, spec: &ServiceSpec) -> Option<Rollout> {
+        let paused = self.stored_rollout.filter(|r| r.state == RolloutState::Paused && !self.service.rolled_back)?;
+        let paused_spec = self.specs.get(&paused.to)?;
+        let is_scaled =
+            paused_spec.mode != spec.mode && ServiceSpec { mode: paused_spec.mode, ..spec.clone() } == **paused_spec;
         is_scaled.then(|| Rollout { to: self.service.current, ..paused.clone() })
     }
 
     /// Returns whether `spec` has different placement rules than the task's revision.
-    fn is_sent_away(&self, task: &Task, spec: &ServiceSpec) -> bool {
-        self.specs.get(&task.revision).is_some_and(|has| has.task.placement != spec.task.placement)
+    fn placement_changed(&self, task: &Task, spec: &ServiceSpec) -> bool {
+        self.specs.get(&task.revision).is_some_and(|task_spec| task_spec.task.placement != spec.task.placement)
     }
 
     /// Returns whether the task's node fails the filters of `spec`. Global tasks are excluded
     /// because their slots are removed instead.
-    fn is_misplaced(&self, task: &Task, spec: &ServiceSpec, placer: &Placer) -> bool {
+    fn is_misplaced(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> bool {
         let Some(node) = task.node.and_then(|id| self.nodes.get(&id)) else { return false };
-        matches!(task.slot, Slot::Replica(_)) && node.is_ready() && placer.check(node.id, spec).is_err()
+        matches!(task.slot, Slot::Replica(_)) && node.is_ready() && scheduler.check_running_task(node.id, spec).is_err()
     }
 
     /// Returns whether the new rollout continues one in progress with the same task spec, as after
     /// scaling during an update. It then inherits that rollout's tasks, including failed ones.
-    fn takes_over(&self) -> bool {
+    fn continues_previous_rollout(&self) -> bool {
         let specs = |r: &Rollout| Some((self.specs.get(&self.service.current)?, self.specs.get(&r.to)?));
-        let under_way = self.rollout_before.filter(|r| r.state == RolloutState::Updating);
-        under_way.and_then(specs).is_some_and(|(new, old)| !new.needs_replacement(old))
+        let in_progress = self.stored_rollout.filter(|r| r.state == RolloutState::Updating);
+        in_progress.and_then(specs).is_some_and(|(new, old)| !new.needs_replacement(old))
     }
 
     /// Clears `in_rollout` on tasks that already match the target, so that their earlier failures
     /// do not count against this rollout.
-    fn acquit_what_is_there(&mut self) {
-        let there: Vec<Task> = self.tasks.all().filter(|t| t.in_rollout && !self.is_dirty(t)).cloned().collect();
-        for task in there {
+    fn exclude_up_to_date_tasks(&mut self) {
+        let up_to_date: Vec<Task> =
+            self.tasks.all().filter(|t| t.in_rollout && !self.is_outdated(t)).cloned().collect();
+        for task in up_to_date {
             self.tasks.put(Task { in_rollout: false, ..task });
         }
     }
@@ -100,20 +102,20 @@ impl ServicePlan<'_> {
     /// This is the previous revision, unless its rollout did not complete or never started. That
     /// happens when an operator scales a paused service, updates after a failed manual rollback, or
     /// when two updates follow each other immediately.
-    fn proven_before(&self) -> Option<RevisionId> {
+    fn last_good_revision(&self) -> Option<RevisionId> {
         let previous = self.service.previous?;
-        let ended_well = |state| matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
-        let unproven = self.rollout_before.filter(|r| !ended_well(r.state));
-        let before_that = unproven.and_then(|r| r.from).filter(|from| self.specs.contains_key(from));
-        before_that.or_else(|| self.runs_instead_of(previous)).or(Some(previous))
+        let is_completed = |state| matches!(state, RolloutState::Completed | RolloutState::RollbackCompleted);
+        let incomplete = self.stored_rollout.filter(|r| !is_completed(r.state));
+        let incomplete_from = incomplete.and_then(|r| r.from).filter(|from| self.specs.contains_key(from));
+        incomplete_from.or_else(|| self.serving_revision_other_than(previous)).or(Some(previous))
     }
 
     /// Returns the revision of the oldest serving task, if no serving task matches `revision`.
-    fn runs_instead_of(&self, revision: RevisionId) -> Option<RevisionId> {
-        let asked = self.specs.get(&revision)?;
-        let serving: Vec<&Task> = self.tasks.live().filter(|t| self.serves(t)).collect();
-        let other = |t: &&Task| self.specs.get(&t.revision).is_none_or(|has| asked.needs_replacement(has));
-        if !serving.iter().all(other) {
+    fn serving_revision_other_than(&self, revision: RevisionId) -> Option<RevisionId> {
+        let spec = self.specs.get(&revision)?;
+        let serving: Vec<&Task> = self.tasks.live().filter(|t| self.is_serving(t)).collect();
+        let differs = |t: &&Task| self.specs.get(&t.revision).is_none_or(|task_spec| spec.needs_replacement(task_spec));
+        if !serving.iter().all(differs) {
             return None;
         }
         serving.into_iter().min_by_key(|t| (t.created, t.id)).map(|t| t.revision)
@@ -121,57 +123,60 @@ impl ServicePlan<'_> {
 
     /// Counts each failed task of an active rollout once, and applies the failure action if the
     /// maximum failure ratio is exceeded.
-    pub(super) fn account_failures(&mut self, memory: &Memory) {
+    pub(super) fn count_failures(&mut self, soft_state: &SoftState) {
         let Some(rollout) = self.rollout.as_ref().filter(|r| r.state.is_active()).cloned() else { return };
-        let target = self.target();
+        let target = self.target_revision();
         let Some(spec) = self.specs.get(&target).cloned() else { return };
-        let config = self.config(&spec);
-        let own = |t: &Task| !is_planted(Bug::FailuresOfOthers) || t.revision == target;
+        let config = self.update_config(&spec);
+        let is_counted = |t: &Task| !is_injected(Bug::CountsOnlyTargetFailures) || t.revision == target;
         // Include tasks of earlier revisions with the same task spec, as after scaling during an
         // update.
-        let of_this: Vec<Task> =
-            self.tasks.live().filter(|t| t.in_rollout && !self.is_dirty(t) && own(t)).cloned().collect();
+        let rollout_tasks: Vec<Task> =
+            self.tasks.live().filter(|t| t.in_rollout && !self.is_outdated(t) && is_counted(t)).cloned().collect();
         let mut failed = rollout.failed.clone();
-        let mut last = None;
-        for task in of_this.iter().filter(|t| !rollout.failed.contains(&t.id)) {
-            if self.has_failed(task, &spec, &config, memory) {
+        let mut last_failed = None;
+        for task in rollout_tasks.iter().filter(|t| !rollout.failed.contains(&t.id)) {
+            if self.has_failed(task, &spec, &config, soft_state) {
                 failed.insert(task.id);
-                last = Some(task.id);
+                last_failed = Some(task.id);
             }
         }
-        let Some(culprit) = last else { return };
+        let Some(failed_task) = last_failed else { return };
         let ratio = failed.len() as f64 / f64::from(rollout.total.max(1));
         let updated = Rollout { failed, ..rollout };
         let was_rollback = updated.state.is_rollback();
-        let updated =
-            if ratio > config.max_failure_ratio { self.fail(updated, culprit, config.failure_action) } else { updated };
-        let turned = updated.state.is_rollback() && !was_rollback;
+        let updated = if ratio > config.max_failure_ratio {
+            self.apply_failure_action(updated, failed_task, config.failure_action)
+        } else {
+            updated
+        };
+        let rollback_started = updated.state.is_rollback() && !was_rollback;
         self.rollout = Some(updated);
-        if turned {
+        if rollback_started {
             // Tasks that already run the rollback target were not created by the rollback.
-            self.acquit_what_is_there();
+            self.exclude_up_to_date_tasks();
         }
     }
 
-    fn fail(&self, mut rollout: Rollout, culprit: TaskId, action: FailureAction) -> Rollout {
-        let because = format!("due to failure or early termination of task {culprit}");
+    fn apply_failure_action(&self, mut rollout: Rollout, failed_task: TaskId, action: FailureAction) -> Rollout {
+        let reason = format!("due to failure or early termination of task {failed_task}");
         let rolling_back = rollout.state.is_rollback();
         let can_roll_back = rollout.from.is_some_and(|from| self.specs.contains_key(&from));
         match action {
             FailureAction::Continue => {}
             FailureAction::Rollback if !rolling_back && can_roll_back => {
                 let to = rollout.to;
-                let spread = self.tasks.live().filter(|t| t.revision == to);
-                rollout.total = u32::try_from(spread.count()).unwrap_or(u32::MAX);
+                let updated_tasks = self.tasks.live().filter(|t| t.revision == to);
+                rollout.total = u32::try_from(updated_tasks.count()).unwrap_or(u32::MAX);
                 rollout.state = RolloutState::RollbackStarted;
-                rollout.message = format!("update rolled back {because}");
+                rollout.message = format!("update rolled back {reason}");
                 rollout.failed.clear();
             }
             // A failed rollback is never rolled back. It stays paused.
             FailureAction::Pause | FailureAction::Rollback => {
                 rollout.state = if rolling_back { RolloutState::RollbackPaused } else { RolloutState::Paused };
-                let what = if rolling_back { "rollback" } else { "update" };
-                rollout.message = format!("{what} paused {because}");
+                let operation = if rolling_back { "rollback" } else { "update" };
+                rollout.message = format!("{operation} paused {reason}");
             }
         }
         rollout
@@ -182,9 +187,9 @@ impl ServicePlan<'_> {
     /// The record may only be delayed, but it can also be lost permanently. This happens when a
     /// node with stale state removes the service, and a concurrent update of a service with the
     /// same name wins. An operator must then intervene.
-    pub(super) fn cant_go_back(&mut self, memory: &Memory) {
-        let since = memory.lost_way_since(self.service.id);
-        if !self.overdue(since, LOST_WAY_GRACE) {
+    pub(super) fn pause_if_rollback_target_missing(&mut self, soft_state: &SoftState) {
+        let since = soft_state.rollback_target_missing_since(self.service.id);
+        if !self.is_overdue(since, ROLLBACK_TARGET_GRACE) {
             return;
         }
         let Some(old) = &self.rollout else { return };
@@ -193,7 +198,7 @@ impl ServicePlan<'_> {
             state: RolloutState::Paused,
             // A later start time makes this a new rollout, because one rollout never changes
             // direction twice.
-            started: self.now.wall.max(Wall(old.started.0 + 1)),
+            started: self.now.wall.max(WallTime(old.started.0 + 1)),
             message: "update paused: it failed, and the previous revision is no longer available".to_owned(),
             failed: BTreeSet::new(),
             ..old.clone()
@@ -201,33 +206,33 @@ impl ServicePlan<'_> {
     }
 
     /// Returns whether `task` counts as a failure of the rollout.
-    fn has_failed(&mut self, task: &Task, spec: &ServiceSpec, config: &UpdateConfig, memory: &Memory) -> bool {
+    fn has_failed(&mut self, task: &Task, spec: &ServiceSpec, config: &UpdateConfig, soft_state: &SoftState) -> bool {
         // A task that was shut down or lost with its node has not failed by itself.
-        let told = !task.desired.is_live();
-        if told || task.node.is_some_and(|n| self.is_lost(n, memory)) {
+        let is_shut_down = !task.desired.is_live();
+        if is_shut_down || task.node.is_some_and(|n| self.is_lost(n, soft_state)) {
             return false;
         }
-        let proven = memory.has_run_for(task.id, config.monitor, self.now.mono);
+        let passed_monitor = soft_state.has_run_for(task.id, config.monitor, self.now.mono);
         let Some(status) = self.tasks.status(task.id) else {
             // An unplaced task counts only if it replaces a live task. A slot that was already
             // empty, or lost its node, is no evidence against the revision.
             let old = task.replaces.and_then(|id| self.tasks.get(id));
-            return old.is_some_and(|old| old.desired.is_live()) && self.has_no_place(task, memory);
+            return old.is_some_and(|old| old.desired.is_live()) && self.placement_timed_out(task, soft_state);
         };
-        if (memory.has_failed(status) || status.is_over()) && !proven {
+        if (soft_state.has_failed(status) || status.has_ended()) && !passed_monitor {
             return true;
         }
-        self.overdue(memory.starting_since(task.id), start_bound(spec))
+        self.is_overdue(soft_state.starting_since(task.id), start_timeout(spec))
     }
 
-    fn has_no_place(&mut self, task: &Task, memory: &Memory) -> bool {
-        self.overdue(memory.unplaced_since(task.id), START_TIMEOUT)
+    fn placement_timed_out(&mut self, task: &Task, soft_state: &SoftState) -> bool {
+        self.is_overdue(soft_state.unplaced_since(task.id), START_TIMEOUT)
     }
 
-    fn overdue(&mut self, since: Option<Mono>, bound: Duration) -> bool {
+    fn is_overdue(&mut self, since: Option<MonoTime>, timeout: Duration) -> bool {
         let Some(since) = since else { return false };
-        self.wake_at(since + bound);
-        self.now.mono.since(since) >= bound
+        self.wake_at(since + timeout);
+        self.now.mono.since(since) >= timeout
     }
 
     /// Completes the rollout once every desired slot serves the target revision and the monitor
@@ -236,52 +241,63 @@ impl ServicePlan<'_> {
     /// As in Swarm, the rollout does not wait for slots whose failure was tolerated. Those slots
     /// keep being retried. It also does not wait for tasks that have ended permanently or could not
     /// be placed in time.
-    pub(super) fn finish_rollout(&mut self, spec: &ServiceSpec, slots: &Slots, memory: &Memory, placer: &Placer) {
+    pub(super) fn finish_rollout(
+        &mut self,
+        spec: &ServiceSpec,
+        slots: &DesiredSlots,
+        soft_state: &SoftState,
+        scheduler: &Scheduler,
+    ) {
         let Some(mut rollout) = self.rollout.as_ref().filter(|r| r.state.is_active()).cloned() else { return };
-        let config = self.config(spec);
-        let target = self.target();
-        let by_slot = self.slot_tasks(slots, memory);
-        let tried = self.tasks.all().filter(|t| rollout.failed.contains(&t.id) && !self.is_dirty(t));
-        let tried: BTreeSet<Slot> = tried.map(|t| t.slot).collect();
-        let (mut in_vain, mut left) = (0, 0);
+        let config = self.update_config(spec);
+        let target = self.target_revision();
+        let by_slot = self.slot_tasks(slots, soft_state);
+        let failed_tasks = self.tasks.all().filter(|t| rollout.failed.contains(&t.id) && !self.is_outdated(t));
+        let failed_slots: BTreeSet<Slot> = failed_tasks.map(|t| t.slot).collect();
+        let (mut failed_count, mut not_running_count) = (0, 0);
         for (slot, tasks) in &by_slot {
             let Some(current) = tasks.current.map(|id| self.tasks[id].clone()) else { return };
             // A node that is not ready cannot be updated now. Its task is updated when the node is
             // ready again.
-            let absent =
+            let node_not_ready =
                 matches!(current.slot, Slot::Node(node) if self.nodes.get(&node).is_some_and(|n| !n.is_ready()));
-            if absent {
+            if node_not_ready {
                 continue;
             }
-            let sent_away = self.is_sent_away(&current, spec) && self.is_misplaced(&current, spec, placer);
-            let serves = tasks.successor.is_none() && !self.is_dirty(&current) && self.serves(&current) && !sent_away;
+            let must_move = self.placement_changed(&current, spec) && self.is_misplaced(&current, spec, scheduler);
+            let is_updated =
+                tasks.successor.is_none() && !self.is_outdated(&current) && self.is_serving(&current) && !must_move;
             let latest = tasks.successor.map_or_else(|| current.clone(), |id| self.tasks[id].clone());
             // This task existed before the rollout and does not belong to it.
-            let foreign = !latest.in_rollout && !self.is_dirty(&latest);
-            if !serves && (tried.contains(slot) || foreign && self.has_failed(&latest, spec, &config, memory)) {
-                in_vain += 1;
+            let predates_rollout = !latest.in_rollout && !self.is_outdated(&latest);
+            if !is_updated
+                && (failed_slots.contains(slot)
+                    || predates_rollout && self.has_failed(&latest, spec, &config, soft_state))
+            {
+                failed_count += 1;
                 continue;
             }
             // The task has passed the monitor period. Later failures do not affect this rollout.
-            let has_proven = !self.is_dirty(&latest) && memory.has_run_for(latest.id, config.monitor, self.now.mono);
-            if !serves && !sent_away && has_proven {
+            let passed_monitor =
+                !self.is_outdated(&latest) && soft_state.has_run_for(latest.id, config.monitor, self.now.mono);
+            if !is_updated && !must_move && passed_monitor {
                 continue;
             }
-            if !serves {
-                let has_ended = self.tasks.status(latest.id).is_some_and(|s| s.is_given_up());
-                if !self.is_dirty(&latest) && (has_ended || self.has_no_place(&latest, memory)) {
-                    left += 1;
+            if !is_updated {
+                let has_ended = self.tasks.status(latest.id).is_some_and(|s| s.will_not_restart());
+                if !self.is_outdated(&latest) && (has_ended || self.placement_timed_out(&latest, soft_state)) {
+                    not_running_count += 1;
                     continue;
                 }
                 // If the task's node has just gone down and the task is not replaced, it passes the
                 // monitor period at this time.
-                if let Some(since) = memory.running_since(latest.id) {
+                if let Some(since) = soft_state.running_since(latest.id) {
                     self.wake_at(since + config.monitor);
                 }
                 return;
             }
-            let counts = current.in_rollout && current.revision == target && !tried.contains(slot);
-            if let Some(since) = memory.running_since(current.id).filter(|_| counts)
+            let is_monitored = current.in_rollout && current.revision == target && !failed_slots.contains(slot);
+            if let Some(since) = soft_state.running_since(current.id).filter(|_| is_monitored)
                 && self.now.mono.since(since) < config.monitor
             {
                 self.wake_at(since + config.monitor);
@@ -292,11 +308,11 @@ impl ServicePlan<'_> {
         rollout.state = if rolling_back { RolloutState::RollbackCompleted } else { RolloutState::Completed };
         rollout.message = if rolling_back { "rollback completed" } else { "update completed" }.to_owned();
         let tasks = |count: i32| if count == 1 { "1 task".to_owned() } else { format!("{count} tasks") };
-        if in_vain > 0 {
-            rollout.message += &format!("; {} failed", tasks(in_vain));
+        if failed_count > 0 {
+            rollout.message += &format!("; {} failed", tasks(failed_count));
         }
-        if left > 0 {
-            rollout.message += &format!("; {} not running", tasks(left));
+        if not_running_count > 0 {
+            rollout.message += &format!("; {} not running", tasks(not_running_count));
         }
         rollout.completed = Some(self.now.wall);
         self.rollout = Some(rollout);
@@ -306,6 +322,6 @@ impl ServicePlan<'_> {
 /// Returns how long a task may take from start to serving, including its health check.
 ///
 /// The worker enforces its own, shorter timeout. The leader's timeout is only a fallback.
-fn start_bound(spec: &ServiceSpec) -> Duration {
-    (START_TIMEOUT * 2).saturating_add(spec.health_wait())
+fn start_timeout(spec: &ServiceSpec) -> Duration {
+    (START_TIMEOUT * 2).saturating_add(spec.health_timeout())
 }

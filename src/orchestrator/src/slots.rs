@@ -4,8 +4,8 @@ use super::*;
 use peer_model::spec::Mode;
 
 /// The slots that a service should have. Live tasks in any other slot are stopped.
-pub(super) struct Slots {
-    pub(super) wanted: BTreeSet<Slot>,
+pub(super) struct DesiredSlots {
+    pub(super) desired: BTreeSet<Slot>,
 }
 
 /// The live tasks of one slot.
@@ -19,12 +19,12 @@ pub(super) struct SlotTasks {
     pub(super) surplus: Vec<TaskId>,
 }
 
-impl ServicePlan<'_> {
-    pub(super) fn wanted_slots(&self, spec: &ServiceSpec, placer: &Placer) -> Slots {
-        Slots {
-            wanted: match spec.mode {
+impl ServiceReconciler<'_> {
+    pub(super) fn desired_slots(&self, spec: &ServiceSpec, scheduler: &Scheduler) -> DesiredSlots {
+        DesiredSlots {
+            desired: match spec.mode {
                 Mode::Replicated(replicas) => self.replica_slots(replicas),
-                Mode::Global | Mode::GlobalJob => self.node_slots(spec, placer),
+                Mode::Global | Mode::GlobalJob => self.node_slots(spec, scheduler),
                 // The `job` module computes the slots of a replicated job.
                 Mode::ReplicatedJob { .. } => BTreeSet::new(),
             },
@@ -32,25 +32,25 @@ impl ServicePlan<'_> {
     }
 
     /// Stops the tasks of slots that are no longer desired.
-    pub(super) fn let_go(&mut self, spec: &ServiceSpec, slots: &Slots) {
+    pub(super) fn stop_undesired_slots(&mut self, spec: &ServiceSpec, slots: &DesiredSlots) {
         let surplus: Vec<TaskId> = self
             .tasks
             .all()
-            .filter(|t| t.desired < Desired::Remove && !slots.wanted.contains(&t.slot))
+            .filter(|t| t.desired < DesiredState::Remove && !slots.desired.contains(&t.slot))
             .map(|t| t.id)
             .collect();
         for id in surplus {
             let keeps_history = matches!(spec.mode, Mode::Global) || !self.tasks[id].desired.is_live();
-            let desired = if keeps_history { Desired::Shutdown } else { Desired::Remove };
-            self.raise(id, desired, self.why_not_wanted(id));
+            let desired = if keeps_history { DesiredState::Shutdown } else { DesiredState::Remove };
+            self.advance_desired_state(id, desired, self.slot_removal_reason(id));
         }
     }
 
-    fn why_not_wanted(&self, id: TaskId) -> &'static str {
+    fn slot_removal_reason(&self, id: TaskId) -> &'static str {
         match self.tasks[id].slot {
             Slot::Replica(_) => "scaled down",
             Slot::Node(node) => match self.nodes.get(&node) {
-                Some(n) if n.policy.availability == Availability::Drain => "node is drained",
+                Some(n) if n.spec.availability == Availability::Drain => "node is drained",
                 _ => "node is no longer eligible",
             },
         }
@@ -59,42 +59,42 @@ impl ServicePlan<'_> {
     /// Returns `replicas` slots. Scaling down keeps the best slots, and scaling up uses the lowest
     /// free numbers.
     fn replica_slots(&self, replicas: u32) -> BTreeSet<Slot> {
-        let mut wanted = BTreeSet::new();
-        wanted.extend(self.tasks.live().map(|t| t.slot).filter(|slot| matches!(slot, Slot::Replica(_))));
-        if wanted.len() > replicas as usize {
-            self.drop_the_worst(&mut wanted, replicas);
+        let mut desired = BTreeSet::new();
+        desired.extend(self.tasks.live().map(|t| t.slot).filter(|slot| matches!(slot, Slot::Replica(_))));
+        if desired.len() > replicas as usize {
+            self.scale_down(&mut desired, replicas);
         }
         let mut number = 1;
-        while wanted.len() < replicas as usize {
-            wanted.insert(Slot::Replica(number));
+        while desired.len() < replicas as usize {
+            desired.insert(Slot::Replica(number));
             number += 1;
         }
-        wanted
+        desired
     }
 
-    fn drop_the_worst(&self, wanted: &mut BTreeSet<Slot>, replicas: u32) {
-        let mut on_node: BTreeMap<NodeId, u32> = BTreeMap::new();
+    fn scale_down(&self, desired: &mut BTreeSet<Slot>, replicas: u32) {
+        let mut tasks_per_node: BTreeMap<NodeId, u32> = BTreeMap::new();
         let mut slots: BTreeMap<Slot, (bool, Option<NodeId>)> = BTreeMap::new();
         for task in self.tasks.live().filter(|t| matches!(t.slot, Slot::Replica(_))) {
-            let serves = self.serves(task);
+            let is_serving = self.is_serving(task);
             let entry = slots.entry(task.slot).or_insert((false, task.node));
-            if serves && !entry.0 {
+            if is_serving && !entry.0 {
                 *entry = (true, task.node);
             }
         }
         for node in slots.values().filter_map(|(_, node)| *node) {
-            *on_node.entry(node).or_default() += 1;
+            *tasks_per_node.entry(node).or_default() += 1;
         }
-        while wanted.len() > replicas as usize {
+        while desired.len() > replicas as usize {
             // Remove slots that are not serving first, then those on the node with the most tasks
             // of this service, then the highest number.
-            let worst = wanted.iter().max_by_key(|slot| {
-                let (serves, node) = slots[slot];
-                (!serves, node.and_then(|n| on_node.get(&n)).copied().unwrap_or(u32::MAX), **slot)
+            let worst = desired.iter().max_by_key(|slot| {
+                let (is_serving, node) = slots[slot];
+                (!is_serving, node.and_then(|n| tasks_per_node.get(&n)).copied().unwrap_or(u32::MAX), **slot)
             });
             let Some(worst) = worst.copied() else { break };
-            wanted.remove(&worst);
-            if let Some(count) = slots[&worst].1.and_then(|n| on_node.get_mut(&n)) {
+            desired.remove(&worst);
+            if let Some(count) = slots[&worst].1.and_then(|n| tasks_per_node.get_mut(&n)) {
                 *count -= 1;
             }
         }
@@ -102,51 +102,54 @@ impl ServicePlan<'_> {
 
     /// Returns a global service's slots: every ready, eligible node, and down or paused nodes that
     /// already have a task.
-    fn node_slots(&self, spec: &ServiceSpec, placer: &Placer) -> BTreeSet<Slot> {
+    fn node_slots(&self, spec: &ServiceSpec, scheduler: &Scheduler) -> BTreeSet<Slot> {
         // A node that accepts no new tasks (paused, engine unreachable) has a slot only if it
         // already has a task.
         let ready = |id: &NodeId| self.nodes.get(id).is_some_and(NodeInfo::is_ready);
-        let mut wanted: BTreeSet<Slot> = placer.eligible(spec).into_iter().filter(ready).map(Slot::Node).collect();
+        let mut desired: BTreeSet<Slot> =
+            scheduler.eligible_nodes(spec).into_iter().filter(ready).map(Slot::Node).collect();
         for task in self.tasks.live() {
             let Slot::Node(node) = task.slot else { continue };
             let Some(info) = self.nodes.get(&node) else { continue };
-            let drained = info.policy.availability == Availability::Drain || info.policy.removed;
-            let absent = info.liveness != Liveness::Alive || !matches!(info.fact.engine, EngineState::Ready);
-            if !drained && (absent || placer.check(node, spec).is_ok()) {
-                wanted.insert(task.slot);
+            let drained = info.spec.availability == Availability::Drain || info.spec.removed;
+            let absent = info.liveness != Liveness::Alive || !matches!(info.description.engine, EngineState::Ready);
+            if !drained && (absent || scheduler.check_running_task(node, spec).is_ok()) {
+                desired.insert(task.slot);
             }
         }
-        wanted
+        desired
     }
 
     /// Returns each desired slot with its live tasks, grouped by role.
-    pub(super) fn slot_tasks(&self, slots: &Slots, memory: &Memory) -> Vec<(Slot, SlotTasks)> {
-        let mut live = Vec::with_capacity(2 * slots.wanted.len());
+    pub(super) fn slot_tasks(&self, slots: &DesiredSlots, soft_state: &SoftState) -> Vec<(Slot, SlotTasks)> {
+        let mut live = Vec::with_capacity(2 * slots.desired.len());
         live.extend(self.tasks.live());
         live.sort_unstable_by_key(|task| task.slot);
-        let mut filled = live.chunk_by(|one, next| one.slot == next.slot).peekable();
+        let mut filled = live.chunk_by(|first, next| first.slot == next.slot).peekable();
         let with_tasks = |slot: &Slot| {
             while filled.next_if(|tasks| tasks[0].slot < *slot).is_some() {}
             let tasks = filled.next_if(|tasks| tasks[0].slot == *slot).unwrap_or_default();
-            (*slot, self.cast(tasks, memory))
+            (*slot, self.assign_roles(tasks, soft_state))
         };
-        slots.wanted.iter().map(with_tasks).collect()
+        slots.desired.iter().map(with_tasks).collect()
     }
 
-    fn cast(&self, tasks: &[&Task], memory: &Memory) -> SlotTasks {
+    fn assign_roles(&self, tasks: &[&Task], soft_state: &SoftState) -> SlotTasks {
         if let [only] = tasks {
             return SlotTasks { current: Some(only.id), ..SlotTasks::default() };
         }
         // Order of preference: serving, on a reachable node, desired to run, up to date, oldest.
-        let clean = |t: &Task| !self.is_dirty(t);
-        let lost = |t: &Task| t.node.is_some_and(|n| self.is_lost(n, memory));
+        let is_up_to_date = |t: &Task| !self.is_outdated(t);
+        let lost = |t: &Task| t.node.is_some_and(|n| self.is_lost(n, soft_state));
         let mut ranked: Vec<&Task> = tasks.to_vec();
-        ranked.sort_by_key(|t| (!self.serves(t), lost(t), t.desired != Desired::Running, !clean(t), t.created, t.id));
+        ranked.sort_by_key(|t| {
+            (!self.is_serving(t), lost(t), t.desired != DesiredState::Running, !is_up_to_date(t), t.created, t.id)
+        });
         let is_successor_of = |t: &Task, current: &Task| t.replaces == Some(current.id);
         // A successor does not become the current task while the task that it replaces is still
         // live.
-        let replaced_live = |t: &Task| tasks.iter().any(|o| is_successor_of(t, o));
-        let Some(current) = ranked.iter().find(|t| !replaced_live(t)).or(ranked.first()).copied() else {
+        let replaces_live_task = |t: &Task| tasks.iter().any(|other| is_successor_of(t, other));
+        let Some(current) = ranked.iter().find(|t| !replaces_live_task(t)).or(ranked.first()).copied() else {
             return SlotTasks::default();
         };
         let successor = ranked.iter().find(|t| is_successor_of(t, current)).copied();
@@ -160,13 +163,13 @@ impl ServicePlan<'_> {
 
     /// Returns whether the task's spec differs from the target revision in a way that requires
     /// replacement.
-    pub(super) fn is_dirty(&self, task: &Task) -> bool {
-        let target = self.target();
+    pub(super) fn is_outdated(&self, task: &Task) -> bool {
+        let target = self.target_revision();
         if task.revision == target {
             return false;
         }
         match (self.specs.get(&target), self.specs.get(&task.revision)) {
-            (Some(wanted), Some(has)) => wanted.needs_replacement(has),
+            (Some(target_spec), Some(task_spec)) => target_spec.needs_replacement(task_spec),
             _ => true,
         }
     }

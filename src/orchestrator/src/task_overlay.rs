@@ -9,7 +9,7 @@ use std::cell::OnceCell;
 use std::ops::Index;
 
 /// The stored tasks of one service, overlaid with the changes made so far.
-pub(super) struct Tasks<'a> {
+pub(super) struct TaskOverlay<'a> {
     /// Sorted by task id.
     entries: Vec<Entry<'a>>,
     /// Stored tasks whose records must be deleted.
@@ -22,35 +22,35 @@ pub(super) struct Tasks<'a> {
 struct Entry<'a> {
     id: TaskId,
     status: Option<&'a TaskStatus>,
-    version: Version<'a>,
+    version: TaskVersion<'a>,
 }
 
-enum Version<'a> {
-    Recorded(&'a Task),
-    Decided { task: Box<Task>, recorded: Option<&'a Task> },
+enum TaskVersion<'a> {
+    Stored(&'a Task),
+    Modified { task: Box<Task>, stored: Option<&'a Task> },
 }
 
 impl<'a> Entry<'a> {
     fn task(&self) -> &Task {
         match &self.version {
-            Version::Recorded(task) => task,
-            Version::Decided { task, .. } => task,
+            TaskVersion::Stored(task) => task,
+            TaskVersion::Modified { task, .. } => task,
         }
     }
 
-    fn recorded(&self) -> Option<&'a Task> {
+    fn stored(&self) -> Option<&'a Task> {
         match self.version {
-            Version::Recorded(task) => Some(task),
-            Version::Decided { recorded, .. } => recorded,
+            TaskVersion::Stored(task) => Some(task),
+            TaskVersion::Modified { stored, .. } => stored,
         }
     }
 }
 
-impl<'a> Tasks<'a> {
+impl<'a> TaskOverlay<'a> {
     /// Creates an overlay with no changes.
-    pub fn new(recorded: &[(&'a Task, Option<&'a TaskStatus>)]) -> Self {
+    pub fn new(stored: &[(&'a Task, Option<&'a TaskStatus>)]) -> Self {
         let entries =
-            recorded.iter().map(|&(task, status)| Entry { id: task.id, status, version: Version::Recorded(task) });
+            stored.iter().map(|&(task, status)| Entry { id: task.id, status, version: TaskVersion::Stored(task) });
         let mut entries: Vec<Entry> = entries.collect();
         entries.sort_unstable_by_key(|entry| entry.id);
         Self { entries, removed: Vec::new(), failed: OnceCell::new() }
@@ -80,17 +80,17 @@ impl<'a> Tasks<'a> {
     /// node.
     pub fn failed(&self) -> impl Iterator<Item = (&Task, &TaskStatus)> {
         let statuses = self.entries.iter().filter_map(|entry| entry.status);
-        let failed = self.failed.get_or_init(|| statuses.filter(|status| status.own_failures() > 0).collect());
+        let failed = self.failed.get_or_init(|| statuses.filter(|status| status.crash_count() > 0).collect());
         failed.iter().filter_map(|status| Some((self.get(status.task)?, *status)))
     }
 
     /// Inserts a new task or replaces an existing one.
     pub fn put(&mut self, task: Task) {
         let id = task.id;
-        let decided = |recorded| Version::Decided { task: Box::new(task), recorded };
+        let modified = |stored| TaskVersion::Modified { task: Box::new(task), stored };
         match self.find(id) {
-            Ok(at) => self.entries[at].version = decided(self.entries[at].recorded()),
-            Err(at) => self.entries.insert(at, Entry { id, status: None, version: decided(None) }),
+            Ok(index) => self.entries[index].version = modified(self.entries[index].stored()),
+            Err(index) => self.entries.insert(index, Entry { id, status: None, version: modified(None) }),
         }
     }
 
@@ -98,7 +98,7 @@ impl<'a> Tasks<'a> {
     pub fn remove(&mut self, mut ids: Vec<TaskId>) {
         for id in &ids {
             // A task that was created in this reconciliation has no record to delete.
-            if self.find(*id).is_ok_and(|at| self.entries[at].recorded().is_some()) {
+            if self.find(*id).is_ok_and(|index| self.entries[index].stored().is_some()) {
                 self.removed.push(*id);
             }
         }
@@ -109,7 +109,7 @@ impl<'a> Tasks<'a> {
     /// Returns the differences from the stored records.
     pub fn into_changes(self) -> impl Iterator<Item = Change> {
         let changed = self.entries.into_iter().filter_map(|entry| match entry.version {
-            Version::Decided { task, recorded } if recorded != Some(&task) => Some(Change::PutTask(*task)),
+            TaskVersion::Modified { task, stored } if stored != Some(&task) => Some(Change::PutTask(*task)),
             _ => None,
         });
         self.removed.into_iter().map(Change::RemoveTask).chain(changed)
@@ -120,7 +120,7 @@ impl<'a> Tasks<'a> {
     }
 }
 
-impl Index<TaskId> for Tasks<'_> {
+impl Index<TaskId> for TaskOverlay<'_> {
     type Output = Task;
 
     fn index(&self, id: TaskId) -> &Task {

@@ -7,63 +7,63 @@ use peer_model::limits::START_TIMEOUT;
 use peer_model::record::Hlc;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::parse;
-use peer_model::task::{PastAttempt, Standing};
-use peer_model::time::Wall;
+use peer_model::task::{PastAttempt, StatusDetail};
+use peer_model::time::WallTime;
 use peer_scheduler::testing::{cluster, id};
 use serde_json::json;
 
-mod properties;
+mod at_most_once;
+mod capacity;
 mod failures;
 mod jobs;
-mod at_most_once;
+mod properties;
 mod rolling_updates;
-mod capacity;
 
 const TICK: Duration = Duration::from_millis(100);
-const LOOKED_FOR: Duration = Duration::from_secs(12);
+const PULL_FAILURE_DELAY: Duration = Duration::from_secs(12);
 const MONITOR: Duration = Duration::from_secs(2);
 
 /// The simulated behavior of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Behavior {
     Serves,
     /// Exits with an error immediately after every start.
     Crashes,
     /// Stays in the `Preparing` phase forever.
     Hangs,
     /// Fails after `PULL_FAILURE_DELAY` because its image does not exist.
-    Missing,
+    ImageMissing,
     /// Runs briefly and exits successfully.
-    Ends,
+    Completes,
     /// Runs briefly, exits with an error and has no restarts left.
-    Fails,
+    FailsPermanently,
 }
 
 /// One service, with the state of its leader and its workers.
-struct Stage {
+struct Harness {
     service: Service,
     specs: BTreeMap<RevisionId, Arc<ServiceSpec>>,
     rollout: Option<Rollout>,
     tasks: BTreeMap<TaskId, Task>,
     status: BTreeMap<TaskId, TaskStatus>,
     nodes: BTreeMap<NodeId, NodeInfo>,
-    memory: Memory,
-    mono: Mono,
+    soft_state: SoftState,
+    mono: MonoTime,
     /// Milliseconds by which the leader's wall clock has been set back.
-    set_back: u64,
-    ids: u128,
-    planned_of: Option<Known>,
+    clock_set_back_ms: u64,
+    last_task_id: u128,
+    last_input: Option<InputSnapshot>,
     /// Maps an image tag to the behavior of its containers.
-    fate: fn(&str) -> Fate,
+    behavior: fn(&str) -> Behavior,
     /// Tasks that their engine cannot stop.
     unstoppable: BTreeSet<TaskId>,
     /// Nodes on which every attempt fails.
-    sick: BTreeSet<NodeId>,
+    broken_nodes: BTreeSet<NodeId>,
 }
 
 /// The input of the last reconciliation.
 #[derive(Debug, Clone, PartialEq)]
-struct Known {
+struct InputSnapshot {
     service: Service,
     specs: usize,
     rollout: Option<Rollout>,
@@ -73,27 +73,34 @@ struct Known {
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Deploy {
+struct Deployment {
     tag: &'static str,
     replicas: u32,
     /// The update order. An empty string omits the update and rollback configs.
     order: &'static str,
     parallelism: u32,
-    action: &'static str,
-    ratio: f64,
+    failure_action: &'static str,
+    max_failure_ratio: f64,
 }
 
-impl Default for Deploy {
+impl Default for Deployment {
     fn default() -> Self {
-        Self { tag: "1", replicas: 4, order: "stop-first", parallelism: 1, action: "pause", ratio: 0.0 }
+        Self {
+            tag: "1",
+            replicas: 4,
+            order: "stop-first",
+            parallelism: 1,
+            failure_action: "pause",
+            max_failure_ratio: 0.0,
+        }
     }
 }
 
-impl Deploy {
+impl Deployment {
     fn spec(&self) -> ServiceSpec {
-        let config = |action: &str| {
+        let config = |failure_action: &str| {
             json!({"Parallelism": self.parallelism, "Order": self.order, "Monitor": u64::try_from(MONITOR.as_nanos()).unwrap(),
-                "FailureAction": action, "MaxFailureRatio": self.ratio})
+                "FailureAction": failure_action, "MaxFailureRatio": self.max_failure_ratio})
         };
         let mut text = json!({
             "Name": "web",
@@ -101,7 +108,7 @@ impl Deploy {
             "Mode": {"Replicated": {"Replicas": self.replicas}},
         });
         if !self.order.is_empty() {
-            text["UpdateConfig"] = config(self.action);
+            text["UpdateConfig"] = config(self.failure_action);
             text["RollbackConfig"] = config("pause");
         }
         parse(&text.to_string()).unwrap()
@@ -109,34 +116,34 @@ impl Deploy {
 }
 
 /// Records a failed attempt in the status and starts the next one.
-fn begins_again(status: &mut TaskStatus) {
+fn record_failed_attempt(status: &mut TaskStatus) {
     let (attempt, since, error) = (status.attempt, status.since, status.error.clone());
     let phase = TaskPhase::Failed;
-    status.past.push(PastAttempt { attempt, phase, since, error, exit_code: Some(1), container_id: None });
+    status.past_attempts.push(PastAttempt { attempt, phase, since, error, exit_code: Some(1), container_id: None });
     status.attempt += 1;
 }
 
-impl Stage {
+impl Harness {
     /// Creates a cluster of `nodes` nodes and runs it until all replicas are serving.
-    fn set(nodes: u128, deploy: &Deploy) -> Self {
-        let mut stage = Self::bare(nodes, deploy);
-        stage.play(20);
-        assert_eq!(stage.serving().len(), deploy.replicas as usize);
-        assert_eq!(stage.rollout, None, "the initial deployment is not a rollout");
-        stage
+    fn running(nodes: u128, deploy: &Deployment) -> Self {
+        let mut harness = Self::new(nodes, deploy);
+        harness.run_ticks(20);
+        assert_eq!(harness.serving().len(), deploy.replicas as usize);
+        assert_eq!(harness.rollout, None, "the initial deployment is not a rollout");
+        harness
     }
 
-    fn bare(nodes: u128, deploy: &Deploy) -> Self {
-        Self::of(nodes, deploy.spec())
+    fn new(nodes: u128, deploy: &Deployment) -> Self {
+        Self::with_spec(nodes, deploy.spec())
     }
 
-    fn of(nodes: u128, spec: ServiceSpec) -> Self {
+    fn with_spec(nodes: u128, spec: ServiceSpec) -> Self {
         let revision = RevisionId { hlc: Hlc(1), author: id(1) };
         let service = Service {
             id: ServiceId::from_u128(1),
             name: "web".into(),
-            created: Wall(0),
-            updated: Wall(0),
+            created: WallTime(0),
+            updated: WallTime(0),
             current: revision,
             previous: None,
             rolled_back: false,
@@ -149,18 +156,18 @@ impl Stage {
             tasks: BTreeMap::new(),
             status: BTreeMap::new(),
             nodes: cluster(nodes, |_, _| {}),
-            memory: Memory::default(),
-            mono: Mono(1_000_000),
-            set_back: 0,
-            ids: 0,
-            planned_of: None,
-            fate: |_| Fate::Serves,
+            soft_state: SoftState::default(),
+            mono: MonoTime(1_000_000),
+            clock_set_back_ms: 0,
+            last_task_id: 0,
+            last_input: None,
+            behavior: |_| Behavior::Serves,
             unstoppable: BTreeSet::new(),
-            sick: BTreeSet::new(),
+            broken_nodes: BTreeSet::new(),
         }
     }
 
-    fn deploy(&mut self, deploy: &Deploy) -> RevisionId {
+    fn deploy(&mut self, deploy: &Deployment) -> RevisionId {
         self.deploy_spec(deploy.spec())
     }
 
@@ -174,12 +181,12 @@ impl Stage {
     }
 
     fn now(&self) -> Now {
-        Now { mono: self.mono, wall: Wall(self.mono.0 / 1_000 + 10_000_000 - self.set_back) }
+        Now { mono: self.mono, wall: WallTime(self.mono.0 / 1_000 + 10_000_000 - self.clock_set_back_ms) }
     }
 
     fn plan(&mut self) -> Plan {
         // Like the core, mark the service dirty only if its input has changed.
-        let known = Known {
+        let snapshot = InputSnapshot {
             service: self.service.clone(),
             specs: self.specs.len(),
             rollout: self.rollout.clone(),
@@ -187,45 +194,45 @@ impl Stage {
             status: self.status.clone(),
             nodes: self.nodes.clone(),
         };
-        if self.planned_of.as_ref() != Some(&known) {
-            self.memory.stir_all();
+        if self.last_input.as_ref() != Some(&snapshot) {
+            self.soft_state.mark_all_dirty();
         }
-        self.planned_of = Some(known);
-        let mut stirred = self.memory.clone();
-        stirred.stir_all();
-        let rests = self.memory.rests(self.service.id, self.mono).is_some();
-        let mut memory = std::mem::take(&mut self.memory);
-        let plan = self.plan_with(&mut memory);
-        self.memory = memory;
+        self.last_input = Some(snapshot);
+        let mut dirty_state = self.soft_state.clone();
+        dirty_state.mark_all_dirty();
+        let is_idle = self.soft_state.idle_until(self.service.id, self.mono).is_some();
+        let mut soft_state = std::mem::take(&mut self.soft_state);
+        let plan = self.plan_with(&mut soft_state);
+        self.soft_state = soft_state;
         // Skipping an idle service must give the same result as reconciling it. A plan with changes
         // was not skipped.
-        if rests && plan.changes.is_empty() {
-            assert_eq!(self.plan_with(&mut stirred), plan, "an idle service was skipped but needed reconciliation");
+        if is_idle && plan.changes.is_empty() {
+            assert_eq!(self.plan_with(&mut dirty_state), plan, "an idle service was skipped but needed reconciliation");
         }
         plan
     }
 
-    fn plan_with(&mut self, memory: &mut Memory) -> Plan {
+    fn plan_with(&mut self, soft_state: &mut SoftState) -> Plan {
         let tasks = self.tasks.values().map(|t| (t, self.status.get(&t.id))).collect();
         let state =
             ServiceState { service: &self.service, specs: self.specs.clone(), rollout: self.rollout.as_ref(), tasks };
-        let view = View {
+        let input = ReconcileInput {
             services: BTreeMap::from([(self.service.id, state)]),
             nodes: &self.nodes,
             orphans: Vec::new(),
             inherited: BTreeSet::new(),
-            history: peer_model::limits::TASK_HISTORY,
+            history_limit: peer_model::limits::DEFAULT_TASK_HISTORY,
             is_template: Box::new(|_| false),
         };
-        let (now, ids) = (self.now(), &mut self.ids);
-        plan(&view, memory, now, &mut || {
-            *ids += 1;
-            TaskId::from_u128(*ids)
+        let (now, last_task_id) = (self.now(), &mut self.last_task_id);
+        reconcile(&input, soft_state, now, &mut || {
+            *last_task_id += 1;
+            TaskId::from_u128(*last_task_id)
         })
     }
 
     /// Asserts the invariants that every plan must satisfy.
-    fn check(&self, plan: &Plan) {
+    fn check_invariants(&self, plan: &Plan) {
         let mut after = self.tasks.clone();
         for change in &plan.changes {
             match change {
@@ -236,23 +243,23 @@ impl Stage {
         }
         for (id, old) in &self.tasks {
             let Some(new) = after.get(id) else {
-                let ended = old.node.is_none() || self.status.get(id).is_some_and(TaskStatus::is_over);
+                let ended = old.node.is_none() || self.status.get(id).is_some_and(TaskStatus::has_ended);
                 assert!(ended, "a task that may still be running was deleted: {old:?}");
                 continue;
             };
             assert!(new.desired >= old.desired, "the desired state moved backward: {old:?} -> {new:?}");
             assert!(old.node.is_none() || new.node == old.node, "a task changed its node: {old:?} -> {new:?}");
-            let told_to_stop = old.desired.is_live() && !new.desired.is_live() && self.serves(old);
+            let was_stopped = old.desired.is_live() && !new.desired.is_live() && self.is_serving(old);
             let mut others = after.values().filter(|t| t.slot == old.slot && t.desired.is_live()).peekable();
-            if told_to_stop && others.peek().is_some() {
-                let takes_over = |t: &Task| {
+            if was_stopped && others.peek().is_some() {
+                let can_take_over = |t: &Task| {
                     let phase = self.status.get(&t.id).map(|s| s.phase);
-                    self.serves(t)
-                        || (t.desired == Desired::Ready && phase == Some(TaskPhase::Ready))
+                    self.is_serving(t)
+                        || (t.desired == DesiredState::Ready && phase == Some(TaskPhase::Ready))
                         || (t.replaces == Some(*id) && phase == Some(TaskPhase::Ready))
                 };
                 assert!(
-                    others.any(takes_over),
+                    others.any(can_take_over),
                     "the last serving task of {:?} was stopped without a ready successor: {old:?}",
                     old.slot
                 );
@@ -260,16 +267,16 @@ impl Stage {
         }
     }
 
-    fn serves(&self, task: &Task) -> bool {
+    fn is_serving(&self, task: &Task) -> bool {
         let up = task.node.and_then(|n| self.nodes.get(&n)).is_some_and(|n| n.liveness != Liveness::Down);
         up && self.status.get(&task.id).is_some_and(|s| s.phase == TaskPhase::Running)
     }
 
     /// Reconciles once, checks and applies the plan, and asserts that a second reconciliation
     /// changes nothing.
-    fn settle(&mut self) {
+    fn reconcile_and_apply(&mut self) {
         let plan = self.plan();
-        self.check(&plan);
+        self.check_invariants(&plan);
         for change in plan.changes {
             match change {
                 Change::PutTask(task) => drop(self.tasks.insert(task.id, task)),
@@ -285,42 +292,48 @@ impl Stage {
     }
 
     /// Advances every task on a live node by one phase.
-    fn work(&mut self) {
+    fn step_workers(&mut self) {
         let now = self.now().wall;
         for task in self.tasks.values() {
             let Some(node) = task.node.filter(|n| self.nodes[n].liveness == Liveness::Alive) else { continue };
             // A task whose spec has been deleted keeps its current status.
             let Some(spec) = self.specs.get(&task.revision) else { continue };
             let image = &spec.task.container.image;
-            let fate = match self.sick.contains(&node) {
-                true => Fate::Crashes,
-                false => (self.fate)(image.rsplit(':').next().unwrap()),
+            let behavior = match self.broken_nodes.contains(&node) {
+                true => Behavior::Crashes,
+                false => (self.behavior)(image.rsplit(':').next().unwrap()),
             };
             let status = self.status.entry(task.id).or_insert_with(|| TaskStatus::new(task.id, node, now));
             let next = match (task.desired, status.phase) {
-                (Desired::Running, TaskPhase::Failed) if self.sick.contains(&node) => {
-                    begins_again(status);
+                (DesiredState::Running, TaskPhase::Failed) if self.broken_nodes.contains(&node) => {
+                    record_failed_attempt(status);
                     TaskPhase::Preparing
                 }
                 (_, phase) if phase >= TaskPhase::Complete => continue,
-                (Desired::Shutdown | Desired::Remove, _) if self.unstoppable.contains(&task.id) => continue,
-                (Desired::Shutdown | Desired::Remove, _) => TaskPhase::Shutdown,
-                (_, TaskPhase::Preparing) if fate == Fate::Hangs => continue,
-                (_, TaskPhase::Preparing) if fate == Fate::Missing && now.since(status.since) < LOOKED_FOR => continue,
-                (_, TaskPhase::Preparing) if fate == Fate::Missing => TaskPhase::Failed,
+                (DesiredState::Shutdown | DesiredState::Remove, _) if self.unstoppable.contains(&task.id) => continue,
+                (DesiredState::Shutdown | DesiredState::Remove, _) => TaskPhase::Shutdown,
+                (_, TaskPhase::Preparing) if behavior == Behavior::Hangs => continue,
+                (_, TaskPhase::Preparing)
+                    if behavior == Behavior::ImageMissing && now.since(status.since) < PULL_FAILURE_DELAY =>
+                {
+                    continue;
+                }
+                (_, TaskPhase::Preparing) if behavior == Behavior::ImageMissing => TaskPhase::Failed,
                 (_, phase) if phase < TaskPhase::Preparing => TaskPhase::Preparing,
                 (_, TaskPhase::Preparing) => TaskPhase::Ready,
-                (Desired::Running, TaskPhase::Ready) => TaskPhase::Starting,
-                (Desired::Running, TaskPhase::Starting) if fate == Fate::Crashes => TaskPhase::Failed,
-                (Desired::Running, TaskPhase::Starting) => TaskPhase::Running,
-                (Desired::Running, TaskPhase::Running) if fate == Fate::Ends => TaskPhase::Complete,
-                (Desired::Running, TaskPhase::Running) if fate == Fate::Fails => TaskPhase::Failed,
+                (DesiredState::Running, TaskPhase::Ready) => TaskPhase::Starting,
+                (DesiredState::Running, TaskPhase::Starting) if behavior == Behavior::Crashes => TaskPhase::Failed,
+                (DesiredState::Running, TaskPhase::Starting) => TaskPhase::Running,
+                (DesiredState::Running, TaskPhase::Running) if behavior == Behavior::Completes => TaskPhase::Complete,
+                (DesiredState::Running, TaskPhase::Running) if behavior == Behavior::FailsPermanently => {
+                    TaskPhase::Failed
+                }
                 _ => continue,
             };
             status.phase = next;
             status.since = now;
-            if fate != Fate::Crashes && status.is_over() {
-                status.standing = Standing::GivenUp;
+            if behavior != Behavior::Crashes && status.has_ended() {
+                status.detail = StatusDetail::WillNotRestart;
             }
             if next == TaskPhase::Failed {
                 status.error = "task: non-zero exit (1)".into();
@@ -328,48 +341,48 @@ impl Stage {
         }
     }
 
-    fn play(&mut self, ticks: u32) {
+    fn run_ticks(&mut self, ticks: u32) {
         for _ in 0..ticks {
-            self.settle();
-            self.work();
+            self.reconcile_and_apply();
+            self.step_workers();
             self.mono = self.mono + TICK;
         }
-        self.settle();
+        self.reconcile_and_apply();
     }
 
-    fn play_until(&mut self, what: &str, mut is_so: impl FnMut(&Self) -> bool) {
+    fn run_until(&mut self, description: &str, mut condition: impl FnMut(&Self) -> bool) {
         for _ in 0..2_000 {
-            if is_so(self) {
+            if condition(self) {
                 return;
             }
-            self.play(1);
+            self.run_ticks(1);
         }
-        panic!("timed out waiting for: {what}; {:?}\n{:#?}", self.rollout, self.tasks);
+        panic!("timed out waiting for: {description}; {:?}\n{:#?}", self.rollout, self.tasks);
     }
 
     fn serving(&self) -> Vec<&Task> {
-        self.tasks.values().filter(|t| t.desired.is_live() && self.serves(t)).collect()
+        self.tasks.values().filter(|t| t.desired.is_live() && self.is_serving(t)).collect()
     }
 
-    fn serving_of(&self, revision: RevisionId) -> usize {
+    fn serving_count(&self, revision: RevisionId) -> usize {
         self.serving().iter().filter(|t| t.revision == revision).count()
     }
 
-    fn state(&self) -> Option<RolloutState> {
+    fn rollout_state(&self) -> Option<RolloutState> {
         self.rollout.as_ref().map(|r| r.state)
     }
 
-    fn fail(&mut self, task: TaskId) {
+    fn fail_task(&mut self, task: TaskId) {
         let status = self.status.get_mut(&task).unwrap();
         status.phase = TaskPhase::Failed;
         status.error = "task: non-zero exit (1)".into();
     }
 
-    fn another_holder(&mut self) {
-        self.memory = Memory::default();
+    fn change_leader(&mut self) {
+        self.soft_state = SoftState::default();
     }
 }
 
-fn crashes_from_2_on(tag: &str) -> Fate {
-    if tag == "1" { Fate::Serves } else { Fate::Crashes }
+fn crashes_unless_tag_1(tag: &str) -> Behavior {
+    if tag == "1" { Behavior::Serves } else { Behavior::Crashes }
 }

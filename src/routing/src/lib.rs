@@ -10,11 +10,11 @@
 //! This module does not open sockets, apply tables or track which nodes have applied them.
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
-use peer_model::limits::DELIVERY_PORTS;
+use peer_model::limits::NODE_PORT_RANGE;
 use peer_model::node::Liveness;
 use peer_model::spec::{PortOptions, Protocol, PublishMode, PublishedPort};
-use peer_model::task::{Delivery, Task, TaskPhase, TaskStatus};
-use peer_model::time::Wall;
+use peer_model::task::{NodePort, Task, TaskPhase, TaskStatus};
+use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -31,17 +31,17 @@ pub struct RouteTable {
     /// The published target ports of all local replicas, including deregistered replicas whose
     /// connections are draining. The agent connects tunnels from other nodes only to these
     /// addresses.
-    pub local: BTreeMap<(TaskId, Port), SocketAddr>,
+    pub local_targets: BTreeMap<(TaskId, Port), SocketAddr>,
     /// Local targets that are no longer published but whose containers still run. Existing
     /// connections to them may continue.
-    pub leaving: BTreeMap<(TaskId, Port), SocketAddr>,
+    pub draining_targets: BTreeMap<(TaskId, Port), SocketAddr>,
     /// Ports whose backends are all on nodes that are restarting their agent ([`Liveness::Away`]).
     /// Connections to those backends are closed after each request.
-    pub resting: BTreeSet<Port>,
+    pub no_keep_alive: BTreeSet<Port>,
     /// Options of the ports that do not use the defaults.
     pub options: BTreeMap<Port, PortOptions>,
     /// This node's node ports. Each forwards to one address in `local_targets`.
-    pub deliveries: BTreeMap<Port, SocketAddr>,
+    pub node_ports: BTreeMap<Port, SocketAddr>,
     /// IP addresses of the other members, which may send traffic to the node ports. The value is
     /// false if all members with that address are considered down.
     pub members: Arc<BTreeMap<IpAddr, bool>>,
@@ -62,7 +62,7 @@ pub enum MeshEvent {
     },
     /// The published ports that cannot be opened on this node, each with the reason. Replaces the
     /// previous report.
-    Blocked(BTreeMap<u16, String>),
+    PortsBlocked(BTreeMap<u16, String>),
 }
 
 impl RouteTable {
@@ -72,9 +72,9 @@ impl RouteTable {
     }
 
     /// Returns true if a connection to this backend of `port` may stay open between requests.
-    pub fn keeps(&self, port: Port, task: TaskId, target: u16) -> bool {
-        let leads_there = |of: &Arc<[Backend]>| of.iter().any(|b| (b.task, b.target) == (task, target));
-        self.ports.get(&port).is_some_and(leads_there) && !self.resting.contains(&port)
+    pub fn allows_keep_alive(&self, port: Port, task: TaskId, target: u16) -> bool {
+        let has_backend = |backends: &Arc<[Backend]>| backends.iter().any(|b| (b.task, b.target) == (task, target));
+        self.ports.get(&port).is_some_and(has_backend) && !self.no_keep_alive.contains(&port)
     }
 }
 
@@ -88,12 +88,12 @@ pub struct Backend {
     /// The container's port.
     pub target: u16,
     /// How to connect to the replica.
-    pub reach: Reach,
+    pub address: BackendAddress,
 }
 
 /// How the local node connects to a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reach {
+pub enum BackendAddress {
     /// The container is on this node and has this IP address.
     Local(IpAddr),
     /// The container is on another node.
@@ -101,7 +101,7 @@ pub enum Reach {
         /// Address of that node's agent, for connecting through a tunnel.
         agent: SocketAddr,
         /// The node port for connecting directly, if the replica has one.
-        delivery: Option<u16>,
+        node_port: Option<u16>,
     },
 }
 
@@ -121,14 +121,14 @@ pub struct Endpoint {
     /// The container's IP address, if the task is local and its container is running.
     pub local_ip: Option<IpAddr>,
     /// The node ports at which other nodes reach the task.
-    pub deliveries: Vec<Delivery>,
+    pub node_ports: Vec<NodePort>,
 }
 
 /// Returns true if the task may receive new connections. Tasks on `Suspect` and `Away` nodes count
 /// as routable, but the [`Router`] uses them only if there is no better replica.
 pub fn is_routable(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> bool {
-    let serves = |s: &TaskStatus| s.task == task.id && task.node == Some(s.node) && s.phase == TaskPhase::Running;
-    task.desired.is_live() && status.is_some_and(serves) && node != Liveness::Down
+    let is_running = |s: &TaskStatus| s.task == task.id && task.node == Some(s.node) && s.phase == TaskPhase::Running;
+    task.desired.is_live() && status.is_some_and(is_running) && node != Liveness::Down
 }
 
 /// Maintains a node's [`RouteTable`] incrementally.
@@ -138,22 +138,22 @@ pub fn is_routable(task: &Task, status: Option<&TaskStatus>, node: Liveness) -> 
 #[derive(Debug)]
 pub struct Router {
     me: NodeId,
-    shares: BTreeMap<ServiceId, Share>,
+    service_routes: BTreeMap<ServiceId, ServiceRoutes>,
     /// The services that publish each port, oldest first. Two nodes can concurrently assign one
     /// port to two services. The service that was created first gets the port.
-    services: BTreeMap<Port, BTreeSet<(Wall, ServiceId)>>,
-    contested: Contested,
+    publishers: BTreeMap<Port, BTreeSet<(WallTime, ServiceId)>>,
+    conflicts: PortConflicts,
     table: Arc<RouteTable>,
 }
 
 /// Maps a port and a service that lost it to the service that has the port.
-pub type Contested = BTreeMap<(Port, ServiceId), ServiceId>;
+pub type PortConflicts = BTreeMap<(Port, ServiceId), ServiceId>;
 
 /// The ports that a service publishes. The default value represents a removed service.
 #[derive(Debug, Clone, Default)]
-pub struct Published<'a> {
+pub struct ServicePorts<'a> {
     /// When the service was created. The oldest service wins a port conflict.
-    pub created: Wall,
+    pub created: WallTime,
     /// The ports, with their numbers assigned. They are opened before the first replica runs.
     pub ports: &'a [PublishedPort],
     /// Options of each port.
@@ -162,13 +162,13 @@ pub struct Published<'a> {
 
 /// The part of the route table that one service contributes.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Share {
-    created: Wall,
+struct ServiceRoutes {
+    created: WallTime,
     ports: BTreeMap<Port, Vec<(Liveness, Backend)>>,
     /// Options of the ports that do not use the defaults.
     options: BTreeMap<Port, PortOptions>,
-    local: BTreeMap<(TaskId, Port), SocketAddr>,
-    deliveries: BTreeMap<Port, SocketAddr>,
+    local_targets: BTreeMap<(TaskId, Port), SocketAddr>,
+    node_ports: BTreeMap<Port, SocketAddr>,
 }
 
 impl Router {
@@ -176,9 +176,9 @@ impl Router {
     pub fn new(me: NodeId) -> Self {
         Self {
             me,
-            shares: BTreeMap::new(),
-            services: BTreeMap::new(),
-            contested: BTreeMap::new(),
+            service_routes: BTreeMap::new(),
+            publishers: BTreeMap::new(),
+            conflicts: BTreeMap::new(),
             table: Arc::default(),
         }
     }
@@ -189,82 +189,82 @@ impl Router {
     }
 
     /// Returns the current port conflicts.
-    pub fn contested(&self) -> &Contested {
-        &self.contested
+    pub fn conflicts(&self) -> &PortConflicts {
+        &self.conflicts
     }
 
     /// Replaces the ports and endpoints of `service`. Returns true if the table changed.
     pub fn update(
         &mut self,
         service: ServiceId,
-        published: &Published<'_>,
+        published: &ServicePorts<'_>,
         endpoints: impl Iterator<Item = Endpoint>,
     ) -> bool {
-        let share = self.share(published, endpoints);
-        if self.shares.get(&service).map_or(share.ports.is_empty(), |old| *old == share) {
+        let routes = self.compute_service_routes(published, endpoints);
+        if self.service_routes.get(&service).map_or(routes.ports.is_empty(), |old| *old == routes) {
             return false;
         }
-        let old = self.shares.remove(&service).unwrap_or_default();
+        let old = self.service_routes.remove(&service).unwrap_or_default();
         let mut table = RouteTable::clone(&self.table);
-        table.local.retain(|target, _| !old.local.contains_key(target));
-        table.leaving.extend(old.local.iter().map(|(target, at)| (*target, *at)));
-        table.leaving.retain(|target, _| !share.local.contains_key(target));
-        table.local.extend(share.local.iter().map(|(target, at)| (*target, *at)));
-        table.deliveries.retain(|port, _| !old.deliveries.contains_key(port));
-        table.deliveries.extend(share.deliveries.iter().map(|(port, at)| (*port, *at)));
+        table.local_targets.retain(|target, _| !old.local_targets.contains_key(target));
+        table.draining_targets.extend(old.local_targets.iter().map(|(target, addr)| (*target, *addr)));
+        table.draining_targets.retain(|target, _| !routes.local_targets.contains_key(target));
+        table.local_targets.extend(routes.local_targets.iter().map(|(target, addr)| (*target, *addr)));
+        table.node_ports.retain(|port, _| !old.node_ports.contains_key(port));
+        table.node_ports.extend(routes.node_ports.iter().map(|(port, addr)| (*port, *addr)));
         for port in old.ports.keys() {
-            if let Some(of) = self.services.get_mut(port) {
-                of.remove(&(old.created, service));
+            if let Some(publishers) = self.publishers.get_mut(port) {
+                publishers.remove(&(old.created, service));
             }
         }
-        for port in share.ports.keys() {
-            self.services.entry(*port).or_default().insert((share.created, service));
+        for port in routes.ports.keys() {
+            self.publishers.entry(*port).or_default().insert((routes.created, service));
         }
-        let ports: BTreeSet<Port> = old.ports.into_keys().chain(share.ports.keys().copied()).collect();
-        if !share.ports.is_empty() {
-            self.shares.insert(service, share);
+        let ports: BTreeSet<Port> = old.ports.into_keys().chain(routes.ports.keys().copied()).collect();
+        if !routes.ports.is_empty() {
+            self.service_routes.insert(service, routes);
         }
         for port in ports {
-            self.lead(port, &mut table);
+            self.assign_port(port, &mut table);
         }
-        self.replace(table)
+        self.replace_table(table)
     }
 
     /// Routes `port` to the oldest service that publishes it, and records conflicts with the
     /// others.
-    fn lead(&mut self, port: Port, table: &mut RouteTable) {
+    fn assign_port(&mut self, port: Port, table: &mut RouteTable) {
         table.ports.remove(&port);
         table.options.remove(&port);
-        table.resting.remove(&port);
-        self.contested.retain(|(contested, _), _| *contested != port);
-        let mut of = self.services.get(&port).into_iter().flatten().map(|(_, service)| *service);
-        let Some(first) = of.next() else {
-            self.services.remove(&port);
+        table.no_keep_alive.remove(&port);
+        self.conflicts.retain(|(conflict_port, _), _| *conflict_port != port);
+        let mut publishers = self.publishers.get(&port).into_iter().flatten().map(|(_, service)| *service);
+        let Some(owner) = publishers.next() else {
+            self.publishers.remove(&port);
             return;
         };
-        self.contested.extend(of.map(|other| ((port, other), first)));
-        let Some(share) = self.shares.get(&first) else { return };
-        let backends = share.ports.get(&port).cloned().unwrap_or_default();
+        self.conflicts.extend(publishers.map(|other| ((port, other), owner)));
+        let Some(routes) = self.service_routes.get(&owner) else { return };
+        let backends = routes.ports.get(&port).cloned().unwrap_or_default();
         if backends.iter().map(|(liveness, _)| *liveness).min() == Some(Liveness::Away) {
-            table.resting.insert(port);
+            table.no_keep_alive.insert(port);
         }
-        table.ports.insert(port, best(backends).into());
-        table.options.extend(share.options.get(&port).map(|options| (port, *options)));
+        table.ports.insert(port, healthiest_backends(backends).into());
+        table.options.extend(routes.options.get(&port).map(|options| (port, *options)));
     }
 
     /// Removes the draining targets whose container no longer runs at the same address. `addresses`
     /// lists this node's containers. Returns true if the table changed.
-    pub fn forget_ended(&mut self, addresses: &BTreeMap<TaskId, IpAddr>) -> bool {
-        let goes_on = |task: &TaskId, at: &SocketAddr| addresses.get(task) == Some(&at.ip());
-        if self.table.leaving.iter().all(|((task, _), at)| goes_on(task, at)) {
+    pub fn prune_draining_targets(&mut self, addresses: &BTreeMap<TaskId, IpAddr>) -> bool {
+        let still_running = |task: &TaskId, addr: &SocketAddr| addresses.get(task) == Some(&addr.ip());
+        if self.table.draining_targets.iter().all(|((task, _), addr)| still_running(task, addr)) {
             return false;
         }
         let mut table = RouteTable::clone(&self.table);
-        table.leaving.retain(|(task, _), at| goes_on(task, at));
-        self.replace(table)
+        table.draining_targets.retain(|(task, _), addr| still_running(task, addr));
+        self.replace_table(table)
     }
 
-    fn replace(&mut self, table: RouteTable) -> bool {
+    fn replace_table(&mut self, table: RouteTable) -> bool {
         let changed = table != *self.table;
         if changed {
             self.table = Arc::new(table);
@@ -275,41 +275,46 @@ impl Router {
     /// Sets [`RouteTable::members`]. Returns true if the table changed.
     pub fn set_members(&mut self, members: BTreeMap<IpAddr, bool>) -> bool {
         *self.table.members != members
-            && self.replace(RouteTable { members: Arc::new(members), ..RouteTable::clone(&self.table) })
+            && self.replace_table(RouteTable { members: Arc::new(members), ..RouteTable::clone(&self.table) })
     }
 
-    fn share(&self, published: &Published<'_>, endpoints: impl Iterator<Item = Endpoint>) -> Share {
+    fn compute_service_routes(
+        &self,
+        published: &ServicePorts<'_>,
+        endpoints: impl Iterator<Item = Endpoint>,
+    ) -> ServiceRoutes {
         let routed: Vec<&PublishedPort> = published.ports.iter().filter(|p| is_routed(p)).collect();
         if routed.is_empty() {
-            return Share::default();
+            return ServiceRoutes::default();
         }
         let ports: BTreeMap<Port, _> = routed.iter().map(|p| ((p.protocol, p.published), Vec::new())).collect();
-        let asks =
+        let has_custom_options =
             |(port, options): &(&Port, &PortOptions)| **options != PortOptions::default() && ports.contains_key(*port);
-        let options = published.options.iter().filter(asks).map(|(port, options)| (*port, *options)).collect();
-        let mut share = Share { created: published.created, ports, options, ..Share::default() };
+        let options =
+            published.options.iter().filter(has_custom_options).map(|(port, options)| (*port, *options)).collect();
+        let mut routes = ServiceRoutes { created: published.created, ports, options, ..ServiceRoutes::default() };
         for endpoint in endpoints {
-            let here = (endpoint.node == self.me).then_some(endpoint.local_ip).flatten();
+            let local_ip = (endpoint.node == self.me).then_some(endpoint.local_ip).flatten();
             for port in &routed {
                 // Another node reported this port. Accept only the node port range, so that clients
                 // cannot be routed to other services on that machine.
-                let delivers = |d: &&Delivery| {
-                    (d.protocol, d.target) == (port.protocol, port.target) && DELIVERY_PORTS.contains(&d.port)
+                let matches_target = |d: &&NodePort| {
+                    (d.protocol, d.target) == (port.protocol, port.target) && NODE_PORT_RANGE.contains(&d.port)
                 };
-                let delivery = endpoint.deliveries.iter().find(delivers).map(|d| d.port);
-                if let Some(ip) = here {
-                    let at = SocketAddr::new(ip, port.target);
-                    share.local.insert((endpoint.task, (port.protocol, port.target)), at);
-                    share.deliveries.extend(delivery.map(|number| ((port.protocol, number), at)));
+                let node_port = endpoint.node_ports.iter().find(matches_target).map(|d| d.port);
+                if let Some(ip) = local_ip {
+                    let addr = SocketAddr::new(ip, port.target);
+                    routes.local_targets.insert((endpoint.task, (port.protocol, port.target)), addr);
+                    routes.node_ports.extend(node_port.map(|number| ((port.protocol, number), addr)));
                 }
-                if let Some(reach) = reach(&endpoint, delivery, self.me).filter(|_| endpoint.routable) {
-                    let backend = Backend { task: endpoint.task, node: endpoint.node, target: port.target, reach };
-                    let backends = share.ports.entry((port.protocol, port.published)).or_default();
+                if let Some(address) = backend_address(&endpoint, node_port, self.me).filter(|_| endpoint.routable) {
+                    let backend = Backend { task: endpoint.task, node: endpoint.node, target: port.target, address };
+                    let backends = routes.ports.entry((port.protocol, port.published)).or_default();
                     backends.push((endpoint.liveness, backend));
                 }
             }
         }
-        share
+        routes
     }
 }
 
@@ -319,19 +324,19 @@ pub fn is_routed(port: &PublishedPort) -> bool {
     port.mode == PublishMode::Ingress && port.protocol != Protocol::Sctp && port.published != 0
 }
 
-fn reach(endpoint: &Endpoint, delivery: Option<u16>, me: NodeId) -> Option<Reach> {
+fn backend_address(endpoint: &Endpoint, node_port: Option<u16>, me: NodeId) -> Option<BackendAddress> {
     if endpoint.node == me {
         // A local container without an address has just stopped and is unreachable.
-        endpoint.local_ip.map(Reach::Local)
+        endpoint.local_ip.map(BackendAddress::Local)
     } else {
-        Some(Reach::Remote { agent: endpoint.node_addr, delivery })
+        Some(BackendAddress::Remote { agent: endpoint.node_addr, node_port })
     }
 }
 
 /// Returns the backends on the nodes with the best liveness, in a deterministic order.
-fn best(mut backends: Vec<(Liveness, Backend)>) -> Vec<Backend> {
-    let trust = backends.iter().map(|(liveness, _)| *liveness).min();
-    backends.retain(|(liveness, _)| Some(*liveness) == trust);
+fn healthiest_backends(mut backends: Vec<(Liveness, Backend)>) -> Vec<Backend> {
+    let best_liveness = backends.iter().map(|(liveness, _)| *liveness).min();
+    backends.retain(|(liveness, _)| Some(*liveness) == best_liveness);
     backends.sort_by_key(|(_, b)| (b.task, b.target));
     backends.dedup();
     backends.into_iter().map(|(_, backend)| backend).collect()
@@ -341,8 +346,8 @@ fn best(mut backends: Vec<(Liveness, Backend)>) -> Vec<Backend> {
 mod tests {
     use super::*;
     use peer_model::record::{Hlc, RevisionId};
-    use peer_model::task::{Desired, Slot};
-    use peer_model::time::Wall;
+    use peer_model::task::{DesiredState, Slot};
+    use peer_model::time::WallTime;
 
     const ME: NodeId = NodeId::from_u128(1);
 
@@ -354,190 +359,194 @@ mod tests {
         PublishedPort { name: String::new(), protocol: Protocol::Tcp, target, published, mode: PublishMode::Ingress }
     }
 
-    fn endpoint(task: u128, on: u128) -> Endpoint {
+    fn endpoint(task: u128, node_number: u128) -> Endpoint {
         Endpoint {
             task: TaskId::from_u128(task),
-            node: node(on),
-            node_addr: SocketAddr::from(([10, 0, 0, on as u8], 2377)),
+            node: node(node_number),
+            node_addr: SocketAddr::from(([10, 0, 0, node_number as u8], 2377)),
             liveness: Liveness::Alive,
             routable: true,
-            local_ip: (node(on) == ME).then_some(IpAddr::from([172, 17, 0, task as u8])),
-            deliveries: Vec::new(),
+            local_ip: (node(node_number) == ME).then_some(IpAddr::from([172, 17, 0, task as u8])),
+            node_ports: Vec::new(),
         }
     }
 
     const WEB: ServiceId = ServiceId::from_u128(100);
     const OTHER: ServiceId = ServiceId::from_u128(50);
 
-    fn publishes(ports: &[PublishedPort]) -> Published<'_> {
-        Published { created: Wall(7), ports, options: BTreeMap::new() }
+    fn service_ports(ports: &[PublishedPort]) -> ServicePorts<'_> {
+        ServicePorts { created: WallTime(7), ports, options: BTreeMap::new() }
     }
 
-    fn of(ports: &[PublishedPort], endpoints: &[Endpoint]) -> RouteTable {
+    fn table_for(ports: &[PublishedPort], endpoints: &[Endpoint]) -> RouteTable {
         let mut router = Router::new(ME);
-        router.update(WEB, &publishes(ports), endpoints.iter().cloned());
+        router.update(WEB, &service_ports(ports), endpoints.iter().cloned());
         RouteTable::clone(router.table())
     }
 
     fn build(endpoints: &[Endpoint]) -> RouteTable {
-        of(&[port(80, 8080)], endpoints)
+        table_for(&[port(80, 8080)], endpoints)
     }
 
-    fn tasks_behind(table: &RouteTable, published: u16) -> Vec<u128> {
+    fn backend_tasks(table: &RouteTable, published: u16) -> Vec<u128> {
         table.ports[&(Protocol::Tcp, published)].iter().map(|b| b.task.as_u128()).collect()
     }
 
     #[test]
-    fn local_and_remote_replicas_stand_in_a_fixed_order_whatever_order_they_came_in() {
+    fn backend_order_is_independent_of_input_order() {
         let endpoints = [endpoint(3, 2), endpoint(1, 1), endpoint(2, 3)];
         let table = build(&endpoints);
-        assert_eq!(tasks_behind(&table, 80), [1, 2, 3]);
-        let reaches: Vec<_> = table.ports[&(Protocol::Tcp, 80)].iter().map(|b| b.reach.clone()).collect();
-        assert_eq!(reaches[0], Reach::Local(IpAddr::from([172, 17, 0, 1])));
+        assert_eq!(backend_tasks(&table, 80), [1, 2, 3]);
+        let addresses: Vec<_> = table.ports[&(Protocol::Tcp, 80)].iter().map(|b| b.address.clone()).collect();
+        assert_eq!(addresses[0], BackendAddress::Local(IpAddr::from([172, 17, 0, 1])));
         let agent = SocketAddr::from(([10, 0, 0, 3], 2377));
-        assert_eq!(reaches[1], Reach::Remote { agent, delivery: None });
-        let mut turned = endpoints.to_vec();
-        turned.reverse();
-        assert_eq!(build(&turned), table);
+        assert_eq!(addresses[1], BackendAddress::Remote { agent, node_port: None });
+        let mut reversed = endpoints.to_vec();
+        reversed.reverse();
+        assert_eq!(build(&reversed), table);
     }
 
     #[test]
-    fn a_withdrawn_local_replica_takes_tunnels_but_no_new_connections() {
-        let leaving = Endpoint { routable: false, ..endpoint(1, 1) };
-        let table = build(&[leaving, endpoint(2, 2)]);
-        assert_eq!(tasks_behind(&table, 80), [2]);
+    fn deregistered_local_replica_accepts_tunnels_but_no_new_connections() {
+        let deregistered = Endpoint { routable: false, ..endpoint(1, 1) };
+        let table = build(&[deregistered, endpoint(2, 2)]);
+        assert_eq!(backend_tasks(&table, 80), [2]);
         let target = SocketAddr::from(([172, 17, 0, 1], 8080));
-        assert_eq!(table.local, BTreeMap::from([((TaskId::from_u128(1), (Protocol::Tcp, 8080)), target)]));
+        assert_eq!(table.local_targets, BTreeMap::from([((TaskId::from_u128(1), (Protocol::Tcp, 8080)), target)]));
     }
 
     /// The node port also works for a deregistered replica, because other nodes may still have old
     /// routes.
     #[test]
-    fn a_delivery_port_leads_to_one_replica_here_and_is_what_others_dial() {
-        let delivery = Delivery { protocol: Protocol::Tcp, target: 8080, port: 61_007 };
-        let foreign = Delivery { protocol: Protocol::Udp, target: 8080, port: 61_008 };
-        let deliveries = vec![foreign, delivery];
-        let mine = Endpoint { routable: false, deliveries: deliveries.clone(), ..endpoint(1, 1) };
-        let table = build(&[mine, Endpoint { deliveries, ..endpoint(2, 2) }]);
-        let here = SocketAddr::from(([172, 17, 0, 1], 8080));
-        assert_eq!(table.deliveries, BTreeMap::from([((Protocol::Tcp, 61_007), here)]));
+    fn node_port_forwards_to_local_replica_and_is_used_for_remote_backends() {
+        let node_port = NodePort { protocol: Protocol::Tcp, target: 8080, port: 61_007 };
+        let foreign = NodePort { protocol: Protocol::Udp, target: 8080, port: 61_008 };
+        let node_ports = vec![foreign, node_port];
+        let local_endpoint = Endpoint { routable: false, node_ports: node_ports.clone(), ..endpoint(1, 1) };
+        let table = build(&[local_endpoint, Endpoint { node_ports, ..endpoint(2, 2) }]);
+        let local_addr = SocketAddr::from(([172, 17, 0, 1], 8080));
+        assert_eq!(table.node_ports, BTreeMap::from([((Protocol::Tcp, 61_007), local_addr)]));
         let backends = &table.ports[&(Protocol::Tcp, 80)];
         let agent = SocketAddr::from(([10, 0, 0, 2], 2377));
-        assert_eq!(backends[0].reach, Reach::Remote { agent, delivery: Some(61_007) });
+        assert_eq!(backends[0].address, BackendAddress::Remote { agent, node_port: Some(61_007) });
     }
 
     #[test]
-    fn another_nodes_container_address_is_never_a_local_target() {
+    fn remote_container_address_is_never_a_local_target() {
         let foreign = Endpoint { local_ip: Some(IpAddr::from([172, 17, 0, 9])), ..endpoint(1, 2) };
-        assert!(build(&[foreign]).local.is_empty());
+        assert!(build(&[foreign]).local_targets.is_empty());
     }
 
     /// Otherwise the local kernel would forward clients to any service that listens on that
     /// machine.
     #[test]
-    fn another_nodes_word_leads_to_delivery_ports_alone() {
+    fn remote_node_port_outside_range_is_ignored() {
         for port in [22, 60_999, 65_000] {
-            let deliveries = vec![Delivery { protocol: Protocol::Tcp, target: 8080, port }];
-            let table = build(&[Endpoint { deliveries, ..endpoint(1, 2) }]);
+            let node_ports = vec![NodePort { protocol: Protocol::Tcp, target: 8080, port }];
+            let table = build(&[Endpoint { node_ports, ..endpoint(1, 2) }]);
             let agent = SocketAddr::from(([10, 0, 0, 2], 2377));
-            assert_eq!(table.ports[&(Protocol::Tcp, 80)][0].reach, Reach::Remote { agent, delivery: None }, "{port}");
+            assert_eq!(
+                table.ports[&(Protocol::Tcp, 80)][0].address,
+                BackendAddress::Remote { agent, node_port: None },
+                "{port}"
+            );
         }
     }
 
     #[test]
-    fn doubt_moves_traffic_away_but_never_empties_a_port() {
+    fn suspicion_moves_traffic_but_never_empties_a_port() {
         let suspect = Endpoint { liveness: Liveness::Suspect, ..endpoint(1, 2) };
         let away = Endpoint { liveness: Liveness::Away, ..endpoint(2, 3) };
-        let sure = endpoint(3, 4);
-        assert_eq!(tasks_behind(&build(&[suspect.clone(), away.clone(), sure]), 80), [3]);
-        assert_eq!(tasks_behind(&build(&[suspect, away.clone()]), 80), [1]);
-        assert_eq!(tasks_behind(&build(&[away]), 80), [2]);
+        let alive = endpoint(3, 4);
+        assert_eq!(backend_tasks(&build(&[suspect.clone(), away.clone(), alive]), 80), [3]);
+        assert_eq!(backend_tasks(&build(&[suspect, away.clone()]), 80), [1]);
+        assert_eq!(backend_tasks(&build(&[away]), 80), [2]);
     }
 
     #[test]
-    fn doubt_is_judged_port_by_port() {
+    fn liveness_preference_applies_per_port() {
         let suspect = Endpoint { liveness: Liveness::Suspect, ..endpoint(1, 2) };
         let mut router = Router::new(ME);
-        assert!(router.update(WEB, &publishes(&[port(81, 8081)]), [suspect].into_iter()));
-        assert!(router.update(OTHER, &publishes(&[port(80, 8080)]), [endpoint(2, 3)].into_iter()));
-        assert_eq!(tasks_behind(router.table(), 80), [2]);
-        assert_eq!(tasks_behind(router.table(), 81), [1]);
+        assert!(router.update(WEB, &service_ports(&[port(81, 8081)]), [suspect].into_iter()));
+        assert!(router.update(OTHER, &service_ports(&[port(80, 8080)]), [endpoint(2, 3)].into_iter()));
+        assert_eq!(backend_tasks(router.table(), 80), [2]);
+        assert_eq!(backend_tasks(router.table(), 81), [1]);
     }
 
     /// Two nodes assigned the port concurrently. Mixing two services on one port would be worse
     /// than leaving one of them unreachable.
     #[test]
-    fn of_two_services_the_one_created_first_has_the_port_on_every_node() {
+    fn port_conflict_is_won_by_oldest_service_on_every_node() {
         let (both, shared) = ([port(80, 8080), port(81, 8081)], [port(80, 8080)]);
         let sticky = PortOptions { sticky_source: true, ..PortOptions::default() };
         let options = BTreeMap::from([((Protocol::Tcp, 80), sticky)]);
-        let later = Published { created: Wall(8), options, ..publishes(&both) };
+        let later = ServicePorts { created: WallTime(8), options, ..service_ports(&both) };
         let mut routers = [Router::new(ME), Router::new(ME)];
         for (n, router) in routers.iter_mut().enumerate() {
-            for turn in [n, 1 - n] {
-                match turn {
+            for step in [n, 1 - n] {
+                match step {
                     0 => router.update(OTHER, &later, [endpoint(2, 3)].into_iter()),
-                    _ => router.update(WEB, &publishes(&shared), [endpoint(1, 2)].into_iter()),
+                    _ => router.update(WEB, &service_ports(&shared), [endpoint(1, 2)].into_iter()),
                 };
             }
-            assert_eq!(tasks_behind(router.table(), 80), [1]);
-            assert_eq!(tasks_behind(router.table(), 81), [2], "the later service keeps its other port");
+            assert_eq!(backend_tasks(router.table(), 80), [1]);
+            assert_eq!(backend_tasks(router.table(), 81), [2], "the later service keeps its other port");
             assert_eq!(router.table().options((Protocol::Tcp, 80)), PortOptions::default());
-            assert_eq!(*router.contested(), BTreeMap::from([(((Protocol::Tcp, 80), OTHER), WEB)]));
+            assert_eq!(*router.conflicts(), BTreeMap::from([(((Protocol::Tcp, 80), OTHER), WEB)]));
         }
         let [mut router, _] = routers;
-        assert!(router.update(WEB, &Published::default(), std::iter::empty()), "the older service was removed");
-        assert_eq!(tasks_behind(router.table(), 80), [2]);
+        assert!(router.update(WEB, &ServicePorts::default(), std::iter::empty()), "the older service was removed");
+        assert_eq!(backend_tasks(router.table(), 80), [2]);
         assert_eq!(router.table().options((Protocol::Tcp, 80)), sticky);
-        assert!(router.contested().is_empty());
+        assert!(router.conflicts().is_empty());
     }
 
     #[test]
-    fn a_service_that_goes_takes_its_ports_and_targets_with_it() {
+    fn removed_service_loses_its_ports_and_targets() {
         let mut router = Router::new(ME);
         let tasks = [endpoint(1, 1), endpoint(2, 2)];
-        assert!(router.update(WEB, &publishes(&[port(80, 8080)]), tasks.iter().cloned()));
-        assert!(!router.update(WEB, &publishes(&[port(80, 8080)]), tasks.iter().cloned()), "nothing has changed");
-        assert!(router.update(WEB, &publishes(&[port(90, 8080)]), tasks.iter().cloned()));
+        assert!(router.update(WEB, &service_ports(&[port(80, 8080)]), tasks.iter().cloned()));
+        assert!(!router.update(WEB, &service_ports(&[port(80, 8080)]), tasks.iter().cloned()), "nothing has changed");
+        assert!(router.update(WEB, &service_ports(&[port(90, 8080)]), tasks.iter().cloned()));
         assert_eq!(router.table().ports.keys().copied().collect::<Vec<_>>(), [(Protocol::Tcp, 90)]);
-        assert!(router.update(WEB, &Published::default(), tasks.into_iter()));
-        assert!(router.forget_ended(&BTreeMap::new()));
+        assert!(router.update(WEB, &ServicePorts::default(), tasks.into_iter()));
+        assert!(router.prune_draining_targets(&BTreeMap::new()));
         assert_eq!(**router.table(), RouteTable::default());
-        assert!(router.shares.is_empty() && router.services.is_empty());
+        assert!(router.service_routes.is_empty() && router.publishers.is_empty());
     }
 
     /// The target receives no new connections, but requests in progress must complete.
     #[test]
-    fn what_is_published_no_more_is_remembered_while_its_container_lives() {
+    fn unpublished_target_drains_while_its_container_runs() {
         let mut router = Router::new(ME);
         let addresses = BTreeMap::from([(TaskId::from_u128(1), IpAddr::from([172, 17, 0, 1]))]);
         let target = ((TaskId::from_u128(1), (Protocol::Tcp, 8080)), SocketAddr::from(([172, 17, 0, 1], 8080)));
-        router.update(WEB, &publishes(&[port(80, 8080)]), [endpoint(1, 1)].into_iter());
-        router.update(WEB, &publishes(&[port(90, 9090)]), [endpoint(1, 1)].into_iter());
-        assert!(!router.forget_ended(&addresses));
-        assert_eq!(router.table().leaving, BTreeMap::from([target]));
-        assert!(!router.table().local.contains_key(&target.0));
-        router.update(WEB, &publishes(&[port(80, 8080)]), [endpoint(1, 1)].into_iter());
-        assert_eq!(router.table().local, BTreeMap::from([target]));
-        assert!(!router.table().leaving.contains_key(&target.0), "the target is published again");
-        router.update(WEB, &Published::default(), std::iter::empty());
-        assert!(router.table().leaving.contains_key(&target.0) && router.table().local.is_empty());
-        let another = BTreeMap::from([(TaskId::from_u128(1), IpAddr::from([172, 17, 0, 9]))]);
-        assert!(router.forget_ended(&another));
+        router.update(WEB, &service_ports(&[port(80, 8080)]), [endpoint(1, 1)].into_iter());
+        router.update(WEB, &service_ports(&[port(90, 9090)]), [endpoint(1, 1)].into_iter());
+        assert!(!router.prune_draining_targets(&addresses));
+        assert_eq!(router.table().draining_targets, BTreeMap::from([target]));
+        assert!(!router.table().local_targets.contains_key(&target.0));
+        router.update(WEB, &service_ports(&[port(80, 8080)]), [endpoint(1, 1)].into_iter());
+        assert_eq!(router.table().local_targets, BTreeMap::from([target]));
+        assert!(!router.table().draining_targets.contains_key(&target.0), "the target is published again");
+        router.update(WEB, &ServicePorts::default(), std::iter::empty());
+        assert!(router.table().draining_targets.contains_key(&target.0) && router.table().local_targets.is_empty());
+        let new_addresses = BTreeMap::from([(TaskId::from_u128(1), IpAddr::from([172, 17, 0, 9]))]);
+        assert!(router.prune_draining_targets(&new_addresses));
         assert_eq!(**router.table(), RouteTable::default());
     }
 
     #[test]
-    fn a_port_without_replicas_stays_open() {
+    fn port_without_routable_replicas_stays_open() {
         let starting = Endpoint { routable: false, ..endpoint(1, 2) };
-        assert_eq!(tasks_behind(&build(&[starting]), 80), [0u128; 0]);
+        assert_eq!(backend_tasks(&build(&[starting]), 80), [0u128; 0]);
     }
 
     #[test]
-    fn the_ports_of_a_service_without_tasks_are_open() {
+    fn service_without_tasks_has_open_ports() {
         let host = PublishedPort { mode: PublishMode::Host, ..port(81, 80) };
         let ports = [port(80, 8080), host];
-        assert_eq!(of(&ports, &[]).ports, BTreeMap::from([((Protocol::Tcp, 80), Arc::from([]))]));
+        assert_eq!(table_for(&ports, &[]).ports, BTreeMap::from([((Protocol::Tcp, 80), Arc::from([]))]));
     }
 
     #[test]
@@ -547,37 +556,37 @@ mod tests {
             PublishedPort { protocol: Protocol::Sctp, ..port(53, 53) },
             port(0, 8080),
         ];
-        assert_eq!(of(&ports, &[endpoint(1, 1)]), RouteTable::default());
+        assert_eq!(table_for(&ports, &[endpoint(1, 1)]), RouteTable::default());
     }
 
     #[test]
-    fn a_task_is_routable_while_it_is_wanted_and_seen_running_on_a_node_that_is_not_down() {
-        let wanted = Task {
+    fn task_is_routable_when_desired_and_running_on_node_that_is_not_down() {
+        let assigned = Task {
             id: TaskId::from_u128(1),
             service: ServiceId::from_u128(1),
             slot: Slot::Replica(1),
             node: Some(node(2)),
             revision: RevisionId { hlc: Hlc(1), author: ME },
-            desired: Desired::Running,
-            created: Wall(0),
-            updated: Wall(0),
+            desired: DesiredState::Running,
+            created: WallTime(0),
+            updated: WallTime(0),
             replaces: None,
             in_rollout: false,
             message: String::new(),
         };
-        let running = TaskStatus { phase: TaskPhase::Running, ..TaskStatus::new(wanted.id, node(2), Wall(0)) };
+        let running = TaskStatus { phase: TaskPhase::Running, ..TaskStatus::new(assigned.id, node(2), WallTime(0)) };
         for (liveness, routable) in
             [(Liveness::Alive, true), (Liveness::Suspect, true), (Liveness::Away, true), (Liveness::Down, false)]
         {
-            assert_eq!(is_routable(&wanted, Some(&running), liveness), routable, "{liveness:?}");
+            assert_eq!(is_routable(&assigned, Some(&running), liveness), routable, "{liveness:?}");
         }
         let routable = |task: &Task, status: &TaskStatus| is_routable(task, Some(status), Liveness::Alive);
-        assert!(!is_routable(&wanted, None, Liveness::Alive));
-        assert!(!routable(&Task { desired: Desired::Shutdown, ..wanted.clone() }, &running));
-        assert!(!routable(&wanted, &TaskStatus { phase: TaskPhase::Starting, ..running.clone() }));
-        assert!(!routable(&wanted, &TaskStatus { phase: TaskPhase::Failed, ..running.clone() }));
+        assert!(!is_routable(&assigned, None, Liveness::Alive));
+        assert!(!routable(&Task { desired: DesiredState::Shutdown, ..assigned.clone() }, &running));
+        assert!(!routable(&assigned, &TaskStatus { phase: TaskPhase::Starting, ..running.clone() }));
+        assert!(!routable(&assigned, &TaskStatus { phase: TaskPhase::Failed, ..running.clone() }));
         assert!(
-            !routable(&wanted, &TaskStatus { node: node(3), ..running.clone() }),
+            !routable(&assigned, &TaskStatus { node: node(3), ..running.clone() }),
             "a status from another node is ignored"
         );
     }

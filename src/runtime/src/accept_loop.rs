@@ -6,17 +6,21 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 /// Delay after a failed accept. Clients wait in the backlog while other connections close.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Accepts the next connection, and retries after errors. Returns `None` once `stop` is cancelled.
 /// `server_name` identifies the listener in log messages.
-pub async fn next(listener: &TcpListener, who: &str, stop: &CancellationToken) -> Option<(TcpStream, SocketAddr)> {
+pub async fn accept(
+    listener: &TcpListener,
+    server_name: &str,
+    stop: &CancellationToken,
+) -> Option<(TcpStream, SocketAddr)> {
     loop {
         match stop.run_until_cancelled(listener.accept()).await? {
             Ok(accepted) => return Some(accepted),
             Err(error) => {
-                tracing::warn!(%error, "{who} failed to accept a connection");
-                tokio::time::sleep(PAUSE).await;
+                tracing::warn!(%error, "{server_name} failed to accept a connection");
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }

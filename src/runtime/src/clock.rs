@@ -4,7 +4,7 @@
 //! `Instant` does not. A leader that was suspended must detect that its lease has expired.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use peer_model::time::{Mono, Now, Wall};
+use peer_model::time::{MonoTime, Now, WallTime};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -14,7 +14,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 /// backwards between them.
 #[derive(Debug, Clone, Default)]
 pub struct Clock {
-    floor_us: Arc<AtomicU64>,
+    max_reading_us: Arc<AtomicU64>,
 }
 
 impl Clock {
@@ -25,14 +25,14 @@ impl Clock {
 
     /// Returns the current monotonic time and wall-clock time.
     pub fn now(&self) -> Now {
-        let mono_us = self.raise_floor(monotonic_us());
-        Now { mono: Mono(mono_us), wall: wall() }
+        let mono_us = self.clamp_monotonic(monotonic_us());
+        Now { mono: MonoTime(mono_us), wall: wall() }
     }
 
     /// Returns the highest reading so far. The kernel already guarantees monotonic time, but a
     /// faulty hypervisor can break that, and the core must never see time go backwards.
-    fn raise_floor(&self, reading_us: u64) -> u64 {
-        self.floor_us.fetch_max(reading_us, Ordering::Relaxed).max(reading_us)
+    fn clamp_monotonic(&self, reading_us: u64) -> u64 {
+        self.max_reading_us.fetch_max(reading_us, Ordering::Relaxed).max(reading_us)
     }
 }
 
@@ -49,19 +49,19 @@ fn monotonic_us() -> u64 {
 
 /// Returns an interval for periodic maintenance. All such intervals are aligned to one start time,
 /// so an idle machine wakes up once for all of them. The first tick comes within one `period`.
-pub fn beat(every: Duration) -> Interval {
-    static FIRST: OnceLock<Instant> = OnceLock::new();
-    let first = *FIRST.get_or_init(Instant::now);
-    let turns = first.elapsed().as_millis() / every.as_millis().max(1) + 1;
-    let mut ticks = interval_at(first + every * u32::try_from(turns).unwrap_or(u32::MAX), every);
+pub fn aligned_interval(period: Duration) -> Interval {
+    static ORIGIN: OnceLock<Instant> = OnceLock::new();
+    let origin = *ORIGIN.get_or_init(Instant::now);
+    let periods = origin.elapsed().as_millis() / period.as_millis().max(1) + 1;
+    let mut ticks = interval_at(origin + period * u32::try_from(periods).unwrap_or(u32::MAX), period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }
 
 /// Returns the wall-clock time. A time before 1970 is reported as the Unix epoch.
-pub fn wall() -> Wall {
+pub fn wall() -> WallTime {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Wall(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
+    WallTime(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]
@@ -69,11 +69,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_clocks_read_and_the_monotonic_one_never_goes_back() {
+    fn clocks_are_readable_and_monotonic_time_never_decreases() {
         let clock = Clock::new();
         let mut last = clock.now();
-        assert!(last.mono > Mono(0));
-        assert!(last.wall > Wall(1_600_000_000_000));
+        assert!(last.mono > MonoTime(0));
+        assert!(last.wall > WallTime(1_600_000_000_000));
         for _ in 0..1_000 {
             let next = clock.clone().now();
             assert!(next.mono >= last.mono);
@@ -82,11 +82,11 @@ mod tests {
     }
 
     #[test]
-    fn a_reading_below_the_last_is_lifted_to_it() {
+    fn lower_reading_is_clamped_to_previous_maximum() {
         let clock = Clock::new();
-        assert_eq!(clock.raise_floor(10), 10);
-        assert_eq!(clock.raise_floor(7), 10);
-        assert_eq!(clock.clone().raise_floor(11), 11);
-        assert_eq!(clock.raise_floor(10), 11);
+        assert_eq!(clock.clamp_monotonic(10), 10);
+        assert_eq!(clock.clamp_monotonic(7), 10);
+        assert_eq!(clock.clone().clamp_monotonic(11), 11);
+        assert_eq!(clock.clamp_monotonic(10), 11);
     }
 }

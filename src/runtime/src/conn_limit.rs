@@ -13,106 +13,108 @@ use tokio_util::sync::CancellationToken;
 
 /// A source with at least this many slots can have connections evicted. When a whole cluster starts
 /// at once, each address needs only one or two.
-const CROWD: usize = 8;
+const EVICTION_THRESHOLD: usize = 8;
 
 /// Limits the number of concurrent unauthenticated connections.
 #[derive(Debug)]
-pub struct Places {
-    most: usize,
-    taken: Mutex<Taken>,
+pub struct ConnectionLimiter {
+    capacity: usize,
+    slots: Mutex<SlotTable>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct SlotTable {
     count: usize,
-    next: u64,
+    next_id: u64,
     /// The eviction token of each slot, by source network and in order of arrival.
     by_source: BTreeMap<IpAddr, BTreeMap<u64, CancellationToken>>,
 }
 
 /// One connection's slot in a [`ConnectionLimiter`]. Released on drop.
 #[derive(Debug)]
-pub struct Place {
-    places: Arc<Places>,
+pub struct ConnectionSlot {
+    limiter: Arc<ConnectionLimiter>,
     source: IpAddr,
-    number: u64,
-    lost: CancellationToken,
+    id: u64,
+    evicted: CancellationToken,
 }
 
-impl Places {
+impl ConnectionLimiter {
     /// Creates a limiter with `capacity` slots, but at least one.
-    pub fn new(most: usize) -> Arc<Self> {
-        Arc::new(Self { most: most.max(1), taken: Mutex::default() })
+    pub fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self { capacity: capacity.max(1), slots: Mutex::default() })
     }
 
     /// Acquires a slot, and evicts another connection if necessary. Returns `None` if all slots are
     /// in use and no source has reached [`EVICTION_THRESHOLD`].
-    pub fn take(self: &Arc<Self>, source: IpAddr) -> Option<Place> {
-        let source = network(source);
-        let mut taken = self.taken();
-        if taken.count >= self.most && !taken.turn_one_out() {
+    pub fn try_acquire(self: &Arc<Self>, source: IpAddr) -> Option<ConnectionSlot> {
+        let source = source_network(source);
+        let mut slots = self.slots();
+        if slots.count >= self.capacity && !slots.evict_one() {
             return None;
         }
-        let (number, lost) = (taken.next, CancellationToken::new());
-        taken.next += 1;
-        taken.count += 1;
-        taken.by_source.entry(source).or_default().insert(number, lost.clone());
-        Some(Place { places: self.clone(), source, number, lost })
+        let (id, evicted) = (slots.next_id, CancellationToken::new());
+        slots.next_id += 1;
+        slots.count += 1;
+        slots.by_source.entry(source).or_default().insert(id, evicted.clone());
+        Some(ConnectionSlot { limiter: self.clone(), source, id, evicted })
     }
 
     /// Returns the number of unused slots.
-    pub fn free(&self) -> usize {
-        self.most.saturating_sub(self.taken().count)
+    pub fn available(&self) -> usize {
+        self.capacity.saturating_sub(self.slots().count)
     }
 
-    fn taken(&self) -> MutexGuard<'_, Taken> {
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+    fn slots(&self) -> MutexGuard<'_, SlotTable> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Taken {
+impl SlotTable {
     /// Evicts the oldest connection of the source with the most slots. Returns false if that source
     /// is below [`EVICTION_THRESHOLD`].
-    fn turn_one_out(&mut self) -> bool {
-        let greediest = self.by_source.iter().max_by_key(|(_, callers)| callers.len());
-        let oldest = greediest.filter(|(_, callers)| callers.len() >= CROWD).and_then(|(source, callers)| {
-            let (number, _) = callers.first_key_value()?;
-            Some((*source, *number))
-        });
-        if let Some((source, number)) = oldest {
-            self.remove(source, number);
+    fn evict_one(&mut self) -> bool {
+        let largest_source = self.by_source.iter().max_by_key(|(_, connections)| connections.len());
+        let oldest = largest_source.filter(|(_, connections)| connections.len() >= EVICTION_THRESHOLD).and_then(
+            |(source, connections)| {
+                let (id, _) = connections.first_key_value()?;
+                Some((*source, *id))
+            },
+        );
+        if let Some((source, id)) = oldest {
+            self.remove(source, id);
         }
         oldest.is_some()
     }
 
-    fn remove(&mut self, source: IpAddr, number: u64) {
-        let Some(callers) = self.by_source.get_mut(&source) else { return };
-        if let Some(lost) = callers.remove(&number) {
-            lost.cancel();
+    fn remove(&mut self, source: IpAddr, id: u64) {
+        let Some(connections) = self.by_source.get_mut(&source) else { return };
+        if let Some(evicted) = connections.remove(&id) {
+            evicted.cancel();
             self.count -= 1;
         }
-        if callers.is_empty() {
+        if connections.is_empty() {
             self.by_source.remove(&source);
         }
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Completes when this slot is evicted. The caller must then close its connection.
-    pub async fn lost(&self) {
-        self.lost.cancelled().await;
+    pub async fn evicted(&self) {
+        self.evicted.cancelled().await;
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.places.taken().remove(self.source, self.number);
+        self.limiter.slots().remove(self.source, self.id);
     }
 }
 
 /// Returns the key under which `source` is limited: an IPv4 address, or the /64 prefix of an IPv6
 /// address. One customer usually controls a whole /64.
-pub fn network(source: IpAddr) -> IpAddr {
+pub fn source_network(source: IpAddr) -> IpAddr {
     match source.to_canonical() {
         IpAddr::V4(v4) => IpAddr::V4(v4),
         IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & !u128::from(u64::MAX))),
@@ -121,22 +123,22 @@ pub fn network(source: IpAddr) -> IpAddr {
 
 /// Rate limiter for log messages about unauthenticated clients, so that they cannot flood the log.
 #[derive(Debug, Default)]
-pub struct Complaints {
-    begun: Option<Instant>,
-    made: u32,
+pub struct LogThrottle {
+    window_start: Option<Instant>,
+    count: u32,
 }
 
-impl Complaints {
-    const AT_MOST: u32 = 20;
-    const WITHIN: Duration = Duration::from_secs(10);
+impl LogThrottle {
+    const MAX_PER_WINDOW: u32 = 20;
+    const WINDOW: Duration = Duration::from_secs(10);
 
     /// Counts one message and returns true if it may be logged. Allows 20 messages per 10 seconds.
-    pub fn may_complain(&mut self, now: Instant) -> bool {
-        if self.begun.is_none_or(|begun| now >= begun + Self::WITHIN) {
-            *self = Self { begun: Some(now), made: 0 };
+    pub fn allow(&mut self, now: Instant) -> bool {
+        if self.window_start.is_none_or(|window_start| now >= window_start + Self::WINDOW) {
+            *self = Self { window_start: Some(now), count: 0 };
         }
-        self.made += 1;
-        self.made <= Self::AT_MOST
+        self.count += 1;
+        self.count <= Self::MAX_PER_WINDOW
     }
 }
 
@@ -149,45 +151,50 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_turns_out_its_own_and_the_oldest_first() {
-        let places = Places::new(CROWD + 1);
-        let honest = places.take(ip("10.0.0.1")).unwrap();
-        let crowd: Vec<Place> = (0..CROWD + 2).map(|_| places.take(ip("10.0.0.66")).unwrap()).collect();
-        let lost = crowd.iter().filter(|place| place.lost.is_cancelled()).count();
-        assert!(lost == 2 && crowd[0].lost.is_cancelled() && crowd[1].lost.is_cancelled());
-        assert_eq!(places.free(), 0);
-        let second = places.take(ip("10.0.0.2")).unwrap();
-        assert!(crowd[2].lost.is_cancelled() && !honest.lost.is_cancelled() && !second.lost.is_cancelled());
+    fn flooding_source_loses_its_oldest_slots_first() {
+        let limiter = ConnectionLimiter::new(EVICTION_THRESHOLD + 1);
+        let legitimate = limiter.try_acquire(ip("10.0.0.1")).unwrap();
+        let flood: Vec<ConnectionSlot> =
+            (0..EVICTION_THRESHOLD + 2).map(|_| limiter.try_acquire(ip("10.0.0.66")).unwrap()).collect();
+        let evicted = flood.iter().filter(|slot| slot.evicted.is_cancelled()).count();
+        assert!(evicted == 2 && flood[0].evicted.is_cancelled() && flood[1].evicted.is_cancelled());
+        assert_eq!(limiter.available(), 0);
+        let second = limiter.try_acquire(ip("10.0.0.2")).unwrap();
+        assert!(
+            flood[2].evicted.is_cancelled() && !legitimate.evicted.is_cancelled() && !second.evicted.is_cancelled()
+        );
     }
 
     #[test]
-    fn where_nobody_is_a_crowd_who_came_first_stays() {
-        let places = Places::new(CROWD);
-        let all: Vec<Place> = (0..CROWD).map(|n| places.take(ip(&format!("10.0.0.{n}"))).unwrap()).collect();
-        assert!(places.take(ip("10.0.1.1")).is_none());
-        assert!(all.iter().all(|place| !place.lost.is_cancelled()));
+    fn full_limiter_rejects_new_connection_when_no_source_floods() {
+        let limiter = ConnectionLimiter::new(EVICTION_THRESHOLD);
+        let all: Vec<ConnectionSlot> =
+            (0..EVICTION_THRESHOLD).map(|n| limiter.try_acquire(ip(&format!("10.0.0.{n}"))).unwrap()).collect();
+        assert!(limiter.try_acquire(ip("10.0.1.1")).is_none());
+        assert!(all.iter().all(|slot| !slot.evicted.is_cancelled()));
     }
 
     #[test]
-    fn a_place_comes_back_once_whoever_it_was_taken_from() {
-        let places = Places::new(CROWD);
-        let network: Vec<Place> = (0..CROWD).map(|n| places.take(ip(&format!("2001:db8::{n}"))).unwrap()).collect();
-        let other = places.take(ip("10.0.0.1")).unwrap();
-        assert!(network[0].lost.is_cancelled(), "all addresses are in one /64");
-        drop(network);
-        assert_eq!(places.free(), CROWD - 1);
+    fn evicted_slot_is_released_only_once() {
+        let limiter = ConnectionLimiter::new(EVICTION_THRESHOLD);
+        let same_network: Vec<ConnectionSlot> =
+            (0..EVICTION_THRESHOLD).map(|n| limiter.try_acquire(ip(&format!("2001:db8::{n}"))).unwrap()).collect();
+        let other = limiter.try_acquire(ip("10.0.0.1")).unwrap();
+        assert!(same_network[0].evicted.is_cancelled(), "all addresses are in one /64");
+        drop(same_network);
+        assert_eq!(limiter.available(), EVICTION_THRESHOLD - 1);
         drop(other);
-        assert_eq!(places.free(), CROWD);
-        assert!(places.taken().by_source.is_empty());
+        assert_eq!(limiter.available(), EVICTION_THRESHOLD);
+        assert!(limiter.slots().by_source.is_empty());
     }
 
     #[test]
-    fn complaints_are_rationed() {
-        let mut complaints = Complaints::default();
+    fn log_throttle_limits_messages_per_window() {
+        let mut throttle = LogThrottle::default();
         let start = Instant::now();
-        let made = |complaints: &mut Complaints, at| (0..100).filter(|_| complaints.may_complain(at)).count();
-        assert_eq!(made(&mut complaints, start), 20);
-        assert_eq!(made(&mut complaints, start + Duration::from_secs(9)), 0);
-        assert_eq!(made(&mut complaints, start + Duration::from_secs(10)), 20);
+        let count_allowed = |throttle: &mut LogThrottle, now| (0..100).filter(|_| throttle.allow(now)).count();
+        assert_eq!(count_allowed(&mut throttle, start), 20);
+        assert_eq!(count_allowed(&mut throttle, start + Duration::from_secs(9)), 0);
+        assert_eq!(count_allowed(&mut throttle, start + Duration::from_secs(10)), 20);
     }
 }

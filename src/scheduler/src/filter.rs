@@ -3,8 +3,8 @@
 //! The filters run in a fixed order. A rejected node is counted once, under the first filter that
 //! it fails.
 
-use super::node::{NodeInfo, Unready};
-use super::reservations::{Claim, Port, Room, Seat};
+use super::node::{NodeInfo, NotReadyReason};
+use super::reservations::{NodeAllocation, NodeUsage, Port, Reservation};
 use peer_model::generic_resources;
 use peer_model::node::EngineState;
 use peer_model::spec::{Mode, ServiceSpec};
@@ -15,9 +15,9 @@ use std::fmt;
 ///
 /// The type is small and ordered so that failures on a thousand nodes can be counted quickly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Misfit {
+pub enum FilterFailure {
     /// The node accepts no new tasks.
-    Unready(Unready),
+    NotReady(NotReadyReason),
     /// The node violates the constraint at this index in the spec.
     Constraint(usize),
     /// The node's OS or architecture is not one of the spec's platforms.
@@ -35,129 +35,148 @@ pub enum Misfit {
 }
 
 /// Runs all filters for a new task and returns the first failure, or `None` if the node passes.
-pub fn misfit(seat: &Seat<'_>, room: &Room<'_>, spec: &ServiceSpec, claim: &Claim) -> Option<Misfit> {
+pub fn run_filters(
+    allocation: &NodeAllocation<'_>,
+    usage: &NodeUsage<'_>,
+    spec: &ServiceSpec,
+    reservation: &Reservation,
+) -> Option<FilterFailure> {
     // Report a suspected node only if it passes every other filter. See
     // `NodeInfo::not_ready_reason`.
-    let suspected = seat.unready == Some(Unready::Suspect);
-    if let Some(unready) = seat.unready.filter(|_| !suspected) {
-        return Some(Misfit::Unready(unready));
+    let suspected = allocation.not_ready_reason == Some(NotReadyReason::Suspect);
+    if let Some(reason) = allocation.not_ready_reason.filter(|_| !suspected) {
+        return Some(FilterFailure::NotReady(reason));
     }
-    lasting_misfit(seat.node, spec)
-        .or_else(|| overdrawn(seat, room, claim))
+    check_placement(allocation.node, spec)
+        .or_else(|| check_resources(allocation, usage, reservation))
         .or_else(|| {
-            claim.ports.iter().find(|port| seat.is_port_taken(room, **port)).map(|port| Misfit::HostPort(*port))
+            reservation
+                .ports
+                .iter()
+                .find(|port| allocation.is_port_taken(usage, **port))
+                .map(|port| FilterFailure::HostPort(*port))
         })
-        .or_else(|| too_many(room, spec))
-        .or_else(|| suspected.then_some(Misfit::Unready(Unready::Suspect)))
+        .or_else(|| check_max_replicas(usage, spec))
+        .or_else(|| suspected.then_some(FilterFailure::NotReady(NotReadyReason::Suspect)))
 }
 
 /// Checks constraints and platform. They apply for a task's whole lifetime and do not depend on
 /// other tasks.
-pub fn lasting_misfit(node: &NodeInfo, spec: &ServiceSpec) -> Option<Misfit> {
+pub fn check_placement(node: &NodeInfo, spec: &ServiceSpec) -> Option<FilterFailure> {
     let placement = &spec.task.placement;
-    if let Some(at) = placement.constraints.iter().position(|constraint| !node.meets(constraint)) {
-        return Some(Misfit::Constraint(at));
+    if let Some(index) = placement.constraints.iter().position(|constraint| !node.satisfies(constraint)) {
+        return Some(FilterFailure::Constraint(index));
     }
-    (!node.runs_platform(&placement.platforms)).then_some(Misfit::Platform)
+    (!node.supports_platform(&placement.platforms)).then_some(FilterFailure::Platform)
 }
 
 /// Checks that the node has enough CPUs, memory and generic resources for `reservation`.
 ///
 /// A task that reserves nothing always passes. A CPU or memory capacity of 0 means unknown and
 /// imposes no limit.
-pub fn overdrawn(seat: &Seat<'_>, room: &Room<'_>, claim: &Claim) -> Option<Misfit> {
-    let exceeds =
-        |taken: u64, more: u64, capacity: u64| more > 0 && capacity > 0 && taken.saturating_add(more) > capacity;
-    if exceeds(room.nano_cpus, claim.nano_cpus, seat.node.fact.nano_cpus) {
-        return Some(Misfit::Cpus);
+pub fn check_resources(
+    allocation: &NodeAllocation<'_>,
+    usage: &NodeUsage<'_>,
+    reservation: &Reservation,
+) -> Option<FilterFailure> {
+    let exceeds = |reserved: u64, requested: u64, capacity: u64| {
+        requested > 0 && capacity > 0 && reserved.saturating_add(requested) > capacity
+    };
+    if exceeds(usage.nano_cpus, reservation.nano_cpus, allocation.node.description.nano_cpus) {
+        return Some(FilterFailure::Cpus);
     }
-    if exceeds(room.memory, claim.memory, seat.node.fact.memory_bytes) {
-        return Some(Misfit::Memory);
+    if exceeds(usage.memory, reservation.memory, allocation.node.description.memory_bytes) {
+        return Some(FilterFailure::Memory);
     }
-    generic_missing(seat, room, claim).map(Misfit::Generic)
+    find_generic_shortage(allocation, usage, reservation).map(FilterFailure::Generic)
 }
 
 /// Returns the index of the first reserved generic resource of which the node has too few units.
 ///
 /// A node has zero units of a kind that it does not advertise. The check passes until the agent has
 /// reached its engine, because the resources are unknown until then.
-fn generic_missing(seat: &Seat<'_>, room: &Room<'_>, claim: &Claim) -> Option<usize> {
-    if claim.generic.is_empty() || seat.node.fact.engine == EngineState::Unknown {
+fn find_generic_shortage(
+    allocation: &NodeAllocation<'_>,
+    usage: &NodeUsage<'_>,
+    reservation: &Reservation,
+) -> Option<usize> {
+    if reservation.generic.is_empty() || allocation.node.description.engine == EngineState::Unknown {
         return None;
     }
-    let has = generic_resources::of_node(&seat.node.fact.engine_labels);
-    claim.generic.iter().position(|(kind, count)| {
-        seat.generic_taken(room, kind).saturating_add(*count) > has.get(kind).copied().unwrap_or_default()
+    let advertised = generic_resources::from_engine_labels(&allocation.node.description.engine_labels);
+    reservation.generic.iter().position(|(kind, count)| {
+        allocation.generic_reserved(usage, kind).saturating_add(*count)
+            > advertised.get(kind).copied().unwrap_or_default()
     })
 }
 
 /// Checks the limit on replicas per node. Global services are exempt because they run one task per
 /// node.
-fn too_many(room: &Room<'_>, spec: &ServiceSpec) -> Option<Misfit> {
+fn check_max_replicas(usage: &NodeUsage<'_>, spec: &ServiceSpec) -> Option<FilterFailure> {
     let max = spec.task.placement.max_replicas;
-    let is_counted = max > 0 && !matches!(spec.mode, Mode::Global | Mode::GlobalJob);
-    (is_counted && u64::from(room.of_service) >= max).then_some(Misfit::MaxReplicas)
+    let limit_applies = max > 0 && !matches!(spec.mode, Mode::Global | Mode::GlobalJob);
+    (limit_applies && u64::from(usage.service_tasks) >= max).then_some(FilterFailure::MaxReplicas)
 }
 
-impl Misfit {
+impl FilterFailure {
     /// Returns a description such as "down" if the failure is a state of the whole node.
-    fn state(self) -> Option<&'static str> {
-        let Misfit::Unready(unready) = self else { return None };
-        match unready {
-            Unready::Removed => Some("removed"),
-            Unready::Down => Some("down"),
-            Unready::Away => Some("away for a restart"),
-            Unready::Suspect => Some("suspected down"),
-            Unready::Draining => Some("draining"),
-            Unready::Paused => Some("paused"),
-            Unready::EngineUnreachable | Unready::EngineUnknown => None,
+    fn node_state(self) -> Option<&'static str> {
+        let FilterFailure::NotReady(reason) = self else { return None };
+        match reason {
+            NotReadyReason::Removed => Some("removed"),
+            NotReadyReason::Down => Some("down"),
+            NotReadyReason::Away => Some("away for a restart"),
+            NotReadyReason::Suspect => Some("suspected down"),
+            NotReadyReason::Draining => Some("draining"),
+            NotReadyReason::Paused => Some("paused"),
+            NotReadyReason::EngineUnreachable | NotReadyReason::EngineUnknown => None,
         }
     }
 
     /// Describes the failure for a single node.
-    fn words(self, spec: &ServiceSpec) -> String {
+    fn describe(self, spec: &ServiceSpec) -> String {
         let placement = &spec.task.placement;
         match self {
-            Misfit::Unready(Unready::EngineUnreachable) => "engine unreachable".to_owned(),
-            Misfit::Unready(Unready::EngineUnknown) => "engine not reached yet".to_owned(),
-            Misfit::Unready(_) => format!("node {}", self.state().unwrap_or("not ready")),
-            Misfit::Constraint(at) => {
-                let text = placement.constraints.get(at).map(ToString::to_string).unwrap_or_default();
+            FilterFailure::NotReady(NotReadyReason::EngineUnreachable) => "engine unreachable".to_owned(),
+            FilterFailure::NotReady(NotReadyReason::EngineUnknown) => "engine not reached yet".to_owned(),
+            FilterFailure::NotReady(_) => format!("node {}", self.node_state().unwrap_or("not ready")),
+            FilterFailure::Constraint(index) => {
+                let text = placement.constraints.get(index).map(ToString::to_string).unwrap_or_default();
                 format!("constraint {text} not met")
             }
-            Misfit::Platform => "unsupported platform".to_owned(),
-            Misfit::Cpus => "insufficient CPUs".to_owned(),
-            Misfit::Memory => "insufficient memory".to_owned(),
-            Misfit::Generic(at) => {
-                let kind = spec.task.resources.reserve_generic.keys().nth(at).map(String::as_str);
+            FilterFailure::Platform => "unsupported platform".to_owned(),
+            FilterFailure::Cpus => "insufficient CPUs".to_owned(),
+            FilterFailure::Memory => "insufficient memory".to_owned(),
+            FilterFailure::Generic(index) => {
+                let kind = spec.task.resources.reserve_generic.keys().nth(index).map(String::as_str);
                 format!("insufficient {}", kind.unwrap_or("generic resources"))
             }
-            Misfit::HostPort((protocol, number)) => format!("host port {number}/{} in use", protocol.as_str()),
-            Misfit::MaxReplicas => format!("max replicas per node ({}) reached", placement.max_replicas),
+            FilterFailure::HostPort((protocol, number)) => format!("host port {number}/{} in use", protocol.as_str()),
+            FilterFailure::MaxReplicas => format!("max replicas per node ({}) reached", placement.max_replicas),
         }
     }
 
     /// Describes the failure for `count` nodes: "2 nodes down", "insufficient memory on 1 node".
-    fn phrase(self, count: u32, spec: &ServiceSpec) -> String {
+    fn describe_with_count(self, count: u32, spec: &ServiceSpec) -> String {
         let nodes = if count == 1 { "node" } else { "nodes" };
-        match self.state() {
+        match self.node_state() {
             Some(state) => format!("{count} {nodes} {state}"),
-            None => format!("{} on {count} {nodes}", self.words(spec)),
+            None => format!("{} on {count} {nodes}", self.describe(spec)),
         }
     }
 
     /// Converts the failure into an error with a readable message.
-    pub fn unfit(self, spec: &ServiceSpec) -> Unfit {
-        Unfit(self.words(spec))
+    pub fn into_error(self, spec: &ServiceSpec) -> UnsuitableNode {
+        UnsuitableNode(self.describe(spec))
     }
 }
 
 /// Error for a specific node that cannot run a task, such as "insufficient memory".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Unfit(String);
+pub struct UnsuitableNode(String);
 
-impl Unfit {
+impl UnsuitableNode {
     /// Returns the error for a node id that the scheduler has no record of.
     pub fn unknown_node() -> Self {
         Self("node not known".to_owned())
@@ -167,19 +186,19 @@ impl Unfit {
 /// Error for a task that no node can run. Lists each reason with its node count, most frequent
 /// first.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct NoFit {
+pub struct NoSuitableNode {
     reasons: Vec<String>,
 }
 
-impl NoFit {
+impl NoSuitableNode {
     /// Builds the error from the number of nodes that each filter rejected.
-    pub fn new(counts: BTreeMap<Misfit, u32>, spec: &ServiceSpec) -> Self {
-        let mut counts: Vec<(Misfit, u32)> = counts.into_iter().collect();
+    pub fn new(counts: BTreeMap<FilterFailure, u32>, spec: &ServiceSpec) -> Self {
+        let mut counts: Vec<(FilterFailure, u32)> = counts.into_iter().collect();
         // Removed nodes are irrelevant to the user.
-        counts.retain(|(misfit, _)| *misfit != Misfit::Unready(Unready::Removed));
+        counts.retain(|(failure, _)| *failure != FilterFailure::NotReady(NotReadyReason::Removed));
         // The sort is stable, so equal counts stay in filter order.
         counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-        Self { reasons: counts.into_iter().map(|(misfit, count)| misfit.phrase(count, spec)).collect() }
+        Self { reasons: counts.into_iter().map(|(failure, count)| failure.describe_with_count(count, spec)).collect() }
     }
 
     /// Returns one message per reason, such as "insufficient memory on 2 nodes".
@@ -188,7 +207,7 @@ impl NoFit {
     }
 }
 
-impl fmt::Display for NoFit {
+impl fmt::Display for NoSuitableNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.reasons.is_empty() {
             true => f.write_str("no suitable node (there are no nodes)"),

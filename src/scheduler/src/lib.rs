@@ -21,28 +21,28 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use filter::{NoFit, Unfit};
-pub use node::{NodeInfo, Unready};
+pub use filter::{NoSuitableNode, UnsuitableNode};
+pub use node::{NodeInfo, NotReadyReason};
 
-use filter::Misfit;
-use reservations::{Along, Claim, Held, Seat};
+use filter::FilterFailure;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::{Availability, Liveness};
 use peer_model::spec::ServiceSpec;
-use score::{Branches, Rank};
+use reservations::{NodeAllocation, NodeMapCursor, Reservation, ServiceReservations};
+use score::{Score, SpreadTree};
 use std::collections::BTreeMap;
 
 /// A request to find a node for one task.
 #[derive(Debug, Clone, Copy)]
-pub struct Demand<'d> {
+pub struct PlacementRequest<'d> {
     /// The service that the task belongs to.
     pub service: ServiceId,
     /// The spec of the task's revision.
     pub spec: &'d ServiceSpec,
     /// Number of recent failures of this revision per node. Nodes with failures are chosen last.
-    pub avoid: &'d BTreeMap<NodeId, u32>,
+    pub recent_failures: &'d BTreeMap<NodeId, u32>,
     /// The task that the new task replaces, if any.
-    pub instead_of: Option<Vacating<'d>>,
+    pub replaces: Option<ReplacedTask<'d>>,
 }
 
 /// The task that a new task replaces. Its reservation must not have been released yet.
@@ -50,99 +50,102 @@ pub struct Demand<'d> {
 /// The replaced task never counts toward the maximum number of replicas per node. Otherwise a
 /// start-first update could not proceed on a full node (moby#40797).
 #[derive(Debug, Clone, Copy)]
-pub struct Vacating<'d> {
+pub struct ReplacedTask<'d> {
     /// The node that the replaced task runs on.
     pub node: NodeId,
     /// The replaced task's spec, if that task stops before the new one starts. The new task may
     /// then reuse its resources and host ports.
     ///
     /// Also `None` if the spec is no longer available. Such a task has no reservation to reuse.
-    pub frees: Option<&'d ServiceSpec>,
+    pub released_spec: Option<&'d ServiceSpec>,
 }
 
 /// Selects nodes for tasks and tracks the reservations on each node.
 #[derive(Debug, Clone)]
-pub struct Placer<'a> {
+pub struct Scheduler<'a> {
     /// Sorted by node id.
-    seats: Vec<Seat<'a>>,
-    held: BTreeMap<ServiceId, BTreeMap<NodeId, Held>>,
+    allocations: Vec<NodeAllocation<'a>>,
+    by_service: BTreeMap<ServiceId, BTreeMap<NodeId, ServiceReservations>>,
 }
 
-impl<'a> Placer<'a> {
+impl<'a> Scheduler<'a> {
     /// Creates a scheduler with no reservations on `nodes`.
     pub fn new(nodes: &'a BTreeMap<NodeId, NodeInfo>) -> Self {
-        Self { seats: nodes.values().map(Seat::new).collect(), held: BTreeMap::new() }
+        Self { allocations: nodes.values().map(NodeAllocation::new).collect(), by_service: BTreeMap::new() }
     }
 
     /// Reserves resources and host ports on `node` for one task of `service`. Ignores unknown
     /// nodes.
-    pub fn occupy(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
-        let Some(at) = self.seat_index(node) else { return };
-        let claim = Claim::of(spec);
-        self.seats[at].take(&claim);
-        self.held.entry(service).or_default().entry(node).or_default().add(claim);
+    pub fn reserve(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
+        let Some(index) = self.allocation_index(node) else { return };
+        let reservation = Reservation::from_spec(spec);
+        self.allocations[index].reserve(&reservation);
+        self.by_service.entry(service).or_default().entry(node).or_default().add(reservation);
     }
 
     /// Like [`Self::reserve`], for a task that starts only after another task on the node has
     /// ended.
     ///
     /// The reservation blocks new placements, but never causes a running task to be evicted.
-    pub fn occupy_in_turn(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
-        self.occupy(node, service, spec);
-        if let Some(at) = self.seat_index(node) {
-            self.seats[at].takes_in_turn(&Claim::of(spec));
+    pub fn reserve_deferred(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
+        self.reserve(node, service, spec);
+        if let Some(index) = self.allocation_index(node) {
+            self.allocations[index].mark_deferred(&Reservation::from_spec(spec));
         }
     }
 
     /// Undoes a [`Self::reserve`] call with the same arguments. Does nothing if there was no such
     /// call.
-    pub fn vacate(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
-        let Some(at) = self.seat_index(node) else { return };
-        let Some(on_nodes) = self.held.get_mut(&service) else { return };
-        let Some(held) = on_nodes.get_mut(&node) else { return };
-        let claim = Claim::of(spec);
-        if held.remove(&claim) {
-            self.seats[at].give_back(&claim);
+    pub fn release(&mut self, node: NodeId, service: ServiceId, spec: &ServiceSpec) {
+        let Some(index) = self.allocation_index(node) else { return };
+        let Some(by_node) = self.by_service.get_mut(&service) else { return };
+        let Some(service_reservations) = by_node.get_mut(&node) else { return };
+        let reservation = Reservation::from_spec(spec);
+        if service_reservations.remove(&reservation) {
+            self.allocations[index].release(&reservation);
         }
-        if held.count == 0 {
-            on_nodes.remove(&node);
+        if service_reservations.count == 0 {
+            by_node.remove(&node);
         }
     }
 
     /// Returns the best ready node for a new task, or the reasons why no node is suitable.
-    pub fn place(&self, demand: &Demand<'_>) -> Result<NodeId, NoFit> {
-        let claim = Claim::of(demand.spec);
-        let branches = Branches::grow(self, demand);
-        let mut held = Along::new(self.held.get(&demand.service));
-        let mut avoid = Along::new(Some(demand.avoid));
-        let mut best: Option<(Rank, NodeId)> = None;
-        for (at, seat) in self.seats.iter().enumerate() {
-            let id = seat.node.id;
-            let room = seat.room(demand, held.at(id));
-            let rank = Rank {
-                failures: avoid.at(id).copied().unwrap_or(0),
-                branch: branches.rank_of(at),
-                of_service: room.of_service,
-                load: seat.load_with(&room, &claim),
-                tie: score::shuffle(demand.service, id),
+    pub fn select_node(&self, request: &PlacementRequest<'_>) -> Result<NodeId, NoSuitableNode> {
+        let reservation = Reservation::from_spec(request.spec);
+        let spread_tree = SpreadTree::build(self, request);
+        let mut service_reservations = NodeMapCursor::new(self.by_service.get(&request.service));
+        let mut recent_failures = NodeMapCursor::new(Some(request.recent_failures));
+        let mut best: Option<(Score, NodeId)> = None;
+        for (index, allocation) in self.allocations.iter().enumerate() {
+            let id = allocation.node.id;
+            let usage = allocation.usage_for(request, service_reservations.get(id));
+            let score = Score {
+                failures: recent_failures.get(id).copied().unwrap_or(0),
+                path_offset: spread_tree.path_offset(index),
+                service_tasks: usage.service_tasks,
+                load: allocation.load_with(&usage, &reservation),
+                tie_breaker: score::tie_breaker(request.service, id),
             };
             // Comparing the score first avoids running the filters on most nodes.
-            let is_better = best.as_ref().is_none_or(|(b, b_id)| branches.compare(&rank, id, b, *b_id).is_lt());
-            if is_better && filter::misfit(seat, &room, demand.spec, &claim).is_none() {
-                best = Some((rank, id));
+            let is_better = best
+                .as_ref()
+                .is_none_or(|(best_score, best_id)| spread_tree.compare(&score, id, best_score, *best_id).is_lt());
+            if is_better && filter::run_filters(allocation, &usage, request.spec, &reservation).is_none() {
+                best = Some((score, id));
             }
         }
-        best.map(|(_, id)| id).ok_or_else(|| self.explain(demand, &claim))
+        best.map(|(_, id)| id).ok_or_else(|| self.explain_rejections(request, &reservation))
     }
 
     /// Checks that `node` can accept a new task. Used for global services, whose tasks have a fixed
     /// node.
-    pub fn admit(&self, node: NodeId, demand: &Demand<'_>) -> Result<(), Unfit> {
-        let Some(at) = self.seat_index(node) else { return Err(Unfit::unknown_node()) };
-        let claim = Claim::of(demand.spec);
-        let held = self.held.get(&demand.service).and_then(|on_nodes| on_nodes.get(&node));
-        let room = self.seats[at].room(demand, held);
-        filter::misfit(&self.seats[at], &room, demand.spec, &claim).map_or(Ok(()), |m| Err(m.unfit(demand.spec)))
+    pub fn check_new_task(&self, node: NodeId, request: &PlacementRequest<'_>) -> Result<(), UnsuitableNode> {
+        let Some(index) = self.allocation_index(node) else { return Err(UnsuitableNode::unknown_node()) };
+        let reservation = Reservation::from_spec(request.spec);
+        let service_reservations = self.by_service.get(&request.service).and_then(|by_node| by_node.get(&node));
+        let usage = self.allocations[index].usage_for(request, service_reservations);
+        filter::run_filters(&self.allocations[index], &usage, request.spec, &reservation)
+            .map_or(Ok(()), |failure| Err(failure.into_error(request.spec)))
     }
 
     /// Checks that a task with a reservation on `node` may stay there.
@@ -152,13 +155,13 @@ impl<'a> Placer<'a> {
     /// If a node's capacity has dropped below its reservations, the check fails for every task that
     /// reserves that resource. To evict no more tasks than necessary, release each evicted task
     /// before checking the next.
-    pub fn check(&self, node: NodeId, spec: &ServiceSpec) -> Result<(), Unfit> {
-        let Some(at) = self.seat_index(node) else { return Err(Unfit::unknown_node()) };
-        let claim = Claim::of(spec);
-        let seat = &self.seats[at];
-        let misfit =
-            filter::lasting_misfit(seat.node, spec).or_else(|| filter::overdrawn(seat, &seat.others(&claim), &claim));
-        misfit.map_or(Ok(()), |m| Err(m.unfit(spec)))
+    pub fn check_running_task(&self, node: NodeId, spec: &ServiceSpec) -> Result<(), UnsuitableNode> {
+        let Some(index) = self.allocation_index(node) else { return Err(UnsuitableNode::unknown_node()) };
+        let reservation = Reservation::from_spec(spec);
+        let allocation = &self.allocations[index];
+        let failure = filter::check_placement(allocation.node, spec)
+            .or_else(|| filter::check_resources(allocation, &allocation.usage_excluding(&reservation), &reservation));
+        failure.map_or(Ok(()), |failure| Err(failure.into_error(spec)))
     }
 
     /// Returns the nodes on which a global service should have a task, sorted by id.
@@ -166,34 +169,42 @@ impl<'a> Placer<'a> {
     /// These are the nodes that satisfy the constraints and platform and are not removed, draining
     /// or down. A node that is paused, is suspected or has an unreachable engine keeps its existing
     /// task. Call [`Self::check_new_task`] before creating a task on any of these nodes.
-    pub fn eligible(&self, spec: &ServiceSpec) -> Vec<NodeId> {
-        let stays = |node: &NodeInfo| {
-            !node.policy.removed
-                && node.policy.availability != Availability::Drain
+    pub fn eligible_nodes(&self, spec: &ServiceSpec) -> Vec<NodeId> {
+        let is_eligible = |node: &NodeInfo| {
+            !node.spec.removed
+                && node.spec.availability != Availability::Drain
                 && node.liveness != Liveness::Down
-                && filter::lasting_misfit(node, spec).is_none()
+                && filter::check_placement(node, spec).is_none()
         };
-        self.seats.iter().map(|seat| seat.node).filter(|node| stays(node)).map(|node| node.id).collect()
+        self.allocations
+            .iter()
+            .map(|allocation| allocation.node)
+            .filter(|node| is_eligible(node))
+            .map(|node| node.id)
+            .collect()
     }
 
     /// Returns the number of tasks of `service` that have a reservation on `node`.
-    pub fn tasks_of(&self, service: ServiceId, node: NodeId) -> u32 {
-        self.held.get(&service).and_then(|on_nodes| on_nodes.get(&node)).map_or(0, |held| held.count)
+    pub fn task_count(&self, service: ServiceId, node: NodeId) -> u32 {
+        self.by_service
+            .get(&service)
+            .and_then(|by_node| by_node.get(&node))
+            .map_or(0, |service_reservations| service_reservations.count)
     }
 
-    fn seat_index(&self, node: NodeId) -> Option<usize> {
-        self.seats.binary_search_by_key(&node, |seat| seat.node.id).ok()
+    fn allocation_index(&self, node: NodeId) -> Option<usize> {
+        self.allocations.binary_search_by_key(&node, |allocation| allocation.node.id).ok()
     }
 
-    fn explain(&self, demand: &Demand<'_>, claim: &Claim) -> NoFit {
-        let mut held = Along::new(self.held.get(&demand.service));
-        let mut counts: BTreeMap<Misfit, u32> = BTreeMap::new();
-        for seat in &self.seats {
-            let room = seat.room(demand, held.at(seat.node.id));
-            if let Some(misfit) = filter::misfit(seat, &room, demand.spec, claim) {
-                *counts.entry(misfit).or_default() += 1;
+    fn explain_rejections(&self, request: &PlacementRequest<'_>, reservation: &Reservation) -> NoSuitableNode {
+        let mut service_reservations = NodeMapCursor::new(self.by_service.get(&request.service));
+        let mut counts: BTreeMap<FilterFailure, u32> = BTreeMap::new();
+        for allocation in &self.allocations {
+            let usage = allocation.usage_for(request, service_reservations.get(allocation.node.id));
+            if let Some(failure) = filter::run_filters(allocation, &usage, request.spec, reservation) {
+                *counts.entry(failure).or_default() += 1;
             }
         }
-        NoFit::new(counts, demand.spec)
+        NoSuitableNode::new(counts, request.spec)
     }
 }

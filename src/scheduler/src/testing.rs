@@ -1,10 +1,10 @@
 //! Node and spec fixtures for scheduler and orchestrator tests.
 
-use super::{Demand, NodeInfo, Placer, Vacating};
+use super::{NodeInfo, PlacementRequest, ReplacedTask, Scheduler};
 use peer_model::ids::{NodeId, ServiceId};
-use peer_model::node::{EngineState, Liveness, NodeFact, NodePolicy};
+use peer_model::node::{EngineState, Liveness, NodeDescription, NodeSpec};
 use peer_model::spec::{ServiceSpec, parse};
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use std::collections::BTreeMap;
 
 pub const GIB: u64 = 1 << 30;
@@ -17,7 +17,7 @@ pub fn id(n: u128) -> NodeId {
 pub fn node(n: u128) -> NodeInfo {
     NodeInfo {
         id: id(n),
-        fact: NodeFact {
+        description: NodeDescription {
             id: id(n),
             hostname: format!("n{n}"),
             addr: "10.0.0.1:7000".parse().unwrap(),
@@ -29,22 +29,22 @@ pub fn node(n: u128) -> NodeInfo {
             engine_version: String::new(),
             engine_labels: BTreeMap::new(),
             engine: EngineState::Ready,
-            boot: 0,
-            joined: Wall(0),
+            boot_id: 0,
+            joined: WallTime(0),
             blocked_ports: BTreeMap::new(),
         },
-        policy: NodePolicy::new(id(n)),
+        spec: NodeSpec::new(id(n)),
         liveness: Liveness::Alive,
     }
 }
 
-pub fn cluster(count: u128, change: impl Fn(u128, &mut NodeInfo)) -> BTreeMap<NodeId, NodeInfo> {
-    let changed = |n| {
+pub fn cluster(count: u128, customize: impl Fn(u128, &mut NodeInfo)) -> BTreeMap<NodeId, NodeInfo> {
+    let build_node = |n| {
         let mut node = node(n);
-        change(n, &mut node);
+        customize(n, &mut node);
         node
     };
-    (1..=count).map(|n| (id(n), changed(n))).collect()
+    (1..=count).map(|n| (id(n), build_node(n))).collect()
 }
 
 /// Returns a spec with the given `TaskTemplate` fields and published ports.
@@ -62,25 +62,33 @@ pub fn service(n: u128) -> ServiceId {
     ServiceId::from_u128(n)
 }
 
-static NOWHERE: BTreeMap<NodeId, u32> = BTreeMap::new();
+static NO_FAILURES: BTreeMap<NodeId, u32> = BTreeMap::new();
 
-pub fn demand(service: ServiceId, spec: &ServiceSpec) -> Demand<'_> {
-    Demand { service, spec, avoid: &NOWHERE, instead_of: None }
+pub fn placement_request(service: ServiceId, spec: &ServiceSpec) -> PlacementRequest<'_> {
+    PlacementRequest { service, spec, recent_failures: &NO_FAILURES, replaces: None }
 }
 
 /// Marks `request` as replacing a task on `node`. `released_spec` is that task's spec if it stops
 /// first.
-pub fn instead_of<'d>(demand: Demand<'d>, node: NodeId, frees: Option<&'d ServiceSpec>) -> Demand<'d> {
-    Demand { instead_of: Some(Vacating { node, frees }), ..demand }
+pub fn replacing<'d>(
+    request: PlacementRequest<'d>,
+    node: NodeId,
+    released_spec: Option<&'d ServiceSpec>,
+) -> PlacementRequest<'d> {
+    PlacementRequest { replaces: Some(ReplacedTask { node, released_spec }), ..request }
 }
 
 /// Places `count` tasks one at a time and returns the number placed on each node.
-pub fn fill(placer: &mut Placer<'_>, demand: &Demand<'_>, count: usize) -> BTreeMap<NodeId, u32> {
-    let mut got = BTreeMap::new();
+pub fn place_tasks(
+    scheduler: &mut Scheduler<'_>,
+    request: &PlacementRequest<'_>,
+    count: usize,
+) -> BTreeMap<NodeId, u32> {
+    let mut counts = BTreeMap::new();
     for _ in 0..count {
-        let node = placer.place(demand).unwrap();
-        placer.occupy(node, demand.service, demand.spec);
-        *got.entry(node).or_default() += 1;
+        let node = scheduler.select_node(request).unwrap();
+        scheduler.reserve(node, request.service, request.spec);
+        *counts.entry(node).or_default() += 1;
     }
-    got
+    counts
 }

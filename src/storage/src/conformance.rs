@@ -4,7 +4,7 @@
 #[path = "../../../tests/conformance/disk.rs"]
 mod suite;
 
-use super::crash::{TestDisk, formatted, next, start};
+use super::crash::{FakeBlockDevice, formatted, next, start};
 use super::{Disk, DiskEvent, read};
 use peer_core::io::PersistId;
 use rand::SeedableRng;
@@ -12,49 +12,49 @@ use rand::rngs::ChaCha8Rng;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::mpsc::Receiver;
-use suite::{Contents, Report, Subject, Writes};
+use suite::{Contents, DiskDriver, WriteResult, Writes};
 
-struct OnPlatter {
-    platter: TestDisk,
+struct RedbSubject {
+    device: FakeBlockDevice,
     writer: Disk,
     reports: Receiver<DiskEvent>,
     rng: ChaCha8Rng,
 }
 
-impl OnPlatter {
+impl RedbSubject {
     fn new(seed: u64) -> Self {
-        let platter = formatted();
-        let (writer, reports) = start(&platter, |_| {});
-        Self { platter, writer, reports, rng: ChaCha8Rng::seed_from_u64(seed) }
+        let device = formatted();
+        let (writer, reports) = start(&device, |_| {});
+        Self { device, writer, reports, rng: ChaCha8Rng::seed_from_u64(seed) }
     }
 }
 
-impl Subject for OnPlatter {
+impl DiskDriver for RedbSubject {
     fn persist(&mut self, id: PersistId, writes: Writes) {
         self.writer.persist(id, writes);
     }
 
     fn persist_again(&mut self, id: PersistId, writes: Writes) {
-        self.writer.persist_again(id, writes);
+        self.writer.retry_persist(id, writes);
     }
 
-    fn next(&mut self) -> Report {
+    fn next(&mut self) -> WriteResult {
         match next(&self.reports) {
-            DiskEvent::Done(id) => Report::Done(id),
-            DiskEvent::Failed { id, .. } => Report::Failed(id),
+            DiskEvent::Done(id) => WriteResult::Done(id),
+            DiskEvent::Failed { id, .. } => WriteResult::Failed(id),
         }
     }
 
     fn crash(&mut self) -> Contents {
-        self.platter = self.platter.after_cut(&mut self.rng);
-        let contents = read(Path::new("test"), &self.platter.open().expect("the file must open after a power loss"));
+        self.device = self.device.after_power_loss(&mut self.rng);
+        let contents = read(Path::new("test"), &self.device.open().expect("the file must open after a power loss"));
         // The old writer keeps using the old device, which the test no longer reads.
-        (self.writer, self.reports) = start(&self.platter, |_| {});
+        (self.writer, self.reports) = start(&self.device, |_| {});
         contents.expect("the file must be readable after a power loss")
     }
 
     fn set_full(&mut self, full: bool) {
-        self.platter.set_failing(full.then_some(ErrorKind::StorageFull));
+        self.device.set_failing(full.then_some(ErrorKind::StorageFull));
     }
 }
 
@@ -65,7 +65,7 @@ macro_rules! scenarios {
             #[test]
             fn $scenario() {
                 for seed in 0..8 {
-                    suite::$scenario(&mut OnPlatter::new(seed));
+                    suite::$scenario(&mut RedbSubject::new(seed));
                 }
             }
         )*

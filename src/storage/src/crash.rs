@@ -4,7 +4,7 @@
 //! as if it were full or broken. Completed writes must survive every power loss, and no write may
 //! be partially applied.
 
-use super::{Disk, DiskEvent, Opener, Reopen, Writes, builder, fill, read};
+use super::{Disk, DiskEvent, Opener, ReopenMode, Writes, builder, initialize, read};
 use peer_core::io::PersistId;
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
@@ -19,22 +19,22 @@ use std::time::Duration;
 const SECTOR: usize = 512;
 
 #[derive(Debug, Default)]
-struct Platter {
+struct DeviceState {
     /// The contents that reads return, including unsynced writes.
-    seen: Vec<u8>,
+    cached: Vec<u8>,
     /// The contents at the last sync.
     durable: Vec<u8>,
     /// The number of operations until the power fails.
-    cut_after: Option<u64>,
+    power_loss_after: Option<u64>,
     fail_with: Option<ErrorKind>,
     syncs: u64,
 }
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct TestDisk(Arc<Mutex<Platter>>);
+pub(super) struct FakeBlockDevice(Arc<Mutex<DeviceState>>);
 
-impl TestDisk {
-    fn platter(&self) -> MutexGuard<'_, Platter> {
+impl FakeBlockDevice {
+    fn state(&self) -> MutexGuard<'_, DeviceState> {
         self.0.lock().unwrap()
     }
 
@@ -44,87 +44,91 @@ impl TestDisk {
     }
 
     /// Makes every write, resize and sync fail with this error. `None` clears the fault.
-    pub fn set_failing(&self, with: Option<ErrorKind>) {
-        self.platter().fail_with = with;
+    pub fn set_failing(&self, error: Option<ErrorKind>) {
+        self.state().fail_with = error;
     }
 
     /// Returns the device after a power loss. Each unsynced sector has either its old or its new
     /// contents.
-    pub fn after_cut(&self, rng: &mut ChaCha8Rng) -> TestDisk {
-        let platter = self.platter();
-        let len = if rng.random() { platter.seen.len() } else { platter.durable.len() };
-        let keep_p = [0.0, 0.5, 1.0][rng.random_range(0..3usize)];
+    pub fn after_power_loss(&self, rng: &mut ChaCha8Rng) -> FakeBlockDevice {
+        let state = self.state();
+        let len = if rng.random() { state.cached.len() } else { state.durable.len() };
+        let keep_probability = [0.0, 0.5, 1.0][rng.random_range(0..3usize)];
         let mut bytes = vec![0; len];
         for (n, sector) in bytes.chunks_mut(SECTOR).enumerate() {
-            let source = if rng.random_bool(keep_p) { &platter.seen } else { &platter.durable };
+            let source = if rng.random_bool(keep_probability) { &state.cached } else { &state.durable };
             let from = source.get(n * SECTOR..).unwrap_or_default();
-            let there = from.len().min(sector.len());
-            sector[..there].copy_from_slice(&from[..there]);
+            let available = from.len().min(sector.len());
+            sector[..available].copy_from_slice(&from[..available]);
         }
-        TestDisk(Arc::new(Mutex::new(Platter { seen: bytes.clone(), durable: bytes, ..Platter::default() })))
+        FakeBlockDevice(Arc::new(Mutex::new(DeviceState {
+            cached: bytes.clone(),
+            durable: bytes,
+            ..DeviceState::default()
+        })))
     }
 }
 
-impl Platter {
+impl DeviceState {
     fn step(&mut self) -> io::Result<()> {
-        if let Some(left) = &mut self.cut_after {
-            *left = left.checked_sub(1).ok_or(ErrorKind::BrokenPipe)?;
+        if let Some(remaining) = &mut self.power_loss_after {
+            *remaining = remaining.checked_sub(1).ok_or(ErrorKind::BrokenPipe)?;
         }
         self.fail_with.map_or(Ok(()), |kind| Err(kind.into()))
     }
 }
 
-impl StorageBackend for TestDisk {
+impl StorageBackend for FakeBlockDevice {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.platter().seen.len() as u64)
+        Ok(self.state().cached.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let platter = self.platter();
+        let state = self.state();
         let start = offset as usize;
-        out.copy_from_slice(platter.seen.get(start..start + out.len()).ok_or(ErrorKind::UnexpectedEof)?);
+        out.copy_from_slice(state.cached.get(start..start + out.len()).ok_or(ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut platter = self.platter();
-        platter.step()?;
-        platter.seen.resize(len as usize, 0);
+        let mut state = self.state();
+        state.step()?;
+        state.cached.resize(len as usize, 0);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut platter = self.platter();
-        platter.step()?;
-        platter.syncs += 1;
-        platter.durable = platter.seen.clone();
+        let mut state = self.state();
+        state.step()?;
+        state.syncs += 1;
+        state.durable = state.cached.clone();
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut platter = self.platter();
-        platter.step()?;
+        let mut state = self.state();
+        state.step()?;
         let start = offset as usize;
-        platter.seen[start..start + data.len()].copy_from_slice(data);
+        state.cached[start..start + data.len()].copy_from_slice(data);
         Ok(())
     }
 }
 
-pub(super) fn formatted() -> TestDisk {
-    let disk = TestDisk::default();
-    fill(&disk.open().unwrap(), &BTreeMap::new()).unwrap();
+pub(super) fn formatted() -> FakeBlockDevice {
+    let disk = FakeBlockDevice::default();
+    initialize(&disk.open().unwrap(), &BTreeMap::new()).unwrap();
     disk
 }
 
 pub(super) fn start(
-    disk: &TestDisk,
-    mut on_reopen: impl FnMut(Reopen) + Send + 'static,
+    disk: &FakeBlockDevice,
+    mut on_reopen: impl FnMut(ReopenMode) + Send + 'static,
 ) -> (Disk, Receiver<DiskEvent>) {
     let (events, reports) = channel();
-    let again = disk.clone();
-    let reopen: Opener = Box::new(move |how| {
-        on_reopen(how);
-        again.open().map_err(|e| super::explain(Path::new("test"), e))
+    let device = disk.clone();
+    let reopen: Opener = Box::new(move |mode| {
+        on_reopen(mode);
+        device.open().map_err(|e| super::to_disk_error(Path::new("test"), e))
     });
     let disk = Disk::start(disk.open().unwrap(), reopen, move |event| {
         // The test may have dropped the receiver.
@@ -143,7 +147,7 @@ fn pair(n: u64) -> Writes {
     vec![(b"left".to_vec(), Some(value.clone())), (b"right".to_vec(), Some(value))]
 }
 
-fn stored(disk: &TestDisk) -> Option<u64> {
+fn stored(disk: &FakeBlockDevice) -> Option<u64> {
     let database = disk.open().expect("the file must open after a power loss");
     let contents = read(Path::new("test"), &database).expect("the file must be readable after a power loss");
     assert_eq!(contents.get(b"left".as_slice()), contents.get(b"right".as_slice()), "a write was partially applied");
@@ -151,17 +155,17 @@ fn stored(disk: &TestDisk) -> Option<u64> {
 }
 
 #[test]
-fn no_cut_of_the_power_loses_what_was_reported_done() {
-    let mut cuts_that_hit = 0;
+fn completed_writes_survive_power_loss() {
+    let mut power_losses = 0;
     for seed in 0..40 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut disk = formatted();
         let mut number = 0;
         // Several runs on one file, each ended by a power loss. Some lose power during the repair
         // of the previous run.
-        for life in 0..4 {
+        for run in 0..4 {
             let floor = number;
-            disk.platter().cut_after = Some(rng.random_range(0..40));
+            disk.state().power_loss_after = Some(rng.random_range(0..40));
             let mut done = floor;
             if let Ok(database) = disk.open() {
                 drop(database);
@@ -190,34 +194,34 @@ fn no_cut_of_the_power_loses_what_was_reported_done() {
                     done = reported.last().copied().unwrap_or(floor);
                 }
             }
-            cuts_that_hit += u32::from(disk.platter().cut_after == Some(0));
-            let after = disk.after_cut(&mut rng);
-            let found = stored(&after).unwrap_or(0);
-            assert!((done..=number).contains(&found), "seed {seed} run {life}: {found} of {done}..={number}");
-            number = found;
+            power_losses += u32::from(disk.state().power_loss_after == Some(0));
+            let after = disk.after_power_loss(&mut rng);
+            let recovered = stored(&after).unwrap_or(0);
+            assert!((done..=number).contains(&recovered), "seed {seed} run {run}: {recovered} of {done}..={number}");
+            number = recovered;
             disk = after;
         }
     }
-    assert!(cuts_that_hit > 60, "{cuts_that_hit}");
+    assert!(power_losses > 60, "{power_losses}");
 }
 
 #[test]
-fn a_full_disk_fails_each_write_in_order_and_works_again_once_there_is_room() {
+fn full_disk_fails_writes_in_order_and_recovers() {
     let disk = formatted();
-    let (writer, reports) = start(&disk, |how| assert_eq!(how, Reopen::Plain));
+    let (writer, reports) = start(&disk, |mode| assert_eq!(mode, ReopenMode::SameFile));
     writer.persist(PersistId(1), pair(1));
     assert_eq!(next(&reports), DiskEvent::Done(PersistId(1)));
-    disk.platter().fail_with = Some(ErrorKind::StorageFull);
+    disk.state().fail_with = Some(ErrorKind::StorageFull);
     for n in 2..=4 {
         writer.persist(PersistId(n), pair(n));
     }
     for n in 2..=4 {
         assert!(matches!(next(&reports), DiskEvent::Failed { id, .. } if id == PersistId(n)));
     }
-    disk.platter().fail_with = None;
+    disk.state().fail_with = None;
     writer.persist(PersistId(5), pair(5));
     assert!(matches!(next(&reports), DiskEvent::Failed { .. }), "a write must not succeed after an earlier one failed");
-    writer.persist_again(PersistId(6), pair(5));
+    writer.retry_persist(PersistId(6), pair(5));
     writer.persist(PersistId(7), pair(6));
     assert_eq!([next(&reports), next(&reports)], [6, 7].map(|n| DiskEvent::Done(PersistId(n))));
     drop(writer);
@@ -225,34 +229,34 @@ fn a_full_disk_fails_each_write_in_order_and_works_again_once_there_is_room() {
 }
 
 #[test]
-fn a_broken_device_is_not_trusted_with_the_old_file() {
+fn device_error_triggers_rebuild() {
     let disk = formatted();
-    let (asked, reopened) = channel();
-    let (writer, reports) = start(&disk, move |how| asked.send(how).unwrap());
-    disk.platter().fail_with = Some(ErrorKind::Other);
+    let (reopen_tx, reopened) = channel();
+    let (writer, reports) = start(&disk, move |mode| reopen_tx.send(mode).unwrap());
+    disk.state().fail_with = Some(ErrorKind::Other);
     writer.persist(PersistId(1), pair(1));
     assert!(matches!(next(&reports), DiskEvent::Failed { .. }));
     // A later out-of-space error must not cancel the rebuild.
-    disk.platter().fail_with = Some(ErrorKind::StorageFull);
-    writer.persist_again(PersistId(2), pair(2));
+    disk.state().fail_with = Some(ErrorKind::StorageFull);
+    writer.retry_persist(PersistId(2), pair(2));
     assert!(matches!(next(&reports), DiskEvent::Failed { .. }));
-    disk.platter().fail_with = None;
-    writer.persist_again(PersistId(3), pair(3));
+    disk.state().fail_with = None;
+    writer.retry_persist(PersistId(3), pair(3));
     assert_eq!(next(&reports), DiskEvent::Done(PersistId(3)));
-    assert!(reopened.try_iter().all(|how| how == Reopen::Rebuild));
+    assert!(reopened.try_iter().all(|mode| mode == ReopenMode::Rebuild));
 }
 
 #[test]
-fn a_crowd_shares_one_sync() {
+fn queued_writes_share_syncs() {
     let disk = formatted();
     let (writer, reports) = start(&disk, |_| {});
-    let before = disk.platter().syncs;
+    let before = disk.state().syncs;
     for n in 0..1_000 {
         writer.persist(PersistId(n), pair(n));
     }
     for n in 0..1_000 {
         assert_eq!(next(&reports), DiskEvent::Done(PersistId(n)));
     }
-    let syncs = disk.platter().syncs - before;
+    let syncs = disk.state().syncs - before;
     assert!(syncs < 500, "{syncs} syncs for 1000 writes");
 }

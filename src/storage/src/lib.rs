@@ -35,7 +35,7 @@ const VERSION_KEY: &str = "version";
 const VERSION: u32 = 1;
 
 /// Maximum number of requests per group commit. Bounds the latency of the first request.
-const MAX_GROUP: usize = 4_096;
+const MAX_GROUP_JOBS: usize = 4_096;
 /// A group takes no more requests once it has reached this size.
 const MAX_GROUP_BYTES: usize = 16 * 1024 * 1024;
 const CACHE_BYTES: usize = 32 * 1024 * 1024;
@@ -55,7 +55,7 @@ pub enum DiskEvent {
         /// The request that failed.
         id: PersistId,
         /// The cause of the failure.
-        why: String,
+        reason: String,
     },
 }
 
@@ -71,16 +71,16 @@ pub enum DiskError {
         error: io::Error,
     },
     /// The file is damaged or is not a state file. It was not modified.
-    #[error("{}: {why}; it was not modified", path.display())]
+    #[error("{}: {reason}; it was not modified", path.display())]
     Corrupt {
         /// The state file.
         path: PathBuf,
         /// The problem that was detected.
-        why: String,
+        reason: String,
     },
     /// The file has a format version that this build cannot read. It was not modified.
     #[error("{} has version {found}, but this build reads only version {VERSION}: upgrade peer on this node", path.display())]
-    Newer {
+    UnsupportedVersion {
         /// The state file.
         path: PathBuf,
         /// The file's format version.
@@ -106,7 +106,7 @@ struct Job {
     id: PersistId,
     writes: Writes,
     /// Whether this job repeats the failed writes and all writes requested since.
-    again: bool,
+    is_retry: bool,
 }
 
 impl Disk {
@@ -122,11 +122,11 @@ impl Disk {
         if !exists(&path)? {
             create(&path, &Contents::new())?;
         }
-        let contents = inspect(&path)?;
+        let contents = verify_and_read(&path)?;
         let database = open_file(&path)?;
-        let reopen = Box::new(move |how| match how {
-            Reopen::Plain => open_file(&path),
-            Reopen::Rebuild => rebuild(&path),
+        let reopen = Box::new(move |mode| match mode {
+            ReopenMode::SameFile => open_file(&path),
+            ReopenMode::Rebuild => rebuild(&path),
         });
         let disk = Self::start(database, reopen, report).map_err(|(path, error)| DiskError::Io { path, error })?;
         Ok((disk, contents))
@@ -134,16 +134,16 @@ impl Disk {
 
     /// Queues a batch of writes without blocking. Requests complete in submission order.
     pub fn persist(&self, id: PersistId, writes: Writes) {
-        self.ask(Job { id, writes, again: false });
+        self.enqueue(Job { id, writes, is_retry: false });
     }
 
     /// Queues a retry after a failure. `writes` must include everything requested since, and
     /// including, the first failed write.
-    pub fn persist_again(&self, id: PersistId, writes: Writes) {
-        self.ask(Job { id, writes, again: true });
+    pub fn retry_persist(&self, id: PersistId, writes: Writes) {
+        self.enqueue(Job { id, writes, is_retry: true });
     }
 
-    fn ask(&self, job: Job) {
+    fn enqueue(&self, job: Job) {
         if let Some(queue) = &self.queue {
             // The writer thread outlives its queue, so this cannot fail.
             let _ = queue.send(job);
@@ -156,7 +156,7 @@ impl Disk {
         report: impl FnMut(DiskEvent) + Send + 'static,
     ) -> Result<Self, (PathBuf, io::Error)> {
         let (queue, jobs) = mpsc::channel();
-        let mut writer = Writer { database: Some(database), reopen, next_open: Reopen::Plain, has_gap: false };
+        let mut writer = Writer { database: Some(database), reopen, reopen_mode: ReopenMode::SameFile, has_gap: false };
         let writer = std::thread::Builder::new()
             .name("peer-disk".to_owned())
             .spawn(move || writer.run(&jobs, report))
@@ -177,20 +177,20 @@ impl Drop for Disk {
 
 /// How to reopen the database after a failed commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reopen {
+enum ReopenMode {
     /// Open the same file. After an out-of-space error, it still holds the last successful commit.
-    Plain,
+    SameFile,
     /// Copy everything to a new file. After a failed fsync, the kernel marks unwritten pages as
     /// clean, so reads may return data that a power loss would destroy.
     Rebuild,
 }
 
-type Opener = Box<dyn FnMut(Reopen) -> Result<Database, DiskError> + Send>;
+type Opener = Box<dyn FnMut(ReopenMode) -> Result<Database, DiskError> + Send>;
 
 struct Writer {
     database: Option<Database>,
     reopen: Opener,
-    next_open: Reopen,
+    reopen_mode: ReopenMode,
     /// Whether the last commit failed. Committing a later write would then leave a gap.
     has_gap: bool,
 }
@@ -198,11 +198,11 @@ struct Writer {
 impl Writer {
     fn run(&mut self, jobs: &mpsc::Receiver<Job>, mut report: impl FnMut(DiskEvent)) {
         while let Ok(first) = jobs.recv() {
-            let mut group = gather(first, jobs);
+            let mut group = collect_group(first, jobs);
             if self.has_gap {
-                let late = group.iter().position(|job| job.again).unwrap_or(group.len());
-                for Job { id, .. } in group.drain(..late) {
-                    report(DiskEvent::Failed { id, why: "an earlier write failed".to_owned() });
+                let first_retry = group.iter().position(|job| job.is_retry).unwrap_or(group.len());
+                for Job { id, .. } in group.drain(..first_retry) {
+                    report(DiskEvent::Failed { id, reason: "an earlier write failed".to_owned() });
                 }
             }
             if group.is_empty() {
@@ -210,13 +210,13 @@ impl Writer {
             }
             let result = self.commit(&group);
             self.has_gap = result.is_err();
-            if let Err(why) = &result {
-                tracing::error!(requests = group.len(), "writing the state failed: {why}");
+            if let Err(reason) = &result {
+                tracing::error!(requests = group.len(), "writing the state failed: {reason}");
             }
             for Job { id, .. } in group {
                 report(match &result {
                     Ok(()) => DiskEvent::Done(id),
-                    Err(why) => DiskEvent::Failed { id, why: why.clone() },
+                    Err(reason) => DiskEvent::Failed { id, reason: reason.clone() },
                 });
             }
         }
@@ -227,13 +227,13 @@ impl Writer {
     fn commit(&mut self, group: &[Job]) -> Result<(), String> {
         let database = match self.database.take() {
             Some(database) => database,
-            None => (self.reopen)(self.next_open).map_err(|e| e.to_string())?,
+            None => (self.reopen)(self.reopen_mode).map_err(|e| e.to_string())?,
         };
         let attempt = catch_unwind(AssertUnwindSafe(|| apply(&database, group)));
         match attempt {
             Ok(Ok(())) => {
                 self.database = Some(database);
-                self.next_open = Reopen::Plain;
+                self.reopen_mode = ReopenMode::SameFile;
                 Ok(())
             }
             Ok(Err(error)) if is_out_of_space(&error) => {
@@ -241,12 +241,12 @@ impl Writer {
                 Err(error.to_string())
             }
             Ok(Err(error)) => {
-                self.next_open = Reopen::Rebuild;
+                self.reopen_mode = ReopenMode::Rebuild;
                 drop_quietly(database);
                 Err(error.to_string())
             }
             Err(panic) => {
-                self.next_open = Reopen::Rebuild;
+                self.reopen_mode = ReopenMode::Rebuild;
                 drop_quietly(database);
                 Err(format!("the database panicked: {}", panic_text(&*panic)))
             }
@@ -254,10 +254,10 @@ impl Writer {
     }
 }
 
-fn gather(first: Job, jobs: &mpsc::Receiver<Job>) -> Vec<Job> {
+fn collect_group(first: Job, jobs: &mpsc::Receiver<Job>) -> Vec<Job> {
     let mut bytes = first.bytes();
     let mut group = vec![first];
-    while group.len() < MAX_GROUP && bytes < MAX_GROUP_BYTES {
+    while group.len() < MAX_GROUP_JOBS && bytes < MAX_GROUP_BYTES {
         let Ok(job) = jobs.try_recv() else { break };
         bytes += job.bytes();
         group.push(job);
@@ -315,7 +315,7 @@ fn builder() -> redb::Builder {
 }
 
 fn open_file(path: &Path) -> Result<Database, DiskError> {
-    builder().open(path).map_err(|e| explain(path, e))
+    builder().open(path).map_err(|e| to_disk_error(path, e))
 }
 
 /// Creates the file under a temporary name and renames it. A crash while redb initializes a file
@@ -324,8 +324,9 @@ fn create(path: &Path, contents: &Contents) -> Result<(), DiskError> {
     let io_error = |error| DiskError::Io { path: path.to_owned(), error };
     let temporary = path.with_extension("redb.new");
     let file = create_private_file(&temporary).map_err(io_error)?;
-    let database = builder().create(&temporary).map_err(|e| explain(&temporary, e))?;
-    fill(&database, contents).map_err(|e| DiskError::Io { path: temporary.clone(), error: io::Error::other(e) })?;
+    let database = builder().create(&temporary).map_err(|e| to_disk_error(&temporary, e))?;
+    initialize(&database, contents)
+        .map_err(|e| DiskError::Io { path: temporary.clone(), error: io::Error::other(e) })?;
     drop(database);
     file.sync_all().map_err(io_error)?;
     fs::rename(&temporary, path).map_err(io_error)?;
@@ -334,7 +335,7 @@ fn create(path: &Path, contents: &Contents) -> Result<(), DiskError> {
     sync_dir(parent).map_err(io_error)
 }
 
-fn fill(database: &Database, contents: &Contents) -> Result<(), redb::Error> {
+fn initialize(database: &Database, contents: &Contents) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
     {
         let mut meta = transaction.open_table(META)?;
@@ -350,16 +351,16 @@ fn fill(database: &Database, contents: &Contents) -> Result<(), redb::Error> {
 }
 
 fn rebuild(path: &Path) -> Result<Database, DiskError> {
-    let contents = inspect(path)?;
+    let contents = verify_and_read(path)?;
     create(path, &contents)?;
     tracing::warn!(path = %path.display(), "rebuilt the state file after a disk error");
     open_file(path)
 }
 
 /// Repairs the file in memory, checks it and returns its contents. Does not modify the file.
-fn inspect(path: &Path) -> Result<Contents, DiskError> {
+fn verify_and_read(path: &Path) -> Result<Contents, DiskError> {
     let io_error = |error| DiskError::Io { path: path.to_owned(), error };
-    let corrupt = |why: String| DiskError::Corrupt { path: path.to_owned(), why };
+    let corrupt = |reason: String| DiskError::Corrupt { path: path.to_owned(), reason };
     let overlay = Overlay::open(path).map_err(io_error)?;
     if overlay.is_empty() {
         return Err(corrupt("the file is empty".to_owned()));
@@ -368,14 +369,14 @@ fn inspect(path: &Path) -> Result<Contents, DiskError> {
     let attempt = catch_unwind(AssertUnwindSafe(|| {
         let mut builder = builder();
         builder.set_check_integrity_on_open(true);
-        let database = builder.create_with_backend(overlay).map_err(|e| explain(path, e))?;
+        let database = builder.create_with_backend(overlay).map_err(|e| to_disk_error(path, e))?;
         read(path, &database)
     }));
     attempt.unwrap_or_else(|panic| Err(corrupt(format!("damaged: {}", panic_text(&*panic)))))
 }
 
 fn read(path: &Path, database: &Database) -> Result<Contents, DiskError> {
-    let corrupt = |why: String| DiskError::Corrupt { path: path.to_owned(), why };
+    let corrupt = |reason: String| DiskError::Corrupt { path: path.to_owned(), reason };
     let transaction = database.begin_read().map_err(|e| corrupt(e.to_string()))?;
     let meta = match transaction.open_table(META) {
         Ok(meta) => meta,
@@ -392,7 +393,7 @@ fn read(path: &Path, database: &Database) -> Result<Contents, DiskError> {
     let version = value(VERSION_KEY)?.and_then(|v| v.try_into().ok()).map(u32::from_le_bytes);
     match version {
         Some(VERSION) => {}
-        Some(found) => return Err(DiskError::Newer { path: path.to_owned(), found }),
+        Some(found) => return Err(DiskError::UnsupportedVersion { path: path.to_owned(), found }),
         None => return Err(corrupt("the format version is missing".to_owned())),
     }
     let table = transaction.open_table(KV).map_err(|e| corrupt(e.to_string()))?;
@@ -404,16 +405,16 @@ fn read(path: &Path, database: &Database) -> Result<Contents, DiskError> {
     Ok(contents)
 }
 
-fn explain(path: &Path, error: DatabaseError) -> DiskError {
+fn to_disk_error(path: &Path, error: DatabaseError) -> DiskError {
     let path = path.to_owned();
     match error {
         DatabaseError::DatabaseAlreadyOpen => DiskError::Busy { path },
         // redb returns this error if the file does not start with its magic number.
         DatabaseError::Storage(StorageError::Io(e)) if e.kind() == ErrorKind::InvalidData => {
-            DiskError::Corrupt { path, why: format!("not a peer state file: {e}") }
+            DiskError::Corrupt { path, reason: format!("not a peer state file: {e}") }
         }
         DatabaseError::Storage(StorageError::Io(error)) => DiskError::Io { path, error },
-        other => DiskError::Corrupt { path, why: other.to_string() },
+        other => DiskError::Corrupt { path, reason: other.to_string() },
     }
 }
 
@@ -443,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_reported_done_is_there_after_a_restart() {
+    fn completed_writes_survive_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let (disk, contents, reports) = open(&path);
@@ -461,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_of_writes_completes_in_order_and_the_last_one_wins() {
+    fn many_writes_complete_in_order_and_last_wins() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let (disk, _, reports) = open(&path);
@@ -476,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn dropping_the_disk_finishes_what_is_queued() {
+    fn drop_flushes_queued_writes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let (disk, _, _reports) = open(&path);
@@ -488,17 +489,17 @@ mod tests {
     }
 
     #[test]
-    fn a_start_cut_short_leaves_nothing_in_the_way() {
+    fn open_succeeds_after_interrupted_creation() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         fs::write(dir.path().join("state.redb.new"), b"half a file").unwrap();
         assert!(open(&path).1.is_empty());
     }
 
-    fn assert_refused_untouched(path: &Path, is: impl Fn(&DiskError) -> bool) {
+    fn assert_refused_untouched(path: &Path, is_expected: impl Fn(&DiskError) -> bool) {
         let before = fs::read(path).unwrap();
         let error = Disk::open(path, |_| {}).unwrap_err();
-        assert!(is(&error), "{error:?}");
+        assert!(is_expected(&error), "{error:?}");
         assert!(error.to_string().contains(&path.display().to_string()), "{error}");
         assert_eq!(fs::read(path).unwrap(), before, "the file was changed");
     }
@@ -508,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_foreign_or_corrupt_is_refused_and_left_alone() {
+    fn foreign_or_corrupt_file_is_rejected_unmodified() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         for bytes in [&b""[..], b"short", &[7; 100_000]] {
@@ -521,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_byte_anywhere_is_refused_or_harmless_but_never_believed() {
+    fn bit_flip_is_detected_or_harmless() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let (disk, _, reports) = open(&path);
@@ -529,18 +530,18 @@ mod tests {
         next(&reports);
         drop(disk);
         let good = fs::read(&path).unwrap();
-        let contents = inspect(&path).unwrap();
+        let contents = verify_and_read(&path).unwrap();
         let mut refused = 0;
         // Most of the file is preallocated, unused space.
-        let used: Vec<usize> = (0..good.len()).filter(|at| good[*at] != 0).collect();
-        for at in used.into_iter().step_by(397) {
+        let used: Vec<usize> = (0..good.len()).filter(|offset| good[*offset] != 0).collect();
+        for offset in used.into_iter().step_by(397) {
             let mut bad = good.clone();
-            bad[at] ^= 0x40;
+            bad[offset] ^= 0x40;
             fs::write(&path, &bad).unwrap();
-            match inspect(&path) {
-                Ok(read) => assert_eq!(read, contents, "byte {at}"),
+            match verify_and_read(&path) {
+                Ok(read) => assert_eq!(read, contents, "byte {offset}"),
                 Err(error) => {
-                    assert!(is_corrupt(&error), "byte {at}: {error:?}");
+                    assert!(is_corrupt(&error), "byte {offset}: {error:?}");
                     refused += 1;
                 }
             }
@@ -550,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_refused_by_name_even_after_a_crash_and_left_alone() {
+    fn newer_version_is_rejected_unmodified_even_after_crash() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         create(&path, &Contents::new()).unwrap();
@@ -563,12 +564,12 @@ mod tests {
         fs::copy(&path, &crashed).unwrap();
         drop(database);
         for path in [path, crashed] {
-            assert_refused_untouched(&path, |e| matches!(e, DiskError::Newer { found: 2, .. }));
+            assert_refused_untouched(&path, |e| matches!(e, DiskError::UnsupportedVersion { found: 2, .. }));
         }
     }
 
     #[test]
-    fn a_rebuilt_file_holds_the_same_and_goes_on() {
+    fn rebuilt_file_keeps_contents_and_accepts_writes() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         create(&path, &Contents::from([(b"a".to_vec(), b"1".to_vec())])).unwrap();
@@ -578,13 +579,13 @@ mod tests {
         let before = inode(&path);
         let database = rebuild(&path).unwrap();
         assert_ne!(inode(&path), before);
-        apply(&database, &[Job { id: PersistId(1), writes: put("b", "2"), again: false }]).unwrap();
+        apply(&database, &[Job { id: PersistId(1), writes: put("b", "2"), is_retry: false }]).unwrap();
         drop(database);
         assert_eq!(text(&open(&path).1), [("a".into(), "1".into()), ("b".into(), "2".into())]);
     }
 
     #[test]
-    fn a_file_in_use_is_told_as_such() {
+    fn open_file_in_use_returns_busy() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.redb");
         let (_disk, _, _) = open(&path);

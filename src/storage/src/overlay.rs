@@ -12,7 +12,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-const PAGE: u64 = 4_096;
+const PAGE_SIZE: u64 = 4_096;
 
 /// A redb storage backend that reads from a file and never writes to it.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ struct State {
     /// How many bytes of the file are still visible. Truncated data stays hidden if the view grows
     /// again.
     file_len: u64,
-    written: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
+    written: BTreeMap<u64, Box<[u8; PAGE_SIZE as usize]>>,
 }
 
 impl Overlay {
@@ -47,14 +47,14 @@ impl Overlay {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn page(&self, state: &State, number: u64) -> io::Result<Box<[u8; PAGE as usize]>> {
+    fn page(&self, state: &State, number: u64) -> io::Result<Box<[u8; PAGE_SIZE as usize]>> {
         if let Some(page) = state.written.get(&number) {
             return Ok(page.clone());
         }
-        let mut page = Box::new([0; PAGE as usize]);
-        let start = number * PAGE;
-        let there = state.file_len.saturating_sub(start).min(PAGE) as usize;
-        self.file.read_exact_at(&mut page[..there], start)?;
+        let mut page = Box::new([0; PAGE_SIZE as usize]);
+        let start = number * PAGE_SIZE;
+        let available = state.file_len.saturating_sub(start).min(PAGE_SIZE) as usize;
+        self.file.read_exact_at(&mut page[..available], start)?;
         Ok(page)
     }
 }
@@ -62,13 +62,13 @@ impl Overlay {
 /// Splits a byte range into pages. Yields each page number and the range within that page.
 fn pages(offset: u64, len: usize) -> impl Iterator<Item = (u64, std::ops::Range<usize>)> {
     let end = offset.saturating_add(len as u64);
-    let mut at = offset;
+    let mut position = offset;
     std::iter::from_fn(move || {
-        (at < end).then(|| {
-            let number = at / PAGE;
-            let stop = end.min((number + 1).saturating_mul(PAGE));
-            let range = (at - number * PAGE) as usize..(stop - number * PAGE) as usize;
-            at = stop;
+        (position < end).then(|| {
+            let number = position / PAGE_SIZE;
+            let stop = end.min((number + 1).saturating_mul(PAGE_SIZE));
+            let range = (position - number * PAGE_SIZE) as usize..(stop - number * PAGE_SIZE) as usize;
+            position = stop;
             (number, range)
         })
     })
@@ -97,9 +97,9 @@ impl StorageBackend for Overlay {
         let mut state = self.state();
         if len < state.len {
             state.file_len = state.file_len.min(len);
-            state.written.split_off(&len.div_ceil(PAGE));
-            if let Some(last) = state.written.get_mut(&(len / PAGE)) {
-                last[(len % PAGE) as usize..].fill(0);
+            state.written.split_off(&len.div_ceil(PAGE_SIZE));
+            if let Some(last) = state.written.get_mut(&(len / PAGE_SIZE)) {
+                last[(len % PAGE_SIZE) as usize..].fill(0);
             }
         }
         state.len = len;
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_show_and_the_file_stays() {
+    fn writes_are_visible_and_file_is_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("file");
         let original: Vec<u8> = (0..10_000u32).map(|n| n as u8).collect();
@@ -142,14 +142,14 @@ mod tests {
         assert_eq!(read(0, 10_000).unwrap(), original);
         assert!(read(9_999, 2).is_err());
         overlay.write(4_090, &[0xee; 20]).unwrap();
-        let mut want = original.clone();
-        want[4_090..4_110].fill(0xee);
-        assert_eq!(read(0, 10_000).unwrap(), want);
+        let mut expected = original.clone();
+        expected[4_090..4_110].fill(0xee);
+        assert_eq!(read(0, 10_000).unwrap(), expected);
         // After truncating and growing, reads return zeros instead of the old bytes.
         overlay.set_len(4_100).unwrap();
         overlay.set_len(10_000).unwrap();
-        want[4_100..].fill(0);
-        assert_eq!(read(0, 10_000).unwrap(), want);
+        expected[4_100..].fill(0);
+        assert_eq!(read(0, 10_000).unwrap(), expected);
         assert_eq!(std::fs::read(&path).unwrap(), original);
     }
 }

@@ -8,15 +8,15 @@
 
 use super::Store;
 use peer_model::ids::NodeId;
-use peer_model::limits::MAX_ANSWER_PAGES;
-use peer_model::record::{Log, Record};
-use peer_model::time::{Mono, Now};
-use peer_model::wire::message::{Digest, Message, Scope};
+use peer_model::limits::MAX_DELTA_PAGES;
+use peer_model::record::{LogId, Record};
+use peer_model::time::{MonoTime, Now};
+use peer_model::wire::message::{Message, Scope, VersionVector};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// If no page arrives for this long, a delta from another node may replace the incomplete one.
-const PAGE_OVERDUE: Duration = Duration::from_secs(3);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The fields of a [`Message::Delta`].
 #[derive(Debug)]
@@ -26,49 +26,50 @@ pub struct Delta {
     /// Scope of the request.
     pub scope: Scope,
     /// The versions that the records extend.
-    pub base: Digest,
+    pub base: VersionVector,
     /// Current records with numbers above `base`.
     pub records: Vec<Record>,
     /// The versions that the receiver has after merging.
-    pub upto: Digest,
+    pub up_to: VersionVector,
     /// True if more pages follow.
-    pub more: bool,
+    pub has_more: bool,
 }
 
 /// An incomplete delta: the pages received so far, combined.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(super) struct PartialDelta {
     from: NodeId,
-    so_far: Delta,
+    combined: Delta,
     /// The versions sent in the request for the next page. That page must start at them.
-    read: Digest,
+    received: VersionVector,
     pages: usize,
-    last: Mono,
+    last_page_at: MonoTime,
 }
 
-impl Reading {
+impl PartialDelta {
     /// Returns true if `node` is the sender of this delta.
-    pub fn is_of(&self, node: NodeId) -> bool {
+    pub fn is_from(&self, node: NodeId) -> bool {
         self.from == node
     }
 
     /// Returns true if `page` is the requested next page, which starts where the previous page
     /// ended.
-    fn goes_on_with(&self, from: NodeId, page: &Delta) -> bool {
-        let begins = |log: &Log, number: &u32| self.read.get(log).is_none_or(|read| read == number);
+    fn is_next_page(&self, from: NodeId, page: &Delta) -> bool {
+        let starts_at_received =
+            |log: &LogId, number: &u32| self.received.get(log).is_none_or(|received| received == number);
         self.from == from
-            && (self.so_far.nonce, &self.so_far.scope) == (page.nonce, &page.scope)
+            && (self.combined.nonce, &self.combined.scope) == (page.nonce, &page.scope)
             && !page.base.is_empty()
-            && page.base.iter().all(|(log, number)| begins(log, number))
+            && page.base.iter().all(|(log, number)| starts_at_received(log, number))
     }
 
-    fn add(&mut self, page: Delta) {
-        for (log, begins) in page.base {
-            self.so_far.base.entry(log).or_insert(begins);
+    fn append_page(&mut self, page: Delta) {
+        for (log, start) in page.base {
+            self.combined.base.entry(log).or_insert(start);
         }
-        self.so_far.records.extend(page.records);
-        self.so_far.upto.extend(page.upto);
-        self.so_far.more = page.more;
+        self.combined.records.extend(page.records);
+        self.combined.up_to.extend(page.up_to);
+        self.combined.has_more = page.has_more;
     }
 }
 
@@ -81,159 +82,164 @@ impl Store {
     /// are rejected, but the result is still true. If such a record has another author, then `from`
     /// accepted it, which indicates that the local clock is wrong. The result is then false.
     pub fn handle_delta(&mut self, from: NodeId, page: Delta, now: Now) -> bool {
-        self.notice_rewind(&page.upto);
-        self.peers.note(from, &page.upto);
-        match self.whole_answer(from, page, now.mono) {
-            Some(answer) => self.merge_answer(from, answer, now),
+        self.detect_disk_rollback(&page.up_to);
+        self.peer_progress.record_ack(from, &page.up_to);
+        match self.reassemble_delta(from, page, now.mono) {
+            Some(delta) => self.merge_delta(from, delta, now),
             None => false,
         }
     }
 
     /// Returns true while a paged delta is being received. The store receives only one at a time,
     /// because deltas from other nodes would contain mostly the same records.
-    pub fn is_reading(&self, now: Mono) -> bool {
-        self.reading.as_ref().is_some_and(|reading| now < reading.last + PAGE_OVERDUE)
+    pub fn is_receiving_delta(&self, now: MonoTime) -> bool {
+        self.partial_delta.as_ref().is_some_and(|partial| now < partial.last_page_at + PAGE_TIMEOUT)
     }
 
     /// Returns true if the store is waiting for the next page of a delta from `node`.
-    pub fn is_reading_from(&self, node: NodeId, now: Mono) -> bool {
-        self.is_reading(now) && self.reading.as_ref().is_some_and(|reading| reading.is_of(node))
+    pub fn is_receiving_delta_from(&self, node: NodeId, now: MonoTime) -> bool {
+        self.is_receiving_delta(now) && self.partial_delta.as_ref().is_some_and(|partial| partial.is_from(node))
     }
 
     /// Adds a page to the buffered delta. Returns the delta if it is complete.
-    fn whole_answer(&mut self, from: NodeId, page: Delta, now: Mono) -> Option<Delta> {
-        let more = page.more;
-        let mut reading = match self.reading.take() {
-            Some(mut reading) if reading.goes_on_with(from, &page) => {
-                reading.add(page);
-                reading
+    fn reassemble_delta(&mut self, from: NodeId, page: Delta, now: MonoTime) -> Option<Delta> {
+        let has_more = page.has_more;
+        let mut partial = match self.partial_delta.take() {
+            Some(mut partial) if partial.is_next_page(from, &page) => {
+                partial.append_page(page);
+                partial
             }
-            another if !more => {
-                self.reading = another;
+            other if !has_more => {
+                self.partial_delta = other;
                 return Some(page);
             }
-            Some(another) if another.from != from && now < another.last + PAGE_OVERDUE => {
-                self.reading = Some(another);
+            Some(other) if other.from != from && now < other.last_page_at + PAGE_TIMEOUT => {
+                self.partial_delta = Some(other);
                 return None;
             }
             // This is a delayed later page. It must not be treated as a first page.
-            another if self.lacks_some(&page.base) => {
-                self.reading = another;
+            other if self.lacks_base(&page.base) => {
+                self.partial_delta = other;
                 return None;
             }
-            _ => Reading { from, so_far: page, read: Digest::new(), pages: 0, last: now },
+            _ => PartialDelta { from, combined: page, received: VersionVector::new(), pages: 0, last_page_at: now },
         };
-        if !more {
-            return Some(reading.so_far);
+        if !has_more {
+            return Some(partial.combined);
         }
-        reading.pages += 1;
-        reading.last = now;
-        if reading.pages < MAX_ANSWER_PAGES {
-            reading.read = self.held.within(&reading.so_far.scope, &reading.so_far.upto);
-            for (log, upto) in &reading.so_far.upto {
-                let read = reading.read.entry(*log).or_insert(0);
-                *read = (*read).max(*upto);
+        partial.pages += 1;
+        partial.last_page_at = now;
+        if partial.pages < MAX_DELTA_PAGES {
+            partial.received = self.versions.in_scope(&partial.combined.scope, &partial.combined.up_to);
+            for (log, up_to) in &partial.combined.up_to {
+                let received = partial.received.entry(*log).or_insert(0);
+                *received = (*received).max(*up_to);
             }
-            let (nonce, scope, read) = (reading.so_far.nonce, reading.so_far.scope.clone(), reading.read.clone());
-            self.send(from, Message::AskOn { nonce, scope, read });
-            self.reading = Some(reading);
+            let (nonce, scope, received) =
+                (partial.combined.nonce, partial.combined.scope.clone(), partial.received.clone());
+            self.send(from, Message::NextPageRequest { nonce, scope, received });
+            self.partial_delta = Some(partial);
         }
         None
     }
 
-    fn merge_answer(&mut self, from: NodeId, answer: Delta, now: Now) -> bool {
-        let Delta { base, records, upto, .. } = answer;
+    fn merge_delta(&mut self, from: NodeId, delta: Delta, now: Now) -> bool {
+        let Delta { base, records, up_to, .. } = delta;
         // Merge a log only if this node has it up to the delta's base. Otherwise there would be a
         // gap. That happens if the log was emptied, or if a previous generation sent the request
         // and the disk was then restored from a snapshot. A log has no base if the requester
         // already had all of it.
-        let begins = |log: &Log| base.get(log).is_some_and(|before| self.held.ever(*log) >= *before);
-        let joins_on: BTreeSet<Log> = upto.keys().filter(|log| begins(log)).copied().collect();
-        let all_join_on = !self.lacks_some(&base);
-        let mut early = BTreeSet::new();
+        let has_base = |log: &LogId| base.get(log).is_some_and(|start| self.versions.highest_ever(*log) >= *start);
+        let contiguous_logs: BTreeSet<LogId> = up_to.keys().filter(|log| has_base(log)).copied().collect();
+        let has_whole_base = !self.lacks_base(&base);
+        let mut too_far_ahead = BTreeSet::new();
         for record in &records {
-            let (log, number) = record.place();
-            if number > self.held.of(log) && self.is_early(record, now) {
-                early.insert((log, number));
+            let (log, number) = record.position();
+            if number > self.versions.get(log) && self.check_too_far_ahead(record, now) {
+                too_far_ahead.insert((log, number));
             }
         }
         // The delta is only gap-free if this node has its whole base and accepts all of its
         // records. A rejected record may have superseded a record of any log, and that record is
         // then neither in the delta nor stored here. In that case, accept only records with
         // consecutive numbers.
-        let by_number = !early.is_empty() || !all_join_on;
-        let mut passed_over = false;
-        let mut reached = Digest::new();
-        let mut fresh = Vec::new();
+        let consecutive_only = !too_far_ahead.is_empty() || !has_whole_base;
+        let mut skipped_records = false;
+        let mut reached = VersionVector::new();
+        let mut merged = Vec::new();
         let mut collected = Vec::new();
         for record in records {
-            let (log, number) = record.place();
-            let due = number > self.held.of(log) && upto.get(&log).is_some_and(|upto| number <= *upto);
-            if !due || !joins_on.contains(&log) {
+            let (log, number) = record.position();
+            let is_new = number > self.versions.get(log) && up_to.get(&log).is_some_and(|up_to| number <= *up_to);
+            if !is_new || !contiguous_logs.contains(&log) {
                 continue;
             }
-            if by_number {
-                let reached = reached.entry(log).or_insert(self.held.of(log));
-                if early.contains(&(log, number)) {
+            if consecutive_only {
+                let reached = reached.entry(log).or_insert(self.versions.get(log));
+                if too_far_ahead.contains(&(log, number)) {
                     continue;
                 }
                 if number != reached.saturating_add(1) {
-                    passed_over = true;
+                    skipped_records = true;
                     continue;
                 }
                 *reached = number;
             }
-            if self.has_collected(&record) {
+            if self.is_collected_tombstone(&record) {
                 collected.push((log, number));
                 continue;
             }
-            let record = (self.keep)(record);
+            let record = (self.allocator)(record);
             if self.merge(&record) {
-                fresh.push(record);
+                merged.push(record);
             }
         }
-        let mut moved = BTreeSet::new();
-        for (log, number) in upto.iter().filter(|(log, _)| joins_on.contains(log)) {
+        let mut changed_logs = BTreeSet::new();
+        for (log, number) in up_to.iter().filter(|(log, _)| contiguous_logs.contains(log)) {
             // Do not add a log to the version vector again if it has no current record on either
             // node.
-            let number = if by_number { reached.get(log).unwrap_or(&0) } else { number };
-            if *number > self.held.of(*log) && (self.held.of(*log) > 0 || self.has_records(*log)) {
-                self.held.set(*log, *number);
-                moved.insert(*log);
+            let number = if consecutive_only { reached.get(log).unwrap_or(&0) } else { number };
+            if *number > self.versions.get(*log) && (self.versions.get(*log) > 0 || self.has_records(*log)) {
+                self.versions.set(*log, *number);
+                changed_logs.insert(*log);
             }
         }
-        let mut held: Digest = moved.iter().map(|log| (*log, self.held.of(*log))).collect();
-        let has_ended =
-            |(log, number): &(&Log, &u32)| self.held.of(**log) < **number && **number <= self.held.ever(**log);
-        held.extend(upto.iter().filter(has_ended));
+        let mut acked: VersionVector = changed_logs.iter().map(|log| (*log, self.versions.get(*log))).collect();
+        let was_emptied = |(log, number): &(&LogId, &u32)| {
+            self.versions.get(**log) < **number && **number <= self.versions.highest_ever(**log)
+        };
+        acked.extend(up_to.iter().filter(was_emptied));
         // Also acknowledge logs that were received completely but whose records are all superseded
         // here. They never appear in the version vector, and `from` may be rejecting the records
         // that superseded them. For this node's own logs, acknowledge only the numbers that are on
         // disk.
-        let is_superseded = |log: &Log| !by_number && joins_on.contains(log) && self.held.of(*log) == 0;
-        let may_say = |log: &Log, number: &u32| log.author != self.me || self.mine.get(&log.life) >= Some(number);
-        held.extend(upto.iter().filter(|(log, number)| is_superseded(log) && may_say(log, number)));
-        self.commit(&fresh, moved);
+        let is_superseded =
+            |log: &LogId| !consecutive_only && contiguous_logs.contains(log) && self.versions.get(*log) == 0;
+        let may_ack = |log: &LogId, number: &u32| {
+            log.author != self.me || self.previous_generations.get(&log.generation) >= Some(number)
+        };
+        acked.extend(up_to.iter().filter(|(log, number)| is_superseded(log) && may_ack(log, number)));
+        self.commit(&merged, changed_logs);
         if !collected.is_empty() {
-            self.send(from, Message::Collected { places: collected });
+            self.send(from, Message::TombstonesCollected { positions: collected });
         }
-        if !held.is_empty() {
-            self.send(from, Message::PushAck { held });
+        if !acked.is_empty() {
+            self.send(from, Message::PushAck { versions: acked });
         }
-        all_join_on && !passed_over && early.iter().all(|(log, _)| log.author == from)
+        has_whole_base && !skipped_records && too_far_ahead.iter().all(|(log, _)| log.author == from)
     }
 
     /// Returns true if `base` contains a version that this node has never had.
-    fn lacks_some(&self, base: &Digest) -> bool {
-        base.iter().any(|(log, before)| self.held.ever(*log) < *before)
+    fn lacks_base(&self, base: &VersionVector) -> bool {
+        base.iter().any(|(log, start)| self.versions.highest_ever(*log) < *start)
     }
 
     /// Returns true if `record` is a tombstone that this node had and has collected.
     ///
     /// A record with a value at such a position is accepted. It can only come from a disk that was
     /// restored from a snapshot older than the retention period.
-    fn has_collected(&self, record: &Record) -> bool {
-        let (log, number) = record.place();
-        record.value.is_none() && number <= self.held.ever(log) && self.records.get(&record.key).is_none()
+    fn is_collected_tombstone(&self, record: &Record) -> bool {
+        let (log, number) = record.position();
+        record.value.is_none() && number <= self.versions.highest_ever(log) && self.records.get(&record.key).is_none()
     }
 }

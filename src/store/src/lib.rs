@@ -19,88 +19,88 @@
 //! vector. Its entry covers no record that another node needs, and old generations would otherwise
 //! accumulate.
 
-mod delta;
 mod anti_entropy;
-mod version_vector;
+mod delta;
 mod peer_progress;
 mod records;
+mod version_vector;
+pub use anti_entropy::records_per_message;
 pub use delta::Delta;
-pub use anti_entropy::fits_one_message;
 #[cfg(test)]
 mod tests;
 
-use delta::Reading;
-use version_vector::Held;
+use delta::PartialDelta;
 use peer_model::ids::{NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::injected_bugs::{Bug, is_planted};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits;
 use peer_model::object::{Object, ObjectKind};
-use peer_model::record::{Hlc, Key, Log, Record, RevisionId, Stamp, Term, Value};
+use peer_model::record::{Hlc, Key, LogId, Record, RevisionId, Stamp, Term, Value};
 use peer_model::rollout::Rollout;
 use peer_model::service::{Revision, Service};
 use peer_model::task::{Task, TaskStatus};
-use peer_model::time::{Mono, Now, Wall};
+use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::codec::{self, CodecError};
-use peer_model::wire::message::{Digest, Message};
-use peer_progress::Peers;
-use records::{Kind, Records};
+use peer_model::wire::message::{Message, VersionVector};
+use peer_progress::PeerProgress;
+use records::{KeyKind, RecordIndex};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
+use version_vector::VersionTracker;
 
 /// Prefix of the disk keys of records. The encoded record key follows it.
-const DISK_RECORD: u8 = b'r';
+const RECORD_PREFIX: u8 = b'r';
 /// Prefix of the disk keys of version vector entries. The encoded log id follows it.
-const DISK_LOG: u8 = b'n';
+const LOG_PREFIX: u8 = b'n';
 /// Bit mask that limits the random jump of the hybrid clock at startup to 16 milliseconds.
-const MAX_LEAP: u32 = 0xf_ffff;
+const STARTUP_CLOCK_JUMP_MASK: u32 = 0xf_ffff;
 /// Minimum interval between two reports that the same node's clock is too far ahead.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
+const DRIFT_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// Upper bound on the delivery time of a message. A connection that is silent for a fraction of
 /// this time is closed, and its messages are dropped.
-const UNDER_WAY: Duration = Duration::from_secs(30);
+const MAX_MESSAGE_DELAY: Duration = Duration::from_secs(30);
 /// Maximum number of nodes whose clock drift is reported within one interval.
-const MAX_TOLD: usize = 1_024;
+const MAX_DRIFT_REPORTS: usize = 1_024;
 /// Prefix of the version vector entries of early agent versions, which had one entry for each
 /// author.
-const DISK_OLD_DIGEST: u8 = b'd';
+const LEGACY_VERSION_PREFIX: u8 = b'd';
 
 /// Moves a record to the heap. The agent uses `Arc::new`. The simulator, which runs many cores in
 /// one process, can use it to share one copy of identical records.
-pub type Keep = fn(Record) -> Arc<Record>;
+pub type RecordAllocator = fn(Record) -> Arc<Record>;
 
 /// One node's replica of all records. It performs no I/O: the caller executes the [`Output`]s.
 pub struct Store {
     me: NodeId,
-    records: Records,
+    records: RecordIndex,
     /// The current version of each key, indexed by log position. Deltas are built from this index.
-    by_log: BTreeMap<(Log, u32), Arc<Record>>,
-    keep: Keep,
-    held: Held,
-    peers: Peers,
-    reading: Option<Reading>,
+    by_log: BTreeMap<(LogId, u32), Arc<Record>>,
+    allocator: RecordAllocator,
+    versions: VersionTracker,
+    peer_progress: PeerProgress,
+    partial_delta: Option<PartialDelta>,
     /// The highest hybrid timestamp that this node has issued or accepted.
     clock: Hlc,
     /// The log of the current generation.
-    own_log: Log,
+    own_log: LogId,
     /// Number of the last write in `own_log`.
-    own: u32,
+    own_number: u32,
     /// For each previous generation of this node, the highest record number that is known locally.
-    mine: BTreeMap<u32, u32>,
+    previous_generations: BTreeMap<u32, u32>,
     /// True once a peer has shown that it has writes of this node that the local disk lacks.
-    rewound: bool,
+    rollback_detected: bool,
     /// Stored tombstones that another node has already collected, which proves that every member
     /// received them.
-    buried: BTreeSet<(Log, u32)>,
+    collected_by_peers: BTreeSet<(LogId, u32)>,
     /// Expired tombstones that every member has, each with the time at which this node learned
     /// that.
-    held_by_all: BTreeMap<(Log, u32), Mono>,
+    acked_by_all: BTreeMap<(LogId, u32), MonoTime>,
     /// Logs that may have lost their last current record since the last [`Store::commit`].
-    emptied: Vec<Log>,
-    refused: u64,
+    possibly_empty_logs: Vec<LogId>,
+    rejected_count: u64,
     /// When clock drift was last reported for each node.
-    early_told: BTreeMap<NodeId, Mono>,
-    out: VecDeque<Output>,
+    drift_reported_at: BTreeMap<NodeId, MonoTime>,
+    outputs: VecDeque<Output>,
 }
 
 /// An action or notification for the caller of the [`Store`].
@@ -122,42 +122,42 @@ pub enum Output {
     Push(Vec<Record>),
     /// A peer has writes from a previous generation of this node that the local disk lacks, so the
     /// disk was restored from a snapshot. Reported at most once per generation.
-    Rewound {
+    DiskRollback {
         /// Highest record number of the affected log on the local disk.
-        had: u32,
+        local_number: u32,
         /// Highest record number of that log on the peer.
-        peers_have: u32,
+        peer_number: u32,
     },
     /// A received record was rejected.
-    Refused {
+    Rejected {
         /// The node that wrote the record.
         author: NodeId,
         /// Why the record was rejected.
-        why: &'static str,
+        reason: &'static str,
     },
 }
 
 /// Highest valid timestamp, in the year 6429. A later one comes from a corrupt disk, and could
 /// leave no room for the timestamps of new writes.
-const LATEST: Hlc = Hlc(u64::MAX / 2);
+const MAX_TIMESTAMP: Hlc = Hlc(u64::MAX / 2);
 
 /// The reason why the stored records could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// A disk entry could not be decoded.
-    #[error("record {key:02x?}: {why}")]
+    #[error("record {key:02x?}: {reason}")]
     Record {
         /// The entry's disk key.
         key: Vec<u8>,
         /// The decoding error.
-        why: CodecError,
+        reason: CodecError,
     },
     /// The record under this disk key belongs to a different key.
     #[error("record {0:02x?} does not match its key")]
-    Misplaced(Vec<u8>),
+    KeyMismatch(Vec<u8>),
     /// The record under this disk key has an impossibly high timestamp.
     #[error("record {0:02x?} has an invalid timestamp")]
-    Time(Vec<u8>),
+    InvalidTimestamp(Vec<u8>),
 }
 
 impl Store {
@@ -165,100 +165,100 @@ impl Store {
     /// `generation` must be a new random value for each run of the agent.
     pub fn load<'a>(
         me: NodeId,
-        life: u64,
-        keep: Keep,
+        generation: u64,
+        allocator: RecordAllocator,
         durable: impl IntoIterator<Item = (&'a Vec<u8>, &'a Vec<u8>)>,
     ) -> Result<Self, LoadError> {
         let mut store = Self {
             me,
-            records: Records::new(life),
+            records: RecordIndex::new(generation),
             by_log: BTreeMap::new(),
-            keep,
-            held: Held::default(),
-            peers: Peers::default(),
-            reading: None,
+            allocator,
+            versions: VersionTracker::default(),
+            peer_progress: PeerProgress::default(),
+            partial_delta: None,
             clock: Hlc::default(),
-            own_log: Log { author: me, life: 0 },
-            own: 0,
-            mine: BTreeMap::new(),
-            rewound: false,
-            buried: BTreeSet::new(),
-            held_by_all: BTreeMap::new(),
-            emptied: Vec::new(),
-            refused: 0,
-            early_told: BTreeMap::new(),
-            out: VecDeque::new(),
+            own_log: LogId { author: me, generation: 0 },
+            own_number: 0,
+            previous_generations: BTreeMap::new(),
+            rollback_detected: false,
+            collected_by_peers: BTreeSet::new(),
+            acked_by_all: BTreeMap::new(),
+            possibly_empty_logs: Vec::new(),
+            rejected_count: 0,
+            drift_reported_at: BTreeMap::new(),
+            outputs: VecDeque::new(),
         };
-        let mut logs = Digest::new();
-        let mut old = Vec::new();
+        let mut logs = VersionVector::new();
+        let mut legacy_entries = Vec::new();
         for (key, bytes) in durable {
-            let error = |why| LoadError::Record { key: key.clone(), why };
+            let error = |reason| LoadError::Record { key: key.clone(), reason };
             match key.split_first() {
-                Some((&DISK_RECORD, _)) => {
+                Some((&RECORD_PREFIX, _)) => {
                     let record: Record = codec::decode(bytes, limits::MAX_MESSAGE_BYTES).map_err(error)?;
                     if *key != disk_record_key(&record.key)
-                        || record.value.as_ref().is_some_and(|v| !record.key.fits(v))
+                        || record.value.as_ref().is_some_and(|v| !record.key.matches_value(v))
                     {
-                        return Err(LoadError::Misplaced(key.clone()));
+                        return Err(LoadError::KeyMismatch(key.clone()));
                     }
-                    if record.stamp.hlc > LATEST {
-                        return Err(LoadError::Time(key.clone()));
+                    if record.stamp.hlc > MAX_TIMESTAMP {
+                        return Err(LoadError::InvalidTimestamp(key.clone()));
                     }
                     store.clock = store.clock.max(record.stamp.hlc);
-                    store.insert(keep(record));
+                    store.insert(allocator(record));
                 }
-                Some((&DISK_LOG, log)) => {
-                    let log: Log = codec::decode(log, 64).map_err(error)?;
+                Some((&LOG_PREFIX, log)) => {
+                    let log: LogId = codec::decode(log, 64).map_err(error)?;
                     logs.insert(log, codec::decode(bytes, 64).map_err(error)?);
                 }
-                Some((&DISK_OLD_DIGEST, author)) => {
+                Some((&LEGACY_VERSION_PREFIX, author)) => {
                     let author: NodeId = codec::decode(author, 64).map_err(error)?;
                     let number: u64 = codec::decode(bytes, 64).map_err(error)?;
-                    old.push((key.clone(), Log { author, life: 0 }, number as u32));
+                    legacy_entries.push((key.clone(), LogId { author, generation: 0 }, number as u32));
                 }
                 _ => {}
             }
         }
-        store.adopt_old_digest(old, &mut logs);
+        store.migrate_legacy_versions(legacy_entries, &mut logs);
         for (log, number) in logs {
             if log.author == me {
-                store.mine.insert(log.life, number);
+                store.previous_generations.insert(log.generation, number);
             }
             if store.has_records(log) {
-                store.held.set(log, number);
+                store.versions.set(log, number);
             }
         }
         // Generation 0 is reserved for early agent versions.
-        let mut life = (life ^ (life >> 32)) as u32;
-        while life == 0 || store.mine.contains_key(&life) {
-            life = life.wrapping_add(1);
+        let mut generation = (generation ^ (generation >> 32)) as u32;
+        while generation == 0 || store.previous_generations.contains_key(&generation) {
+            generation = generation.wrapping_add(1);
         }
-        if is_planted(Bug::OneLogForAllLives) {
-            life = 1;
-            store.own = store.mine.get(&life).copied().unwrap_or(0);
+        if is_injected(Bug::ReusesLogAfterRestart) {
+            generation = 1;
+            store.own_number = store.previous_generations.get(&generation).copied().unwrap_or(0);
         }
-        store.own_log.life = life;
+        store.own_log.generation = generation;
         // Two generations that start from the same disk snapshot must not issue the same
         // timestamps, because a timestamp permanently identifies a revision. Each generation
         // therefore advances the clock by its own random amount.
         if !store.is_empty() {
-            store.clock.0 += u64::from(life & MAX_LEAP);
+            store.clock.0 += u64::from(generation & STARTUP_CLOCK_JUMP_MASK);
         }
-        store.emptied.clear();
-        store.peers.remember_logs(BTreeSet::from([store.own_log]));
+        store.possibly_empty_logs.clear();
+        store.peer_progress.set_tracked_logs(BTreeSet::from([store.own_log]));
         Ok(store)
     }
 
     /// Migrates the version vector entries of early agent versions to logs of generation 0.
-    fn adopt_old_digest(&mut self, old: Vec<(Vec<u8>, Log, u32)>, logs: &mut Digest) {
-        let mut writes = Vec::with_capacity(2 * old.len());
-        for (key, log, number) in old {
+    fn migrate_legacy_versions(&mut self, legacy_entries: Vec<(Vec<u8>, LogId, u32)>, logs: &mut VersionVector) {
+        let mut writes = Vec::with_capacity(2 * legacy_entries.len());
+        for (key, log, number) in legacy_entries {
             writes.push((key, None));
             writes.push((disk_log_key(log), Some(codec::encode(&number))));
             logs.insert(log, number);
         }
         if !writes.is_empty() {
-            self.out.push_back(Output::Persist(writes));
+            self.outputs.push_back(Output::Persist(writes));
         }
     }
 
@@ -303,60 +303,60 @@ impl Store {
     }
 
     /// Returns how many times a received record was rejected since the store was loaded.
-    pub fn refused(&self) -> u64 {
-        self.refused
+    pub fn rejected_count(&self) -> u64 {
+        self.rejected_count
     }
 
     /// Returns this node's version vector.
-    pub fn digest(&self) -> &Digest {
-        self.held.logs()
+    pub fn version_vector(&self) -> &VersionVector {
+        self.versions.logs()
     }
 
     /// Returns true if this node has all of `author`'s writes up to `seq` in the generation of
     /// `seq`.
-    pub fn holds(&self, author: NodeId, seq: u64) -> bool {
-        let (log, number) = Log::of(author, seq);
-        self.held.of(log) >= number
+    pub fn has_writes(&self, author: NodeId, seq: u64) -> bool {
+        let (log, number) = LogId::from_seq(author, seq);
+        self.versions.get(log) >= number
     }
 
     /// Returns the sequence number of this node's last write.
     pub fn own_seq(&self) -> u64 {
-        self.own_log.seq(self.own)
+        self.own_log.seq(self.own_number)
     }
 
     /// Returns true if `node` is known to have all of `author`'s writes up to `seq` in the
     /// generation of `seq`.
-    pub fn peer_holds(&self, node: NodeId, author: NodeId, seq: u64) -> bool {
-        let (log, number) = Log::of(author, seq);
+    pub fn peer_has_writes(&self, node: NodeId, author: NodeId, seq: u64) -> bool {
+        let (log, number) = LogId::from_seq(author, seq);
         self.peer_has(node, log, number)
     }
 
     /// Returns the number of writes of the current generation that `node` has not acknowledged.
-    pub fn lag_of(&self, node: NodeId) -> u32 {
-        self.own.saturating_sub(self.peers.number(node, self.own_log))
+    pub fn replication_lag(&self, node: NodeId) -> u32 {
+        self.own_number.saturating_sub(self.peer_progress.acked_version(node, self.own_log))
     }
 
     /// Returns true if `node`, which may be the local node, is known to have `log` up to `number`.
-    pub fn peer_has(&self, node: NodeId, log: Log, number: u32) -> bool {
-        if node == self.me { self.held.of(log) >= number } else { self.peers.hold(node, log, number) }
+    pub fn peer_has(&self, node: NodeId, log: LogId, number: u32) -> bool {
+        if node == self.me { self.versions.get(log) >= number } else { self.peer_progress.has_acked(node, log, number) }
     }
 
     /// Iterates over this generation's writes after the sequence number `after`, skipping
     /// superseded ones.
     pub fn written_since(&self, after: u64) -> impl Iterator<Item = &Record> {
-        let (log, number) = Log::of(self.me, after);
+        let (log, number) = LogId::from_seq(self.me, after);
         let first = if log == self.own_log { number.saturating_add(1) } else { 1 };
         let range = (self.own_log, first)..=(self.own_log, u32::MAX);
         self.by_log.range(range).map(|(_, record)| record.as_ref())
     }
 
-    fn has_records(&self, log: Log) -> bool {
+    fn has_records(&self, log: LogId) -> bool {
         self.by_log.range((log, 0)..).next().is_some_and(|((first, _), _)| *first == log)
     }
 
     /// Iterates over all services in id order.
     pub fn services(&self) -> impl Iterator<Item = &Service> {
-        self.records.values(Kind::Service).filter_map(|v| if let Value::Service(s) = v { Some(s) } else { None })
+        self.records.values(KeyKind::Service).filter_map(|v| if let Value::Service(s) = v { Some(s) } else { None })
     }
 
     /// Returns the service with this id.
@@ -369,16 +369,17 @@ impl Store {
 
     /// Iterates over the revisions of `service`, oldest first.
     pub fn revisions(&self, service: ServiceId) -> impl Iterator<Item = &Revision> {
-        let at = |hlc, author| Key::Revision(service, RevisionId { hlc, author });
-        let all = at(Hlc(0), NodeId::from_u128(0))..=at(Hlc(u64::MAX), NodeId::from_u128(u128::MAX));
+        let revision_key = |hlc, author| Key::Revision(service, RevisionId { hlc, author });
+        let all =
+            revision_key(Hlc(0), NodeId::from_u128(0))..=revision_key(Hlc(u64::MAX), NodeId::from_u128(u128::MAX));
         self.records.values_in(all).filter_map(|v| if let Value::Revision(r) = v { Some(r) } else { None })
     }
 
     /// Iterates over the revision ids of all services, including removed services. The revisions of
     /// each service are ordered oldest first.
     pub fn all_revisions(&self) -> impl Iterator<Item = (ServiceId, RevisionId)> {
-        let named = |key: &Key| if let Key::Revision(service, id) = key { Some((*service, *id)) } else { None };
-        self.records.keys(Kind::Revision).filter_map(named)
+        let id_of = |key: &Key| if let Key::Revision(service, id) = key { Some((*service, *id)) } else { None };
+        self.records.keys(KeyKind::Revision).filter_map(id_of)
     }
 
     /// Returns one revision of a service.
@@ -399,16 +400,16 @@ impl Store {
 
     /// Iterates over the latest rollout of each service.
     pub fn rollouts(&self) -> impl Iterator<Item = &Rollout> {
-        self.records.values(Kind::Rollout).filter_map(|v| if let Value::Rollout(r) = v { Some(r) } else { None })
+        self.records.values(KeyKind::Rollout).filter_map(|v| if let Value::Rollout(r) = v { Some(r) } else { None })
     }
 
     /// Iterates over all tasks in id order.
     pub fn tasks(&self) -> impl Iterator<Item = &Task> {
-        self.records.values(Kind::Task).filter_map(|v| if let Value::Task(t) = v { Some(t) } else { None })
+        self.records.values(KeyKind::Task).filter_map(|v| if let Value::Task(t) = v { Some(t) } else { None })
     }
 
     /// Iterates over the ids of the tasks that have a tombstone.
-    pub fn buried_tasks(&self) -> impl Iterator<Item = TaskId> {
+    pub fn deleted_tasks(&self) -> impl Iterator<Item = TaskId> {
         self.records.tombstones().filter_map(|r| if let Key::Task(id) = r.key { Some(id) } else { None })
     }
 
@@ -436,7 +437,7 @@ impl Store {
 
     /// Iterates over all task statuses in task id order.
     pub fn statuses(&self) -> impl Iterator<Item = &TaskStatus> {
-        self.records.values(Kind::Status).filter_map(|v| if let Value::TaskStatus(s) = v { Some(s) } else { None })
+        self.records.values(KeyKind::Status).filter_map(|v| if let Value::TaskStatus(s) = v { Some(s) } else { None })
     }
 
     /// Iterates over all objects of one kind in id order.
@@ -455,8 +456,8 @@ impl Store {
 
     /// Returns the sorted ids of all nodes that have a description or a spec.
     pub fn nodes(&self) -> Vec<NodeId> {
-        let named = |key: &Key| if let Key::NodeFact(id) | Key::NodePolicy(id) = key { Some(*id) } else { None };
-        let mut nodes: Vec<NodeId> = self.records.keys(Kind::Node).filter_map(named).collect();
+        let id_of = |key: &Key| if let Key::NodeDescription(id) | Key::NodeSpec(id) = key { Some(*id) } else { None };
+        let mut nodes: Vec<NodeId> = self.records.keys(KeyKind::Node).filter_map(id_of).collect();
         nodes.sort_unstable();
         nodes.dedup();
         nodes
@@ -466,16 +467,16 @@ impl Store {
 
     /// Returns a new timestamp that is higher than all timestamps issued or accepted so far, even
     /// if the wall clock went backward.
-    pub fn tick(&mut self, now: Now) -> Hlc {
+    pub fn next_timestamp(&mut self, now: Now) -> Hlc {
         self.clock = Hlc::new(now.wall, 0).max(Hlc(self.clock.0 + 1));
         self.clock
     }
 
     /// Like [`Store::next_timestamp`], but returns the next timestamp whose counter is `counter`.
-    pub fn tick_to(&mut self, count: u16, now: Now) -> Hlc {
-        let next = self.tick(now);
-        let wall = if next.count() <= count { next.wall() } else { Wall(next.wall().0 + 1) };
-        self.clock = Hlc::new(wall, count);
+    pub fn next_timestamp_with_counter(&mut self, counter: u16, now: Now) -> Hlc {
+        let next = self.next_timestamp(now);
+        let wall = if next.counter() <= counter { next.wall() } else { WallTime(next.wall().0 + 1) };
+        self.clock = Hlc::new(wall, counter);
         self.clock
     }
 
@@ -487,53 +488,56 @@ impl Store {
     pub fn write(&mut self, changes: Vec<(Key, Option<Value>)>, term: Term, now: Now) -> Vec<Stamp> {
         let mut records = Vec::with_capacity(changes.len());
         for (key, value) in changes {
-            debug_assert!(value.as_ref().is_none_or(|v| key.fits(v)), "the value does not match the key {key:?}");
+            debug_assert!(
+                value.as_ref().is_none_or(|v| key.matches_value(v)),
+                "the value does not match the key {key:?}"
+            );
             debug_assert_eq!(
-                key.is_decision(),
+                key.is_leader_owned(),
                 term != Term::ZERO,
                 "wrong term for {key:?}: only leader-owned keys have a term"
             );
-            let stamp = Stamp { term, hlc: self.tick(now), author: self.me };
-            let seq = self.next_number();
-            let record = (self.keep)(Record { key, value, stamp, seq });
-            self.take(&record);
+            let stamp = Stamp { term, hlc: self.next_timestamp(now), author: self.me };
+            let seq = self.next_seq();
+            let record = (self.allocator)(Record { key, value, stamp, seq });
+            self.insert_if_newer(&record);
             records.push(record);
         }
         let stamps = records.iter().map(|r| r.stamp).collect();
         if !records.is_empty() {
             self.commit(&records, BTreeSet::from([self.own_log]));
-            self.out.push_back(Output::Push(records.into_iter().map(Arc::unwrap_or_clone).collect()));
+            self.outputs.push_back(Output::Push(records.into_iter().map(Arc::unwrap_or_clone).collect()));
         }
         stamps
     }
 
-    fn next_number(&mut self) -> u64 {
-        if self.own == u32::MAX {
+    fn next_seq(&mut self) -> u64 {
+        if self.own_number == u32::MAX {
             // The numbers of this log are exhausted, so start a new log.
-            self.own_log.life = self.own_log.life.wrapping_add(1).max(1);
-            self.own = 0;
+            self.own_log.generation = self.own_log.generation.wrapping_add(1).max(1);
+            self.own_number = 0;
         }
-        self.own += 1;
-        self.held.set(self.own_log, self.own);
-        self.own_log.seq(self.own)
+        self.own_number += 1;
+        self.versions.set(self.own_log, self.own_number);
+        self.own_log.seq(self.own_number)
     }
 
     /// Returns the next queued output, if any.
     pub fn poll_output(&mut self) -> Option<Output> {
-        limits::give_back(&mut self.out);
-        self.out.pop_front()
+        limits::shrink_if_empty(&mut self.outputs);
+        self.outputs.pop_front()
     }
 
     /// Validates and merges a received record. Returns true if it became the current version of its
     /// key.
     fn merge(&mut self, record: &Arc<Record>) -> bool {
-        if let Some(why) = objection(record) {
-            self.refused += 1;
-            self.out.push_back(Output::Refused { author: record.stamp.author, why });
+        if let Some(reason) = rejection_reason(record) {
+            self.rejected_count += 1;
+            self.outputs.push_back(Output::Rejected { author: record.stamp.author, reason });
             return false;
         }
         self.clock = self.clock.max(record.stamp.hlc);
-        self.take(record)
+        self.insert_if_newer(record)
     }
 
     /// Returns true, and reports it, if the record's timestamp is too far ahead of the local clock.
@@ -541,75 +545,76 @@ impl Store {
     /// An invalid record is skipped, but this record is not, because the local clock may be the
     /// wrong one. Until the clock is fixed, this node neither stores nor acknowledges this record
     /// or any later record of its log.
-    fn is_early(&mut self, record: &Record, now: Now) -> bool {
+    fn check_too_far_ahead(&mut self, record: &Record, now: Now) -> bool {
         let limit = now.wall.0.saturating_add(limits::MAX_CLOCK_DRIFT.as_millis() as u64);
-        if record.stamp.hlc.wall().0 <= limit || is_planted(Bug::HlcUnbounded) {
+        if record.stamp.hlc.wall().0 <= limit || is_injected(Bug::HlcUnbounded) {
             return false;
         }
-        self.refused += 1;
+        self.rejected_count += 1;
         let author = record.stamp.author;
-        self.early_told.retain(|_, told| now.mono.since(*told) < TELL_AGAIN);
-        if !self.early_told.contains_key(&author) && self.early_told.len() < MAX_TOLD {
-            self.early_told.insert(author, now.mono);
-            let why = "its timestamp is too far ahead (max_clock_drift): check the clocks of that node and this node";
-            self.out.push_back(Output::Refused { author, why });
+        self.drift_reported_at.retain(|_, reported_at| now.mono.since(*reported_at) < DRIFT_REPORT_INTERVAL);
+        if !self.drift_reported_at.contains_key(&author) && self.drift_reported_at.len() < MAX_DRIFT_REPORTS {
+            self.drift_reported_at.insert(author, now.mono);
+            let reason =
+                "its timestamp is too far ahead (max_clock_drift): check the clocks of that node and this node";
+            self.outputs.push_back(Output::Rejected { author, reason });
         }
         true
     }
 
     /// Stores the record if it is newer than the current version of its key. Returns true if it was
     /// stored.
-    fn take(&mut self, record: &Arc<Record>) -> bool {
-        if self.records.get(&record.key).is_some_and(|held| rank(held) >= rank(record)) {
+    fn insert_if_newer(&mut self, record: &Arc<Record>) -> bool {
+        if self.records.get(&record.key).is_some_and(|stored| version_order(stored) >= version_order(record)) {
             return false;
         }
-        self.out.push_back(Output::Changed(record.key.clone()));
+        self.outputs.push_back(Output::Changed(record.key.clone()));
         self.insert(record.clone());
         true
     }
 
     fn insert(&mut self, record: Arc<Record>) {
         if let Some(old) = self.records.insert(record.clone()) {
-            self.unplace(&old);
+            self.remove_from_log_index(&old);
         }
-        self.by_log.insert(record.place(), record);
+        self.by_log.insert(record.position(), record);
     }
 
-    fn unplace(&mut self, old: &Record) {
-        let (log, number) = old.place();
+    fn remove_from_log_index(&mut self, old: &Record) {
+        let (log, number) = old.position();
         self.by_log.remove(&(log, number));
-        if self.emptied.last() != Some(&log) {
-            self.emptied.push(log);
+        if self.possibly_empty_logs.last() != Some(&log) {
+            self.possibly_empty_logs.push(log);
         }
     }
 
     /// Queues one disk write. It contains those of `records` that are still current, and the
     /// version vector entries of `changed_logs` and of the logs that lost records.
-    fn commit(&mut self, records: &[Arc<Record>], mut moved: BTreeSet<Log>) {
-        let current = records.iter().filter(|r| self.records.get(&r.key).is_some_and(|held| Arc::ptr_eq(held, r)));
+    fn commit(&mut self, records: &[Arc<Record>], mut changed_logs: BTreeSet<LogId>) {
+        let current = records.iter().filter(|r| self.records.get(&r.key).is_some_and(|stored| Arc::ptr_eq(stored, r)));
         let mut writes: Vec<_> = current.map(|r| (disk_record_key(&r.key), Some(codec::encode(r.as_ref())))).collect();
-        moved.extend(self.emptied.drain(..));
-        for log in &moved {
-            let number = self.held.of(*log);
-            let ours = log.author == self.me;
+        changed_logs.extend(self.possibly_empty_logs.drain(..));
+        for log in &changed_logs {
+            let number = self.versions.get(*log);
+            let is_own_log = log.author == self.me;
             if !self.has_records(*log) {
-                self.held.set(*log, 0);
+                self.versions.set(*log, 0);
             }
-            if ours && *log != self.own_log {
-                let came = self.mine.entry(log.life).or_default();
-                *came = (*came).max(number);
+            if is_own_log && *log != self.own_log {
+                let highest = self.previous_generations.entry(log.generation).or_default();
+                *highest = (*highest).max(number);
             }
             // The entries of this node's own logs stay on disk, even if a log is empty. They are
             // needed to detect a disk rollback.
-            match (self.held.of(*log), number) {
-                (0, _) if !ours => writes.push((disk_log_key(*log), None)),
+            match (self.versions.get(*log), number) {
+                (0, _) if !is_own_log => writes.push((disk_log_key(*log), None)),
                 (_, number) if number > 0 => writes.push((disk_log_key(*log), Some(codec::encode(&number)))),
                 _ => {}
             }
         }
         if !writes.is_empty() {
             writes.sort_unstable();
-            self.out.push_back(Output::Persist(writes));
+            self.outputs.push_back(Output::Persist(writes));
         }
     }
 
@@ -621,36 +626,38 @@ impl Store {
     ///
     /// `members` must contain all nodes that have not been removed, including nodes that are down.
     pub fn collect_tombstones(&mut self, members: &[NodeId], retention: Duration, now: Now) -> usize {
-        let horizon = Wall(now.wall.0.saturating_sub(retention.as_millis() as u64));
-        let is_old = |r: &&Record| r.stamp.hlc.wall() < horizon || is_planted(Bug::TombstoneEarly);
-        let old: Vec<&Record> = self.records.tombstones().filter(is_old).collect();
-        let everywhere = |(log, number): &(Log, u32)| members.iter().all(|node| self.peer_has(*node, *log, *number));
-        let since = |place| (place, self.held_by_all.get(&place).copied().unwrap_or(now.mono));
-        let held_by_all: BTreeMap<_, Mono> = old.iter().map(|r| r.place()).filter(everywhere).map(since).collect();
-        let may_go = |r: &&&Record| {
-            let waited = held_by_all.get(&r.place()).map(|since| now.mono.since(*since));
-            waited.is_some_and(|waited| waited >= UNDER_WAY)
-                || self.buried.contains(&r.place())
-                || is_planted(Bug::TombstoneUnseen)
+        let horizon = WallTime(now.wall.0.saturating_sub(retention.as_millis() as u64));
+        let is_expired = |r: &&Record| r.stamp.hlc.wall() < horizon || is_injected(Bug::TombstoneCollectedEarly);
+        let expired: Vec<&Record> = self.records.tombstones().filter(is_expired).collect();
+        let on_all_members =
+            |(log, number): &(LogId, u32)| members.iter().all(|node| self.peer_has(*node, *log, *number));
+        let since = |position| (position, self.acked_by_all.get(&position).copied().unwrap_or(now.mono));
+        let acked_by_all: BTreeMap<_, MonoTime> =
+            expired.iter().map(|r| r.position()).filter(on_all_members).map(since).collect();
+        let is_collectable = |r: &&&Record| {
+            let waited = acked_by_all.get(&r.position()).map(|since| now.mono.since(*since));
+            waited.is_some_and(|waited| waited >= MAX_MESSAGE_DELAY)
+                || self.collected_by_peers.contains(&r.position())
+                || is_injected(Bug::TombstoneCollectedUnacked)
         };
-        let dead: Vec<Key> = old.iter().filter(may_go).map(|r| r.key.clone()).collect();
-        let logs = old.iter().map(|r| r.place().0).chain([self.own_log]).collect();
-        self.held_by_all = held_by_all;
+        let collectable: Vec<Key> = expired.iter().filter(is_collectable).map(|r| r.key.clone()).collect();
+        let logs = expired.iter().map(|r| r.position().0).chain([self.own_log]).collect();
+        self.acked_by_all = acked_by_all;
         let by_log = &self.by_log;
-        self.buried.retain(|place| by_log.contains_key(place));
-        self.peers.remember_logs(logs);
-        let mut writes = Vec::with_capacity(dead.len());
-        for key in &dead {
+        self.collected_by_peers.retain(|position| by_log.contains_key(position));
+        self.peer_progress.set_tracked_logs(logs);
+        let mut writes = Vec::with_capacity(collectable.len());
+        for key in &collectable {
             if let Some(old) = self.records.remove(key) {
-                self.unplace(&old);
+                self.remove_from_log_index(&old);
             }
             writes.push((disk_record_key(key), None));
         }
         if !writes.is_empty() {
-            self.out.push_back(Output::Persist(writes));
+            self.outputs.push_back(Output::Persist(writes));
             self.commit(&[], BTreeSet::new());
         }
-        dead.len()
+        collectable.len()
     }
 }
 
@@ -659,42 +666,42 @@ impl Store {
 /// Versions are ordered by stamp, except that the removal of a node wins over later writes. Two
 /// generations that started from the same disk snapshot can issue the same stamp. The log position
 /// then breaks the tie in the same way on all nodes.
-fn rank(record: &Record) -> (bool, Stamp, (Log, u32)) {
-    let removed = matches!(&record.value, Some(Value::NodePolicy(policy)) if policy.removed);
-    (removed, record.stamp, record.place())
+fn version_order(record: &Record) -> (bool, Stamp, (LogId, u32)) {
+    let removed = matches!(&record.value, Some(Value::NodeSpec(spec)) if spec.removed);
+    (removed, record.stamp, record.position())
 }
 
 /// Returns the reason why a received record is invalid, or `None` if it is valid.
-fn objection(record: &Record) -> Option<&'static str> {
+fn rejection_reason(record: &Record) -> Option<&'static str> {
     let author = record.stamp.author;
-    if record.value.as_ref().is_some_and(|v| !record.key.fits(v)) {
+    if record.value.as_ref().is_some_and(|v| !record.key.matches_value(v)) {
         return Some("its value does not match its key");
     }
-    if record.key.is_decision() == (record.stamp.term == Term::ZERO) {
+    if record.key.is_leader_owned() == (record.stamp.term == Term::ZERO) {
         return Some("leader-owned records must have a term, and other records must not");
     }
-    if record.key.is_decision() && record.stamp.term.node != author {
+    if record.key.is_leader_owned() && record.stamp.term.node != author {
         return Some("it is a leader-owned record, but its author is not the leader of its term");
     }
-    let foreign = match (&record.key, &record.value) {
-        (Key::NodeFact(id), _) => *id != author,
+    let wrong_author = match (&record.key, &record.value) {
+        (Key::NodeDescription(id), _) => *id != author,
         (Key::TaskStatus(_), Some(Value::TaskStatus(status))) => status.node != author,
         _ => false,
     };
-    foreign.then_some("it is a node's description or task status, but another node wrote it")
+    wrong_author.then_some("it is a node's description or task status, but another node wrote it")
 }
 
 /// Returns the record key in a disk key, or `None` if the disk entry is not a record.
-pub fn key_on_disk(entry: &[u8]) -> Option<Key> {
-    codec::decode(entry.strip_prefix(&[DISK_RECORD])?, limits::MAX_MESSAGE_BYTES).ok()
+pub fn decode_disk_record_key(entry: &[u8]) -> Option<Key> {
+    codec::decode(entry.strip_prefix(&[RECORD_PREFIX])?, limits::MAX_MESSAGE_BYTES).ok()
 }
 
 /// Returns the disk key under which the record of `key` is stored.
 pub fn disk_record_key(key: &Key) -> Vec<u8> {
-    codec::encode_behind(DISK_RECORD, key)
+    codec::encode_with_prefix(RECORD_PREFIX, key)
 }
 
 /// Returns the disk key under which the version vector entry of `log` is stored.
-pub fn disk_log_key(log: Log) -> Vec<u8> {
-    codec::encode_behind(DISK_LOG, &log)
+pub fn disk_log_key(log: LogId) -> Vec<u8> {
+    codec::encode_with_prefix(LOG_PREFIX, &log)
 }

@@ -5,41 +5,41 @@
 //! large cluster.
 
 use peer_model::ids::NodeId;
-use peer_model::record::Log;
-use peer_model::wire::message::Digest;
+use peer_model::record::LogId;
+use peer_model::wire::message::VersionVector;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The acknowledged version of each tracked pair of node and log.
 #[derive(Debug, Default)]
-pub(super) struct Peers {
+pub(super) struct PeerProgress {
     /// A single flat map, because most nodes have only one entry.
-    known: BTreeMap<(NodeId, Log), u32>,
+    acked: BTreeMap<(NodeId, LogId), u32>,
     /// Nodes for which all logs are tracked.
-    whole: BTreeSet<NodeId>,
+    voters: BTreeSet<NodeId>,
     /// Logs that are tracked for all nodes.
-    logs: BTreeSet<Log>,
+    tracked_logs: BTreeSet<LogId>,
     /// For each voter, the hash of the last complete version vector that was recorded.
-    noted: BTreeMap<NodeId, u64>,
+    last_hashes: BTreeMap<NodeId, u64>,
 }
 
-impl Peers {
+impl PeerProgress {
     /// Returns true if `node` has acknowledged `log` up to `number`.
-    pub fn hold(&self, node: NodeId, log: Log, number: u32) -> bool {
-        self.known.get(&(node, log)).is_some_and(|held| *held >= number)
+    pub fn has_acked(&self, node: NodeId, log: LogId, number: u32) -> bool {
+        self.acked.get(&(node, log)).is_some_and(|version| *version >= number)
     }
 
     /// Returns the version of `log` that `node` has acknowledged, or 0.
-    pub fn number(&self, node: NodeId, log: Log) -> u32 {
-        self.known.get(&(node, log)).copied().unwrap_or(0)
+    pub fn acked_version(&self, node: NodeId, log: LogId) -> u32 {
+        self.acked.get(&(node, log)).copied().unwrap_or(0)
     }
 
     /// Records versions that `from` has acknowledged. Versions only increase, so a delayed older
     /// message has no effect.
-    pub fn note<'a>(&mut self, from: NodeId, held: impl IntoIterator<Item = (&'a Log, &'a u32)>) {
-        let all = self.whole.contains(&from);
-        for (log, number) in held {
-            if all || self.logs.contains(log) {
-                let entry = self.known.entry((from, *log)).or_default();
+    pub fn record_ack<'a>(&mut self, from: NodeId, versions: impl IntoIterator<Item = (&'a LogId, &'a u32)>) {
+        let is_voter = self.voters.contains(&from);
+        for (log, number) in versions {
+            if is_voter || self.tracked_logs.contains(log) {
+                let entry = self.acked.entry((from, *log)).or_default();
                 *entry = (*entry).max(*number);
             }
         }
@@ -47,52 +47,53 @@ impl Peers {
 
     /// Records that `from` has the same version vector as this node. This happens every second, so
     /// `hash` is used to skip a vector that has not changed.
-    pub fn note_all(&mut self, from: NodeId, held: &Digest, hash: u64) {
-        if !self.whole.contains(&from) {
-            let known = self.logs.iter().filter_map(|log| Some((*log, *held.get(log)?))).collect::<Vec<_>>();
-            self.note(from, known.iter().map(|(log, number)| (log, number)));
-        } else if self.noted.insert(from, hash) != Some(hash) {
-            self.note(from, held);
+    pub fn record_full_match(&mut self, from: NodeId, versions: &VersionVector, hash: u64) {
+        if !self.voters.contains(&from) {
+            let tracked =
+                self.tracked_logs.iter().filter_map(|log| Some((*log, *versions.get(log)?))).collect::<Vec<_>>();
+            self.record_ack(from, tracked.iter().map(|(log, number)| (log, number)));
+        } else if self.last_hashes.insert(from, hash) != Some(hash) {
+            self.record_ack(from, versions);
         }
     }
 
     /// Discards all acknowledgements of `node`. Call it when the node leaves or restarts, because
     /// it may restart with an older disk.
     pub fn forget(&mut self, node: NodeId) {
-        let log = |n, life| Log { author: NodeId::from_u128(n), life };
-        let all = (node, log(0, 0))..=(node, log(u128::MAX, u32::MAX));
-        let gone: Vec<(NodeId, Log)> = self.known.range(all).map(|(place, _)| *place).collect();
-        for place in gone {
-            self.known.remove(&place);
+        let log = |n, generation| LogId { author: NodeId::from_u128(n), generation };
+        let node_range = (node, log(0, 0))..=(node, log(u128::MAX, u32::MAX));
+        let keys: Vec<(NodeId, LogId)> = self.acked.range(node_range).map(|(key, _)| *key).collect();
+        for key in keys {
+            self.acked.remove(&key);
         }
-        self.noted.remove(&node);
+        self.last_hashes.remove(&node);
     }
 
     /// Sets the nodes for which all logs are tracked.
-    pub fn remember_whole(&mut self, nodes: BTreeSet<NodeId>) {
-        if self.whole != nodes {
-            self.whole = nodes;
-            self.shrink();
+    pub fn set_voters(&mut self, nodes: BTreeSet<NodeId>) {
+        if self.voters != nodes {
+            self.voters = nodes;
+            self.drop_untracked();
         }
     }
 
     /// Sets the logs that are tracked for all nodes.
-    pub fn remember_logs(&mut self, logs: BTreeSet<Log>) {
-        if self.logs != logs {
-            self.logs = logs;
-            self.shrink();
+    pub fn set_tracked_logs(&mut self, tracked_logs: BTreeSet<LogId>) {
+        if self.tracked_logs != tracked_logs {
+            self.tracked_logs = tracked_logs;
+            self.drop_untracked();
         }
     }
 
-    fn shrink(&mut self) {
-        self.noted.retain(|node, _| self.whole.contains(node));
-        let (whole, logs) = (&self.whole, &self.logs);
-        self.known.retain(|(node, log), _| whole.contains(node) || logs.contains(log));
+    fn drop_untracked(&mut self) {
+        self.last_hashes.retain(|node, _| self.voters.contains(node));
+        let (voters, tracked_logs) = (&self.voters, &self.tracked_logs);
+        self.acked.retain(|(node, log), _| voters.contains(node) || tracked_logs.contains(log));
     }
 
     /// Returns the total number of entries.
     #[cfg(test)]
     pub fn len(&self) -> usize {
-        self.known.len()
+        self.acked.len()
     }
 }

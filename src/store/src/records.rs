@@ -17,7 +17,7 @@ use std::sync::Arc;
 
 /// A group of keys that has its own ordered index. The variants are in key order.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Kind {
+pub(super) enum KeyKind {
     Cluster,
     Node,
     Service,
@@ -28,54 +28,54 @@ pub(super) enum Kind {
     Other,
 }
 
-impl Kind {
+impl KeyKind {
     fn of(key: &Key) -> Self {
         match key {
-            Key::Cluster | Key::Electorate => Kind::Cluster,
-            Key::NodeFact(_) | Key::NodePolicy(_) => Kind::Node,
-            Key::Service(_) => Kind::Service,
-            Key::Revision(..) => Kind::Revision,
-            Key::Rollout(_) => Kind::Rollout,
-            Key::Task(_) => Kind::Task,
-            Key::TaskStatus(_) => Kind::Status,
-            Key::Object(..) | Key::History => Kind::Other,
+            Key::Cluster | Key::VoterSet => KeyKind::Cluster,
+            Key::NodeDescription(_) | Key::NodeSpec(_) => KeyKind::Node,
+            Key::Service(_) => KeyKind::Service,
+            Key::Revision(..) => KeyKind::Revision,
+            Key::Rollout(_) => KeyKind::Rollout,
+            Key::Task(_) => KeyKind::Task,
+            Key::TaskStatus(_) => KeyKind::Status,
+            Key::Object(..) | Key::TaskHistoryLimit => KeyKind::Other,
         }
     }
 }
 
-type Ordered = BTreeMap<Key, Arc<Record>>;
+type OrderedRecords = BTreeMap<Key, Arc<Record>>;
 
 /// The current record of each key.
 #[derive(Debug, Clone)]
-pub(super) struct Records {
+pub(super) struct RecordIndex {
     hasher: FixedState,
-    all: HashTable<Arc<Record>>,
-    live: [Ordered; Kind::Other as usize + 1],
-    tombstones: Ordered,
+    by_key: HashTable<Arc<Record>>,
+    live: [OrderedRecords; KeyKind::Other as usize + 1],
+    tombstones: OrderedRecords,
 }
 
-impl Records {
+impl RecordIndex {
     /// Creates an empty index. `seed` must be random, so that no set of names collides in every
     /// run. It need not be secret, because members are trusted.
     pub fn new(seed: u64) -> Self {
         let hasher = FixedState::with_seed(seed);
-        Self { hasher, all: HashTable::new(), live: Default::default(), tombstones: Ordered::new() }
+        Self { hasher, by_key: HashTable::new(), live: Default::default(), tombstones: OrderedRecords::new() }
     }
 
     /// Returns the number of records, including tombstones.
     pub fn len(&self) -> usize {
-        self.all.len()
+        self.by_key.len()
     }
 
     /// Returns true if there are no records and no tombstones.
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.by_key.is_empty()
     }
 
     /// Returns the record of `key`, which may be a tombstone.
     #[inline]
     pub fn get(&self, key: &Key) -> Option<&Arc<Record>> {
-        self.all.find(self.hasher.hash_one(key), |record| record.key == *key)
+        self.by_key.find(self.hasher.hash_one(key), |record| record.key == *key)
     }
 
     /// Iterates over all records in key order, including tombstones.
@@ -88,18 +88,18 @@ impl Records {
     }
 
     /// Iterates over the keys of one kind, excluding tombstones.
-    pub fn keys(&self, kind: Kind) -> impl Iterator<Item = &Key> {
+    pub fn keys(&self, kind: KeyKind) -> impl Iterator<Item = &Key> {
         self.live[kind as usize].keys()
     }
 
     /// Iterates over the values of one kind in key order.
-    pub fn values(&self, kind: Kind) -> impl Iterator<Item = &Value> {
+    pub fn values(&self, kind: KeyKind) -> impl Iterator<Item = &Value> {
         self.live[kind as usize].values().filter_map(|record| record.value.as_ref())
     }
 
     /// Iterates over the values in a key range. Both ends of the range must be of the same kind.
     pub fn values_in(&self, keys: RangeInclusive<Key>) -> impl Iterator<Item = &Value> {
-        self.live[Kind::of(keys.start()) as usize].range(keys).filter_map(|(_, record)| record.value.as_ref())
+        self.live[KeyKind::of(keys.start()) as usize].range(keys).filter_map(|(_, record)| record.value.as_ref())
     }
 
     /// Iterates over the tombstones in key order.
@@ -109,34 +109,34 @@ impl Records {
 
     /// Inserts `record` and returns the version that it replaces.
     pub fn insert(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
-        self.home_of(&record).insert(record.key.clone(), record.clone());
-        let lives = record.value.is_some();
+        self.ordered_index_for(&record).insert(record.key.clone(), record.clone());
+        let has_value = record.value.is_some();
         let hash = |record: &Arc<Record>| self.hasher.hash_one(&record.key);
-        let old = match self.all.entry(hash(&record), |held| held.key == record.key, hash) {
-            Entry::Occupied(held) => std::mem::replace(held.into_mut(), record),
-            Entry::Vacant(place) => {
-                place.insert(record);
+        let old = match self.by_key.entry(hash(&record), |stored| stored.key == record.key, hash) {
+            Entry::Occupied(stored) => std::mem::replace(stored.into_mut(), record),
+            Entry::Vacant(vacant) => {
+                vacant.insert(record);
                 return None;
             }
         };
-        if old.value.is_some() != lives {
-            self.home_of(&old).remove(&old.key);
+        if old.value.is_some() != has_value {
+            self.ordered_index_for(&old).remove(&old.key);
         }
         Some(old)
     }
 
     /// Removes and returns the record of `key`, without leaving a tombstone.
     pub fn remove(&mut self, key: &Key) -> Option<Arc<Record>> {
-        let (old, _) = self.all.find_entry(self.hasher.hash_one(key), |record| record.key == *key).ok()?.remove();
-        self.home_of(&old).remove(key)
+        let (old, _) = self.by_key.find_entry(self.hasher.hash_one(key), |record| record.key == *key).ok()?.remove();
+        self.ordered_index_for(&old).remove(key)
     }
 
-    fn home_of(&mut self, record: &Record) -> &mut Ordered {
-        if record.value.is_some() { &mut self.live[Kind::of(&record.key) as usize] } else { &mut self.tombstones }
+    fn ordered_index_for(&mut self, record: &Record) -> &mut OrderedRecords {
+        if record.value.is_some() { &mut self.live[KeyKind::of(&record.key) as usize] } else { &mut self.tombstones }
     }
 }
 
-impl PartialEq for Records {
+impl PartialEq for RecordIndex {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
     }
@@ -154,39 +154,39 @@ mod tests {
         let (node, service, task) = (NodeId::from_u128(id), ServiceId::from_u128(id), TaskId::from_u128(id));
         [
             Key::Cluster,
-            Key::Electorate,
-            Key::NodeFact(node),
-            Key::NodePolicy(node),
+            Key::VoterSet,
+            Key::NodeDescription(node),
+            Key::NodeSpec(node),
             Key::Service(service),
             Key::Revision(service, RevisionId { hlc: Hlc(1), author: node }),
             Key::Rollout(service),
             Key::Task(task),
             Key::TaskStatus(task),
             Key::Object(ObjectKind::Secret, ObjectId::from_u128(id)),
-            Key::History,
+            Key::TaskHistoryLimit,
         ]
     }
 
     proptest! {
         #[test]
-        fn they_answer_as_one_ordered_map_would(
+        fn record_index_behaves_like_an_ordered_map(
             seed: u64,
             steps in proptest::collection::vec((0..3u128, 0..11usize, any::<Option<Option<u32>>>()), 0..200),
         ) {
-            let (mut records, mut plain) = (Records::new(seed), Ordered::new());
+            let (mut records, mut reference) = (RecordIndex::new(seed), OrderedRecords::new());
             let stamp = Stamp { term: Term::ZERO, hlc: Hlc(1), author: NodeId::from_u128(1) };
             for (id, kind, write) in steps {
                 let key = &keys(id)[kind];
                 if let Some(value) = write {
-                    let record = Arc::new(Record { key: key.clone(), value: value.map(Value::History), stamp, seq: 1 });
-                    prop_assert_eq!(records.insert(record.clone()), plain.insert(key.clone(), record));
+                    let record = Arc::new(Record { key: key.clone(), value: value.map(Value::TaskHistoryLimit), stamp, seq: 1 });
+                    prop_assert_eq!(records.insert(record.clone()), reference.insert(key.clone(), record));
                 } else {
-                    prop_assert_eq!(records.remove(key), plain.remove(key));
+                    prop_assert_eq!(records.remove(key), reference.remove(key));
                 }
-                prop_assert_eq!((records.get(key), records.len()), (plain.get(key), plain.len()));
-                prop_assert!(records.iter().eq(plain.values()));
-                let tasks = plain.values().filter(|r| matches!(r.key, Key::Task(_)));
-                prop_assert!(records.values(Kind::Task).eq(tasks.filter_map(|r| r.value.as_ref())));
+                prop_assert_eq!((records.get(key), records.len()), (reference.get(key), reference.len()));
+                prop_assert!(records.iter().eq(reference.values()));
+                let tasks = reference.values().filter(|r| matches!(r.key, Key::Task(_)));
+                prop_assert!(records.values(KeyKind::Task).eq(tasks.filter_map(|r| r.value.as_ref())));
             }
         }
     }

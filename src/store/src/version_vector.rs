@@ -4,8 +4,8 @@
 //! the whole vector is updated incrementally. The hashes of buckets of logs are computed on demand.
 
 use peer_model::limits;
-use peer_model::record::Log;
-use peer_model::wire::message::{Digest, Scope};
+use peer_model::record::LogId;
+use peer_model::wire::message::{Scope, VersionVector};
 use std::collections::BTreeSet;
 
 /// Target number of logs in a bucket. One changed record makes two nodes exchange about this many
@@ -18,19 +18,19 @@ pub(super) const MAX_BUCKETS: usize = 128;
 ///
 /// Invariants: no entry is zero, and `hash` is the sum of the hashes of the entries.
 #[derive(Debug, Default)]
-pub(super) struct Held {
-    logs: Digest,
+pub(super) struct VersionTracker {
+    logs: VersionVector,
     hash: u64,
     /// The last version of each log that has no current record any more. It is kept in memory only.
     /// At `limits::MAX_EMPTIED_LOGS` entries it replaces `previously_emptied`. Forgetting an entry
     /// only means that a peer sends the log's records again.
-    ended: Digest,
-    ended_before: Digest,
+    emptied: VersionVector,
+    previously_emptied: VersionVector,
 }
 
-impl Held {
+impl VersionTracker {
     /// Returns the version vector.
-    pub fn logs(&self) -> &Digest {
+    pub fn logs(&self) -> &VersionVector {
         &self.logs
     }
 
@@ -40,24 +40,24 @@ impl Held {
     }
 
     /// Returns the version of `log`, or 0 if it has no entry.
-    pub fn of(&self, log: Log) -> u32 {
+    pub fn get(&self, log: LogId) -> u32 {
         self.logs.get(&log).copied().unwrap_or(0)
     }
 
     /// Returns the highest version of `log` since this agent started, even if the log has been
     /// emptied.
-    pub fn ever(&self, log: Log) -> u32 {
-        let all = [&self.logs, &self.ended, &self.ended_before];
+    pub fn highest_ever(&self, log: LogId) -> u32 {
+        let all = [&self.logs, &self.emptied, &self.previously_emptied];
         all.into_iter().filter_map(|logs| logs.get(&log)).copied().max().unwrap_or(0)
     }
 
     /// Sets the version of `log`. Zero removes the entry and remembers the log as emptied.
-    pub fn set(&mut self, log: Log, number: u32) {
-        let before = if number == 0 { self.logs.remove(&log) } else { self.logs.insert(log, number) };
-        if let Some(before) = before {
-            self.hash = self.hash.wrapping_sub(entry_hash(log, before));
+    pub fn set(&mut self, log: LogId, number: u32) {
+        let previous = if number == 0 { self.logs.remove(&log) } else { self.logs.insert(log, number) };
+        if let Some(previous) = previous {
+            self.hash = self.hash.wrapping_sub(entry_hash(log, previous));
             if number == 0 {
-                self.end(log, before);
+                self.remember_emptied(log, previous);
             }
         }
         if number != 0 {
@@ -65,11 +65,11 @@ impl Held {
         }
     }
 
-    fn end(&mut self, log: Log, number: u32) {
-        if self.ended.len() >= limits::ENDED_LOGS {
-            self.ended_before = std::mem::take(&mut self.ended);
+    fn remember_emptied(&mut self, log: LogId, number: u32) {
+        if self.emptied.len() >= limits::MAX_EMPTIED_LOGS {
+            self.previously_emptied = std::mem::take(&mut self.emptied);
         }
-        self.ended.insert(log, number);
+        self.emptied.insert(log, number);
     }
 
     /// Returns a suitable number of buckets for the current number of logs. It is at least 1.
@@ -78,10 +78,10 @@ impl Held {
     }
 
     /// Returns the hash of each of `bucket_count` buckets.
-    pub fn buckets(&self, of: usize) -> Vec<u64> {
-        let mut buckets = vec![0u64; of];
+    pub fn bucket_hashes(&self, bucket_count: usize) -> Vec<u64> {
+        let mut buckets = vec![0u64; bucket_count];
         for (log, number) in &self.logs {
-            if let Some(sum) = buckets.get_mut(bucket(*log, of)) {
+            if let Some(sum) = buckets.get_mut(bucket_index(*log, bucket_count)) {
                 *sum = sum.wrapping_add(entry_hash(*log, *number));
             }
         }
@@ -89,30 +89,31 @@ impl Held {
     }
 
     /// Returns the entries within `scope`. For [`Scope::Listed`], these are the logs in `listed`.
-    pub fn within(&self, scope: &Scope, listed: &Digest) -> Digest {
+    pub fn in_scope(&self, scope: &Scope, listed: &VersionVector) -> VersionVector {
         match scope {
             Scope::All => self.logs.clone(),
             Scope::Listed => listed.keys().filter_map(|log| Some((*log, *self.logs.get(log)?))).collect(),
-            Scope::Buckets { of, which } => {
-                let which: BTreeSet<u16> = which.iter().copied().collect();
-                let within = |log: &Log| which.contains(&(bucket(*log, usize::from(*of)) as u16));
-                self.logs.iter().filter(|(log, _)| within(log)).map(|(log, number)| (*log, *number)).collect()
+            Scope::Buckets { bucket_count, indexes } => {
+                let indexes: BTreeSet<u16> = indexes.iter().copied().collect();
+                let is_selected =
+                    |log: &LogId| indexes.contains(&(bucket_index(*log, usize::from(*bucket_count)) as u16));
+                self.logs.iter().filter(|(log, _)| is_selected(log)).map(|(log, number)| (*log, *number)).collect()
             }
         }
     }
 }
 
 /// Returns the index of the bucket that `log` belongs to.
-pub(super) fn bucket(log: Log, of: usize) -> usize {
-    (log_hash(log) % of.max(1) as u64) as usize
+pub(super) fn bucket_index(log: LogId, bucket_count: usize) -> usize {
+    (log_hash(log) % bucket_count.max(1) as u64) as usize
 }
 
-fn log_hash(log: Log) -> u64 {
+fn log_hash(log: LogId) -> u64 {
     let author = log.author.as_u128();
-    mix(mix(mix((author >> 64) as u64) ^ author as u64) ^ u64::from(log.life))
+    mix(mix(mix((author >> 64) as u64) ^ author as u64) ^ u64::from(log.generation))
 }
 
-fn entry_hash(log: Log, number: u32) -> u64 {
+fn entry_hash(log: LogId, number: u32) -> u64 {
     mix(log_hash(log) ^ (u64::from(number) << 32 | 0x9e37_79b9))
 }
 
@@ -132,30 +133,30 @@ mod tests {
     use peer_model::ids::NodeId;
     use proptest::prelude::*;
 
-    fn log(n: u8) -> Log {
-        Log { author: NodeId::from_u128(u128::from(n / 4)), life: u32::from(n % 4) }
+    fn log(n: u8) -> LogId {
+        LogId { author: NodeId::from_u128(u128::from(n / 4)), generation: u32::from(n % 4) }
     }
 
     proptest! {
         /// The hash depends only on the entries, not on the order of updates. The bucket hashes
         /// locate a difference.
         #[test]
-        fn the_hashes_are_those_of_what_is_held(steps in proptest::collection::vec((any::<u8>(), 0u32..4), 0..200)) {
-            let mut held = Held::default();
+        fn hashes_depend_only_on_entries_and_locate_differences(steps in proptest::collection::vec((any::<u8>(), 0u32..4), 0..200)) {
+            let mut tracker = VersionTracker::default();
             for (n, number) in steps {
-                held.set(log(n), number);
+                tracker.set(log(n), number);
             }
-            let mut other = Held::default();
-            held.logs().iter().rev().for_each(|(log, number)| other.set(*log, *number));
-            prop_assert_eq!(held.hash(), other.hash());
-            prop_assert!(held.logs().values().all(|n| *n > 0));
-            other.set(log(7), other.of(log(7)) + 1);
-            prop_assert_ne!(held.hash(), other.hash());
-            let (ours, theirs) = (held.buckets(8), other.buckets(8));
-            let differ: Vec<usize> = (0..8).filter(|n| ours[*n] != theirs[*n]).collect();
-            prop_assert_eq!(differ, vec![bucket(log(7), 8)]);
-            let scope = Scope::Buckets { of: 8, which: vec![bucket(log(7), 8) as u16] };
-            prop_assert!(other.within(&scope, &Digest::new()).contains_key(&log(7)));
+            let mut other = VersionTracker::default();
+            tracker.logs().iter().rev().for_each(|(log, number)| other.set(*log, *number));
+            prop_assert_eq!(tracker.hash(), other.hash());
+            prop_assert!(tracker.logs().values().all(|n| *n > 0));
+            other.set(log(7), other.get(log(7)) + 1);
+            prop_assert_ne!(tracker.hash(), other.hash());
+            let (local_buckets, other_buckets) = (tracker.bucket_hashes(8), other.bucket_hashes(8));
+            let differ: Vec<usize> = (0..8).filter(|n| local_buckets[*n] != other_buckets[*n]).collect();
+            prop_assert_eq!(differ, vec![bucket_index(log(7), 8)]);
+            let scope = Scope::Buckets { bucket_count: 8, indexes: vec![bucket_index(log(7), 8) as u16] };
+            prop_assert!(other.in_scope(&scope, &VersionVector::new()).contains_key(&log(7)));
         }
     }
 }

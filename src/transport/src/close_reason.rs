@@ -10,21 +10,21 @@ pub const NO_CERTIFICATE: VarInt = VarInt::from_u32(2);
 /// The remote node was removed from the cluster.
 pub const BANNED: VarInt = VarInt::from_u32(3);
 /// Another connection between the two nodes is used instead.
-pub const SETTLED: VarInt = VarInt::from_u32(4);
+pub const DUPLICATE_LINK: VarInt = VarInt::from_u32(4);
 /// The remote agent restarted and opened a new connection.
 pub const SUPERSEDED: VarInt = VarInt::from_u32(5);
 /// The remote side violated the protocol.
-pub const PROTOCOL: VarInt = VarInt::from_u32(6);
+pub const PROTOCOL_VIOLATION: VarInt = VarInt::from_u32(6);
 /// The limit on unauthenticated connections was reached.
 pub const BUSY: VarInt = VarInt::from_u32(7);
 /// The join exchange has ended.
-pub const JOIN_OVER: VarInt = VarInt::from_u32(8);
+pub const JOIN_FINISHED: VarInt = VarInt::from_u32(8);
 
 /// Another agent process has since connected with the same node id.
-pub const COPIED: VarInt = VarInt::from_u32(10);
+pub const DUPLICATE_NODE: VarInt = VarInt::from_u32(10);
 
 /// The remote agent's port is closed.
-pub const GONE: VarInt = VarInt::from_u32(9);
+pub const PORT_CLOSED: VarInt = VarInt::from_u32(9);
 
 /// Stream error code: the message exceeds the size limit.
 pub const STREAM_TOO_LARGE: VarInt = VarInt::from_u32(1);
@@ -32,15 +32,15 @@ pub const STREAM_TOO_LARGE: VarInt = VarInt::from_u32(1);
 pub const STREAM_TOO_SLOW: VarInt = VarInt::from_u32(2);
 
 /// Base of the QUIC error codes for TLS alerts (RFC 8446).
-const ALERT: u64 = 0x100;
-const ALERT_REVOKED: u64 = ALERT + 44;
-const ALERT_EXPIRED: u64 = ALERT + 45;
-const ALERT_UNKNOWN_CA: u64 = ALERT + 48;
-const ALERT_NO_PROTOCOL: u64 = ALERT + 120;
+const ALERT_BASE: u64 = 0x100;
+const ALERT_REVOKED: u64 = ALERT_BASE + 44;
+const ALERT_EXPIRED: u64 = ALERT_BASE + 45;
+const ALERT_UNKNOWN_CA: u64 = ALERT_BASE + 48;
+const ALERT_NO_PROTOCOL: u64 = ALERT_BASE + 120;
 
 /// The reason why a connection failed or was closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ConnectFailure {
     /// The peer reports that this node was removed from the cluster.
     Removed,
     /// One side rejected the other's certificate as belonging to another cluster.
@@ -48,92 +48,94 @@ pub enum Refusal {
     /// The server's CA does not match the digest in the join token.
     WrongCa,
     /// Either side rejected the connection for another reason, which the string describes.
-    Said(String),
+    Rejected(String),
     /// The peer did not respond, or the connection was lost. The string describes the cause.
-    Silent(String),
+    Unreachable(String),
     /// The host is up, but reports that the agent's port is closed.
-    Shut,
+    PortClosed,
 }
 
-impl std::fmt::Display for Refusal {
+impl std::fmt::Display for ConnectFailure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Refusal::Removed => f.write_str("this node was removed from the cluster"),
-            Refusal::OtherCluster => f.write_str("the node there belongs to another cluster"),
-            Refusal::WrongCa => {
+            ConnectFailure::Removed => f.write_str("this node was removed from the cluster"),
+            ConnectFailure::OtherCluster => f.write_str("the node there belongs to another cluster"),
+            ConnectFailure::WrongCa => {
                 f.write_str("the cluster's CA does not match the token: this token belongs to another cluster")
             }
-            Refusal::Said(why) | Refusal::Silent(why) => f.write_str(why),
-            Refusal::Shut => f.write_str("nothing listens at that port"),
+            ConnectFailure::Rejected(message) | ConnectFailure::Unreachable(message) => f.write_str(message),
+            ConnectFailure::PortClosed => f.write_str("nothing listens at that port"),
         }
     }
 }
 
 /// Closes `conn` with `code` and the matching reason text.
 pub fn close(conn: &Connection, code: VarInt) {
-    conn.close(code, text(code).as_bytes());
+    conn.close(code, reason_text(code).as_bytes());
 }
 
-fn text(code: VarInt) -> &'static str {
+fn reason_text(code: VarInt) -> &'static str {
     match code {
         STOPPING => "the agent is stopping",
         NO_CERTIFICATE => "members must present a certificate of this cluster",
         BANNED => "this node was removed from the cluster",
-        SETTLED => "duplicate connection",
+        DUPLICATE_LINK => "duplicate connection",
         SUPERSEDED => "replaced by a newer connection",
-        PROTOCOL => "protocol violation",
+        PROTOCOL_VIOLATION => "protocol violation",
         BUSY => "busy, try again",
-        COPIED => "another agent runs as this node: was its data directory copied?",
+        DUPLICATE_NODE => "another agent runs as this node: was its data directory copied?",
         _ => "done",
     }
 }
 
 /// Classifies a QUIC connection error.
-pub fn explain(error: &ConnectionError) -> Refusal {
+pub fn classify(error: &ConnectionError) -> ConnectFailure {
     match error {
-        ConnectionError::ApplicationClosed(close) if close.error_code == BANNED => Refusal::Removed,
-        ConnectionError::ApplicationClosed(close) => Refusal::Said(printable(&close.reason)),
-        ConnectionError::ConnectionClosed(close) => of_code(close.error_code, || printable(&close.reason), true),
-        ConnectionError::TransportError(error) if error.reason.contains(WRONG_CA) => Refusal::WrongCa,
+        ConnectionError::ApplicationClosed(close) if close.error_code == BANNED => ConnectFailure::Removed,
+        ConnectionError::ApplicationClosed(close) => ConnectFailure::Rejected(printable(&close.reason)),
+        ConnectionError::ConnectionClosed(close) => classify_code(close.error_code, || printable(&close.reason), true),
+        ConnectionError::TransportError(error) if error.reason.contains(WRONG_CA) => ConnectFailure::WrongCa,
         ConnectionError::TransportError(error) if error.reason.contains(WRONG_NODE) => {
-            Refusal::Said(from(&error.reason, WRONG_NODE))
+            ConnectFailure::Rejected(suffix_from(&error.reason, WRONG_NODE))
         }
-        ConnectionError::TransportError(error) => of_code(error.code, || error.reason.clone(), false),
-        ConnectionError::TimedOut => Refusal::Silent("no response".to_owned()),
-        ConnectionError::Reset => Refusal::Silent("the agent there was restarted".to_owned()),
-        ConnectionError::VersionMismatch => Refusal::Said("the peer uses an incompatible QUIC version".to_owned()),
-        ConnectionError::LocallyClosed => Refusal::Silent("closed".to_owned()),
-        ConnectionError::CidsExhausted => Refusal::Silent("out of connection ids".to_owned()),
+        ConnectionError::TransportError(error) => classify_code(error.code, || error.reason.clone(), false),
+        ConnectionError::TimedOut => ConnectFailure::Unreachable("no response".to_owned()),
+        ConnectionError::Reset => ConnectFailure::Unreachable("the agent there was restarted".to_owned()),
+        ConnectionError::VersionMismatch => {
+            ConnectFailure::Rejected("the peer uses an incompatible QUIC version".to_owned())
+        }
+        ConnectionError::LocallyClosed => ConnectFailure::Unreachable("closed".to_owned()),
+        ConnectionError::CidsExhausted => ConnectFailure::Unreachable("out of connection ids".to_owned()),
     }
 }
 
 /// Classifies a transport error code. `from_peer` is true if the peer sent the code, so that a
 /// certificate alert refers to this node's certificate.
-fn of_code(code: TransportErrorCode, said: impl FnOnce() -> String, about_us: bool) -> Refusal {
+fn classify_code(code: TransportErrorCode, reason_phrase: impl FnOnce() -> String, from_peer: bool) -> ConnectFailure {
     match u64::from(code) {
-        ALERT_REVOKED if about_us => Refusal::Removed,
-        ALERT_REVOKED => Refusal::Said("the node there was removed from the cluster".to_owned()),
-        ALERT_UNKNOWN_CA => Refusal::OtherCluster,
-        ALERT_EXPIRED if about_us => Refusal::Said(
+        ALERT_REVOKED if from_peer => ConnectFailure::Removed,
+        ALERT_REVOKED => ConnectFailure::Rejected("the node there was removed from the cluster".to_owned()),
+        ALERT_UNKNOWN_CA => ConnectFailure::OtherCluster,
+        ALERT_EXPIRED if from_peer => ConnectFailure::Rejected(
             "this node's certificate is not valid according to the peer's clock; check both clocks".to_owned(),
         ),
-        ALERT_EXPIRED => Refusal::Said(
+        ALERT_EXPIRED => ConnectFailure::Rejected(
             "the peer's certificate is not valid according to this node's clock; check both clocks".to_owned(),
         ),
-        ALERT_NO_PROTOCOL => Refusal::Said("the peer supports no compatible protocol version".to_owned()),
+        ALERT_NO_PROTOCOL => ConnectFailure::Rejected("the peer supports no compatible protocol version".to_owned()),
         _ if code == TransportErrorCode::CONNECTION_REFUSED => {
-            Refusal::Said("the peer is overloaded or shutting down".to_owned())
+            ConnectFailure::Rejected("the peer is overloaded or shutting down".to_owned())
         }
         // rustls adds this prefix to the messages of custom verifiers.
-        _ => match said().trim_start_matches("unexpected error: ") {
-            "" => Refusal::Said(code.to_string()),
-            words => Refusal::Said(words.to_owned()),
+        _ => match reason_phrase().trim_start_matches("unexpected error: ") {
+            "" => ConnectFailure::Rejected(code.to_string()),
+            message => ConnectFailure::Rejected(message.to_owned()),
         },
     }
 }
 
 /// Returns `text` from the first occurrence of `marker`, or all of it if there is none.
-fn from(text: &str, marker: &str) -> String {
+fn suffix_from(text: &str, marker: &str) -> String {
     text.find(marker).and_then(|at| text.get(at..)).unwrap_or(text).to_owned()
 }
 
@@ -151,22 +153,25 @@ mod tests {
 
     fn closed_with(code: u64) -> ConnectionError {
         // An error code cannot be built from a raw number, so build it from the TLS alert.
-        let error_code = TransportErrorCode::crypto(u8::try_from(code - ALERT).unwrap());
+        let error_code = TransportErrorCode::crypto(u8::try_from(code - ALERT_BASE).unwrap());
         ConnectionError::ConnectionClosed(ConnectionClose { error_code, frame_type: None, reason: Bytes::new() })
     }
 
     #[test]
-    fn refusals_are_told_apart() {
-        assert_eq!(explain(&closed_with(ALERT_REVOKED)), Refusal::Removed);
-        assert_eq!(explain(&closed_with(ALERT_UNKNOWN_CA)), Refusal::OtherCluster);
+    fn connection_errors_are_classified() {
+        assert_eq!(classify(&closed_with(ALERT_REVOKED)), ConnectFailure::Removed);
+        assert_eq!(classify(&closed_with(ALERT_UNKNOWN_CA)), ConnectFailure::OtherCluster);
         let reason = Bytes::from_static(b"unexpected error: the CA does not match the token");
         let close = ConnectionClose { error_code: TransportErrorCode::crypto(80), frame_type: None, reason };
-        let said = Refusal::Said("the CA does not match the token".to_owned());
-        assert_eq!(explain(&ConnectionError::ConnectionClosed(close)), said);
+        let expected = ConnectFailure::Rejected("the CA does not match the token".to_owned());
+        assert_eq!(classify(&ConnectionError::ConnectionClosed(close)), expected);
         let close = ApplicationClose { error_code: BANNED, reason: Bytes::new() };
-        assert_eq!(explain(&ConnectionError::ApplicationClosed(close)), Refusal::Removed);
+        assert_eq!(classify(&ConnectionError::ApplicationClosed(close)), ConnectFailure::Removed);
         let close = ApplicationClose { error_code: BUSY, reason: Bytes::from_static(b"later\x1b[2J") };
-        assert_eq!(explain(&ConnectionError::ApplicationClosed(close)), Refusal::Said("later [2J".to_owned()));
-        assert!(matches!(explain(&ConnectionError::TimedOut), Refusal::Silent(_)));
+        assert_eq!(
+            classify(&ConnectionError::ApplicationClosed(close)),
+            ConnectFailure::Rejected("later [2J".to_owned())
+        );
+        assert!(matches!(classify(&ConnectionError::TimedOut), ConnectFailure::Unreachable(_)));
     }
 }

@@ -5,10 +5,10 @@
 //! client's certificate. The hello also identifies each side's agent process, so that restarts are
 //! detected.
 
-use super::port_probe;
+use super::close_reason::{ConnectFailure, classify};
 use super::links::Link;
-use super::close_reason::{Refusal, explain};
-use super::state::Shared;
+use super::port_probe;
+use super::state::NetState;
 use super::tls;
 use peer_identity::NodeName;
 use peer_model::ids::NodeId;
@@ -28,73 +28,75 @@ struct Hello {
 }
 
 /// Connects to `node` at `addr`, and registers the link or records the failure.
-pub async fn run(shared: Arc<Shared>, node: NodeId, addr: SocketAddr) {
-    match dial(&shared, node, addr).await {
-        Ok((conn, instance)) => shared.register(conn, node, shared.us, instance),
-        Err(refusal) => shared.dial_failed(node, addr, refusal),
+pub async fn run(state: Arc<NetState>, node: NodeId, addr: SocketAddr) {
+    match dial(&state, node, addr).await {
+        Ok((conn, instance)) => state.register(conn, node, state.local_id, instance),
+        Err(failure) => state.dial_failed(node, addr, failure),
     }
 }
 
-async fn dial(shared: &Shared, node: NodeId, addr: SocketAddr) -> Result<(Connection, u64), Refusal> {
-    let limit = shared.timing.handshake;
+async fn dial(state: &NetState, node: NodeId, addr: SocketAddr) -> Result<(Connection, u64), ConnectFailure> {
+    let time_limit = state.timing.handshake;
     let attempt = async {
-        let credentials = shared.credentials();
+        let credentials = state.credentials();
         let name = NodeName { node, cluster: credentials.identity.cluster() }.dns();
-        let connecting = shared
+        let connecting = state
             .endpoint
             .connect_with(credentials.client, addr, &name)
-            .map_err(|e| Refusal::Silent(format!("can't connect: {e}")))?;
-        let conn = connecting.await.map_err(|e| unproven(explain(&e)))?;
+            .map_err(|e| ConnectFailure::Unreachable(format!("can't connect: {e}")))?;
+        let conn = connecting.await.map_err(|e| distrust_unauthenticated(classify(&e)))?;
         // The TLS verifier has already checked this. Check again as defense in depth.
-        if tls::proven_node(&conn) != Some(node) {
-            return Err(Refusal::Said("a different node responded at that address".to_owned()));
+        if tls::authenticated_node(&conn) != Some(node) {
+            return Err(ConnectFailure::Rejected("a different node responded at that address".to_owned()));
         }
-        let instance = greet(&conn, shared.instance).await?;
+        let instance = exchange_hellos(&conn, state.instance).await?;
         Ok((conn, instance))
     };
-    let shut = async {
-        port_probe::until_shut(addr).await;
-        Err(Refusal::Shut)
+    let port_closed = async {
+        port_probe::resolve_if_closed(addr).await;
+        Err(ConnectFailure::PortClosed)
     };
-    let either = async {
+    let outcome = async {
         tokio::select! {
             result = attempt => result,
-            result = shut => result,
+            result = port_closed => result,
         }
     };
-    timeout(limit, either)
-        .await
-        .unwrap_or_else(|_| Err(Refusal::Silent(format!("no response within {} s", limit.as_secs_f32()))))
+    timeout(time_limit, outcome).await.unwrap_or_else(|_| {
+        Err(ConnectFailure::Unreachable(format!("no response within {} s", time_limit.as_secs_f32())))
+    })
 }
 
 /// Downgrades a removal notice that arrived before the peer was authenticated. An on-path attacker
 /// can forge it, so it must not trigger the actions of a removed node.
-fn unproven(refusal: Refusal) -> Refusal {
-    match refusal {
-        Refusal::Removed => Refusal::Said("an unauthenticated peer claims that this node was removed".to_owned()),
+fn distrust_unauthenticated(failure: ConnectFailure) -> ConnectFailure {
+    match failure {
+        ConnectFailure::Removed => {
+            ConnectFailure::Rejected("an unauthenticated peer claims that this node was removed".to_owned())
+        }
         other => other,
     }
 }
 
 /// Sends this process's `instance` id and returns the peer's.
-pub async fn greet(conn: &Connection, instance: u64) -> Result<u64, Refusal> {
-    let lost = |e: ConnectionError| explain(&e);
-    let odd = |what: &str| Refusal::Said(format!("protocol violation ({what})"));
-    let mut send = conn.open_uni().await.map_err(lost)?;
+pub async fn exchange_hellos(conn: &Connection, instance: u64) -> Result<u64, ConnectFailure> {
+    let connection_lost = |e: ConnectionError| classify(&e);
+    let protocol_violation = |detail: &str| ConnectFailure::Rejected(format!("protocol violation ({detail})"));
+    let mut send = conn.open_uni().await.map_err(connection_lost)?;
     let hello = codec::encode(&Hello { instance });
-    send.write_all(&hello).await.map_err(|_| closed(conn))?;
-    send.finish().map_err(|_| closed(conn))?;
-    let mut recv = conn.accept_uni().await.map_err(lost)?;
+    send.write_all(&hello).await.map_err(|_| close_failure(conn))?;
+    send.finish().map_err(|_| close_failure(conn))?;
+    let mut recv = conn.accept_uni().await.map_err(connection_lost)?;
     let bytes = recv.read_to_end(MAX_HELLO_BYTES).await.map_err(|e| match e {
-        ReadToEndError::Read(_) if conn.close_reason().is_some() => closed(conn),
-        _ => odd("cannot read the peer's hello"),
+        ReadToEndError::Read(_) if conn.close_reason().is_some() => close_failure(conn),
+        _ => protocol_violation("cannot read the peer's hello"),
     })?;
-    let hello: Hello = codec::decode(&bytes, MAX_HELLO_BYTES).map_err(|e| odd(&e.to_string()))?;
+    let hello: Hello = codec::decode(&bytes, MAX_HELLO_BYTES).map_err(|e| protocol_violation(&e.to_string()))?;
     Ok(hello.instance)
 }
 
-fn closed(conn: &Connection) -> Refusal {
-    conn.close_reason().map_or_else(|| Refusal::Said("the stream was refused".to_owned()), |e| explain(&e))
+fn close_failure(conn: &Connection) -> ConnectFailure {
+    conn.close_reason().map_or_else(|| ConnectFailure::Rejected("the stream was refused".to_owned()), |e| classify(&e))
 }
 
 /// Converts an IPv4-mapped IPv6 address, as a dual-stack socket reports it, to IPv4.
@@ -104,7 +106,7 @@ pub fn canonical(addr: SocketAddr) -> SocketAddr {
 
 impl Link {
     /// Returns the peer's address in canonical form.
-    pub fn remote(&self) -> SocketAddr {
+    pub fn remote_addr(&self) -> SocketAddr {
         canonical(self.conn.remote_address())
     }
 }
@@ -114,8 +116,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stranger_on_the_way_can_not_say_that_this_node_was_removed() {
-        assert!(matches!(unproven(Refusal::Removed), Refusal::Said(_)));
-        assert_eq!(unproven(Refusal::OtherCluster), Refusal::OtherCluster);
+    fn unauthenticated_removal_notice_is_not_trusted() {
+        assert!(matches!(distrust_unauthenticated(ConnectFailure::Removed), ConnectFailure::Rejected(_)));
+        assert_eq!(distrust_unauthenticated(ConnectFailure::OtherCluster), ConnectFailure::OtherCluster);
     }
 }

@@ -4,15 +4,15 @@
 //! only to such a server. The client's private key never leaves the machine. A successful join
 //! returns a signed identity.
 
+use super::close_reason::{self, ConnectFailure, printable};
 use super::dial::canonical;
 use super::port_probe;
-use super::close_reason::{self, Refusal, printable};
 use super::tls;
 use super::{Timing, quic_config};
-use peer_identity::{Identity, NodeName, Pem, Token, certs, digest};
+use peer_identity::{Identity, NodeName, PemBundle, Token, certs, digest};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use peer_model::wire::codec;
 use peer_model::wire::message::MemberEntry;
 use quinn::{Connection, Endpoint};
@@ -54,16 +54,16 @@ pub(super) struct JoinRequest {
 
 /// The server's response to a [`JoinRequest`].
 #[derive(Serialize, Deserialize)]
-pub(super) enum JoinReply {
+pub(super) enum JoinResponse {
     /// The node was admitted.
-    Welcome(Box<JoinAnswer>),
+    Accepted(Box<JoinGrant>),
     /// The node was rejected. Contains a message for the operator.
     Refused(String),
 }
 
 /// The credentials and the cluster state for an admitted node.
 #[derive(Serialize, Deserialize)]
-pub(super) struct JoinAnswer {
+pub(super) struct JoinGrant {
     /// The cluster's id.
     pub cluster: peer_model::ids::ClusterId,
     /// The cluster's CA certificate.
@@ -75,20 +75,20 @@ pub(super) struct JoinAnswer {
     /// The current members.
     pub members: Vec<MemberEntry>,
     /// The joining node's source address, as observed by the server.
-    pub seen: IpAddr,
+    pub observed_ip: IpAddr,
     /// The version of the admitting agent.
     pub version: String,
 }
 
 /// The result of a successful join.
 #[derive(Debug)]
-pub struct Joined {
+pub struct JoinOutcome {
     /// This node's new certificate and keys.
     pub identity: Identity,
     /// The members at the time of the join.
     pub members: Vec<MemberEntry>,
     /// This node's source address, as observed by the admitting node.
-    pub seen: IpAddr,
+    pub observed_ip: IpAddr,
     /// The version of the admitting agent.
     pub version: String,
 }
@@ -100,20 +100,20 @@ pub enum JoinError {
     #[error("no address to join was given")]
     NoAddress,
     /// A hostname could not be resolved.
-    #[error("no such host: {host}: {why}")]
-    Unknown {
+    #[error("no such host: {host}: {reason}")]
+    UnknownHost {
         /// The hostname.
         host: String,
         /// The resolver's error.
-        why: String,
+        reason: String,
     },
     /// No agent responded at the address.
-    #[error("no answer from {addr}: {why}")]
+    #[error("no answer from {addr}: {reason}")]
     Unreachable {
         /// The last address that was tried.
         addr: SocketAddr,
         /// The connection error.
-        why: String,
+        reason: String,
     },
     /// The server's CA does not match the digest in the token.
     #[error("{addr}: the cluster's CA does not match the token: this token belongs to another cluster")]
@@ -122,20 +122,20 @@ pub enum JoinError {
         addr: SocketAddr,
     },
     /// The server rejected the connection or the request.
-    #[error("refused by {addr}: {why}")]
+    #[error("refused by {addr}: {reason}")]
     Refused {
         /// The server's address.
         addr: SocketAddr,
         /// The server's reason, safe to print.
-        why: String,
+        reason: String,
     },
     /// The server's response was malformed or inconsistent.
-    #[error("{addr} sent an invalid response: {why}")]
-    Nonsense {
+    #[error("{addr} sent an invalid response: {reason}")]
+    InvalidResponse {
         /// The server's address.
         addr: SocketAddr,
         /// The decoding or validation error.
-        why: String,
+        reason: String,
     },
     /// A local operation failed, such as generating a key or opening a socket.
     #[error("this machine can't join: {0}")]
@@ -153,16 +153,16 @@ pub async fn join(
     token: &Token,
     hostname: &str,
     listen: SocketAddr,
-    now: Wall,
-) -> Result<Joined, JoinError> {
-    let mut last = JoinError::NoAddress;
+    now: WallTime,
+) -> Result<JoinOutcome, JoinError> {
+    let mut last_error = JoinError::NoAddress;
     for addr in addrs {
         match join_at(*addr, token, hostname, listen, now).await {
-            Err(error @ JoinError::Unreachable { .. }) => last = error,
+            Err(error @ JoinError::Unreachable { .. }) => last_error = error,
             result => return result,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 async fn join_at(
@@ -170,108 +170,117 @@ async fn join_at(
     token: &Token,
     hostname: &str,
     listen: SocketAddr,
-    now: Wall,
-) -> Result<Joined, JoinError> {
-    let local = |why: String| JoinError::Local(why);
-    let key = certs::new_key().map_err(|e| local(e.to_string()))?;
-    let node = certs::node_of_key(&key.subject_public_key_info());
+    now: WallTime,
+) -> Result<JoinOutcome, JoinError> {
+    let local_error = |reason: String| JoinError::Local(reason);
+    let key = certs::new_key().map_err(|e| local_error(e.to_string()))?;
+    let node = certs::node_id_from_key(&key.subject_public_key_info());
     // The cluster id is not known yet. The server writes the correct name into the certificate.
     let name = NodeName { node, cluster: peer_model::ids::ClusterId::from_u128(0) };
     let request = JoinRequest {
         secret: token.secret().to_owned(),
         node,
-        csr_der: certs::request(name, &key).map_err(|e| local(e.to_string()))?,
+        csr_der: certs::signing_request(name, &key).map_err(|e| local_error(e.to_string()))?,
         hostname: hostname.chars().take(MAX_HOSTNAME_BYTES / 4).collect(),
         addr: listen,
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
-    let answer = timeout(JOIN_TIMEOUT, exchange(addr, token, &request))
+    let grant = timeout(JOIN_TIMEOUT, exchange(addr, token, &request))
         .await
-        .unwrap_or_else(|_| Err(silent(addr, format!("timed out after {} s", JOIN_TIMEOUT.as_secs()))))?;
-    accept(addr, token, node, key.serialize_pem(), *answer, now)
+        .unwrap_or_else(|_| Err(unreachable_error(addr, format!("timed out after {} s", JOIN_TIMEOUT.as_secs()))))?;
+    verify_grant(addr, token, node, key.serialize_pem(), *grant, now)
 }
 
-async fn exchange(addr: SocketAddr, token: &Token, request: &JoinRequest) -> Result<Box<JoinAnswer>, JoinError> {
+async fn exchange(addr: SocketAddr, token: &Token, request: &JoinRequest) -> Result<Box<JoinGrant>, JoinError> {
     let endpoint = client_endpoint(addr, token).map_err(JoinError::Local)?;
     // The server name is not verified. The CA digest in the token authenticates the server.
-    let connecting = endpoint.connect(addr, "join.peer.internal").map_err(|e| silent(addr, e.to_string()))?;
-    let silence = |why: String| refused(addr, Refusal::Silent(why));
+    let connecting =
+        endpoint.connect(addr, "join.peer.internal").map_err(|e| unreachable_error(addr, e.to_string()))?;
+    let no_response = |reason: String| to_join_error(addr, ConnectFailure::Unreachable(reason));
     let connected = async {
         tokio::select! {
-            result = connecting => result.map_err(|e| refused(addr, close_reason::explain(&e))),
-            () = port_probe::until_shut(addr) => Err(silence("nothing listens at that port".to_owned())),
+            result = connecting => result.map_err(|e| to_join_error(addr, close_reason::classify(&e))),
+            () = port_probe::resolve_if_closed(addr) => Err(no_response("nothing listens at that port".to_owned())),
         }
     };
     let conn = timeout(CONNECT_TIMEOUT, connected)
         .await
-        .unwrap_or_else(|_| Err(silence(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))))?;
-    let result = ask(addr, &conn, request).await;
-    close_reason::close(&conn, close_reason::JOIN_OVER);
+        .unwrap_or_else(|_| Err(no_response(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))))?;
+    let result = send_request(addr, &conn, request).await;
+    close_reason::close(&conn, close_reason::JOIN_FINISHED);
     // Give the close frame time to be sent. The server does not depend on it.
     let _ = timeout(Duration::from_millis(200), endpoint.wait_idle()).await;
     match result? {
-        JoinReply::Welcome(answer) => Ok(answer),
-        JoinReply::Refused(why) => Err(JoinError::Refused { addr, why: printable(why.as_bytes()) }),
+        JoinResponse::Accepted(grant) => Ok(grant),
+        JoinResponse::Refused(reason) => Err(JoinError::Refused { addr, reason: printable(reason.as_bytes()) }),
     }
 }
 
-async fn ask(addr: SocketAddr, conn: &Connection, request: &JoinRequest) -> Result<JoinReply, JoinError> {
-    let gone = || {
-        refused(
+async fn send_request(addr: SocketAddr, conn: &Connection, request: &JoinRequest) -> Result<JoinResponse, JoinError> {
+    let connection_lost = || {
+        to_join_error(
             addr,
-            conn.close_reason()
-                .map_or(Refusal::Silent("the connection was interrupted".into()), |e| close_reason::explain(&e)),
+            conn.close_reason().map_or(ConnectFailure::Unreachable("the connection was interrupted".into()), |e| {
+                close_reason::classify(&e)
+            }),
         )
     };
-    let (mut send, mut recv) = conn.open_bi().await.map_err(|_| gone())?;
-    send.write_all(&codec::encode(request)).await.map_err(|_| gone())?;
-    send.finish().map_err(|_| gone())?;
-    let bytes = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|_| gone())?;
-    codec::decode(&bytes, MAX_MESSAGE_BYTES).map_err(|e| JoinError::Nonsense { addr, why: e.to_string() })
+    let (mut send, mut recv) = conn.open_bi().await.map_err(|_| connection_lost())?;
+    send.write_all(&codec::encode(request)).await.map_err(|_| connection_lost())?;
+    send.finish().map_err(|_| connection_lost())?;
+    let bytes = recv.read_to_end(MAX_MESSAGE_BYTES).await.map_err(|_| connection_lost())?;
+    codec::decode(&bytes, MAX_MESSAGE_BYTES).map_err(|e| JoinError::InvalidResponse { addr, reason: e.to_string() })
 }
 
 fn client_endpoint(addr: SocketAddr, token: &Token) -> Result<Endpoint, String> {
-    let any: IpAddr =
+    let bind_ip: IpAddr =
         if addr.ip().to_canonical().is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let mut endpoint = Endpoint::client(SocketAddr::new(any, 0)).map_err(|e| e.to_string())?;
-    let tls = tls::joiner(*token.ca()).map_err(|e| e.to_string())?;
+    let mut endpoint = Endpoint::client(SocketAddr::new(bind_ip, 0)).map_err(|e| e.to_string())?;
+    let tls = tls::join_client_config(*token.ca()).map_err(|e| e.to_string())?;
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
-    config.transport_config(Arc::new(quic_config::joiner(&Timing::default())));
+    config.transport_config(Arc::new(quic_config::join_client(&Timing::default())));
     endpoint.set_default_client_config(config);
     Ok(endpoint)
 }
 
 /// Checks that the response matches the token and is consistent, and builds the identity from it.
-fn accept(
+fn verify_grant(
     addr: SocketAddr,
     token: &Token,
     node: NodeId,
     key: String,
-    answer: JoinAnswer,
-    now: Wall,
-) -> Result<Joined, JoinError> {
-    let nonsense = |why: String| JoinError::Nonsense { addr, why };
-    let ca = CertificateDer::from_pem_slice(answer.ca_pem.as_bytes()).map_err(|e| nonsense(e.to_string()))?;
+    grant: JoinGrant,
+    now: WallTime,
+) -> Result<JoinOutcome, JoinError> {
+    let invalid_response = |reason: String| JoinError::InvalidResponse { addr, reason };
+    let ca = CertificateDer::from_pem_slice(grant.ca_pem.as_bytes()).map_err(|e| invalid_response(e.to_string()))?;
     if digest(&ca) != *token.ca() {
         return Err(JoinError::OtherCluster { addr });
     }
-    let name = NodeName { node, cluster: answer.cluster };
-    let pem = Pem { ca: answer.ca_pem, ca_key: answer.ca_key_pem, cert: answer.cert_pem, key };
-    let identity = Identity::assemble(name, now, pem).map_err(|e| nonsense(e.to_string()))?;
-    if answer.members.len() > peer_model::limits::MAX_MEMBERS {
-        return Err(nonsense(format!("too many members: {}", answer.members.len())));
+    let name = NodeName { node, cluster: grant.cluster };
+    let pem = PemBundle { ca: grant.ca_pem, ca_key: grant.ca_key_pem, cert: grant.cert_pem, key };
+    let identity = Identity::from_parts(name, now, pem).map_err(|e| invalid_response(e.to_string()))?;
+    if grant.members.len() > peer_model::limits::MAX_MEMBERS {
+        return Err(invalid_response(format!("too many members: {}", grant.members.len())));
     }
-    Ok(Joined { identity, members: answer.members, seen: answer.seen, version: printable(answer.version.as_bytes()) })
+    Ok(JoinOutcome {
+        identity,
+        members: grant.members,
+        observed_ip: grant.observed_ip,
+        version: printable(grant.version.as_bytes()),
+    })
 }
 
-fn silent(addr: SocketAddr, why: String) -> JoinError {
-    JoinError::Unreachable { addr: canonical(addr), why }
+fn unreachable_error(addr: SocketAddr, reason: String) -> JoinError {
+    JoinError::Unreachable { addr: canonical(addr), reason }
 }
 
-fn refused(addr: SocketAddr, refusal: Refusal) -> JoinError {
-    match refusal {
-        Refusal::WrongCa => JoinError::OtherCluster { addr },
-        Refusal::Silent(why) => silent(addr, format!("{why} (does an agent run there, and is its UDP port open?)")),
-        other => JoinError::Refused { addr, why: other.to_string() },
+fn to_join_error(addr: SocketAddr, failure: ConnectFailure) -> JoinError {
+    match failure {
+        ConnectFailure::WrongCa => JoinError::OtherCluster { addr },
+        ConnectFailure::Unreachable(reason) => {
+            unreachable_error(addr, format!("{reason} (does an agent run there, and is its UDP port open?)"))
+        }
+        other => JoinError::Refused { addr, reason: other.to_string() },
     }
 }

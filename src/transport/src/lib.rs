@@ -10,35 +10,35 @@
 //! implement joining a cluster.
 
 mod accept;
-mod maintenance;
+mod close_reason;
 mod dial;
-mod join_rate_limit;
 pub mod interface;
 mod join_client;
+mod join_rate_limit;
 mod join_server;
-mod port_probe;
 mod links;
-mod send;
-mod close_reason;
+mod maintenance;
+mod port_probe;
+mod quic_config;
 mod recv;
+mod send;
 mod state;
 mod timers;
 mod tls;
-mod quic_config;
 
-pub use join_client::{JoinError, Joined, join};
+pub use join_client::{JoinError, JoinOutcome, join};
 pub use tls::TlsError;
 
 use bytes::Bytes;
-use links::Outgoing;
+use links::OutgoingMessage;
 use peer_identity::Identity;
-use peer_identity::random::{self, NoRandomness};
+use peer_identity::random::{self, RandomError};
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::wire::message::MemberEntry;
 use quinn::{Endpoint, RecvStream, SendStream};
-use state::{Credentials, Parts, Shared, Way};
 use socket2::{Domain, Protocol, Socket, Type};
+use state::{Credentials, LinkLookup, NetState, NetStateParams};
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::io;
@@ -59,11 +59,11 @@ const MAX_EVENTS: usize = 1_024;
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of bytes that are buffered per incoming connection before its handshake starts.
 /// The total limit is eight times this.
-const INCOMING_BYTES: u64 = 64 * 1024;
+const INCOMING_BUFFER_BYTES: u64 = 64 * 1024;
 /// How long a graceful close waits for queued and in-flight messages.
-const FLUSH_LIMIT: Duration = Duration::from_millis(500);
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a graceful close then waits for connections and tasks to finish.
-const GOODBYE_LIMIT: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Configuration for [`Net::start`].
 pub struct NetConfig {
@@ -133,7 +133,7 @@ pub enum NetEvent {
         node: NodeId,
     },
     /// A node's host reported that the agent's port is closed. Sent for every such connection attempt.
-    Unattended {
+    PortClosed {
         /// The node whose agent is not running.
         node: NodeId,
     },
@@ -154,13 +154,13 @@ pub enum NetEvent {
         /// True if the remote node reports that this node was removed from the cluster.
         removed: bool,
         /// A description for the operator.
-        why: String,
+        reason: String,
     },
 }
 
 /// A join request whose secret has not been verified yet. Passed to the [`JoinService`].
 #[derive(Clone)]
-pub struct JoinAsk {
+pub struct JoinAttempt {
     /// The secret from the token. Must be compared with the cluster's secret in constant time.
     pub secret: String,
     /// The joining node's id.
@@ -176,7 +176,7 @@ pub struct JoinAsk {
 
 /// The reason why the agent rejects a join.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JoinRefusal {
+pub enum JoinRejection {
     /// The secret is wrong. This counts towards the source's rate limit.
     WrongToken,
     /// Any other reason, as a message for the operator of the joining node.
@@ -184,10 +184,10 @@ pub enum JoinRefusal {
 }
 
 /// The future that a [`JoinService`] returns.
-pub type JoinFuture = Pin<Box<dyn Future<Output = Result<Vec<MemberEntry>, JoinRefusal>> + Send>>;
+pub type JoinFuture = Pin<Box<dyn Future<Output = Result<Vec<MemberEntry>, JoinRejection>> + Send>>;
 /// Decides whether to admit a node. Returns the member list for the new node, or a rejection. Must
 /// reject a node id that is already in use.
-pub type JoinService = Arc<dyn Fn(JoinAsk) -> JoinFuture + Send + Sync>;
+pub type JoinService = Arc<dyn Fn(JoinAttempt) -> JoinFuture + Send + Sync>;
 
 /// An error from starting or reconfiguring the transport.
 #[derive(Debug, thiserror::Error)]
@@ -205,25 +205,25 @@ pub enum NetError {
     Tls(#[from] TlsError),
     /// The system's random number generator failed.
     #[error(transparent)]
-    Random(#[from] NoRandomness),
+    Random(#[from] RandomError),
 }
 
 /// An error from [`Net::open_tunnel`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("no tunnel to node {node} at {addr}: {why}")]
+#[error("no tunnel to node {node} at {addr}: {reason}")]
 pub struct TunnelError {
     /// The node that could not be reached.
     pub node: NodeId,
     /// The address that was tried.
     pub addr: SocketAddr,
     /// A description of the failure.
-    pub why: String,
+    pub reason: String,
 }
 
 /// Handle to the transport. Clones are cheap. Connections stay open until [`Net::close`].
 #[derive(Clone)]
 pub struct Net {
-    shared: Arc<Shared>,
+    state: Arc<NetState>,
 }
 
 impl Net {
@@ -240,24 +240,25 @@ impl Net {
         let server = server_config(&identity, &banned, &timing)?;
         let listen_error = |error| NetError::Listen { addr: listen, error };
         let socket = bind(listen).map_err(listen_error)?;
-        let endpoint = Endpoint::new(quic_config::endpoint(&identity), Some(server), socket, Arc::new(timers::Quiet))
-            .map_err(listen_error)?;
+        let endpoint =
+            Endpoint::new(quic_config::endpoint(&identity), Some(server), socket, Arc::new(timers::LowWakeupRuntime))
+                .map_err(listen_error)?;
         let (events, receiver) = mpsc::channel(MAX_EVENTS);
-        let (herald, heralded) = mpsc::unbounded_channel();
-        let shared = Arc::new(Shared::new(Parts {
+        let (link_event_sender, link_events) = mpsc::unbounded_channel();
+        let state = Arc::new(NetState::new(NetStateParams {
             credentials: Credentials::new(identity, &banned, &timing)?,
             instance: random::number()?,
             endpoint,
             timing,
             banned,
             events: events.clone(),
-            herald,
+            link_events: link_event_sender,
             join,
         }));
-        shared.tasks.spawn(accept::run(shared.clone()));
-        tokio::spawn(maintenance::run(Arc::downgrade(&shared)));
-        tokio::spawn(pass_on(heralded, events));
-        Ok((Self { shared }, receiver))
+        state.tasks.spawn(accept::run(state.clone()));
+        tokio::spawn(maintenance::run(Arc::downgrade(&state)));
+        tokio::spawn(forward_link_events(link_events, events));
+        Ok((Self { state }, receiver))
     }
 
     /// Sends a message without blocking. With `datagram`, uses a QUIC datagram if the message fits.
@@ -269,17 +270,17 @@ impl Net {
         }
         let bytes = Bytes::from(bytes);
         if datagram
-            && let Some(link) = self.shared.link_at(to, addr)
+            && let Some(link) = self.state.update_addr_and_get_link(to, addr)
             && send::try_datagram(&link, &bytes)
         {
             return;
         }
-        self.shared.enqueue(to, addr, Outgoing { bytes, datagram, tries: 0 });
+        self.state.enqueue(to, addr, OutgoingMessage { bytes, datagram, failed_attempts: 0 });
     }
 
     /// Closes the connections to `nodes` and rejects future ones. A ban cannot be lifted.
     pub fn ban(&self, nodes: &BTreeSet<NodeId>) {
-        self.shared.ban(nodes);
+        self.state.ban(nodes);
     }
 
     /// Opens a bidirectional stream to a node, and connects first if necessary.
@@ -288,82 +289,82 @@ impl Net {
     /// Fails if the node is banned or unreachable, if the transport is closing, or after twice the
     /// handshake timeout.
     pub async fn open_tunnel(&self, to: NodeId, addr: SocketAddr) -> Result<(SendStream, RecvStream), TunnelError> {
-        let error = |why: String| TunnelError { node: to, addr, why };
+        let error = |reason: String| TunnelError { node: to, addr, reason };
         let opening = async {
-            let mut asked = false;
+            let mut waited_for_dial = false;
             loop {
-                match self.shared.way_to(to, addr, asked) {
-                    Way::None(why) => return Err(why),
-                    Way::Wait(mut changed) => {
-                        asked = true;
+                match self.state.link_for_tunnel(to, addr, waited_for_dial) {
+                    LinkLookup::Unavailable(reason) => return Err(reason),
+                    LinkLookup::Wait(mut changed) => {
+                        waited_for_dial = true;
                         // This fails if the peer was banned. The next iteration detects that.
                         let _ = changed.changed().await;
                     }
                     // If the link has just closed, the next iteration skips it.
-                    Way::Link(link) => match link.conn.open_bi().await {
+                    LinkLookup::Ready(link) => match link.conn.open_bi().await {
                         Ok(streams) => return Ok(streams),
-                        Err(e) => tracing::debug!(%to, "failed to open a stream: {}", close_reason::explain(&e)),
+                        Err(e) => tracing::debug!(%to, "failed to open a stream: {}", close_reason::classify(&e)),
                     },
                 }
             }
         };
-        let limit = 2 * self.shared.timing.handshake;
-        timeout(limit, opening).await.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(error)
+        let time_limit = 2 * self.state.timing.handshake;
+        timeout(time_limit, opening).await.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(error)
     }
 
     /// Uses a renewed certificate for new connections. Existing connections are not affected.
     pub fn replace_identity(&self, identity: Arc<Identity>) -> Result<(), NetError> {
-        let server = server_config(&identity, &self.shared.banned, &self.shared.timing)?;
-        self.shared.set_credentials(Credentials::new(identity, &self.shared.banned, &self.shared.timing)?);
-        self.shared.endpoint.set_server_config(Some(server));
+        let server = server_config(&identity, &self.state.banned, &self.state.timing)?;
+        self.state.set_credentials(Credentials::new(identity, &self.state.banned, &self.state.timing)?);
+        self.state.endpoint.set_server_config(Some(server));
         Ok(())
     }
 
     /// Returns the address of the UDP socket.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.shared.endpoint.local_addr()
+        self.state.endpoint.local_addr()
     }
 
     /// Returns true if there is a live connection to `node`.
     pub fn is_connected(&self, node: NodeId) -> bool {
-        self.shared.link(node).is_some()
+        self.state.link(node).is_some()
     }
 
     /// Returns the number of connections to `node`. It is usually one, and briefly two after both
     /// sides dialed at the same time.
-    pub fn connections(&self, node: NodeId) -> usize {
-        self.shared.connections(node)
+    pub fn connection_count(&self, node: NodeId) -> usize {
+        self.state.connection_count(node)
     }
 
     /// Returns the estimated round-trip time to `node`, or `None` without a connection.
     pub fn rtt(&self, node: NodeId) -> Option<Duration> {
-        self.shared.link(node).map(|link| link.conn.rtt())
+        self.state.link(node).map(|link| link.conn.rtt())
     }
 
     /// Returns the remote address of the connection to `node`, or `None` without a connection.
     pub fn remote_addr(&self, node: NodeId) -> Option<SocketAddr> {
-        self.shared.link(node).map(|link| link.remote())
+        self.state.link(node).map(|link| link.remote_addr())
     }
 
     /// Waits briefly for pending messages and then closes all connections. Takes at most about one
     /// second.
     pub async fn close(&self) {
-        self.shared.start_closing();
+        self.state.start_closing();
         let flushed = async {
-            while !self.shared.is_flushed() {
+            while !self.state.is_flushed() {
                 sleep(Duration::from_millis(5)).await;
             }
         };
         // Messages that are not delivered in time are lost.
-        let _ = timeout(FLUSH_LIMIT, flushed).await;
-        self.shared.endpoint.close(close_reason::STOPPING, b"the agent is stopping");
-        self.shared.tasks.close();
-        let _ = timeout(GOODBYE_LIMIT, async {
-            self.shared.endpoint.wait_idle().await;
-            self.shared.tasks.wait().await;
+        let _ = timeout(FLUSH_TIMEOUT, flushed).await;
+        self.state.endpoint.close(close_reason::STOPPING, b"the agent is stopping");
+        self.state.tasks.close();
+        let _ = timeout(CLOSE_TIMEOUT, async {
+            self.state.endpoint.wait_idle().await;
+            self.state.tasks.wait().await;
         })
         .await;
-        self.give_port_back();
+        self.release_port();
     }
 
     /// Releases the UDP port by rebinding the endpoint to a temporary socket.
@@ -371,10 +372,10 @@ impl Net {
     /// A request or a dial in progress may still hold the endpoint, but the next agent in this
     /// process needs the port. quinn also keeps the previous socket, so the endpoint is rebound
     /// twice.
-    fn give_port_back(&self) {
+    fn release_port(&self) {
         for _ in 0..2 {
-            let moved = bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).and_then(|s| self.shared.endpoint.rebind(s));
-            if let Err(error) = moved {
+            let rebound = bind((std::net::Ipv4Addr::LOCALHOST, 0).into()).and_then(|s| self.state.endpoint.rebind(s));
+            if let Err(error) = rebound {
                 return tracing::debug!(%error, "failed to release the UDP port; it stays bound until the transport is dropped");
             }
         }
@@ -382,8 +383,8 @@ impl Net {
 }
 
 /// Forwards link events to the agent in order, even if the agent's queue is temporarily full.
-async fn pass_on(mut heralded: mpsc::UnboundedReceiver<NetEvent>, events: mpsc::Sender<NetEvent>) {
-    while let Some(event) = heralded.recv().await {
+async fn forward_link_events(mut link_events: mpsc::UnboundedReceiver<NetEvent>, events: mpsc::Sender<NetEvent>) {
+    while let Some(event) = link_events.recv().await {
         if events.send(event).await.is_err() {
             return;
         }
@@ -391,10 +392,10 @@ async fn pass_on(mut heralded: mpsc::UnboundedReceiver<NetEvent>, events: mpsc::
 }
 
 fn server_config(identity: &Identity, banned: &BanList, timing: &Timing) -> Result<quinn::ServerConfig, TlsError> {
-    let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls::server(identity, banned)?));
-    config.transport_config(Arc::new(quic_config::stranger(timing)));
+    let mut config = quinn::ServerConfig::with_crypto(Arc::new(tls::server_config(identity, banned)?));
+    config.transport_config(Arc::new(quic_config::unauthenticated(timing)));
     config.max_incoming(2 * state::MAX_HANDSHAKES);
-    config.incoming_buffer_size(INCOMING_BYTES).incoming_buffer_size_total(8 * INCOMING_BYTES);
+    config.incoming_buffer_size(INCOMING_BUFFER_BYTES).incoming_buffer_size_total(8 * INCOMING_BUFFER_BYTES);
     Ok(config)
 }
 

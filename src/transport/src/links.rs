@@ -6,7 +6,7 @@
 //! opened by the node with the lower id is preferred for sending. The node that opened the other
 //! one closes it after it has been idle for a while.
 
-use super::close_reason::Refusal;
+use super::close_reason::ConnectFailure;
 use bytes::Bytes;
 use peer_model::ids::NodeId;
 use quinn::Connection;
@@ -27,7 +27,7 @@ pub const MAX_IN_FLIGHT_BYTES: usize = 16 * 1024 * 1024;
 /// Maximum number of concurrent connections per peer.
 const MAX_LINKS: usize = 8;
 /// Number of previous agent processes that are remembered per peer.
-const MAX_REPLACED: usize = 4;
+const MAX_SUPERSEDED_INSTANCES: usize = 4;
 /// Size of the peer table at which idle peers are removed.
 const MAX_PEERS: usize = 2 * peer_model::limits::MAX_MEMBERS;
 
@@ -46,29 +46,29 @@ pub struct Link {
     /// The random id of the remote agent process. It changes on every restart.
     pub instance: u64,
     /// A local id that increases in order of creation.
-    pub number: u64,
+    pub id: u64,
     /// Set once the link has carried a tunnel. The tunnel may still be open, so the link is never
     /// closed as a duplicate.
-    pub tunnels: AtomicBool,
+    pub has_tunnels: AtomicBool,
     /// Number of messages that are being read or written.
-    pub busy: AtomicUsize,
+    pub active_streams: AtomicUsize,
     /// True while a probe of the peer's port is in progress.
-    pub knocking: AtomicBool,
+    pub probing: AtomicBool,
     last_used: Mutex<Instant>,
 }
 
 impl Link {
     /// Wraps an authenticated connection.
-    pub fn new(conn: Connection, node: NodeId, opened_by: NodeId, instance: u64, number: u64) -> Self {
+    pub fn new(conn: Connection, node: NodeId, opened_by: NodeId, instance: u64, id: u64) -> Self {
         Self {
             conn,
             node,
             opened_by,
             instance,
-            number,
-            tunnels: AtomicBool::new(false),
-            busy: AtomicUsize::new(0),
-            knocking: AtomicBool::new(false),
+            id,
+            has_tunnels: AtomicBool::new(false),
+            active_streams: AtomicUsize::new(0),
+            probing: AtomicBool::new(false),
             last_used: Mutex::new(Instant::now()),
         }
     }
@@ -84,8 +84,8 @@ impl Link {
     }
 
     fn is_idle_for(&self, linger: Duration) -> bool {
-        !self.tunnels.load(Ordering::Relaxed)
-            && self.busy.load(Ordering::Relaxed) == 0
+        !self.has_tunnels.load(Ordering::Relaxed)
+            && self.active_streams.load(Ordering::Relaxed) == 0
             && self.last_used.lock().unwrap_or_else(PoisonError::into_inner).elapsed() >= linger
     }
 
@@ -93,31 +93,31 @@ impl Link {
     /// by the lower node id. Among links from one opener, the newest wins, and the opener closes
     /// the others.
     fn rank(&self) -> (NodeId, std::cmp::Reverse<u64>) {
-        (self.opened_by, std::cmp::Reverse(self.number))
+        (self.opened_by, std::cmp::Reverse(self.id))
     }
 }
 
 /// A message that waits to be sent.
 #[derive(Debug, Clone)]
-pub struct Outgoing {
+pub struct OutgoingMessage {
     /// The encoded message.
     pub bytes: Bytes,
     /// If true, the message is sent as a QUIC datagram when it fits.
     pub datagram: bool,
     /// Number of send attempts that failed because the connection closed.
-    pub tries: u8,
+    pub failed_attempts: u8,
 }
 
 /// A FIFO queue, bounded in messages and in bytes. It drops the oldest messages when full.
 #[derive(Debug, Default)]
-pub struct Queue {
-    items: VecDeque<Outgoing>,
+pub struct SendQueue {
+    items: VecDeque<OutgoingMessage>,
     bytes: usize,
 }
 
-impl Queue {
+impl SendQueue {
     /// Appends `item`. Returns the number of old messages that were dropped.
-    pub fn push(&mut self, item: Outgoing) -> usize {
+    pub fn push(&mut self, item: OutgoingMessage) -> usize {
         self.bytes += item.bytes.len();
         self.items.push_back(item);
         let before = self.items.len();
@@ -128,13 +128,13 @@ impl Queue {
     }
 
     /// Puts `item` at the front for a retry, without checking the limits.
-    pub fn push_front(&mut self, item: Outgoing) {
+    pub fn push_front(&mut self, item: OutgoingMessage) {
         self.bytes += item.bytes.len();
         self.items.push_front(item);
     }
 
     /// Removes and returns the oldest message.
-    pub fn pop(&mut self) -> Option<Outgoing> {
+    pub fn pop(&mut self) -> Option<OutgoingMessage> {
         let item = self.items.pop_front()?;
         self.bytes -= item.bytes.len();
         Some(item)
@@ -161,11 +161,11 @@ pub struct Peer {
     pub links: Vec<Arc<Link>>,
     /// The instance ids of superseded agent processes, each with the number of times it has
     /// reconnected.
-    replaced: VecDeque<(u64, u32)>,
+    superseded_instances: VecDeque<(u64, u32)>,
     /// The messages that wait to be sent.
-    pub queue: Queue,
+    pub queue: SendQueue,
     /// True while a task is sending the queued messages.
-    pub pumping: bool,
+    pub sending: bool,
     /// True while a task is opening a connection.
     pub dialing: bool,
     /// The earliest time at which a message may trigger a new dial after a failure.
@@ -173,7 +173,7 @@ pub struct Peer {
     /// The time of the last dial that an address change caused.
     pub redialed_at: Option<Instant>,
     /// The reason why the last dial failed.
-    pub failure: Option<Refusal>,
+    pub failure: Option<ConnectFailure>,
     /// Limits unacknowledged data. One permit is one byte.
     pub in_flight: Arc<Semaphore>,
     /// Notified when a link is added or removed, or when a dial ends.
@@ -185,9 +185,9 @@ impl Peer {
         Self {
             addr: None,
             links: Vec::new(),
-            replaced: VecDeque::new(),
-            queue: Queue::default(),
-            pumping: false,
+            superseded_instances: VecDeque::new(),
+            queue: SendQueue::default(),
+            sending: false,
             dialing: false,
             retry_at: None,
             redialed_at: None,
@@ -198,7 +198,7 @@ impl Peer {
     }
 
     /// Returns the live link that is preferred for sending.
-    pub fn best(&self) -> Option<Arc<Link>> {
+    pub fn preferred_link(&self) -> Option<Arc<Link>> {
         self.links.iter().filter(|link| link.is_live()).min_by_key(|link| link.rank()).cloned()
     }
 
@@ -207,79 +207,79 @@ impl Peer {
     ///
     /// One such connection can be a late arrival from a process that has exited. More than one
     /// means that two agents run as the same node.
-    pub fn comes_back(&mut self, instance: u64) -> u32 {
-        if self.best().is_none() {
+    pub fn record_superseded_reconnect(&mut self, instance: u64) -> u32 {
+        if self.preferred_link().is_none() {
             // The process that superseded this one is disconnected, so accept this one again.
-            self.replaced.retain(|(life, _)| *life != instance);
+            self.superseded_instances.retain(|(known_instance, _)| *known_instance != instance);
             return 0;
         }
-        let replaced = self.replaced.iter_mut().find(|(life, _)| *life == instance);
-        replaced.map_or(0, |(_, times)| {
-            *times = times.saturating_add(1);
-            *times
+        let entry = self.superseded_instances.iter_mut().find(|(known_instance, _)| *known_instance == instance);
+        entry.map_or(0, |(_, reconnects)| {
+            *reconnects = reconnects.saturating_add(1);
+            *reconnects
         })
     }
 
     /// Adds `link`. Returns the links that the caller must close: those to other instances of the
     /// agent, and the oldest if there are too many.
     pub fn add(&mut self, link: Arc<Link>) -> Vec<Arc<Link>> {
-        let (mut replaced, kept): (Vec<_>, Vec<_>) =
+        let (mut superseded, kept): (Vec<_>, Vec<_>) =
             std::mem::take(&mut self.links).into_iter().partition(|old| old.instance != link.instance);
         self.links = kept;
-        for old in replaced.iter().map(|old| old.instance) {
-            if !self.replaced.iter().any(|(life, _)| *life == old) {
-                self.replaced.push_back((old, 0));
+        for old in superseded.iter().map(|old| old.instance) {
+            if !self.superseded_instances.iter().any(|(known_instance, _)| *known_instance == old) {
+                self.superseded_instances.push_back((old, 0));
             }
-            if self.replaced.len() > MAX_REPLACED {
-                self.replaced.pop_front();
+            if self.superseded_instances.len() > MAX_SUPERSEDED_INSTANCES {
+                self.superseded_instances.pop_front();
             }
         }
         self.links.push(link);
         if self.links.len() > MAX_LINKS {
-            replaced.push(self.links.remove(0));
+            superseded.push(self.links.remove(0));
         }
         self.failure = None;
         self.retry_at = None;
         self.changed.send_replace(());
-        replaced
+        superseded
     }
 
     /// Removes `link`. Returns true if it was registered.
     pub fn remove(&mut self, link: &Link) -> bool {
         let before = self.links.len();
-        self.links.retain(|other| other.number != link.number);
+        self.links.retain(|other| other.id != link.id);
         self.changed.send_replace(());
         self.links.len() < before
     }
 
     /// Returns true if this node opened `link`, it has been idle for `linger`, and a preferred link
     /// exists.
-    pub fn is_redundant(&self, link: &Link, us: NodeId, linger: Duration) -> bool {
-        link.opened_by == us
+    pub fn is_redundant(&self, link: &Link, local_id: NodeId, linger: Duration) -> bool {
+        link.opened_by == local_id
             && link.is_idle_for(linger)
-            && self.best().is_some_and(|best| best.number != link.number && best.rank() < link.rank())
+            && self.preferred_link().is_some_and(|preferred| preferred.id != link.id && preferred.rank() < link.rank())
     }
 
     fn is_idle(&self) -> bool {
-        self.links.is_empty() && self.queue.is_empty() && !self.pumping && !self.dialing
+        self.links.is_empty() && self.queue.is_empty() && !self.sending && !self.dialing
     }
 }
 
 /// The state of all peers.
 #[derive(Debug, Default)]
-pub struct Links {
+pub struct PeerTable {
     /// The peers, by node id.
     pub peers: BTreeMap<NodeId, Peer>,
     /// Set during shutdown. No new messages or links are accepted.
     pub closing: bool,
-    next_number: u64,
+    next_link_id: u64,
 }
 
-impl Links {
+impl PeerTable {
     /// Allocates an id for a new link.
-    pub fn next_number(&mut self) -> u64 {
-        self.next_number += 1;
-        self.next_number
+    pub fn next_link_id(&mut self) -> u64 {
+        self.next_link_id += 1;
+        self.next_link_id
     }
 
     /// Returns the state of `node`, and creates it if necessary. If the table is full, removes idle
@@ -296,13 +296,13 @@ impl Links {
 mod tests {
     use super::*;
 
-    fn item(len: usize, mark: u8) -> Outgoing {
-        Outgoing { bytes: Bytes::from(vec![mark; len]), datagram: false, tries: 0 }
+    fn item(len: usize, fill_byte: u8) -> OutgoingMessage {
+        OutgoingMessage { bytes: Bytes::from(vec![fill_byte; len]), datagram: false, failed_attempts: 0 }
     }
 
     #[test]
-    fn a_full_queue_drops_the_oldest() {
-        let mut queue = Queue::default();
+    fn full_queue_drops_oldest_message() {
+        let mut queue = SendQueue::default();
         for n in 0..MAX_QUEUED {
             assert_eq!(queue.push(item(1, n as u8)), 0);
         }
@@ -313,11 +313,11 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_bounded_in_bytes_too() {
-        let mut queue = Queue::default();
+    fn queue_drops_oldest_when_byte_limit_is_exceeded() {
+        let mut queue = SendQueue::default();
         let quarter = MAX_QUEUED_BYTES / 4;
-        for mark in 0..4 {
-            assert_eq!(queue.push(item(quarter, mark)), 0);
+        for fill_byte in 0..4 {
+            assert_eq!(queue.push(item(quarter, fill_byte)), 0);
         }
         assert_eq!(queue.push(item(quarter + 1, 4)), 2);
         assert_eq!(queue.pop().unwrap().bytes[0], 2);

@@ -1,15 +1,15 @@
 //! Periodic link maintenance: closes duplicate links and probes peers that have stopped responding.
 
 use super::links::Link;
-use super::state::Shared;
-use super::{port_probe, close_reason};
-use peer_runtime::clock::beat;
+use super::state::NetState;
+use super::{close_reason, port_probe};
+use peer_runtime::clock::aligned_interval;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Cumulative UDP datagram counts of one link.
 #[derive(Clone, Copy, Default)]
@@ -19,40 +19,40 @@ struct Traffic {
 }
 
 /// Checks all links periodically until the transport state is dropped.
-pub async fn run(shared: Weak<Shared>) {
-    let mut look = beat(LOOK_EVERY);
-    let mut seen = BTreeMap::new();
+pub async fn run(state: Weak<NetState>) {
+    let mut interval = aligned_interval(CHECK_INTERVAL);
+    let mut previous = BTreeMap::new();
     loop {
-        look.tick().await;
-        let Some(shared) = shared.upgrade() else { return };
-        seen = look_after(&shared, &seen);
+        interval.tick().await;
+        let Some(state) = state.upgrade() else { return };
+        previous = check_links(&state, &previous);
     }
 }
 
 /// Checks all links once. `previous` contains the counts from the last check, by link id. Returns
 /// the current counts.
-fn look_after(shared: &Shared, seen: &BTreeMap<u64, Traffic>) -> BTreeMap<u64, Traffic> {
-    let mut now = BTreeMap::new();
-    for (link, is_redundant) in shared.all_links() {
+fn check_links(state: &NetState, previous: &BTreeMap<u64, Traffic>) -> BTreeMap<u64, Traffic> {
+    let mut current = BTreeMap::new();
+    for (link, is_redundant) in state.all_links() {
         if is_redundant {
-            close_reason::close(&link.conn, close_reason::SETTLED);
+            close_reason::close(&link.conn, close_reason::DUPLICATE_LINK);
         }
         let stats = link.conn.stats();
         let traffic = Traffic { sent: stats.udp_tx.datagrams, received: stats.udp_rx.datagrams };
-        let before = seen.get(&link.number).copied().unwrap_or_default();
-        let is_unanswered = traffic.sent > before.sent && traffic.received == before.received;
-        now.insert(link.number, traffic);
-        if is_unanswered && !link.knocking.swap(true, Ordering::Relaxed) {
-            shared.tasks.spawn(ask_after(link));
+        let before = previous.get(&link.id).copied().unwrap_or_default();
+        let is_unresponsive = traffic.sent > before.sent && traffic.received == before.received;
+        current.insert(link.id, traffic);
+        if is_unresponsive && !link.probing.swap(true, Ordering::Relaxed) {
+            state.tasks.spawn(probe_peer(link));
         }
     }
-    now
+    current
 }
 
 /// Closes `link` if the peer's host reports that the agent's port is closed.
-async fn ask_after(link: Arc<Link>) {
-    if port_probe::is_shut(link.remote()).await {
-        close_reason::close(&link.conn, close_reason::GONE);
+async fn probe_peer(link: Arc<Link>) {
+    if port_probe::is_closed(link.remote_addr()).await {
+        close_reason::close(&link.conn, close_reason::PORT_CLOSED);
     }
-    link.knocking.store(false, Ordering::Relaxed);
+    link.probing.store(false, Ordering::Relaxed);
 }

@@ -12,26 +12,26 @@ use tokio::time::timeout;
 
 /// How long to wait for the ICMP error. A timeout is inconclusive: the port may be open, or the
 /// error may be lost or filtered.
-const ANSWER_WITHIN: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns true only if the host reports that nothing listens on the port.
-pub async fn is_shut(addr: SocketAddr) -> bool {
-    let any: IpAddr = match addr.ip().to_canonical() {
+pub async fn is_closed(addr: SocketAddr) -> bool {
+    let bind_ip: IpAddr = match addr.ip().to_canonical() {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let target = SocketAddr::new(addr.ip().to_canonical(), addr.port());
-    let Ok(socket) = UdpSocket::bind(SocketAddr::new(any, 0)).await else { return false };
+    let Ok(socket) = UdpSocket::bind(SocketAddr::new(bind_ip, 0)).await else { return false };
     if socket.connect(target).await.is_err() || socket.send(&[0]).await.is_err() {
         return false;
     }
-    let answer = timeout(ANSWER_WITHIN, socket.recv(&mut [0; 16])).await;
-    matches!(answer, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused)
+    let result = timeout(PROBE_TIMEOUT, socket.recv(&mut [0; 16])).await;
+    matches!(result, Ok(Err(e)) if e.kind() == ErrorKind::ConnectionRefused)
 }
 
 /// Probes the port once. Completes if it is closed, and never completes otherwise.
-pub async fn until_shut(addr: SocketAddr) {
-    if !is_shut(addr).await {
+pub async fn resolve_if_closed(addr: SocketAddr) {
+    if !is_closed(addr).await {
         std::future::pending::<()>().await;
     }
 }
@@ -41,11 +41,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_closed_port_says_so_and_an_open_one_says_nothing() {
+    async fn probe_detects_closed_port_but_not_open_port() {
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let addr = socket.local_addr().unwrap();
-        assert!(!is_shut(addr).await);
+        assert!(!is_closed(addr).await);
         drop(socket);
-        assert!(is_shut(addr).await);
+        assert!(is_closed(addr).await);
     }
 }

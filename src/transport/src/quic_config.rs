@@ -13,10 +13,10 @@ const MEMBER_UNI_STREAMS: VarInt = VarInt::from_u32(256);
 /// Maximum number of concurrent tunnels from a member. The mesh uses one per client connection.
 const MEMBER_BI_STREAMS: VarInt = VarInt::from_u32(8_192);
 const STREAM_WINDOW: VarInt = VarInt::from_u32(1024 * 1024);
-const STRANGER_UNI_STREAMS: VarInt = VarInt::from_u32(1);
-const STRANGER_BI_STREAMS: VarInt = VarInt::from_u32(1);
+const UNAUTHENTICATED_UNI_STREAMS: VarInt = VarInt::from_u32(1);
+const UNAUTHENTICATED_BI_STREAMS: VarInt = VarInt::from_u32(1);
 /// Maximum amount of stream data that is buffered for an unauthenticated client.
-const STRANGER_WINDOW: VarInt = VarInt::from_u32(64 * 1024);
+const UNAUTHENTICATED_WINDOW: VarInt = VarInt::from_u32(64 * 1024);
 const DATAGRAM_BUFFER: usize = 512 * 1024;
 /// The initial RTT estimate, which sets the first retransmission timeouts. QUIC's default of 333 ms
 /// is too slow for a LAN.
@@ -36,17 +36,17 @@ pub fn member(timing: &Timing) -> TransportConfig {
 
 /// Returns the parameters for incoming connections. They apply until [`raise_to_member_limits`] is
 /// called.
-pub fn stranger(timing: &Timing) -> TransportConfig {
+pub fn unauthenticated(timing: &Timing) -> TransportConfig {
     let mut config = base(timing);
     config
-        .max_concurrent_uni_streams(STRANGER_UNI_STREAMS)
-        .max_concurrent_bidi_streams(STRANGER_BI_STREAMS)
-        .receive_window(STRANGER_WINDOW);
+        .max_concurrent_uni_streams(UNAUTHENTICATED_UNI_STREAMS)
+        .max_concurrent_bidi_streams(UNAUTHENTICATED_BI_STREAMS)
+        .receive_window(UNAUTHENTICATED_WINDOW);
     config
 }
 
 /// Returns the parameters for a join client. The server may not open streams.
-pub fn joiner(timing: &Timing) -> TransportConfig {
+pub fn join_client(timing: &Timing) -> TransportConfig {
     let mut config = base(timing);
     config
         .keep_alive_interval(Some(timing.keep_alive))
@@ -56,7 +56,7 @@ pub fn joiner(timing: &Timing) -> TransportConfig {
 }
 
 /// Raises the limits of an incoming connection whose client presented a member certificate.
-pub fn trust(conn: &Connection) {
+pub fn raise_to_member_limits(conn: &Connection) {
     conn.set_max_concurrent_uni_streams(MEMBER_UNI_STREAMS);
     conn.set_max_concurrent_bi_streams(MEMBER_BI_STREAMS);
     // Limit only each stream, so that stalled tunnels cannot block messages.
@@ -91,21 +91,21 @@ pub fn endpoint(identity: &Identity) -> EndpointConfig {
     );
     let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, secret.finish().as_ref());
     let mut config = EndpointConfig::new(Arc::new(key));
-    config.cid_generator(|| Box::new(RandomIds));
+    config.cid_generator(|| Box::new(RandomConnectionIds));
     config
 }
 
 /// Generates purely random connection ids. quinn's default ids include a per-process hash, so a
 /// restarted agent would ignore packets of old connections instead of resetting them.
-struct RandomIds;
+struct RandomConnectionIds;
 
 /// Length of a connection id. It is short because every packet contains one. quinn generates
 /// another id on a collision.
-const ID_BYTES: usize = 4;
+const CONNECTION_ID_BYTES: usize = 4;
 
-impl ConnectionIdGenerator for RandomIds {
+impl ConnectionIdGenerator for RandomConnectionIds {
     fn generate_cid(&mut self) -> quinn::ConnectionId {
-        let mut bytes = [0; ID_BYTES];
+        let mut bytes = [0; CONNECTION_ID_BYTES];
         // The ids do not need to be secret. If the generator fails, no TLS handshake can succeed
         // either.
         let _ = SystemRandom::new().fill(&mut bytes);
@@ -113,7 +113,7 @@ impl ConnectionIdGenerator for RandomIds {
     }
 
     fn cid_len(&self) -> usize {
-        ID_BYTES
+        CONNECTION_ID_BYTES
     }
 
     fn cid_lifetime(&self) -> Option<Duration> {

@@ -5,9 +5,9 @@
 //! event queue is full, reading pauses and QUIC flow control slows down the sender.
 
 use super::NetEvent;
-use super::links::Link;
 use super::close_reason::{self, STREAM_TOO_LARGE, STREAM_TOO_SLOW};
-use super::state::Shared;
+use super::links::Link;
+use super::state::NetState;
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use quinn::{ConnectionError, ReadToEndError, RecvStream};
 use std::sync::Arc;
@@ -15,31 +15,31 @@ use std::sync::atomic::Ordering;
 use tokio::time::timeout;
 
 /// Reads from `link` until it closes, and then unregisters it.
-pub async fn run(shared: Arc<Shared>, link: Arc<Link>) {
-    let error = read(&shared, &link).await;
-    tracing::debug!(node = %link.node, addr = %link.remote(), "link ended: {}", close_reason::explain(&error));
-    shared.unregister(&link);
+pub async fn run(state: Arc<NetState>, link: Arc<Link>) {
+    let error = read(&state, &link).await;
+    tracing::debug!(node = %link.node, addr = %link.remote_addr(), "link ended: {}", close_reason::classify(&error));
+    state.unregister(&link);
 }
 
-async fn read(shared: &Arc<Shared>, link: &Arc<Link>) -> ConnectionError {
+async fn read(state: &Arc<NetState>, link: &Arc<Link>) -> ConnectionError {
     loop {
-        let arrived = tokio::select! {
-            datagram = link.conn.read_datagram() => datagram.map(|bytes| Some(message(link, bytes.to_vec()))),
+        let received = tokio::select! {
+            datagram = link.conn.read_datagram() => datagram.map(|bytes| Some(message_event(link, bytes.to_vec()))),
             stream = link.conn.accept_uni() => stream.map(|recv| {
                 link.touch();
-                link.busy.fetch_add(1, Ordering::Relaxed);
-                shared.tasks.spawn(read_message(shared.clone(), link.clone(), recv));
+                link.active_streams.fetch_add(1, Ordering::Relaxed);
+                state.tasks.spawn(read_message(state.clone(), link.clone(), recv));
                 None
             }),
             stream = link.conn.accept_bi() => stream.map(|(send, recv)| {
-                link.tunnels.store(true, Ordering::Relaxed);
+                link.has_tunnels.store(true, Ordering::Relaxed);
                 Some(NetEvent::Tunnel { from: link.node, send, recv })
             }),
         };
-        match arrived {
+        match received {
             Ok(Some(event)) => {
                 // Sending fails only after the agent has stopped.
-                let _ = shared.events.send(event).await;
+                let _ = state.events.send(event).await;
             }
             Ok(None) => {}
             Err(error) => return error,
@@ -47,16 +47,16 @@ async fn read(shared: &Arc<Shared>, link: &Arc<Link>) -> ConnectionError {
     }
 }
 
-fn message(link: &Link, bytes: Vec<u8>) -> NetEvent {
+fn message_event(link: &Link, bytes: Vec<u8>) -> NetEvent {
     link.touch();
     NetEvent::Message { from: link.node, bytes }
 }
 
-async fn read_message(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream) {
+async fn read_message(state: Arc<NetState>, link: Arc<Link>, mut recv: RecvStream) {
     let node = link.node;
-    match timeout(shared.timing.message, recv.read_to_end(MAX_MESSAGE_BYTES)).await {
+    match timeout(state.timing.message, recv.read_to_end(MAX_MESSAGE_BYTES)).await {
         Ok(Ok(bytes)) => {
-            let _ = shared.events.send(message(&link, bytes)).await;
+            let _ = state.events.send(message_event(&link, bytes)).await;
         }
         Ok(Err(ReadToEndError::TooLong)) => {
             tracing::warn!(%node, "refused a message of more than {MAX_MESSAGE_BYTES} bytes");
@@ -70,5 +70,5 @@ async fn read_message(shared: Arc<Shared>, link: Arc<Link>, mut recv: RecvStream
             let _ = recv.stop(STREAM_TOO_SLOW);
         }
     }
-    link.busy.fetch_sub(1, Ordering::Relaxed);
+    link.active_streams.fetch_sub(1, Ordering::Relaxed);
 }

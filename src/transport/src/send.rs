@@ -3,9 +3,9 @@
 //! One task runs per peer while its queue is not empty. The task opens streams in order but does
 //! not wait for them to finish, so a slow message does not block later ones.
 
-use super::links::{Link, MAX_IN_FLIGHT_BYTES, Outgoing};
 use super::close_reason::STREAM_TOO_SLOW;
-use super::state::{Shared, Step};
+use super::links::{Link, MAX_IN_FLIGHT_BYTES, OutgoingMessage};
+use super::state::{NetState, SendStep};
 use bytes::Bytes;
 use peer_model::ids::NodeId;
 use quinn::SendStream;
@@ -15,16 +15,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 /// Minimum number of bytes that a message counts against the in-flight limit.
-const MIN_COST: usize = 4 * 1024;
+const MIN_IN_FLIGHT_COST: usize = 4 * 1024;
 
 /// Sends the queued messages for `node`. Returns when the queue is empty or was dropped.
-pub async fn run(shared: Arc<Shared>, node: NodeId) {
+pub async fn run(state: Arc<NetState>, node: NodeId) {
     loop {
-        match shared.next_step(node) {
-            Step::Done => return,
+        match state.next_step(node) {
+            SendStep::Done => return,
             // This fails if the peer was banned. The next step detects that.
-            Step::Wait(mut changed) => drop(changed.changed().await),
-            Step::Send { link, item, in_flight } => send(&shared, link, item, in_flight).await,
+            SendStep::Wait(mut changed) => drop(changed.changed().await),
+            SendStep::Send { link, item, in_flight } => send_message(&state, link, item, in_flight).await,
         }
     }
 }
@@ -33,48 +33,48 @@ pub async fn run(shared: Arc<Shared>, node: NodeId) {
 /// sending fails.
 pub fn try_datagram(link: &Link, bytes: &Bytes) -> bool {
     let fits = link.conn.max_datagram_size().is_some_and(|max| bytes.len() <= max);
-    let room = link.conn.datagram_send_buffer_space() >= bytes.len();
-    let sent = fits && room && link.conn.send_datagram(bytes.clone()).is_ok();
+    let has_capacity = link.conn.datagram_send_buffer_space() >= bytes.len();
+    let sent = fits && has_capacity && link.conn.send_datagram(bytes.clone()).is_ok();
     if sent {
         link.touch();
     }
     sent
 }
 
-async fn send(shared: &Arc<Shared>, link: Arc<Link>, item: Outgoing, in_flight: Arc<Semaphore>) {
+async fn send_message(state: &Arc<NetState>, link: Arc<Link>, item: OutgoingMessage, in_flight: Arc<Semaphore>) {
     if item.datagram && try_datagram(&link, &item.bytes) {
         return;
     }
-    let cost = u32::try_from(item.bytes.len().clamp(MIN_COST, MAX_IN_FLIGHT_BYTES)).unwrap_or(u32::MAX);
+    let cost = u32::try_from(item.bytes.len().clamp(MIN_IN_FLIGHT_COST, MAX_IN_FLIGHT_BYTES)).unwrap_or(u32::MAX);
     let open = async {
         let permit = in_flight.acquire_many_owned(cost).await.ok()?;
         Some((link.conn.open_uni().await.ok()?, permit))
     };
-    match timeout(shared.timing.message, open).await {
+    match timeout(state.timing.message, open).await {
         Ok(Some((stream, permit))) => {
             link.touch();
-            link.busy.fetch_add(1, Ordering::Relaxed);
-            shared.tasks.spawn(write(shared.clone(), link, stream, item.bytes, permit));
+            link.active_streams.fetch_add(1, Ordering::Relaxed);
+            state.tasks.spawn(write(state.clone(), link, stream, item.bytes, permit));
         }
-        Ok(None) => shared.give_back(link.node, item),
+        Ok(None) => state.requeue(link.node, item),
         Err(_) => tracing::warn!(node = %link.node, "dropped a message: timed out waiting for the peer to read"),
     }
 }
 
 /// Writes one message. Holds the in-flight permit until the peer has acknowledged all of it.
 async fn write(
-    shared: Arc<Shared>,
+    state: Arc<NetState>,
     link: Arc<Link>,
     mut stream: SendStream,
     bytes: Bytes,
     _permit: OwnedSemaphorePermit,
 ) {
-    let whole = async {
+    let transfer = async {
         stream.write_all(&bytes).await.ok()?;
         stream.finish().ok()?;
         stream.stopped().await.ok()?
     };
-    match timeout(shared.timing.message, whole).await {
+    match timeout(state.timing.message, transfer).await {
         Ok(Some(code)) => tracing::warn!(node = %link.node, code = code.into_inner(), "the peer rejected a message"),
         // The peer received the message, or the connection closed.
         Ok(None) => {}
@@ -85,5 +85,5 @@ async fn write(
         }
     }
     link.touch();
-    link.busy.fetch_sub(1, Ordering::Relaxed);
+    link.active_streams.fetch_sub(1, Ordering::Relaxed);
 }

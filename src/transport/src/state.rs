@@ -3,14 +3,14 @@
 //! This module registers and removes links and decides the next action for each peer. All decisions
 //! are made under one lock, and their events are emitted in the same order.
 
-use super::links::{Link, Links, Outgoing, Peer};
-use super::close_reason::{self, Refusal};
+use super::close_reason::{self, ConnectFailure};
+use super::links::{Link, OutgoingMessage, Peer, PeerTable};
 use super::tls::{self, BanList, TlsError};
-use super::{JoinService, NetEvent, Timing, dial, recv, quic_config};
-use crate::join_rate_limit::Guesses;
+use super::{JoinService, NetEvent, Timing, dial, quic_config, recv};
+use crate::join_rate_limit::JoinRateLimiter;
 use peer_identity::Identity;
 use peer_model::ids::NodeId;
-use peer_runtime::conn_limit::{Complaints, Places};
+use peer_runtime::conn_limit::{ConnectionLimiter, LogThrottle};
 use quinn::{Connection, Endpoint};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,11 +22,11 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 /// Delay before the next message may trigger a new dial, after the peer was unreachable.
-const RETRY_SILENT: Duration = Duration::from_millis(100);
+const RETRY_AFTER_UNREACHABLE: Duration = Duration::from_millis(100);
 /// The same delay after a rejection. It is longer, because a rejection rarely changes quickly.
-const RETRY_REFUSED: Duration = Duration::from_secs(1);
+const RETRY_AFTER_REJECTION: Duration = Duration::from_secs(1);
 /// Minimum interval between dials to a node's new address while its old link is still open.
-const REDIAL: Duration = Duration::from_secs(5);
+const REDIAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent incoming handshakes. Above half of it, clients must first validate
 /// their address with a QUIC retry.
 pub const MAX_HANDSHAKES: usize = 256;
@@ -34,9 +34,9 @@ pub const MAX_HANDSHAKES: usize = 256;
 pub const MAX_JOINS: usize = 32;
 
 /// The state that all transport tasks share.
-pub struct Shared {
+pub struct NetState {
     /// This node's id.
-    pub us: NodeId,
+    pub local_id: NodeId,
     /// The random id of this agent process, sent in the hello of each link.
     pub instance: u64,
     /// The QUIC endpoint for incoming and outgoing connections.
@@ -50,19 +50,19 @@ pub struct Shared {
     /// Decides whether to admit joining nodes.
     pub join: JoinService,
     /// Blocks sources that send too many wrong join secrets.
-    pub guesses: Mutex<Guesses>,
-    complaints: Mutex<Complaints>,
+    pub join_rate_limiter: Mutex<JoinRateLimiter>,
+    log_throttle: Mutex<LogThrottle>,
     /// Limits concurrent incoming handshakes.
-    pub handshakes: Arc<Places>,
+    pub handshake_limiter: Arc<ConnectionLimiter>,
     /// Limits concurrent joins.
-    pub joins: Arc<Places>,
+    pub join_limiter: Arc<ConnectionLimiter>,
     /// The tasks that a graceful close waits for.
     pub tasks: TaskTracker,
     credentials: RwLock<Credentials>,
-    links: Mutex<Links>,
+    peer_table: Mutex<PeerTable>,
     /// Ordered queue of link events. It is unbounded, so it can be written under the lock. A task
     /// forwards it to `events`.
-    herald: mpsc::UnboundedSender<NetEvent>,
+    link_events: mpsc::UnboundedSender<NetEvent>,
 }
 
 /// This node's identity and the client configuration built from it.
@@ -77,20 +77,20 @@ pub struct Credentials {
 impl Credentials {
     /// Builds the client configuration. Fails if `identity` is unusable for TLS.
     pub fn new(identity: Arc<Identity>, banned: &BanList, timing: &Timing) -> Result<Self, TlsError> {
-        let mut client = quinn::ClientConfig::new(Arc::new(tls::client(&identity, banned)?));
+        let mut client = quinn::ClientConfig::new(Arc::new(tls::member_client_config(&identity, banned)?));
         client.transport_config(Arc::new(quic_config::member(timing)));
         Ok(Self { identity, client })
     }
 }
 
 /// The next action of a peer's send loop.
-pub enum Step {
+pub enum SendStep {
     /// Send one message.
     Send {
         /// The link to use.
         link: Arc<Link>,
         /// The message.
-        item: Outgoing,
+        item: OutgoingMessage,
         /// The peer's limit on unacknowledged bytes.
         in_flight: Arc<Semaphore>,
     },
@@ -101,17 +101,17 @@ pub enum Step {
 }
 
 /// The result of looking up a link for a tunnel.
-pub enum Way {
+pub enum LinkLookup {
     /// A live link exists.
-    Link(Arc<Link>),
+    Ready(Arc<Link>),
     /// A dial is in progress. Wait for the receiver, and then look up the link again.
     Wait(watch::Receiver<()>),
     /// No link can be established, for the given reason.
-    None(String),
+    Unavailable(String),
 }
 
 /// The arguments of [`NetState::new`].
-pub struct Parts {
+pub struct NetStateParams {
     /// This node's identity and client configuration.
     pub credentials: Credentials,
     /// The random id of this agent process.
@@ -125,30 +125,30 @@ pub struct Parts {
     /// The event queue to the agent.
     pub events: mpsc::Sender<NetEvent>,
     /// The ordered queue of link events.
-    pub herald: mpsc::UnboundedSender<NetEvent>,
+    pub link_events: mpsc::UnboundedSender<NetEvent>,
     /// Decides whether to admit joining nodes.
     pub join: JoinService,
 }
 
-impl Shared {
+impl NetState {
     /// Creates the state with no links.
-    pub fn new(parts: Parts) -> Self {
+    pub fn new(params: NetStateParams) -> Self {
         Self {
-            us: parts.credentials.identity.node(),
-            instance: parts.instance,
-            endpoint: parts.endpoint,
-            timing: parts.timing,
-            banned: parts.banned,
-            events: parts.events,
-            join: parts.join,
-            guesses: Mutex::new(Guesses::default()),
-            complaints: Mutex::new(Complaints::default()),
-            handshakes: Places::new(MAX_HANDSHAKES),
-            joins: Places::new(MAX_JOINS),
+            local_id: params.credentials.identity.node(),
+            instance: params.instance,
+            endpoint: params.endpoint,
+            timing: params.timing,
+            banned: params.banned,
+            events: params.events,
+            join: params.join,
+            join_rate_limiter: Mutex::new(JoinRateLimiter::default()),
+            log_throttle: Mutex::new(LogThrottle::default()),
+            handshake_limiter: ConnectionLimiter::new(MAX_HANDSHAKES),
+            join_limiter: ConnectionLimiter::new(MAX_JOINS),
             tasks: TaskTracker::new(),
-            credentials: RwLock::new(parts.credentials),
-            links: Mutex::new(Links::default()),
-            herald: parts.herald,
+            credentials: RwLock::new(params.credentials),
+            peer_table: Mutex::new(PeerTable::default()),
+            link_events: params.link_events,
         }
     }
 
@@ -162,74 +162,74 @@ impl Shared {
         *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = credentials;
     }
 
-    fn links(&self) -> MutexGuard<'_, Links> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+    fn peer_table(&self) -> MutexGuard<'_, PeerTable> {
+        self.peer_table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Logs a rejected connection as a warning, or at debug level if there were too many recently.
-    pub fn complain(&self, from: SocketAddr, why: &str) {
-        let mut complaints = self.complaints.lock().unwrap_or_else(PoisonError::into_inner);
-        if complaints.may_complain(Instant::now()) {
-            tracing::warn!(%from, "rejected a connection: {why}");
+    pub fn log_rejection(&self, from: SocketAddr, reason: &str) {
+        let mut log_throttle = self.log_throttle.lock().unwrap_or_else(PoisonError::into_inner);
+        if log_throttle.allow(Instant::now()) {
+            tracing::warn!(%from, "rejected a connection: {reason}");
         } else {
-            tracing::debug!(%from, "rejected a connection: {why}");
+            tracing::debug!(%from, "rejected a connection: {reason}");
         }
     }
 
-    fn announce(&self, event: NetEvent) {
+    fn emit(&self, event: NetEvent) {
         // Sending fails only after the agent has stopped.
-        let _ = self.herald.send(event);
+        let _ = self.link_events.send(event);
     }
 
     /// Records `addr` as the address of `node`, and returns the preferred live link, if any.
-    pub fn link_at(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Option<Arc<Link>> {
-        let mut links = self.links();
-        if links.closing || self.is_out_of_bounds(node) {
+    pub fn update_addr_and_get_link(self: &Arc<Self>, node: NodeId, addr: SocketAddr) -> Option<Arc<Link>> {
+        let mut peer_table = self.peer_table();
+        if peer_table.closing || self.is_self_or_banned(node) {
             return None;
         }
-        let peer = links.peer(node);
-        self.note_addr(peer, node, addr);
-        peer.best()
+        let peer = peer_table.peer(node);
+        self.update_addr(peer, node, addr);
+        peer.preferred_link()
     }
 
     /// Returns the preferred live link to `node`, if any.
     pub fn link(&self, node: NodeId) -> Option<Arc<Link>> {
-        self.links().peers.get(&node)?.best()
+        self.peer_table().peers.get(&node)?.preferred_link()
     }
 
     /// Returns the number of registered links to `node`.
-    pub fn connections(&self, node: NodeId) -> usize {
-        self.links().peers.get(&node).map_or(0, |peer| peer.links.len())
+    pub fn connection_count(&self, node: NodeId) -> usize {
+        self.peer_table().peers.get(&node).map_or(0, |peer| peer.links.len())
     }
 
     /// Queues a message and starts the peer's send loop if necessary. Drops the message during
     /// shutdown, or if `node` is banned or is this node.
-    pub fn enqueue(self: &Arc<Self>, node: NodeId, addr: SocketAddr, item: Outgoing) {
-        let mut links = self.links();
-        if links.closing || self.is_out_of_bounds(node) {
+    pub fn enqueue(self: &Arc<Self>, node: NodeId, addr: SocketAddr, item: OutgoingMessage) {
+        let mut peer_table = self.peer_table();
+        if peer_table.closing || self.is_self_or_banned(node) {
             return;
         }
-        let peer = links.peer(node);
-        self.note_addr(peer, node, addr);
+        let peer = peer_table.peer(node);
+        self.update_addr(peer, node, addr);
         let dropped = peer.queue.push(item);
         if dropped > 0 {
             tracing::debug!(%node, dropped, "queue full: dropped the oldest messages");
         }
-        if !peer.pumping {
-            peer.pumping = true;
+        if !peer.sending {
+            peer.sending = true;
             self.tasks.spawn(super::send::run(self.clone(), node));
         }
     }
 
     /// Returns the next action for the send loop of `node`, and dials if necessary. Drops the queue
     /// if there is no link and dialing is not possible now.
-    pub fn next_step(self: &Arc<Self>, node: NodeId) -> Step {
-        let mut links = self.links();
-        let closing = links.closing;
-        let Some(peer) = links.peers.get_mut(&node) else { return Step::Done };
-        let wait = match (peer.best(), peer.retry_at) {
+    pub fn next_step(self: &Arc<Self>, node: NodeId) -> SendStep {
+        let mut peer_table = self.peer_table();
+        let closing = peer_table.closing;
+        let Some(peer) = peer_table.peers.get_mut(&node) else { return SendStep::Done };
+        let wait = match (peer.preferred_link(), peer.retry_at) {
             (Some(link), _) => match peer.queue.pop() {
-                Some(item) => return Step::Send { link, item, in_flight: peer.in_flight.clone() },
+                Some(item) => return SendStep::Send { link, item, in_flight: peer.in_flight.clone() },
                 None => None,
             },
             (None, _) if closing || peer.queue.is_empty() => None,
@@ -239,58 +239,60 @@ impl Shared {
         wait.map_or_else(
             || {
                 peer.queue.clear();
-                peer.pumping = false;
-                Step::Done
+                peer.sending = false;
+                SendStep::Done
             },
-            Step::Wait,
+            SendStep::Wait,
         )
     }
 
     /// Puts a message back at the front of the queue after its connection closed. A message is
     /// retried only once.
-    pub fn give_back(&self, node: NodeId, mut item: Outgoing) {
-        const MAX_TRIES: u8 = 2;
-        item.tries += 1;
-        if let Some(peer) = self.links().peers.get_mut(&node).filter(|_| item.tries < MAX_TRIES) {
+    pub fn requeue(&self, node: NodeId, mut item: OutgoingMessage) {
+        const MAX_ATTEMPTS: u8 = 2;
+        item.failed_attempts += 1;
+        if let Some(peer) = self.peer_table().peers.get_mut(&node).filter(|_| item.failed_attempts < MAX_ATTEMPTS) {
             peer.queue.push_front(item);
         }
     }
 
     /// Returns a link for a tunnel, and dials if there is none. If `waited_for_dial` is true,
     /// reports the last dial's failure instead of dialing again.
-    pub fn way_to(self: &Arc<Self>, node: NodeId, addr: SocketAddr, asked: bool) -> Way {
-        let mut links = self.links();
-        if links.closing {
-            return Way::None("the agent is stopping".to_owned());
+    pub fn link_for_tunnel(self: &Arc<Self>, node: NodeId, addr: SocketAddr, waited_for_dial: bool) -> LinkLookup {
+        let mut peer_table = self.peer_table();
+        if peer_table.closing {
+            return LinkLookup::Unavailable("the agent is stopping".to_owned());
         }
-        if self.is_out_of_bounds(node) {
-            return Way::None("the node was removed from the cluster".to_owned());
+        if self.is_self_or_banned(node) {
+            return LinkLookup::Unavailable("the node was removed from the cluster".to_owned());
         }
-        let peer = links.peer(node);
-        self.note_addr(peer, node, addr);
-        if let Some(link) = peer.best() {
-            link.tunnels.store(true, Ordering::Relaxed);
-            return Way::Link(link);
+        let peer = peer_table.peer(node);
+        self.update_addr(peer, node, addr);
+        if let Some(link) = peer.preferred_link() {
+            link.has_tunnels.store(true, Ordering::Relaxed);
+            return LinkLookup::Ready(link);
         }
         match &peer.failure {
-            Some(failure) if asked && !peer.dialing => Way::None(failure.to_string()),
-            _ => self.start_dial(peer, node).map_or_else(|| Way::None("no address".to_owned()), Way::Wait),
+            Some(failure) if waited_for_dial && !peer.dialing => LinkLookup::Unavailable(failure.to_string()),
+            _ => self
+                .start_dial(peer, node)
+                .map_or_else(|| LinkLookup::Unavailable("no address".to_owned()), LinkLookup::Wait),
         }
     }
 
-    fn is_out_of_bounds(&self, node: NodeId) -> bool {
-        node == self.us || self.banned.contains(node)
+    fn is_self_or_banned(&self, node: NodeId) -> bool {
+        node == self.local_id || self.banned.contains(node)
     }
 
     /// Records the peer's address, and dials it if it changed. After a node moves, its old link can
     /// still look alive to both sides.
-    fn note_addr(self: &Arc<Self>, peer: &mut Peer, node: NodeId, addr: SocketAddr) {
+    fn update_addr(self: &Arc<Self>, peer: &mut Peer, node: NodeId, addr: SocketAddr) {
         if peer.addr.replace(addr).is_none_or(|old| old == addr) {
             return;
         }
-        let leads_there = peer.links.iter().any(|link| dial::canonical(link.conn.remote_address()) == addr);
-        let just_did = peer.redialed_at.is_some_and(|at| at.elapsed() < REDIAL);
-        if !peer.links.is_empty() && !leads_there && !just_did {
+        let has_link_to_addr = peer.links.iter().any(|link| dial::canonical(link.conn.remote_address()) == addr);
+        let redialed_recently = peer.redialed_at.is_some_and(|at| at.elapsed() < REDIAL_INTERVAL);
+        if !peer.links.is_empty() && !has_link_to_addr && !redialed_recently {
             peer.redialed_at = Some(Instant::now());
             self.start_dial(peer, node);
         }
@@ -308,66 +310,68 @@ impl Shared {
 
     /// Records a failed dial. Unless another link exists, drops the queue, delays the next dial and
     /// reports the failure.
-    pub fn dial_failed(&self, node: NodeId, addr: SocketAddr, refusal: Refusal) {
-        let mut links = self.links();
-        let closing = links.closing;
-        let Some(peer) = links.peers.get_mut(&node) else { return };
+    pub fn dial_failed(&self, node: NodeId, addr: SocketAddr, failure: ConnectFailure) {
+        let mut peer_table = self.peer_table();
+        let closing = peer_table.closing;
+        let Some(peer) = peer_table.peers.get_mut(&node) else { return };
         peer.dialing = false;
         peer.changed.send_replace(());
-        if closing || peer.best().is_some() {
+        if closing || peer.preferred_link().is_some() {
             return;
         }
-        if refusal == Refusal::Shut {
-            self.announce(NetEvent::Unattended { node });
+        if failure == ConnectFailure::PortClosed {
+            self.emit(NetEvent::PortClosed { node });
         }
-        let silent = matches!(refusal, Refusal::Silent(_) | Refusal::Shut);
-        peer.retry_at = Some(Instant::now() + if silent { RETRY_SILENT } else { RETRY_REFUSED });
+        let is_unreachable = matches!(failure, ConnectFailure::Unreachable(_) | ConnectFailure::PortClosed);
+        peer.retry_at =
+            Some(Instant::now() + if is_unreachable { RETRY_AFTER_UNREACHABLE } else { RETRY_AFTER_REJECTION });
         let dropped = peer.queue.clear();
-        if peer.failure.as_ref() == Some(&refusal) {
-            tracing::debug!(%node, %addr, dropped, "still failing to connect: {refusal}");
+        if peer.failure.as_ref() == Some(&failure) {
+            tracing::debug!(%node, %addr, dropped, "still failing to connect: {failure}");
             return;
         }
-        tracing::warn!(%node, %addr, dropped, "failed to connect: {refusal}");
-        peer.failure = Some(refusal.clone());
-        if !silent {
-            let removed = refusal == Refusal::Removed;
-            self.announce(NetEvent::Refused { by: node, removed, why: refusal.to_string() });
+        tracing::warn!(%node, %addr, dropped, "failed to connect: {failure}");
+        peer.failure = Some(failure.clone());
+        if !is_unreachable {
+            let removed = failure == ConnectFailure::Removed;
+            self.emit(NetEvent::Refused { by: node, removed, reason: failure.to_string() });
         }
     }
 
     /// Registers a mutually authenticated connection as a link and starts its receive loop. Closes
     /// it instead during shutdown, if the node is banned, or if `instance` was superseded.
     pub fn register(self: &Arc<Self>, conn: Connection, node: NodeId, opened_by: NodeId, instance: u64) {
-        let mut links = self.links();
-        if opened_by == self.us
-            && let Some(peer) = links.peers.get_mut(&node)
+        let mut peer_table = self.peer_table();
+        if opened_by == self.local_id
+            && let Some(peer) = peer_table.peers.get_mut(&node)
         {
             peer.dialing = false;
             peer.changed.send_replace(());
         }
-        if links.closing {
+        if peer_table.closing {
             return close_reason::close(&conn, close_reason::STOPPING);
         }
         if self.banned.contains(node) {
             return close_reason::close(&conn, close_reason::BANNED);
         }
-        let number = links.next_number();
-        let link = Arc::new(Link::new(conn, node, opened_by, instance, number));
-        let peer = links.peer(node);
-        let times = peer.comes_back(instance);
-        if times > 0 {
-            let (one, other) = (link.conn.remote_address(), peer.best().map(|link| link.conn.remote_address()));
-            if times > 1 {
-                tracing::error!(%node, %one, ?other, "two agents run as this node: was its data directory copied?");
+        let link_id = peer_table.next_link_id();
+        let link = Arc::new(Link::new(conn, node, opened_by, instance, link_id));
+        let peer = peer_table.peer(node);
+        let reconnects = peer.record_superseded_reconnect(instance);
+        if reconnects > 0 {
+            let (rejected_addr, active_addr) =
+                (link.conn.remote_address(), peer.preferred_link().map(|link| link.conn.remote_address()));
+            if reconnects > 1 {
+                tracing::error!(%node, %rejected_addr, ?active_addr, "two agents run as this node: was its data directory copied?");
             }
-            return close_reason::close(&link.conn, close_reason::COPIED);
+            return close_reason::close(&link.conn, close_reason::DUPLICATE_NODE);
         }
         let was_up = !peer.links.is_empty();
         for old in peer.add(link.clone()) {
             close_reason::close(&old.conn, close_reason::SUPERSEDED);
         }
         if !was_up {
-            self.announce(NetEvent::LinkUp { node });
+            self.emit(NetEvent::LinkUp { node });
         }
         self.tasks.spawn(recv::run(self.clone(), link));
     }
@@ -375,23 +379,23 @@ impl Shared {
     /// Removes a closed link. Reports if it was the peer's last link, or if the peer closed it
     /// because this node was removed.
     pub fn unregister(&self, link: &Link) {
-        let mut links = self.links();
-        let Some(peer) = links.peers.get_mut(&link.node) else { return };
+        let mut peer_table = self.peer_table();
+        let Some(peer) = peer_table.peers.get_mut(&link.node) else { return };
         if peer.remove(link) && peer.links.is_empty() {
-            self.announce(NetEvent::LinkLost { node: link.node });
+            self.emit(NetEvent::LinkLost { node: link.node });
         }
-        let said = link.conn.close_reason().map(|error| close_reason::explain(&error));
-        if said == Some(Refusal::Removed) {
-            self.announce(NetEvent::Refused { by: link.node, removed: true, why: Refusal::Removed.to_string() });
+        let failure = link.conn.close_reason().map(|error| close_reason::classify(&error));
+        if failure == Some(ConnectFailure::Removed) {
+            self.emit(NetEvent::Refused { by: link.node, removed: true, reason: ConnectFailure::Removed.to_string() });
         }
     }
 
     /// Returns every link, with a flag that is true if it is a duplicate that should be closed.
     pub fn all_links(&self) -> Vec<(Arc<Link>, bool)> {
-        let links = self.links();
-        let judged =
-            |peer: &Peer, link: &Arc<Link>| (link.clone(), peer.is_redundant(link, self.us, self.timing.linger));
-        links.peers.values().flat_map(|peer| peer.links.iter().map(|link| judged(peer, link))).collect()
+        let peer_table = self.peer_table();
+        let with_redundancy =
+            |peer: &Peer, link: &Arc<Link>| (link.clone(), peer.is_redundant(link, self.local_id, self.timing.linger));
+        peer_table.peers.values().flat_map(|peer| peer.links.iter().map(|link| with_redundancy(peer, link))).collect()
     }
 
     /// Bans `nodes` and closes their links.
@@ -399,31 +403,31 @@ impl Shared {
     /// The ban list is updated before the lock is taken. A concurrent handshake therefore either
     /// sees the ban, or registers its link in time to be closed here.
     pub fn ban(&self, nodes: &BTreeSet<NodeId>) {
-        let others: BTreeSet<NodeId> = nodes.iter().copied().filter(|node| *node != self.us).collect();
+        let others: BTreeSet<NodeId> = nodes.iter().copied().filter(|node| *node != self.local_id).collect();
         self.banned.add(&others);
-        let mut links = self.links();
+        let mut peer_table = self.peer_table();
         for node in &others {
-            let Some(peer) = links.peers.remove(node) else { continue };
+            let Some(peer) = peer_table.peers.remove(node) else { continue };
             for link in &peer.links {
                 close_reason::close(&link.conn, close_reason::BANNED);
             }
             peer.changed.send_replace(());
             if !peer.links.is_empty() {
-                self.announce(NetEvent::LinkLost { node: *node });
+                self.emit(NetEvent::LinkLost { node: *node });
             }
         }
     }
 
     /// Stops accepting new messages, links and tunnels.
     pub fn start_closing(&self) {
-        self.links().closing = true;
+        self.peer_table().closing = true;
     }
 
     /// Returns true if no connected peer has queued or unacknowledged messages.
     pub fn is_flushed(&self) -> bool {
-        self.links().peers.values().filter(|peer| peer.best().is_some()).all(|peer| {
+        self.peer_table().peers.values().filter(|peer| peer.preferred_link().is_some()).all(|peer| {
             peer.queue.is_empty()
-                && !peer.pumping
+                && !peer.sending
                 && peer.in_flight.available_permits() == super::links::MAX_IN_FLIGHT_BYTES
         })
     }

@@ -16,15 +16,15 @@ use std::time::{Duration, Instant};
 use tokio::time::{Sleep, sleep_until};
 
 /// A timer that is reset to further than this in the future is recreated instead of postponed.
-const SOON: Duration = Duration::from_millis(200);
+const RECREATE_THRESHOLD: Duration = Duration::from_millis(200);
 
 /// quinn's tokio runtime with the timers of this module.
 #[derive(Debug)]
-pub struct Quiet;
+pub struct LowWakeupRuntime;
 
-impl Runtime for Quiet {
-    fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
-        Box::pin(Timer(Box::pin(sleep_until(at.into()))))
+impl Runtime for LowWakeupRuntime {
+    fn new_timer(&self, deadline: Instant) -> Pin<Box<dyn AsyncTimer>> {
+        Box::pin(Timer(Box::pin(sleep_until(deadline.into()))))
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
@@ -44,11 +44,11 @@ impl Runtime for Quiet {
 struct Timer(Pin<Box<Sleep>>);
 
 impl AsyncTimer for Timer {
-    fn reset(mut self: Pin<&mut Self>, at: Instant) {
-        if at.saturating_duration_since(TokioRuntime.now()) > SOON {
-            self.0.set(sleep_until(at.into()));
+    fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
+        if deadline.saturating_duration_since(TokioRuntime.now()) > RECREATE_THRESHOLD {
+            self.0.set(sleep_until(deadline.into()));
         } else {
-            self.0.as_mut().reset(at.into());
+            self.0.as_mut().reset(deadline.into());
         }
     }
 

@@ -62,18 +62,18 @@ impl BanList {
 }
 
 /// Returns the node id in the peer's verified certificate, or `None` if the peer presented none.
-pub fn proven_node(conn: &quinn::Connection) -> Option<NodeId> {
+pub fn authenticated_node(conn: &quinn::Connection) -> Option<NodeId> {
     let chain = conn.peer_identity()?.downcast::<Vec<CertificateDer<'static>>>().ok()?;
-    NodeName::of(chain.first()?).ok().map(|name| name.node)
+    NodeName::from_cert(chain.first()?).ok().map(|name| name.node)
 }
 
 /// Builds the server configuration for both members and joining nodes.
-pub fn server(identity: &Identity, banned: &BanList) -> Result<QuicServerConfig, TlsError> {
+pub fn server_config(identity: &Identity, banned: &BanList) -> Result<QuicServerConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let chain = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(identity.ca())?), provider.clone())
         .allow_unauthenticated()
         .build()?;
-    let verifier = MemberClients { chain, rules: Rules::new(identity, banned) };
+    let verifier = MemberClientVerifier { chain, policy: MemberPolicy::new(identity, banned) };
     let mut tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(Arc::new(verifier))
@@ -87,10 +87,13 @@ pub fn server(identity: &Identity, banned: &BanList) -> Result<QuicServerConfig,
 
 /// Builds the client configuration for dialing members. The server name that is passed to `connect`
 /// specifies the expected node.
-pub fn client(identity: &Identity, banned: &BanList) -> Result<QuicClientConfig, TlsError> {
+pub fn member_client_config(identity: &Identity, banned: &BanList) -> Result<QuicClientConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier =
-        MemberServers { roots: roots(identity.ca())?, rules: Rules::new(identity, banned), provider: provider.clone() };
+    let verifier = MemberServerVerifier {
+        roots: roots(identity.ca())?,
+        policy: MemberPolicy::new(identity, banned),
+        provider: provider.clone(),
+    };
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
@@ -103,12 +106,12 @@ pub fn client(identity: &Identity, banned: &BanList) -> Result<QuicClientConfig,
 
 /// Builds the client configuration for a join. It trusts only a CA that has the digest `ca`, which
 /// the server must send in its chain.
-pub fn joiner(ca: CaDigest) -> Result<QuicClientConfig, TlsError> {
+pub fn join_client_config(ca: CaDigest) -> Result<QuicClientConfig, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PinnedCa { ca, provider }))
+        .with_custom_certificate_verifier(Arc::new(PinnedCaVerifier { ca, provider }))
         .with_no_client_auth();
     tls.alpn_protocols = vec![ALPN_JOIN.to_vec()];
     tls.resumption = Resumption::disabled();
@@ -123,7 +126,7 @@ pub const WRONG_CA: &str = "the CA does not match the token";
 pub const WRONG_NODE: &str = "a different node responded at that address";
 /// The verifier's message if a certificate's node id is not derived from its key. Only a member can
 /// have issued such a certificate.
-const NOT_ITS_KEY: &str = "the certificate's node id does not match its key";
+const ID_KEY_MISMATCH: &str = "the certificate's node id does not match its key";
 
 fn roots(ca: &CertificateDer<'static>) -> Result<RootCertStore, rustls::Error> {
     let mut roots = RootCertStore::empty();
@@ -134,28 +137,32 @@ fn roots(ca: &CertificateDer<'static>) -> Result<RootCertStore, rustls::Error> {
 /// Checks in addition to chain validation: the certificate belongs to this cluster, its node id
 /// matches its key, and the node is not banned.
 #[derive(Debug)]
-struct Rules {
-    us: NodeName,
-    binds_ids: bool,
+struct MemberPolicy {
+    local_name: NodeName,
+    ids_derive_from_keys: bool,
     banned: BanList,
 }
 
-impl Rules {
+impl MemberPolicy {
     fn new(identity: &Identity, banned: &BanList) -> Self {
-        Self { us: identity.name(), binds_ids: identity.binds_ids(), banned: banned.clone() }
+        Self {
+            local_name: identity.name(),
+            ids_derive_from_keys: identity.derives_ids_from_keys(),
+            banned: banned.clone(),
+        }
     }
 
     fn check(&self, cert: &CertificateDer<'_>) -> Result<NodeName, rustls::Error> {
-        let name = NodeName::of(cert).map_err(|e| match e {
+        let name = NodeName::from_cert(cert).map_err(|e| match e {
             CertError::NoName => CertificateError::ApplicationVerificationFailure,
             _ => CertificateError::BadEncoding,
         })?;
-        if name.cluster != self.us.cluster {
+        if name.cluster != self.local_name.cluster {
             return Err(CertificateError::UnknownIssuer.into());
         }
         let key = certs::public_key(cert).map_err(|_| CertificateError::BadEncoding)?;
-        if self.binds_ids && certs::node_of_key(&key) != name.node {
-            return Err(rustls::Error::General(format!("{NOT_ITS_KEY}: {}", name.node)));
+        if self.ids_derive_from_keys && certs::node_id_from_key(&key) != name.node {
+            return Err(rustls::Error::General(format!("{ID_KEY_MISMATCH}: {}", name.node)));
         }
         if self.banned.contains(name.node) {
             return Err(CertificateError::Revoked.into());
@@ -165,12 +172,12 @@ impl Rules {
 }
 
 #[derive(Debug)]
-struct MemberClients {
+struct MemberClientVerifier {
     chain: Arc<dyn ClientCertVerifier>,
-    rules: Rules,
+    policy: MemberPolicy,
 }
 
-impl ClientCertVerifier for MemberClients {
+impl ClientCertVerifier for MemberClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.chain.client_auth_mandatory()
     }
@@ -186,7 +193,7 @@ impl ClientCertVerifier for MemberClients {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.chain.verify_client_cert(end_entity, intermediates, now)?;
-        self.rules.check(end_entity)?;
+        self.policy.check(end_entity)?;
         Ok(verified)
     }
 
@@ -214,13 +221,13 @@ impl ClientCertVerifier for MemberClients {
 }
 
 #[derive(Debug)]
-struct MemberServers {
+struct MemberServerVerifier {
     roots: RootCertStore,
-    rules: Rules,
+    policy: MemberPolicy,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for MemberServers {
+impl ServerCertVerifier for MemberServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -230,7 +237,7 @@ impl ServerCertVerifier for MemberServers {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         verify_chain(end_entity, &self.roots, intermediates, now, &self.provider)?;
-        let name = self.rules.check(end_entity)?;
+        let name = self.policy.check(end_entity)?;
         if NodeName::parse(&server_name.to_str()) != Some(name) {
             return Err(rustls::Error::General(format!("{WRONG_NODE}: {}", name.node)));
         }
@@ -243,7 +250,7 @@ impl ServerCertVerifier for MemberServers {
         _cert: &CertificateDer<'_>,
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(no_tls12())
+        Err(tls12_unsupported())
     }
 
     fn verify_tls13_signature(
@@ -261,12 +268,12 @@ impl ServerCertVerifier for MemberServers {
 }
 
 #[derive(Debug)]
-struct PinnedCa {
+struct PinnedCaVerifier {
     ca: CaDigest,
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for PinnedCa {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -289,7 +296,7 @@ impl ServerCertVerifier for PinnedCa {
         _cert: &CertificateDer<'_>,
         _dss: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(no_tls12())
+        Err(tls12_unsupported())
     }
 
     fn verify_tls13_signature(
@@ -318,6 +325,6 @@ fn verify_chain(
     verify_server_cert_signed_by_trust_anchor(&cert, roots, intermediates, now, algorithms)
 }
 
-fn no_tls12() -> rustls::Error {
+fn tls12_unsupported() -> rustls::Error {
     rustls::Error::General("only TLS 1.3 is supported".to_owned())
 }

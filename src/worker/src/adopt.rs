@@ -5,45 +5,47 @@
 //! stored status can lag behind the containers, if the agent died between an operation and storing
 //! its result. It is never ahead of them for long.
 
-use super::World;
-use super::state_machine::{Machine, Step};
+use super::TaskContext;
+use super::state_machine::{Step, TaskMachine};
 use peer_model::engine::*;
-use peer_model::task::{ENDED_AWAY, TaskPhase};
+use peer_model::task::{ERROR_STOPPED_WHILE_OFFLINE, TaskPhase};
 
-impl Machine {
+impl TaskMachine {
     /// Chooses the task's first step, once the engine's containers have been listed.
-    pub(super) fn resume(&mut self, w: &mut World<'_>) {
-        self.history.excuse(self.status.past.iter().filter(|past| past.error.starts_with(ENDED_AWAY)).count());
-        self.catch_up_with_containers(w);
-        self.choose_step(w);
-        self.collect_litter(w);
+    pub(super) fn adopt(&mut self, ctx: &mut TaskContext<'_>) {
+        self.restart_history.add_exempt_restarts(
+            self.status.past_attempts.iter().filter(|past| past.error.starts_with(ERROR_STOPPED_WHILE_OFFLINE)).count(),
+        );
+        self.catch_up_with_containers(ctx);
+        self.choose_initial_step(ctx);
+        self.queue_stale_containers(ctx);
     }
 
-    fn choose_step(&mut self, w: &mut World<'_>) {
-        let current = self.current(w.containers).map(|c| c.state.clone());
-        self.run.exists = current.is_some();
-        let ran = matches!(current, Some(ContainerState::Running { .. } | ContainerState::Exited { .. }));
-        self.run.adopted = ran || self.status.phase >= TaskPhase::Starting;
-        self.run.may_run = ran;
+    fn choose_initial_step(&mut self, ctx: &mut TaskContext<'_>) {
+        let current = self.current_container(ctx.containers).map(|c| c.state.clone());
+        self.attempt.exists = current.is_some();
+        let was_started = matches!(current, Some(ContainerState::Running { .. } | ContainerState::Exited { .. }));
+        self.attempt.adopted = was_started || self.status.phase >= TaskPhase::Starting;
+        self.attempt.maybe_started = was_started;
         if !matches!(current, Some(ContainerState::Running { .. })) {
             // A permit from an earlier generation covers a container that is already running, but
             // not a new start.
-            self.permit = None;
+            self.permit_expiry = None;
         }
         self.step = match (self.status.phase, current) {
-            (phase, _) if phase >= TaskPhase::Complete => self.resume_over(w),
+            (phase, _) if phase >= TaskPhase::Complete => self.adopt_ended_attempt(ctx),
             (TaskPhase::Running, Some(ContainerState::Running { .. } | ContainerState::Exited { .. })) => Step::Serve,
             // The task has no assignment, so the running container is the only available
             // information.
-            (_, Some(ContainerState::Running { .. })) if self.order.is_none() => Step::Serve,
-            (_, _) if self.order.is_none() => Step::Over,
+            (_, Some(ContainerState::Running { .. })) if self.assignment.is_none() => Step::Serve,
+            (_, _) if self.assignment.is_none() => Step::Ended,
             (_, Some(ContainerState::Running { .. } | ContainerState::Exited { .. })) => {
-                self.enter_starting(w);
+                self.enter_starting(ctx);
                 return;
             }
             (TaskPhase::Running, _) | (TaskPhase::Starting, None) => {
-                if !self.wants_stop() {
-                    self.end(TaskPhase::Failed, "container is gone", w);
+                if !self.should_stop() {
+                    self.end_attempt(TaskPhase::Failed, "container is gone", ctx);
                     return;
                 }
                 Step::Stop
@@ -56,20 +58,20 @@ impl Machine {
 
     /// Advances the status if a container of a later attempt exists. That attempt's status was
     /// lost.
-    fn catch_up_with_containers(&mut self, w: &World<'_>) {
-        let latest = w.containers.keys().next_back().copied().unwrap_or(0);
+    fn catch_up_with_containers(&mut self, ctx: &TaskContext<'_>) {
+        let latest = ctx.containers.keys().next_back().copied().unwrap_or(0);
         if latest > self.status.attempt {
-            self.next_attempt(latest, w);
+            self.reset_status_for_attempt(latest, ctx);
         }
     }
 
-    fn resume_over(&mut self, w: &World<'_>) -> Step {
+    fn adopt_ended_attempt(&mut self, ctx: &TaskContext<'_>) -> Step {
         // Continue the pending restart delay by the wall clock, capped at the policy's delay.
         if let Some(at) = self.status.retry_at {
             let delay = self.spec().map_or(std::time::Duration::ZERO, |spec| spec.task.restart.delay);
-            let left = at.since(w.now.wall).min(delay);
-            self.retry = Some(w.now.mono + left);
+            let remaining = at.since(ctx.now.wall).min(delay);
+            self.restart_at = Some(ctx.now.mono + remaining);
         }
-        Step::Over
+        Step::Ended
     }
 }

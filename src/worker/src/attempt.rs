@@ -1,130 +1,136 @@
 //! The end of a task's attempt (exit or failure) and the start of the next attempt.
 
-use super::World;
-use super::restart::{Ended, Verdict};
-use super::state_machine::{Machine, Run, Step};
+use super::TaskContext;
+use super::restart::{AttemptOutcome, RestartDecision};
+use super::state_machine::{AttemptState, Step, TaskMachine};
 use peer_model::engine::ContainerState;
 use peer_model::limits::MAX_PAST_ATTEMPTS;
-use peer_model::task::{ENDED_AWAY, PastAttempt, Standing, TaskPhase, TaskStatus};
-use peer_model::time::Mono;
+use peer_model::task::{ERROR_STOPPED_WHILE_OFFLINE, PastAttempt, StatusDetail, TaskPhase, TaskStatus};
+use peer_model::time::MonoTime;
 use std::time::Duration;
 
 /// Number of consecutive inconclusive engine operations after which an attempt is rejected.
 const MAX_TRIES: u32 = 5;
 
-impl Machine {
-    pub(super) fn exited(&mut self, code: i64, error: &str, w: &mut World<'_>) {
-        self.run.stopped = true;
-        self.note_container(w);
+impl TaskMachine {
+    pub(super) fn handle_exit(&mut self, code: i64, error: &str, ctx: &mut TaskContext<'_>) {
+        self.attempt.stopped = true;
+        self.record_container(ctx);
         self.status.exit_code = Some(code);
         match code {
             // An engine or machine that shuts down stops its containers, which may then exit with
             // 0. Report a failure so that the `on-failure` restart policy restarts the service.
             // Jobs are excluded, because a completed job would run twice.
-            0 if self.away && !self.spec().is_some_and(|spec| spec.mode.is_job()) => {
-                self.end(TaskPhase::Failed, ENDED_AWAY, w)
+            0 if self.had_outage && !self.spec().is_some_and(|spec| spec.mode.is_job()) => {
+                self.end_attempt(TaskPhase::Failed, ERROR_STOPPED_WHILE_OFFLINE, ctx)
             }
-            0 => self.end(TaskPhase::Complete, "", w),
+            0 => self.end_attempt(TaskPhase::Complete, "", ctx),
             // If the engine reports a reason, such as out of memory, the container itself failed.
-            _ if self.away && error.is_empty() => {
-                self.end(TaskPhase::Failed, &format!("{ENDED_AWAY} (exit code {code})"), w)
+            _ if self.had_outage && error.is_empty() => {
+                self.end_attempt(TaskPhase::Failed, &format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code {code})"), ctx)
             }
-            _ if error.is_empty() => self.end(TaskPhase::Failed, &format!("task: non-zero exit ({code})"), w),
-            _ => self.end(TaskPhase::Failed, &format!("task: non-zero exit ({code}): {error}"), w),
+            _ if error.is_empty() => self.end_attempt(TaskPhase::Failed, &format!("task: non-zero exit ({code})"), ctx),
+            _ => self.end_attempt(TaskPhase::Failed, &format!("task: non-zero exit ({code}): {error}"), ctx),
         }
     }
 
-    pub(super) fn reject(&mut self, why: &str, w: &mut World<'_>) {
-        self.end(TaskPhase::Rejected, why, w);
+    pub(super) fn reject(&mut self, reason: &str, ctx: &mut TaskContext<'_>) {
+        self.end_attempt(TaskPhase::Rejected, reason, ctx);
     }
 
     /// Rejects the attempt and returns `true` if it has reached `MAX_TRIES`.
-    pub(super) fn tried_enough(&mut self, w: &mut World<'_>) -> bool {
-        let enough = self.tries >= MAX_TRIES;
-        if enough {
-            let why = std::mem::take(&mut self.trouble);
-            self.reject(&format!("gave up after {MAX_TRIES} tries: {why}"), w);
+    pub(super) fn reject_if_tries_exhausted(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        let exhausted = self.failed_tries >= MAX_TRIES;
+        if exhausted {
+            let reason = std::mem::take(&mut self.last_error);
+            self.reject(&format!("gave up after {MAX_TRIES} tries: {reason}"), ctx);
         }
-        enough
+        exhausted
     }
 
     /// Ends the attempt. If its container is still running, the next step stops it.
-    pub(super) fn end(&mut self, phase: TaskPhase, error: &str, w: &World<'_>) {
-        self.let_go();
-        self.finish(phase, error, w);
-        let ran = self.run.started.map_or(Duration::ZERO, |at| w.now.mono.since(at));
-        self.history.note_end((!self.run.adopted).then_some(ran));
-        self.run.blameless = self.away;
-        self.retry = None;
-        self.tries = 0;
-        self.pause = None;
-        self.step = Step::Over;
+    pub(super) fn end_attempt(&mut self, phase: TaskPhase, error: &str, ctx: &TaskContext<'_>) {
+        self.abandon_pull_or_probe();
+        self.set_terminal_phase(phase, error, ctx);
+        let run_time = self.attempt.started_at.map_or(Duration::ZERO, |at| ctx.now.mono.since(at));
+        self.restart_history.record_end((!self.attempt.adopted).then_some(run_time));
+        self.attempt.ended_during_outage = self.had_outage;
+        self.restart_at = None;
+        self.failed_tries = 0;
+        self.backoff_until = None;
+        self.step = Step::Ended;
     }
 
     /// Applies the restart policy to an ended attempt whose desired state is `Running`. Returns
     /// `true` if a new attempt began.
-    pub(super) fn restart_round(&mut self, w: &mut World<'_>) -> bool {
-        let Some(spec) = self.spec().filter(|_| !self.status.is_given_up() && self.status.phase != TaskPhase::Shutdown)
+    pub(super) fn try_restart(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        let Some(spec) =
+            self.spec().filter(|_| !self.status.will_not_restart() && self.status.phase != TaskPhase::Shutdown)
         else {
             return false;
         };
-        if self.retry.is_none() && self.run.cut_off {
+        if self.restart_at.is_none() && self.attempt.fenced {
             // Fencing is not a failure of the container, so restart immediately regardless of the
             // policy.
-            self.retry_at(w.now.mono, w);
-        } else if self.retry.is_none() {
-            let ended = Ended { attempt: self.status.attempt, phase: self.status.phase, blameless: self.run.blameless };
-            match self.history.verdict(&spec.task.restart, ended, w.now.mono) {
-                Verdict::GiveUp => self.status.standing = Standing::GivenUp,
-                Verdict::After(delay) => self.retry_at(w.now.mono + delay, w),
+            self.schedule_restart(ctx.now.mono, ctx);
+        } else if self.restart_at.is_none() {
+            let ended = AttemptOutcome {
+                attempt: self.status.attempt,
+                phase: self.status.phase,
+                exempt: self.attempt.ended_during_outage,
+            };
+            match self.restart_history.decide(&spec.task.restart, ended, ctx.now.mono) {
+                RestartDecision::GiveUp => self.status.detail = StatusDetail::WillNotRestart,
+                RestartDecision::RestartAfter(delay) => self.schedule_restart(ctx.now.mono + delay, ctx),
             }
         }
-        if !self.can_act(w) || self.retry.is_none_or(|at| at > w.now.mono) {
+        if !self.can_send_attempt_op(ctx) || self.restart_at.is_none_or(|at| at > ctx.now.mono) {
             return false;
         }
-        if self.run.stopped_in == Some(w.observations)
-            && matches!(self.current(w.containers).map(|c| &c.state), Some(ContainerState::Running { .. }))
+        if self.attempt.stopped_at_listing == Some(ctx.listing_count)
+            && matches!(self.current_container(ctx.containers).map(|c| &c.state), Some(ContainerState::Running { .. }))
         {
             // The container was just stopped. Wait until a listing shows it as exited, so that it
             // is kept for its logs.
-            self.look = Some(w.observations);
+            self.await_listing_after = Some(ctx.listing_count);
             return false;
         }
-        self.begin_attempt(w);
+        self.begin_attempt(ctx);
         true
     }
 
-    pub(super) fn retry_at(&mut self, at: Mono, w: &World<'_>) {
-        self.retry = Some(at);
-        self.status.retry_at = Some(w.now.wall_at(at));
+    pub(super) fn schedule_restart(&mut self, at: MonoTime, ctx: &TaskContext<'_>) {
+        self.restart_at = Some(at);
+        self.status.retry_at = Some(ctx.now.wall_at(at));
     }
 
-    fn begin_attempt(&mut self, w: &mut World<'_>) {
+    fn begin_attempt(&mut self, ctx: &mut TaskContext<'_>) {
         // Publish the failure before the next attempt replaces the status.
-        self.say(w);
+        self.publish_status(ctx);
         // An exited container is kept for its logs. See `queue_stale_containers`.
-        let has_ended = matches!(self.current(w.containers).map(|c| &c.state), Some(ContainerState::Exited { .. }));
-        if let Some(name) = self.container_name(w).filter(|_| self.run.exists && !has_ended) {
-            self.litter.insert(name, w.now.mono);
+        let has_ended =
+            matches!(self.current_container(ctx.containers).map(|c| &c.state), Some(ContainerState::Exited { .. }));
+        if let Some(name) = self.container_name(ctx).filter(|_| self.attempt.exists && !has_ended) {
+            self.stale_containers.insert(name, ctx.now.mono);
         }
-        self.history.note_restart(self.run.blameless, w.now.mono);
+        self.restart_history.record_restart(self.attempt.ended_during_outage, ctx.now.mono);
         // If the container was created, the image is already present.
-        let must_pull = self.status.phase == TaskPhase::Rejected && !self.run.made;
-        self.next_attempt(self.status.attempt.saturating_add(1), w);
-        self.run = Run { must_pull, ..Run::default() };
-        self.retry = None;
+        let must_pull = self.status.phase == TaskPhase::Rejected && !self.attempt.created;
+        self.reset_status_for_attempt(self.status.attempt.saturating_add(1), ctx);
+        self.attempt = AttemptState { must_pull, ..AttemptState::default() };
+        self.restart_at = None;
         self.step = Step::Pull;
-        self.collect_litter(w);
+        self.queue_stale_containers(ctx);
     }
 
     /// Moves the current status into the list of past attempts and starts a `Preparing` status for
     /// `attempt`.
-    pub(super) fn next_attempt(&mut self, attempt: u32, w: &World<'_>) {
-        let old = TaskStatus::new(self.id, self.status.node, w.now.wall);
+    pub(super) fn reset_status_for_attempt(&mut self, attempt: u32, ctx: &TaskContext<'_>) {
+        let old = TaskStatus::new(self.id, self.status.node, ctx.now.wall);
         let old = std::mem::replace(&mut self.status, old);
-        self.status.past = old.past;
+        self.status.past_attempts = old.past_attempts;
         if old.phase > TaskPhase::Assigned {
-            self.status.past.push(PastAttempt {
+            self.status.past_attempts.push(PastAttempt {
                 attempt: old.attempt,
                 phase: old.phase,
                 since: old.since,
@@ -133,8 +139,8 @@ impl Machine {
                 container_id: old.container_id,
             });
         }
-        let too_many = self.status.past.len().saturating_sub(MAX_PAST_ATTEMPTS);
-        self.status.past.drain(..too_many);
+        let excess = self.status.past_attempts.len().saturating_sub(MAX_PAST_ATTEMPTS);
+        self.status.past_attempts.drain(..excess);
         self.status.attempt = attempt;
         self.status.phase = TaskPhase::Preparing;
         self.status.message = "preparing".to_owned();

@@ -4,7 +4,7 @@
 
 use super::Assignment;
 use peer_model::engine::*;
-use peer_model::generic_resources::{self, Names};
+use peer_model::generic_resources::{self, ResourceNames};
 use peer_model::spec::template::{self, TemplateContext};
 use peer_model::spec::{ServiceSpec, TaskSpec};
 use peer_model::task::{Slot, Task};
@@ -14,9 +14,9 @@ use std::sync::Arc;
 
 /// The attributes of the local node that are used in labels and templates.
 #[derive(Debug, Clone)]
-pub(super) struct ThisNode {
+pub(super) struct LocalNode {
     /// The cluster and node ids that mark a container as managed by this agent.
-    pub owner: Owner,
+    pub owner: ContainerOwner,
     /// The node's hostname.
     pub hostname: String,
     /// The operating system as Docker names it. Empty until the engine has been reached.
@@ -39,39 +39,39 @@ pub(super) fn container_name(service_name: &str, task: &Task, attempt: u32) -> S
 
 /// Builds the container configuration for one attempt. `named_resources` are the names allocated to
 /// the task.
-pub(super) fn plan(
-    order: &Assignment,
+pub(super) fn build_container_config(
+    assignment: &Assignment,
     spec: &ServiceSpec,
     attempt: u32,
-    node: &ThisNode,
-    pieces: &Names,
+    node: &LocalNode,
+    named_resources: &ResourceNames,
 ) -> ContainerPlan {
-    let task = &order.task;
+    let task = &assignment.task;
     let context = TemplateContext {
         service_id: task.service,
-        service_name: order.service_name.clone(),
+        service_name: assignment.service_name.clone(),
         service_labels: spec.labels.clone(),
         node_id: node.owner.node,
         node_hostname: node.hostname.clone(),
         node_os: node.os.clone(),
         node_arch: node.arch.clone(),
         task_id: task.id,
-        task_name: task_name(&order.service_name, task),
+        task_name: task_name(&assignment.service_name, task),
         slot: task.slot,
     };
     let container = &spec.task.container;
     ContainerPlan {
-        name: container_name(&order.service_name, task, attempt),
+        name: container_name(&assignment.service_name, task, attempt),
         service: task.service,
         task: task.id,
         attempt,
-        labels: labels(&container.labels, &context, attempt, node.owner, pieces),
-        spec: Arc::new(task_spec(&spec.task, &context)),
-        hostname: container.hostname.as_deref().map(|text| fill(text, &context)),
-        env: env(spec, &context, pieces),
+        labels: labels(&container.labels, &context, attempt, node.owner, named_resources),
+        spec: Arc::new(expand_mount_templates(&spec.task, &context)),
+        hostname: container.hostname.as_deref().map(|text| expand_template(text, &context)),
+        env: env(spec, &context, named_resources),
         host_ports: spec.host_ports().cloned().collect(),
-        files: order.files.clone(),
-        networks: order.networks.clone(),
+        files: assignment.files.clone(),
+        networks: assignment.networks.clone(),
         context,
     }
 }
@@ -80,35 +80,40 @@ pub(super) fn plan(
 ///
 /// As in Swarm, the value is the allocated names or the count. These variables override those in
 /// the spec.
-fn env(spec: &ServiceSpec, context: &TemplateContext, pieces: &Names) -> Vec<String> {
-    let told = |kind: &String, count: &u64| pieces.get(kind).map_or_else(|| count.to_string(), |names| names.join(","));
-    let own: Vec<(String, String)> = spec
+fn env(spec: &ServiceSpec, context: &TemplateContext, named_resources: &ResourceNames) -> Vec<String> {
+    let env_value = |kind: &String, count: &u64| {
+        named_resources.get(kind).map_or_else(|| count.to_string(), |names| names.join(","))
+    };
+    let resource_vars: Vec<(String, String)> = spec
         .task
         .resources
         .reserve_generic
         .iter()
-        .map(|(kind, count)| (format!("{}{}", generic_resources::ENV, kind.to_uppercase()), told(kind, count)))
+        .map(|(kind, count)| {
+            (format!("{}{}", generic_resources::RESOURCE_ENV_PREFIX, kind.to_uppercase()), env_value(kind, count))
+        })
         .collect();
-    let is_own = |text: &str| own.iter().any(|(name, _)| text.split('=').next() == Some(name));
-    let said = spec.task.container.env.iter().map(|text| fill(text, context)).filter(|text| !is_own(text));
-    said.chain(own.iter().map(|(name, told)| format!("{name}={told}"))).collect()
+    let is_resource_var = |text: &str| resource_vars.iter().any(|(name, _)| text.split('=').next() == Some(name));
+    let spec_vars =
+        spec.task.container.env.iter().map(|text| expand_template(text, context)).filter(|text| !is_resource_var(text));
+    spec_vars.chain(resource_vars.iter().map(|(name, value)| format!("{name}={value}"))).collect()
 }
 
 /// Returns a copy of `spec` with the templates in its mounts expanded.
-fn task_spec(spec: &TaskSpec, context: &TemplateContext) -> TaskSpec {
+fn expand_mount_templates(spec: &TaskSpec, context: &TemplateContext) -> TaskSpec {
     let mut spec = spec.clone();
     for mount in &mut spec.container.mounts {
-        mount.target = fill(&mount.target, context);
+        mount.target = expand_template(&mount.target, context);
         if let Some(source) = &mut mount.source {
-            *source = fill(source, context);
+            *source = expand_template(source, context);
         }
         // Swarm expands templates in these two volume options.
-        for at in ["/Labels", "/DriverConfig/Options"] {
-            let options = mount.options.get_mut("VolumeOptions").and_then(|options| options.pointer_mut(at));
+        for pointer in ["/Labels", "/DriverConfig/Options"] {
+            let options = mount.options.get_mut("VolumeOptions").and_then(|options| options.pointer_mut(pointer));
             let texts = options.and_then(Value::as_object_mut).into_iter().flat_map(|map| map.values_mut());
             for text in texts {
                 if let Value::String(text) = text {
-                    *text = fill(text, context);
+                    *text = expand_template(text, context);
                 }
             }
         }
@@ -122,11 +127,11 @@ fn labels(
     spec: &BTreeMap<String, String>,
     context: &TemplateContext,
     attempt: u32,
-    owner: Owner,
-    pieces: &Names,
+    owner: ContainerOwner,
+    named_resources: &ResourceNames,
 ) -> BTreeMap<String, String> {
     let mut labels = spec.clone();
-    let own = [
+    let system_labels = [
         ("com.docker.swarm.task", String::new()),
         ("com.docker.swarm.task.id", context.task_id.to_string()),
         ("com.docker.swarm.task.name", context.task_name.clone()),
@@ -139,10 +144,13 @@ fn labels(
         (LABEL_ATTEMPT, attempt.to_string()),
         (LABEL_SERVICE, context.service_id.to_string()),
     ];
-    labels.extend(own.map(|(key, value)| (key.to_owned(), value)));
-    labels.remove(generic_resources::NAMES);
-    if !pieces.is_empty() {
-        labels.insert(generic_resources::NAMES.to_owned(), generic_resources::names_text(pieces));
+    labels.extend(system_labels.map(|(key, value)| (key.to_owned(), value)));
+    labels.remove(generic_resources::RESOURCE_NAMES_LABEL);
+    if !named_resources.is_empty() {
+        labels.insert(
+            generic_resources::RESOURCE_NAMES_LABEL.to_owned(),
+            generic_resources::format_names(named_resources),
+        );
     }
     labels
 }
@@ -158,6 +166,6 @@ fn slot_text(slot: Slot) -> String {
 ///
 /// Invalid templates are rejected when the spec is parsed. A template that only a newer version
 /// supports is returned unchanged.
-fn fill(text: &str, context: &TemplateContext) -> String {
+fn expand_template(text: &str, context: &TemplateContext) -> String {
     template::expand(text, context).unwrap_or_else(|_| text.to_owned())
 }

@@ -3,24 +3,24 @@
 //! A lost response never decides the outcome. The task waits for the next container listing and
 //! repeats the operation if it had no effect.
 
-use super::World;
-use super::state_machine::{Machine, Step};
+use super::TaskContext;
+use super::state_machine::{Step, TaskMachine};
 use peer_model::engine::*;
-use peer_model::injected_bugs::{Bug, is_planted};
-use peer_model::task::Desired;
-use peer_model::time::Mono;
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::task::DesiredState;
+use peer_model::time::MonoTime;
 use std::time::Duration;
 
 /// Delay before a failed container removal is retried.
-const REMOVE_AGAIN: Duration = Duration::from_secs(10);
+const REMOVE_RETRY_DELAY: Duration = Duration::from_secs(10);
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before a failed readiness probe is retried.
-const PROBE_AGAIN: Duration = Duration::from_millis(100);
-const MAX_PAUSE: Duration = Duration::from_secs(30);
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The type of an engine operation. `Remove` carries the container's name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum OpKind {
     Pull,
     Create,
     Start,
@@ -31,112 +31,114 @@ pub(super) enum Kind {
 
 /// An engine operation whose result has not arrived yet.
 #[derive(Debug)]
-pub(super) struct Flight {
+pub(super) struct PendingOp {
     /// The id that the result will carry.
     pub op: OpId,
     /// The type of the operation.
-    pub kind: Kind,
+    pub kind: OpKind,
     /// The time at which the operation times out.
-    pub deadline: Mono,
+    pub deadline: MonoTime,
 }
 
-impl Machine {
-    pub(super) fn issue(&mut self, kind: Kind, what: EngineOp, within: Duration, w: &mut World<'_>) {
-        debug_assert!(self.flight.is_none(), "a task has at most one operation in flight");
+impl TaskMachine {
+    pub(super) fn send_op(&mut self, kind: OpKind, operation: EngineOp, timeout: Duration, ctx: &mut TaskContext<'_>) {
+        debug_assert!(self.pending_op.is_none(), "a task has at most one operation in flight");
         // Publish the status before the operation that it announces.
-        self.say(w);
-        let op = w.out.engine(what);
-        self.flight = Some(Flight { op, kind, deadline: w.now.mono + within });
+        self.publish_status(ctx);
+        let op = ctx.outbox.push_engine_op(operation);
+        self.pending_op = Some(PendingOp { op, kind, deadline: ctx.now.mono + timeout });
     }
 
-    pub(super) fn awaits(&self, op: OpId) -> bool {
-        self.flight.as_ref().is_some_and(|flight| flight.op == op)
+    pub(super) fn is_awaiting(&self, op: OpId) -> bool {
+        self.pending_op.as_ref().is_some_and(|pending| pending.op == op)
     }
 
     /// Stops waiting for a pull or probe in flight. It is harmless if these finish later.
-    pub(super) fn let_go(&mut self) {
-        if self.flight.as_ref().is_some_and(|f| matches!(f.kind, Kind::Pull | Kind::Probe)) {
-            self.flight = None;
+    pub(super) fn abandon_pull_or_probe(&mut self) {
+        if self.pending_op.as_ref().is_some_and(|pending| matches!(pending.kind, OpKind::Pull | OpKind::Probe)) {
+            self.pending_op = None;
         }
     }
 
     /// Handles the result or timeout of the operation in flight.
-    pub(super) fn answered(&mut self, result: Result<(), OpError>, w: &mut World<'_>) {
-        let Some(flight) = self.flight.take() else { return };
-        self.last_done = Some(w.now.mono);
+    pub(super) fn handle_op_result(&mut self, result: Result<(), OpError>, ctx: &mut TaskContext<'_>) {
+        let Some(pending) = self.pending_op.take() else { return };
+        self.last_op_finished_at = Some(ctx.now.mono);
         match result {
-            Ok(()) => self.succeeded(flight.kind, w),
-            Err(error) => self.failed(flight.kind, error, w),
+            Ok(()) => self.handle_op_success(pending.kind, ctx),
+            Err(error) => self.handle_op_failure(pending.kind, error, ctx),
         }
     }
 
-    fn succeeded(&mut self, kind: Kind, w: &mut World<'_>) {
-        self.tries = 0;
+    fn handle_op_success(&mut self, kind: OpKind, ctx: &mut TaskContext<'_>) {
+        self.failed_tries = 0;
         match (kind, self.step) {
-            (Kind::Pull, Step::Pull) => {
-                self.run.must_pull = false;
+            (OpKind::Pull, Step::Pull) => {
+                self.attempt.must_pull = false;
                 self.step = Step::Create;
             }
-            (Kind::Create, Step::Create) => {
-                self.run.made = true;
-                self.step = Step::Hold;
+            (OpKind::Create, Step::Create) => {
+                self.attempt.created = true;
+                self.step = Step::Prepared;
             }
-            (Kind::Start, Step::Start) => self.enter_starting(w),
-            (Kind::Probe, Step::Probe { .. }) => self.serve(w),
-            (Kind::Stop, _) => (self.run.stopped, self.run.stopped_in) = (true, Some(w.observations)),
-            (Kind::Remove(name), _) => {
-                if self.container_name(w).is_some_and(|own| own == name) {
-                    self.run.removed = true;
-                    self.run.stopped = true;
-                    self.run.exists = false;
+            (OpKind::Start, Step::Start) => self.enter_starting(ctx),
+            (OpKind::Probe, Step::Probe { .. }) => self.enter_serve(ctx),
+            (OpKind::Stop, _) => {
+                (self.attempt.stopped, self.attempt.stopped_at_listing) = (true, Some(ctx.listing_count))
+            }
+            (OpKind::Remove(name), _) => {
+                if self.container_name(ctx).is_some_and(|current_name| current_name == name) {
+                    self.attempt.removed = true;
+                    self.attempt.stopped = true;
+                    self.attempt.exists = false;
                 }
-                self.litter.remove(&name);
-                self.swept.insert(name);
+                self.stale_containers.remove(&name);
+                self.removed_containers.insert(name);
             }
             _ => {}
         }
     }
 
-    fn failed(&mut self, kind: Kind, error: OpError, w: &mut World<'_>) {
+    fn handle_op_failure(&mut self, kind: OpKind, error: OpError, ctx: &mut TaskContext<'_>) {
         match (kind, error) {
-            (Kind::Remove(name), error) => {
-                self.litter.insert(name, w.now.mono + REMOVE_AGAIN);
+            (OpKind::Remove(name), error) => {
+                self.stale_containers.insert(name, ctx.now.mono + REMOVE_RETRY_DELAY);
                 if !matches!(error, OpError::Refused(_)) {
-                    self.look = Some(w.observations);
+                    self.await_listing_after = Some(ctx.listing_count);
                 }
             }
-            (Kind::Pull, OpError::TimedOut(why)) => self.reject(&format!("pull timed out: {why}"), w),
-            (Kind::Pull | Kind::Create, OpError::Refused(why)) => self.reject(&why, w),
-            (Kind::Start, OpError::Refused(why)) => {
-                self.run.may_run = false;
-                self.reject(&why, w);
+            (OpKind::Pull, OpError::TimedOut(reason)) => self.reject(&format!("pull timed out: {reason}"), ctx),
+            (OpKind::Pull | OpKind::Create, OpError::Refused(reason)) => self.reject(&reason, ctx),
+            (OpKind::Start, OpError::Refused(reason)) => {
+                self.attempt.maybe_started = false;
+                self.reject(&reason, ctx);
             }
-            (Kind::Probe, OpError::Refused(_) | OpError::TimedOut(_)) => {
+            (OpKind::Probe, OpError::Refused(_) | OpError::TimedOut(_)) => {
                 // The container may have exited. Wait for a listing before reporting anything.
-                self.look = Some(w.observations);
-                self.pause = Some(w.now.mono + PROBE_AGAIN);
+                self.await_listing_after = Some(ctx.listing_count);
+                self.backoff_until = Some(ctx.now.mono + PROBE_RETRY_DELAY);
             }
-            (kind, error) => self.stumble(&kind, &error, w),
+            (kind, error) => self.retry_with_backoff(&kind, &error, ctx),
         }
     }
 
     /// Handles an operation whose outcome is unknown or that must eventually succeed: waits for a
     /// listing, backs off and retries.
-    fn stumble(&mut self, kind: &Kind, error: &OpError, w: &mut World<'_>) {
-        if is_planted(Bug::DuplicateAfterLostReply) && *kind == Kind::Start {
+    fn retry_with_backoff(&mut self, kind: &OpKind, error: &OpError, ctx: &mut TaskContext<'_>) {
+        if is_injected(Bug::DuplicateAfterLostReply) && *kind == OpKind::Start {
             self.status.attempt += 1;
-            self.run.may_run = false;
+            self.attempt.maybe_started = false;
             self.step = Step::Create;
             return;
         }
-        self.tries = self.tries.saturating_add(1);
-        self.trouble = error.to_string();
-        self.look = Some(w.observations);
-        self.pause = match self.tries {
+        self.failed_tries = self.failed_tries.saturating_add(1);
+        self.last_error = error.to_string();
+        self.await_listing_after = Some(ctx.listing_count);
+        self.backoff_until = match self.failed_tries {
             1 => None,
-            more => Some(w.now.mono + Duration::from_secs(1 << (more - 2).min(5)).min(MAX_PAUSE)),
+            tries => Some(ctx.now.mono + Duration::from_secs(1 << (tries - 2).min(5)).min(MAX_BACKOFF)),
         };
-        if *kind == Kind::Stop && !matches!(error, OpError::Unreachable(_)) {
+        if *kind == OpKind::Stop && !matches!(error, OpError::Unreachable(_)) {
             let text = format!("the container can't be stopped yet: {error}");
             self.status.message = text.chars().take(peer_model::limits::MAX_ERROR_CHARS).collect();
         }
@@ -148,30 +150,33 @@ impl Machine {
     ///
     /// The most recent exited container is kept for its logs, until a later one exits or the task
     /// is removed.
-    pub(super) fn collect_litter(&mut self, w: &World<'_>) {
-        if self.step == Step::Look || is_planted(Bug::DuplicateAfterLostReply) {
+    pub(super) fn queue_stale_containers(&mut self, ctx: &TaskContext<'_>) {
+        if self.step == Step::AwaitListing || is_injected(Bug::DuplicateAfterLostReply) {
             return;
         }
         let has_ended = |c: &ObservedContainer| matches!(c.state, ContainerState::Exited { .. });
-        let before = w.containers.range(..self.status.attempt).rev();
-        let kept = before.filter(|(_, c)| has_ended(c)).map(|(attempt, _)| *attempt).next();
-        let kept = kept.filter(|_| self.desired() != Desired::Remove);
-        for (attempt, container) in w.containers {
-            if *attempt != self.status.attempt && Some(*attempt) != kept && !self.swept.contains(&container.name) {
-                self.litter.entry(container.name.clone()).or_insert(w.now.mono);
+        let earlier_attempts = ctx.containers.range(..self.status.attempt).rev();
+        let kept = earlier_attempts.filter(|(_, c)| has_ended(c)).map(|(attempt, _)| *attempt).next();
+        let kept = kept.filter(|_| self.desired() != DesiredState::Remove);
+        for (attempt, container) in ctx.containers {
+            if *attempt != self.status.attempt
+                && Some(*attempt) != kept
+                && !self.removed_containers.contains(&container.name)
+            {
+                self.stale_containers.entry(container.name.clone()).or_insert(ctx.now.mono);
             }
         }
     }
 
     /// Starts removing one queued container, if one is due and no operation is blocked. Returns
     /// `true` if it did.
-    pub(super) fn sweep(&mut self, w: &mut World<'_>) -> bool {
-        if !self.can_issue(w) {
+    pub(super) fn remove_stale_container(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if !self.can_send_op(ctx) {
             return false;
         }
-        let due = self.litter.iter().find(|(_, at)| **at <= w.now.mono).map(|(name, _)| name.clone());
+        let due = self.stale_containers.iter().find(|(_, at)| **at <= ctx.now.mono).map(|(name, _)| name.clone());
         let Some(name) = due else { return false };
-        self.issue(Kind::Remove(name.clone()), EngineOp::Remove { name }, REMOVE_TIMEOUT, w);
+        self.send_op(OpKind::Remove(name.clone()), EngineOp::Remove { name }, REMOVE_TIMEOUT, ctx);
         true
     }
 }

@@ -19,19 +19,21 @@
 //! only one extra listing. It must stay independent of the engine driver, status replication and
 //! routing.
 
+mod adopt;
 mod attempt;
+mod container_config;
 mod engine_ops;
 mod fencing;
 mod named_resources;
-mod container_config;
 mod restart;
-mod adopt;
+mod state_machine;
 mod status;
 mod stop;
-mod state_machine;
 #[cfg(test)]
 mod tests;
 
+use container_config::LocalNode;
+use named_resources::NamedResources;
 use peer_model::engine::*;
 use peer_model::generic_resources;
 use peer_model::ids::TaskId;
@@ -39,23 +41,21 @@ use peer_model::node::EngineState;
 use peer_model::object::{PlannedFile, PlannedNetwork};
 use peer_model::spec::ServiceSpec;
 use peer_model::task::{Task, TaskStatus};
-use peer_model::time::{Mono, Now, sooner};
-use named_resources::Pieces;
-use container_config::ThisNode;
+use peer_model::time::{MonoTime, Now, earlier_deadline};
+use state_machine::TaskMachine;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use state_machine::Machine;
 
 /// A container listing is requested again if there is no response within this time.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum interval between container listings.
-const LIST_EVERY: Duration = Duration::from_secs(1);
+const MIN_LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before requesting a listing after one has failed, or after the engine reconnected without
 /// sending one.
-const LIST_AGAIN: Duration = Duration::from_secs(5);
+const LIST_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A task assigned to this node, with everything needed to run it.
 #[derive(Debug, Clone, PartialEq)]
@@ -78,7 +78,7 @@ pub struct Assignment {
     pub networks: Vec<PlannedNetwork>,
     /// The status that this node last stored. It is read only when the task is first assigned in
     /// this generation of the agent.
-    pub recorded: Option<TaskStatus>,
+    pub stored_status: Option<TaskStatus>,
 }
 
 /// An action or report that the caller of [`Worker::poll_output`] must handle.
@@ -89,20 +89,20 @@ pub enum Output {
         /// The id that the result must carry.
         op: OpId,
         /// The operation to run.
-        what: EngineOp,
+        operation: EngineOp,
     },
     /// Store and replicate a task's new status.
     Status(TaskStatus),
     /// Stop routing new connections to the task on all nodes, then call
     /// [`Worker::handle_deregistered`].
-    Withdraw(TaskId),
+    Deregister(TaskId),
     /// Call [`Worker::handle_drained`] once no connection to the task is open through this node.
     AwaitDrained {
         /// The task that is being stopped.
         task: TaskId,
         /// Whether all nodes confirmed the deregistration. If not, some may still route new
         /// connections to the task.
-        everywhere: bool,
+        deregistered_everywhere: bool,
     },
     /// The engine's state or description has changed.
     EngineState {
@@ -115,31 +115,31 @@ pub enum Output {
 
 /// Sans-IO state machine that runs this node's tasks.
 pub struct Worker {
-    node: ThisNode,
+    node: LocalNode,
     engine: EngineState,
     info: Option<EngineInfo>,
     /// Whether a container listing has arrived since the engine last became reachable.
-    seen: bool,
-    observations: u64,
+    containers_listed: bool,
+    listing_count: u64,
     containers: BTreeMap<TaskId, BTreeMap<u32, ObservedContainer>>,
-    tasks: BTreeMap<TaskId, Machine>,
+    tasks: BTreeMap<TaskId, TaskMachine>,
     /// The ids of the at-most-once tasks in `tasks`.
-    once: BTreeSet<TaskId>,
-    pieces: Pieces,
+    at_most_once: BTreeSet<TaskId>,
+    named_resources: NamedResources,
     /// The listing in flight, and its deadline.
-    list: Option<(OpId, Mono)>,
-    list_not_before: Mono,
+    pending_list: Option<(OpId, MonoTime)>,
+    list_not_before: MonoTime,
     /// The time at which a needed but rate-limited listing may be requested.
-    list_wake: Option<Mono>,
+    next_list_at: Option<MonoTime>,
     /// Whether this node has left the cluster. See [`Worker::remove_all_tasks`].
-    abandoned: bool,
+    left_cluster: bool,
     /// Cache of the earliest task timer. The outer `None` means that it must be recomputed. Every
     /// event clears it.
-    wake: Cell<Option<Option<Mono>>>,
+    next_task_timer: Cell<Option<Option<MonoTime>>>,
     /// Whether a task or container may have changed since the last call to
     /// [`Worker::permit_requests`].
-    has_moved: bool,
-    out: Outbox,
+    tasks_changed: bool,
+    outbox: Outbox,
 }
 
 /// The output queue shared by all tasks.
@@ -147,32 +147,32 @@ pub struct Worker {
 struct Outbox {
     next_op: u64,
     queue: VecDeque<Output>,
-    list_wanted: bool,
+    list_requested: bool,
 }
 
 impl Outbox {
-    fn engine(&mut self, what: EngineOp) -> OpId {
+    fn push_engine_op(&mut self, operation: EngineOp) -> OpId {
         let op = OpId(self.next_op);
         self.next_op = self.next_op.wrapping_add(1);
-        self.queue.push_back(Output::Engine { op, what });
+        self.queue.push_back(Output::Engine { op, operation });
         op
     }
 }
 
 /// The worker state that a task's state machine can access during one step.
-struct World<'a> {
+struct TaskContext<'a> {
     now: Now,
     /// Whether the engine is reachable and its containers have been listed.
-    ready: bool,
-    observations: u64,
+    engine_ready: bool,
+    listing_count: u64,
     /// Whether the task that this one replaces is still being stopped on this node. The leader may
     /// already consider it ended.
-    predecessor_stops: bool,
+    predecessor_stopping: bool,
     /// This task's containers, by attempt number.
     containers: &'a BTreeMap<u32, ObservedContainer>,
-    node: &'a ThisNode,
-    pieces: &'a mut Pieces,
-    out: &'a mut Outbox,
+    node: &'a LocalNode,
+    named_resources: &'a mut NamedResources,
+    outbox: &'a mut Outbox,
 }
 
 static NO_CONTAINERS: BTreeMap<u32, ObservedContainer> = BTreeMap::new();
@@ -180,24 +180,24 @@ static NO_CONTAINERS: BTreeMap<u32, ObservedContainer> = BTreeMap::new();
 impl Worker {
     /// Creates a worker with no tasks. `first_op_id` must be greater than every operation id used
     /// by earlier generations of the agent.
-    pub fn new(owner: Owner, hostname: String, op_base: u64, now: Mono) -> Self {
+    pub fn new(owner: ContainerOwner, hostname: String, first_op_id: u64, now: MonoTime) -> Self {
         Self {
-            node: ThisNode { owner, hostname, os: String::new(), arch: String::new() },
+            node: LocalNode { owner, hostname, os: String::new(), arch: String::new() },
             engine: EngineState::Unknown,
             info: None,
-            seen: false,
-            observations: 0,
+            containers_listed: false,
+            listing_count: 0,
             containers: BTreeMap::new(),
             tasks: BTreeMap::new(),
-            once: BTreeSet::new(),
-            pieces: Pieces::default(),
-            list: None,
+            at_most_once: BTreeSet::new(),
+            named_resources: NamedResources::default(),
+            pending_list: None,
             list_not_before: now,
-            list_wake: None,
-            abandoned: false,
-            wake: Cell::new(None),
-            has_moved: true,
-            out: Outbox { next_op: op_base, queue: VecDeque::new(), list_wanted: false },
+            next_list_at: None,
+            left_cluster: false,
+            next_task_timer: Cell::new(None),
+            tasks_changed: true,
+            outbox: Outbox { next_op: first_op_id, queue: VecDeque::new(), list_requested: false },
         }
     }
 
@@ -206,22 +206,22 @@ impl Worker {
     /// Returns the task's last published status. Returns `None` if there is none yet or the task
     /// was removed.
     pub fn status(&self, task: TaskId) -> Option<&TaskStatus> {
-        self.tasks.get(&task)?.said()
+        self.tasks.get(&task)?.published_status()
     }
 
     /// Returns the last published status of every task.
     pub fn statuses(&self) -> impl Iterator<Item = &TaskStatus> {
-        self.tasks.values().filter_map(Machine::said)
+        self.tasks.values().filter_map(TaskMachine::published_status)
     }
 
     /// Returns the container of the task's current attempt, as last observed.
-    pub fn observed(&self, task: TaskId) -> Option<&ObservedContainer> {
-        self.tasks.get(&task)?.current(self.containers.get(&task)?)
+    pub fn current_container(&self, task: TaskId) -> Option<&ObservedContainer> {
+        self.tasks.get(&task)?.current_container(self.containers.get(&task)?)
     }
 
     /// Returns the locally reachable IP address of each task's current container, as last observed.
     pub fn addresses(&self) -> BTreeMap<TaskId, IpAddr> {
-        let address = |task: &TaskId| Some((*task, self.observed(*task)?.address?));
+        let address = |task: &TaskId| Some((*task, self.current_container(*task)?.address?));
         self.tasks.keys().filter_map(address).collect()
     }
 
@@ -232,7 +232,7 @@ impl Worker {
 
     /// Returns the unknown tasks that have containers on this node. The containers are left alone
     /// until [`Worker::remove_task`] is called.
-    pub fn strays(&self) -> Vec<TaskId> {
+    pub fn orphaned_tasks(&self) -> Vec<TaskId> {
         self.containers.keys().filter(|task| !self.tasks.contains_key(task)).copied().collect()
     }
 
@@ -241,20 +241,20 @@ impl Worker {
     /// Adds a task, or updates it when its desired state advances or its spec arrives. Idempotent.
     pub fn assign(&mut self, assignment: Assignment, now: Now) {
         let task = assignment.task.id;
-        if assignment.task.node != Some(self.node.owner.node) || self.abandoned {
+        if assignment.task.node != Some(self.node.owner.node) || self.left_cluster {
             return;
         }
         match self.tasks.get_mut(&task) {
             Some(machine) => machine.reassign(assignment),
             None => {
-                self.tasks.insert(task, Machine::new(assignment, self.node.owner.node, now));
+                self.tasks.insert(task, TaskMachine::new(assignment, self.node.owner.node, now));
             }
         }
-        if self.tasks.get(&task).is_some_and(|machine| machine.disconnect().is_some()) {
-            self.once.insert(task);
+        if self.tasks.get(&task).is_some_and(|machine| machine.disconnect_timeout().is_some()) {
+            self.at_most_once.insert(task);
         }
         self.advance(task, now, |_, _| ());
-        self.settle_list(now);
+        self.request_list_if_needed(now);
     }
 
     /// Returns whether no task is assigned or being stopped.
@@ -262,8 +262,9 @@ impl Worker {
     /// After [`Worker::remove_all_tasks`], the containers must also have been listed, unless the
     /// engine is unreachable.
     pub fn is_idle(&self) -> bool {
-        let unseen = self.abandoned && !self.seen && !matches!(self.engine, EngineState::Unreachable(_));
-        self.tasks.is_empty() && !unseen
+        let awaiting_listing =
+            self.left_cluster && !self.containers_listed && !matches!(self.engine, EngineState::Unreachable(_));
+        self.tasks.is_empty() && !awaiting_listing
     }
 
     /// Stops and removes all of the cluster's containers on this node and ignores further
@@ -271,112 +272,114 @@ impl Worker {
     ///
     /// This includes containers of unknown tasks and containers that appear later. Call it when the
     /// node leaves the cluster.
-    pub fn abandon(&mut self, now: Now) {
-        self.abandoned = true;
+    pub fn remove_all_tasks(&mut self, now: Now) {
+        self.left_cluster = true;
         let all: BTreeSet<TaskId> = self.tasks.keys().chain(self.containers.keys()).copied().collect();
         for task in all {
-            self.forget(task, now);
+            self.remove_task(task, now);
         }
     }
 
     /// Stops and removes the containers of a task whose record was deleted. No further status is
     /// published for it.
-    pub fn forget(&mut self, task: TaskId, now: Now) {
+    pub fn remove_task(&mut self, task: TaskId, now: Now) {
         let node = self.node.owner.node;
-        self.tasks.entry(task).or_insert_with(|| Machine::ghost(task, node, now)).forget();
+        self.tasks.entry(task).or_insert_with(|| TaskMachine::without_assignment(task, node, now)).mark_for_removal();
         self.advance(task, now, |_, _| ());
-        self.settle_list(now);
+        self.request_list_if_needed(now);
     }
 
     /// Invalidates the results that are cached across all tasks.
-    fn note_move(&mut self) {
-        self.wake.set(None);
-        self.has_moved = true;
+    fn invalidate_caches(&mut self) {
+        self.next_task_timer.set(None);
+        self.tasks_changed = true;
     }
 
     /// Handles an operation result, a container listing or a change in the engine's reachability.
     pub fn handle_engine(&mut self, event: EngineEvent, now: Now) {
-        self.note_move();
+        self.invalidate_caches();
         match event {
             EngineEvent::Done { op, result } => self.engine_done(op, result, now),
             EngineEvent::Observed(containers) => self.engine_observed(containers, now),
             EngineEvent::Reachable(info) => self.engine_reachable(info, now),
-            EngineEvent::Unreachable(why) => self.engine_unreachable(why, now),
+            EngineEvent::Unreachable(reason) => self.engine_unreachable(reason, now),
         }
-        self.settle_list(now);
+        self.request_list_if_needed(now);
     }
 
     /// Handles confirmation that no live node routes new connections to the task. Open connections
     /// get at most `grace` to finish.
-    pub fn handle_withdrawn(&mut self, task: TaskId, grace: Duration, now: Now) {
-        self.advance(task, now, |machine, world| machine.withdrawn(grace, world));
-        self.settle_list(now);
+    pub fn handle_deregistered(&mut self, task: TaskId, grace: Duration, now: Now) {
+        self.advance(task, now, |machine, ctx| machine.handle_deregistered(grace, ctx));
+        self.request_list_if_needed(now);
     }
 
     /// Handles confirmation that no connection to the task is open through this node.
     pub fn handle_drained(&mut self, task: TaskId, now: Now) {
-        self.advance(task, now, Machine::drained);
-        self.settle_list(now);
+        self.advance(task, now, TaskMachine::handle_drained);
+        self.request_list_if_needed(now);
     }
 
     /// Processes all timers that are due at `now`.
     pub fn handle_deadline(&mut self, now: Now) {
-        if self.list.is_some_and(|(_, deadline)| deadline <= now.mono) {
+        if self.pending_list.is_some_and(|(_, deadline)| deadline <= now.mono) {
             self.list_failed(now);
         }
-        let due = |machine: &Machine| machine.wake().is_some_and(|at| at <= now.mono);
+        let due = |machine: &TaskMachine| machine.next_timer().is_some_and(|at| at <= now.mono);
         let due: Vec<TaskId> = self.tasks.iter().filter(|(_, m)| due(m)).map(|(task, _)| *task).collect();
         for task in due {
             self.advance(task, now, |_, _| ());
         }
-        self.settle_list(now);
+        self.request_list_if_needed(now);
     }
 
     /// Returns the time at which [`Worker::handle_deadline`] must be called next.
-    pub fn deadline(&self) -> Option<Mono> {
-        let wake = self.wake.get().unwrap_or_else(|| self.tasks.values().filter_map(Machine::wake).min());
-        self.wake.set(Some(wake));
-        let list = self.list.map(|(_, deadline)| deadline);
-        sooner(wake, sooner(list, self.list_wake))
+    pub fn deadline(&self) -> Option<MonoTime> {
+        let next_task_timer =
+            self.next_task_timer.get().unwrap_or_else(|| self.tasks.values().filter_map(TaskMachine::next_timer).min());
+        self.next_task_timer.set(Some(next_task_timer));
+        let list_deadline = self.pending_list.map(|(_, deadline)| deadline);
+        earlier_deadline(next_task_timer, earlier_deadline(list_deadline, self.next_list_at))
     }
 
     /// Returns the next queued output. Call it after every input until it returns `None`.
     pub fn poll_output(&mut self) -> Option<Output> {
-        self.out.queue.pop_front()
+        self.outbox.queue.pop_front()
     }
 
     // ---- Engine events
 
     /// Returns the task that is waiting for this operation.
     pub fn task_of(&self, op: OpId) -> Option<TaskId> {
-        self.tasks.iter().find(|(_, machine)| machine.awaits(op)).map(|(task, _)| *task)
+        self.tasks.iter().find(|(_, machine)| machine.is_awaiting(op)).map(|(task, _)| *task)
     }
 
     /// Returns whether the worker is still waiting for this operation's result.
-    pub fn awaits(&self, op: OpId) -> bool {
-        self.list.is_some_and(|(list, _)| list == op) || self.tasks.values().any(|machine| machine.awaits(op))
+    pub fn is_awaiting(&self, op: OpId) -> bool {
+        self.pending_list.is_some_and(|(list_op, _)| list_op == op)
+            || self.tasks.values().any(|machine| machine.is_awaiting(op))
     }
 
     fn engine_done(&mut self, op: OpId, result: Result<(), OpError>, now: Now) {
-        if self.list.is_some_and(|(list, _)| list == op) {
+        if self.pending_list.is_some_and(|(list_op, _)| list_op == op) {
             match result {
-                Ok(()) => self.list = None,
+                Ok(()) => self.pending_list = None,
                 Err(_) => self.list_failed(now),
             }
             return;
         }
         // Ignore results of operations that timed out, were abandoned or predate an engine outage.
-        let Some(task) = self.tasks.iter().find(|(_, m)| m.awaits(op)).map(|(task, _)| *task) else { return };
-        self.advance(task, now, |machine, world| machine.answered(result, world));
+        let Some(task) = self.tasks.iter().find(|(_, m)| m.is_awaiting(op)).map(|(task, _)| *task) else { return };
+        self.advance(task, now, |machine, ctx| machine.handle_op_result(result, ctx));
     }
 
     fn engine_observed(&mut self, containers: Vec<ObservedContainer>, now: Now) {
         if self.engine != EngineState::Ready {
             return;
         }
-        self.seen = true;
-        self.observations += 1;
-        self.out.list_wanted = false;
+        self.containers_listed = true;
+        self.listing_count += 1;
+        self.outbox.list_requested = false;
         self.containers.clear();
         for container in containers {
             let attempts = self.containers.entry(container.task).or_default();
@@ -385,37 +388,40 @@ impl Worker {
                 attempts.insert(container.attempt, container);
             }
         }
-        self.note_pieces();
+        self.restore_named_resources();
         for task in self.tasks.keys().copied().collect::<Vec<_>>() {
-            self.advance(task, now, Machine::observed);
+            self.advance(task, now, TaskMachine::handle_listing);
         }
-        if self.abandoned {
-            self.abandon(now);
+        if self.left_cluster {
+            self.remove_all_tasks(now);
         }
     }
 
     fn engine_reachable(&mut self, info: EngineInfo, now: Now) {
-        let back = self.engine != EngineState::Ready;
-        if back {
+        let reconnected = self.engine != EngineState::Ready;
+        if reconnected {
             self.engine = EngineState::Ready;
-            self.list = None;
-            self.list_not_before = now.mono + LIST_AGAIN;
-            self.tasks.values_mut().for_each(|machine| machine.reconnected(now));
+            self.pending_list = None;
+            self.list_not_before = now.mono + LIST_RETRY_DELAY;
+            self.tasks.values_mut().for_each(|machine| machine.handle_engine_reconnected(now));
         }
-        if back || self.info.as_ref() != Some(&info) {
+        if reconnected || self.info.as_ref() != Some(&info) {
             (self.node.os, self.node.arch) = (info.os.clone(), info.arch.clone());
-            self.pieces.here =
-                info.labels.get(generic_resources::NAMES).map(|text| generic_resources::parse_names(text)).unwrap_or_default();
+            self.named_resources.advertised = info
+                .labels
+                .get(generic_resources::RESOURCE_NAMES_LABEL)
+                .map(|text| generic_resources::parse_names(text))
+                .unwrap_or_default();
             self.info = Some(info);
             self.report_engine();
         }
     }
 
-    fn engine_unreachable(&mut self, why: String, now: Now) {
-        self.seen = false;
-        self.list = None;
-        self.tasks.values_mut().for_each(Machine::disconnected);
-        let state = EngineState::Unreachable(why);
+    fn engine_unreachable(&mut self, reason: String, now: Now) {
+        self.containers_listed = false;
+        self.pending_list = None;
+        self.tasks.values_mut().for_each(TaskMachine::handle_engine_disconnected);
+        let state = EngineState::Unreachable(reason);
         if self.engine != state {
             self.engine = state;
             self.report_engine();
@@ -427,63 +433,65 @@ impl Worker {
 
     fn report_engine(&mut self) {
         let (state, info) = (self.engine.clone(), self.info.clone());
-        self.out.queue.push_back(Output::EngineState { state, info });
+        self.outbox.queue.push_back(Output::EngineState { state, info });
     }
 
     fn list_failed(&mut self, now: Now) {
-        self.list = None;
-        self.list_not_before = now.mono + LIST_AGAIN;
+        self.pending_list = None;
+        self.list_not_before = now.mono + LIST_RETRY_DELAY;
     }
 
     /// Requests a container listing if a task needs one, or if none has arrived since the engine
     /// became reachable.
-    fn settle_list(&mut self, now: Now) {
-        self.list_wake = None;
-        let wanted = !self.seen || self.out.list_wanted || self.tasks.values().any(Machine::needs_look);
-        if self.engine != EngineState::Ready || self.list.is_some() || !wanted {
+    fn request_list_if_needed(&mut self, now: Now) {
+        self.next_list_at = None;
+        let needed = !self.containers_listed
+            || self.outbox.list_requested
+            || self.tasks.values().any(TaskMachine::needs_listing);
+        if self.engine != EngineState::Ready || self.pending_list.is_some() || !needed {
             return;
         }
         if now.mono < self.list_not_before {
-            self.list_wake = Some(self.list_not_before);
+            self.next_list_at = Some(self.list_not_before);
             return;
         }
-        self.out.list_wanted = false;
-        self.list = Some((self.out.engine(EngineOp::List), now.mono + LIST_TIMEOUT));
-        self.list_not_before = now.mono + LIST_EVERY;
+        self.outbox.list_requested = false;
+        self.pending_list = Some((self.outbox.push_engine_op(EngineOp::List), now.mono + LIST_TIMEOUT));
+        self.list_not_before = now.mono + MIN_LIST_INTERVAL;
     }
 
     /// Applies `input` to a task's state machine, advances it, and drops it once it is fully
     /// removed.
-    fn advance(&mut self, task: TaskId, now: Now, input: impl FnOnce(&mut Machine, &mut World<'_>)) {
-        self.note_move();
-        let predecessor = self.tasks.get(&task).and_then(Machine::replaces).and_then(|old| self.tasks.get(&old));
-        let predecessor_stops =
+    fn advance(&mut self, task: TaskId, now: Now, input: impl FnOnce(&mut TaskMachine, &mut TaskContext<'_>)) {
+        self.invalidate_caches();
+        let predecessor = self.tasks.get(&task).and_then(TaskMachine::replaces).and_then(|old| self.tasks.get(&old));
+        let predecessor_stopping =
             predecessor.is_some_and(|old| old.is_being_stopped(self.containers.get(&old.id).unwrap_or(&NO_CONTAINERS)));
         let Some(machine) = self.tasks.get_mut(&task) else { return };
-        let mut world = World {
+        let mut ctx = TaskContext {
             now,
-            ready: self.engine == EngineState::Ready && self.seen,
-            observations: self.observations,
-            predecessor_stops,
+            engine_ready: self.engine == EngineState::Ready && self.containers_listed,
+            listing_count: self.listing_count,
+            predecessor_stopping,
             containers: self.containers.get(&task).unwrap_or(&NO_CONTAINERS),
             node: &self.node,
-            pieces: &mut self.pieces,
-            out: &mut self.out,
+            named_resources: &mut self.named_resources,
+            outbox: &mut self.outbox,
         };
-        input(machine, &mut world);
-        machine.advance(&mut world);
-        if machine.has_no_pieces(world.containers) {
-            self.pieces.give_back(task);
+        input(machine, &mut ctx);
+        machine.advance(&mut ctx);
+        if machine.can_release_named_resources(ctx.containers) {
+            self.named_resources.release(task);
         }
-        if !machine.is_gone() {
+        if !machine.is_removed() {
             return;
         }
-        let Some(order) = self.tasks.remove(&task).and_then(|mut gone| gone.again.take()) else {
-            self.once.remove(&task);
+        let Some(assignment) = self.tasks.remove(&task).and_then(|mut removed| removed.next_assignment.take()) else {
+            self.at_most_once.remove(&task);
             return;
         };
-        self.tasks.insert(task, Machine::new(order, self.node.owner.node, now));
-        let nothing: fn(&mut Machine, &mut World<'_>) = |_, _| ();
-        self.advance(task, now, nothing);
+        self.tasks.insert(task, TaskMachine::new(assignment, self.node.owner.node, now));
+        let no_input: fn(&mut TaskMachine, &mut TaskContext<'_>) = |_, _| ();
+        self.advance(task, now, no_input);
     }
 }

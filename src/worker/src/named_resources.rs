@@ -7,112 +7,130 @@
 //! so that they survive an agent restart.
 
 use super::Worker;
-use super::state_machine::{Machine, Step};
+use super::state_machine::{Step, TaskMachine};
 use peer_model::engine::{ContainerState, ObservedContainer};
-use peer_model::generic_resources::{self, Generic, Names};
+use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::ids::TaskId;
-use peer_model::task::{Desired, Task};
+use peer_model::task::{DesiredState, Task};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The node's named resources and their allocation to tasks.
 #[derive(Debug, Default)]
-pub(super) struct Pieces {
+pub(super) struct NamedResources {
     /// All names that the node advertises, by kind.
-    pub here: Names,
-    given: BTreeMap<TaskId, Names>,
+    pub advertised: ResourceNames,
+    allocated: BTreeMap<TaskId, ResourceNames>,
 }
 
-impl Pieces {
+impl NamedResources {
     /// Allocates names to the task for each requested kind that has names. Fails if too few are
     /// free.
     ///
     /// Repeated calls return the same names until they are released.
-    pub fn take(&mut self, task: &Task, wanted: &Generic) -> Result<Names, String> {
-        if let Some(given) = self.given.get(&task.id) {
-            return Ok(given.clone());
+    pub fn allocate(&mut self, task: &Task, requested: &GenericResources) -> Result<ResourceNames, String> {
+        if let Some(allocated) = self.allocated.get(&task.id) {
+            return Ok(allocated.clone());
         }
-        let before = task.replaces.filter(|_| task.desired == Desired::Ready);
-        let mut mine = Names::new();
-        for (kind, count) in wanted {
-            let Some(all) = self.here.get(kind) else { continue };
-            let of = |held: &Names| held.get(kind).cloned().unwrap_or_default();
-            let taken: BTreeSet<String> = self.given.values().flat_map(of).collect();
-            let others = self.given.iter().filter(|(other, _)| Some(**other) != before);
-            let others: BTreeSet<String> = others.flat_map(|(_, held)| of(held)).collect();
-            let (free, soon) = (all.iter().filter(|n| !taken.contains(*n)), all.iter().filter(|n| taken.contains(*n)));
-            let names = free.chain(soon.filter(|n| !others.contains(*n)));
+        let predecessor = task.replaces.filter(|_| task.desired == DesiredState::Ready);
+        let mut allocation = ResourceNames::new();
+        for (kind, count) in requested {
+            let Some(advertised_names) = self.advertised.get(kind) else { continue };
+            let names_of_kind = |task_names: &ResourceNames| task_names.get(kind).cloned().unwrap_or_default();
+            let taken: BTreeSet<String> = self.allocated.values().flat_map(names_of_kind).collect();
+            let used_by_others = self.allocated.iter().filter(|(other, _)| Some(**other) != predecessor);
+            let used_by_others: BTreeSet<String> =
+                used_by_others.flat_map(|(_, task_names)| names_of_kind(task_names)).collect();
+            let (free, in_use) = (
+                advertised_names.iter().filter(|n| !taken.contains(*n)),
+                advertised_names.iter().filter(|n| taken.contains(*n)),
+            );
+            let names = free.chain(in_use.filter(|n| !used_by_others.contains(*n)));
             let names: Vec<String> = names.take(usize::try_from(*count).unwrap_or(usize::MAX)).cloned().collect();
             if (names.len() as u64) < *count {
                 return Err(format!(
                     "cannot allocate {count} {kind}: only {} of {} are free on this node",
                     names.len(),
-                    all.len()
+                    advertised_names.len()
                 ));
             }
-            mine.insert(kind.clone(), names);
+            allocation.insert(kind.clone(), names);
         }
-        self.given.insert(task.id, mine.clone());
-        Ok(mine)
+        self.allocated.insert(task.id, allocation.clone());
+        Ok(allocation)
     }
 
     /// Releases the task's names.
-    pub fn give_back(&mut self, task: TaskId) {
-        self.given.remove(&task);
+    pub fn release(&mut self, task: TaskId) {
+        self.allocated.remove(&task);
     }
 }
 
 impl Worker {
     /// Restores allocations from container labels, for containers of an earlier agent generation or
     /// of unknown tasks.
-    pub(super) fn note_pieces(&mut self) {
+    pub(super) fn restore_named_resources(&mut self) {
         let tasks = &self.tasks;
-        self.pieces.given.retain(|task, _| tasks.contains_key(task));
-        let live = |c: &&ObservedContainer| !matches!(c.state, ContainerState::Exited { .. }) && !c.pieces.is_empty();
+        self.named_resources.allocated.retain(|task, _| tasks.contains_key(task));
+        let live =
+            |c: &&ObservedContainer| !matches!(c.state, ContainerState::Exited { .. }) && !c.named_resources.is_empty();
         for container in self.containers.values().flat_map(BTreeMap::values).filter(live) {
-            self.pieces.given.entry(container.task).or_insert_with(|| generic_resources::parse_names(&container.pieces));
+            self.named_resources
+                .allocated
+                .entry(container.task)
+                .or_insert_with(|| generic_resources::parse_names(&container.named_resources));
         }
     }
 }
 
-impl Machine {
+impl TaskMachine {
     /// Returns whether the task's names can be released: no container uses them or is about to. A
     /// task that will restart keeps them.
-    pub(super) fn has_no_pieces(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
-        let restarts = self.step == Step::Over && self.desired() == Desired::Running && !self.status.is_given_up();
-        matches!(self.step, Step::Pull | Step::Over | Step::Gone) && !restarts && !self.may_run_by(containers)
+    pub(super) fn can_release_named_resources(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
+        let restarts =
+            self.step == Step::Ended && self.desired() == DesiredState::Running && !self.status.will_not_restart();
+        matches!(self.step, Step::Pull | Step::Ended | Step::Removed)
+            && !restarts
+            && !self.may_be_running_in(containers)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{order, spec};
+    use crate::tests::{assignment, spec};
 
-    fn task(id: u128, desired: Desired, replaces: Option<u128>) -> Task {
-        Task { replaces: replaces.map(TaskId::from_u128), ..order(id, desired, spec()).task }
+    fn task(id: u128, desired: DesiredState, replaces: Option<u128>) -> Task {
+        Task { replaces: replaces.map(TaskId::from_u128), ..assignment(id, desired, spec()).task }
     }
 
     #[test]
-    fn no_piece_is_given_twice_but_to_who_takes_over() {
-        let mut pieces = Pieces { here: generic_resources::parse_names("gpu=a,gpu=b,gpu=c"), ..Pieces::default() };
-        let mut take = |id, desired, replaces, count| {
-            let names =
-                pieces.take(&task(id, desired, replaces), &[("gpu".to_owned(), count), ("ssd".to_owned(), 1)].into());
+    fn name_is_shared_only_with_stop_first_successor() {
+        let mut resources = NamedResources {
+            advertised: generic_resources::parse_names("gpu=a,gpu=b,gpu=c"),
+            ..NamedResources::default()
+        };
+        let mut allocate = |id, desired, replaces, count| {
+            let names = resources
+                .allocate(&task(id, desired, replaces), &[("gpu".to_owned(), count), ("ssd".to_owned(), 1)].into());
             names.map(|names| names["gpu"].join(" "))
         };
-        assert_eq!(take(1, Desired::Running, None, 2).unwrap(), "a b");
-        assert_eq!(take(1, Desired::Running, None, 2).unwrap(), "a b", "a repeated call returns the same names");
+        assert_eq!(allocate(1, DesiredState::Running, None, 2).unwrap(), "a b");
         assert_eq!(
-            take(2, Desired::Running, Some(1), 2).unwrap_err(),
+            allocate(1, DesiredState::Running, None, 2).unwrap(),
+            "a b",
+            "a repeated call returns the same names"
+        );
+        assert_eq!(
+            allocate(2, DesiredState::Running, Some(1), 2).unwrap_err(),
             "cannot allocate 2 gpu: only 1 of 3 are free on this node"
         );
         assert_eq!(
-            take(3, Desired::Ready, Some(1), 2).unwrap(),
+            allocate(3, DesiredState::Ready, Some(1), 2).unwrap(),
             "c a",
             "a stop-first successor may reuse its predecessor's names"
         );
-        pieces.give_back(TaskId::from_u128(1));
-        let again = pieces.take(&task(4, Desired::Running, None), &[("gpu".to_owned(), 1)].into());
-        assert_eq!(again.unwrap()["gpu"], ["b"]);
+        resources.release(TaskId::from_u128(1));
+        let after_release = resources.allocate(&task(4, DesiredState::Running, None), &[("gpu".to_owned(), 1)].into());
+        assert_eq!(after_release.unwrap()["gpu"], ["b"]);
     }
 }

@@ -14,107 +14,109 @@
 
 use peer_model::spec::{RestartCondition, RestartPolicy};
 use peer_model::task::TaskPhase;
-use peer_model::time::Mono;
+use peer_model::time::MonoTime;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 /// An attempt that ends sooner than this after its start is a short run.
-const QUICK: Duration = Duration::from_secs(10);
+const SHORT_RUN: Duration = Duration::from_secs(10);
 /// Number of consecutive short runs before the backoff starts.
-const PATIENCE: u32 = 3;
+const BACKOFF_THRESHOLD: u32 = 3;
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// Maximum number of restart times kept for a policy with a window.
-const MAX_REMEMBERED: usize = 4_096;
+const MAX_RECORDED_RESTARTS: usize = 4_096;
 
 /// The outcome of applying the restart policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    After(Duration),
+pub(super) enum RestartDecision {
+    RestartAfter(Duration),
     GiveUp,
 }
 
 /// The result of an ended attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ended {
+pub(super) struct AttemptOutcome {
     /// The attempt number, starting at 0.
     pub attempt: u32,
     /// The attempt's terminal phase.
     pub phase: TaskPhase,
     /// Whether the attempt ended during an engine or agent outage. It then does not count toward
     /// `max_attempts`.
-    pub blameless: bool,
+    pub exempt: bool,
 }
 
 /// A task's restart history in the current generation of the agent.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    restarts: VecDeque<Mono>,
+pub(super) struct RestartHistory {
+    restarts: VecDeque<MonoTime>,
     /// Number of restarts caused by outages. They do not count toward `max_attempts`.
-    blameless: u32,
-    quick_ends: u32,
+    exempt_restarts: u32,
+    consecutive_short_runs: u32,
 }
 
-impl History {
+impl RestartHistory {
     /// Records the end of an attempt. `run_time` is `None` for an adopted attempt, which never
     /// counts as a short run.
-    pub fn note_end(&mut self, ran: Option<Duration>) {
-        match ran {
-            Some(ran) if ran < QUICK => self.quick_ends = self.quick_ends.saturating_add(1),
-            _ => self.quick_ends = 0,
+    pub fn record_end(&mut self, run_time: Option<Duration>) {
+        match run_time {
+            Some(run_time) if run_time < SHORT_RUN => {
+                self.consecutive_short_runs = self.consecutive_short_runs.saturating_add(1)
+            }
+            _ => self.consecutive_short_runs = 0,
         }
     }
 
     /// Records restarts from earlier generations of the agent that were caused by an engine or
     /// machine outage.
-    pub fn excuse(&mut self, restarts: usize) {
-        self.blameless = self.blameless.saturating_add(u32::try_from(restarts).unwrap_or(u32::MAX));
+    pub fn add_exempt_restarts(&mut self, restarts: usize) {
+        self.exempt_restarts = self.exempt_restarts.saturating_add(u32::try_from(restarts).unwrap_or(u32::MAX));
     }
 
     /// Records a restart. An `exempt` restart does not count toward `max_attempts`.
-    pub fn note_restart(&mut self, blameless: bool, now: Mono) {
-        if blameless {
-            self.blameless = self.blameless.saturating_add(1);
+    pub fn record_restart(&mut self, exempt: bool, now: MonoTime) {
+        if exempt {
+            self.exempt_restarts = self.exempt_restarts.saturating_add(1);
             return;
         }
         self.restarts.push_back(now);
-        if self.restarts.len() > MAX_REMEMBERED {
+        if self.restarts.len() > MAX_RECORDED_RESTARTS {
             self.restarts.pop_front();
         }
     }
 
     /// Decides whether to restart the task, and after what delay.
-    pub fn verdict(&self, policy: &RestartPolicy, ended: Ended, now: Mono) -> Verdict {
+    pub fn decide(&self, policy: &RestartPolicy, outcome: AttemptOutcome, now: MonoTime) -> RestartDecision {
         let allowed = match policy.condition {
             RestartCondition::None => false,
-            RestartCondition::OnFailure => ended.phase != TaskPhase::Complete,
+            RestartCondition::OnFailure => outcome.phase != TaskPhase::Complete,
             RestartCondition::Any => true,
         };
-        if !allowed || !ended.blameless && self.used_up(policy, ended.attempt, now) {
-            return Verdict::GiveUp;
+        if !allowed || !outcome.exempt && self.attempts_exhausted(policy, outcome.attempt, now) {
+            return RestartDecision::GiveUp;
         }
-        Verdict::After(self.delay(policy.delay, ended.blameless))
+        RestartDecision::RestartAfter(self.delay(policy.delay, outcome.exempt))
     }
 
-    fn used_up(&self, policy: &RestartPolicy, attempt: u32, now: Mono) -> bool {
+    fn attempts_exhausted(&self, policy: &RestartPolicy, attempt: u32, now: MonoTime) -> bool {
         if policy.max_attempts == 0 {
             return false;
         }
         let used = if policy.window.is_zero() {
-            u64::from(attempt.saturating_sub(self.blameless))
+            u64::from(attempt.saturating_sub(self.exempt_restarts))
         } else {
             self.restarts.iter().filter(|at| now.since(**at) <= policy.window).count() as u64
         };
         used >= policy.max_attempts
     }
 
-    fn delay(&self, policy: Duration, blameless: bool) -> Duration {
-        if self.quick_ends <= PATIENCE {
-            return if blameless { Duration::ZERO } else { policy };
+    fn delay(&self, policy_delay: Duration, exempt: bool) -> Duration {
+        if self.consecutive_short_runs <= BACKOFF_THRESHOLD {
+            return if exempt { Duration::ZERO } else { policy_delay };
         }
         // The base is at least half a second, so that a policy without a delay also backs off.
-        let base = policy.max(Duration::from_millis(500));
-        let doublings = (self.quick_ends - PATIENCE).min(16);
-        base.saturating_mul(1 << doublings).min(MAX_BACKOFF).max(policy)
+        let base = policy_delay.max(Duration::from_millis(500));
+        let doublings = (self.consecutive_short_runs - BACKOFF_THRESHOLD).min(16);
+        base.saturating_mul(1 << doublings).min(MAX_BACKOFF).max(policy_delay)
     }
 }
 
@@ -122,84 +124,90 @@ impl History {
 mod tests {
     use super::*;
 
-    const NOW: Mono = Mono(1_000_000_000);
+    const NOW: MonoTime = MonoTime(1_000_000_000);
 
-    fn failed(attempt: u32) -> Ended {
-        Ended { attempt, phase: TaskPhase::Failed, blameless: false }
+    fn failed(attempt: u32) -> AttemptOutcome {
+        AttemptOutcome { attempt, phase: TaskPhase::Failed, exempt: false }
     }
 
     fn delays(policy: &RestartPolicy, ends: usize) -> Vec<u64> {
-        let mut history = History::default();
+        let mut history = RestartHistory::default();
         (0..ends)
             .map(|_| {
-                history.note_end(Some(Duration::from_secs(1)));
-                match history.verdict(policy, failed(0), NOW) {
-                    Verdict::After(delay) => delay.as_secs(),
-                    Verdict::GiveUp => panic!("gave up"),
+                history.record_end(Some(Duration::from_secs(1)));
+                match history.decide(policy, failed(0), NOW) {
+                    RestartDecision::RestartAfter(delay) => delay.as_secs(),
+                    RestartDecision::GiveUp => panic!("gave up"),
                 }
             })
             .collect()
     }
 
     #[test]
-    fn the_policys_delay_three_times_and_then_twice_as_long_each_time_up_to_a_minute() {
+    fn delay_doubles_after_three_short_runs_up_to_a_minute() {
         assert_eq!(delays(&RestartPolicy::default(), 8), [5, 5, 5, 10, 20, 40, 60, 60]);
-        let at_once = RestartPolicy { delay: Duration::ZERO, ..RestartPolicy::default() };
-        assert_eq!(delays(&at_once, 8), [0, 0, 0, 1, 2, 4, 8, 16]);
-        let patient = RestartPolicy { delay: Duration::from_secs(90), ..RestartPolicy::default() };
-        assert_eq!(delays(&patient, 6), [90; 6]);
+        let no_delay = RestartPolicy { delay: Duration::ZERO, ..RestartPolicy::default() };
+        assert_eq!(delays(&no_delay, 8), [0, 0, 0, 1, 2, 4, 8, 16]);
+        let long_delay = RestartPolicy { delay: Duration::from_secs(90), ..RestartPolicy::default() };
+        assert_eq!(delays(&long_delay, 6), [90; 6]);
     }
 
     #[test]
-    fn a_long_run_ends_the_backoff() {
-        let mut history = History::default();
+    fn long_run_resets_backoff() {
+        let mut history = RestartHistory::default();
         for _ in 0..6 {
-            history.note_end(Some(Duration::from_secs(1)));
+            history.record_end(Some(Duration::from_secs(1)));
         }
-        history.note_end(Some(QUICK));
-        let verdict = history.verdict(&RestartPolicy::default(), failed(7), NOW);
-        assert_eq!(verdict, Verdict::After(Duration::from_secs(5)));
+        history.record_end(Some(SHORT_RUN));
+        let decision = history.decide(&RestartPolicy::default(), failed(7), NOW);
+        assert_eq!(decision, RestartDecision::RestartAfter(Duration::from_secs(5)));
     }
 
     #[test]
-    fn what_died_with_its_engine_returns_at_once_unless_it_loops() {
-        let mut history = History::default();
-        let ended = Ended { blameless: true, ..failed(0) };
-        history.note_end(None);
-        assert_eq!(history.verdict(&RestartPolicy::default(), ended, NOW), Verdict::After(Duration::ZERO));
+    fn restart_after_outage_is_immediate_unless_crash_looping() {
+        let mut history = RestartHistory::default();
+        let outcome = AttemptOutcome { exempt: true, ..failed(0) };
+        history.record_end(None);
+        assert_eq!(
+            history.decide(&RestartPolicy::default(), outcome, NOW),
+            RestartDecision::RestartAfter(Duration::ZERO)
+        );
         for _ in 0..4 {
-            history.note_end(Some(Duration::ZERO));
+            history.record_end(Some(Duration::ZERO));
         }
-        assert_eq!(history.verdict(&RestartPolicy::default(), ended, NOW), Verdict::After(Duration::from_secs(10)));
+        assert_eq!(
+            history.decide(&RestartPolicy::default(), outcome, NOW),
+            RestartDecision::RestartAfter(Duration::from_secs(10))
+        );
     }
 
     #[test]
-    fn the_condition_decides_what_is_followed() {
-        let history = History::default();
-        let complete = Ended { phase: TaskPhase::Complete, ..failed(0) };
+    fn restart_condition_selects_which_exits_restart() {
+        let history = RestartHistory::default();
+        let complete = AttemptOutcome { phase: TaskPhase::Complete, ..failed(0) };
         for (condition, after_failure, after_success) in [
             (RestartCondition::None, false, false),
             (RestartCondition::OnFailure, true, false),
             (RestartCondition::Any, true, true),
         ] {
             let policy = RestartPolicy { condition, ..RestartPolicy::default() };
-            assert_eq!(history.verdict(&policy, failed(0), NOW) != Verdict::GiveUp, after_failure);
-            assert_eq!(history.verdict(&policy, complete, NOW) != Verdict::GiveUp, after_success);
+            assert_eq!(history.decide(&policy, failed(0), NOW) != RestartDecision::GiveUp, after_failure);
+            assert_eq!(history.decide(&policy, complete, NOW) != RestartDecision::GiveUp, after_success);
         }
     }
 
     #[test]
-    fn attempts_are_used_up_for_good_or_within_the_window() {
-        let for_good = RestartPolicy { max_attempts: 2, ..RestartPolicy::default() };
-        let history = History::default();
-        assert_ne!(history.verdict(&for_good, failed(1), NOW), Verdict::GiveUp);
-        assert_eq!(history.verdict(&for_good, failed(2), NOW), Verdict::GiveUp);
+    fn max_attempts_applies_in_total_or_per_window() {
+        let without_window = RestartPolicy { max_attempts: 2, ..RestartPolicy::default() };
+        let history = RestartHistory::default();
+        assert_ne!(history.decide(&without_window, failed(1), NOW), RestartDecision::GiveUp);
+        assert_eq!(history.decide(&without_window, failed(2), NOW), RestartDecision::GiveUp);
 
-        let windowed = RestartPolicy { window: Duration::from_secs(60), ..for_good };
-        let mut history = History::default();
-        history.note_restart(false, NOW);
-        history.note_restart(false, NOW + Duration::from_secs(30));
-        assert_eq!(history.verdict(&windowed, failed(2), NOW + Duration::from_secs(31)), Verdict::GiveUp);
-        assert_ne!(history.verdict(&windowed, failed(2), NOW + Duration::from_secs(61)), Verdict::GiveUp);
+        let windowed = RestartPolicy { window: Duration::from_secs(60), ..without_window };
+        let mut history = RestartHistory::default();
+        history.record_restart(false, NOW);
+        history.record_restart(false, NOW + Duration::from_secs(30));
+        assert_eq!(history.decide(&windowed, failed(2), NOW + Duration::from_secs(31)), RestartDecision::GiveUp);
+        assert_ne!(history.decide(&windowed, failed(2), NOW + Duration::from_secs(61)), RestartDecision::GiveUp);
     }
 }

@@ -4,322 +4,331 @@
 //! takes as many steps as possible. Related code is in `engine_ops.rs` (operation results),
 //! `stop.rs` (shutdown) and `adopt.rs` (agent restart).
 
-use super::engine_ops::{Flight, Kind};
-use super::container_config::{container_name, plan};
-use super::restart::History;
-use super::{Assignment, World};
+use super::container_config::{build_container_config, container_name};
+use super::engine_ops::{OpKind, PendingOp};
+use super::restart::RestartHistory;
+use super::{Assignment, TaskContext};
 use peer_model::engine::*;
 use peer_model::ids::{NodeId, TaskId};
-use peer_model::injected_bugs::{Bug, is_planted};
+use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::{PULL_TIMEOUT, START_TIMEOUT};
 use peer_model::spec::{Protocol, ServiceSpec};
-use peer_model::task::{Desired, TaskPhase, TaskStatus};
-use peer_model::time::{Mono, Now};
+use peer_model::task::{DesiredState, TaskPhase, TaskStatus};
+use peer_model::time::{MonoTime, Now};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Timeout of the engine's start operation.
-const OP_TIMEOUT: Duration = Duration::from_secs(60);
+const START_OP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout of the create operation, which is slow if a volume must be populated. When the operation
 /// is repeated, the engine driver waits for the container that is still being created.
-const CREATE_AGAIN: Duration = Duration::from_secs(120);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Extra time, beyond a probe's own timeout, before its response counts as lost.
 const PROBE_SLACK: Duration = Duration::from_secs(5);
 /// Maximum duration of one probe, so that a lost response does not use up the attempt's start
 /// timeout.
-const PROBE_WITHIN: Duration = Duration::from_secs(20);
+const MAX_PROBE_DURATION: Duration = Duration::from_secs(20);
 /// Duration of the first probe. After it, the status shows that the task is waiting for its port.
-const FIRST_PROBE: Duration = Duration::from_secs(2);
+const FIRST_PROBE_DURATION: Duration = Duration::from_secs(2);
 /// Interval between listings while a started container has not been observed in the expected state.
-const NUDGE: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Delay before the first of those listings.
-const FIRST_NUDGE: Duration = Duration::from_secs(3);
+const FIRST_POLL_DELAY: Duration = Duration::from_secs(3);
 /// A listing that arrives this soon after an operation may predate it. A container missing from it
 /// needs a second listing as confirmation.
-const SETTLED: Duration = Duration::from_secs(10);
+const STALE_LISTING_WINDOW: Duration = Duration::from_secs(10);
 /// Maximum number of steps per call. It only prevents a bug from hanging the agent.
-const MAX_ROUNDS: usize = 32;
+const MAX_STEPS: usize = 32;
 
 /// The state of a task's current attempt. Each `deadline` is the time at which that step times out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     /// Assigned, and waiting for the first container listing.
-    Look,
+    AwaitListing,
     /// Pulling the image.
     Pull,
     /// Creating the container.
     Create,
     /// Created, and waiting for the desired state `Running`.
-    Hold,
+    Prepared,
     /// Starting the container.
     Start,
     /// Started, and waiting to be observed running, and healthy if it has a health check.
-    Starting { until: Mono, health: bool },
+    Starting { deadline: MonoTime, awaiting_health: bool },
     /// Running, and waiting for its port to accept connections.
-    Probe { until: Mono, port: u16 },
+    Probe { deadline: MonoTime, port: u16 },
     /// Running and ready for traffic.
     Serve,
     /// Stopping: waiting until no node routes new connections to the task.
-    Withdraw { until: Mono },
+    Deregister { deadline: MonoTime },
     /// Stopping: waiting for open connections to finish.
-    Drain { until: Mono },
+    Drain { deadline: MonoTime },
     /// Stopping the container.
     Stop,
     /// The attempt has ended. Its container is stopped if necessary, and the restart policy
     /// applies.
-    Over,
+    Ended,
     /// The task and all its containers have been removed.
-    Gone,
+    Removed,
 }
 
 impl Step {
     fn is_before_stopping(self) -> bool {
-        !matches!(self, Step::Withdraw { .. } | Step::Drain { .. } | Step::Stop | Step::Over | Step::Gone)
+        !matches!(self, Step::Deregister { .. } | Step::Drain { .. } | Step::Stop | Step::Ended | Step::Removed)
     }
 }
 
 /// The state of the current attempt, as known to this generation of the agent.
 #[derive(Debug, Default)]
-pub(super) struct Run {
+pub(super) struct AttemptState {
     /// The image must be pulled before the container is created.
     pub must_pull: bool,
     /// The container may exist.
     pub exists: bool,
     /// The create operation has completed. A container observed before that may lack its networks.
-    pub made: bool,
+    pub created: bool,
     /// The container may have been started.
-    pub may_run: bool,
+    pub maybe_started: bool,
     /// The container is no longer running, even if a stale listing shows otherwise.
     pub stopped: bool,
     /// The listing count at the time the container was stopped.
-    pub stopped_in: Option<u64>,
+    pub stopped_at_listing: Option<u64>,
     /// The container has been removed, even if a stale listing shows otherwise.
     pub removed: bool,
     /// The attempt began in an earlier generation of the agent.
     pub adopted: bool,
     /// The time at which the start operation was sent.
-    pub started: Option<Mono>,
+    pub started_at: Option<MonoTime>,
     /// The container was missing from the last listing.
-    pub missed: bool,
+    pub missing_from_listing: bool,
     /// The attempt ended during an engine or agent outage.
-    pub blameless: bool,
+    pub ended_during_outage: bool,
     /// The attempt was stopped because its permit expired.
-    pub cut_off: bool,
+    pub fenced: bool,
 }
 
 /// The state machine of one task.
 #[derive(Debug)]
-pub(super) struct Machine {
+pub(super) struct TaskMachine {
     pub(super) id: TaskId,
     /// `None` for a task that was removed before this worker received its assignment.
-    pub(super) order: Option<Assignment>,
-    pub(super) forgotten: bool,
+    pub(super) assignment: Option<Assignment>,
+    pub(super) marked_for_removal: bool,
     /// An assignment received after the task was removed. It is applied once the cleanup has
     /// finished.
-    pub(super) again: Option<Assignment>,
+    pub(super) next_assignment: Option<Assignment>,
     pub(super) status: TaskStatus,
     /// The last published status, or the status stored by an earlier generation of the agent.
-    pub(super) said: Option<TaskStatus>,
+    pub(super) published_status: Option<TaskStatus>,
     pub(super) step: Step,
-    pub(super) flight: Option<Flight>,
+    pub(super) pending_op: Option<PendingOp>,
     /// If set, the task waits until the listing count exceeds this value.
-    pub(super) look: Option<u64>,
+    pub(super) await_listing_after: Option<u64>,
     /// No operation is retried before this time.
-    pub(super) pause: Option<Mono>,
+    pub(super) backoff_until: Option<MonoTime>,
     /// Number of consecutive inconclusive operations. `last_error` describes the latest.
-    pub(super) tries: u32,
-    pub(super) trouble: String,
-    pub(super) run: Run,
+    pub(super) failed_tries: u32,
+    pub(super) last_error: String,
+    pub(super) attempt: AttemptState,
     /// Whether the engine or this agent was down at some time since the last listing.
-    pub(super) away: bool,
-    pub(super) last_done: Option<Mono>,
-    pub(super) history: History,
-    pub(super) retry: Option<Mono>,
+    pub(super) had_outage: bool,
+    pub(super) last_op_finished_at: Option<MonoTime>,
+    pub(super) restart_history: RestartHistory,
+    pub(super) restart_at: Option<MonoTime>,
     /// Names of containers to remove, each with the earliest time to try.
-    pub(super) litter: BTreeMap<String, Mono>,
+    pub(super) stale_containers: BTreeMap<String, MonoTime>,
     /// Containers that have been removed but still appear in the last listing.
-    pub(super) swept: BTreeSet<String>,
-    pub(super) nudge: Mono,
+    pub(super) removed_containers: BTreeSet<String>,
+    pub(super) next_poll_at: MonoTime,
     /// The deadline for waiting until the replaced task has stopped.
-    pub(super) held_until: Option<Mono>,
+    pub(super) predecessor_deadline: Option<MonoTime>,
     /// The expiry time of the permit, for an at-most-once task.
-    pub(super) permit: Option<Mono>,
-    wake: Option<Mono>,
+    pub(super) permit_expiry: Option<MonoTime>,
+    next_timer: Option<MonoTime>,
 }
 
-impl Machine {
+impl TaskMachine {
     /// Creates the state machine for a new assignment, starting from its stored status if there is
     /// one.
-    pub fn new(order: Assignment, node: NodeId, now: Now) -> Self {
-        let id = order.task.id;
-        let said = order.recorded.clone().filter(|recorded| recorded.task == id && recorded.node == node);
-        let status = said.clone().unwrap_or_else(|| TaskStatus::new(id, node, now.wall));
-        Self { status, said, order: Some(order), ..Self::ghost(id, node, now) }
+    pub fn new(assignment: Assignment, node: NodeId, now: Now) -> Self {
+        let id = assignment.task.id;
+        let published_status =
+            assignment.stored_status.clone().filter(|stored| stored.task == id && stored.node == node);
+        let status = published_status.clone().unwrap_or_else(|| TaskStatus::new(id, node, now.wall));
+        Self { status, published_status, assignment: Some(assignment), ..Self::without_assignment(id, node, now) }
     }
 
     /// Creates the state machine for a task that has no assignment but may have containers on this
     /// node.
-    pub fn ghost(id: TaskId, node: NodeId, now: Now) -> Self {
+    pub fn without_assignment(id: TaskId, node: NodeId, now: Now) -> Self {
         Self {
             id,
-            order: None,
-            forgotten: false,
-            again: None,
+            assignment: None,
+            marked_for_removal: false,
+            next_assignment: None,
             status: TaskStatus::new(id, node, now.wall),
-            said: None,
-            step: Step::Look,
-            flight: None,
-            look: None,
-            pause: None,
-            tries: 0,
-            trouble: String::new(),
-            run: Run { must_pull: true, ..Run::default() },
-            away: true,
-            last_done: None,
-            history: History::default(),
-            retry: None,
-            litter: BTreeMap::new(),
-            swept: BTreeSet::new(),
-            nudge: now.mono,
-            held_until: None,
-            permit: None,
-            wake: None,
+            published_status: None,
+            step: Step::AwaitListing,
+            pending_op: None,
+            await_listing_after: None,
+            backoff_until: None,
+            failed_tries: 0,
+            last_error: String::new(),
+            attempt: AttemptState { must_pull: true, ..AttemptState::default() },
+            had_outage: true,
+            last_op_finished_at: None,
+            restart_history: RestartHistory::default(),
+            restart_at: None,
+            stale_containers: BTreeMap::new(),
+            removed_containers: BTreeSet::new(),
+            next_poll_at: now.mono,
+            predecessor_deadline: None,
+            permit_expiry: None,
+            next_timer: None,
         }
     }
 
     /// Applies an updated assignment.
     pub fn reassign(&mut self, new: Assignment) {
-        if self.forgotten {
+        if self.marked_for_removal {
             // A later leader has reassigned a task that an earlier leader removed. Finish the
             // cleanup, then start again.
-            self.again = Some(new);
+            self.next_assignment = Some(new);
             return;
         }
-        let Some(order) = self.order.as_mut() else { return };
+        let Some(assignment) = self.assignment.as_mut() else { return };
         // The desired state only advances. A delayed older record must not move it backward.
-        let desired = order.task.desired.max(new.task.desired);
-        let spec = new.spec.or_else(|| order.spec.take());
+        let desired = assignment.task.desired.max(new.task.desired);
+        let spec = new.spec.or_else(|| assignment.spec.take());
         let task = peer_model::task::Task { desired, ..new.task };
-        *order = Assignment { task, spec, ..new };
+        *assignment = Assignment { task, spec, ..new };
     }
 
     /// Marks the task for removal together with its containers.
-    pub fn forget(&mut self) {
-        self.forgotten = true;
-        self.again = None;
+    pub fn mark_for_removal(&mut self) {
+        self.marked_for_removal = true;
+        self.next_assignment = None;
     }
 
     /// Returns the last published status, unless the task is marked for removal.
-    pub fn said(&self) -> Option<&TaskStatus> {
-        self.said.as_ref().filter(|_| !self.forgotten)
+    pub fn published_status(&self) -> Option<&TaskStatus> {
+        self.published_status.as_ref().filter(|_| !self.marked_for_removal)
     }
 
     /// Returns whether the cleanup has finished, so that the state machine can be dropped.
-    pub fn is_gone(&self) -> bool {
-        self.step == Step::Gone
+    pub fn is_removed(&self) -> bool {
+        self.step == Step::Removed
     }
 
     /// Returns whether the task is waiting for a new container listing.
-    pub fn needs_look(&self) -> bool {
-        self.look.is_some()
+    pub fn needs_listing(&self) -> bool {
+        self.await_listing_after.is_some()
     }
 
     /// Returns the task that this one replaces, if any.
     pub fn replaces(&self) -> Option<TaskId> {
-        self.order.as_ref()?.task.replaces
+        self.assignment.as_ref()?.task.replaces
     }
 
     /// Returns the time at which [`Self::advance`] must be called next.
-    pub fn wake(&self) -> Option<Mono> {
-        self.wake
+    pub fn next_timer(&self) -> Option<MonoTime> {
+        self.next_timer
     }
 
     /// Returns the container of the current attempt.
-    pub fn current<'c>(&self, containers: &'c BTreeMap<u32, ObservedContainer>) -> Option<&'c ObservedContainer> {
-        containers.get(&self.status.attempt).filter(|_| !self.run.removed)
+    pub fn current_container<'c>(
+        &self,
+        containers: &'c BTreeMap<u32, ObservedContainer>,
+    ) -> Option<&'c ObservedContainer> {
+        containers.get(&self.status.attempt).filter(|_| !self.attempt.removed)
     }
 
     pub(super) fn spec(&self) -> Option<Arc<ServiceSpec>> {
-        self.order.as_ref()?.spec.clone()
+        self.assignment.as_ref()?.spec.clone()
     }
 
-    pub(super) fn desired(&self) -> Desired {
-        match &self.order {
-            Some(order) if !self.forgotten => order.task.desired,
-            _ => Desired::Remove,
+    pub(super) fn desired(&self) -> DesiredState {
+        match &self.assignment {
+            Some(assignment) if !self.marked_for_removal => assignment.task.desired,
+            _ => DesiredState::Remove,
         }
     }
 
-    pub(super) fn wants_stop(&self) -> bool {
+    pub(super) fn should_stop(&self) -> bool {
         !self.desired().is_live()
     }
 
-    pub(super) fn container_name(&self, w: &World<'_>) -> Option<String> {
-        let seen = self.current(w.containers).map(|c| c.name.clone());
-        let derived = |o: &Assignment| container_name(&o.service_name, &o.task, self.status.attempt);
-        seen.or_else(|| self.order.as_ref().map(derived))
+    pub(super) fn container_name(&self, ctx: &TaskContext<'_>) -> Option<String> {
+        let observed_name = self.current_container(ctx.containers).map(|c| c.name.clone());
+        let derived =
+            |assignment: &Assignment| container_name(&assignment.service_name, &assignment.task, self.status.attempt);
+        observed_name.or_else(|| self.assignment.as_ref().map(derived))
     }
 
     /// Returns whether an engine operation may be sent.
-    pub(super) fn can_issue(&self, w: &World<'_>) -> bool {
-        w.ready && self.flight.is_none() && self.look.is_none()
+    pub(super) fn can_send_op(&self, ctx: &TaskContext<'_>) -> bool {
+        ctx.engine_ready && self.pending_op.is_none() && self.await_listing_after.is_none()
     }
 
     /// Returns whether the attempt's next operation may be sent. Unlike cleanup, it also waits for
     /// the backoff.
-    pub(super) fn can_act(&self, w: &World<'_>) -> bool {
-        self.can_issue(w) && self.pause.is_none()
+    pub(super) fn can_send_attempt_op(&self, ctx: &TaskContext<'_>) -> bool {
+        self.can_send_op(ctx) && self.backoff_until.is_none()
     }
 
     // ---- Engine events
 
     /// Records that the engine has become unreachable.
-    pub fn disconnected(&mut self) {
-        self.away = true;
+    pub fn handle_engine_disconnected(&mut self) {
+        self.had_outage = true;
     }
 
     /// Resets the operation state after the engine has reconnected. Operations in flight are lost,
     /// and a listing follows.
-    pub fn reconnected(&mut self, now: Now) {
-        self.flight = None;
-        self.look = None;
-        self.pause = None;
-        self.tries = 0;
+    pub fn handle_engine_reconnected(&mut self, now: Now) {
+        self.pending_op = None;
+        self.await_listing_after = None;
+        self.backoff_until = None;
+        self.failed_tries = 0;
         match &mut self.step {
-            Step::Starting { until, .. } | Step::Probe { until, .. } => *until = (*until).max(now.mono + START_TIMEOUT),
+            Step::Starting { deadline, .. } | Step::Probe { deadline, .. } => {
+                *deadline = (*deadline).max(now.mono + START_TIMEOUT)
+            }
             _ => {}
         }
     }
 
     /// Handles a new container listing.
-    pub fn observed(&mut self, w: &mut World<'_>) {
-        if self.look.is_some_and(|at| w.observations > at) {
-            self.look = None;
+    pub fn handle_listing(&mut self, ctx: &mut TaskContext<'_>) {
+        if self.await_listing_after.is_some_and(|at| ctx.listing_count > at) {
+            self.await_listing_after = None;
         }
-        self.swept.clear();
-        self.collect_litter(w);
-        self.judge_absence(w);
+        self.removed_containers.clear();
+        self.queue_stale_containers(ctx);
+        self.check_missing_container(ctx);
     }
 
     /// Treats a container that should be running as gone if it is missing from the listing, unless
     /// the listing may be stale.
-    fn judge_absence(&mut self, w: &mut World<'_>) {
-        let expected = self.run.may_run && !self.run.stopped && !matches!(self.step, Step::Look | Step::Start);
-        if !expected || self.current(w.containers).is_some() {
-            self.run.missed = false;
+    fn check_missing_container(&mut self, ctx: &mut TaskContext<'_>) {
+        let expected = self.attempt.maybe_started
+            && !self.attempt.stopped
+            && !matches!(self.step, Step::AwaitListing | Step::Start);
+        if !expected || self.current_container(ctx.containers).is_some() {
+            self.attempt.missing_from_listing = false;
             return;
         }
-        let settled = self.last_done.is_none_or(|at| w.now.mono.since(at) > SETTLED);
-        if !settled && !self.run.missed {
-            self.run.missed = true;
-            self.look = Some(w.observations);
+        let listing_is_fresh = self.last_op_finished_at.is_none_or(|at| ctx.now.mono.since(at) > STALE_LISTING_WINDOW);
+        if !listing_is_fresh && !self.attempt.missing_from_listing {
+            self.attempt.missing_from_listing = true;
+            self.await_listing_after = Some(ctx.listing_count);
             return;
         }
-        self.run.stopped = true;
-        self.run.exists = false;
-        if self.step.is_before_stopping() && !self.wants_stop() {
-            self.end(TaskPhase::Failed, "container is gone", w);
+        self.attempt.stopped = true;
+        self.attempt.exists = false;
+        if self.step.is_before_stopping() && !self.should_stop() {
+            self.end_attempt(TaskPhase::Failed, "container is gone", ctx);
         }
     }
 
@@ -327,278 +336,294 @@ impl Machine {
 
     /// Takes all steps that are currently possible, publishes the status and computes the next
     /// timer.
-    pub fn advance(&mut self, w: &mut World<'_>) {
-        self.expire(w);
-        for _ in 0..MAX_ROUNDS {
-            if !self.round(w) {
+    pub fn advance(&mut self, ctx: &mut TaskContext<'_>) {
+        self.expire_timers(ctx);
+        for _ in 0..MAX_STEPS {
+            if !self.take_step(ctx) {
                 break;
             }
         }
-        self.say(w);
+        self.publish_status(ctx);
         // Once the engine is ready, any changes during the outage have been handled.
-        self.away &= !w.ready;
-        self.wake = self.next_wake(w);
+        self.had_outage &= !ctx.engine_ready;
+        self.next_timer = self.compute_next_timer(ctx);
     }
 
-    fn expire(&mut self, w: &mut World<'_>) {
-        if self.flight.as_ref().is_some_and(|flight| flight.deadline <= w.now.mono) {
-            self.answered(Err(OpError::TimedOut("no response from the engine".to_owned())), w);
+    fn expire_timers(&mut self, ctx: &mut TaskContext<'_>) {
+        if self.pending_op.as_ref().is_some_and(|pending| pending.deadline <= ctx.now.mono) {
+            self.handle_op_result(Err(OpError::TimedOut("no response from the engine".to_owned())), ctx);
         }
-        if self.pause.is_some_and(|until| until <= w.now.mono) {
-            self.pause = None;
+        if self.backoff_until.is_some_and(|deadline| deadline <= ctx.now.mono) {
+            self.backoff_until = None;
         }
     }
 
     /// Returns the earliest future timer. Timers that are already due were handled in this call or
     /// wait for another event.
-    fn next_wake(&self, w: &World<'_>) -> Option<Mono> {
-        let (step, nudge) = match self.step {
-            Step::Starting { until, .. } => (Some(until), Some(self.nudge)),
-            Step::Probe { until, .. } | Step::Withdraw { until } | Step::Drain { until } => (Some(until), None),
+    fn compute_next_timer(&self, ctx: &TaskContext<'_>) -> Option<MonoTime> {
+        let (step_deadline, next_poll_at) = match self.step {
+            Step::Starting { deadline, .. } => (Some(deadline), Some(self.next_poll_at)),
+            Step::Probe { deadline, .. } | Step::Deregister { deadline } | Step::Drain { deadline } => {
+                (Some(deadline), None)
+            }
             _ => (None, None),
         };
-        let flight = self.flight.as_ref().map(|f| f.deadline);
-        let times = [flight, self.pause, self.retry, step, nudge, self.permit, self.held_until];
-        times.into_iter().flatten().chain(self.litter.values().copied()).filter(|at| *at > w.now.mono).min()
+        let op_deadline = self.pending_op.as_ref().map(|f| f.deadline);
+        let times = [
+            op_deadline,
+            self.backoff_until,
+            self.restart_at,
+            step_deadline,
+            next_poll_at,
+            self.permit_expiry,
+            self.predecessor_deadline,
+        ];
+        times.into_iter().flatten().chain(self.stale_containers.values().copied()).filter(|at| *at > ctx.now.mono).min()
     }
 
     /// Takes one step. Returns `false` if no further step is possible now.
-    fn round(&mut self, w: &mut World<'_>) -> bool {
-        if self.is_cut_off(w) {
-            self.cut_off(w);
+    fn take_step(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if self.must_fence(ctx) {
+            self.fence(ctx);
             return true;
         }
-        if self.step.is_before_stopping() && self.wants_stop() {
-            return self.turn_to_stop(w);
+        if self.step.is_before_stopping() && self.should_stop() {
+            return self.begin_stop(ctx);
         }
         match self.step {
-            Step::Look => self.look_round(w),
-            Step::Pull => self.pull_round(w),
-            Step::Create => self.create_round(w),
-            Step::Hold => self.hold_round(w),
-            Step::Start => self.start_round(w),
-            Step::Starting { until, health } => self.starting_round(until, health, w),
-            Step::Probe { until, port } => self.probe_round(until, port, w),
-            Step::Serve => self.serve_round(w),
-            Step::Withdraw { until } => self.withdraw_round(until, w),
-            Step::Drain { until } => self.drain_round(until, w),
-            Step::Stop => self.stop_round(w),
-            Step::Over => self.over_round(w),
-            Step::Gone => false,
+            Step::AwaitListing => self.step_await_listing(ctx),
+            Step::Pull => self.step_pull(ctx),
+            Step::Create => self.step_create(ctx),
+            Step::Prepared => self.step_prepared(ctx),
+            Step::Start => self.step_start(ctx),
+            Step::Starting { deadline, awaiting_health } => self.step_starting(deadline, awaiting_health, ctx),
+            Step::Probe { deadline, port } => self.step_probe(deadline, port, ctx),
+            Step::Serve => self.step_serve(ctx),
+            Step::Deregister { deadline } => self.step_deregister(deadline, ctx),
+            Step::Drain { deadline } => self.step_drain(deadline, ctx),
+            Step::Stop => self.step_stop(ctx),
+            Step::Ended => self.step_ended(ctx),
+            Step::Removed => false,
         }
     }
 
-    fn look_round(&mut self, w: &mut World<'_>) -> bool {
-        if w.ready {
-            self.resume(w);
+    fn step_await_listing(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if ctx.engine_ready {
+            self.adopt(ctx);
             return true;
         }
         if self.spec().is_some() {
-            self.raise(TaskPhase::Accepted, "accepted", w);
+            self.advance_phase(TaskPhase::Accepted, "accepted", ctx);
         }
         false
     }
 
-    fn pull_round(&mut self, w: &mut World<'_>) -> bool {
+    fn step_pull(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         let Some(spec) = self.spec() else { return false };
-        self.raise(TaskPhase::Accepted, "accepted", w);
-        if !self.can_act(w) {
+        self.advance_phase(TaskPhase::Accepted, "accepted", ctx);
+        if !self.can_send_attempt_op(ctx) {
             return false;
         }
-        if !self.run.must_pull {
+        if !self.attempt.must_pull {
             self.step = Step::Create;
             return true;
         }
-        if self.tried_enough(w) {
+        if self.reject_if_tries_exhausted(ctx) {
             return true;
         }
-        self.raise(TaskPhase::Preparing, "preparing", w);
-        let auth = self.order.as_ref().and_then(|order| order.auth.clone());
+        self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
+        let auth = self.assignment.as_ref().and_then(|assignment| assignment.auth.clone());
         let image = spec.task.container.image.clone();
-        self.issue(Kind::Pull, EngineOp::Pull { image, auth }, PULL_TIMEOUT, w);
+        self.send_op(OpKind::Pull, EngineOp::Pull { image, auth }, PULL_TIMEOUT, ctx);
         false
     }
 
-    fn create_round(&mut self, w: &mut World<'_>) -> bool {
-        if !self.can_act(w) {
+    fn step_create(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if !self.can_send_attempt_op(ctx) {
             return false;
         }
-        match self.current(w.containers).map(|c| &c.state) {
-            Some(ContainerState::Created) if self.run.made => {
-                self.tries = 0;
-                self.step = Step::Hold;
+        match self.current_container(ctx.containers).map(|c| &c.state) {
+            Some(ContainerState::Created) if self.attempt.created => {
+                self.failed_tries = 0;
+                self.step = Step::Prepared;
             }
-            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => self.enter_starting(w),
-            _ if self.tried_enough(w) => {}
+            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => self.enter_starting(ctx),
+            _ if self.reject_if_tries_exhausted(ctx) => {}
             _ => {
-                let (Some(spec), Some(order)) = (self.spec(), self.order.as_ref()) else { return false };
-                let pieces = match w.pieces.take(&order.task, &spec.task.resources.reserve_generic) {
-                    Ok(pieces) => pieces,
-                    Err(why) => {
-                        self.reject(&why, w);
-                        return true;
-                    }
-                };
-                let plan = plan(order, &spec, self.status.attempt, w.node, &pieces);
-                self.run.exists = true;
-                self.raise(TaskPhase::Preparing, "preparing", w);
-                self.issue(Kind::Create, EngineOp::Create(Box::new(plan)), CREATE_AGAIN, w);
+                let (Some(spec), Some(assignment)) = (self.spec(), self.assignment.as_ref()) else { return false };
+                let named_resources =
+                    match ctx.named_resources.allocate(&assignment.task, &spec.task.resources.reserve_generic) {
+                        Ok(named_resources) => named_resources,
+                        Err(reason) => {
+                            self.reject(&reason, ctx);
+                            return true;
+                        }
+                    };
+                let config = build_container_config(assignment, &spec, self.status.attempt, ctx.node, &named_resources);
+                self.attempt.exists = true;
+                self.advance_phase(TaskPhase::Preparing, "preparing", ctx);
+                self.send_op(OpKind::Create, EngineOp::Create(Box::new(config)), CREATE_TIMEOUT, ctx);
                 return false;
             }
         }
         true
     }
 
-    fn hold_round(&mut self, w: &mut World<'_>) -> bool {
-        self.raise(TaskPhase::Ready, "prepared", w);
-        if self.desired() == Desired::Running {
+    fn step_prepared(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        self.advance_phase(TaskPhase::Ready, "prepared", ctx);
+        if self.desired() == DesiredState::Running {
             self.step = Step::Start;
             return true;
         }
-        self.sweep(w);
+        self.remove_stale_container(ctx);
         false
     }
 
-    fn start_round(&mut self, w: &mut World<'_>) -> bool {
+    fn step_start(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         // Remove earlier attempts first, so that two containers of one task never run together.
-        if self.sweep(w) || !self.can_act(w) {
+        if self.remove_stale_container(ctx) || !self.can_send_attempt_op(ctx) {
             return false;
         }
-        match self.current(w.containers).map(|c| &c.state) {
-            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => self.enter_starting(w),
-            _ if self.waits_for_predecessor(w) || !self.may_start(w) => return false,
-            _ if self.tried_enough(w) => {}
+        match self.current_container(ctx.containers).map(|c| &c.state) {
+            Some(ContainerState::Running { .. } | ContainerState::Exited { .. }) => self.enter_starting(ctx),
+            _ if self.waits_for_predecessor(ctx) || !self.has_permit_to_start(ctx) => return false,
+            _ if self.reject_if_tries_exhausted(ctx) => {}
             _ => {
-                let Some(name) = self.container_name(w) else { return false };
-                self.raise(TaskPhase::Starting, "starting", w);
-                self.run.may_run = true;
-                self.run.started = Some(w.now.mono);
-                self.issue(Kind::Start, EngineOp::Start { name }, OP_TIMEOUT, w);
+                let Some(name) = self.container_name(ctx) else { return false };
+                self.advance_phase(TaskPhase::Starting, "starting", ctx);
+                self.attempt.maybe_started = true;
+                self.attempt.started_at = Some(ctx.now.mono);
+                self.send_op(OpKind::Start, EngineOp::Start { name }, START_OP_TIMEOUT, ctx);
                 return false;
             }
         }
         true
     }
 
-    pub(super) fn enter_starting(&mut self, w: &World<'_>) {
-        self.run.may_run = true;
-        self.tries = 0;
-        self.nudge = w.now.mono + FIRST_NUDGE;
-        self.step = Step::Starting { until: w.now.mono + START_TIMEOUT, health: false };
+    pub(super) fn enter_starting(&mut self, ctx: &TaskContext<'_>) {
+        self.attempt.maybe_started = true;
+        self.failed_tries = 0;
+        self.next_poll_at = ctx.now.mono + FIRST_POLL_DELAY;
+        self.step = Step::Starting { deadline: ctx.now.mono + START_TIMEOUT, awaiting_health: false };
     }
 
-    fn starting_round(&mut self, until: Mono, health: bool, w: &mut World<'_>) -> bool {
-        self.raise(TaskPhase::Starting, "starting", w);
-        if !w.ready || self.look.is_some() {
+    fn step_starting(&mut self, deadline: MonoTime, awaiting_health: bool, ctx: &mut TaskContext<'_>) -> bool {
+        self.advance_phase(TaskPhase::Starting, "starting", ctx);
+        if !ctx.engine_ready || self.await_listing_after.is_some() {
             return false;
         }
-        match self.current(w.containers).map(|c| c.state.clone()) {
-            Some(ContainerState::Exited { code, error, .. }) => self.exited(code, &error, w),
-            Some(ContainerState::Running { .. }) if is_planted(Bug::ReadyBeforeHealthy) => self.serve(w),
+        match self.current_container(ctx.containers).map(|c| c.state.clone()) {
+            Some(ContainerState::Exited { code, error, .. }) => self.handle_exit(code, &error, ctx),
+            Some(ContainerState::Running { .. }) if is_injected(Bug::ReadyBeforeHealthy) => self.enter_serve(ctx),
             Some(ContainerState::Running { health: Health::Unhealthy }) => {
-                self.end(TaskPhase::Failed, "unhealthy container", w);
+                self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
             }
-            Some(ContainerState::Running { health: Health::Healthy }) => self.serve(w),
-            Some(ContainerState::Running { health: Health::None }) if self.spec().is_some() => self.enter_probe(w),
-            Some(ContainerState::Running { health: Health::Starting }) if !health => {
-                self.note_container(w);
+            Some(ContainerState::Running { health: Health::Healthy }) => self.enter_serve(ctx),
+            Some(ContainerState::Running { health: Health::None }) if self.spec().is_some() => self.enter_probe(ctx),
+            Some(ContainerState::Running { health: Health::Starting }) if !awaiting_health => {
+                self.record_container(ctx);
                 self.status.message = "waiting for the health check".to_owned();
-                let since = self.run.started.unwrap_or(w.now.mono);
-                self.step = Step::Starting { until: since + self.health_wait(), health: true };
+                let since = self.attempt.started_at.unwrap_or(ctx.now.mono);
+                self.step = Step::Starting { deadline: since + self.health_wait(), awaiting_health: true };
             }
-            _ if w.now.mono >= until => {
-                let wanted = if health { "healthy" } else { "running" };
-                let within = if health { self.health_wait() } else { START_TIMEOUT };
-                self.end(TaskPhase::Failed, &format!("not {wanted} within {} s", within.as_secs()), w);
+            _ if ctx.now.mono >= deadline => {
+                let expected_state = if awaiting_health { "healthy" } else { "running" };
+                let timeout = if awaiting_health { self.health_wait() } else { START_TIMEOUT };
+                self.end_attempt(
+                    TaskPhase::Failed,
+                    &format!("not {expected_state} within {} s", timeout.as_secs()),
+                    ctx,
+                );
             }
             _ => {
-                self.ask_for_news(w);
+                self.poll_if_due(ctx);
                 return false;
             }
         }
         true
     }
 
-    fn ask_for_news(&mut self, w: &mut World<'_>) {
-        if w.now.mono >= self.nudge {
-            self.nudge = w.now.mono + NUDGE;
-            w.out.list_wanted = true;
+    fn poll_if_due(&mut self, ctx: &mut TaskContext<'_>) {
+        if ctx.now.mono >= self.next_poll_at {
+            self.next_poll_at = ctx.now.mono + POLL_INTERVAL;
+            ctx.outbox.list_requested = true;
         }
     }
 
     fn health_wait(&self) -> Duration {
-        self.spec().map_or(START_TIMEOUT, |spec| spec.health_wait().max(START_TIMEOUT))
+        self.spec().map_or(START_TIMEOUT, |spec| spec.health_timeout().max(START_TIMEOUT))
     }
 
     /// Starts the readiness probe for a container without a health check. Its first published TCP
     /// port must accept a connection before it serves.
-    fn enter_probe(&mut self, w: &mut World<'_>) {
+    fn enter_probe(&mut self, ctx: &mut TaskContext<'_>) {
         let spec = self.spec();
         let ports = spec.iter().flat_map(|spec| &spec.ports);
         match ports.into_iter().find(|p| p.protocol == Protocol::Tcp).map(|p| p.target) {
-            None => self.serve(w),
+            None => self.enter_serve(ctx),
             Some(port) => {
-                self.step = Step::Probe { until: w.now.mono + START_TIMEOUT, port };
+                self.step = Step::Probe { deadline: ctx.now.mono + START_TIMEOUT, port };
             }
         }
     }
 
-    fn probe_round(&mut self, until: Mono, port: u16, w: &mut World<'_>) -> bool {
-        match self.current(w.containers).map(|c| c.state.clone()) {
+    fn step_probe(&mut self, deadline: MonoTime, port: u16, ctx: &mut TaskContext<'_>) -> bool {
+        match self.current_container(ctx.containers).map(|c| c.state.clone()) {
             Some(ContainerState::Exited { code, error, .. }) => {
-                self.exited(code, &error, w);
+                self.handle_exit(code, &error, ctx);
                 return true;
             }
             Some(ContainerState::Running { health: Health::Unhealthy }) => {
-                self.end(TaskPhase::Failed, "unhealthy container", w);
+                self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
                 return true;
             }
             _ => {}
         }
-        if !self.can_issue(w) {
+        if !self.can_send_op(ctx) {
             return false;
         }
-        if w.now.mono >= until {
-            let why = format!(
+        if ctx.now.mono >= deadline {
+            let reason = format!(
                 "port {port} did not accept a connection within {} s (add a health check with a start period to allow more time)",
                 START_TIMEOUT.as_secs()
             );
-            self.end(TaskPhase::Failed, &why, w);
+            self.end_attempt(TaskPhase::Failed, &reason, ctx);
             return true;
         }
-        let Some(name) = self.container_name(w).filter(|_| self.pause.is_none()) else { return false };
-        let left = until.since(w.now.mono);
-        let first = left >= START_TIMEOUT;
+        let Some(name) = self.container_name(ctx).filter(|_| self.backoff_until.is_none()) else { return false };
+        let remaining = deadline.since(ctx.now.mono);
+        let first = remaining >= START_TIMEOUT;
         if !first {
-            self.note_container(w);
+            self.record_container(ctx);
             self.status.message = format!("waiting for port {port}");
         }
-        let within = left.min(if first { FIRST_PROBE } else { PROBE_WITHIN });
-        self.issue(Kind::Probe, EngineOp::Probe { name, port, within }, within + PROBE_SLACK, w);
+        let timeout = remaining.min(if first { FIRST_PROBE_DURATION } else { MAX_PROBE_DURATION });
+        self.send_op(OpKind::Probe, EngineOp::Probe { name, port, timeout }, timeout + PROBE_SLACK, ctx);
         false
     }
 
-    pub(super) fn serve(&mut self, w: &mut World<'_>) {
+    pub(super) fn enter_serve(&mut self, ctx: &mut TaskContext<'_>) {
         self.step = Step::Serve;
-        let pieces = self.current(w.containers).map_or("", |container| &container.pieces);
-        let message = if pieces.is_empty() { "started".to_owned() } else { format!("started with {pieces}") };
-        self.raise(TaskPhase::Running, &message, w);
-        self.note_container(w);
+        let named_resources = self.current_container(ctx.containers).map_or("", |container| &container.named_resources);
+        let message =
+            if named_resources.is_empty() { "started".to_owned() } else { format!("started with {named_resources}") };
+        self.advance_phase(TaskPhase::Running, &message, ctx);
+        self.record_container(ctx);
     }
 
-    fn serve_round(&mut self, w: &mut World<'_>) -> bool {
-        match self.current(w.containers).map(|c| c.state.clone()) {
+    fn step_serve(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        match self.current_container(ctx.containers).map(|c| c.state.clone()) {
             Some(ContainerState::Exited { code, error, .. }) => {
-                self.exited(code, &error, w);
+                self.handle_exit(code, &error, ctx);
                 true
             }
             Some(ContainerState::Running { health: Health::Unhealthy }) => {
-                self.end(TaskPhase::Failed, "unhealthy container", w);
+                self.end_attempt(TaskPhase::Failed, "unhealthy container", ctx);
                 true
             }
             _ => {
-                self.note_container(w);
-                self.sweep(w);
+                self.record_container(ctx);
+                self.remove_stale_container(ctx);
                 false
             }
         }

@@ -3,45 +3,45 @@
 //! The order is: deregister the task from routing, drain its open connections, then send SIGTERM
 //! (see ARCHITECTURE.md). Each wait has a timeout. A container that never started is only removed.
 
-use super::engine_ops::Kind;
-use super::state_machine::{Machine, Step};
-use super::{Output, World};
+use super::engine_ops::OpKind;
+use super::state_machine::{Step, TaskMachine};
+use super::{Output, TaskContext};
 use peer_model::engine::*;
-use peer_model::injected_bugs::{Bug, is_planted};
-use peer_model::limits::{DRAIN_GRACE, WITHDRAW_TIMEOUT};
+use peer_model::injected_bugs::{Bug, is_injected};
+use peer_model::limits::{DEREGISTER_TIMEOUT, DRAIN_GRACE};
 use peer_model::spec::{DEFAULT_STOP_GRACE, PublishMode};
-use peer_model::task::{Desired, TaskPhase};
-use peer_model::time::Mono;
+use peer_model::task::{DesiredState, TaskPhase};
+use peer_model::time::MonoTime;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// Extra time, beyond the stop grace period, for the engine to kill a container and respond.
 const STOP_SLACK: Duration = Duration::from_secs(30);
 
-impl Machine {
+impl TaskMachine {
     /// Begins stopping a starting or running task whose desired state is `Shutdown` or `Remove`.
-    pub(super) fn turn_to_stop(&mut self, w: &mut World<'_>) -> bool {
+    pub(super) fn begin_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
         match self.step {
-            Step::Look if w.ready => self.resume(w),
-            Step::Look => return false,
-            Step::Pull | Step::Create | Step::Hold | Step::Start => {
-                self.let_go();
-                if self.flight.is_some() {
+            Step::AwaitListing if ctx.engine_ready => self.adopt(ctx),
+            Step::AwaitListing => return false,
+            Step::Pull | Step::Create | Step::Prepared | Step::Start => {
+                self.abandon_pull_or_probe();
+                if self.pending_op.is_some() {
                     return false;
                 }
-                if self.may_be_running(w) {
+                if self.may_be_running(ctx) {
                     self.step = Step::Stop;
                 } else {
-                    self.finish_stop(w);
+                    self.finish_stop(ctx);
                 }
             }
-            Step::Serve if self.is_published() && !is_planted(Bug::StopBeforeWithdraw) => {
-                w.out.queue.push_back(Output::Withdraw(self.id));
-                self.step = Step::Withdraw { until: w.now.mono + WITHDRAW_TIMEOUT };
+            Step::Serve if self.is_published() && !is_injected(Bug::StopBeforeDeregister) => {
+                ctx.outbox.queue.push_back(Output::Deregister(self.id));
+                self.step = Step::Deregister { deadline: ctx.now.mono + DEREGISTER_TIMEOUT };
             }
             _ => {
                 // The task is not serving yet or publishes no port, so no node routes to it.
-                self.let_go();
+                self.abandon_pull_or_probe();
                 self.step = Step::Stop;
             }
         }
@@ -51,59 +51,59 @@ impl Machine {
     fn is_published(&self) -> bool {
         let in_spec = self.spec().is_some_and(|s| s.ports.iter().any(|p| p.mode == PublishMode::Ingress));
         // Without an assignment the ports are unknown, so assume that the task is published.
-        in_spec || self.order.as_ref().is_none_or(|order| order.ingress)
+        in_spec || self.assignment.as_ref().is_none_or(|assignment| assignment.ingress)
     }
 
-    pub(super) fn withdrawn(&mut self, grace: Duration, w: &mut World<'_>) {
-        if matches!(self.step, Step::Withdraw { .. }) {
-            self.enter_drain(true, grace, w);
+    pub(super) fn handle_deregistered(&mut self, grace: Duration, ctx: &mut TaskContext<'_>) {
+        if matches!(self.step, Step::Deregister { .. }) {
+            self.enter_drain(true, grace, ctx);
         }
     }
 
-    pub(super) fn drained(&mut self, _: &mut World<'_>) {
+    pub(super) fn handle_drained(&mut self, _: &mut TaskContext<'_>) {
         if matches!(self.step, Step::Drain { .. }) {
             self.step = Step::Stop;
         }
     }
 
-    pub(super) fn withdraw_round(&mut self, until: Mono, w: &mut World<'_>) -> bool {
-        if !self.may_be_running(w) {
+    pub(super) fn step_deregister(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> bool {
+        if !self.may_be_running(ctx) {
             self.step = Step::Stop;
-        } else if w.now.mono >= until {
-            self.enter_drain(false, DRAIN_GRACE, w);
+        } else if ctx.now.mono >= deadline {
+            self.enter_drain(false, DRAIN_GRACE, ctx);
         } else {
             return false;
         }
         true
     }
 
-    fn enter_drain(&mut self, everywhere: bool, grace: Duration, w: &mut World<'_>) {
-        w.out.queue.push_back(Output::AwaitDrained { task: self.id, everywhere });
-        self.step = Step::Drain { until: w.now.mono + self.stop_grace().min(grace) };
+    fn enter_drain(&mut self, deregistered_everywhere: bool, grace: Duration, ctx: &mut TaskContext<'_>) {
+        ctx.outbox.queue.push_back(Output::AwaitDrained { task: self.id, deregistered_everywhere });
+        self.step = Step::Drain { deadline: ctx.now.mono + self.stop_grace().min(grace) };
     }
 
-    pub(super) fn drain_round(&mut self, until: Mono, w: &mut World<'_>) -> bool {
-        let over = !self.may_be_running(w) || w.now.mono >= until;
-        if over {
+    pub(super) fn step_drain(&mut self, deadline: MonoTime, ctx: &mut TaskContext<'_>) -> bool {
+        let finished = !self.may_be_running(ctx) || ctx.now.mono >= deadline;
+        if finished {
             self.step = Step::Stop;
         }
-        over
+        finished
     }
 
-    pub(super) fn stop_round(&mut self, w: &mut World<'_>) -> bool {
-        if !self.may_be_running(w) {
-            self.finish_stop(w);
+    pub(super) fn step_stop(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if !self.may_be_running(ctx) {
+            self.finish_stop(ctx);
             return true;
         }
-        self.stop_container(w);
+        self.stop_container(ctx);
         false
     }
 
-    fn stop_container(&mut self, w: &mut World<'_>) {
-        let Some(name) = self.container_name(w).filter(|_| self.can_act(w)) else { return };
+    fn stop_container(&mut self, ctx: &mut TaskContext<'_>) {
+        let Some(name) = self.container_name(ctx).filter(|_| self.can_send_attempt_op(ctx)) else { return };
         let grace = self.stop_grace();
         let signal = self.spec().and_then(|spec| spec.task.container.stop_signal.clone());
-        self.issue(Kind::Stop, EngineOp::Stop { name, signal, grace }, grace.saturating_add(STOP_SLACK), w);
+        self.send_op(OpKind::Stop, EngineOp::Stop { name, signal, grace }, grace.saturating_add(STOP_SLACK), ctx);
     }
 
     fn stop_grace(&self) -> Duration {
@@ -112,19 +112,19 @@ impl Machine {
 
     /// Completes a requested stop. A container that exited by itself during the shutdown also
     /// counts as shut down.
-    fn finish_stop(&mut self, w: &World<'_>) {
-        self.finish(TaskPhase::Shutdown, "", w);
-        self.note_exit_code(w);
-        self.tries = 0;
-        self.pause = None;
-        self.step = Step::Over;
+    fn finish_stop(&mut self, ctx: &TaskContext<'_>) {
+        self.set_terminal_phase(TaskPhase::Shutdown, "", ctx);
+        self.record_exit_code(ctx);
+        self.failed_tries = 0;
+        self.backoff_until = None;
+        self.step = Step::Ended;
     }
 
     /// Returns whether the attempt is stopping or has ended while its container may still be
     /// running.
     pub(super) fn is_being_stopped(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
-        let ends = matches!(self.step, Step::Withdraw { .. } | Step::Drain { .. } | Step::Stop | Step::Over);
-        ends && self.may_run_by(containers)
+        let is_ending = matches!(self.step, Step::Deregister { .. } | Step::Drain { .. } | Step::Stop | Step::Ended);
+        is_ending && self.may_be_running_in(containers)
     }
 
     /// Returns whether the start must wait because the replaced task is still being stopped on this
@@ -133,79 +133,84 @@ impl Machine {
     /// A failure is reported before the container is stopped, so the old container may still hold
     /// its port, volume or GPU. The wait has a timeout, like the leader's (`has_stopped` in
     /// `peer-orchestrator`).
-    pub(super) fn waits_for_predecessor(&mut self, w: &World<'_>) -> bool {
-        if !w.predecessor_stops {
-            self.held_until = None;
+    pub(super) fn waits_for_predecessor(&mut self, ctx: &TaskContext<'_>) -> bool {
+        if !ctx.predecessor_stopping {
+            self.predecessor_deadline = None;
             return false;
         }
-        let patience = self.stop_grace().saturating_mul(2).saturating_add(STOP_SLACK * 2);
-        *self.held_until.get_or_insert(w.now.mono + patience) > w.now.mono
+        let timeout = self.stop_grace().saturating_mul(2).saturating_add(STOP_SLACK * 2);
+        *self.predecessor_deadline.get_or_insert(ctx.now.mono + timeout) > ctx.now.mono
     }
 
     /// Returns whether the container may be running: it was started and has not been observed to
     /// end.
-    pub(super) fn may_be_running(&self, w: &World<'_>) -> bool {
-        self.may_run_by(w.containers)
+    pub(super) fn may_be_running(&self, ctx: &TaskContext<'_>) -> bool {
+        self.may_be_running_in(ctx.containers)
     }
 
-    pub(super) fn may_run_by(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
-        !self.run.stopped
-            && match self.current(containers).map(|c| &c.state) {
+    pub(super) fn may_be_running_in(&self, containers: &BTreeMap<u32, ObservedContainer>) -> bool {
+        !self.attempt.stopped
+            && match self.current_container(containers).map(|c| &c.state) {
                 Some(ContainerState::Running { .. }) => true,
                 Some(ContainerState::Exited { .. }) => false,
-                Some(ContainerState::Created) | None => self.run.may_run,
+                Some(ContainerState::Created) | None => self.attempt.maybe_started,
             }
     }
 
     /// Handles an ended attempt: stops its container if necessary, then restarts the task or cleans
     /// up.
-    pub(super) fn over_round(&mut self, w: &mut World<'_>) -> bool {
-        if self.may_be_running(w) {
-            self.clear_retry_if_unwanted();
-            self.stop_container(w);
+    pub(super) fn step_ended(&mut self, ctx: &mut TaskContext<'_>) -> bool {
+        if self.may_be_running(ctx) {
+            self.cancel_restart_if_stopping();
+            self.stop_container(ctx);
             return false;
         }
-        self.note_exit_code(w);
-        self.clear_retry_if_unwanted();
-        if self.is_to_be_removed() {
-            self.discard(w);
+        self.record_exit_code(ctx);
+        self.cancel_restart_if_stopping();
+        if self.should_remove_container() {
+            self.queue_container_removal(ctx);
         }
-        if self.desired() == Desired::Remove {
-            self.collect_litter(w);
+        if self.desired() == DesiredState::Remove {
+            self.queue_stale_containers(ctx);
         }
-        if self.desired() == Desired::Running && self.restart_round(w) {
+        if self.desired() == DesiredState::Running && self.try_restart(ctx) {
             return true;
         }
-        self.sweep(w);
-        if self.forgotten && w.ready && self.flight.is_none() && self.look.is_none() && self.litter.is_empty() {
-            self.step = Step::Gone;
+        self.remove_stale_container(ctx);
+        if self.marked_for_removal
+            && ctx.engine_ready
+            && self.pending_op.is_none()
+            && self.await_listing_after.is_none()
+            && self.stale_containers.is_empty()
+        {
+            self.step = Step::Removed;
         }
         false
     }
 
-    fn clear_retry_if_unwanted(&mut self) {
-        if self.wants_stop() {
-            self.retry = None;
+    fn cancel_restart_if_stopping(&mut self) {
+        if self.should_stop() {
+            self.restart_at = None;
             self.status.retry_at = None;
         }
     }
 
     /// Returns whether the container should be removed. A container that ran is kept for its logs
     /// until the task is removed.
-    fn is_to_be_removed(&self) -> bool {
+    fn should_remove_container(&self) -> bool {
         match self.desired() {
-            Desired::Remove => true,
-            Desired::Shutdown => !self.run.may_run && self.status.phase == TaskPhase::Shutdown,
+            DesiredState::Remove => true,
+            DesiredState::Shutdown => !self.attempt.maybe_started && self.status.phase == TaskPhase::Shutdown,
             _ => false,
         }
     }
 
-    fn discard(&mut self, w: &World<'_>) {
-        if !self.run.exists && self.current(w.containers).is_none() {
+    fn queue_container_removal(&mut self, ctx: &TaskContext<'_>) {
+        if !self.attempt.exists && self.current_container(ctx.containers).is_none() {
             return;
         }
-        if let Some(name) = self.container_name(w) {
-            self.litter.entry(name).or_insert(w.now.mono);
+        if let Some(name) = self.container_name(ctx) {
+            self.stale_containers.entry(name).or_insert(ctx.now.mono);
         }
     }
 }

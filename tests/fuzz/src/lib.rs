@@ -6,10 +6,10 @@ extern crate libfuzzer_sys;
 use peer_core::Core;
 use peer_core::io::{Boot, Effect, Event, FirstBoot, PersistId, Reply, Request, RequestId, Timing};
 use peer_model::ids::{ClusterId, NodeId};
-use peer_model::limits::DELIVERY_PORTS;
+use peer_model::limits::NODE_PORT_RANGE;
 use peer_model::node::Availability;
 use peer_routing::{Reach, RouteTable};
-use peer_model::time::{Mono, Now, Wall};
+use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::message::{MemberEntry, MemberState};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ pub struct Node {
     /// Everything that the core has persisted.
     pub disk: Disk,
     /// The simulated monotonic time.
-    pub now: Mono,
+    pub now: MonoTime,
     /// The encoded messages that the core has sent, with their recipients.
     pub sent: Vec<(NodeId, Vec<u8>)>,
     /// The core's replies to API requests.
@@ -67,7 +67,7 @@ impl Node {
 
     /// Starts node 2 as a member that has joined through the founder.
     pub fn joined() -> Self {
-        let founder = MemberEntry { node: id(1), addr: addr(1), bump: 1, incarnation: 0, state: MemberState::Alive };
+        let founder = MemberEntry { node: id(1), addr: addr(1), generation: 1, incarnation: 0, state: MemberState::Alive };
         Self::first_boot(2, Some(vec![founder]))
     }
 
@@ -84,7 +84,7 @@ impl Node {
 
     /// Boots a node. Returns `None` if the core rejects the disk contents.
     pub fn start(boot: Boot) -> Option<Self> {
-        let (disk, now) = (boot.durable.clone(), Mono(1_000_000));
+        let (disk, now) = (boot.durable.clone(), MonoTime(1_000_000));
         let core = Core::boot(boot, clocks_at(now)).ok()?;
         let mut node = Self { core, disk, now, sent: Vec::new(), replies: Vec::new() };
         node.drain();
@@ -152,20 +152,20 @@ impl Node {
 /// The node has no engine and so no containers. Therefore no route may have a local destination. A
 /// remote backend may be reached only through its agent or through a port in the node port range.
 pub fn check_routes(table: &RouteTable) {
-    assert!(table.local.is_empty() && table.deliveries.is_empty(), "{table:?}");
+    assert!(table.local.is_empty() && table.node_ports.is_empty(), "{table:?}");
     for backend in table.ports.values().flat_map(|backends| backends.iter()) {
-        let Reach::Remote { delivery, .. } = backend.reach else { panic!("unexpected local backend: {backend:?}") };
-        assert!(delivery.is_none_or(|port| DELIVERY_PORTS.contains(&port)), "{backend:?}");
+        let Reach::Remote { node_port, .. } = backend.reach else { panic!("unexpected local backend: {backend:?}") };
+        assert!(node_port.is_none_or(|port| NODE_PORT_RANGE.contains(&port)), "{backend:?}");
     }
 }
 
-fn clocks_at(mono: Mono) -> Now {
-    Now { mono, wall: Wall(1_700_000_000_000 + mono.0 / 1_000) }
+fn clocks_at(mono: MonoTime) -> Now {
+    Now { mono, wall: WallTime(1_700_000_000_000 + mono.0 / 1_000) }
 }
 
 /// Splits an input into `(tag, body)` frames. Each frame has a tag byte, a little-endian `u16`
 /// length and the body. A length beyond the end of the input is truncated.
-pub fn frames(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
+pub fn frames_response(mut data: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || {
         let [tag, low, high, rest @ ..] = data else { return None };
         let length = usize::from(u16::from_le_bytes([*low, *high])).min(rest.len());

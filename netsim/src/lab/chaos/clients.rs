@@ -10,64 +10,64 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two requests to the same node.
-const EVERY: Duration = Duration::from_millis(100);
-const MAX_KEPT: usize = 20_000;
+const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_RECORDED_FAILURES: usize = 20_000;
 
 /// One failed client request.
 #[derive(Debug, Clone)]
 pub struct Failure {
     /// Start time in Unix milliseconds.
-    pub began: u64,
+    pub started_ms: u64,
     /// End time in Unix milliseconds.
-    pub ended: u64,
+    pub ended_ms: u64,
     /// The node that the request was sent to.
     pub node: usize,
     /// The published port.
     pub port: u16,
     /// The error message.
-    pub why: String,
+    pub reason: String,
 }
 
 /// Results of all clients.
 #[derive(Default)]
 pub struct Clients {
     /// Number of successful requests.
-    pub answered: AtomicU64,
+    pub succeeded: AtomicU64,
     failures: Mutex<Vec<Failure>>,
 }
 
 impl Clients {
     /// Sends requests to one node, cycling through `services`, until `stop` is set.
-    pub fn run(&self, node: usize, services: &[(&str, u16)], end: &AtomicBool) {
+    pub fn run(&self, node: usize, services: &[(&str, u16)], stop: &AtomicBool) {
         for (service, port) in services.iter().cycle() {
-            if end.load(Ordering::Relaxed) {
+            if stop.load(Ordering::Relaxed) {
                 return;
             }
-            let began = wall_ms();
+            let started_ms = wall_ms();
             match request(node, *port, service) {
-                Ok(()) => drop(self.answered.fetch_add(1, Ordering::Relaxed)),
-                Err(why) => {
-                    let failure = Failure { began, ended: wall_ms(), node, port: *port, why };
+                Ok(()) => drop(self.succeeded.fetch_add(1, Ordering::Relaxed)),
+                Err(reason) => {
+                    let failure = Failure { started_ms, ended_ms: wall_ms(), node, port: *port, reason };
                     let mut failures = locked(&self.failures);
-                    if failures.len() < MAX_KEPT {
+                    if failures.len() < MAX_RECORDED_FAILURES {
                         failures.push(failure);
                     }
                 }
             }
-            thread::sleep(EVERY);
+            thread::sleep(REQUEST_INTERVAL);
         }
     }
 
     /// Returns the number of recorded failures, at most `MAX_RECORDED_FAILURES`.
-    pub fn failed(&self) -> usize {
+    pub fn failure_count(&self) -> usize {
         locked(&self.failures).len()
     }
 
     /// Returns the failed requests that both started and ended within one of `spans`.
-    pub fn failed_within(&self, spans: &[Range<u64>]) -> Vec<Failure> {
-        let within = |f: &&Failure| spans.iter().any(|s| s.contains(&f.began) && s.contains(&f.ended));
+    pub fn failures_within(&self, spans: &[Range<u64>]) -> Vec<Failure> {
+        let within = |f: &&Failure| spans.iter().any(|s| s.contains(&f.started_ms) && s.contains(&f.ended_ms));
         locked(&self.failures).iter().filter(within).cloned().collect()
     }
 }
@@ -75,14 +75,14 @@ impl Clients {
 /// Sends one request from outside the cluster. Succeeds on a complete response from any replica of
 /// `service`.
 pub fn request(node: usize, port: u16, service: &str) -> Result<(), String> {
-    let told = |error: std::io::Error| error.to_string();
+    let describe = |error: std::io::Error| error.to_string();
     let ip: IpAddr = address(node).parse().map_err(|_| "no address".to_owned())?;
-    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(ip, port), PATIENCE).map_err(told)?;
-    stream.set_read_timeout(Some(PATIENCE)).map_err(told)?;
-    stream.write_all(b"GET / HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n").map_err(told)?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).map_err(told)?;
-    let answer = String::from_utf8_lossy(&answer);
-    let whole = answer.contains("Hello from greeter ") && answer.ends_with(&format!(" of {service}\n"));
-    if whole { Ok(()) } else { Err(format!("unexpected response {answer:?}")) }
+    let mut stream = TcpStream::connect_timeout(&SocketAddr::new(ip, port), REQUEST_TIMEOUT).map_err(describe)?;
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT)).map_err(describe)?;
+    stream.write_all(b"GET / HTTP/1.1\r\nHost: lab\r\nConnection: close\r\n\r\n").map_err(describe)?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).map_err(describe)?;
+    let response = String::from_utf8_lossy(&response);
+    let complete = response.contains("Hello from greeter ") && response.ends_with(&format!(" of {service}\n"));
+    if complete { Ok(()) } else { Err(format!("unexpected response {response:?}")) }
 }

@@ -3,9 +3,9 @@
 //! Every poll checks P2 and P5. The convergence check uses the same listing to verify that exactly
 //! the desired tasks run.
 
-use super::event_log::Story;
+use super::event_log::EventLog;
+use crate::invariants::tasks::check_single_container;
 use crate::lab::{Lab, http};
-use crate::invariants::tasks::runs_alone;
 use anyhow::{Context, Result};
 use peer_model::ids::TaskId;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,11 +14,11 @@ use std::time::Duration;
 
 /// API path that lists peer's running containers. The filter is `{"label":["peer.task"]}`.
 pub const LIST_RUNNING: &str = "/containers/json?filters=%7B%22label%22%3A%5B%22peer.task%22%5D%7D";
-const LOOK_EVERY: Duration = Duration::from_millis(1_000);
+const POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
 /// Returns the task id of each of peer's running containers on a node.
-pub fn running(lab: &Lab, node: usize) -> Result<Vec<TaskId>> {
-    let list = http::json(&lab.engine_socket(node), "GET", LIST_RUNNING, None)?;
+pub fn running_tasks(lab: &Lab, node: usize) -> Result<Vec<TaskId>> {
+    let list = http::request_json(&lab.engine_socket(node), "GET", LIST_RUNNING, None)?;
     let list = list.as_array().context("no list of containers")?;
     list.iter()
         .map(|c| {
@@ -30,30 +30,30 @@ pub fn running(lab: &Lab, node: usize) -> Result<Vec<TaskId>> {
 
 /// Polls all engines and reports any task that has more than one running container.
 #[derive(Default)]
-pub struct Watch {
+pub struct EngineMonitor {
     /// Number of completed polls.
-    pub looks: AtomicU64,
+    pub polls: AtomicU64,
 }
 
-impl Watch {
+impl EngineMonitor {
     /// Polls until `stop` is set. Skips engines that do not respond.
-    pub fn run(&self, lab: &Lab, story: &Story, end: &AtomicBool) {
-        while !end.load(Ordering::Relaxed) {
+    pub fn run(&self, lab: &Lab, events: &EventLog, stop: &AtomicBool) {
+        while !stop.load(Ordering::Relaxed) {
             let all: Vec<(usize, TaskId)> = (1..=lab.config.nodes)
-                .flat_map(|n| running(lab, n).unwrap_or_default().into_iter().map(move |task| (n, task)))
+                .flat_map(|n| running_tasks(lab, n).unwrap_or_default().into_iter().map(move |task| (n, task)))
                 .collect();
-            let mut told = Vec::new();
+            let mut reported = Vec::new();
             for (n, task) in &all {
-                let places = all.iter().filter(|(_, t)| t == task).map(|(n, _)| *n);
-                if !told.contains(task)
-                    && let Some(breach) = runs_alone(*task, *n, places)
+                let hosts = all.iter().filter(|(_, t)| t == task).map(|(n, _)| *n);
+                if !reported.contains(task)
+                    && let Some(violation) = check_single_container(*task, *n, hosts)
                 {
-                    told.push(*task);
-                    story.broken(&breach);
+                    reported.push(*task);
+                    events.record_violation(&violation);
                 }
             }
-            self.looks.fetch_add(1, Ordering::Relaxed);
-            thread::sleep(LOOK_EVERY);
+            self.polls.fetch_add(1, Ordering::Relaxed);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }

@@ -1,39 +1,43 @@
 //! Event log of a chaos run.
 
-use crate::invariants::Breach;
+use crate::invariants::Violation;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 /// Prints timestamped events and collects invariant violations.
-pub struct Story {
-    began: Instant,
-    breaches: Mutex<Vec<String>>,
+pub struct EventLog {
+    started_at: Instant,
+    violations: Mutex<Vec<String>>,
 }
 
-impl Story {
+impl EventLog {
     /// Creates a log whose timestamps are relative to now.
-    pub fn begin() -> Self {
-        Self { began: Instant::now(), breaches: Mutex::new(Vec::new()) }
+    pub fn start() -> Self {
+        Self { started_at: Instant::now(), violations: Mutex::new(Vec::new()) }
     }
 
     /// Prints an event. `source` is a short label, such as `n3` or `operator`.
-    pub fn say(&self, who: &str, text: &str) {
+    pub fn log(&self, source: &str, text: &str) {
         let mut lines = text.lines();
-        println!("{:>7.1} s  {who:<9} {}", self.began.elapsed().as_secs_f64(), lines.next().unwrap_or_default());
+        println!(
+            "{:>7.1} s  {source:<9} {}",
+            self.started_at.elapsed().as_secs_f64(),
+            lines.next().unwrap_or_default()
+        );
         for line in lines {
             println!("{:21} {line}", "");
         }
     }
 
     /// Prints and records a violation.
-    pub fn broken(&self, breach: &Breach) {
-        self.say("VIOLATION", &format!("{}: {}", breach.law, breach.text));
-        locked(&self.breaches).push(format!("{}: {}", breach.law, breach.text));
+    pub fn record_violation(&self, violation: &Violation) {
+        self.log("VIOLATION", &format!("{}: {}", violation.invariant, violation.message));
+        locked(&self.violations).push(format!("{}: {}", violation.invariant, violation.message));
     }
 
     /// Returns the violations recorded so far.
-    pub fn breaches(&self) -> Vec<String> {
-        locked(&self.breaches).clone()
+    pub fn violations(&self) -> Vec<String> {
+        locked(&self.violations).clone()
     }
 }
 

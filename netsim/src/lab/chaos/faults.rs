@@ -3,10 +3,10 @@
 //! Each fault runs on its own thread. That thread always reverts the fault, even if injecting it
 //! failed.
 
-use super::plan::{Fault, Planned, Target};
-use super::event_log::{Story, locked};
+use super::event_log::{EventLog, locked};
+use super::plan::{Fault, PlannedFault, Target};
+use crate::invariants::Violation;
 use crate::lab::{Lab, http};
-use crate::invariants::Breach;
 use anyhow::{Context, Result};
 use serde_json::Value;
 use std::sync::Mutex;
@@ -14,142 +14,150 @@ use std::thread;
 use std::time::Instant;
 
 /// Injects faults and tracks which nodes they currently affect.
-pub struct Field<'a> {
+pub struct FaultInjector<'a> {
     lab: &'a Lab,
-    story: &'a Story,
-    taken: Mutex<Vec<bool>>,
-    silent: Mutex<Vec<bool>>,
+    events: &'a EventLog,
+    has_fault: Mutex<Vec<bool>>,
+    unavailable: Mutex<Vec<bool>>,
 }
 
-impl<'a> Field<'a> {
+impl<'a> FaultInjector<'a> {
     /// Creates an injector with no active faults.
-    pub fn new(lab: &'a Lab, story: &'a Story) -> Self {
-        let none = || Mutex::new(vec![false; lab.config.nodes + 1]);
-        Self { lab, story, taken: none(), silent: none() }
+    pub fn new(lab: &'a Lab, events: &'a EventLog) -> Self {
+        let all_false = || Mutex::new(vec![false; lab.config.nodes + 1]);
+        Self { lab, events, has_fault: all_false(), unavailable: all_false() }
     }
 
     /// Returns the nodes whose agents can receive requests.
-    pub fn answering(&self) -> Vec<usize> {
-        let silent = locked(&self.silent);
-        (1..=self.lab.config.nodes).filter(|n| !silent[*n]).collect()
+    pub fn available_nodes(&self) -> Vec<usize> {
+        let unavailable = locked(&self.unavailable);
+        (1..=self.lab.config.nodes).filter(|n| !unavailable[*n]).collect()
     }
 
     /// Excludes a node from [`FaultInjector::available_nodes`] until
     /// [`FaultInjector::mark_available`] is called.
-    pub fn silence(&self, node: usize) {
-        locked(&self.silent)[node] = true;
+    pub fn mark_unavailable(&self, node: usize) {
+        locked(&self.unavailable)[node] = true;
     }
 
     /// Reverts [`FaultInjector::mark_unavailable`].
-    pub fn unsilence(&self, node: usize) {
-        locked(&self.silent)[node] = false;
+    pub fn mark_available(&self, node: usize) {
+        locked(&self.unavailable)[node] = false;
     }
 
     /// Runs the plan and blocks until every fault is reverted. Returns the number of faults
     /// injected.
-    pub fn storm(&self, plan: &[Planned]) -> usize {
-        let began = Instant::now();
+    pub fn run_plan(&self, plan: &[PlannedFault]) -> usize {
+        let started_at = Instant::now();
         thread::scope(|scope| {
             let mut faults = Vec::new();
             for planned in plan {
-                thread::sleep(planned.at.saturating_sub(began.elapsed()));
-                faults.push(scope.spawn(|| self.fault(planned)));
+                thread::sleep(planned.start.saturating_sub(started_at.elapsed()));
+                faults.push(scope.spawn(|| self.run_fault(planned)));
             }
-            faults.into_iter().filter_map(|fault| fault.join().ok()).filter(|happened| *happened).count()
+            faults.into_iter().filter_map(|fault| fault.join().ok()).filter(|injected| *injected).count()
         })
     }
 
     /// Injects one fault, waits, and reverts it. Returns false if the injection failed or was
     /// skipped, because the target already has a fault or there is no leader.
-    fn fault(&self, planned: &Planned) -> bool {
+    fn run_fault(&self, planned: &PlannedFault) -> bool {
         let node = match planned.fault.target() {
             Some(Target::Node(node)) => Some(*node),
-            Some(Target::Holder) => match self.holder() {
+            Some(Target::Leader) => match self.leader() {
                 Some(node) => Some(node),
                 None => return false,
             },
             None => None,
         };
         if let Some(node) = node
-            && std::mem::replace(&mut locked(&self.taken)[node], true)
+            && std::mem::replace(&mut locked(&self.has_fault)[node], true)
         {
             return false;
         }
-        if let Some(node) = node.filter(|_| planned.fault.silences()) {
-            locked(&self.silent)[node] = true;
+        if let Some(node) = node.filter(|_| planned.fault.disables_agent()) {
+            locked(&self.unavailable)[node] = true;
         }
-        let who = node.map_or("net".to_owned(), |node| format!("n{node}"));
-        let what = &planned.fault;
-        self.story.say(&who, &format!("{what}, for {:.1} s", planned.lasts.as_secs_f64()));
-        let begun = self.begin(what, node.unwrap_or(0));
-        if let Err(error) = &begun {
-            self.story.say(&who, &format!("(injection failed: {error:#})"));
+        let source = node.map_or("net".to_owned(), |node| format!("n{node}"));
+        let fault = &planned.fault;
+        self.events.log(&source, &format!("{fault}, for {:.1} s", planned.duration.as_secs_f64()));
+        let injected = self.inject(fault, node.unwrap_or(0));
+        if let Err(error) = &injected {
+            self.events.log(&source, &format!("(injection failed: {error:#})"));
         }
-        thread::sleep(planned.lasts);
-        match self.end(what, node.unwrap_or(0)) {
-            Ok(()) if matches!(what, Fault::KillContainer(_)) => {}
-            Ok(()) => self.story.say(&who, &format!("reverted: {what}")),
+        thread::sleep(planned.duration);
+        match self.revert(fault, node.unwrap_or(0)) {
+            Ok(()) if matches!(fault, Fault::KillContainer(_)) => {}
+            Ok(()) => self.events.log(&source, &format!("reverted: {fault}")),
             // A node that cannot restart from its own disk has lost data.
-            Err(error) => self.story.broken(&Breach::of("boot", format!("{who}: after {what}: {error:#}"))),
+            Err(error) => {
+                self.events.record_violation(&Violation::new("boot", format!("{source}: after {fault}: {error:#}")))
+            }
         }
         if let Some(node) = node {
-            locked(&self.silent)[node] = false;
-            locked(&self.taken)[node] = false;
+            locked(&self.unavailable)[node] = false;
+            locked(&self.has_fault)[node] = false;
         }
-        begun.is_ok()
+        injected.is_ok()
     }
 
-    fn begin(&self, fault: &Fault, node: usize) -> Result<()> {
+    fn inject(&self, fault: &Fault, node: usize) -> Result<()> {
         let lab = self.lab;
         match fault {
             Fault::KillAgent(_) => lab.kill_agent(node),
             Fault::StopAgent(_) => lab.stop_agent(node),
             Fault::PauseAgent(_) => lab.signal_agent(node, "STOP"),
-            Fault::Unplug(_) => lab.set_link(node, false),
+            Fault::LinkDown(_) => lab.set_link(node, false),
             Fault::PowerOff(_) => lab.power_off(node),
             Fault::KillEngine(_) => lab.kill_engine(node),
             Fault::KillContainer(_) => self.kill_container(node),
-            Fault::Cut { .. } | Fault::Halves(..) => pairs(fault).try_for_each(|(from, to)| lab.deafen(to, from)),
+            Fault::Cut { .. } | Fault::Partition(..) => {
+                blocked_pairs(fault).try_for_each(|(from, to)| lab.block_from(to, from))
+            }
         }
     }
 
-    fn end(&self, fault: &Fault, node: usize) -> Result<()> {
+    fn revert(&self, fault: &Fault, node: usize) -> Result<()> {
         let lab = self.lab;
         match fault {
             Fault::KillAgent(_) | Fault::StopAgent(_) => lab.start_agent(node, None),
             Fault::PauseAgent(_) => lab.signal_agent(node, "CONT"),
-            Fault::Unplug(_) => lab.set_link(node, true),
+            Fault::LinkDown(_) => lab.set_link(node, true),
             Fault::PowerOff(_) => lab.power_on(node),
             Fault::KillEngine(_) => lab.start_engine(node),
             Fault::KillContainer(_) => Ok(()),
-            Fault::Cut { .. } | Fault::Halves(..) => pairs(fault).try_for_each(|(from, to)| lab.undeafen(to, from)),
+            Fault::Cut { .. } | Fault::Partition(..) => {
+                blocked_pairs(fault).try_for_each(|(from, to)| lab.unblock_from(to, from))
+            }
         }
     }
 
     fn kill_container(&self, node: usize) -> Result<()> {
         let socket = self.lab.engine_socket(node);
-        let list = http::json(&socket, "GET", super::engines::LIST_RUNNING, None)?;
+        let list = http::request_json(&socket, "GET", super::engines::LIST_RUNNING, None)?;
         let first = list.as_array().and_then(|all| all.first()).context("no container runs on this node")?;
         let id = first["Id"].as_str().context("a container without an id")?;
-        http::ask(&socket, "POST", &format!("/containers/{id}/kill"), None).map(drop)
+        http::request(&socket, "POST", &format!("/containers/{id}/kill"), None).map(drop)
     }
 
     /// Returns the leader, as reported by the first available node that has one.
-    pub fn holder(&self) -> Option<usize> {
+    pub fn leader(&self) -> Option<usize> {
         let number = |node: &Value| node["Description"]["Hostname"].as_str()?.strip_prefix("node")?.parse().ok();
-        let leads = |node: &&Value| node["ManagerStatus"]["Leader"].as_bool() == Some(true);
-        self.answering().into_iter().find_map(|node| {
-            let nodes = http::json(&self.lab.socket(node), "GET", "/nodes", None).ok()?;
-            number(nodes.as_array()?.iter().find(leads)?)
+        let is_leader = |node: &&Value| node["ManagerStatus"]["Leader"].as_bool() == Some(true);
+        self.available_nodes().into_iter().find_map(|node| {
+            let nodes = http::request_json(&self.lab.socket(node), "GET", "/nodes", None).ok()?;
+            number(nodes.as_array()?.iter().find(is_leader)?)
         })
     }
 }
 
 /// Returns the `(sender, receiver)` pairs whose packets the fault drops.
-fn pairs(fault: &Fault) -> Box<dyn Iterator<Item = (usize, usize)> + '_> {
+fn blocked_pairs(fault: &Fault) -> Box<dyn Iterator<Item = (usize, usize)> + '_> {
     match fault {
-        Fault::Cut { from, to, both } => Box::new([(*from, *to)].into_iter().chain(both.then_some((*to, *from)))),
-        Fault::Halves(left, right) => {
+        Fault::Cut { from, to, bidirectional: both } => {
+            Box::new([(*from, *to)].into_iter().chain(both.then_some((*to, *from))))
+        }
+        Fault::Partition(left, right) => {
             Box::new(left.iter().flat_map(|a| right.iter().flat_map(move |b| [(*a, *b), (*b, *a)])))
         }
         _ => Box::new(std::iter::empty()),

@@ -6,23 +6,23 @@
 //! the end, the agents' traces are checked against the simulator's invariants.
 
 mod clients;
+mod convergence;
 mod engines;
+mod event_log;
 mod faults;
+mod harness;
 mod operators;
 mod plan;
-mod convergence;
-mod event_log;
 mod traces;
-mod harness;
 
 pub(super) use self::clients::request;
 pub(super) use self::engines::LIST_RUNNING;
-pub(super) use self::operators::{Answer, SERVICES};
-pub(super) use self::event_log::Story;
-pub(super) use self::harness::{PATIENCE, Trial};
+pub(super) use self::event_log::EventLog;
+pub(super) use self::harness::{Harness, TIMEOUT};
+pub(super) use self::operators::{CommandOutcome, SERVICES};
 
-use super::agent::AgentSize;
-use super::{Agents, Lab, LabConfig};
+use super::agent::AgentUsage;
+use super::{AgentOptions, Lab, LabConfig};
 use crate::invariants::replay::Replay;
 use crate::sim::rng::Rng;
 use anyhow::{Result, ensure};
@@ -32,10 +32,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Maximum duration of one round: a fault-free phase plus a fault phase.
-const ROUND: Duration = Duration::from_secs(180);
-const CALM: Range<Duration> = Duration::from_secs(12)..Duration::from_secs(45);
+const MAX_ROUND_DURATION: Duration = Duration::from_secs(180);
+const FAULT_FREE_DURATION: Range<Duration> = Duration::from_secs(12)..Duration::from_secs(45);
 /// Duration of the final phase of planned changes on the healed cluster.
-const LAST_CALM: Duration = Duration::from_secs(12);
+const FINAL_FAULT_FREE_DURATION: Duration = Duration::from_secs(12);
 
 /// Settings of a chaos run.
 #[derive(Debug, Clone)]
@@ -47,91 +47,91 @@ pub struct ChaosConfig {
     /// Cluster size, from 3 to 9.
     pub nodes: usize,
     /// Total duration of the rounds, excluding startup and convergence.
-    pub lasts: Duration,
+    pub duration: Duration,
     /// Seed for the fault plan and the operators' commands.
     pub seed: u64,
     /// Directory that receives traces and logs if the run fails or an engine hangs.
-    pub out: Option<PathBuf>,
+    pub artifacts_dir: Option<PathBuf>,
 }
 
 /// Result of a chaos run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
+pub struct ChaosOutcome {
     /// One message per invariant violation. Empty if the run passed.
-    pub breaches: Vec<String>,
+    pub violations: Vec<String>,
     /// Statistics of the run, as printed at its end.
     pub summary: String,
 }
 
 /// Runs a chaos test in a new lab and prints events as they occur.
-pub fn run(config: &ChaosConfig) -> Result<Verdict> {
+pub fn run(config: &ChaosConfig) -> Result<ChaosOutcome> {
     ensure!((3..=9).contains(&config.nodes), "--nodes {}: must be 3 to 9", config.nodes);
-    println!("Chaos with seed {} for {} s on {} nodes ...", config.seed, config.lasts.as_secs(), config.nodes);
+    println!("Chaos with seed {} for {} s on {} nodes ...", config.seed, config.duration.as_secs(), config.nodes);
     let peer = Some(config.peer.clone());
-    let agents = Agents { traced: true, ..Agents::default() };
+    let agents = AgentOptions { traced: true, ..AgentOptions::default() };
     let mut lab = Lab::up_with(LabConfig { nodes: config.nodes, dir: config.dir.clone(), peer }, agents)?;
-    let story = Story::begin();
-    let mut trial = Trial::new(&lab, &story);
-    let verdict = judged(config, &mut trial);
-    if let Some(out) = &config.out
-        && (!trial.hung.is_empty() || verdict.as_ref().map_or(true, |verdict| !verdict.breaches.is_empty()))
+    let events = EventLog::start();
+    let mut harness = Harness::new(&lab, &events);
+    let outcome = run_and_check(config, &mut harness);
+    if let Some(artifacts_dir) = &config.artifacts_dir
+        && (!harness.hung_engines.is_empty() || outcome.as_ref().map_or(true, |outcome| !outcome.violations.is_empty()))
     {
-        trial.keep(out)?;
+        harness.save_artifacts(artifacts_dir)?;
     }
-    drop(trial);
+    drop(harness);
     lab.down()?;
-    verdict
+    outcome
 }
 
-fn judged(config: &ChaosConfig, trial: &mut Trial<'_>) -> Result<Verdict> {
-    trial.prepare()?;
-    let faults = trial.watched(|trial| rounds(config, trial))?;
-    let replay = trial.judge()?;
+fn run_and_check(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<ChaosOutcome> {
+    harness.prepare()?;
+    let fault_count = harness.with_load(|harness| run_rounds(config, harness))?;
+    let replay = harness.check_invariants()?;
     for (wall, n, term) in &replay.terms {
-        let since = wall.saturating_sub(trial.began()) / 1_000;
+        let since = wall.saturating_sub(harness.start_ms()) / 1_000;
         println!("          term {} of n{} from about {since} s on", term.round, n + 1);
     }
-    let breaches = trial.story.breaches();
-    let summary = summary(config, trial, &replay, faults, breaches.is_empty());
+    let violations = harness.events.violations();
+    let summary = summary(config, harness, &replay, fault_count, violations.is_empty());
     println!("{summary}");
-    Ok(Verdict { breaches, summary })
+    Ok(ChaosOutcome { violations, summary })
 }
 
 /// Runs all rounds and returns the number of faults injected.
-fn rounds(config: &ChaosConfig, trial: &mut Trial<'_>) -> Result<usize> {
-    let count = config.lasts.as_millis().div_ceil(ROUND.as_millis()).max(1) as u32;
-    let round = config.lasts / count;
-    let calm = (round / 4).clamp(CALM.start, CALM.end);
-    let mut faults = Rng::of(config.seed, "lab faults");
-    let mut words = Rng::of(config.seed, "lab operators");
-    let mut happened = 0;
+fn run_rounds(config: &ChaosConfig, harness: &mut Harness<'_>) -> Result<usize> {
+    let count = config.duration.as_millis().div_ceil(MAX_ROUND_DURATION.as_millis()).max(1) as u32;
+    let round = config.duration / count;
+    let fault_free_duration = (round / 4).clamp(FAULT_FREE_DURATION.start, FAULT_FREE_DURATION.end);
+    let mut fault_rng = Rng::for_purpose(config.seed, "lab faults");
+    let mut operator_rng = Rng::for_purpose(config.seed, "lab operators");
+    let mut injected = 0;
     for _ in 0..count {
-        trial.calm(&mut words, calm);
-        let storm = round.saturating_sub(calm);
-        let plan = plan::draw(&mut faults, config.nodes, storm);
-        trial.story.say("all", &format!("fault phase of {} s starts", storm.as_secs()));
-        happened += trial.busy(&mut words, true, |trial| trial.field.storm(&plan));
-        trial.settle()?;
+        harness.run_fault_free_phase(&mut operator_rng, fault_free_duration);
+        let fault_duration = round.saturating_sub(fault_free_duration);
+        let plan = plan::generate(&mut fault_rng, config.nodes, fault_duration);
+        harness.events.log("all", &format!("fault phase of {} s starts", fault_duration.as_secs()));
+        injected += harness.with_operators(&mut operator_rng, true, |harness| harness.injector.run_plan(&plan));
+        harness.heal_and_converge()?;
     }
-    trial.calm(&mut words, LAST_CALM);
-    trial.settle()?;
-    Ok(happened)
+    harness.run_fault_free_phase(&mut operator_rng, FINAL_FAULT_FREE_DURATION);
+    harness.heal_and_converge()?;
+    Ok(injected)
 }
 
 /// Describes the peak resource use across all agents at the first and the last convergence.
-fn growth(sizes: &[Vec<AgentSize>]) -> String {
-    let largest = |sizes: &Vec<AgentSize>| {
-        let most = |of: fn(&AgentSize) -> u64| sizes.iter().map(of).max().unwrap_or_default();
-        let (resident_mib, open_files) = (most(|s| s.resident_mib), most(|s| s.open_files));
-        AgentSize { resident_mib, open_files, disk_kib: most(|s| s.disk_kib) }
+fn describe_growth(usage: &[Vec<AgentUsage>]) -> String {
+    let largest = |usage: &Vec<AgentUsage>| {
+        let max_of = |field: fn(&AgentUsage) -> u64| usage.iter().map(field).max().unwrap_or_default();
+        let (resident_mib, open_files) = (max_of(|s| s.resident_mib), max_of(|s| s.open_files));
+        AgentUsage { resident_mib, open_files, disk_kib: max_of(|s| s.disk_kib) }
     };
-    match sizes {
+    match usage {
         [first, .., last] => format!("; largest agent: {} at the start, {} at the end", largest(first), largest(last)),
         _ => String::new(),
     }
 }
 
-fn hung(engines: usize) -> String {
+fn describe_hung_engines(engines: usize) -> String {
     if engines == 0 {
         String::new()
     } else {
@@ -139,26 +139,26 @@ fn hung(engines: usize) -> String {
     }
 }
 
-fn summary(config: &ChaosConfig, trial: &Trial<'_>, replay: &Replay, faults: usize, whole: bool) -> String {
-    let (ops, clients) = (&trial.operators, &trial.clients);
-    let slowest = trial.settled.iter().max().map_or(0.0, Duration::as_secs_f64);
+fn summary(config: &ChaosConfig, harness: &Harness<'_>, replay: &Replay, fault_count: usize, passed: bool) -> String {
+    let (ops, clients) = (&harness.operators, &harness.clients);
+    let slowest = harness.convergence_times.iter().max().map_or(0.0, Duration::as_secs_f64);
     let count = |n: &std::sync::atomic::AtomicU64| n.load(Ordering::Relaxed);
     format!(
         "seed {}: {} faults in {} s; operators: {} acknowledged, {} pending, {} rejected; clients: {} requests succeeded, {} failed during faults; {} terms; {} engine polls; {} planned stops checked; {} acknowledged writes; converged within {slowest:.1} s{}{}\n{}",
         config.seed,
-        faults,
-        config.lasts.as_secs(),
+        fault_count,
+        config.duration.as_secs(),
         count(&ops.accepted),
         count(&ops.pending),
-        count(&ops.refused),
-        count(&clients.answered),
-        trial.failed_in_storms(),
+        count(&ops.rejected),
+        count(&clients.succeeded),
+        harness.failures_during_faults(),
         replay.terms.len(),
-        count(&trial.watch.looks),
+        count(&harness.monitor.polls),
         replay.planned_stops,
         replay.acknowledged(),
-        growth(&trial.sizes),
-        hung(trial.hung.len()),
-        if whole { "ALL INVARIANTS HELD" } else { "INVARIANTS WERE VIOLATED" }
+        describe_growth(&harness.agent_usage),
+        describe_hung_engines(harness.hung_engines.len()),
+        if passed { "ALL INVARIANTS HELD" } else { "INVARIANTS WERE VIOLATED" }
     )
 }

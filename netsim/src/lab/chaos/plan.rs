@@ -10,7 +10,7 @@ pub enum Target {
     /// A node by number, starting at 1.
     Node(usize),
     /// The node that is the leader when the fault starts.
-    Holder,
+    Leader,
 }
 
 /// A fault that is injected and later reverted.
@@ -23,7 +23,7 @@ pub enum Fault {
     /// Sends SIGSTOP to the agent and SIGCONT later.
     PauseAgent(Target),
     /// Takes the node's link down.
-    Unplug(Target),
+    LinkDown(Target),
     /// Silently drops the packets from one node to another.
     Cut {
         /// The sending node.
@@ -31,10 +31,10 @@ pub enum Fault {
         /// The receiving node.
         to: usize,
         /// True if packets in the opposite direction are dropped too.
-        both: bool,
+        bidirectional: bool,
     },
     /// Drops all packets between two groups of nodes.
-    Halves(Vec<usize>, Vec<usize>),
+    Partition(Vec<usize>, Vec<usize>),
     /// Cuts the node's power.
     PowerOff(Target),
     /// Kills the engine and all of its containers.
@@ -45,42 +45,46 @@ pub enum Fault {
 
 /// A fault and its schedule.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlannedFault {
     /// Start time, relative to the start of the fault phase.
-    pub at: Duration,
+    pub start: Duration,
     /// Time until the fault is reverted.
-    pub lasts: Duration,
+    pub duration: Duration,
     /// The fault to inject.
     pub fault: Fault,
 }
 
 /// Generates a plan, sorted by start time. Every fault ends within `phase`.
-pub fn draw(rng: &mut Rng, nodes: usize, storm: Duration) -> Vec<Planned> {
-    let storm = storm.as_millis() as u64;
+pub fn generate(rng: &mut Rng, nodes: usize, phase: Duration) -> Vec<PlannedFault> {
+    let phase_ms = phase.as_millis() as u64;
     let mut plan = Vec::new();
-    let mut at = rng.between(0, 1_000);
-    while at < storm {
-        let fault = fault(rng, nodes);
-        let brief = matches!(fault, Fault::KillContainer(_));
-        let long = if rng.permille(600) { rng.between(200, 4_000) } else { rng.between(4_000, 20_000) };
-        let lasts = if brief { 0 } else { long.min(storm - at) };
-        plan.push(Planned { at: Duration::from_millis(at), lasts: Duration::from_millis(lasts), fault });
-        at += rng.between(300, 4_700);
+    let mut start = rng.between(0, 1_000);
+    while start < phase_ms {
+        let fault = random_fault(rng, nodes);
+        let instantaneous = matches!(fault, Fault::KillContainer(_));
+        let random_ms = if rng.permille(600) { rng.between(200, 4_000) } else { rng.between(4_000, 20_000) };
+        let duration = if instantaneous { 0 } else { random_ms.min(phase_ms - start) };
+        plan.push(PlannedFault {
+            start: Duration::from_millis(start),
+            duration: Duration::from_millis(duration),
+            fault,
+        });
+        start += rng.between(300, 4_700);
     }
     plan
 }
 
-fn fault(rng: &mut Rng, nodes: usize) -> Fault {
-    let target = if rng.permille(300) { Target::Holder } else { Target::Node(1 + rng.index(nodes)) };
+fn random_fault(rng: &mut Rng, nodes: usize) -> Fault {
+    let target = if rng.permille(300) { Target::Leader } else { Target::Node(1 + rng.index(nodes)) };
     match rng.below(100) {
         0..=21 => Fault::KillAgent(target),
         22..=29 => Fault::StopAgent(target),
         30..=43 => Fault::PauseAgent(target),
-        44..=55 => Fault::Unplug(target),
+        44..=55 => Fault::LinkDown(target),
         56..=67 => {
             let from = 1 + rng.index(nodes);
             let to = 1 + (from + rng.index(nodes.max(2) - 1)) % nodes;
-            Fault::Cut { from, to, both: rng.permille(600) }
+            Fault::Cut { from, to, bidirectional: rng.permille(600) }
         }
         68..=73 => {
             let mut all: Vec<usize> = (1..=nodes).collect();
@@ -88,7 +92,7 @@ fn fault(rng: &mut Rng, nodes: usize) -> Fault {
                 all.swap(n, rng.index(n + 1));
             }
             let right = all.split_off(nodes / 2);
-            Fault::Halves(all, right)
+            Fault::Partition(all, right)
         }
         74..=81 => Fault::PowerOff(target),
         82..=89 => Fault::KillEngine(target),
@@ -104,16 +108,16 @@ impl Fault {
             Self::KillAgent(t)
             | Self::StopAgent(t)
             | Self::PauseAgent(t)
-            | Self::Unplug(t)
+            | Self::LinkDown(t)
             | Self::PowerOff(t)
             | Self::KillEngine(t)
             | Self::KillContainer(t) => Some(t),
-            Self::Cut { .. } | Self::Halves(..) => None,
+            Self::Cut { .. } | Self::Partition(..) => None,
         }
     }
 
     /// Returns true if the target's agent cannot respond during the fault.
-    pub fn silences(&self) -> bool {
+    pub fn disables_agent(&self) -> bool {
         matches!(self, Self::KillAgent(_) | Self::StopAgent(_) | Self::PauseAgent(_) | Self::PowerOff(_))
     }
 }
@@ -124,10 +128,10 @@ impl fmt::Display for Fault {
             Self::KillAgent(_) => f.write_str("agent killed (SIGKILL)"),
             Self::StopAgent(_) => f.write_str("agent stopped (SIGTERM)"),
             Self::PauseAgent(_) => f.write_str("agent paused (SIGSTOP)"),
-            Self::Unplug(_) => f.write_str("link down"),
-            Self::Cut { from, to, both: true } => write!(f, "partition between n{from} and n{to}"),
-            Self::Cut { from, to, both: false } => write!(f, "packets from n{from} to n{to} dropped"),
-            Self::Halves(left, right) => write!(f, "partition between {left:?} and {right:?}"),
+            Self::LinkDown(_) => f.write_str("link down"),
+            Self::Cut { from, to, bidirectional: true } => write!(f, "partition between n{from} and n{to}"),
+            Self::Cut { from, to, bidirectional: false } => write!(f, "packets from n{from} to n{to} dropped"),
+            Self::Partition(left, right) => write!(f, "partition between {left:?} and {right:?}"),
             Self::PowerOff(_) => f.write_str("power cut"),
             Self::KillEngine(_) => f.write_str("engine killed with its containers"),
             Self::KillContainer(_) => f.write_str("a container killed"),
@@ -140,17 +144,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_plan() {
-        let draw = |seed| draw(&mut Rng::of(seed, "faults"), 5, Duration::from_secs(600));
-        assert_eq!(draw(7), draw(7));
-        assert_ne!(draw(7), draw(8));
-        let plan = draw(7);
+    fn plan_is_deterministic_and_within_bounds() {
+        let generate = |seed| generate(&mut Rng::for_purpose(seed, "faults"), 5, Duration::from_secs(600));
+        assert_eq!(generate(7), generate(7));
+        assert_ne!(generate(7), generate(8));
+        let plan = generate(7);
         assert!(plan.len() > 100, "{}", plan.len());
         for planned in &plan {
-            assert!(planned.at + planned.lasts <= Duration::from_secs(600));
+            assert!(planned.start + planned.duration <= Duration::from_secs(600));
             match &planned.fault {
                 Fault::Cut { from, to, .. } => assert!(from != to && (1..=5).contains(from) && (1..=5).contains(to)),
-                Fault::Halves(left, right) => assert_eq!((left.len(), right.len()), (2, 3)),
+                Fault::Partition(left, right) => assert_eq!((left.len(), right.len()), (2, 3)),
                 _ => {}
             }
         }

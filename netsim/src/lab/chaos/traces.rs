@@ -1,66 +1,66 @@
 //! Incremental reader of an agent's trace file.
 
+use crate::invariants::node_state::NodeState;
 use crate::lab::Lab;
-use crate::invariants::node_state::Seat;
 use anyhow::{Context, Result};
-use peer_core::inspect::Look;
+use peer_core::inspect::TraceEntry;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
 
 /// Follows the trace of one node while the agent appends to it.
-pub struct Trace {
+pub struct TraceReader {
     path: PathBuf,
-    read: u64,
+    offset: u64,
     /// The entries read so far.
-    pub looks: Vec<Look>,
+    pub entries: Vec<TraceEntry>,
     /// The node's state after all entries read so far.
-    pub seat: Seat,
+    pub state: NodeState,
 }
 
-impl Trace {
+impl TraceReader {
     /// Creates a reader at the start of a node's trace.
-    pub fn of(lab: &Lab, node: usize) -> Self {
-        Self { path: lab.trace_file(node), read: 0, looks: Vec::new(), seat: Seat::default() }
+    pub fn new(lab: &Lab, node: usize) -> Self {
+        Self { path: lab.trace_file(node), offset: 0, entries: Vec::new(), state: NodeState::default() }
     }
 
     /// Reads the entries appended since the last call. Returns true if any of them changed a
     /// record.
-    pub fn read_on(&mut self) -> Result<bool> {
-        let file = || self.path.display().to_string();
-        let mut open = File::open(&self.path).with_context(file)?;
-        open.seek(SeekFrom::Start(self.read))?;
+    pub fn read_new(&mut self) -> Result<bool> {
+        let path_text = || self.path.display().to_string();
+        let mut file = File::open(&self.path).with_context(path_text)?;
+        file.seek(SeekFrom::Start(self.offset))?;
         let mut text = Vec::new();
-        open.read_to_end(&mut text)?;
+        file.read_to_end(&mut text)?;
         // The last line may be only partly written.
-        let whole = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+        let complete_len = text.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
         let mut changed = false;
-        for line in text[..whole].split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
-            let look: Look = match serde_json::from_slice(line) {
-                Ok(look) => look,
+        for line in text[..complete_len].split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
+            let entry: TraceEntry = match serde_json::from_slice(line) {
+                Ok(entry) => entry,
                 // SIGKILL truncated an entry, and the next generation appended its first entry to
                 // the same line.
-                Err(_) => match after_a_cut(line) {
-                    Some(look) => look,
+                Err(_) => match parse_after_truncation(line) {
+                    Some(entry) => entry,
                     None => continue,
                 },
             };
-            for seen in &look.seen {
-                changed |= matches!(seen, peer_core::inspect::Seen::Record { .. });
-                self.seat.take(&look, seen);
+            for event in &entry.events {
+                changed |= matches!(event, peer_core::inspect::TraceEvent::Record { .. });
+                self.state.apply(&entry, event);
             }
-            self.looks.push(look);
+            self.entries.push(entry);
         }
-        self.read += whole as u64;
+        self.offset += complete_len as u64;
         Ok(changed)
     }
 }
 
 /// Parses the last entry of a line that starts with a truncated entry.
-fn after_a_cut(line: &[u8]) -> Option<Look> {
-    const BEGIN: &[u8] = b"{\"at\":";
-    let begins = line.windows(BEGIN.len()).rposition(|window| window == BEGIN)?;
-    serde_json::from_slice(&line[begins..]).ok()
+fn parse_after_truncation(line: &[u8]) -> Option<TraceEntry> {
+    const ENTRY_PREFIX: &[u8] = b"{\"at\":";
+    let start = line.windows(ENTRY_PREFIX.len()).rposition(|window| window == ENTRY_PREFIX)?;
+    serde_json::from_slice(&line[start..]).ok()
 }
 
 #[cfg(test)]
@@ -68,10 +68,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cut_line_costs_only_itself() {
-        let whole = br#"{"at":5,"wall":6,"events":["SizeLimitReached"]}"#;
-        let both = [&whole[..20], &whole[..]].concat();
-        assert_eq!(after_a_cut(&both).map(|look| look.at), Some(5));
-        assert_eq!(after_a_cut(&whole[..20]).map(|look| look.at), None);
+    fn entry_after_truncated_entry_is_parsed() {
+        let complete = br#"{"at":5,"wall":6,"events":["SizeLimitReached"]}"#;
+        let both = [&complete[..20], &complete[..]].concat();
+        assert_eq!(parse_after_truncation(&both).map(|entry| entry.at), Some(5));
+        assert_eq!(parse_after_truncation(&complete[..20]).map(|entry| entry.at), None);
     }
 }

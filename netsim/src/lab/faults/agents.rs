@@ -1,62 +1,62 @@
 //! Fault scenarios for agents: kills, upgrades, disk rollback, and repeated leaving and joining.
 
-use crate::lab::chaos::{PATIENCE, Trial};
+use crate::invariants::Violation;
+use crate::lab::chaos::{Harness, TIMEOUT};
 use crate::lab::wait_until;
-use crate::invariants::Breach;
 use crate::sim::rng::Rng;
 use anyhow::{Context, Result, ensure};
 use std::thread;
 use std::time::Duration;
 
 /// Maximum delay between two kills. It is short, so that some kills hit an agent during startup.
-const KILL_WITHIN_MS: u64 = 1_000;
+const MAX_KILL_DELAY_MS: u64 = 1_000;
 /// After this many kills, all agents must become ready. This detects a stuck agent before another
 /// kill restarts it.
 const KILLS_IN_A_ROW: usize = 5;
 
 /// Kills and restarts random agents `times` times while operators run commands.
-pub fn kills(trial: &mut Trial<'_>, rng: &mut Rng, times: usize) -> Result<String> {
-    let mut words = Rng::of(rng.draw(), "operators");
-    let nodes = trial.lab.config.nodes;
-    let killed: Result<Vec<usize>> = trial.busy(&mut words, true, |trial| {
+pub fn kills(harness: &mut Harness<'_>, rng: &mut Rng, times: usize) -> Result<String> {
+    let mut operator_rng = Rng::for_purpose(rng.next_u64(), "operators");
+    let nodes = harness.lab.config.nodes;
+    let killed: Result<Vec<usize>> = harness.with_operators(&mut operator_rng, true, |harness| {
         let mut killed = vec![0; nodes];
-        for time in 0..times {
-            if time > 0 && time % KILLS_IN_A_ROW == 0 {
-                trial.until_ready()?;
+        for iteration in 0..times {
+            if iteration > 0 && iteration % KILLS_IN_A_ROW == 0 {
+                harness.wait_ready()?;
             }
-            thread::sleep(Duration::from_millis(rng.between(0, KILL_WITHIN_MS)));
+            thread::sleep(Duration::from_millis(rng.between(0, MAX_KILL_DELAY_MS)));
             let node = 1 + rng.index(nodes);
             // The kill fails if the agent is not running, which means that it could not restart
             // from its disk.
-            trial.lab.kill_agent(node).with_context(|| trial.last_words(node))?;
-            trial.lab.spawn_agent(node)?;
+            harness.lab.kill_agent(node).with_context(|| harness.log_tail(node))?;
+            harness.lab.spawn_agent(node)?;
             killed[node - 1] += 1;
         }
         Ok(killed)
     });
     let killed = killed?;
-    trial.until_ready()?;
+    harness.wait_ready()?;
     Ok(format!("{times} kills, per node {killed:?}"))
 }
 
 /// Upgrades the agents one at a time. No task may restart and no request may fail.
-pub fn upgrade(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
-    let nodes = trial.lab.config.nodes;
-    trial.spared(|trial| {
+pub fn upgrade(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
+    let nodes = harness.lab.config.nodes;
+    harness.expect_no_failures(|harness| {
         for node in 1..=nodes {
-            trial.settle()?;
-            let before = trial.running(node)?;
-            trial.lab.stop_agent(node)?;
-            trial.lab.upgrade(node);
-            trial.lab.start_agent(node, None)?;
-            trial.until_ready()?;
-            let after = trial.running(node)?;
+            harness.heal_and_converge()?;
+            let before = harness.running_tasks(node)?;
+            harness.lab.stop_agent(node)?;
+            harness.lab.upgrade(node);
+            harness.lab.start_agent(node, None)?;
+            harness.wait_ready()?;
+            let after = harness.running_tasks(node)?;
             if before != after {
                 let text = format!("n{node} ran {before:?} before its agent was upgraded, and {after:?} after");
-                trial.story.broken(&Breach::of("P2", text));
+                harness.events.record_violation(&Violation::new("P2", text));
             }
-            trial.story.say(&format!("n{node}"), "upgraded");
-            trial.calm(rng, Duration::from_secs(5));
+            harness.events.log(&format!("n{node}"), "upgraded");
+            harness.run_fault_free_phase(rng, Duration::from_secs(5));
         }
         Ok(())
     })?;
@@ -64,51 +64,54 @@ pub fn upgrade(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
 }
 
 /// Restores the disks of the leader and of one other node from old snapshots.
-pub fn rewind(trial: &mut Trial<'_>, rng: &mut Rng) -> Result<String> {
-    let holder = trial.field.holder().context("the cluster has no leader")?;
-    let other = 1 + (holder - 1 + rng.between(1, trial.lab.config.nodes as u64 - 1) as usize) % trial.lab.config.nodes;
-    let busy = Duration::from_secs(15);
-    for node in [holder, other] {
-        trial.lab.kill_agent(node)?;
-        trial.lab.copy_disk(node)?;
-        trial.lab.start_agent(node, None)?;
-        trial.busy(rng, true, |_| thread::sleep(busy));
-        trial.lab.kill_agent(node)?;
-        trial.lab.rewind_disk(node)?;
-        trial.put_back(node);
-        trial.story.say(&format!("n{node}"), &format!("disk restored from a snapshot taken {} s ago", busy.as_secs()));
-        trial.lab.start_agent(node, None)?;
-        trial.busy(rng, true, |_| thread::sleep(busy / 3));
-        trial.until_ready()?;
+pub fn disk_rollback(harness: &mut Harness<'_>, rng: &mut Rng) -> Result<String> {
+    let leader = harness.injector.leader().context("the cluster has no leader")?;
+    let other =
+        1 + (leader - 1 + rng.between(1, harness.lab.config.nodes as u64 - 1) as usize) % harness.lab.config.nodes;
+    let snapshot_age = Duration::from_secs(15);
+    for node in [leader, other] {
+        harness.lab.kill_agent(node)?;
+        harness.lab.snapshot_disk(node)?;
+        harness.lab.start_agent(node, None)?;
+        harness.with_operators(rng, true, |_| thread::sleep(snapshot_age));
+        harness.lab.kill_agent(node)?;
+        harness.lab.restore_disk(node)?;
+        harness.mark_restored(node);
+        harness
+            .events
+            .log(&format!("n{node}"), &format!("disk restored from a snapshot taken {} s ago", snapshot_age.as_secs()));
+        harness.lab.start_agent(node, None)?;
+        harness.with_operators(rng, true, |_| thread::sleep(snapshot_age / 3));
+        harness.wait_ready()?;
     }
-    Ok(format!("disks of n{holder} (the leader) and n{other} rolled back by {} s of changes", busy.as_secs()))
+    Ok(format!("disks of n{leader} (the leader) and n{other} rolled back by {} s of changes", snapshot_age.as_secs()))
 }
 
 /// Makes the last node leave and join as a new node `times` times. No request may fail.
-pub fn joins(trial: &mut Trial<'_>, rng: &mut Rng, times: usize) -> Result<String> {
-    let node = trial.lab.config.nodes;
-    let token = trial.lab.peer_ok(1, &["token", "-q"])?;
-    let before = trial.lab.agent_size(1)?;
-    let mut words = Rng::of(rng.draw(), "operators");
-    trial.field.silence(node);
-    trial.spared(|trial| {
-        trial.busy(&mut words, false, |trial| {
-            for time in 1..=times {
-                trial.lab.peer_ok(node, &["leave"]).with_context(|| format!("leave number {time}"))?;
-                wait_until("the agent exits after leaving", PATIENCE, || !trial.lab.agent_runs(node))?;
-                trial.lab.wipe_disk(node)?;
-                trial.lab.start_agent(node, Some(token.trim()))?;
-                if time % 20 == 0 {
-                    trial.story.say(&format!("n{node}"), &format!("joined {time} times"));
+pub fn joins(harness: &mut Harness<'_>, rng: &mut Rng, times: usize) -> Result<String> {
+    let node = harness.lab.config.nodes;
+    let token = harness.lab.peer_ok(1, &["token", "-q"])?;
+    let before = harness.lab.agent_usage(1)?;
+    let mut operator_rng = Rng::for_purpose(rng.next_u64(), "operators");
+    harness.injector.mark_unavailable(node);
+    harness.expect_no_failures(|harness| {
+        harness.with_operators(&mut operator_rng, false, |harness| {
+            for iteration in 1..=times {
+                harness.lab.peer_ok(node, &["leave"]).with_context(|| format!("leave number {iteration}"))?;
+                wait_until("the agent exits after leaving", TIMEOUT, || !harness.lab.is_agent_running(node))?;
+                harness.lab.wipe_disk(node)?;
+                harness.lab.start_agent(node, Some(token.trim()))?;
+                if iteration % 20 == 0 {
+                    harness.events.log(&format!("n{node}"), &format!("joined {iteration} times"));
                 }
             }
             Ok(())
         })
     })?;
-    trial.field.unsilence(node);
-    trial.until_ready()?;
-    let listed = trial.lab.peer_ok(1, &["node", "ls", "-q"])?.lines().count();
+    harness.injector.mark_available(node);
+    harness.wait_ready()?;
+    let listed = harness.lab.peer_ok(1, &["node", "ls", "-q"])?.lines().count();
     ensure!(listed == node, "{listed} nodes are listed, but the cluster has {node} members");
-    let after = trial.lab.agent_size(1)?;
+    let after = harness.lab.agent_usage(1)?;
     Ok(format!("left and joined {times} times; n1's agent: {before} before, {after} after"))
 }

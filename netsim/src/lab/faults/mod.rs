@@ -8,9 +8,9 @@ mod agents;
 mod machine;
 mod network;
 
-use super::chaos::{Story, Trial};
-use super::{Agents, Lab, LabConfig};
-use crate::invariants::Breach;
+use super::chaos::{EventLog, Harness};
+use super::{AgentOptions, Lab, LabConfig};
+use crate::invariants::Violation;
 use crate::sim::rng::Rng;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Duration of the planned changes on the healed cluster at the end of each scenario.
-const LAST_CALM: Duration = Duration::from_secs(10);
+const FINAL_FAULT_FREE_DURATION: Duration = Duration::from_secs(10);
 
 /// A fault scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -60,28 +60,28 @@ pub struct FaultsConfig {
     /// Repetitions in [`Scenario::Kills`] and [`Scenario::Joins`].
     pub times: usize,
     /// Path of the binary to upgrade from. Required for [`Scenario::Upgrade`].
-    pub old: Option<PathBuf>,
+    pub old_binary: Option<PathBuf>,
     /// Directory that receives traces and logs if a scenario fails.
-    pub out: Option<PathBuf>,
+    pub artifacts_dir: Option<PathBuf>,
 }
 
 /// Result of one scenario.
 #[derive(Debug, Clone)]
-pub struct Row {
+pub struct ScenarioResult {
     /// The scenario that was run.
     pub scenario: Scenario,
     /// One-line description of the injected faults.
-    pub happened: String,
+    pub description: String,
     /// Number of successful client requests.
-    pub answered: u64,
+    pub succeeded: u64,
     /// Number of client requests that failed during a fault.
     pub failed: usize,
     /// Numbers of acknowledged, pending and rejected operator commands.
     pub commands: [u64; 3],
     /// The longest time that the cluster needed to converge.
-    pub settled: Duration,
+    pub convergence_time: Duration,
     /// One message per invariant violation. Empty if the scenario passed.
-    pub breaches: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 impl Scenario {
@@ -99,112 +99,118 @@ impl Scenario {
     }
 
     /// Injects the scenario's faults and returns a description of them.
-    fn play(self, trial: &mut Trial<'_>, rng: &mut Rng, config: &FaultsConfig) -> Result<String> {
+    fn inject(self, harness: &mut Harness<'_>, rng: &mut Rng, config: &FaultsConfig) -> Result<String> {
         match self {
-            Self::Kills => agents::kills(trial, rng, config.times),
-            Self::Upgrade => agents::upgrade(trial, rng),
-            Self::Rewind => agents::rewind(trial, rng),
-            Self::Joins => agents::joins(trial, rng, config.times),
-            Self::Clock => machine::clock(trial, rng),
-            Self::DiskFull => machine::disk_full(trial, rng),
-            Self::Engine => machine::engine(trial, rng),
-            Self::Loss => network::loss(trial, rng),
-            Self::Quorum => network::quorum(trial, rng),
-            Self::Minority => network::minority(trial, rng),
+            Self::Kills => agents::kills(harness, rng, config.times),
+            Self::Upgrade => agents::upgrade(harness, rng),
+            Self::Rewind => agents::disk_rollback(harness, rng),
+            Self::Joins => agents::joins(harness, rng, config.times),
+            Self::Clock => machine::clock(harness, rng),
+            Self::DiskFull => machine::disk_full(harness, rng),
+            Self::Engine => machine::engine(harness, rng),
+            Self::Loss => network::loss(harness, rng),
+            Self::Quorum => network::quorum(harness, rng),
+            Self::Minority => network::minority(harness, rng),
         }
     }
 }
 
 /// Runs the scenarios in order. Prints events as they occur and a results table at the end.
-pub fn run(config: &FaultsConfig, scenarios: &[Scenario]) -> Result<Vec<Row>> {
+pub fn run(config: &FaultsConfig, scenarios: &[Scenario]) -> Result<Vec<ScenarioResult>> {
     let upgrades = scenarios.contains(&Scenario::Upgrade);
-    ensure!(!upgrades || config.old.is_some(), "upgrade requires --old, the binary to upgrade from");
-    let rows = scenarios.iter().map(|scenario| {
+    ensure!(!upgrades || config.old_binary.is_some(), "upgrade requires --old, the binary to upgrade from");
+    let results = scenarios.iter().map(|scenario| {
         println!("{} with seed {} ...", scenario.name(), config.seed);
-        suffer(config, *scenario).with_context(|| format!("scenario {}", scenario.name()))
+        run_scenario(config, *scenario).with_context(|| format!("scenario {}", scenario.name()))
     });
-    let rows: Vec<Row> = rows.collect::<Result<_>>()?;
-    println!("\n{}", table(&rows, config.seed));
-    Ok(rows)
+    let results: Vec<ScenarioResult> = results.collect::<Result<_>>()?;
+    println!("\n{}", table(&results, config.seed));
+    Ok(results)
 }
 
-fn suffer(config: &FaultsConfig, scenario: Scenario) -> Result<Row> {
+fn run_scenario(config: &FaultsConfig, scenario: Scenario) -> Result<ScenarioResult> {
     let nodes = scenario.nodes();
-    let old = config.old.iter().filter(|_| scenario == Scenario::Upgrade);
-    let programs = old.flat_map(|old| (1..=nodes).map(move |node| (node, old.clone()))).collect();
-    let clocks = scenario == Scenario::Clock;
-    let agents = Agents { traced: true, clocks, programs: Mutex::new(programs), ..Agents::default() };
+    let old_binary = config.old_binary.iter().filter(|_| scenario == Scenario::Upgrade);
+    let binary_overrides =
+        old_binary.flat_map(|old_binary| (1..=nodes).map(move |node| (node, old_binary.clone()))).collect();
+    let adjustable_clocks = scenario == Scenario::Clock;
+    let agents = AgentOptions {
+        traced: true,
+        adjustable_clocks,
+        binary_overrides: Mutex::new(binary_overrides),
+        ..AgentOptions::default()
+    };
     let mut lab = Lab::up_with(LabConfig { nodes, dir: config.dir.clone(), peer: Some(config.peer.clone()) }, agents)?;
-    let story = Story::begin();
-    let mut trial = Trial::new(&lab, &story);
-    let row = judged(config, scenario, &mut trial);
-    if let Some(out) = &config.out
-        && row.as_ref().map_or(true, |row| !row.breaches.is_empty())
+    let events = EventLog::start();
+    let mut harness = Harness::new(&lab, &events);
+    let result = run_and_check(config, scenario, &mut harness);
+    if let Some(artifacts_dir) = &config.artifacts_dir
+        && result.as_ref().map_or(true, |result| !result.violations.is_empty())
     {
-        trial.keep(&out.join(scenario.name()))?;
+        harness.save_artifacts(&artifacts_dir.join(scenario.name()))?;
     }
-    drop(trial);
+    drop(harness);
     lab.down()?;
-    row
+    result
 }
 
-fn judged(config: &FaultsConfig, scenario: Scenario, trial: &mut Trial<'_>) -> Result<Row> {
-    let mut rng = Rng::of(config.seed, &scenario.name());
+fn run_and_check(config: &FaultsConfig, scenario: Scenario, harness: &mut Harness<'_>) -> Result<ScenarioResult> {
+    let mut rng = Rng::for_purpose(config.seed, &scenario.name());
     if scenario == Scenario::Joins {
         // The last node keeps leaving the cluster, so clients must not use its ports.
-        trial.asked.pop();
+        harness.client_targets.pop();
     }
-    trial.prepare()?;
-    let happened = trial.watched(|trial| {
-        let happened = scenario.play(trial, &mut rng, config).unwrap_or_else(|error| {
+    harness.prepare()?;
+    let description = harness.with_load(|harness| {
+        let description = scenario.inject(harness, &mut rng, config).unwrap_or_else(|error| {
             // Record the error and continue, so that the remaining checks and scenarios still run.
-            trial.story.broken(&Breach::of("scenario", format!("{error:#}")));
+            harness.events.record_violation(&Violation::new("scenario", format!("{error:#}")));
             "aborted".to_owned()
         });
-        trial.settle()?;
-        trial.calm(&mut rng, LAST_CALM);
-        trial.settle()?;
-        Ok(happened)
+        harness.heal_and_converge()?;
+        harness.run_fault_free_phase(&mut rng, FINAL_FAULT_FREE_DURATION);
+        harness.heal_and_converge()?;
+        Ok(description)
     })?;
-    let replay = trial.judge()?;
+    let replay = harness.check_invariants()?;
     let count = |n: &AtomicU64| n.load(Ordering::Relaxed);
-    let operators = &trial.operators;
-    let row = Row {
+    let operators = &harness.operators;
+    let result = ScenarioResult {
         scenario,
-        happened: format!("{happened}; {} terms", replay.terms.len()),
-        answered: count(&trial.clients.answered),
-        failed: trial.failed_in_storms(),
-        commands: [&operators.accepted, &operators.pending, &operators.refused].map(count),
-        settled: trial.settled.iter().max().copied().unwrap_or_default(),
-        breaches: trial.story.breaches(),
+        description: format!("{description}; {} terms", replay.terms.len()),
+        succeeded: count(&harness.clients.succeeded),
+        failed: harness.failures_during_faults(),
+        commands: [&operators.accepted, &operators.pending, &operators.rejected].map(count),
+        convergence_time: harness.convergence_times.iter().max().copied().unwrap_or_default(),
+        violations: harness.events.violations(),
     };
-    let broken = if row.breaches.is_empty() { "all invariants held" } else { "INVARIANTS WERE VIOLATED" };
-    println!("{}: {}; {broken}", scenario.name(), row.happened);
-    Ok(row)
+    let status = if result.violations.is_empty() { "all invariants held" } else { "INVARIANTS WERE VIOLATED" };
+    println!("{}: {}; {status}", scenario.name(), result.description);
+    Ok(result)
 }
 
 /// Renders the results as a Markdown table.
-pub fn table(rows: &[Row], seed: u64) -> String {
+pub fn table(results: &[ScenarioResult], seed: u64) -> String {
     let mut table = format!(
         "| scenario (seed {seed}) | description | requests succeeded / failed during faults | commands acknowledged / pending / rejected | converged after | violations |\n|---|---|---|---|---|---|\n"
     );
-    for row in rows {
-        table += &line(row);
+    for result in results {
+        table += &table_row(result);
         table.push('\n');
     }
     table
 }
 
-fn line(row: &Row) -> String {
-    let [accepted, pending, refused] = row.commands;
-    let broken = if row.breaches.is_empty() { "none".to_owned() } else { row.breaches.len().to_string() };
+fn table_row(result: &ScenarioResult) -> String {
+    let [accepted, pending, rejected] = result.commands;
+    let violations = if result.violations.is_empty() { "none".to_owned() } else { result.violations.len().to_string() };
     format!(
-        "| {} | {} | {} / {} | {accepted} / {pending} / {refused} | {:.1} s | {broken} |",
-        row.scenario.name(),
-        row.happened,
-        row.answered,
-        row.failed,
-        row.settled.as_secs_f64(),
+        "| {} | {} | {} / {} | {accepted} / {pending} / {rejected} | {:.1} s | {violations} |",
+        result.scenario.name(),
+        result.description,
+        result.succeeded,
+        result.failed,
+        result.convergence_time.as_secs_f64(),
     )
 }
 
@@ -213,18 +219,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_says_what_happened_and_how_many_laws_were_broken() {
-        let row = Row {
+    fn table_shows_description_and_violation_count() {
+        let result = ScenarioResult {
             scenario: Scenario::DiskFull,
-            happened: "the disk of n5 full for 12 s".to_owned(),
-            answered: 2_003,
+            description: "the disk of n5 full for 12 s".to_owned(),
+            succeeded: 2_003,
             failed: 1,
             commands: [24, 2, 3],
-            settled: Duration::from_millis(4_240),
-            breaches: Vec::new(),
+            convergence_time: Duration::from_millis(4_240),
+            violations: Vec::new(),
         };
-        let broken = Row { breaches: vec!["S1: differ".to_owned()], ..row.clone() };
-        let table = table(&[row, broken], 7);
+        let failed_result = ScenarioResult { violations: vec!["S1: differ".to_owned()], ..result.clone() };
+        let table = table(&[result, failed_result], 7);
         let lines: Vec<&str> = table.lines().collect();
         assert!(lines[0].starts_with("| scenario (seed 7) |"), "{table}");
         assert_eq!(lines[2], "| disk-full | the disk of n5 full for 12 s | 2003 / 1 | 24 / 2 / 3 | 4.2 s | none |");
@@ -234,9 +240,9 @@ mod tests {
     }
 
     #[test]
-    fn an_upgrade_wants_something_to_upgrade_from() {
+    fn upgrade_without_old_binary_is_rejected() {
         let (dir, peer) = (PathBuf::from("/tmp/never"), PathBuf::from("/bin/true"));
-        let config = FaultsConfig { dir, peer, seed: 1, times: 1, old: None, out: None };
+        let config = FaultsConfig { dir, peer, seed: 1, times: 1, old_binary: None, artifacts_dir: None };
         let error = run(&config, &[Scenario::Kills, Scenario::Upgrade]).unwrap_err().to_string();
         assert!(error.starts_with("upgrade requires --old"), "{error}");
     }

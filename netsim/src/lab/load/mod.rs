@@ -17,7 +17,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Maximum number of failure messages in a report.
-const MAX_TOLD: usize = 20;
+const MAX_FAILURE_MESSAGES: usize = 20;
 
 /// How a client uses connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -32,7 +32,7 @@ pub enum Mode {
 
 /// The way in which a request failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FailureKind {
     /// The connection could not be established.
     Connect,
     /// The connection closed before any byte of the response arrived.
@@ -42,20 +42,20 @@ pub enum Kind {
     /// Connecting or reading the response exceeded the timeout.
     TimedOut,
     /// The response had an unexpected status or body.
-    Wrong,
+    WrongResponse,
 }
 
-impl Kind {
+impl FailureKind {
     /// All kinds, in the order of the report's columns.
-    pub const ALL: [Self; 5] = [Self::Connect, Self::Reset, Self::Truncated, Self::TimedOut, Self::Wrong];
+    pub const ALL: [Self; 5] = [Self::Connect, Self::Reset, Self::Truncated, Self::TimedOut, Self::WrongResponse];
 
-    fn word(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
             Self::Connect => "connect",
             Self::Reset => "reset",
             Self::Truncated => "truncated",
             Self::TimedOut => "timed out",
-            Self::Wrong => "wrong",
+            Self::WrongResponse => "wrong",
         }
     }
 }
@@ -70,61 +70,61 @@ pub struct LoadConfig {
     /// Concurrent clients per target.
     pub clients: usize,
     /// Timeout for connecting, and again for the response.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Pause after each response, so that the clients do not use all of the machine's CPU.
-    pub rest: Duration,
+    pub think_time: Duration,
     /// Text that every response body must start with.
-    pub expect: String,
+    pub expected_prefix: String,
 }
 
 /// A running load, with one thread per client.
 pub struct Load {
-    shared: Arc<Shared>,
+    shared: Arc<LoadState>,
     clients: Vec<JoinHandle<()>>,
-    began: Instant,
+    started_at: Instant,
 }
 
-struct Shared {
+struct LoadState {
     config: LoadConfig,
-    began: Instant,
+    started_at: Instant,
     /// Number of completed requests, including failed ones.
-    made: AtomicU64,
-    end: AtomicBool,
-    report: Mutex<Report>,
+    completed: AtomicU64,
+    stop: AtomicBool,
+    report: Mutex<LoadReport>,
 }
 
 /// Results of a load.
 #[derive(Debug, Clone, Default)]
-pub struct Report {
+pub struct LoadReport {
     /// Number of successful requests.
-    pub answered: u64,
+    pub succeeded: u64,
     /// Number of failed requests of each kind.
-    pub failed: BTreeMap<Kind, u64>,
+    pub failed: BTreeMap<FailureKind, u64>,
     /// Messages for the first failures, with time and target.
-    pub told: Vec<String>,
+    pub failure_messages: Vec<String>,
     /// Keep-alive connections that the server closed between two requests. This is not a failure.
-    pub ended: u64,
+    pub closed_by_server: u64,
     /// Latencies of successful requests in microseconds, sorted.
     pub latencies_us: Vec<u32>,
     /// How long the load ran.
-    pub lasted: Duration,
+    pub duration: Duration,
     /// End times of the first and the last failed request, relative to the start of the load.
-    pub failing: Option<(Duration, Duration)>,
+    pub failure_window: Option<(Duration, Duration)>,
     /// Start time of the last failed request, relative to the start of the load.
-    pub last_in_vain: Option<Duration>,
+    pub last_failure_start: Option<Duration>,
 }
 
 impl Load {
     /// Starts the clients. Fails if there is no target or no client.
     pub fn start(config: LoadConfig) -> Result<Self> {
         ensure!(!config.targets.is_empty() && config.clients > 0, "a load needs at least one target and one client");
-        let began = Instant::now();
+        let started_at = Instant::now();
         let (targets, count) = (config.targets.clone(), config.clients);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(LoadState {
             config,
-            began,
-            made: AtomicU64::new(0),
-            end: AtomicBool::new(false),
+            started_at,
+            completed: AtomicU64::new(0),
+            stop: AtomicBool::new(false),
             report: Mutex::default(),
         });
         let start = |target: SocketAddr| {
@@ -132,37 +132,37 @@ impl Load {
             std::thread::spawn(move || client::run(&shared, target))
         };
         let clients = (0..count).flat_map(|_| targets.iter().copied()).map(start).collect();
-        Ok(Self { shared, clients, began })
+        Ok(Self { shared, clients, started_at })
     }
 
     /// Returns the number of completed requests, including failed ones.
-    pub fn made(&self) -> u64 {
-        self.shared.made.load(Ordering::Relaxed)
+    pub fn completed(&self) -> u64 {
+        self.shared.completed.load(Ordering::Relaxed)
     }
 
     /// Waits for every client to finish its current request, and returns the results.
-    pub fn end(self) -> Report {
-        self.shared.end.store(true, Ordering::Relaxed);
-        let lasted = self.began.elapsed();
+    pub fn stop(self) -> LoadReport {
+        self.shared.stop.store(true, Ordering::Relaxed);
+        let duration = self.started_at.elapsed();
         for client in self.clients {
             if client.join().is_err() {
-                self.shared.report().told.push("a client panicked".to_owned());
+                self.shared.report().failure_messages.push("a client panicked".to_owned());
             }
         }
         let mut report = self.shared.report().clone();
-        report.lasted = lasted;
+        report.duration = duration;
         report.latencies_us.sort_unstable();
         report
     }
 }
 
-impl Shared {
-    fn report(&self) -> std::sync::MutexGuard<'_, Report> {
+impl LoadState {
+    fn report(&self) -> std::sync::MutexGuard<'_, LoadReport> {
         self.report.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Report {
+impl LoadReport {
     /// Returns the number of failed requests.
     pub fn failures(&self) -> u64 {
         self.failed.values().sum()
@@ -170,52 +170,53 @@ impl Report {
 
     /// Returns the total number of requests.
     pub fn requests(&self) -> u64 {
-        self.answered + self.failures()
+        self.succeeded + self.failures()
     }
 
     /// Appends the results of a load that ran after this one with the same settings.
-    fn add(&mut self, other: Self) {
-        self.answered += other.answered;
+    fn append(&mut self, other: Self) {
+        self.succeeded += other.succeeded;
         for (kind, count) in other.failed {
             *self.failed.entry(kind).or_default() += count;
         }
-        let left = MAX_TOLD.saturating_sub(self.told.len());
-        self.told.extend(other.told.into_iter().take(left));
-        self.ended += other.ended;
+        let remaining = MAX_FAILURE_MESSAGES.saturating_sub(self.failure_messages.len());
+        self.failure_messages.extend(other.failure_messages.into_iter().take(remaining));
+        self.closed_by_server += other.closed_by_server;
         self.latencies_us.extend(other.latencies_us);
         self.latencies_us.sort_unstable();
-        self.failing = match (self.failing, other.failing) {
-            (Some((first, _)), Some((_, last))) => Some((first, self.lasted + last)),
-            (None, Some((first, last))) => Some((self.lasted + first, self.lasted + last)),
-            (failing, None) => failing,
+        self.failure_window = match (self.failure_window, other.failure_window) {
+            (Some((first, _)), Some((_, last))) => Some((first, self.duration + last)),
+            (None, Some((first, last))) => Some((self.duration + first, self.duration + last)),
+            (failure_window, None) => failure_window,
         };
-        self.last_in_vain = other.last_in_vain.map(|last| self.lasted + last).or(self.last_in_vain);
-        self.lasted += other.lasted;
+        self.last_failure_start = other.last_failure_start.map(|last| self.duration + last).or(self.last_failure_start);
+        self.duration += other.duration;
     }
 
     /// Returns a latency percentile in milliseconds, or 0 if no request succeeded.
     pub fn percentile_ms(&self, percent: usize) -> f64 {
-        let at = (self.latencies_us.len() * percent / 100).min(self.latencies_us.len().saturating_sub(1));
-        self.latencies_us.get(at).map_or(0.0, |us| f64::from(*us) / 1e3)
+        let index = (self.latencies_us.len() * percent / 100).min(self.latencies_us.len().saturating_sub(1));
+        self.latencies_us.get(index).map_or(0.0, |us| f64::from(*us) / 1e3)
     }
 }
 
 /// Formats the report as one table row. The columns match [`header`].
-impl fmt::Display for Report {
+impl fmt::Display for LoadReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let per_second = self.requests() as f64 / self.lasted.as_secs_f64().max(f64::EPSILON);
+        let per_second = self.requests() as f64 / self.duration.as_secs_f64().max(f64::EPSILON);
         write!(f, "{:>9}{:>8}", self.requests(), self.failures())?;
-        for kind in Kind::ALL {
+        for kind in FailureKind::ALL {
             write!(f, "{:>11}", self.failed.get(&kind).copied().unwrap_or_default())?;
         }
-        let window = self.failing.map_or("-".to_owned(), |(first, last)| format!("{} ms", (last - first).as_millis()));
+        let window =
+            self.failure_window.map_or("-".to_owned(), |(first, last)| format!("{} ms", (last - first).as_millis()));
         write!(f, "{window:>10}{per_second:>9.0}{:>9.1}{:>9.1}", self.percentile_ms(50), self.percentile_ms(99))
     }
 }
 
 /// Returns the table header for formatted reports.
 pub fn header() -> String {
-    let kinds: String = Kind::ALL.iter().map(|kind| format!("{:>11}", kind.word())).collect();
+    let kinds: String = FailureKind::ALL.iter().map(|kind| format!("{:>11}", kind.label())).collect();
     format!("{:>9}{:>8}{kinds}{:>10}{:>9}{:>9}{:>9}", "requests", "failed", "failing", "req/s", "p50 ms", "p99 ms")
 }
 
@@ -226,9 +227,9 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     /// Handles the n-th request. Returns false to close the connection.
-    type Habit = fn(usize, &mut TcpStream) -> bool;
+    type Handler = fn(usize, &mut TcpStream) -> bool;
 
-    fn served(habit: Habit) -> SocketAddr {
+    fn start_server(handler: Handler) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap();
         std::thread::spawn(move || {
@@ -237,7 +238,7 @@ mod tests {
                 let mut buffer = [0; 1024];
                 while let Ok(1..) = stream.read(&mut buffer) {
                     number += 1;
-                    if !habit(number, &mut stream) {
+                    if !handler(number, &mut stream) {
                         break;
                     }
                 }
@@ -246,63 +247,66 @@ mod tests {
         addr
     }
 
-    fn after(target: SocketAddr, mode: Mode, requests: u64) -> Report {
-        let patience = Duration::from_millis(300);
+    fn run_load(target: SocketAddr, mode: Mode, requests: u64) -> LoadReport {
+        let timeout = Duration::from_millis(300);
         let config = LoadConfig {
             targets: vec![target],
             mode,
             clients: 1,
-            patience,
-            rest: Duration::ZERO,
-            expect: "Hello".to_owned(),
+            timeout,
+            think_time: Duration::ZERO,
+            expected_prefix: "Hello".to_owned(),
         };
         let load = Load::start(config).unwrap();
         let deadline = Instant::now() + Duration::from_secs(30);
-        while load.made() < requests {
-            assert!(Instant::now() < deadline, "{} requests of {requests}", load.made());
+        while load.completed() < requests {
+            assert!(Instant::now() < deadline, "{} requests of {requests}", load.completed());
             std::thread::sleep(Duration::from_millis(1));
         }
-        load.end()
+        load.stop()
     }
 
-    const GOOD: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nHello";
+    const OK_RESPONSE: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nHello";
 
-    fn too_late(_: usize, _: &mut TcpStream) -> bool {
+    fn never_respond(_: usize, _: &mut TcpStream) -> bool {
         std::thread::sleep(Duration::from_secs(1));
         true
     }
 
     #[test]
-    fn failures_are_told_apart() {
-        let habits: [(Habit, Kind); 4] = [
-            (|_, _| false, Kind::Reset),
-            (|_, stream| stream.write_all(&GOOD[..30]).is_err(), Kind::Truncated),
-            (too_late, Kind::TimedOut),
-            (|_, stream| stream.write_all(b"HTTP/1.1 502 No\r\nContent-Length: 5\r\n\r\nHello").is_ok(), Kind::Wrong),
+    fn failures_are_classified_by_kind() {
+        let cases: [(Handler, FailureKind); 4] = [
+            (|_, _| false, FailureKind::Reset),
+            (|_, stream| stream.write_all(&OK_RESPONSE[..30]).is_err(), FailureKind::Truncated),
+            (never_respond, FailureKind::TimedOut),
+            (
+                |_, stream| stream.write_all(b"HTTP/1.1 502 No\r\nContent-Length: 5\r\n\r\nHello").is_ok(),
+                FailureKind::WrongResponse,
+            ),
         ];
-        for (habit, kind) in habits {
-            let report = after(served(habit), Mode::New, 1);
-            assert!(report.failures() >= 1 && report.answered == 0, "{kind:?}: {report:?}");
+        for (handler, kind) in cases {
+            let report = run_load(start_server(handler), Mode::New, 1);
+            assert!(report.failures() >= 1 && report.succeeded == 0, "{kind:?}: {report:?}");
             assert_eq!(report.failed.keys().copied().collect::<Vec<_>>(), [kind], "{report:?}");
         }
-        let nobody = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        assert!(after(nobody, Mode::New, 1).failed.contains_key(&Kind::Connect));
+        let closed_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        assert!(run_load(closed_port, Mode::New, 1).failed.contains_key(&FailureKind::Connect));
     }
 
     #[test]
-    fn a_kept_connection_that_ends_between_two_requests_is_no_failure() {
-        let habit: Habit = |number, stream| stream.write_all(GOOD).is_ok() && number % 3 != 0;
+    fn keep_alive_closed_between_requests_is_not_a_failure() {
+        let handler: Handler = |number, stream| stream.write_all(OK_RESPONSE).is_ok() && number % 3 != 0;
         // If the server closes just as the next request is sent, that counts as a reset. So check
         // the sum of both counts.
-        let report = after(served(habit), Mode::KeepAlive, 30);
-        assert!(report.answered >= 20 && report.ended + report.failures() >= 8, "{report:?}");
-        assert!(report.failed.keys().all(|kind| *kind == Kind::Reset), "{report:?}");
-        let closes: Habit = |_, stream| {
-            let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: close\r\n\r\nHello";
-            stream.write_all(answer).unwrap();
+        let report = run_load(start_server(handler), Mode::KeepAlive, 30);
+        assert!(report.succeeded >= 20 && report.closed_by_server + report.failures() >= 8, "{report:?}");
+        assert!(report.failed.keys().all(|kind| *kind == FailureKind::Reset), "{report:?}");
+        let closes: Handler = |_, stream| {
+            let response = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\nConnection: close\r\n\r\nHello";
+            stream.write_all(response).unwrap();
             false
         };
-        let report = after(served(closes), Mode::KeepAlive, 10);
+        let report = run_load(start_server(closes), Mode::KeepAlive, 10);
         assert_eq!(report.failures(), 0, "{report:?}");
     }
 }

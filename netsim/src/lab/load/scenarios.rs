@@ -3,8 +3,8 @@
 //! Clients send requests to a layer 4 port and an HTTP-aware port of one service, on every node. No
 //! request may fail, except in the cases listed in `LoadScenario::allows_failures`.
 
-use super::{Load, LoadConfig, Mode, Report, header};
-use crate::lab::http::json;
+use super::{Load, LoadConfig, LoadReport, Mode, header};
+use crate::lab::http::request_json;
 use crate::lab::{Lab, address, image, wait_until};
 use anyhow::{Context, Result, ensure};
 use std::net::SocketAddr;
@@ -13,15 +13,15 @@ use std::time::{Duration, Instant};
 pub(super) const SERVICE: &str = "web";
 /// The published ports and their protocols: layer 4 and HTTP-aware.
 pub const PORTS: [(u16, &str); 2] = [(9_000, "tcp"), (9_001, "http")];
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for one request, including the 1.5 s that a slow request takes.
-const REQUEST_PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the load runs before and after the operation.
 const MARGIN: Duration = Duration::from_secs(1);
 
 /// A routine operation to run under load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub enum Story {
+pub enum LoadScenario {
     /// Scale from 2 replicas to 10, then to 3
     Scale,
     /// Rolling update of 5 replicas in stop-first order
@@ -36,86 +36,90 @@ pub enum Story {
     Lease,
 }
 
-impl Story {
+impl LoadScenario {
     /// All scenarios, in the default order.
     pub const ALL: [Self; 6] =
         [Self::Scale, Self::StopFirst, Self::StartFirst, Self::Drain, Self::Restart, Self::Lease];
 
     /// Returns true if failures are unavoidable for this port, mode and image.
-    fn excuses(self, http: bool, mode: Mode, dies_at_once: bool) -> bool {
+    fn allows_failures(self, http: bool, mode: Mode, exits_immediately: bool) -> bool {
         // A layer 4 proxy cannot see request boundaries. A busy keep-alive connection is therefore
         // cut if the server exits without closing it between requests, or if the agent stops.
-        let cut_here = dies_at_once || matches!(self, Self::Restart | Self::Lease);
-        !http && mode == Mode::KeepAlive && cut_here
+        let connection_is_cut = exits_immediately || matches!(self, Self::Restart | Self::Lease);
+        !http && mode == Mode::KeepAlive && connection_is_cut
     }
 }
 
 /// Settings of the load during a scenario.
 #[derive(Debug, Clone)]
-pub struct StoryConfig {
+pub struct ScenarioConfig {
     /// Image tag: `1` finishes requests on SIGTERM, and `exit` exits immediately.
     pub tag: String,
     /// Clients per mode, port and node.
     pub clients: usize,
     /// Pause of each client after each response.
-    pub rest: Duration,
+    pub think_time: Duration,
     /// The load stops after this many requests, once the operation is complete.
     pub requests: u64,
     /// The load stops after this time even if `requests` is not reached.
-    pub at_most: Duration,
+    pub max_duration: Duration,
 }
 
 /// Result of one scenario for one port and mode.
-pub struct Row {
+pub struct ScenarioResult {
     /// The scenario that was run.
-    pub story: Story,
+    pub scenario: LoadScenario,
     /// The port's protocol: `tcp` or `http`.
     pub port: &'static str,
     /// How the clients used connections.
     pub mode: Mode,
     /// Request counts and latencies.
-    pub report: Report,
+    pub report: LoadReport,
     /// True if failures are unavoidable in this combination.
-    pub excused: bool,
+    pub failures_allowed: bool,
 }
 
-impl Row {
+impl ScenarioResult {
     /// Returns true if requests failed although no failure was allowed.
-    pub fn is_broken(&self) -> bool {
-        self.report.failures() > 0 && !self.excused
+    pub fn has_unexpected_failures(&self) -> bool {
+        self.report.failures() > 0 && !self.failures_allowed
     }
 }
 
 /// Runs the scenarios in order and prints a results table. The lab must have agents.
-pub fn run(lab: &Lab, stories: &[Story], config: &StoryConfig) -> Result<Vec<Row>> {
-    create(lab, config)?;
+pub fn run(lab: &Lab, scenarios: &[LoadScenario], config: &ScenarioConfig) -> Result<Vec<ScenarioResult>> {
+    create_service(lab, config)?;
     println!("{:<12}{:<6}{:<11}{}", "scenario", "port", "mode", header());
-    let mut rows = Vec::new();
-    for story in stories {
-        let told = tell(lab, *story, config).with_context(|| format!("scenario {story:?}"))?;
-        for row in &told {
-            let excused =
-                if row.excused && row.report.failures() > 0 { "  (can't be prevented on this port)" } else { "" };
-            let (story, mode) = (format!("{:?}", row.story), format!("{:?}", row.mode));
-            println!("{story:<12}{:<6}{mode:<11}{}{excused}", row.port, row.report);
-            row.report.told.iter().take(5).for_each(|line| println!("    {line}"));
+    let mut results = Vec::new();
+    for scenario in scenarios {
+        let batch = run_scenario(lab, *scenario, config).with_context(|| format!("scenario {scenario:?}"))?;
+        for result in &batch {
+            let note = if result.failures_allowed && result.report.failures() > 0 {
+                "  (can't be prevented on this port)"
+            } else {
+                ""
+            };
+            let (scenario, mode) = (format!("{:?}", result.scenario), format!("{:?}", result.mode));
+            println!("{scenario:<12}{:<6}{mode:<11}{}{note}", result.port, result.report);
+            result.report.failure_messages.iter().take(5).for_each(|line| println!("    {line}"));
         }
-        rows.extend(told);
+        results.extend(batch);
     }
     lab.peer_ok(1, &["service", "rm", SERVICE])?;
-    Ok(rows)
+    Ok(results)
 }
 
-pub(super) fn create(lab: &Lab, config: &StoryConfig) -> Result<()> {
-    let [plain, aware] = PORTS.map(|(port, protocol)| format!("published={port},target=5000,protocol={protocol}"));
+pub(super) fn create_service(lab: &Lab, config: &ScenarioConfig) -> Result<()> {
+    let [tcp_port, http_port] =
+        PORTS.map(|(port, protocol)| format!("published={port},target=5000,protocol={protocol}"));
     let image = image(&config.tag);
-    let mut create = vec!["service", "create", "-q", "--name", SERVICE, "--replicas", "5", "--publish", &plain];
-    create.extend(["--publish", &aware, "--restart-delay", "500ms", "--update-monitor", "500ms", &image]);
-    lab.peer_ok(1, &create)?;
-    until_replicas(lab, 1, 5)?;
+    let mut args = vec!["service", "create", "-q", "--name", SERVICE, "--replicas", "5", "--publish", &tcp_port];
+    args.extend(["--publish", &http_port, "--restart-delay", "500ms", "--update-monitor", "500ms", &image]);
+    lab.peer_ok(1, &args)?;
+    wait_replicas(lab, 1, 5)?;
     for (node, (port, _)) in (1..=lab.config.nodes).flat_map(|node| PORTS.map(|port| (node, port))) {
         let target = target(node, port)?;
-        let answers = || {
+        let responds = || {
             let load = |mode| LoadConfig {
                 targets: vec![target],
                 mode,
@@ -123,20 +127,27 @@ pub(super) fn create(lab: &Lab, config: &StoryConfig) -> Result<()> {
             };
             let probe = Load::start(load(Mode::New));
             probe.is_ok_and(|probe| {
-                let deadline = Instant::now() + REQUEST_PATIENCE;
-                while probe.made() == 0 && Instant::now() < deadline {
+                let deadline = Instant::now() + REQUEST_TIMEOUT;
+                while probe.completed() == 0 && Instant::now() < deadline {
                     std::thread::sleep(Duration::from_millis(10));
                 }
-                probe.end().failures() == 0
+                probe.stop().failures() == 0
             })
         };
-        wait_until(&format!("node {node} responds on port {port}"), PATIENCE, answers)?;
+        wait_until(&format!("node {node} responds on port {port}"), TIMEOUT, responds)?;
     }
     Ok(())
 }
 
-fn load_config(targets: Vec<SocketAddr>, mode: Mode, clients: usize, rest: Duration) -> LoadConfig {
-    LoadConfig { targets, mode, clients, rest, patience: REQUEST_PATIENCE, expect: "Hello from greeter ".to_owned() }
+fn load_config(targets: Vec<SocketAddr>, mode: Mode, clients: usize, think_time: Duration) -> LoadConfig {
+    LoadConfig {
+        targets,
+        mode,
+        clients,
+        think_time,
+        timeout: REQUEST_TIMEOUT,
+        expected_prefix: "Hello from greeter ".to_owned(),
+    }
 }
 
 fn target(node: usize, port: u16) -> Result<SocketAddr> {
@@ -148,124 +159,135 @@ pub(super) struct Loads(Vec<(&'static str, Mode, Load)>);
 
 impl Loads {
     /// Starts the loads. `nodes` returns the target nodes for a port's protocol.
-    pub(super) fn start<'n>(nodes: impl Fn(&str) -> &'n [usize], config: &StoryConfig) -> Result<Self> {
+    pub(super) fn start<'n>(nodes: impl Fn(&str) -> &'n [usize], config: &ScenarioConfig) -> Result<Self> {
         let mut loads = Vec::new();
         for (port, protocol) in PORTS {
             for mode in [Mode::New, Mode::KeepAlive, Mode::Slow] {
                 let targets = nodes(protocol).iter().map(|node| target(*node, port)).collect::<Result<Vec<_>>>()?;
-                loads.push((protocol, mode, Load::start(load_config(targets, mode, config.clients, config.rest))?));
+                loads.push((
+                    protocol,
+                    mode,
+                    Load::start(load_config(targets, mode, config.clients, config.think_time))?,
+                ));
             }
         }
         Ok(Self(loads))
     }
 
-    fn made(&self) -> u64 {
-        self.0.iter().map(|(_, _, load)| load.made()).sum()
+    fn completed(&self) -> u64 {
+        self.0.iter().map(|(_, _, load)| load.completed()).sum()
     }
 
-    pub(super) fn end(self) -> Vec<(&'static str, Mode, Report)> {
-        self.0.into_iter().map(|(port, mode, load)| (port, mode, load.end())).collect()
+    pub(super) fn stop(self) -> Vec<(&'static str, Mode, LoadReport)> {
+        self.0.into_iter().map(|(port, mode, load)| (port, mode, load.stop())).collect()
     }
 }
 
-fn tell(lab: &Lab, story: Story, config: &StoryConfig) -> Result<Vec<Row>> {
+fn run_scenario(lab: &Lab, scenario: LoadScenario, config: &ScenarioConfig) -> Result<Vec<ScenarioResult>> {
     let nodes: Vec<usize> = (1..=lab.config.nodes).collect();
-    prepare(lab, story)?;
-    let mut reports: Vec<(&'static str, Mode, Report)> = Vec::new();
-    let mut add = |told: Vec<(&'static str, Mode, Report)>| {
-        for (port, mode, report) in told {
+    prepare(lab, scenario)?;
+    let mut reports: Vec<(&'static str, Mode, LoadReport)> = Vec::new();
+    let mut add = |batch: Vec<(&'static str, Mode, LoadReport)>| {
+        for (port, mode, report) in batch {
             match reports.iter_mut().find(|(p, m, _)| (*p, *m) == (port, mode)) {
-                Some((_, _, sum)) => sum.add(report),
+                Some((_, _, sum)) => sum.append(report),
                 None => reports.push((port, mode, report)),
             }
         }
     };
-    let began = Instant::now();
-    match story {
+    let started_at = Instant::now();
+    match scenario {
         // While an agent is stopped, only the ports that the kernel forwards stay open on its node.
         // Test the other ports on the other nodes only.
-        Story::Restart | Story::Lease => {
-            let by_kernel = !is_userspace(lab)?;
-            let stopped = if story == Story::Lease { vec![holder(lab)?] } else { nodes.clone() };
+        LoadScenario::Restart | LoadScenario::Lease => {
+            let kernel_mesh = !is_userspace(lab)?;
+            let stopped = if scenario == LoadScenario::Lease { vec![leader_node(lab)?] } else { nodes.clone() };
             let share = config.requests / stopped.len() as u64;
             for node in stopped {
                 let others: Vec<usize> = nodes.iter().copied().filter(|n| *n != node).collect();
-                let asked = |protocol: &str| if by_kernel && protocol == "tcp" { &nodes[..] } else { &others[..] };
-                let loads = Loads::start(asked, config)?;
+                let targets_for =
+                    |protocol: &str| if kernel_mesh && protocol == "tcp" { &nodes[..] } else { &others[..] };
+                let loads = Loads::start(targets_for, config)?;
                 std::thread::sleep(MARGIN);
-                let acted = restart(lab, node);
-                go_on(&loads, share, began, config.at_most);
-                add(loads.end());
-                acted?;
+                let outcome = restart(lab, node);
+                finish_load(&loads, share, started_at, config.max_duration);
+                add(loads.stop());
+                outcome?;
             }
         }
         _ => {
             let loads = Loads::start(|_| &nodes, config)?;
             std::thread::sleep(MARGIN);
-            let acted = act(lab, story, &loads, config, began);
-            go_on(&loads, config.requests, began, config.at_most);
-            add(loads.end());
-            acted?;
+            let outcome = run_operation(lab, scenario, &loads, config, started_at);
+            finish_load(&loads, config.requests, started_at, config.max_duration);
+            add(loads.stop());
+            outcome?;
         }
     }
-    let row = |(port, mode, report)| {
-        let excused = story.excuses(port == "http", mode, config.tag == "exit");
-        Row { story, port, mode, report, excused }
+    let result = |(port, mode, report)| {
+        let failures_allowed = scenario.allows_failures(port == "http", mode, config.tag == "exit");
+        ScenarioResult { scenario, port, mode, report, failures_allowed }
     };
-    Ok(reports.into_iter().map(row).collect())
+    Ok(reports.into_iter().map(result).collect())
 }
 
 /// Keeps the load running until it reaches the request count or the time limit.
-fn go_on(loads: &Loads, requests: u64, began: Instant, at_most: Duration) {
+fn finish_load(loads: &Loads, requests: u64, started_at: Instant, max_duration: Duration) {
     std::thread::sleep(MARGIN);
-    while loads.made() < requests && began.elapsed() < at_most {
+    while loads.completed() < requests && started_at.elapsed() < max_duration {
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
-fn prepare(lab: &Lab, story: Story) -> Result<()> {
-    let replicas = if story == Story::Scale { 2 } else { 5 };
+fn prepare(lab: &Lab, scenario: LoadScenario) -> Result<()> {
+    let replicas = if scenario == LoadScenario::Scale { 2 } else { 5 };
     lab.peer_ok(1, &["service", "scale", &format!("{SERVICE}={replicas}")])?;
-    let order = match story {
-        Story::StartFirst => "start-first",
+    let order = match scenario {
+        LoadScenario::StartFirst => "start-first",
         _ => "stop-first",
     };
     lab.peer_ok(1, &["service", "update", "--update-order", order, SERVICE])?;
-    until_replicas(lab, 1, replicas)
+    wait_replicas(lab, 1, replicas)
 }
 
-fn act(lab: &Lab, story: Story, loads: &Loads, config: &StoryConfig, began: Instant) -> Result<()> {
-    match story {
-        Story::Scale => {
+fn run_operation(
+    lab: &Lab,
+    scenario: LoadScenario,
+    loads: &Loads,
+    config: &ScenarioConfig,
+    started_at: Instant,
+) -> Result<()> {
+    match scenario {
+        LoadScenario::Scale => {
             for replicas in [10, 3] {
                 lab.peer_ok(2, &["service", "scale", &format!("{SERVICE}={replicas}")])?;
-                until_replicas(lab, 1, replicas)?;
+                wait_replicas(lab, 1, replicas)?;
             }
             Ok(())
         }
-        Story::StopFirst | Story::StartFirst => loop {
+        LoadScenario::StopFirst | LoadScenario::StartFirst => loop {
             lab.peer_ok(2, &["service", "update", "--force", SERVICE])?;
-            until_replicas(lab, 1, 5)?;
+            wait_replicas(lab, 1, 5)?;
             // Repeat the update until the load is complete.
-            if loads.made() >= config.requests || began.elapsed() >= config.at_most {
+            if loads.completed() >= config.requests || started_at.elapsed() >= config.max_duration {
                 return Ok(());
             }
         },
-        Story::Drain => {
+        LoadScenario::Drain => {
             for node in 1..=lab.config.nodes {
                 let (from, name) = (node % lab.config.nodes + 1, format!("node{node}"));
                 lab.peer_ok(from, &["node", "update", "--availability", "drain", &name])?;
-                wait_until(&format!("{name} runs no replica and the other nodes run five"), PATIENCE, || {
-                    running(lab, from).is_ok_and(|on| on.len() == 5 && !on.contains(&name))
+                wait_until(&format!("{name} runs no replica and the other nodes run five"), TIMEOUT, || {
+                    running_hosts(lab, from).is_ok_and(|hosts| hosts.len() == 5 && !hosts.contains(&name))
                 })?;
                 lab.peer_ok(from, &["node", "update", "--availability", "active", &name])?;
             }
             // Move some replicas back to the nodes that are now empty.
             lab.peer_ok(1, &["service", "update", "--force", SERVICE])?;
-            until_replicas(lab, 1, 5)
+            wait_replicas(lab, 1, 5)
         }
         // `run_scenario` handles these, one node at a time.
-        Story::Restart | Story::Lease => Ok(()),
+        LoadScenario::Restart | LoadScenario::Lease => Ok(()),
     }
 }
 
@@ -274,68 +296,68 @@ fn restart(lab: &Lab, node: usize) -> Result<()> {
     lab.stop_agent(node)?;
     let other = node % lab.config.nodes + 1;
     let name = format!("node{node}");
-    wait_until("another node is the leader", PATIENCE, || {
-        leader(lab, other).is_ok_and(|leader| !leader.is_empty() && leader != name)
+    wait_until("another node is the leader", TIMEOUT, || {
+        leader_hostname(lab, other).is_ok_and(|leader| !leader.is_empty() && leader != name)
     })?;
     lab.start_agent(node, None)?;
-    until_ready(lab, other)?;
-    until_replicas(lab, node, 5)
+    wait_ready(lab, other)?;
+    wait_replicas(lab, node, 5)
 }
 
 /// Waits until `api_node` sees all nodes as ready.
-pub(in crate::lab) fn until_ready(lab: &Lab, asked: usize) -> Result<()> {
+pub(in crate::lab) fn wait_ready(lab: &Lab, api_node: usize) -> Result<()> {
     let ready = || {
-        let listed = lab.peer_ok(asked, &["node", "ls"]);
+        let listed = lab.peer_ok(api_node, &["node", "ls"]);
         listed.is_ok_and(|table| table.matches(" Ready ").count() == lab.config.nodes)
     };
-    wait_until("all nodes are ready", PATIENCE, ready)
+    wait_until("all nodes are ready", TIMEOUT, ready)
 }
 
-fn leader(lab: &Lab, asked: usize) -> Result<String> {
-    let table = lab.peer_ok(asked, &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
+fn leader_hostname(lab: &Lab, api_node: usize) -> Result<String> {
+    let table = lab.peer_ok(api_node, &["node", "ls", "--format", "{{.Hostname}} {{.ManagerStatus}}"])?;
     Ok(table.lines().find_map(|line| line.strip_suffix(" Leader")).unwrap_or_default().to_owned())
 }
 
-fn holder(lab: &Lab) -> Result<usize> {
-    let leader = leader(lab, 1)?;
+fn leader_node(lab: &Lab) -> Result<usize> {
+    let leader = leader_hostname(lab, 1)?;
     leader.strip_prefix("node").and_then(|number| number.parse().ok()).context("the cluster has no leader")
 }
 
 pub(in crate::lab) fn is_userspace(lab: &Lab) -> Result<bool> {
-    Ok(json(&lab.socket(1), "GET", "/peer/mesh", None)?["DataPlane"] == "userspace")
+    Ok(request_json(&lab.socket(1), "GET", "/peer/mesh", None)?["DataPlane"] == "userspace")
 }
 
 /// Returns the hostname of each task whose desired and actual states are both running.
-fn running(lab: &Lab, asked: usize) -> Result<Vec<String>> {
+fn running_hosts(lab: &Lab, api_node: usize) -> Result<Vec<String>> {
     let format = "{{.Node}} {{.DesiredState}} {{.CurrentState}}";
-    let table = lab.peer_ok(asked, &["service", "ps", "--no-trunc", "--format", format, SERVICE])?;
-    let runs = |line: &str| {
+    let table = lab.peer_ok(api_node, &["service", "ps", "--no-trunc", "--format", format, SERVICE])?;
+    let host_if_running = |line: &str| {
         let (node, rest) = line.split_once(' ')?;
         rest.starts_with("Running Running").then(|| node.to_owned())
     };
-    Ok(table.lines().filter_map(runs).collect())
+    Ok(table.lines().filter_map(host_if_running).collect())
 }
 
-pub(super) fn until_replicas(lab: &Lab, asked: usize, count: usize) -> Result<()> {
-    let run = || running(lab, asked).is_ok_and(|on| on.len() == count);
-    wait_until(&format!("{count} replicas run"), PATIENCE, run)
+pub(super) fn wait_replicas(lab: &Lab, api_node: usize, count: usize) -> Result<()> {
+    let all_running = || running_hosts(lab, api_node).is_ok_and(|hosts| hosts.len() == count);
+    wait_until(&format!("{count} replicas run"), TIMEOUT, all_running)
 }
 
 /// Opens `count` connections through one node's layer 4 port, sends one request on each, and leaves
 /// them idle. Returns the agent's resident memory in KiB before and after.
-pub fn idle(lab: &Lab, node: usize, port: u16, count: usize) -> Result<(u64, u64)> {
+pub fn measure_idle_connections(lab: &Lab, node: usize, port: u16, count: usize) -> Result<(u64, u64)> {
     let target = target(node, port)?;
     let pid = lab.agent_pid(node)?;
     let before = rss_kib(pid)?;
-    let mut kept = Vec::with_capacity(count);
+    let mut connections = Vec::with_capacity(count);
     for number in 0..count {
-        let mut stream = super::client::open(target, REQUEST_PATIENCE)?;
-        super::client::exchange(&mut stream, REQUEST_PATIENCE)
+        let mut stream = super::client::open(target, REQUEST_TIMEOUT)?;
+        super::client::round_trip(&mut stream, REQUEST_TIMEOUT)
             .with_context(|| format!("the request on connection {number}"))?;
-        kept.push(stream);
+        connections.push(stream);
     }
     let after = rss_kib(pid)?;
-    let alive = kept.iter().filter(|stream| super::client::is_open(stream)).count();
+    let alive = connections.iter().filter(|stream| super::client::is_open(stream)).count();
     ensure!(alive == count, "only {alive} of {count} connections are open");
     Ok((before, after))
 }

@@ -2,156 +2,164 @@
 
 /// One metric, shown as one row of the results table.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Row {
+pub struct Metric {
     /// Row label and unique key in `benchmarks.json`. A leading `-` marks a sub-row of the metric
     /// above.
     pub name: &'static str,
     /// Unit of the values.
     pub unit: &'static str,
     /// Upper bound that peer's median should meet, if any.
-    pub aim: Option<f64>,
+    pub goal: Option<f64>,
 }
 
 /// One measurement of a metric. `None` is a timeout.
-pub type Figure = (Row, Option<f64>);
+pub type Sample = (Metric, Option<f64>);
 
-const fn seconds(name: &'static str, aim: Option<f64>) -> Row {
-    Row { name, unit: "s", aim }
+const fn seconds(name: &'static str, goal: Option<f64>) -> Metric {
+    Metric { name, unit: "s", goal }
 }
 
 /// Time until all nodes of a new cluster are ready.
-pub const FORMED: Row = seconds("form a 5-node cluster with sequential joins", Some(1.5));
+pub const FORMED: Metric = seconds("form a 5-node cluster with sequential joins", Some(1.5));
 /// Time until a new cluster can survive the loss of its leader.
-pub const SETTLED: Row = seconds("- until it can survive the loss of the leader (3 managers or 3 voters)", None);
+pub const FAULT_TOLERANT: Metric =
+    seconds("- until it can survive the loss of the leader (3 managers or 3 voters)", None);
 /// Time to create a service with 1 replica.
-pub const CREATE_1: Row = seconds("create 1 replica, until it runs", Some(0.6));
+pub const CREATE_1: Metric = seconds("create 1 replica, until it runs", Some(0.6));
 /// Time to create a service with 5 replicas.
-pub const CREATE_5: Row = seconds("create 5 replicas, until all run", Some(1.2));
+pub const CREATE_5: Metric = seconds("create 5 replicas, until all run", Some(1.2));
 /// Time to create a service with 50 replicas.
-pub const CREATE_50: Row = seconds("create 50 replicas, until all run", Some(11.0));
+pub const CREATE_50: Metric = seconds("create 50 replicas, until all run", Some(11.0));
 /// CPU time per started container.
-pub const CONTAINER_CPU: Row =
-    Row { name: "create 50 replicas: CPU time of all nodes per container", unit: "CPU s", aim: None };
+pub const CONTAINER_CPU: Metric =
+    Metric { name: "create 50 replicas: CPU time of all nodes per container", unit: "CPU s", goal: None };
 /// Time to scale from 5 to 20 replicas.
-pub const SCALE_20: Row = seconds("scale 5 -> 20", None);
+pub const SCALE_20: Metric = seconds("scale 5 -> 20", None);
 /// Time to scale from 20 to 50 replicas.
-pub const SCALE_50: Row = seconds("scale 20 -> 50", None);
+pub const SCALE_50: Metric = seconds("scale 20 -> 50", None);
 /// Time to scale from 50 to 5 replicas.
-pub const SCALE_DOWN: Row = seconds("scale 50 -> 5, until the containers have stopped", None);
+pub const SCALE_DOWN: Metric = seconds("scale 50 -> 5, until the containers have stopped", None);
 /// Time to remove a service with 50 replicas.
-pub const REMOVE: Row = seconds("remove a service of 50, until the containers have stopped", None);
+pub const REMOVE: Metric = seconds("remove a service of 50, until the containers have stopped", None);
 
 /// Time to update 5 replicas, one at a time.
-pub const ROLLING_5: Row = seconds("rolling update of 5 replicas, parallelism 1, monitor 100 ms", Some(3.0));
+pub const ROLLING_5: Metric = seconds("rolling update of 5 replicas, parallelism 1, monitor 100 ms", Some(3.0));
 /// Time to update 5 replicas in parallel.
-pub const ROLLING_5_AT_ONCE: Row = seconds("- with parallelism 5", None);
+pub const ROLLING_5_AT_ONCE: Metric = seconds("- with parallelism 5", None);
 /// Time to update 5 replicas with the default monitor period.
-pub const ROLLING_5_DEFAULT: Row = seconds("- with parallelism 1 and the default monitor (5 s)", None);
+pub const ROLLING_5_DEFAULT: Metric = seconds("- with parallelism 1 and the default monitor (5 s)", None);
 /// Time to update 10 replicas, one at a time.
-pub const ROLLING_10: Row = seconds("rolling update of 10 replicas, parallelism 1, monitor 100 ms", Some(6.0));
+pub const ROLLING_10: Metric = seconds("rolling update of 10 replicas, parallelism 1, monitor 100 ms", Some(6.0));
 /// Time to update 10 replicas, five at a time.
-pub const ROLLING_10_BY_5: Row = seconds("- 10 replicas with parallelism 5", None);
+pub const ROLLING_10_BY_5: Metric = seconds("- 10 replicas with parallelism 5", None);
 /// Time to replace 5 replicas in start-first order.
-pub const START_FIRST: Row =
+pub const START_FIRST: Metric =
     seconds("start-first update of 5 replicas, parallelism 1, until all are replaced", Some(3.0));
 /// Time to roll back 5 replicas, one at a time.
-pub const ROLLBACK: Row = seconds("rollback of 5 replicas, parallelism 1, monitor 100 ms", None);
+pub const ROLLBACK: Metric = seconds("rollback of 5 replicas, parallelism 1, monitor 100 ms", None);
 /// Run time of `docker service create` with default settings.
-pub const CLI_CREATE_DEFAULT: Row = seconds("`docker service create` with 5 replicas, until the command exits", None);
+pub const CLI_CREATE_DEFAULT: Metric =
+    seconds("`docker service create` with 5 replicas, until the command exits", None);
 /// Run time of `docker service create` with a short monitor period.
-pub const CLI_CREATE: Row = seconds("- with `--update-monitor 100ms`", None);
+pub const CLI_CREATE: Metric = seconds("- with `--update-monitor 100ms`", None);
 /// Run time of `service create` in each orchestrator's own CLI.
-pub const CLI_CREATE_OWN: Row =
+pub const CLI_CREATE_OWN: Metric =
     seconds("- each orchestrator's own CLI (`docker`, `peer`) with `--update-monitor 100ms`", Some(1.5));
 /// Run time of `docker service update`.
-pub const CLI_UPDATE: Row =
+pub const CLI_UPDATE: Metric =
     seconds("`docker service update` of 5 replicas, parallelism 1, monitor 100 ms, until the command exits", None);
 /// Time to drain a node.
-pub const DRAIN: Row =
+pub const DRAIN: Metric =
     seconds("drain a node with 8 of 40 tasks, until they run elsewhere and the node is empty", Some(3.0));
 /// Peak number of missing replicas during a drain. The policy allows one.
-pub const DRAIN_MISSING: Row = Row { name: "- most replicas missing at one time", unit: "of 40", aim: Some(1.0) };
+pub const DRAIN_MISSING: Metric =
+    Metric { name: "- most replicas missing at one time", unit: "of 40", goal: Some(1.0) };
 /// Rescheduling time after a worker loses power.
-pub const WORKER_POWER: Row = seconds("worker loses power, until its 2 of 10 tasks run elsewhere", Some(4.0));
+pub const WORKER_POWER: Metric = seconds("worker loses power, until its 2 of 10 tasks run elsewhere", Some(4.0));
 /// Rescheduling time after a worker's engine is killed.
-pub const WORKER_ENGINE: Row = seconds("worker's engine is killed, link up, until its tasks run elsewhere", Some(3.0));
+pub const WORKER_ENGINE: Metric =
+    seconds("worker's engine is killed, link up, until its tasks run elsewhere", Some(3.0));
 /// Rescheduling time after a worker's engine and agent are killed.
-pub const WORKER_CRASH: Row =
+pub const WORKER_CRASH: Metric =
     seconds("worker's engine and agent are killed, link up, until its tasks run elsewhere", None);
 /// Time until a write is accepted after the leader loses power.
-pub const LEADER_UPDATE: Row = seconds("leader loses power, until another node accepts a change", Some(0.1));
+pub const LEADER_UPDATE: Metric = seconds("leader loses power, until another node accepts a change", Some(0.1));
 /// Time until a write is applied after the leader loses power.
-pub const LEADER_SCHEDULE: Row = seconds("- until the change is applied", None);
+pub const LEADER_SCHEDULE: Metric = seconds("- until the change is applied", None);
 /// Rescheduling time after the leader loses power.
-pub const LEADER_TASKS: Row = seconds("- until its 2 of 10 tasks run elsewhere", Some(5.0));
+pub const LEADER_TASKS: Metric = seconds("- until its 2 of 10 tasks run elsewhere", Some(5.0));
 /// Time until a write is accepted after the leader crashes.
-pub const LEADER_CRASH_UPDATE: Row =
+pub const LEADER_CRASH_UPDATE: Metric =
     seconds("leader's engine and agent are killed, link up, until another node accepts a change", None);
 /// Time until a write is applied after the leader crashes.
-pub const LEADER_CRASH_SCHEDULE: Row = seconds("- until that change is applied", None);
+pub const LEADER_CRASH_SCHEDULE: Metric = seconds("- until that change is applied", None);
 /// Rescheduling time after the leader crashes.
-pub const LEADER_CRASH_TASKS: Row = seconds("- until the dead leader's 2 of 10 tasks run elsewhere", None);
+pub const LEADER_CRASH_TASKS: Metric = seconds("- until the dead leader's 2 of 10 tasks run elsewhere", None);
 /// Containers stopped by a restart of the orchestrator. Swarm is part of the engine, so the engine
 /// must restart.
-pub const RESTART_ENDED: Row = Row {
+pub const RESTART_STOPPED: Metric = Metric {
     name: "containers stopped by a graceful restart on a worker (Swarm: engine, peer: agent)",
     unit: "of 2",
-    aim: Some(0.0),
+    goal: Some(0.0),
 };
 /// Recovery time after a restart of the orchestrator.
-pub const RESTART_READY: Row = seconds("- until the node is ready and all 10 replicas run", None);
+pub const RESTART_READY: Metric = seconds("- until the node is ready and all 10 replicas run", None);
 /// Time until the majority side of a partition accepts a write.
-pub const PARTITION_UPDATE: Row =
+pub const PARTITION_UPDATE: Metric =
     seconds("leader and a worker are partitioned from 3 nodes, until the majority accepts a change", Some(0.1));
 /// Rescheduling time after a partition.
-pub const PARTITION_TASKS: Row = seconds("- until their 4 of 10 tasks run on the majority side", Some(5.0));
+pub const PARTITION_TASKS: Metric = seconds("- until their 4 of 10 tasks run on the majority side", Some(5.0));
 /// Time until all nodes are ready after a partition heals.
-pub const PARTITION_READY: Row = seconds("- after healing, until all nodes are ready", Some(5.0));
+pub const PARTITION_READY: Metric = seconds("- after healing, until all nodes are ready", Some(5.0));
 /// Time until duplicate containers stop after a partition heals.
-pub const PARTITION_SURPLUS: Row = seconds("- after healing, until surplus containers have stopped", None);
+pub const PARTITION_SURPLUS: Metric = seconds("- after healing, until surplus containers have stopped", None);
 /// Time until a write is accepted without a quorum.
-pub const TWO_LOST_UPDATE: Row = seconds(
+pub const TWO_LOST_UPDATE: Metric = seconds(
     "2 of 3 managers are lost, until the third accepts a change (45 s limit; peer accepts it as pending)",
     Some(0.1),
 );
 /// Time until that write is applied after the quorum returns.
-pub const TWO_LOST_RETURN: Row = seconds("- after one of them returns, until the change is applied", None);
+pub const TWO_LOST_RETURN: Metric = seconds("- after one of them returns, until the change is applied", None);
 
 /// Failed requests during a rolling update.
-pub const FAILED_UPDATE: Row = Row {
+pub const FAILED_UPDATE: Metric = Metric {
     name: "failed requests during a rolling update of 5, 100/s per node (Swarm: host-mode port, peer: mesh)",
     unit: "failed",
-    aim: Some(0.0),
+    goal: Some(0.0),
 };
 /// Duration of a rolling update under load.
-pub const LOADED_UPDATE: Row = seconds("- duration of that update under load", None);
+pub const LOADED_UPDATE: Metric = seconds("- duration of that update under load", None);
 /// Failed requests during a rolling update with host-mode ports.
-pub const FAILED_UPDATE_HOST: Row =
-    Row { name: "- failed requests with a host-mode port on both", unit: "failed", aim: None };
+pub const FAILED_UPDATE_HOST: Metric =
+    Metric { name: "- failed requests with a host-mode port on both", unit: "failed", goal: None };
 /// Failed requests during a drain.
-pub const FAILED_DRAIN: Row = Row {
+pub const FAILED_DRAIN: Metric = Metric {
     name: "failed requests in the first 10 s of a drain, 100/s per node (Swarm: host-mode port, peer: mesh)",
     unit: "failed",
-    aim: Some(0.0),
+    goal: Some(0.0),
 };
 /// Memory overhead on an idle leader.
-pub const IDLE_MEMORY_LEADER: Row = Row { name: "idle: added memory on the leader", unit: "MB RSS", aim: Some(25.0) };
+pub const IDLE_MEMORY_LEADER: Metric =
+    Metric { name: "idle: added memory on the leader", unit: "MB RSS", goal: Some(25.0) };
 /// Memory overhead on an idle worker.
-pub const IDLE_MEMORY_WORKER: Row = Row { name: "- added memory on a worker", unit: "MB RSS", aim: Some(25.0) };
+pub const IDLE_MEMORY_WORKER: Metric = Metric { name: "- added memory on a worker", unit: "MB RSS", goal: Some(25.0) };
 /// CPU overhead on an idle leader.
-pub const IDLE_CPU_LEADER: Row = Row { name: "idle: added CPU time on the leader", unit: "CPU s/min", aim: Some(0.15) };
+pub const IDLE_CPU_LEADER: Metric =
+    Metric { name: "idle: added CPU time on the leader", unit: "CPU s/min", goal: Some(0.15) };
 /// CPU overhead on an idle worker.
-pub const IDLE_CPU_WORKER: Row = Row { name: "- added CPU time on a worker", unit: "CPU s/min", aim: Some(0.15) };
+pub const IDLE_CPU_WORKER: Metric =
+    Metric { name: "- added CPU time on a worker", unit: "CPU s/min", goal: Some(0.15) };
 /// Network traffic of an idle leader.
-pub const IDLE_BYTES_LEADER: Row =
-    Row { name: "idle: network traffic of the leader, both directions", unit: "kB/min", aim: Some(60.0) };
+pub const IDLE_BYTES_LEADER: Metric =
+    Metric { name: "idle: network traffic of the leader, both directions", unit: "kB/min", goal: Some(60.0) };
 /// Network traffic of an idle worker.
-pub const IDLE_BYTES_WORKER: Row = Row { name: "- network traffic of a worker", unit: "kB/min", aim: Some(60.0) };
+pub const IDLE_BYTES_WORKER: Metric =
+    Metric { name: "- network traffic of a worker", unit: "kB/min", goal: Some(60.0) };
 
 /// All metrics, in table order.
-pub const ALL: &[Row] = &[
+pub const ALL: &[Metric] = &[
     FORMED,
-    SETTLED,
+    FAULT_TOLERANT,
     CREATE_1,
     CREATE_5,
     CREATE_50,
@@ -182,7 +190,7 @@ pub const ALL: &[Row] = &[
     LEADER_CRASH_UPDATE,
     LEADER_CRASH_SCHEDULE,
     LEADER_CRASH_TASKS,
-    RESTART_ENDED,
+    RESTART_STOPPED,
     RESTART_READY,
     PARTITION_UPDATE,
     PARTITION_TASKS,

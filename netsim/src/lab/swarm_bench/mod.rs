@@ -5,20 +5,20 @@
 
 mod baseline;
 mod cluster;
-mod report;
 mod metrics;
 mod orchestrator;
+mod report;
 mod steps;
 
-use super::bench::BusyTime;
+use super::bench::CpuStopwatch;
 use super::process::{sh_ok, shell};
 use super::{Lab, LabConfig};
 use anyhow::{Context, Result, bail, ensure};
 use cluster::Cluster;
-use report::Report;
-use metrics::Row;
-use serde_json::{Value, json};
+use metrics::Metric;
 use orchestrator::Orchestrator;
+use report::Report;
+use serde_json::{Value, json};
 use std::path::PathBuf;
 use steps::Step;
 
@@ -28,7 +28,7 @@ const TAG: &str = "exit";
 
 /// Settings of the benchmark against Swarm.
 #[derive(Debug, Clone)]
-pub struct AgainstConfig {
+pub struct SwarmBenchConfig {
     /// The lab's directory.
     pub dir: PathBuf,
     /// Path of the `peer` binary.
@@ -43,28 +43,29 @@ pub struct AgainstConfig {
 
 /// Runs the benchmark and writes the results. If some steps fail, the other results are still
 /// written and the failures are returned as one error.
-pub fn run(config: &AgainstConfig) -> Result<()> {
+pub fn run(config: &SwarmBenchConfig) -> Result<()> {
     ensure!(config.rounds > 0, "--rounds must be at least 1");
     ensure!(config.docs.is_dir(), "--docs {}: no such directory", config.docs.display());
-    let steps = chosen(&config.steps)?;
-    let earlier = report::earlier(&config.docs)?;
+    let steps = select_steps(&config.steps)?;
+    let previous = report::load_previous(&config.docs)?;
     let lab = LabConfig { nodes: NODES, dir: config.dir.clone(), peer: Some(config.peer.clone()) };
-    let mut lab = Lab::up_bare(lab)?;
+    let mut lab = Lab::up_without_agents(lab)?;
     let image = cluster::preload(&lab, TAG)?;
-    let (mut report, busy) = (Report::default(), BusyTime::now()?);
-    let before = lab_cpu_s(&lab);
+    let (mut report, busy) = (Report::default(), CpuStopwatch::start()?);
+    let cpu_before = lab_cpu_s(&lab);
     let mut section = String::new();
     for round in 1..=config.rounds {
         baseline::measure(&lab, &steps, &image, &mut report)?;
-        for side in Orchestrator::BOTH {
-            eprintln!("Round {round} of {}, {}:", config.rounds, side.name());
-            go(&lab, side, &steps, &image, &mut report)?;
+        for orchestrator in Orchestrator::BOTH {
+            eprintln!("Round {round} of {}, {}:", config.rounds, orchestrator.name());
+            run_steps(&lab, orchestrator, &steps, &image, &mut report)?;
         }
         // Save after every round, because a full run takes hours and may be interrupted.
-        let ours = before.zip(lab_cpu_s(&lab)).map(|(before, after)| after - before);
-        let others = ours.map(|ours| ((busy.spent().unwrap_or(ours) - ours) / busy.elapsed_s()).max(0.0));
-        let json = report.json(&earlier, about(config, others)?);
-        section = written(&json, &report);
+        let lab_cpu = cpu_before.zip(lab_cpu_s(&lab)).map(|(before, after)| after - before);
+        let other_cores =
+            lab_cpu.map(|lab_cpu| ((busy.cpu_seconds().unwrap_or(lab_cpu) - lab_cpu) / busy.elapsed_s()).max(0.0));
+        let json = report.json(&previous, describe_environment(config, other_cores)?);
+        section = render_section(&json, &report);
         report::write(&config.docs, &json, &section)?;
     }
     lab.down()?;
@@ -80,7 +81,7 @@ pub fn step_names() -> impl Iterator<Item = &'static str> {
     steps::ALL.iter().map(|step| step.name)
 }
 
-fn chosen(names: &[String]) -> Result<Vec<&'static Step>> {
+fn select_steps(names: &[String]) -> Result<Vec<&'static Step>> {
     let step = |name: &String| {
         steps::ALL.iter().find(|step| step.name == name).with_context(|| format!("there is no step {name}"))
     };
@@ -89,45 +90,53 @@ fn chosen(names: &[String]) -> Result<Vec<&'static Step>> {
 
 /// Runs all steps on one orchestrator. A failed step is recorded, and the next step gets a new
 /// cluster.
-fn go(lab: &Lab, side: Orchestrator, steps: &[&Step], image: &str, report: &mut Report) -> Result<()> {
+fn run_steps(lab: &Lab, orchestrator: Orchestrator, steps: &[&Step], image: &str, report: &mut Report) -> Result<()> {
     let mut cluster: Option<Cluster> = None;
     for step in steps {
         let reusable = cluster.take().filter(|cluster| cluster.nodes == step.nodes);
-        let took = reusable.map_or_else(|| form(lab, side, step.nodes, image, report), Ok).and_then(|cluster| {
-            let figures = (step.take)(&cluster)?;
-            Ok((cluster, figures))
-        });
-        match took {
-            Ok((used, figures)) => {
-                figures.into_iter().for_each(|(row, figure)| tell(report, side, row, figure));
-                cluster = (!step.spoils).then_some(used);
+        let result = reusable.map_or_else(|| form_cluster(lab, orchestrator, step.nodes, image, report), Ok).and_then(
+            |cluster| {
+                let samples = (step.measure)(&cluster)?;
+                Ok((cluster, samples))
+            },
+        );
+        match result {
+            Ok((used, samples)) => {
+                samples.into_iter().for_each(|(metric, value)| record_sample(report, orchestrator, metric, value));
+                cluster = (!step.destructive).then_some(used);
             }
             Err(error) => {
-                eprintln!("  {} {}: FAILED: {error:#}", side.name(), step.name);
-                report.failures.push(format!("{}, {}: {error:#}", side.name(), step.name));
+                eprintln!("  {} {}: FAILED: {error:#}", orchestrator.name(), step.name);
+                report.failures.push(format!("{}, {}: {error:#}", orchestrator.name(), step.name));
             }
         }
     }
-    orchestrator::blank(lab)
+    orchestrator::reset_nodes(lab)
 }
 
 /// Resets the nodes and forms a new cluster. Records the formation times of a full-size cluster.
-fn form<'l>(lab: &'l Lab, side: Orchestrator, nodes: usize, image: &str, report: &mut Report) -> Result<Cluster<'l>> {
-    orchestrator::blank(lab)?;
-    side.stand_by(lab)?;
-    let formed = side.form(lab, nodes, image)?;
+fn form_cluster<'l>(
+    lab: &'l Lab,
+    orchestrator: Orchestrator,
+    nodes: usize,
+    image: &str,
+    report: &mut Report,
+) -> Result<Cluster<'l>> {
+    orchestrator::reset_nodes(lab)?;
+    orchestrator.prepare_nodes(lab)?;
+    let formed = orchestrator.form_cluster(lab, nodes, image)?;
     if nodes == NODES {
-        tell(report, side, metrics::FORMED, Some(formed.ready.as_secs_f64()));
-        tell(report, side, metrics::SETTLED, Some(formed.settled.as_secs_f64()));
+        record_sample(report, orchestrator, metrics::FORMED, Some(formed.ready.as_secs_f64()));
+        record_sample(report, orchestrator, metrics::FAULT_TOLERANT, Some(formed.fault_tolerant.as_secs_f64()));
     }
     Ok(formed.cluster)
 }
 
 /// Prints a sample and adds it to the report.
-fn tell(report: &mut Report, side: Orchestrator, row: Row, figure: Option<f64>) {
-    let told = figure.map_or("never".to_owned(), |figure| format!("{figure:.3} {}", row.unit));
-    eprintln!("  {:<6} {:<90} {told}", side.name(), row.name);
-    report.add(side, row, figure);
+fn record_sample(report: &mut Report, orchestrator: Orchestrator, metric: Metric, value: Option<f64>) {
+    let text = value.map_or("never".to_owned(), |value| format!("{value:.3} {}", metric.unit));
+    eprintln!("  {:<6} {:<90} {text}", orchestrator.name(), metric.name);
+    report.add(orchestrator, metric, value);
 }
 
 fn lab_cpu_s(lab: &Lab) -> Option<f64> {
@@ -135,39 +144,39 @@ fn lab_cpu_s(lab: &Lab) -> Option<f64> {
 }
 
 /// Collects the software versions and a description of the machine.
-fn about(config: &AgainstConfig, others: Option<f64>) -> Result<Value> {
-    let told = |command: &str| -> Result<String> {
+fn describe_environment(config: &SwarmBenchConfig, other_cores: Option<f64>) -> Result<Value> {
+    let first_line = |command: &str| -> Result<String> {
         let output = shell(command)?;
         Ok(String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or_default().trim().to_owned())
     };
     Ok(json!({
         "command": "lab bench --against swarm",
         "versions": {
-            "peer": told(&format!("{} --version", config.peer.display()))?,
-            "dockerd": told("dockerd --version")?,
-            "containerd": told("containerd --version || docker-containerd --version")?,
-            "runc": told("runc --version")?,
-            "docker_cli": told("docker --version")?,
-            "registry": told("docker-registry --version")?,
+            "peer": first_line(&format!("{} --version", config.peer.display()))?,
+            "dockerd": first_line("dockerd --version")?,
+            "containerd": first_line("containerd --version || docker-containerd --version")?,
+            "runc": first_line("runc --version")?,
+            "docker_cli": first_line("docker --version")?,
+            "registry": first_line("docker-registry --version")?,
         },
         "machine": {
-            "system": told(". /etc/os-release && echo $PRETTY_NAME")?,
-            "kernel": told("uname -sr")?,
-            "processors": told("nproc")?,
-            "processor": told("sed -n 's/^model name[^:]*: //p' /proc/cpuinfo")?,
-            "memory": told("sed -n 's/^MemTotal: *//p' /proc/meminfo")?,
+            "system": first_line(". /etc/os-release && echo $PRETTY_NAME")?,
+            "kernel": first_line("uname -sr")?,
+            "processors": first_line("nproc")?,
+            "processor": first_line("sed -n 's/^model name[^:]*: //p' /proc/cpuinfo")?,
+            "memory": first_line("sed -n 's/^MemTotal: *//p' /proc/meminfo")?,
             "ip_vs": sh_ok("test -e /proc/net/ip_vs"),
-            "others_busy_cores": others.map(|cores| (cores * 100.0).round() / 100.0),
+            "others_busy_cores": other_cores.map(|cores| (cores * 100.0).round() / 100.0),
         },
     }))
 }
 
 /// Renders the generated section of `benchmarks.md`.
-fn written(json: &Value, report: &Report) -> String {
+fn render_section(json: &Value, report: &Report) -> String {
     let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    let list = |of: &Value| {
-        let words = of.as_object().into_iter().flatten().map(|(name, value)| format!("{name}: {}", text(value)));
-        words.collect::<Vec<_>>().join("; ")
+    let list = |object: &Value| {
+        let entries = object.as_object().into_iter().flatten().map(|(name, value)| format!("{name}: {}", text(value)));
+        entries.collect::<Vec<_>>().join("; ")
     };
     let failures: String = report.failures.iter().map(|failure| format!("- Not measured: {failure}\n")).collect();
     format!(
@@ -184,10 +193,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn steps_are_chosen_by_name() {
-        assert_eq!(chosen(&[]).unwrap().len(), steps::ALL.len());
-        assert_eq!(chosen(&["scale".to_owned()]).unwrap()[0].name, "scale");
-        let error = chosen(&["nap".to_owned()]).err().unwrap().to_string();
+    fn steps_are_selected_by_name() {
+        assert_eq!(select_steps(&[]).unwrap().len(), steps::ALL.len());
+        assert_eq!(select_steps(&["scale".to_owned()]).unwrap()[0].name, "scale");
+        let error = select_steps(&["nap".to_owned()]).err().unwrap().to_string();
         assert_eq!(error, "there is no step nap");
     }
 }

@@ -5,7 +5,7 @@
 
 use super::cluster::Cluster;
 use crate::lab::bench::containers;
-use crate::lab::http::{ask, ask_within, json};
+use crate::lab::http::{request, request_json, request_with_timeout};
 use crate::lab::process::{sh, sh_ok};
 use crate::lab::{Lab, address, namespace, wait_until};
 use anyhow::{Context, Result};
@@ -13,10 +13,10 @@ use serde_json::json;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for leaving a Swarm, which can be slow without a quorum. After the timeout, the engine
 /// is killed and its Swarm state is deleted.
-const LEAVE_PATIENCE: Duration = Duration::from_secs(10);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of Swarm managers: nodes 1 to `MANAGERS`. The others are workers. In peer, all nodes are
 /// equal.
 pub const MANAGERS: usize = 3;
@@ -59,7 +59,7 @@ impl Orchestrator {
     }
 
     /// Prepares every node to create or join a cluster.
-    pub fn stand_by(self, lab: &Lab) -> Result<()> {
+    pub fn prepare_nodes(self, lab: &Lab) -> Result<()> {
         match self {
             Self::Swarm => Ok(()),
             Self::Peer => (1..=lab.config.nodes).try_for_each(|node| lab.start_agent_on_standby(node)),
@@ -67,14 +67,14 @@ impl Orchestrator {
     }
 
     /// Forms a cluster of nodes 1 to `nodes`. The nodes join sequentially.
-    pub fn form<'l>(self, lab: &'l Lab, nodes: usize, image: &str) -> Result<Formed<'l>> {
+    pub fn form_cluster<'l>(self, lab: &'l Lab, nodes: usize, image: &str) -> Result<FormedCluster<'l>> {
         let cluster = Cluster::new(lab, self, nodes, image);
         let first = self.socket(lab, 1);
-        let began = Instant::now();
+        let started_at = Instant::now();
         let listen = "0.0.0.0:2377";
         let init = json!({"ListenAddr": listen, "AdvertiseAddr": address(1), "Spec": {}});
-        ask(&first, "POST", "/swarm/init", Some(&init))?;
-        let tokens = json(&first, "GET", "/swarm", None)?["JoinTokens"].take();
+        request(&first, "POST", "/swarm/init", Some(&init))?;
+        let tokens = request_json(&first, "GET", "/swarm", None)?["JoinTokens"].take();
         for node in 2..=nodes {
             let role = if node <= MANAGERS { "Manager" } else { "Worker" };
             let join = json!({
@@ -83,24 +83,25 @@ impl Orchestrator {
                 "RemoteAddrs": [format!("{}:{}", address(1), self.port())],
                 "JoinToken": tokens[role].as_str().with_context(|| format!("no token for a {role}"))?,
             });
-            ask(&self.socket(lab, node), "POST", "/swarm/join", Some(&join))?;
+            request(&self.socket(lab, node), "POST", "/swarm/join", Some(&join))?;
         }
-        cluster.until("all nodes are ready", PATIENCE, |cluster| Ok(cluster.ready()?.len() == nodes))?;
-        let ready = began.elapsed();
-        cluster
-            .until("the cluster can survive the loss of the leader", PATIENCE, |c| Ok(self.deciders(c)? >= MANAGERS))?;
-        let settled = began.elapsed();
+        cluster.wait_until("all nodes are ready", TIMEOUT, |cluster| Ok(cluster.ready_nodes()?.len() == nodes))?;
+        let ready = started_at.elapsed();
+        cluster.wait_until("the cluster can survive the loss of the leader", TIMEOUT, |c| {
+            Ok(self.voter_count(c)? >= MANAGERS)
+        })?;
+        let fault_tolerant = started_at.elapsed();
         if self == Self::Peer {
             // The voter set has an odd size of at most five. These clusters have three or five
             // nodes, so every node becomes a voter.
-            cluster.until("all nodes vote", PATIENCE, |c| Ok(self.deciders(c)? == nodes))?;
+            cluster.wait_until("all nodes vote", TIMEOUT, |c| Ok(self.voter_count(c)? == nodes))?;
         }
-        Ok(Formed { ready, settled, cluster })
+        Ok(FormedCluster { ready, fault_tolerant, cluster })
     }
 
     /// Counts the nodes that elect the leader: Swarm's reachable managers, or peer's voters, which
     /// are added one at a time.
-    fn deciders(self, cluster: &Cluster) -> Result<usize> {
+    fn voter_count(self, cluster: &Cluster) -> Result<usize> {
         match self {
             Self::Swarm => {
                 let nodes = cluster.get("/nodes")?;
@@ -113,51 +114,51 @@ impl Orchestrator {
 }
 
 /// A new cluster and the time that it took to form.
-pub struct Formed<'l> {
+pub struct FormedCluster<'l> {
     /// Client for the cluster.
     pub cluster: Cluster<'l>,
     /// Time until all nodes were ready.
     pub ready: Duration,
     /// Time until the cluster could survive the loss of its leader.
-    pub settled: Duration,
+    pub fault_tolerant: Duration,
 }
 
 /// Resets every node from any state: the link is up, the engine runs, and there is no cluster
 /// membership and no container.
-pub fn blank(lab: &Lab) -> Result<()> {
+pub fn reset_nodes(lab: &Lab) -> Result<()> {
     lab.heal()?;
-    let clear = |node| blank_node(lab, node).with_context(|| format!("clearing node {node}"));
+    let clear = |node| reset_node(lab, node).with_context(|| format!("clearing node {node}"));
     std::thread::scope(|scope| {
         let nodes: Vec<_> = (1..=lab.config.nodes).map(|node| scope.spawn(move || clear(node))).collect();
         nodes.into_iter().try_for_each(|node| node.join().unwrap_or_else(|_| anyhow::bail!("a thread panicked")))
     })
 }
 
-fn blank_node(lab: &Lab, node: usize) -> Result<()> {
-    if lab.agent_runs(node) {
+fn reset_node(lab: &Lab, node: usize) -> Result<()> {
+    if lab.is_agent_running(node) {
         lab.kill_agent(node)?;
     }
-    let at = lab.node_dir(node).display().to_string();
-    sh(&format!("rm -rf {at}/peer {at}/peer.sock"))?;
+    let node_dir = lab.node_dir(node).display().to_string();
+    sh(&format!("rm -rf {node_dir}/peer {node_dir}/peer.sock"))?;
     // Ignore failure: the table exists only if an agent left it behind.
     sh_ok(&format!("ip netns exec {} nft delete table ip peer", namespace(node)));
-    if lab.engine_runs(node) {
+    if lab.is_engine_running(node) {
         let engine = lab.engine_socket(node);
-        let left = ask_within(LEAVE_PATIENCE, &engine, "POST", "/swarm/leave?force=1", None);
-        if left.is_err_and(|error| !error.to_string().contains("not part of a swarm")) {
+        let leave_result = request_with_timeout(LEAVE_TIMEOUT, &engine, "POST", "/swarm/leave?force=1", None);
+        if leave_result.is_err_and(|error| !error.to_string().contains("not part of a swarm")) {
             lab.kill_engine(node)?;
         }
     }
-    if !lab.engine_runs(node) {
-        sh(&format!("rm -rf {at}/data/swarm"))?;
+    if !lab.is_engine_running(node) {
+        sh(&format!("rm -rf {node_dir}/data/swarm"))?;
         lab.start_engine(node)?;
     }
     // Ignore failed deletions: the engine may already be removing the Swarm's containers.
-    wait_until(&format!("node {node} has no containers"), PATIENCE, || {
-        let Ok(left) = containers(lab, node) else { return false };
-        for container in &left {
-            let _ = ask(&lab.engine_socket(node), "DELETE", &format!("/containers/{container}?force=1"), None);
+    wait_until(&format!("node {node} has no containers"), TIMEOUT, || {
+        let Ok(remaining) = containers(lab, node) else { return false };
+        for container in &remaining {
+            let _ = request(&lab.engine_socket(node), "DELETE", &format!("/containers/{container}?force=1"), None);
         }
-        left.is_empty()
+        remaining.is_empty()
     })
 }

@@ -2,7 +2,7 @@
 //!
 //! A metric that the current run did not measure keeps its result from the previous run.
 
-use super::metrics::{self, Row};
+use super::metrics::{self, Metric};
 use super::orchestrator::Orchestrator;
 use crate::lab::bench::median;
 use anyhow::{Context, Result, ensure};
@@ -10,14 +10,14 @@ use serde_json::{Map, Value, json};
 use std::fs;
 use std::path::Path;
 
-const BEGIN: &str = "<!-- lab bench --against swarm writes from here -->";
-const END: &str = "<!-- to here -->";
+const BEGIN_MARKER: &str = "<!-- lab bench --against swarm writes from here -->";
+const END_MARKER: &str = "<!-- to here -->";
 
 /// The samples of one metric, one per round. `None` is a timeout.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Found {
+pub struct Samples {
     /// Samples of the engine-only baseline. Empty if the metric has no baseline.
-    pub alone: Vec<f64>,
+    pub baseline: Vec<f64>,
     /// Samples of Docker Swarm.
     pub swarm: Vec<Option<f64>>,
     /// Samples of peer.
@@ -27,75 +27,77 @@ pub struct Found {
 /// The samples and failures of one benchmark run.
 #[derive(Default)]
 pub struct Report {
-    found: Vec<(Row, Found)>,
+    samples: Vec<(Metric, Samples)>,
     /// One error message for each step that failed.
     pub failures: Vec<String>,
 }
 
 impl Report {
     /// Records a sample of the engine-only baseline.
-    pub fn add_alone(&mut self, row: Row, figure: f64) {
-        self.of(row).alone.push(figure);
+    pub fn add_baseline(&mut self, metric: Metric, value: f64) {
+        self.samples_mut(metric).baseline.push(value);
     }
 
-    fn of(&mut self, row: Row) -> &mut Found {
-        let at = self.found.iter().position(|(known, _)| *known == row).unwrap_or_else(|| {
-            self.found.push((row, Found::default()));
-            self.found.len() - 1
+    fn samples_mut(&mut self, metric: Metric) -> &mut Samples {
+        let index = self.samples.iter().position(|(known, _)| *known == metric).unwrap_or_else(|| {
+            self.samples.push((metric, Samples::default()));
+            self.samples.len() - 1
         });
-        &mut self.found[at].1
+        &mut self.samples[index].1
     }
 
     /// Records a sample of an orchestrator. `None` is a timeout.
-    pub fn add(&mut self, side: Orchestrator, row: Row, figure: Option<f64>) {
-        let found = self.of(row);
-        match side {
-            Orchestrator::Swarm => found.swarm.push(figure),
-            Orchestrator::Peer => found.peer.push(figure),
+    pub fn add(&mut self, orchestrator: Orchestrator, metric: Metric, value: Option<f64>) {
+        let samples = self.samples_mut(metric);
+        match orchestrator {
+            Orchestrator::Swarm => samples.swarm.push(value),
+            Orchestrator::Peer => samples.peer.push(value),
         }
     }
 
     /// Builds the JSON report. Metrics that this run did not measure are copied from `previous`.
-    pub fn json(&self, earlier: &Value, about: Value) -> Value {
-        let ours = |row: &Row| self.found.iter().find(|(known, _)| known == row);
-        let before = |row: &Row| earlier["rows"].as_array()?.iter().find(|old| old["name"] == row.name).cloned();
-        let row = |row: &Row| ours(row).map(|(row, found)| row_json(*row, found)).or_else(|| before(row));
+    pub fn json(&self, previous: &Value, environment: Value) -> Value {
+        let measured = |row: &Metric| self.samples.iter().find(|(known, _)| known == row);
+        let previous_row =
+            |row: &Metric| previous["rows"].as_array()?.iter().find(|old| old["name"] == row.name).cloned();
+        let row =
+            |row: &Metric| measured(row).map(|(row, samples)| row_json(*row, samples)).or_else(|| previous_row(row));
         let rows: Vec<Value> = metrics::ALL.iter().filter_map(row).collect();
         let mut all = Map::from_iter([("rows".to_owned(), Value::Array(rows))]);
-        all.extend(about.as_object().cloned().unwrap_or_default());
+        all.extend(environment.as_object().cloned().unwrap_or_default());
         Value::Object(all)
     }
 }
 
-fn row_json(row: Row, found: &Found) -> Value {
-    let [swarm, peer] = [&found.swarm, &found.peer].map(|values| middle(values));
+fn row_json(metric: Metric, samples: &Samples) -> Value {
+    let [swarm, peer] = [&samples.swarm, &samples.peer].map(|values| median_with_timeouts(values));
     // More than three decimals would exceed the precision of the measurement.
     let round = |value: f64| (value * 1e3).round() / 1e3;
     let ratio = swarm.zip(peer).filter(|(swarm, _)| *swarm > 0.0).map(|(swarm, peer)| round(peer / swarm));
-    let alone = (!found.alone.is_empty()).then(|| round(median(found.alone.iter().copied())));
-    let side = |values: &[Option<f64>]| {
+    let baseline = (!samples.baseline.is_empty()).then(|| round(median(samples.baseline.iter().copied())));
+    let spread = |values: &[Option<f64>]| {
         let known = || values.iter().flatten().copied();
         let (min, max) = (known().fold(f64::INFINITY, f64::min), known().fold(f64::NEG_INFINITY, f64::max));
-        let never = values.iter().filter(|value| value.is_none()).count();
+        let timeouts = values.iter().filter(|value| value.is_none()).count();
         json!({"min": min.is_finite().then(|| round(min)), "max": max.is_finite().then(|| round(max)),
-            "runs": values.len(), "never": never})
+            "runs": values.len(), "never": timeouts})
     };
     json!({
-        "name": row.name,
-        "unit": row.unit,
+        "name": metric.name,
+        "unit": metric.unit,
         "swarm": swarm.map(round),
         "peer": peer.map(round),
-        "engines_alone": alone,
+        "engines_alone": baseline,
         "ratio": ratio,
-        "goal": row.aim,
-        "swarm_runs": side(&found.swarm),
-        "peer_runs": side(&found.peer),
+        "goal": metric.goal,
+        "swarm_runs": spread(&samples.swarm),
+        "peer_runs": spread(&samples.peer),
     })
 }
 
 /// Returns the median, counting a timeout as infinite. Returns `None` if the median is infinite or
 /// there are no samples.
-fn middle(values: &[Option<f64>]) -> Option<f64> {
+fn median_with_timeouts(values: &[Option<f64>]) -> Option<f64> {
     Some(median(values.iter().map(|value| value.unwrap_or(f64::INFINITY)))).filter(|median| median.is_finite())
 }
 
@@ -107,35 +109,38 @@ pub fn table(report: &Value) -> String {
     for row in report["rows"].as_array().into_iter().flatten() {
         let side = |side: &str| cell(&row[side], &row[format!("{side}_runs")], &row["unit"]);
         let ratio = row["ratio"].as_f64().map_or("-".to_owned(), ratio_text);
-        let aim = match (row["goal"].as_f64(), row["peer"].as_f64()) {
-            (Some(aim), Some(peer)) => format!("{} {}", figure(aim), if peer <= aim { "reached" } else { "MISSED" }),
-            (Some(aim), None) => figure(aim),
+        let goal = match (row["goal"].as_f64(), row["peer"].as_f64()) {
+            (Some(goal), Some(peer)) => {
+                format!("{} {}", format_number(goal), if peer <= goal { "reached" } else { "MISSED" })
+            }
+            (Some(goal), None) => format_number(goal),
             (None, _) => String::new(),
         };
         let name = row["name"].as_str().unwrap_or_default();
-        let alone = row["engines_alone"].as_f64().map_or(String::new(), |alone| {
-            let times = row["peer"].as_f64().map_or(String::new(), |peer| format!("; peer {:.2} x", peer / alone));
-            format!("{} {}{times}", figure(alone), row["unit"].as_str().unwrap_or_default())
+        let baseline = row["engines_alone"].as_f64().map_or(String::new(), |baseline| {
+            let relative =
+                row["peer"].as_f64().map_or(String::new(), |peer| format!("; peer {:.2} x", peer / baseline));
+            format!("{} {}{relative}", format_number(baseline), row["unit"].as_str().unwrap_or_default())
         });
-        text += &format!("| {name} | {alone} | {} | {} | {ratio} | {aim} |\n", side("swarm"), side("peer"));
+        text += &format!("| {name} | {baseline} | {} | {} | {ratio} | {goal} |\n", side("swarm"), side("peer"));
     }
     text
 }
 
 /// Renders the short table for the README. It has the metrics with a goal, and the parent row of
 /// each such sub-row (a name that starts with `-`).
-pub fn in_short(report: &Value) -> String {
+pub fn summary_table(report: &Value) -> String {
     let rows: Vec<&Value> = report["rows"].as_array().into_iter().flatten().collect();
     let name = |row: &Value| row["name"].as_str().unwrap_or_default().to_owned();
-    let is_part = |row: &&&Value| name(row).starts_with('-');
+    let is_sub_row = |row: &&&Value| name(row).starts_with('-');
     let mut text = String::from("| | Swarm | peer | peer / Swarm |\n|---|---|---|---|\n");
-    for (at, row) in rows.iter().enumerate() {
-        let aimed = |row: &Value| !row["goal"].is_null();
-        let has_parts =
-            !name(row).starts_with('-') && rows[at + 1..].iter().take_while(is_part).any(|part| aimed(part));
-        if aimed(row) || has_parts {
+    for (index, row) in rows.iter().enumerate() {
+        let has_goal = |row: &Value| !row["goal"].is_null();
+        let sub_row_has_goal = !name(row).starts_with('-')
+            && rows[index + 1..].iter().take_while(is_sub_row).any(|sub_row| has_goal(sub_row));
+        if has_goal(row) || sub_row_has_goal {
             let side = |side: &str| match row[side].as_f64() {
-                Some(median) => format!("{} {}", figure(median), row["unit"].as_str().unwrap_or_default()),
+                Some(median) => format!("{} {}", format_number(median), row["unit"].as_str().unwrap_or_default()),
                 None if row[format!("{side}_runs")]["runs"] == 0 => "not measured".to_owned(),
                 None => "never".to_owned(),
             };
@@ -148,15 +153,15 @@ pub fn in_short(report: &Value) -> String {
 
 fn cell(median: &Value, runs: &Value, unit: &Value) -> String {
     let number = |name: &str| runs[name].as_f64();
-    let (count, never) = (number("runs").unwrap_or(0.0), number("never").unwrap_or(0.0));
+    let (count, timeouts) = (number("runs").unwrap_or(0.0), number("never").unwrap_or(0.0));
     let unit = unit.as_str().unwrap_or_default();
     match (median.as_f64(), number("min").zip(number("max"))) {
         _ if count == 0.0 => "not measured".to_owned(),
         (Some(median), Some((min, max))) => {
-            let never = if never > 0.0 { format!(", never in {never} of {count}") } else { String::new() };
-            format!("{} {unit} ({}-{}{never})", figure(median), figure(min), figure(max))
+            let timeouts = if timeouts > 0.0 { format!(", never in {timeouts} of {count}") } else { String::new() };
+            format!("{} {unit} ({}-{}{timeouts})", format_number(median), format_number(min), format_number(max))
         }
-        (_, Some((min, _))) => format!("never in {never} of {count} ({} {unit} in another)", figure(min)),
+        (_, Some((min, _))) => format!("never in {timeouts} of {count} ({} {unit} in another)", format_number(min)),
         _ => format!("never, in {count} of {count}"),
     }
 }
@@ -166,7 +171,7 @@ fn ratio_text(ratio: f64) -> String {
 }
 
 /// Formats a value with about three significant digits.
-fn figure(value: f64) -> String {
+fn format_number(value: f64) -> String {
     match value.abs() {
         // Whole numbers are usually counts.
         _ if value.fract() == 0.0 => format!("{value:.0}"),
@@ -178,18 +183,18 @@ fn figure(value: f64) -> String {
 }
 
 /// Replaces the generated section of `document`, or appends the section if there is none.
-pub fn placed(page: &str, section: &str) -> String {
-    let section = format!("{BEGIN}\n{}\n{END}", section.trim_end());
-    match (page.find(BEGIN), page.find(END)) {
+pub fn replace_section(document: &str, section: &str) -> String {
+    let section = format!("{BEGIN_MARKER}\n{}\n{END_MARKER}", section.trim_end());
+    match (document.find(BEGIN_MARKER), document.find(END_MARKER)) {
         (Some(begin), Some(end)) if begin < end => {
-            format!("{}{section}{}", &page[..begin], &page[end + END.len()..])
+            format!("{}{section}{}", &document[..begin], &document[end + END_MARKER.len()..])
         }
-        _ => format!("{}\n\n{section}\n", page.trim_end()),
+        _ => format!("{}\n\n{section}\n", document.trim_end()),
     }
 }
 
 /// Loads the previous run's `benchmarks.json`. Returns `Null` if the file does not exist.
-pub fn earlier(docs: &Path) -> Result<Value> {
+pub fn load_previous(docs: &Path) -> Result<Value> {
     let file = docs.join("benchmarks.json");
     if !file.exists() {
         return Ok(Value::Null);
@@ -201,15 +206,16 @@ pub fn earlier(docs: &Path) -> Result<Value> {
 /// Writes `benchmarks.json` and the generated section of `benchmarks.md`. Also updates the README
 /// in the parent directory, if it has the section markers.
 pub fn write(docs: &Path, report: &Value, section: &str) -> Result<()> {
-    let (page, data) = (docs.join("benchmarks.md"), docs.join("benchmarks.json"));
+    let (document, data) = (docs.join("benchmarks.md"), docs.join("benchmarks.json"));
     ensure!(docs.is_dir(), "--docs {}: no such directory", docs.display());
-    let old = if page.exists() { fs::read_to_string(&page)? } else { "# Benchmarks\n".to_owned() };
-    fs::write(&page, placed(&old, section)).with_context(|| page.display().to_string())?;
+    let old = if document.exists() { fs::read_to_string(&document)? } else { "# Benchmarks\n".to_owned() };
+    fs::write(&document, replace_section(&old, section)).with_context(|| document.display().to_string())?;
     let readme = docs.join("../README.md");
     if let Ok(old) = fs::read_to_string(&readme)
-        && old.contains(BEGIN)
+        && old.contains(BEGIN_MARKER)
     {
-        fs::write(&readme, placed(&old, &in_short(report))).with_context(|| readme.display().to_string())?;
+        fs::write(&readme, replace_section(&old, &summary_table(report)))
+            .with_context(|| readme.display().to_string())?;
     }
     fs::write(&data, format!("{report:#}\n")).with_context(|| data.display().to_string())
 }
@@ -220,17 +226,17 @@ mod tests {
 
     type Values<'v> = &'v [Option<f64>];
 
-    fn report(figures: &[(Row, Values, Values)]) -> Report {
+    fn report(samples: &[(Metric, Values, Values)]) -> Report {
         let mut report = Report::default();
-        for (row, swarm, peer) in figures {
-            swarm.iter().for_each(|figure| report.add(Orchestrator::Swarm, *row, *figure));
-            peer.iter().for_each(|figure| report.add(Orchestrator::Peer, *row, *figure));
+        for (metric, swarm, peer) in samples {
+            swarm.iter().for_each(|value| report.add(Orchestrator::Swarm, *metric, *value));
+            peer.iter().for_each(|value| report.add(Orchestrator::Peer, *metric, *value));
         }
         report
     }
 
     #[test]
-    fn a_row_has_both_medians_and_their_ratio() {
+    fn row_has_both_medians_and_their_ratio() {
         let seconds = [Some(3.0), Some(1.0), Some(2.0)];
         let json =
             report(&[(metrics::CREATE_1, &seconds, &[Some(0.5), Some(0.4), Some(9.0)])]).json(&Value::Null, json!({}));
@@ -246,11 +252,11 @@ mod tests {
     }
 
     #[test]
-    fn a_row_has_the_engines_alone_where_they_were_measured() {
+    fn row_shows_baseline_only_if_measured() {
         let mut report =
             report(&[(metrics::CREATE_1, &[Some(3.0)], &[Some(0.6)]), (metrics::ROLLBACK, &[Some(3.0)], &[None])]);
-        for figure in [0.5, 0.4, 9.0] {
-            report.add_alone(metrics::CREATE_1, figure);
+        for value in [0.5, 0.4, 9.0] {
+            report.add_baseline(metrics::CREATE_1, value);
         }
         let table = table(&report.json(&Value::Null, json!({})));
         let rows: Vec<&str> = table.lines().skip(2).map(|line| line.split('|').nth(2).unwrap().trim()).collect();
@@ -258,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_never_was_is_no_number() {
+    fn timeouts_are_reported_as_never() {
         let json = report(&[(metrics::CREATE_1, &[None, None, Some(4.0)], &[Some(0.7), None, Some(0.9)])])
             .json(&Value::Null, json!({}));
         let row = &json["rows"][0];
@@ -273,11 +279,14 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_runs_rows_stay_in_the_tables_order() {
-        let first =
-            report(&[(metrics::CREATE_5, &[Some(1.0)], &[Some(1.0)]), (metrics::CREATE_50, &[Some(8.0)], &[Some(6.0)])]);
+    fn previous_rows_are_kept_in_table_order() {
+        let first = report(&[
+            (metrics::CREATE_5, &[Some(1.0)], &[Some(1.0)]),
+            (metrics::CREATE_50, &[Some(8.0)], &[Some(6.0)]),
+        ]);
         let first = first.json(&Value::Null, json!({"machine": "old"}));
-        let second = report(&[(metrics::CREATE_1, &[Some(1.0)], &[]), (metrics::CREATE_50, &[Some(4.0)], &[Some(1.0)])]);
+        let second =
+            report(&[(metrics::CREATE_1, &[Some(1.0)], &[]), (metrics::CREATE_50, &[Some(4.0)], &[Some(1.0)])]);
         let second = second.json(&first, json!({"machine": "new"}));
         let names: Vec<&Value> = second["rows"].as_array().unwrap().iter().map(|row| &row["name"]).collect();
         assert_eq!(names, [metrics::CREATE_1.name, metrics::CREATE_5.name, metrics::CREATE_50.name]);
@@ -286,30 +295,33 @@ mod tests {
     }
 
     #[test]
-    fn the_section_takes_its_own_place_and_no_more() {
-        let page = placed("# Page\n\nold words\n", "first");
-        assert!(page.starts_with("# Page\n\nold words\n\n") && page.contains("first"), "{page}");
-        let page = placed(&format!("{page}\n## Next\n"), "second\n");
-        assert!(!page.contains("first") && page.contains("second") && page.ends_with("\n## Next\n"), "{page}");
-        assert_eq!(page.matches(BEGIN).count(), 1);
+    fn replace_section_keeps_surrounding_text() {
+        let document = replace_section("# Page\n\nold words\n", "first");
+        assert!(document.starts_with("# Page\n\nold words\n\n") && document.contains("first"), "{document}");
+        let document = replace_section(&format!("{document}\n## Next\n"), "second\n");
+        assert!(
+            !document.contains("first") && document.contains("second") && document.ends_with("\n## Next\n"),
+            "{document}"
+        );
+        assert_eq!(document.matches(BEGIN_MARKER).count(), 1);
     }
 
     #[test]
-    fn the_readme_claims_what_was_measured_and_nothing_else() {
+    fn readme_table_matches_measured_data() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         let readme = fs::read_to_string(root.join("README.md")).unwrap();
-        let report = earlier(&root.join("docs")).unwrap();
-        assert!(readme.contains(BEGIN));
+        let report = load_previous(&root.join("docs")).unwrap();
+        assert!(readme.contains(BEGIN_MARKER));
         assert_eq!(
-            placed(&readme, &in_short(&report)),
+            replace_section(&readme, &summary_table(&report)),
             readme,
             "the README's table differs from benchmarks.json; lab bench --against swarm writes both"
         );
     }
 
     #[test]
-    fn the_short_table_has_what_there_are_aims_for_and_what_it_belongs_to() {
-        let row = |name: &str, aim: Value| json!({"name": name, "unit": "s", "swarm": 2.0, "peer": 1.0, "ratio": 0.5, "goal": aim});
+    fn summary_has_rows_with_goals_and_their_parents() {
+        let row = |name: &str, goal: Value| json!({"name": name, "unit": "s", "swarm": 2.0, "peer": 1.0, "ratio": 0.5, "goal": goal});
         let rows = [
             row("a", json!(1)),
             row("b", json!(null)),
@@ -317,15 +329,15 @@ mod tests {
             row("c", json!(null)),
             row("- of c", json!(3)),
         ];
-        let short = in_short(&json!({ "rows": rows }));
+        let short = summary_table(&json!({ "rows": rows }));
         let names: Vec<&str> = short.lines().skip(2).map(|line| line.split('|').nth(1).unwrap().trim()).collect();
         assert_eq!(names, ["a", "c", "- of c"]);
         let failed = json!({"name": "d", "unit": "s", "peer": 1.0, "goal": 1, "swarm_runs": {"runs": 0}});
-        assert!(in_short(&json!({ "rows": [failed] })).ends_with("| d | not measured | 1 s | - |\n"));
+        assert!(summary_table(&json!({ "rows": [failed] })).ends_with("| d | not measured | 1 s | - |\n"));
     }
 
     #[test]
-    fn no_row_stands_twice() {
+    fn metric_names_are_unique() {
         let names: std::collections::BTreeSet<&str> = metrics::ALL.iter().map(|row| row.name).collect();
         assert_eq!(names.len(), metrics::ALL.len());
     }

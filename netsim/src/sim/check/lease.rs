@@ -5,9 +5,9 @@
 //! - L5 (safety part): the leader does not lose the lease during a fault-free period.
 
 use super::World;
-use crate::sim::trace::Mark;
+use crate::sim::trace::TimelineEvent;
 use peer_core::Core;
-use peer_core::inspect::OnDisk;
+use peer_core::inspect::PersistedState;
 use peer_model::ids::NodeId;
 use peer_model::record::Term;
 
@@ -15,22 +15,24 @@ impl World {
     pub(super) fn check_lease(&mut self, n: usize) {
         self.check_grant(n);
         let node = &self.nodes[n];
-        let held = node.core.as_ref().and_then(|core| core.held(node.clock.now(self.now).mono));
-        if held == node.held {
+        let leader_term = node.core.as_ref().and_then(|core| core.held_term(node.clock.now(self.now).mono));
+        if leader_term == node.leader_term {
             return;
         }
-        let before = std::mem::replace(&mut self.nodes[n].held, held);
-        self.trace.mark(self.now, || Mark::Holds(n, held.map(|term| term.round)));
-        let Some(term) = held else { return };
+        let before = std::mem::replace(&mut self.nodes[n].leader_term, leader_term);
+        self.trace.mark(self.now, || TimelineEvent::Lease(n, leader_term.map(|term| term.round)));
+        let Some(term) = leader_term else { return };
         if before.is_none() {
-            self.probes.hit("a node acquired the lease");
+            self.coverage.hit("a node acquired the lease");
         }
         // Include every node whose lease is valid by its own clock at this instant, even a paused
         // node.
-        let others: Vec<(usize, Term)> =
-            self.live().filter_map(|(o, core)| Some((o, core.held(self.nodes[o].clock.now(self.now).mono)?))).collect();
-        let breach = self.check.holders.begins(n, term, others);
-        self.judge(breach);
+        let others: Vec<(usize, Term)> = self
+            .running_cores()
+            .filter_map(|(o, core)| Some((o, core.held_term(self.nodes[o].clock.now(self.now).mono)?)))
+            .collect();
+        let violation = self.check.leaders.check_acquired(n, term, others);
+        self.report(violation);
     }
 
     fn check_grant(&mut self, n: usize) {
@@ -38,29 +40,30 @@ impl World {
         let Some(core) = node.core.as_ref() else { return };
         let grant = core.granted(node.clock.now(self.now).mono);
         // Convert the expiry from the voter's clock to true time, with a 10 µs margin for rounding.
-        let grant = grant.map(|(ballot, until)| (ballot, node.clock.when(until).saturating_sub(10)));
-        let breach = self.check.grants[n].see(n, node.life, self.now, grant, core.promised());
-        self.judge(breach);
+        let grant = grant.map(|(ballot, until)| (ballot, node.clock.true_time_of(until).saturating_sub(10)));
+        let violation = self.check.grants[n].observe(n, node.generation, self.now, grant, core.promised());
+        self.report(violation);
     }
 
-    pub(in crate::sim) fn check_sent(&mut self, n: usize, to: NodeId, bytes: &[u8]) {
+    pub(in crate::sim) fn check_promise_sent(&mut self, n: usize, to: NodeId, bytes: &[u8]) {
         let Some(ballot) = Core::promise_in(to, bytes) else { return };
-        let breach = self.check.grants[n].sends(n, ballot);
-        self.judge(breach);
+        let violation = self.check.grants[n].check_promise_sent(n, ballot);
+        self.report(violation);
         let promised = self.nodes[n].disk.image().lease().map(|durable| durable.promised);
         if promised.is_none_or(|promised| promised < ballot) {
-            self.violate("L4", || {
+            self.report_violation("L4", || {
                 format!("n{n} sent a promise for round {}, but its disk has {promised:?}", ballot.round)
             });
         }
     }
 
     /// Checks L5 when node `n` reports that it lost the lease.
-    pub(in crate::sim) fn check_lost(&mut self, n: usize) {
+    pub(in crate::sim) fn check_lease_lost(&mut self, n: usize) {
         let node = &self.nodes[n];
-        let stops = node.back_at.is_some() || node.gone || node.core.as_ref().is_none_or(|c| c.is_removed(node.id));
-        if self.is_calm() && !stops {
-            self.violate("L5", || format!("n{n} lost the lease during a fault-free period"));
+        let is_stopping =
+            node.restart_at.is_some() || node.gone || node.core.as_ref().is_none_or(|c| c.is_removed(node.id));
+        if self.is_fault_free() && !is_stopping {
+            self.report_violation("L5", || format!("n{n} lost the lease during a fault-free period"));
         }
     }
 }

@@ -10,19 +10,19 @@ use peer_model::task::{Task, TaskPhase};
 use peer_routing::{Backend, RouteTable};
 
 /// Time that a node gets after its start to learn the cluster state, before E4 applies to it.
-const BEARINGS_US: u64 = 15 * SECOND;
+const STARTUP_GRACE_US: u64 = 15 * SECOND;
 
 impl World {
-    pub(super) fn check_withdrawn(&mut self, n: usize, task: &Task) {
-        if !self.is_calm() {
+    pub(super) fn check_deregistered(&mut self, n: usize, task: &Task) {
+        if !self.is_fault_free() {
             return;
         }
-        let leads = |o: &usize| {
+        let routes_to_task = |o: &usize| {
             let node = &self.nodes[*o];
             node.core.is_some() && node.mesh.table.ports.values().flat_map(|b| b.iter()).any(|b| b.task == task.id)
         };
-        if let Some(other) = (0..self.nodes.len()).find(leads) {
-            self.violate("E1", || format!("n{n} stops task {:?} while n{other} still routes to it", task.id));
+        if let Some(other) = (0..self.nodes.len()).find(routes_to_task) {
+            self.report_violation("E1", || format!("n{n} stops task {:?} while n{other} still routes to it", task.id));
         }
     }
 
@@ -31,40 +31,50 @@ impl World {
         let before = &self.nodes[n].mesh.table.ports;
         let emptied = before.iter().filter(|(port, _)| next.ports.get(port).is_some_and(|b| b.is_empty()));
         let lost = emptied.flat_map(|(port, backends)| backends.iter().map(move |b| (port.1, b)));
-        let lost = lost.filter(|(_, b)| self.is_good_backend(n, b)).map(|(port, b)| (port, b.task)).next();
+        let lost = lost.filter(|(_, b)| self.is_usable_backend(n, b)).map(|(port, b)| (port, b.task)).next();
         if let Some((port, task)) = lost {
-            self.violate("E4", || {
+            self.report_violation("E4", || {
                 format!("n{n} removed all backends of port {port}, but {task:?} is serving and reachable")
             });
         }
     }
 
-    fn is_good_backend(&self, n: usize, backend: &Backend) -> bool {
+    fn is_usable_backend(&self, n: usize, backend: &Backend) -> bool {
         let Some(o) = self.index_of(backend.node) else { return false };
-        let settled = |n: usize| {
+        let is_warmed_up = |n: usize| {
             let node = &self.nodes[n];
-            node.core.is_some() && node.paused_until <= self.now && self.now >= node.started_at + BEARINGS_US
+            node.core.is_some() && node.paused_until <= self.now && self.now >= node.started_at + STARTUP_GRACE_US
         };
-        let there = settled(n) && settled(o) && !self.net.is_cut_any(n, o) && self.now >= self.shaken_until;
+        let reachable =
+            is_warmed_up(n) && is_warmed_up(o) && !self.net.is_cut_any(n, o) && self.now >= self.disconnected_until;
         // All other nodes reject connections from a removed node.
-        let known = self.nodes[n].core.as_ref().is_some_and(|core| {
+        let known_running = self.nodes[n].core.as_ref().is_some_and(|core| {
             !core.is_removed(backend.node)
                 && !core.is_removed(self.nodes[n].id)
                 && core.store().task(backend.task).is_some_and(|t| t.desired.is_live())
                 && core.store().status(backend.task).is_some_and(|s| s.phase == TaskPhase::Running)
         });
-        there && known && self.nodes[o].engine.running(backend.task).any(|c| c.serves(self.now))
+        reachable && known_running && self.nodes[o].engine.running(backend.task).any(|c| c.serves(self.now))
     }
 
     /// Checks E1 for a client request that failed.
-    pub(in crate::sim) fn check_request(&mut self, node: usize, port: u16, came: u64, why: &str, trouble: &[String]) {
-        self.trace.say_more(self.now, Some(node), || format!("request to port {port} failed: {why}; {trouble:?}"));
+    pub(in crate::sim) fn check_failed_request(
+        &mut self,
+        node: usize,
+        port: u16,
+        started_at: u64,
+        reason: &str,
+        errors: &[String],
+    ) {
+        self.trace.log_verbose(self.now, Some(node), || format!("request to port {port} failed: {reason}; {errors:?}"));
         // It is not a violation if the port had no backend to try.
-        let calm_then = came >= self.disturbed_until && self.is_calm();
-        if !calm_then || why == "no replica answered" && trouble.is_empty() {
+        let was_fault_free = started_at >= self.disturbed_until && self.is_fault_free();
+        if !was_fault_free || reason == "no replica answered" && errors.is_empty() {
             return;
         }
-        let trouble = trouble.join("; ");
-        self.violate("E1", || format!("a client request to port {port} on n{node} failed: {why}; {trouble}"));
+        let errors = errors.join("; ");
+        self.report_violation("E1", || {
+            format!("a client request to port {port} on n{node} failed: {reason}; {errors}")
+        });
     }
 }

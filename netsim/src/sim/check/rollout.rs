@@ -3,7 +3,7 @@
 use super::World;
 use crate::invariants::rollout::is_replaced;
 use peer_model::ids::{ServiceId, TaskId};
-use peer_model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 
 impl World {
     /// Checks E1, U1, U2 and D2 just before node `n` stops the container `name`.
@@ -14,26 +14,26 @@ impl World {
         let serving = container.is_running() && container.accepts_at <= now;
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let Some(task) = core.store().task(id).cloned() else { return };
-        self.trace.say(now, Some(n), || {
-            let (slot, why) = (task.slot, &task.message);
+        self.trace.log(now, Some(n), || {
+            let (slot, reason) = (task.slot, &task.message);
             let phase = core.store().status(id).map_or("-", |s| s.phase.as_str());
-            format!("stopping {id:?} of {slot:?} ({phase}, serving: {serving}): {why}")
+            format!("stopping {id:?} of {slot:?} ({phase}, serving: {serving}): {reason}")
         });
         if task.message == "another task has its slot" {
-            self.probes.hit("a duplicate task in a slot was stopped");
+            self.coverage.hit("a duplicate task in a slot was stopped");
         }
         if !task.desired.is_live() && !is_replaced(&task) {
-            self.check.budgets.dropped(&task);
+            self.check.budgets.mark_not_replaced(&task);
         }
-        let said = core.store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
-        if !serving || !said || task.desired.is_live() || self.nodes[n].gone {
+        let reported_running = core.store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
+        if !serving || !reported_running || task.desired.is_live() || self.nodes[n].gone {
             return;
         }
         let replaced = is_replaced(&task) && core.store().service(task.service).is_some();
         // It is enough that the replacement was running when the leader ordered the stop, even if
         // it has exited since.
         let ran = |s: &TaskStatus| matches!(s.phase, TaskPhase::Running | TaskPhase::Complete) || s.ever_failed();
-        let seen = |t: &Task| {
+        let is_successor = |t: &Task| {
             let status = core.store().status(t.id);
             let serves = t.desired.is_live() && status.is_some_and(ran);
             let ended = |s: &TaskStatus| matches!(s.phase, TaskPhase::Complete | TaskPhase::Failed);
@@ -42,36 +42,36 @@ impl World {
         };
         // Without a health check, a task counts as serving as soon as it starts. It may have exited
         // after the leader saw that.
-        let seen = core.store().tasks().any(seen);
-        self.check_withdrawn(n, &task);
+        let has_successor = core.store().tasks().any(is_successor);
+        self.check_deregistered(n, &task);
         if !replaced {
             return;
         }
-        self.learn_budget(n, task.service);
-        if seen || self.is_served(task.service, task.slot, id) {
-            if self.check.budgets.starts_first_in_a_drain_alone(&task) {
-                self.probes.hit("a drain used start-first for a service that updates stop-first");
+        self.load_budget(n, task.service);
+        if has_successor || self.is_served(task.service, task.slot, id) {
+            if self.check.budgets.starts_first_only_for_drain(&task) {
+                self.coverage.hit("a drain used start-first for a service that updates stop-first");
             }
             return;
         }
         let mut budgets = std::mem::take(&mut self.check.budgets);
-        let breaches = budgets.stopped(&task, now, |service, slot| self.is_over(service, slot));
+        let violations = budgets.check_stop(&task, now, |service, slot| self.is_disruption_over(service, slot));
         self.check.budgets = budgets;
-        if self.is_calm() {
-            for breach in breaches {
-                self.judge(Some(breach));
+        if self.is_fault_free() {
+            for violation in violations {
+                self.report(Some(violation));
             }
         }
     }
 
     /// Exempts `task`, which the leader `n` has just written, from the budget if it is a cancelled
     /// replacement.
-    pub(super) fn note_called_off(&mut self, n: usize, task: &Task) {
+    pub(super) fn record_cancelled_replacement(&mut self, n: usize, task: &Task) {
         let (Some(core), Some(old)) = (self.nodes[n].core.as_ref(), task.replaces) else { return };
         let runs = |id| core.store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
         let old_stays = core.store().task(old).is_some_and(|t| t.desired.is_live());
-        if task.desired == Desired::Shutdown && old_stays && !runs(old) && !runs(task.id) {
-            self.check.budgets.called_off(task.id);
+        if task.desired == DesiredState::Shutdown && old_stays && !runs(old) && !runs(task.id) {
+            self.check.budgets.mark_cancelled(task.id);
         }
     }
 
@@ -88,12 +88,12 @@ impl World {
     }
 
     fn slot_of(&self, task: TaskId) -> Option<Slot> {
-        self.live().find_map(|(_, core)| core.store().task(task)).map(|t: &Task| t.slot)
+        self.running_cores().find_map(|(_, core)| core.store().task(task)).map(|t: &Task| t.slot)
     }
 
-    pub(super) fn forget_undisrupted(&mut self) {
+    pub(super) fn prune_disruptions(&mut self) {
         let mut budgets = std::mem::take(&mut self.check.budgets);
-        budgets.forget(|service, slot| self.is_over(service, slot));
+        budgets.prune(|service, slot| self.is_disruption_over(service, slot));
         self.check.budgets = budgets;
     }
 
@@ -104,27 +104,28 @@ impl World {
     ///   profile calm);
     /// - its replacement reports `running`. Without a health check, a task that exits right after
     ///   its start counts as serving until it reports the exit (seed 33496, profile calm, 600 s).
-    fn is_over(&self, service: ServiceId, slot: Slot) -> bool {
+    fn is_disruption_over(&self, service: ServiceId, slot: Slot) -> bool {
         self.is_served(service, slot, TaskId::from_u128(0))
-            || self.live().any(|(_, core)| {
-                let of_slot: Vec<&Task> = core
+            || self.running_cores().any(|(_, core)| {
+                let slot_tasks: Vec<&Task> = core
                     .store()
                     .tasks()
                     .filter(|t| t.service == service && t.slot == slot && t.desired.is_live())
                     .collect();
-                of_slot.is_empty()
-                    || of_slot.iter().any(|t| {
+                slot_tasks.is_empty()
+                    || slot_tasks.iter().any(|t| {
                         let status = core.store().status(t.id);
-                        let told = |s: &TaskStatus| s.phase == TaskPhase::Running || s.ever_failed() || s.is_over();
-                        t.node.is_none() || status.is_some_and(told)
+                        let has_result =
+                            |s: &TaskStatus| s.phase == TaskPhase::Running || s.ever_failed() || s.has_ended();
+                        t.node.is_none() || status.is_some_and(has_result)
                     })
             })
     }
 
-    fn learn_budget(&mut self, n: usize, service: ServiceId) {
+    fn load_budget(&mut self, n: usize, service: ServiceId) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         for revision in core.store().revisions(service) {
-            self.check.budgets.learn(service, revision.id, &revision.spec_json);
+            self.check.budgets.add_revision(service, revision.id, &revision.spec_json);
         }
     }
 }

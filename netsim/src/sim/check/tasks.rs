@@ -10,8 +10,10 @@
 //! - U3: a paused update creates no new tasks, and a rollout's state only moves forward.
 
 use super::World;
-use crate::invariants::rollout::moves_forward_from_some;
-use crate::invariants::tasks::{Taken, goes_back_a_release, has_its_slot_alone, runs_alone, spreads_a_paused_release};
+use crate::invariants::rollout::check_rollout_progress;
+use crate::invariants::tasks::{
+    Reservations, check_at_most_once, check_single_container, reverts_without_rollback, uses_paused_revision,
+};
 use crate::sim::engine::Container;
 use crate::sim::world::SECOND;
 use peer_core::Core;
@@ -20,21 +22,21 @@ use peer_model::ids::{NodeId, TaskId};
 use peer_model::node::{Availability, Liveness};
 use peer_model::record::{Key, Record, Term, Value};
 use peer_model::spec;
-use peer_model::task::{Desired, Slot, Task};
+use peer_model::task::{DesiredState, Slot, Task};
 
 /// P7 is checked once per this many events in which the leader wrote a task.
-const SECOND_THOUGHTS_AT: u64 = 4;
+const REPLAN_CHECK_INTERVAL: u64 = 4;
 /// Time that an agent gets after a fault to find its containers and stop them, before P8 applies to
 /// it again.
-const ABLE_AGAIN_US: u64 = 12 * SECOND;
+const FENCING_GRACE_US: u64 = 12 * SECOND;
 
 impl World {
     /// Checks P2, P5 and P8 after node `n` started a container of `task`.
     pub(in crate::sim) fn check_started(&mut self, n: usize, task: TaskId) {
         let nodes = self.nodes.iter().enumerate();
-        let places = nodes.flat_map(|(o, node)| node.engine.running(task).map(move |_| o));
-        let breach = runs_alone(task, n, places);
-        self.judge(breach);
+        let container_nodes = nodes.flat_map(|(o, node)| node.engine.running(task).map(move |_| o));
+        let violation = check_single_container(task, n, container_nodes);
+        self.report(violation);
         self.check_slot(n, task);
     }
 
@@ -42,23 +44,24 @@ impl World {
     /// because its agent, engine or disk is down or stalled, or was until recently.
     fn check_slot(&mut self, n: usize, task: TaskId) {
         let slot_of = |c: &Container| {
-            let once = c.is_running() && c.plan.spec.container.stop_after_disconnect.is_some();
-            once.then_some((c.plan.service, c.plan.context.slot))
+            let is_at_most_once = c.is_running() && c.plan.spec.container.stop_after_disconnect.is_some();
+            is_at_most_once.then_some((c.plan.service, c.plan.context.slot))
         };
-        let Some(slot) = self.nodes[n].engine.running(task).find_map(slot_of).filter(|_| self.is_able(n)) else {
+        let Some(slot) = self.nodes[n].engine.running(task).find_map(slot_of).filter(|_| self.can_stop_containers(n))
+        else {
             return;
         };
         let containers = self.nodes.iter().enumerate().flat_map(|(o, node)| {
             let here = node.engine.containers.values().filter(|c| slot_of(c) == Some(slot));
             here.map(move |c| (c.plan.task, o))
         });
-        let able: Vec<(TaskId, usize)> = containers.filter(|(_, o)| self.is_able(*o)).collect();
-        self.judge(has_its_slot_alone(task, n, able));
+        let stoppable: Vec<(TaskId, usize)> = containers.filter(|(_, o)| self.can_stop_containers(*o)).collect();
+        self.report(check_at_most_once(task, n, stoppable));
     }
 
-    fn is_able(&self, n: usize) -> bool {
+    fn can_stop_containers(&self, n: usize) -> bool {
         let node = &self.nodes[n];
-        let hindered = [
+        let fault_end_times = [
             node.started_at,
             node.paused_until,
             node.slow_until,
@@ -67,21 +70,23 @@ impl World {
             node.disk.full_until,
             node.disk.slow_until,
         ];
-        let last = hindered.into_iter().max().unwrap_or(0);
-        node.core.is_some() && node.back_at.is_none() && node.engine.up && self.now >= last + ABLE_AGAIN_US
+        let last = fault_end_times.into_iter().max().unwrap_or(0);
+        node.core.is_some() && node.restart_at.is_none() && node.engine.up && self.now >= last + FENCING_GRACE_US
     }
 
-    pub(in crate::sim) fn check_engine_op(&mut self, n: usize, what: &EngineOp) {
-        let EngineOp::Create(plan) = what else { return };
+    pub(in crate::sim) fn check_engine_op(&mut self, n: usize, operation: &EngineOp) {
+        let EngineOp::Create(plan) = operation else { return };
         let task = plan.task;
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         match core.store().task(task) {
             // The task may have been deleted while this operation waited for a disk write. The node
             // removes the container next.
             None if self.check.tombstones.last(&Key::Task(task), self.nodes[n].id).is_some() => {}
-            None => self.violate("P5", || format!("n{n} created a container for {task:?} without a task record")),
+            None => {
+                self.report_violation("P5", || format!("n{n} created a container for {task:?} without a task record"))
+            }
             Some(known) if known.node != Some(self.nodes[n].id) => {
-                self.violate("P2", || {
+                self.report_violation("P2", || {
                     format!("n{n} created a container for task {task:?}, which is not assigned to it")
                 });
             }
@@ -90,78 +95,78 @@ impl World {
     }
 
     /// Checks the records that node `n` wrote during this event against that node's own state.
-    pub(super) fn check_written(&mut self, n: usize, held_before: Option<Term>) {
+    pub(super) fn check_new_records(&mut self, n: usize, term_before: Option<Term>) {
         let node = &self.nodes[n];
         let Some(core) = node.core.as_ref() else { return };
-        let (own, after) = (core.store().own_seq(), node.seen_own);
-        if own <= after {
+        let (latest_seq, checked_seq) = (core.store().own_seq(), node.checked_seq);
+        if latest_seq <= checked_seq {
             return;
         }
-        let new: Vec<Record> = core.store().written_since(after).cloned().collect();
-        let terms = [held_before, node.held];
-        self.nodes[n].seen_own = own;
+        let new_records: Vec<Record> = core.store().written_since(checked_seq).cloned().collect();
+        let terms = [term_before, node.leader_term];
+        self.nodes[n].checked_seq = latest_seq;
         let mut decided = false;
-        for record in &new {
-            self.note_written(record);
-            self.trace.say_more(self.now, Some(n), || match &record.value {
+        for record in &new_records {
+            self.record_write(record);
+            self.trace.log_verbose(self.now, Some(n), || match &record.value {
                 Some(Value::Task(task)) => {
-                    let (id, desired, why) = (task.id, task.desired.as_str(), &task.message);
+                    let (id, desired, reason) = (task.id, task.desired.as_str(), &task.message);
                     let at = task.node.and_then(|node| self.by_id.get(&node));
-                    format!("write {}: {id:?} on {at:?}: {desired} {why}", record.seq)
+                    format!("write {}: {id:?} on {at:?}: {desired} {reason}", record.seq)
                 }
                 Some(_) => format!("write {}: {:?}", record.seq, record.key),
                 None => format!("write {}: removes {:?}", record.seq, record.key),
             });
-            if !record.key.is_decision() {
+            if !record.key.is_leader_owned() {
                 continue;
             }
             decided |= matches!(record.key, Key::Task(_));
-            if !self.nodes[n].lost_disk && !terms.contains(&Some(record.stamp.term)) {
+            if !self.nodes[n].was_restored && !terms.contains(&Some(record.stamp.term)) {
                 let (key, term) = (&record.key, record.stamp.term.round);
-                self.violate("P1", || {
+                self.report_violation("P1", || {
                     format!("n{n} wrote {key:?} in term {term}, which it does not lead; its terms: {terms:?}")
                 });
             }
             match &record.value {
                 Some(Value::Task(task)) => {
-                    self.note_called_off(n, task);
-                    self.check_decided(n, task);
+                    self.record_cancelled_replacement(n, task);
+                    self.check_assignment(n, task);
                 }
                 Some(Value::Rollout(rollout)) => {
                     let known = self.check.rollouts.entry(rollout.service).or_default();
                     let from = self.nodes[n].rollouts.get(&rollout.service).copied();
-                    let breach = moves_forward_from_some(known, from, record.stamp, rollout);
-                    let another = known.last().is_some_and(|(stamp, old)| {
+                    let violation = check_rollout_progress(known, from, record.stamp, rollout);
+                    let is_other_leader = known.last().is_some_and(|(stamp, old)| {
                         stamp.author != record.stamp.author && (old.to, old.started) == (rollout.to, rollout.started)
                     });
                     known.push((record.stamp, rollout.clone()));
-                    if another {
-                        self.probes.hit("another leader continued a rollout");
+                    if is_other_leader {
+                        self.coverage.hit("another leader continued a rollout");
                     }
-                    self.judge_of(n, breach);
+                    self.report_for_node(n, violation);
                 }
                 _ => {}
             }
         }
-        if decided && self.check.decisions.is_multiple_of(SECOND_THOUGHTS_AT) {
-            self.check_second_thoughts(n);
+        if decided && self.check.decisions.is_multiple_of(REPLAN_CHECK_INTERVAL) {
+            self.check_replan_is_noop(n);
         }
         self.check.decisions += u64::from(decided);
     }
 
-    fn check_second_thoughts(&mut self, n: usize) {
+    fn check_replan_is_noop(&mut self, n: usize) {
         let node = &self.nodes[n];
         let Some(core) = node.core.as_ref() else { return };
-        let changes = core.second_thoughts(node.clock.now(self.now));
+        let changes = core.dry_run_plan(node.clock.now(self.now));
         if let Some(first) = changes.first() {
-            self.violate("P7", || {
+            self.report_violation("P7", || {
                 format!("planning again on n{n} would make {} more changes, starting with: {first}", changes.len())
             });
         }
     }
 
     /// Records node `n`'s version of each rollout, as the baseline for its next event.
-    pub(super) fn note_rollouts(&mut self, n: usize) {
+    pub(super) fn record_rollout_versions(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let Some(core) = node.core.as_ref() else { return };
         for rollout in core.store().rollouts() {
@@ -171,84 +176,90 @@ impl World {
         }
     }
 
-    fn check_decided(&mut self, n: usize, task: &Task) {
-        let Some(place) = task.node.filter(|_| task.desired.is_live()) else {
+    fn check_assignment(&mut self, n: usize, task: &Task) {
+        let Some(target) = task.node.filter(|_| task.desired.is_live()) else {
             if task.node.is_none() && task.desired.is_live() {
-                self.probes.hit("a task was waiting for a node");
+                self.coverage.hit("a task was waiting for a node");
             }
             return;
         };
-        match self.check.homes.get(&task.id) {
-            Some(home) if *home == place => return,
-            Some(home) => {
-                let home = self.index_of(*home);
-                self.violate("P2", || {
-                    format!("n{n} assigned {:?} to {place:?}, but it was already assigned to n{home:?}", task.id)
+        match self.check.task_nodes.get(&task.id) {
+            Some(first_node) if *first_node == target => return,
+            Some(first_node) => {
+                let first_node = self.index_of(*first_node);
+                self.report_violation("P2", || {
+                    format!("n{n} assigned {:?} to {target:?}, but it was already assigned to n{first_node:?}", task.id)
                 });
                 return;
             }
-            None => drop(self.check.homes.insert(task.id, place)),
+            None => drop(self.check.task_nodes.insert(task.id, target)),
         }
         let Some(core) = self.nodes[n].core.as_ref() else { return };
-        let mut wrong = misplaced(core, task, place);
+        let mut violation = check_placement(core, task, target);
         let rollout = core.store().rollout(task.service);
         let current = core.store().service(task.service).map(|s| s.current);
         let spec = |revision| spec::parse(&core.store().revision(task.service, revision)?.spec_json).ok();
-        if spreads_a_paused_release(task, rollout, current, spec) {
-            wrong =
-                wrong.or(Some(("U3", format!("{:?} was created from a revision whose rollout is paused", task.id))));
+        if uses_paused_revision(task, rollout, current, spec) {
+            violation = violation
+                .or(Some(("U3", format!("{:?} was created from a revision whose rollout is paused", task.id))));
         }
         let replaced = task.replaces.and_then(|old| core.store().task(old));
-        if goes_back_a_release(task, replaced, rollout, current) {
-            wrong = wrong.or(Some(("U3", format!("{:?} returns to the old revision without a rollback", task.id))));
+        if reverts_without_rollback(task, replaced, rollout, current) {
+            violation =
+                violation.or(Some(("U3", format!("{:?} returns to the old revision without a rollback", task.id))));
         }
-        if task.replaces.is_some() && task.desired == Desired::Running {
-            self.probes.hit("a replacement used start-first");
+        if task.replaces.is_some() && task.desired == DesiredState::Running {
+            self.coverage.hit("a replacement used start-first");
         }
-        if let Some((law, text)) = wrong {
-            self.violate(law, || format!("n{n}: {text}"));
+        if let Some((invariant, text)) = violation {
+            self.report_violation(invariant, || format!("n{n}: {text}"));
         }
     }
 }
 
 /// Returns the invariant id and a message if assigning `task` to `target` is invalid according to
 /// the leader's own state.
-fn misplaced(core: &Core, task: &Task, place: NodeId) -> Option<(&'static str, String)> {
+fn check_placement(core: &Core, task: &Task, target: NodeId) -> Option<(&'static str, String)> {
     let id = task.id;
     let views = core.nodes();
-    let Some(view) = views.iter().find(|v| v.id == place) else {
+    let Some(view) = views.iter().find(|v| v.id == target) else {
         return Some(("P4", format!("{id:?} was assigned to a node that is not a member")));
     };
     if view.liveness > Liveness::Suspect {
         return Some(("P4", format!("{id:?} was assigned to a node that is {:?}", view.liveness)));
     }
-    if view.policy.availability != Availability::Active && matches!(task.slot, Slot::Replica(_)) {
-        return Some(("D1", format!("{id:?} was assigned to a node that is {:?}", view.policy.availability)));
+    if view.spec.availability != Availability::Active && matches!(task.slot, Slot::Replica(_)) {
+        return Some(("D1", format!("{id:?} was assigned to a node that is {:?}", view.spec.availability)));
     }
-    let spec = core.parsed(task.revision)?;
-    let hostname = view.fact.as_ref().map_or("", |fact| fact.hostname.as_str());
+    let spec = core.parsed_spec(task.revision)?;
+    let hostname = view.description.as_ref().map_or("", |description| description.hostname.as_str());
     if let Some(unmet) = crate::invariants::tasks::unmet_constraint(spec, hostname) {
         return Some(("P4", format!("{id:?} was assigned to {hostname}, which violates {unmet}")));
     }
-    let mut taken = Taken::default();
-    let there = core.store().tasks().filter(|t| t.node == Some(place));
+    let mut reserved = Reservations::default();
+    let tasks_on_node = core.store().tasks().filter(|t| t.node == Some(target));
     // A task's reservation does not count if its replacement is waiting on the same node to take it
     // over.
-    let waits = |old: TaskId| {
-        core.store().tasks().any(|t| t.replaces == Some(old) && t.node == Some(place) && t.desired == Desired::Ready)
+    let has_waiting_replacement = |old: TaskId| {
+        core.store()
+            .tasks()
+            .any(|t| t.replaces == Some(old) && t.node == Some(target) && t.desired == DesiredState::Ready)
     };
-    for other in there {
-        let over = core.store().status(other.id).is_some_and(|s| s.is_over()) && !other.desired.is_live();
-        if !over && !waits(other.id) && other.id != id {
-            taken.add(core.parsed(other.revision)?);
+    for other in tasks_on_node {
+        let finished = core.store().status(other.id).is_some_and(|s| s.has_ended()) && !other.desired.is_live();
+        if !finished && !has_waiting_replacement(other.id) && other.id != id {
+            reserved.add(core.parsed_spec(other.revision)?);
         }
     }
-    let (cpus, memory) = view.fact.as_ref().map_or((0, 0), |fact| (fact.nano_cpus, fact.memory_bytes));
+    let (cpus, memory) =
+        view.description.as_ref().map_or((0, 0), |description| (description.nano_cpus, description.memory_bytes));
     // Two leaders may have overcommitted the node earlier. This assignment is not the cause of
     // that.
-    if taken.breach(cpus, memory).is_some() {
+    if reserved.check_capacity(cpus, memory).is_some() {
         return None;
     }
-    taken.add(spec);
-    taken.breach(cpus, memory).map(|(law, text)| (law, format!("{id:?} was assigned to {hostname}: {text}")))
+    reserved.add(spec);
+    reserved
+        .check_capacity(cpus, memory)
+        .map(|(invariant, text)| (invariant, format!("{id:?} was assigned to {hostname}: {text}")))
 }

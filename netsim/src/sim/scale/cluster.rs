@@ -1,8 +1,8 @@
 //! The scale measurements. They run one after another on the same simulated cluster of real cores.
 
-use crate::sim::plan::{Change, Op, Plan, PlannedOp, SpecKnobs, Weather};
+use crate::sim::plan::{Change, Conditions, Op, Plan, PlannedOp, ServiceParams};
 use crate::sim::rng::Rng;
-use crate::sim::world::{Ev, MS, SECOND, World};
+use crate::sim::world::{MS, SECOND, SimEvent, World};
 use peer_model::ids::ServiceId;
 use peer_model::node::Liveness;
 use peer_model::record::{Key, Record};
@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 /// Timeout of a measurement. An event that a node has not seen by then is recorded with this
 /// duration.
-const UNSEEN_US: u64 = 30 * SECOND;
+const TIMEOUT_US: u64 = 30 * SECOND;
 
 /// A simulated cluster for benchmarks.
 pub struct Cluster {
@@ -21,16 +21,16 @@ pub struct Cluster {
 
 /// Measured durations in microseconds, sorted in ascending order.
 #[derive(Debug, Clone, Default)]
-pub struct Times(Vec<u64>);
+pub struct Durations(Vec<u64>);
 
-impl Times {
-    fn new(mut all: Vec<u64>) -> Self {
-        all.sort_unstable();
-        Self(all)
+impl Durations {
+    fn new(mut samples: Vec<u64>) -> Self {
+        samples.sort_unstable();
+        Self(samples)
     }
 
     /// Returns the quantile `share` (0.0 to 1.0) in seconds, or 0 if there are no samples.
-    pub fn at(&self, share: f64) -> f64 {
+    pub fn quantile(&self, share: f64) -> f64 {
         let last = self.0.len().saturating_sub(1);
         self.0.get((last as f64 * share).round() as usize).map_or(0.0, |us| *us as f64 / 1e6)
     }
@@ -38,7 +38,7 @@ impl Times {
 
 /// The traffic of an idle cluster, per node and second.
 #[derive(Debug, Clone, Default)]
-pub struct Rest {
+pub struct IdleTraffic {
     /// Bytes sent.
     pub bytes: f64,
     /// Messages sent.
@@ -48,21 +48,31 @@ pub struct Rest {
 }
 
 fn plan(nodes: usize, seed: u64) -> Plan {
-    let weather = Weather {
-        floor_us: 100,
+    let conditions = Conditions {
+        min_latency_us: 100,
         jitter_us: 300,
         loss_permille: 0,
-        double_permille: 0,
-        disk_us: 1_000,
-        engine_us: 20_000,
+        duplicate_permille: 0,
+        disk_latency_us: 1_000,
+        engine_latency_us: 20_000,
         drift_ppm: 100,
-        wall_off_ms: 50,
-        client_every_ms: 0,
-        leave_dead: false,
-        retention_s: None,
+        wall_offset_ms: 50,
+        client_interval_ms: 0,
+        keep_nodes_down: false,
+        tombstone_retention_s: None,
     };
-    let (profile, story, guards) = ("scale".to_owned(), String::new(), String::new());
-    Plan { seed, profile, story, guards, nodes, secs: u64::MAX / SECOND, weather, ops: Vec::new(), faults: Vec::new() }
+    let (profile, description, invariant) = ("scale".to_owned(), String::new(), String::new());
+    Plan {
+        seed,
+        profile,
+        description,
+        invariant,
+        nodes,
+        secs: u64::MAX / SECOND,
+        conditions,
+        ops: Vec::new(),
+        faults: Vec::new(),
+    }
 }
 
 impl Cluster {
@@ -71,28 +81,29 @@ impl Cluster {
     /// Returns the cluster, the seconds until every node saw all others alive, and the seconds
     /// until every node had the records of all nodes.
     pub fn join(nodes: usize, seed: u64) -> (Self, f64, f64) {
-        let mut world = World::measured(plan(nodes, seed), SECOND);
+        let mut world = World::with_metrics(plan(nodes, seed), SECOND);
         // Disable the checks that apply only to fault-free periods. Sweeps cover those.
         world.disturbed_until = u64::MAX;
-        let mut cluster = Self { world, rng: Rng::of(seed, "scale") };
+        let mut cluster = Self { world, rng: Rng::for_purpose(seed, "scale") };
         cluster.run(SECOND + 1);
         let start = cluster.world.now;
-        let met = cluster.until(120 * SECOND, 50 * MS, Self::all_see_all);
-        let told = cluster.until(120 * SECOND, 50 * MS, Self::all_hold_all);
+        let membership_converged = cluster.run_until(120 * SECOND, 50 * MS, Self::membership_is_complete);
+        let records_converged = cluster.run_until(120 * SECOND, 50 * MS, Self::all_have_node_records);
         let since = |at: u64| (at - start) as f64 / 1e6;
-        (cluster, since(met), since(told))
+        (cluster, since(membership_converged), since(records_converged))
     }
 
     /// Starts a cluster as [`Cluster::join`] does. Returns the seconds until two nodes use a voter
     /// set with at least three members.
-    pub fn comes_of_age(nodes: usize, seed: u64) -> f64 {
-        let mut world = World::measured(plan(nodes, seed), SECOND);
+    pub fn time_to_three_voters(nodes: usize, seed: u64) -> f64 {
+        let mut world = World::with_metrics(plan(nodes, seed), SECOND);
         world.disturbed_until = u64::MAX;
-        let mut cluster = Self { world, rng: Rng::of(seed, "scale") };
+        let mut cluster = Self { world, rng: Rng::for_purpose(seed, "scale") };
         cluster.run(SECOND + 1);
         let start = cluster.world.now;
-        let grown = |c: &Self| c.world.live().filter(|(_, core)| core.electorate().voters.len() >= 3).count() >= 2;
-        (cluster.until(120 * SECOND, 10 * MS, grown) - start) as f64 / 1e6
+        let grown =
+            |c: &Self| c.world.running_cores().filter(|(_, core)| core.voter_set().voters.len() >= 3).count() >= 2;
+        (cluster.run_until(120 * SECOND, 10 * MS, grown) - start) as f64 / 1e6
     }
 
     fn size(&self) -> usize {
@@ -106,150 +117,152 @@ impl Cluster {
     }
 
     /// Runs until `done` returns true or the timeout expires, and returns the true time.
-    fn until(&mut self, patience: u64, look: u64, done: impl Fn(&Self) -> bool) -> u64 {
-        let end = self.world.now + patience;
+    fn run_until(&mut self, timeout_us: u64, poll_interval_us: u64, done: impl Fn(&Self) -> bool) -> u64 {
+        let end = self.world.now + timeout_us;
         while self.world.now < end && !done(self) {
-            self.run(look);
+            self.run(poll_interval_us);
         }
         self.world.now
     }
 
-    fn all_see_all(&self) -> bool {
-        let up = self.world.live().count();
-        self.world.live().all(|(_, core)| core.members().filter(|m| m.liveness == Liveness::Alive).count() + 1 == up)
+    fn membership_is_complete(&self) -> bool {
+        let up = self.world.running_cores().count();
+        self.world
+            .running_cores()
+            .all(|(_, core)| core.members().filter(|m| m.liveness == Liveness::Alive).count() + 1 == up)
     }
 
-    fn all_hold_all(&self) -> bool {
-        let everyone = self.size();
-        self.world.live().all(|(_, core)| core.store().nodes().len() >= everyone)
+    fn all_have_node_records(&self) -> bool {
+        let node_count = self.size();
+        self.world.running_cores().all(|(_, core)| core.store().nodes().len() >= node_count)
     }
 
     /// Sets the packet loss rate of all links.
-    pub fn lose(&mut self, permille: u32) {
+    pub fn set_packet_loss(&mut self, permille: u32) {
         self.world.net.loss_permille = permille;
     }
 
     // One measurement per table row.
 
     /// Measures the traffic for `secs` seconds without operator requests.
-    pub fn at_rest(&mut self, secs: u64) -> Rest {
+    pub fn measure_idle_traffic(&mut self, secs: u64) -> IdleTraffic {
         let before = self.world.net.traffic;
         self.run(secs * SECOND);
         let after = self.world.net.traffic;
-        let per = |n: u64| n as f64 / (secs * self.size() as u64) as f64;
-        let messages = after.iter().zip(&before).map(|(a, b)| per(a.0 - b.0)).sum();
-        let parts: [f64; 3] = std::array::from_fn(|n| per(after[n].1 - before[n].1));
-        Rest { bytes: parts.iter().sum(), messages, parts }
+        let per_node_second = |n: u64| n as f64 / (secs * self.size() as u64) as f64;
+        let messages = after.iter().zip(&before).map(|(a, b)| per_node_second(a.0 - b.0)).sum();
+        let parts: [f64; 3] = std::array::from_fn(|n| per_node_second(after[n].1 - before[n].1));
+        IdleTraffic { bytes: parts.iter().sum(), messages, parts }
     }
 
     /// Estimates the memory used by one core's records. Uses a record's encoded length as the size
     /// of its heap data.
     pub fn record_bytes(&self) -> u64 {
-        let records = self.world.live().next().into_iter().flat_map(|(_, core)| core.store().records());
+        let records = self.world.running_cores().next().into_iter().flat_map(|(_, core)| core.store().records());
         let bytes = |record: &Record| size_of::<Record>() + codec::encode(record).len();
         records.map(|record| bytes(record) as u64).sum()
     }
 
-    fn operate(&mut self, node: usize, op: Op) {
-        self.world.plan.ops.push(PlannedOp { at_ms: 0, node, again_ms: None, op });
+    fn run_operation(&mut self, node: usize, op: Op) {
+        self.world.plan.ops.push(PlannedOp { at_ms: 0, node, retry_after_ms: None, op });
         let number = self.world.plan.ops.len() - 1;
-        self.world.operate(number);
+        self.world.run_operation(number);
     }
 
     /// Measures the time from an operator's write on a random node until each node has it.
-    pub fn spread_of_updates(&mut self, updates: usize) -> Times {
+    pub fn measure_update_propagation(&mut self, updates: usize) -> Durations {
         let name = "scale".to_owned();
-        let spec = SpecKnobs::plain(3, 8_080);
-        self.operate(0, Op::Create { service: name.clone(), spec });
+        let spec = ServiceParams::plain(3, 8_080);
+        self.run_operation(0, Op::Create { service: name.clone(), spec });
         self.run(20 * SECOND);
-        let key = Key::Service(ServiceId::of_name(self.world.cluster, &name));
-        let mut took = Vec::new();
+        let key = Key::Service(ServiceId::from_name(self.world.cluster, &name));
+        let mut durations = Vec::new();
         for n in 0..updates {
             let node = self.rng.index(self.size());
             let image = format!("app:{}", n + 2);
             let start = self.world.now;
-            self.operate(node, Op::Update { service: name.clone(), change: Change::Image(image) });
+            self.run_operation(node, Op::Update { service: name.clone(), change: Change::Image(image) });
             let version = self.world.nodes[node].core.as_ref().and_then(|c| c.store().index(&key));
             self.world.watch(key.clone(), version.unwrap_or_default());
             self.run(10 * SECOND);
-            let reached = self.world.gauge.as_ref().map(|g| g.reached.clone()).unwrap_or_default();
-            took.extend(reached.into_iter().map(|at| at.map_or(UNSEEN_US, |at| at - start)));
+            let reached = self.world.metrics.as_ref().map(|g| g.reached.clone()).unwrap_or_default();
+            durations.extend(reached.into_iter().map(|at| at.map_or(TIMEOUT_US, |at| at - start)));
         }
-        self.world.watch_nothing();
-        Times::new(took)
+        self.world.unwatch();
+        Durations::new(durations)
     }
 
     /// Powers off random nodes one at a time. Returns the times until each other node marked the
     /// crashed node down, and the number of times a healthy node was marked down.
-    pub fn detection(&mut self, crashes: usize) -> (Times, usize) {
-        let (mut took, mut wrong) = (Vec::new(), 0);
+    pub fn measure_crash_detection(&mut self, crashes: usize) -> (Durations, usize) {
+        let (mut durations, mut false_positives) = (Vec::new(), 0);
         for _ in 0..crashes {
             let pause = SECOND + self.rng.below(SECOND);
             self.run(pause);
             let victim = self.rng.index(self.size());
-            wrong += self.false_downs();
+            false_positives += self.take_down_count();
             let id = self.world.nodes[victim].id;
             let start = self.world.now;
-            self.world.end(victim, false, true);
+            self.world.stop_process(victim, false, true);
             let others = self.size() - 1;
-            let told = move |c: &Self| {
-                let downs = c.world.gauge.iter().flat_map(|g| &g.downs).filter(|(.., about)| *about == id);
-                downs.map(|(_, by, _)| *by).collect::<BTreeSet<_>>().len() == others
+            let all_detected = move |c: &Self| {
+                let downs = c.world.metrics.iter().flat_map(|g| &g.downs).filter(|(.., subject)| *subject == id);
+                downs.map(|(_, observer, _)| *observer).collect::<BTreeSet<_>>().len() == others
             };
-            self.until(UNSEEN_US, 100 * MS, told);
-            let downs = self.world.gauge.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
+            self.run_until(TIMEOUT_US, 100 * MS, all_detected);
+            let downs = self.world.metrics.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
             let mut first = vec![None; self.size()];
-            for (at, by, about) in downs {
-                if about == id {
-                    first[by].get_or_insert(at - start);
+            for (at, observer, subject) in downs {
+                if subject == id {
+                    first[observer].get_or_insert(at - start);
                 } else {
-                    wrong += 1;
+                    false_positives += 1;
                 }
             }
-            let seen = first.into_iter().enumerate().filter(|(n, _)| *n != victim);
-            took.extend(seen.map(|(_, at)| at.unwrap_or(UNSEEN_US)));
-            self.world.push_in(0, Ev::Start { node: victim });
-            self.until(30 * SECOND, 100 * MS, Self::all_see_all);
+            let detections = first.into_iter().enumerate().filter(|(n, _)| *n != victim);
+            durations.extend(detections.map(|(_, at)| at.unwrap_or(TIMEOUT_US)));
+            self.world.schedule_in(0, SimEvent::Start { node: victim });
+            self.run_until(30 * SECOND, 100 * MS, Self::membership_is_complete);
         }
-        (Times::new(took), wrong)
+        (Durations::new(durations), false_positives)
     }
 
     /// Returns and resets the number of "node down" notices. They are false positives if all nodes
     /// were running.
-    fn false_downs(&mut self) -> usize {
-        self.world.gauge.as_mut().map_or(0, |g| std::mem::take(&mut g.downs).len())
+    fn take_down_count(&mut self) -> usize {
+        self.world.metrics.as_mut().map_or(0, |g| std::mem::take(&mut g.downs).len())
     }
 
     /// Runs for `secs` seconds without crashes, and returns how often a node was marked down.
-    pub fn peace(&mut self, secs: u64) -> usize {
-        self.false_downs();
+    pub fn measure_false_positives(&mut self, secs: u64) -> usize {
+        self.take_down_count();
         self.run(secs * SECOND);
-        self.false_downs()
+        self.take_down_count()
     }
 
     /// Pauses random nodes one at a time. Returns the number of pauses in which the node was marked
     /// down, the number of times another node was marked down, and the times from the end of each
     /// pause until every node saw all others alive.
-    pub fn measure_stalls(&mut self, stalls: usize, length_ms: u64) -> (usize, usize, Times) {
-        let (mut seen, mut wrong, mut back) = (0, self.false_downs(), Vec::new());
+    pub fn measure_stalls(&mut self, stalls: usize, length_ms: u64) -> (usize, usize, Durations) {
+        let (mut detected, mut false_positives, mut recovery_times) = (0, self.take_down_count(), Vec::new());
         for _ in 0..stalls {
             let node = self.rng.index(self.size());
             let id = self.world.nodes[node].id;
             self.world.nodes[node].paused_until = self.world.now + length_ms * MS;
             self.run(length_ms * MS);
             let end = self.world.now;
-            back.push(self.until(30 * SECOND, 10 * MS, Self::all_see_all) - end);
+            recovery_times.push(self.run_until(30 * SECOND, 10 * MS, Self::membership_is_complete) - end);
             self.run(3 * SECOND);
-            let downs = self.world.gauge.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
-            seen += usize::from(downs.iter().any(|(.., about)| *about == id));
-            wrong += downs.iter().filter(|(.., about)| *about != id).count();
+            let downs = self.world.metrics.as_mut().map(|g| std::mem::take(&mut g.downs)).unwrap_or_default();
+            detected += usize::from(downs.iter().any(|(.., subject)| *subject == id));
+            false_positives += downs.iter().filter(|(.., subject)| *subject != id).count();
         }
-        (seen, wrong, Times::new(back))
+        (detected, false_positives, Durations::new(recovery_times))
     }
 
     /// Splits the cluster into two halves for `cut_secs`. Returns the seconds from the end of the
     /// partition until every node sees all others alive.
-    pub fn heal_of_halves(&mut self, cut_secs: u64) -> f64 {
+    pub fn measure_partition_recovery(&mut self, cut_secs: u64) -> f64 {
         let half = self.size() / 2;
         let pairs: Vec<(usize, usize)> = (0..half).flat_map(|a| (half..self.size()).map(move |b| (a, b))).collect();
         for (a, b) in &pairs {
@@ -258,47 +271,47 @@ impl Cluster {
         }
         self.run(cut_secs * SECOND);
         for (a, b) in &pairs {
-            self.world.mend(*a, *b);
-            self.world.mend(*b, *a);
+            self.world.reconnect(*a, *b);
+            self.world.reconnect(*b, *a);
         }
         let start = self.world.now;
-        let healed = self.until(120 * SECOND, 50 * MS, Self::all_see_all);
+        let healed = self.run_until(120 * SECOND, 50 * MS, Self::membership_is_complete);
         self.run(20 * SECOND);
-        self.false_downs();
+        self.take_down_count();
         (healed - start) as f64 / 1e6
     }
 
     /// Powers off the leader repeatedly. Returns the times until a new leader has the lease, has
     /// caught up with a majority of the voters, and can make decisions.
-    pub fn new_holders(&mut self, crashes: usize) -> Times {
-        let mut took = Vec::new();
+    pub fn measure_failover(&mut self, crashes: usize) -> Durations {
+        let mut durations = Vec::new();
         for _ in 0..crashes {
             let pause = 5 * SECOND + self.rng.below(SECOND);
             self.run(pause);
-            self.until(60 * SECOND, 10 * MS, |c| c.acting().is_some());
-            let Some(holder) = self.acting() else { continue };
+            self.run_until(60 * SECOND, 10 * MS, |c| c.active_leader().is_some());
+            let Some(leader) = self.active_leader() else { continue };
             let start = self.world.now;
-            self.world.end(holder, false, true);
-            let acts = self.until(UNSEEN_US, MS, |c| c.acting().is_some());
-            took.push(acts - start);
+            self.world.stop_process(leader, false, true);
+            let recovered_at = self.run_until(TIMEOUT_US, MS, |c| c.active_leader().is_some());
+            durations.push(recovered_at - start);
             self.run(15 * SECOND);
-            self.world.push_in(0, Ev::Start { node: holder });
+            self.world.schedule_in(0, SimEvent::Start { node: leader });
             self.run(5 * SECOND);
         }
-        self.until(60 * SECOND, 100 * MS, Self::all_see_all);
-        self.false_downs();
-        Times::new(took)
+        self.run_until(60 * SECOND, 100 * MS, Self::membership_is_complete);
+        self.take_down_count();
+        Durations::new(durations)
     }
 
-    fn acting(&self) -> Option<usize> {
+    fn active_leader(&self) -> Option<usize> {
         self.world
-            .live()
-            .find(|(n, core)| core.decides(self.world.nodes[*n].clock.now(self.world.now).mono))
+            .running_cores()
+            .find(|(n, core)| core.is_active_leader(self.world.nodes[*n].clock.now(self.world.now).mono))
             .map(|l| l.0)
     }
 
     /// Returns the violation that stopped the simulation, if any.
     pub fn violation(&self) -> Option<String> {
-        self.world.violation.as_ref().map(|v| format!("{}: {}", v.id, v.text))
+        self.world.violation.as_ref().map(|v| format!("{}: {}", v.invariant, v.message))
     }
 }

@@ -6,7 +6,7 @@ pub(in crate::sim) mod metrics;
 mod scheduler_bench;
 
 use super::plan::MAX_NODES;
-use cluster::{Cluster, Rest, Times};
+use cluster::{Cluster, Durations, IdleTraffic};
 use serde::Serialize;
 use std::fmt::Write as _;
 use std::str::FromStr;
@@ -23,7 +23,7 @@ pub struct Options {
     /// Number of crashes for the `detect` row, and of pauses for the `stalls` row.
     pub crashes: usize,
     /// Number of leader crashes for the `failover` row.
-    pub holders: usize,
+    pub leader_crashes: usize,
     /// Packet loss rates in permille.
     pub losses: Vec<u32>,
 }
@@ -34,14 +34,14 @@ pub const ROWS: &[&str] =
 
 /// A cluster size to measure, written as `1000`, or with its own rows as `3000:idle+update`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Size {
+pub struct ClusterSize {
     /// Number of nodes.
     pub nodes: usize,
     /// Rows for this size. Empty selects the rows in [`Options`].
     pub rows: Vec<String>,
 }
 
-impl FromStr for Size {
+impl FromStr for ClusterSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -57,7 +57,7 @@ impl FromStr for Size {
 
 /// One cell of the result table.
 #[derive(Debug, Clone, Serialize)]
-pub struct Figure {
+pub struct Measurement {
     /// The row's label.
     pub row: String,
     /// The cluster size, which selects the column.
@@ -68,106 +68,119 @@ pub struct Figure {
 
 /// Measures the scheduling of 50 tasks per node. `cpu` returns the CPU seconds used by this
 /// process. Returns `None` if a core fails to boot.
-pub fn place(nodes: usize, cpu: fn() -> f64) -> Option<Figure> {
+pub fn measure_scheduling(nodes: usize, cpu: fn() -> f64) -> Option<Measurement> {
     let tasks = nodes * 50;
-    let placing = scheduler_bench::place(nodes, tasks, cpu)?;
+    let result = scheduler_bench::run(nodes, tasks, cpu)?;
     let text = format!(
         "{} tasks on {} nodes in {:.0} ms simulated, {:.2} CPU-s on the leader; planning again takes {:.0} ms",
-        placing.placed, placing.nodes_used, placing.took_ms, placing.cpu_secs, placing.replan_ms
+        result.placed, result.nodes_used, result.took_ms, result.cpu_secs, result.replan_ms
     );
-    Some(Figure { row: "schedule 50 tasks per node".to_owned(), nodes, text })
+    Some(Measurement { row: "schedule 50 tasks per node".to_owned(), nodes, text })
 }
 
 /// Measures the selected rows, except `schedule`, for one cluster size. Calls `on_result` after
 /// each one.
-pub fn measure(nodes: usize, options: &Options, tell: &mut dyn FnMut(&Figure)) -> Vec<Figure> {
-    let mut figures = Vec::new();
-    let mut note = |row: &str, text: String| {
-        let figure = Figure { row: row.to_owned(), nodes, text };
-        tell(&figure);
-        figures.push(figure);
+pub fn measure(nodes: usize, options: &Options, on_result: &mut dyn FnMut(&Measurement)) -> Vec<Measurement> {
+    let mut measurements = Vec::new();
+    let mut record = |row: &str, text: String| {
+        let measurement = Measurement { row: row.to_owned(), nodes, text };
+        on_result(&measurement);
+        measurements.push(measurement);
     };
-    let wants = |row: &str| options.rows.is_empty() || options.rows.iter().any(|r| r == row);
+    let is_selected = |row: &str| options.rows.is_empty() || options.rows.iter().any(|r| r == row);
     let memory = resident_bytes();
-    let (mut cluster, met, told) = Cluster::join(nodes, options.seed);
-    note("simultaneous join: membership complete", format!("{met:.1} s"));
-    note("simultaneous join: records replicated", format!("{told:.1} s"));
+    let (mut cluster, membership_secs, records_secs) = Cluster::join(nodes, options.seed);
+    record("simultaneous join: membership complete", format!("{membership_secs:.1} s"));
+    record("simultaneous join: records replicated", format!("{records_secs:.1} s"));
     cluster.run(20_000_000);
-    if wants("idle") {
-        note("idle traffic, bytes per node and second", format_idle_traffic(&cluster.at_rest(20)));
+    if is_selected("idle") {
+        record("idle traffic, bytes per node and second", format_idle_traffic(&cluster.measure_idle_traffic(20)));
     }
     // The simulated cores share equal records. A real node has its own copy, so add its size.
     let shared = cluster.record_bytes();
-    let own = resident_bytes().saturating_sub(memory) / nodes as u64;
+    let own_bytes = resident_bytes().saturating_sub(memory) / nodes as u64;
     let mib = |bytes: u64| bytes as f64 / 1_048_576.0;
-    let text = format!("{:.2} MiB, of which records about {:.2}", mib(own + shared), mib(shared));
-    note("memory per node, including the simulated disk", text);
-    if wants("update") {
-        let times = cluster.spread_of_updates(5);
-        note("update reaches each node, p50 / p99 / max", three(&times));
+    let text = format!("{:.2} MiB, of which records about {:.2}", mib(own_bytes + shared), mib(shared));
+    record("memory per node, including the simulated disk", text);
+    if is_selected("update") {
+        let times = cluster.measure_update_propagation(5);
+        record("update reaches each node, p50 / p99 / max", format_quantiles(&times));
     }
-    if wants("partition") {
-        note("recovery after a 30 s partition into halves", format!("{:.1} s", cluster.heal_of_halves(30)));
+    if is_selected("partition") {
+        record(
+            "recovery after a 30 s partition into halves",
+            format!("{:.1} s", cluster.measure_partition_recovery(30)),
+        );
     }
     for permille in &options.losses {
-        cluster.lose(*permille);
+        cluster.set_packet_loss(*permille);
         let percent = f64::from(*permille) / 10.0;
-        if wants("detect") {
-            let (times, wrong) = cluster.detection(options.crashes);
-            note(&format!("crash detection at {percent} % loss, p50 / p99 / max"), three(&times));
-            if wrong > 0 {
-                note(&format!("false positives during crash detection at {percent} % loss"), wrong.to_string());
+        if is_selected("detect") {
+            let (times, false_positives) = cluster.measure_crash_detection(options.crashes);
+            record(&format!("crash detection at {percent} % loss, p50 / p99 / max"), format_quantiles(&times));
+            if false_positives > 0 {
+                record(
+                    &format!("false positives during crash detection at {percent} % loss"),
+                    false_positives.to_string(),
+                );
             }
         }
-        if wants("false-positives") {
+        if is_selected("false-positives") {
             let secs = (options.hours * 3_600.0 / nodes as f64).ceil() as u64;
-            let wrong = cluster.peace(secs);
+            let false_positives = cluster.measure_false_positives(secs);
             let hours = secs as f64 * nodes as f64 / 3_600.0;
-            note(&format!("false positives at {percent} % loss"), format!("{wrong} in {hours:.0} node-hours"));
+            record(
+                &format!("false positives at {percent} % loss"),
+                format!("{false_positives} in {hours:.0} node-hours"),
+            );
         }
     }
-    cluster.lose(0);
-    if wants("stalls") {
+    cluster.set_packet_loss(0);
+    if is_selected("stalls") {
         for length in [1_000, 1_800, 5_000] {
-            let (seen, wrong, back) = cluster.measure_stalls(options.crashes, length);
-            let text = format!("{seen} of {} ({wrong} others); {}", options.crashes, three(&back));
-            note(&format!("marked down during a {:.1} s pause; recovery p50 / p99 / max", length as f64 / 1e3), text);
+            let (detected, false_positives, recovery_times) = cluster.measure_stalls(options.crashes, length);
+            let text = format!(
+                "{detected} of {} ({false_positives} others); {}",
+                options.crashes,
+                format_quantiles(&recovery_times)
+            );
+            record(&format!("marked down during a {:.1} s pause; recovery p50 / p99 / max", length as f64 / 1e3), text);
         }
     }
-    if wants("failover") {
-        let times = cluster.new_holders(options.holders);
-        note("leader failover after a crash, p50 / p99 / max", three(&times));
+    if is_selected("failover") {
+        let times = cluster.measure_failover(options.leader_crashes);
+        record("leader failover after a crash, p50 / p99 / max", format_quantiles(&times));
     }
-    if let Some(broken) = cluster.violation() {
-        note("VIOLATION", broken);
+    if let Some(violation) = cluster.violation() {
+        record("VIOLATION", violation);
     }
-    figures
+    measurements
 }
 
-fn three(times: &Times) -> String {
-    let (p50, p99, last) = (times.at(0.5), times.at(0.99), times.at(1.0));
+fn format_quantiles(times: &Durations) -> String {
+    let (p50, p99, last) = (times.quantile(0.5), times.quantile(0.99), times.quantile(1.0));
     if last < 0.1 {
         return format!("{:.1} / {:.1} / {:.1} ms", p50 * 1e3, p99 * 1e3, last * 1e3);
     }
     format!("{p50:.2} / {p99:.2} / {last:.2} s")
 }
 
-fn format_idle_traffic(rest: &Rest) -> String {
-    let [members, records, lease] = rest.parts;
+fn format_idle_traffic(traffic: &IdleTraffic) -> String {
+    let [members, records, lease] = traffic.parts;
     format!(
         "{:.0} in {:.1} messages (members {members:.0}, records {records:.0}, lease {lease:.0})",
-        rest.bytes, rest.messages
+        traffic.bytes, traffic.messages
     )
 }
 
 /// Formats the results as a Markdown table with one column per cluster size.
-pub fn table(figures: &[Figure]) -> String {
-    let mut sizes: Vec<usize> = figures.iter().map(|f| f.nodes).collect();
+pub fn table(measurements: &[Measurement]) -> String {
+    let mut sizes: Vec<usize> = measurements.iter().map(|f| f.nodes).collect();
     sizes.dedup();
     let mut rows: Vec<&str> = Vec::new();
-    for figure in figures {
-        if !rows.contains(&figure.row.as_str()) {
-            rows.push(&figure.row);
+    for measurement in measurements {
+        if !rows.contains(&measurement.row.as_str()) {
+            rows.push(&measurement.row);
         }
     }
     let mut text = String::from("| |");
@@ -179,7 +192,7 @@ pub fn table(figures: &[Figure]) -> String {
     for row in rows {
         let _ = write!(text, "\n| {row} |");
         for size in &sizes {
-            let found = figures.iter().find(|f| f.row == row && f.nodes == *size);
+            let found = measurements.iter().find(|f| f.row == row && f.nodes == *size);
             let _ = write!(text, " {} |", found.map_or("", |f| f.text.as_str()));
         }
     }

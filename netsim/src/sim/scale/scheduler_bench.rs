@@ -5,13 +5,13 @@
 //! either way.
 
 use super::super::spec;
-use crate::sim::plan::SpecKnobs;
+use crate::sim::plan::ServiceParams;
 use peer_core::Core;
 use peer_core::io::*;
 use peer_model::engine::{EngineEvent, EngineInfo};
 use peer_model::ids::{ClusterId, NodeId};
 use peer_model::node::Availability;
-use peer_model::time::{Mono, Now, Wall};
+use peer_model::time::{MonoTime, Now, WallTime};
 use peer_model::wire::codec;
 use peer_model::wire::message::{MemberEntry, MemberState, Message};
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 const MS: u64 = 1_000;
 
 /// The result of the scheduler benchmark.
-pub struct Placing {
+pub struct SchedulingResult {
     /// Number of tasks assigned to a node.
     pub placed: usize,
     /// Number of nodes that received a task.
@@ -34,13 +34,13 @@ pub struct Placing {
     pub replan_ms: f64,
 }
 
-struct Holder {
+struct BenchNode {
     core: Core,
     now: u64,
 }
 
-fn at(us: u64) -> Now {
-    Now { mono: Mono(us), wall: Wall(1_767_225_600_000 + us / 1_000) }
+fn clock_at(us: u64) -> Now {
+    Now { mono: MonoTime(us), wall: WallTime(1_767_225_600_000 + us / 1_000) }
 }
 
 fn id(n: usize) -> NodeId {
@@ -57,20 +57,20 @@ fn boot(n: usize, members: Option<Vec<MemberEntry>>) -> Boot {
     Boot {
         cluster: ClusterId::from_u128(7),
         node: id(n),
-        boot: n as u64 + 1,
+        boot_id: n as u64 + 1,
         hostname: format!("n{n}"),
         addr: addr(n),
         agent_version: "sim".to_owned(),
         timing: Timing::default(),
-        delivers: false,
+        node_ports_enabled: false,
         durable: BTreeMap::new(),
-        first: Some(first),
-        keep: Arc::new,
+        first_boot: Some(first),
+        alloc_record: Arc::new,
     }
 }
 
 fn entry(n: usize) -> MemberEntry {
-    MemberEntry { node: id(n), addr: addr(n), bump: 1, incarnation: 0, state: MemberState::Alive }
+    MemberEntry { node: id(n), addr: addr(n), generation: 1, incarnation: 0, state: MemberState::Alive }
 }
 
 fn engine() -> EngineInfo {
@@ -84,30 +84,30 @@ fn engine() -> EngineInfo {
     }
 }
 
-impl Holder {
-    fn feed(&mut self, event: Event) {
-        self.core.handle(event, at(self.now));
-        self.carry_out();
+impl BenchNode {
+    fn dispatch(&mut self, event: Event) {
+        self.core.handle(event, clock_at(self.now));
+        self.execute_effects();
     }
 
     /// Executes the core's effects. Disk writes complete immediately, and messages are dropped.
-    fn carry_out(&mut self) {
+    fn execute_effects(&mut self) {
         while let Some(effect) = self.core.poll_effect() {
             if let Effect::Persist { id, .. } = effect {
-                self.core.handle(Event::Persisted(id), at(self.now));
+                self.core.handle(Event::Persisted(id), clock_at(self.now));
             }
         }
     }
 
-    fn hear_records(&mut self, other: &Self, from: NodeId) {
+    fn receive_records(&mut self, other: &Self, from: NodeId) {
         let records = other.core.store().records().cloned().collect();
-        self.feed(Event::Message { from, bytes: codec::encode(&Message::Push { records }) });
+        self.dispatch(Event::Message { from, bytes: codec::encode(&Message::Push { records }) });
     }
 
     fn wake_until(&mut self, end: u64) {
         while let Some(due) = self.core.deadline().filter(|due| due.0 <= end) {
             self.now = due.0.max(self.now);
-            self.feed(Event::Wake);
+            self.dispatch(Event::Wake);
         }
         self.now = end.max(self.now);
     }
@@ -115,56 +115,56 @@ impl Holder {
 
 /// Returns a request that creates service number `n` with this many replicas.
 fn create(n: usize, replicas: u64) -> Event {
-    let knobs = SpecKnobs::plain(replicas, 0);
-    let spec_json = spec::spec_json(&format!("s{n}"), &knobs);
+    let params = ServiceParams::plain(replicas, 0);
+    let spec_json = spec::spec_json(&format!("s{n}"), &params);
     Event::Request { id: RequestId(n as u64), request: Request::CreateService { spec_json, auth: None } }
 }
 
 /// Schedules `tasks` tasks of ten services on `nodes` nodes. `cpu` returns the CPU seconds used by
 /// this process. Returns `None` if a core fails to boot.
-pub fn place(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<Placing> {
-    let mut holder = Holder { core: Core::boot(boot(0, None), at(0)).ok()?, now: 0 };
-    holder.carry_out();
-    holder.feed(Event::Engine(EngineEvent::Reachable(engine())));
-    holder.wake_until(200 * MS);
+pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingResult> {
+    let mut leader = BenchNode { core: Core::boot(boot(0, None), clock_at(0)).ok()?, now: 0 };
+    leader.execute_effects();
+    leader.dispatch(Event::Engine(EngineEvent::Reachable(engine())));
+    leader.wake_until(200 * MS);
     for n in 1..nodes {
         let mut other =
-            Holder { core: Core::boot(boot(n, Some(vec![entry(0)])), at(holder.now)).ok()?, now: holder.now };
-        other.carry_out();
+            BenchNode { core: Core::boot(boot(n, Some(vec![entry(0)])), clock_at(leader.now)).ok()?, now: leader.now };
+        other.execute_effects();
         // Push the records before and after the engine event, as a real node would, so that no
         // sequence number is missing.
-        holder.hear_records(&other, id(n));
-        other.feed(Event::Engine(EngineEvent::Reachable(engine())));
-        holder.hear_records(&other, id(n));
+        leader.receive_records(&other, id(n));
+        other.dispatch(Event::Engine(EngineEvent::Reachable(engine())));
+        leader.receive_records(&other, id(n));
     }
     let members = (1..nodes).map(entry).collect();
-    let told = codec::encode(&Message::Members { members, reply: false });
-    holder.feed(Event::Message { from: id(1), bytes: told });
+    let members_message = codec::encode(&Message::Members { members, reply_requested: false });
+    leader.dispatch(Event::Message { from: id(1), bytes: members_message });
 
-    let (start, before) = (holder.now, cpu());
+    let (start, before) = (leader.now, cpu());
     let services = 10.min(tasks);
     for n in 0..services {
-        holder.feed(create(n, (tasks / services) as u64));
+        leader.dispatch(create(n, (tasks / services) as u64));
     }
-    let placed = |holder: &Holder| holder.core.store().tasks().filter(|t| t.node.is_some()).count();
+    let placed = |leader: &BenchNode| leader.core.store().tasks().filter(|t| t.node.is_some()).count();
     // No node responds to the leader's probes, so the measurement must end before the leader
     // suspects them.
-    while placed(&holder) < tasks / services * services && holder.now < start + 400 * MS {
-        let next = holder.now + MS;
-        holder.wake_until(next);
+    while placed(&leader) < tasks / services * services && leader.now < start + 400 * MS {
+        let next = leader.now + MS;
+        leader.wake_until(next);
     }
-    let (end, after) = (holder.now, cpu());
+    let (end, after) = (leader.now, cpu());
     // Trigger exactly one more planning pass with a small change.
-    holder.now += 300 * MS;
-    holder.feed(Event::Wake);
+    leader.now += 300 * MS;
+    leader.dispatch(Event::Wake);
     let replan = cpu();
-    holder.feed(create(services, 1));
-    let next = holder.now + 300 * MS;
-    holder.wake_until(next);
+    leader.dispatch(create(services, 1));
+    let next = leader.now + 300 * MS;
+    leader.wake_until(next);
     let replan = cpu() - replan;
-    let used = holder.core.store().tasks().filter_map(|t| t.node).collect::<std::collections::BTreeSet<_>>().len();
-    Some(Placing {
-        placed: placed(&holder).min(tasks),
+    let used = leader.core.store().tasks().filter_map(|t| t.node).collect::<std::collections::BTreeSet<_>>().len();
+    Some(SchedulingResult {
+        placed: placed(&leader).min(tasks),
         nodes_used: used,
         took_ms: (end - start) as f64 / 1e3,
         cpu_secs: after - before,

@@ -4,35 +4,35 @@
 use super::*;
 
 impl World {
-    pub(super) fn carry_out(&mut self, n: usize, effect: Effect) {
+    pub(super) fn execute_effect(&mut self, n: usize, effect: Effect) {
         match effect {
             Effect::Send { to, datagram, bytes, .. } => {
-                self.hash.bytes(&bytes);
-                self.check_sent(n, to, &bytes);
-                self.check_acknowledged(n, &bytes);
-                self.check_size_sent(n, datagram, bytes.len());
+                self.hash.mix_bytes(&bytes);
+                self.check_promise_sent(n, to, &bytes);
+                self.check_acknowledgement(n, &bytes);
+                self.check_message_size(n, datagram, bytes.len());
                 if let Some(to) = self.index_of(to) {
                     self.send(n, to, datagram, bytes);
                 }
             }
-            Effect::Persist { id, writes, again } => self.persist(n, id, writes, again),
-            Effect::Engine { op, what } => self.engine_ask(n, op, what),
+            Effect::Persist { id, writes, is_retry } => self.persist(n, id, writes, is_retry),
+            Effect::Engine { op, operation } => self.engine_submit(n, op, operation),
             Effect::Publish { version, table } => self.mesh_publish(n, version, table),
-            Effect::AwaitDrained { task, .. } => self.mesh_await(n, task),
-            Effect::Reply { id, reply } => self.answered(n, id, reply),
+            Effect::AwaitDrained { task, .. } => self.mesh_await_drained(n, task),
+            Effect::Reply { id, reply } => self.handle_reply(n, id, reply),
             Effect::Ban(nodes) => {
                 self.nodes[n].banned = nodes;
                 self.close_banned(n);
             }
-            Effect::Notice(notice) => self.noticed(n, notice),
+            Effect::Notice(notice) => self.handle_notice(n, notice),
             Effect::Stopped => {
-                self.trace.say(self.now, Some(n), || "stopped".to_owned());
-                if self.nodes[n].told_removed {
+                self.trace.log(self.now, Some(n), || "stopped".to_owned());
+                if self.nodes[n].removal_noticed {
                     self.nodes[n].gone = true;
                 }
-                self.end(n, true, false);
-                if let Some(at) = self.nodes[n].back_at {
-                    self.push_at(at, Ev::Start { node: n });
+                self.stop_process(n, true, false);
+                if let Some(at) = self.nodes[n].restart_at {
+                    self.schedule_at(at, SimEvent::Start { node: n });
                 }
             }
         }
@@ -43,112 +43,120 @@ impl World {
         n: usize,
         id: PersistId,
         writes: Vec<(Vec<u8>, Option<Vec<u8>>)>,
-        again: bool,
+        is_retry: bool,
     ) {
-        self.check_persist(n, id);
-        let mean = self.plan.weather.disk_us;
+        self.check_persist_id(n, id);
+        let mean = self.plan.conditions.disk_latency_us;
         let now = self.now;
         let disk = &mut self.nodes[n].disk;
-        let slow = if disk.slow_until > now { self.disk_rng.around(disk.slow_us) } else { 0 };
-        let life = self.nodes[n].life;
+        let slow = if disk.slow_until > now { self.disk_rng.exponential(disk.slow_us) } else { 0 };
+        let generation = self.nodes[n].generation;
         let disk = &mut self.nodes[n].disk;
         for (key, value) in &writes {
-            self.hash.bytes(key);
-            self.hash.bytes(value.as_deref().unwrap_or_default());
+            self.hash.mix_bytes(key);
+            self.hash.mix_bytes(value.as_deref().unwrap_or_default());
         }
-        let writes: Writes = match &mut self.gauge {
-            Some(gauge) => writes.into_iter().map(|(k, v)| (gauge.blob(k), v.map(|v| gauge.blob(v)))).collect(),
+        let writes: Writes = match &mut self.metrics {
+            Some(metrics) => {
+                writes.into_iter().map(|(k, v)| (metrics.intern_blob(k), v.map(|v| metrics.intern_blob(v)))).collect()
+            }
             None => writes.into_iter().map(|(k, v)| (k.into(), v.map(Into::into))).collect(),
         };
         // After a failed write, later writes do not reach the disk until the core retries.
-        if again || !disk.has_gap {
-            if self.gauge.is_none() {
+        if is_retry || !disk.has_failed_write {
+            if self.metrics.is_none() {
                 self.check.disks[n].issue(id, &writes);
             }
             disk.issue(id, writes);
         }
-        disk.has_gap = disk.full_until > now || disk.has_gap && !again;
+        disk.has_failed_write = disk.full_until > now || disk.has_failed_write && !is_retry;
         // Writes complete in order.
-        let at = (now + 50 + self.disk_rng.around(mean) + slow).max(disk.busy_until);
+        let at = (now + 50 + self.disk_rng.exponential(mean) + slow).max(disk.busy_until);
         disk.busy_until = at;
-        if disk.has_gap {
-            self.probes.hit("a disk was full");
-            self.push_at(at, Ev::WriteFailed { node: n, life, id });
+        if disk.has_failed_write {
+            self.coverage.hit("a disk was full");
+            self.schedule_at(at, SimEvent::WriteFailed { node: n, generation, id });
         } else {
-            self.push_at(at, Ev::Written { node: n, life, id });
+            self.schedule_at(at, SimEvent::Written { node: n, generation, id });
         }
     }
 
-    fn noticed(&mut self, n: usize, notice: Notice) {
-        if self.trace.on {
+    fn handle_notice(&mut self, n: usize, notice: Notice) {
+        if self.trace.enabled {
             let text = match &notice {
                 Notice::NodeUp(node) => format!("marks {} up", self.name(*node)),
                 Notice::NodeDown(node) => format!("marks {} DOWN", self.name(*node)),
                 Notice::LeaseAcquired { term } => format!("ACQUIRED the lease, term {term}"),
                 Notice::LeaseLost { term } => format!("lost the lease, term {term}"),
-                Notice::ElectorateChanged { voters } => {
+                Notice::VoterSetChanged { voters } => {
                     let voters: Vec<usize> = voters.iter().filter_map(|v| self.index_of(*v)).collect();
                     format!("voter set {voters:?}")
                 }
                 Notice::TaskStatus { task, phase, error } => {
                     let core = self.nodes[n].core.as_ref();
-                    let of = core.and_then(|core| Some((core.store().task(*task)?, core.store())));
-                    let service =
-                        of.and_then(|(task, store)| Some((store.service(task.service)?.name.clone(), task.slot)));
-                    let of = service.map(|(name, slot)| format!(" of {name} {slot:?}")).unwrap_or_default();
-                    format!("task {task:?}{of} {phase} {error}")
+                    let task_and_store = core.and_then(|core| Some((core.store().task(*task)?, core.store())));
+                    let service = task_and_store
+                        .and_then(|(task, store)| Some((store.service(task.service)?.name.clone(), task.slot)));
+                    let suffix = service.map(|(name, slot)| format!(" of {name} {slot:?}")).unwrap_or_default();
+                    format!("task {task:?}{suffix} {phase} {error}")
                 }
                 Notice::RolloutState { state, message, .. } => format!("rollout {state}: {message}"),
                 Notice::Removed => "was removed from the cluster".to_owned(),
                 Notice::Warning(text) => format!("warning: {text}"),
             };
-            self.trace.say(self.now, Some(n), || text);
+            self.trace.log(self.now, Some(n), || text);
         }
-        if let (Notice::NodeDown(node), Some(gauge)) = (&notice, &mut self.gauge) {
-            gauge.downs.push((self.now, n, *node));
+        if let (Notice::NodeDown(node), Some(metrics)) = (&notice, &mut self.metrics) {
+            metrics.downs.push((self.now, n, *node));
         }
         match notice {
-            Notice::Removed => self.nodes[n].told_removed = true,
+            Notice::Removed => self.nodes[n].removal_noticed = true,
             Notice::LeaseLost { .. } => {
-                self.probes.hit("a leader lost its lease");
-                self.probe_drains(n);
-                self.check_lost(n);
+                self.coverage.hit("a leader lost its lease");
+                self.probe_interrupted_drain(n);
+                self.check_lease_lost(n);
             }
-            Notice::NodeUp(node) => self.check_seen(n, node, true),
+            Notice::NodeUp(node) => self.check_liveness_notice(n, node, true),
             Notice::NodeDown(node) => {
-                self.probes.hit("a node was marked down");
-                self.check_seen(n, node, false);
+                self.coverage.hit("a node was marked down");
+                self.check_liveness_notice(n, node, false);
             }
-            Notice::RolloutState { state: "paused", .. } => self.probes.hit("an update paused"),
+            Notice::RolloutState { state: "paused", .. } => self.coverage.hit("an update paused"),
             Notice::RolloutState { state: "rollback_started", message, .. } => {
-                let by_itself = message.contains("due to failure");
-                self.probes.hit(if by_itself { "a rollback started automatically" } else { "an operator rolled back" });
+                let automatic = message.contains("due to failure");
+                self.coverage.hit(if automatic {
+                    "a rollback started automatically"
+                } else {
+                    "an operator rolled back"
+                });
             }
-            Notice::ElectorateChanged { voters } => self.probe_electorate(voters),
-            Notice::RolloutState { state: "rollback_completed", .. } => self.probes.hit("a rollback completed"),
-            Notice::RolloutState { state: "completed", .. } => self.probes.hit("an update completed"),
-            Notice::Warning(text) if text.contains("disk was restored") => self.probes.hit(crate::sim::coverage::REWOUND),
+            Notice::VoterSetChanged { voters } => self.track_voter_set(voters),
+            Notice::RolloutState { state: "rollback_completed", .. } => self.coverage.hit("a rollback completed"),
+            Notice::RolloutState { state: "completed", .. } => self.coverage.hit("an update completed"),
+            Notice::Warning(text) if text.contains("disk was restored") => {
+                self.coverage.hit(crate::sim::coverage::DISK_ROLLBACK_DETECTED)
+            }
             _ => {}
         }
     }
 
-    fn probe_electorate(&mut self, voters: Vec<NodeId>) {
+    fn track_voter_set(&mut self, voters: Vec<NodeId>) {
         let before = std::mem::replace(&mut self.voters, voters);
         if before.len() > self.voters.len() || before.iter().any(|v| !self.voters.contains(v)) {
-            self.probes.hit("a voter was removed from the voter set");
+            self.coverage.hit("a voter was removed from the voter set");
         }
         if !before.is_empty() && before != self.voters {
-            self.probes.hit("the voter set changed");
+            self.coverage.hit("the voter set changed");
         }
     }
 
     /// Hits a coverage probe if node `n`, which has just lost its lease, was draining a node.
-    fn probe_drains(&mut self, n: usize) {
+    fn probe_interrupted_drain(&mut self, n: usize) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let drained: Vec<NodeId> =
-            core.nodes().iter().filter(|v| v.policy.availability == Availability::Drain).map(|v| v.id).collect();
+            core.nodes().iter().filter(|v| v.spec.availability == Availability::Drain).map(|v| v.id).collect();
         if core.store().tasks().any(|t| t.desired.is_live() && t.node.is_some_and(|n| drained.contains(&n))) {
-            self.probes.hit("the leader lost its lease during a drain");
+            self.coverage.hit("the leader lost its lease during a drain");
         }
     }
 }

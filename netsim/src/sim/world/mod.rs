@@ -7,20 +7,20 @@
 mod effects;
 mod lifecycle;
 
-use super::event_queue::Agenda;
-use super::check::{Checks, Violation};
+use super::check::{CheckerState, TimedViolation};
 use super::clock::Clock;
+use super::coverage::Coverage;
 use super::disk::{Disk, Writes};
-use super::engine::{Engine, EngineEv};
+use super::engine::{Engine, EngineSimEvent};
+use super::event_queue::EventQueue;
 use super::hash::Hash;
-use super::mesh::{Clients, Mesh, MeshEv};
+use super::mesh::{Clients, Mesh, MeshSimEvent};
 use super::net::Net;
-use super::workload::Asked;
 use super::plan::Plan;
-use super::coverage::Probes;
 use super::rng::Rng;
-use super::scale::metrics::{self, Gauge};
-use super::trace::{Mark, Trace};
+use super::scale::metrics::{self, Metrics};
+use super::trace::{TimelineEvent, Trace};
+use super::workload::PendingRequest;
 use peer_core::Core;
 use peer_core::io::*;
 use peer_model::engine::OpId;
@@ -38,16 +38,16 @@ pub const MS: u64 = 1_000;
 pub const SECOND: u64 = 1_000_000;
 
 /// The cluster must converge within this time after the faults end.
-pub const SETTLE_US: u64 = 240 * SECOND;
+pub const CONVERGENCE_TIMEOUT_US: u64 = 240 * SECOND;
 /// After it has converged, the cluster must stay unchanged for this long.
-pub const QUIET_US: u64 = 25 * SECOND;
+pub const QUIET_PERIOD_US: u64 = 25 * SECOND;
 /// A node that handles more events than this in one second is in a busy loop (violation `storm`).
-const STORM: u32 = 60_000;
+const MAX_EVENTS_PER_SECOND: u32 = 60_000;
 
 /// A scheduled event. Nodes are given by index. An event with a `generation` is dropped if the
 /// agent has restarted since.
 #[derive(Debug)]
-pub enum Ev {
+pub enum SimEvent {
     /// Starts a node's agent.
     Start {
         /// The affected node.
@@ -58,7 +58,7 @@ pub enum Ev {
         /// The affected node.
         node: usize,
         /// The agent's generation when the event was scheduled.
-        life: u32,
+        generation: u32,
     },
     /// A message arrives.
     Deliver {
@@ -67,7 +67,7 @@ pub enum Ev {
         /// The receiver.
         to: usize,
         /// The generation of the receiver to which the message was sent.
-        life: u32,
+        generation: u32,
         /// The encoded message.
         bytes: Vec<u8>,
     },
@@ -83,7 +83,7 @@ pub enum Ev {
         began: u64,
     },
     /// A link times out.
-    LinkDead {
+    LinkTimeout {
         /// The node that detects the timeout.
         from: usize,
         /// The peer.
@@ -96,7 +96,7 @@ pub enum Ev {
         /// The affected node.
         node: usize,
         /// The agent's generation when the event was scheduled.
-        life: u32,
+        generation: u32,
         /// The write's id.
         id: PersistId,
     },
@@ -105,7 +105,7 @@ pub enum Ev {
         /// The affected node.
         node: usize,
         /// The agent's generation when the event was scheduled.
-        life: u32,
+        generation: u32,
         /// The write's id.
         id: PersistId,
     },
@@ -114,10 +114,10 @@ pub enum Ev {
         /// The affected node.
         node: usize,
         /// The event.
-        ev: EngineEv,
+        event: EngineSimEvent,
     },
     /// An engine outage ends.
-    EngineBack {
+    EngineRecovered {
         /// The affected node.
         node: usize,
     },
@@ -126,12 +126,12 @@ pub enum Ev {
         /// The affected node.
         node: usize,
         /// The agent's generation when the event was scheduled.
-        life: u32,
+        generation: u32,
         /// The event.
-        ev: MeshEv,
+        event: MeshSimEvent,
     },
     /// A client starts a new request.
-    Client,
+    NewClientRequest,
     /// The client request with this id tries the next backend.
     ClientTry(u64),
     /// A client request reaches a backend.
@@ -155,11 +155,11 @@ pub enum Ev {
     /// Runs the planned operation with this index.
     Op(usize),
     /// Sends the request of the planned operation with this index again.
-    Again(usize),
+    RetryOp(usize),
     /// Starts the planned fault with this index.
     Fault(usize),
     /// Ends the planned fault with this index.
-    End(usize),
+    EndFault(usize),
     /// Runs the periodic checks, once per second.
     Tick,
 }
@@ -172,7 +172,7 @@ pub struct Node {
     pub core: Option<Core>,
     /// Number of times the simulator has started the agent. This is separate from the generation in
     /// the membership protocol.
-    pub life: u32,
+    pub generation: u32,
     /// When the agent last started.
     pub started_at: u64,
     /// The machine's clocks.
@@ -188,13 +188,13 @@ pub struct Node {
     /// The nodes whose connections this node rejects.
     pub banned: BTreeSet<NodeId>,
     /// The settings for the agent's first boot on this machine.
-    pub first: Option<FirstBoot>,
+    pub first_boot: Option<FirstBoot>,
     /// The process is frozen until this time.
     pub paused_until: u64,
     /// The process is slow until this time.
     pub slow_until: u64,
     /// Processing time of each event while the process is slow.
-    pub slow_cost: u64,
+    pub slow_cost_us: u64,
     busy_until: u64,
     /// When the deferred events are retried. Later events queue behind them, even if the pause has
     /// been extended since.
@@ -203,19 +203,19 @@ pub struct Node {
     /// Whether the node takes no part: it has not joined yet, was removed, or stays down
     /// permanently.
     pub gone: bool,
-    told_removed: bool,
+    removal_noticed: bool,
     /// When the agent starts again after a graceful stop.
-    pub back_at: Option<u64>,
+    pub restart_at: Option<u64>,
     /// When the process ended. `None` while it is running.
     pub down_since: Option<u64>,
     /// The term in which the node held the lease after its last event.
-    pub held: Option<Term>,
+    pub leader_term: Option<Term>,
     /// The value of [`Core::changes`] after the last event.
-    pub seen_changes: u64,
+    pub checked_changes: u64,
     /// The node's own membership generation after the last event.
-    pub seen_bump: u64,
+    pub membership_generation: u64,
     /// The sequence number up to which the node's own writes have been checked.
-    pub seen_own: u64,
+    pub checked_seq: u64,
     /// The node's version of each rollout after the last event.
     pub rollouts: BTreeMap<ServiceId, Stamp>,
     /// The id of the latest disk write in this generation.
@@ -223,16 +223,16 @@ pub struct Node {
     /// The ids of the engine operations in this generation.
     pub ops: BTreeSet<OpId>,
     /// The offset of an active large clock jump, or 0.
-    pub leapt_ms: i64,
+    pub clock_jump_ms: i64,
     /// Whether other nodes reject this node's writes because its clock was days ahead. Replacing
     /// the machine resets it.
-    pub is_refused: bool,
+    pub writes_rejected: bool,
     /// Whether the node's disk has ever been restored from a snapshot.
-    pub lost_disk: bool,
+    pub was_restored: bool,
     /// Whether the next start is the first one from a restored disk.
-    pub put_back: bool,
+    pub starts_from_snapshot: bool,
     /// When a disk write last failed.
-    pub refused_at: u64,
+    pub write_failed_at: u64,
     events_this_second: u32,
 }
 
@@ -244,7 +244,7 @@ pub struct World {
     pub plan: Plan,
     /// The cluster's id.
     pub cluster: ClusterId,
-    agenda: Agenda<Ev>,
+    queue: EventQueue<SimEvent>,
     /// All machines, including those that join later.
     pub nodes: Vec<Node>,
     /// The index of each node by its id.
@@ -262,17 +262,17 @@ pub struct World {
     /// The clients of the published ports.
     pub clients: Clients,
     /// Operator requests that have no reply yet.
-    pub asked: BTreeMap<RequestId, Asked>,
+    pub pending_requests: BTreeMap<RequestId, PendingRequest>,
     /// The most recently used operator request id.
     pub next_request: u64,
     /// Requests that will be sent again, by operation index.
-    pub repeats: BTreeMap<usize, (Request, Key)>,
+    pub retries: BTreeMap<usize, (Request, Key)>,
     /// The blocked (sender, receiver) pairs of each active partition, by fault index.
     pub cuts: BTreeMap<usize, Vec<(usize, usize)>>,
     /// The state of the invariant checks.
-    pub check: Checks,
+    pub check: CheckerState,
     /// The coverage probes reached so far.
-    pub probes: Probes,
+    pub coverage: Coverage,
     /// The event log.
     pub trace: Trace,
     /// The running hash of the run.
@@ -280,95 +280,95 @@ pub struct World {
     /// Number of events processed.
     pub events: u64,
     /// Whether the fault phase has ended.
-    pub healed: bool,
+    pub faults_ended: bool,
     /// When the cluster converged after the faults.
-    pub settled: Option<u64>,
+    pub converged_at: Option<u64>,
     /// When the recovery period of the latest fault ends. The cluster counts as fault-free
     /// afterwards.
     pub disturbed_until: u64,
     /// The most recently reported voter set.
     pub(in crate::sim) voters: Vec<NodeId>,
     /// Like `disturbed_until`, but only for faults that disrupt communication.
-    pub shaken_until: u64,
+    pub disconnected_until: u64,
     /// Whether the run has finished.
     pub done: bool,
     /// If set, events for the cores are collected here instead of being delivered. See
     /// [`super::conformance`].
-    pub tap: Option<Vec<(usize, Event)>>,
+    pub captured_events: Option<Vec<(usize, Event)>>,
     /// The first violation, which ends the run.
-    pub violation: Option<Violation>,
+    pub violation: Option<TimedViolation>,
     /// Set only for scale benchmarks.
-    pub(super) gauge: Option<Gauge>,
+    pub(super) metrics: Option<Metrics>,
 }
 
 impl World {
     /// Creates the simulation for a plan. The nodes start one after another.
     pub fn new(plan: Plan) -> Self {
         let gap = if plan.nodes <= 10 { 250 * MS } else { 10 * MS };
-        let mut world = Self::made(plan);
+        let mut world = Self::build(plan);
         for node in 0..world.nodes.len() {
-            world.push_at(node as u64 * gap, Ev::Start { node });
+            world.schedule_at(node as u64 * gap, SimEvent::Start { node });
         }
-        world.begin();
+        world.schedule_plan();
         world
     }
 
     /// Creates a simulation for benchmarks. All nodes except the founder start together at the time
     /// `after`.
-    pub(super) fn measured(plan: Plan, after: u64) -> Self {
-        let mut world = Self::made(plan);
+    pub(super) fn with_metrics(plan: Plan, after: u64) -> Self {
+        let mut world = Self::build(plan);
         for node in 0..world.nodes.len() {
-            world.push_at(if node == 0 { 0 } else { after }, Ev::Start { node });
+            world.schedule_at(if node == 0 { 0 } else { after }, SimEvent::Start { node });
         }
-        world.gauge = Some(Gauge::default());
-        world.begin();
+        world.metrics = Some(Metrics::default());
+        world.schedule_plan();
         world
     }
 
-    fn made(plan: Plan) -> Self {
+    fn build(plan: Plan) -> Self {
         let seed = plan.seed;
-        let mut rng = Rng::of(seed, "world");
-        let rewinds = plan.faults.iter().any(|f| matches!(f.fault, super::plan::Fault::Rewind { .. }));
-        let weather = plan.weather.clone();
-        let nodes: Vec<Node> = (0..plan.all_nodes())
+        let mut rng = Rng::for_purpose(seed, "world");
+        let restores_disks = plan.faults.iter().any(|f| matches!(f.fault, super::plan::Fault::DiskRollback { .. }));
+        let conditions = plan.conditions.clone();
+        let nodes: Vec<Node> = (0..plan.total_nodes())
             .map(|n| {
-                let ppm = rng.below(2 * u64::from(weather.drift_ppm) + 1) as i64 - i64::from(weather.drift_ppm);
-                let off = rng.below(2 * weather.wall_off_ms + 1) as i64 - weather.wall_off_ms as i64;
+                let ppm = rng.below(2 * u64::from(conditions.drift_ppm) + 1) as i64 - i64::from(conditions.drift_ppm);
+                let offset_ms = rng.below(2 * conditions.wall_offset_ms + 1) as i64 - conditions.wall_offset_ms as i64;
                 Node {
-                    id: NodeId::from_u128(rng.draw_u128()),
+                    id: NodeId::from_u128(rng.next_u128()),
                     core: None,
-                    life: 0,
+                    generation: 0,
                     started_at: 0,
-                    clock: Clock::new(ppm, off),
-                    disk: Disk::new(rewinds),
+                    clock: Clock::new(ppm, offset_ms),
+                    disk: Disk::new(restores_disks),
                     engine: Engine::new(seed, n),
                     engine_back_at: 0,
                     mesh: Mesh::default(),
                     banned: BTreeSet::new(),
-                    first: None,
+                    first_boot: None,
                     paused_until: 0,
                     slow_until: 0,
-                    slow_cost: 0,
+                    slow_cost_us: 0,
                     busy_until: 0,
                     queued_until: 0,
                     wake_at: u64::MAX,
                     // Nodes that join later take no part yet.
                     gone: n >= plan.nodes,
-                    told_removed: false,
-                    back_at: None,
+                    removal_noticed: false,
+                    restart_at: None,
                     down_since: None,
-                    held: None,
-                    seen_changes: 0,
-                    seen_bump: 0,
-                    seen_own: 0,
+                    leader_term: None,
+                    checked_changes: 0,
+                    membership_generation: 0,
+                    checked_seq: 0,
                     rollouts: BTreeMap::new(),
                     last_persist: None,
                     ops: BTreeSet::new(),
-                    leapt_ms: 0,
-                    is_refused: false,
-                    lost_disk: false,
-                    put_back: false,
-                    refused_at: 0,
+                    clock_jump_ms: 0,
+                    writes_rejected: false,
+                    was_restored: false,
+                    starts_from_snapshot: false,
+                    write_failed_at: 0,
                     events_this_second: 0,
                 }
             })
@@ -376,63 +376,63 @@ impl World {
         let by_id = nodes.iter().enumerate().map(|(n, node)| (node.id, n)).collect();
         Self {
             now: 0,
-            cluster: ClusterId::from_u128(rng.draw_u128()),
-            agenda: Agenda::new(),
+            cluster: ClusterId::from_u128(rng.next_u128()),
+            queue: EventQueue::new(),
             by_id,
             replaced: Vec::new(),
-            net: Net::new(nodes.len(), seed, weather.loss_permille),
-            check: Checks::new(nodes.len()),
+            net: Net::new(nodes.len(), seed, conditions.loss_permille),
+            check: CheckerState::new(nodes.len()),
             nodes,
             rng,
-            disk_rng: Rng::of(seed, "disk"),
-            clients_rng: Rng::of(seed, "clients"),
+            disk_rng: Rng::for_purpose(seed, "disk"),
+            clients_rng: Rng::for_purpose(seed, "clients"),
             clients: Clients::default(),
-            asked: BTreeMap::new(),
+            pending_requests: BTreeMap::new(),
             next_request: 0,
-            repeats: BTreeMap::new(),
+            retries: BTreeMap::new(),
             cuts: BTreeMap::new(),
-            probes: Probes::default(),
+            coverage: Coverage::default(),
             trace: Trace::default(),
             hash: Hash::default(),
             events: 0,
-            healed: false,
-            settled: None,
+            faults_ended: false,
+            converged_at: None,
             disturbed_until: 0,
             voters: Vec::new(),
-            shaken_until: 0,
+            disconnected_until: 0,
             done: false,
-            tap: None,
+            captured_events: None,
             violation: None,
-            gauge: None,
+            metrics: None,
             plan,
         }
     }
 
-    fn begin(&mut self) {
+    fn schedule_plan(&mut self) {
         for n in 0..self.plan.ops.len() {
-            self.push_at(self.plan.ops[n].at_ms * MS, Ev::Op(n));
+            self.schedule_at(self.plan.ops[n].at_ms * MS, SimEvent::Op(n));
         }
         for n in 0..self.plan.faults.len() {
-            self.push_at(self.plan.faults[n].at_ms * MS, Ev::Fault(n));
+            self.schedule_at(self.plan.faults[n].at_ms * MS, SimEvent::Fault(n));
         }
-        self.push_at(5 * SECOND, Ev::Client);
-        self.push_at(SECOND, Ev::Tick);
+        self.schedule_at(5 * SECOND, SimEvent::NewClientRequest);
+        self.schedule_at(SECOND, SimEvent::Tick);
     }
 
     /// Schedules an event at the true time `at`, or now if that has passed.
-    pub fn push_at(&mut self, at: u64, ev: Ev) {
-        self.push_in(at.saturating_sub(self.now), ev);
+    pub fn schedule_at(&mut self, at: u64, event: SimEvent) {
+        self.schedule_in(at.saturating_sub(self.now), event);
     }
 
     /// Schedules an event `after` microseconds from now.
-    pub fn push_in(&mut self, after: u64, ev: Ev) {
-        self.agenda.put(self.now, after, ev);
+    pub fn schedule_in(&mut self, after: u64, event: SimEvent) {
+        self.queue.push(self.now, after, event);
     }
 
     /// Drops the in-flight messages of a replaced machine, so that they are not attributed to its
     /// replacement.
-    pub fn forget_in_flight(&mut self, sender: usize) {
-        self.agenda.cancel(|ev| matches!(*ev, Ev::Deliver { from, .. } if from == sender));
+    pub fn drop_in_flight_messages(&mut self, sender: usize) {
+        self.queue.cancel(|event| matches!(*event, SimEvent::Deliver { from, .. } if from == sender));
     }
 
     /// Returns the index of the node with this id, or `None` if its machine was replaced.
@@ -456,9 +456,9 @@ impl World {
     }
 
     fn advance_until(&mut self, end: u64) -> bool {
-        let Some((at, ev)) = self.agenda.take_next(end) else { return false };
+        let Some((at, event)) = self.queue.pop_until(end) else { return false };
         self.now = at;
-        self.step(ev);
+        self.step(event);
         true
     }
 
@@ -470,107 +470,110 @@ impl World {
 
     /// Returns the node whose process handles this event. The event is deferred while that process
     /// is paused or busy.
-    fn process_of(ev: &Ev) -> Option<usize> {
-        match ev {
-            Ev::Wake { node, .. } | Ev::Written { node, .. } | Ev::WriteFailed { node, .. } => Some(*node),
-            Ev::Deliver { to, .. } => Some(*to),
-            Ev::LinkDead { from, .. } | Ev::Dialed { from, .. } => Some(*from),
-            Ev::Mesh { node, .. } | Ev::Engine { node, ev: EngineEv::Tell(..) | EngineEv::Look(_) } => Some(*node),
+    fn process_of(event: &SimEvent) -> Option<usize> {
+        match event {
+            SimEvent::Wake { node, .. } | SimEvent::Written { node, .. } | SimEvent::WriteFailed { node, .. } => {
+                Some(*node)
+            }
+            SimEvent::Deliver { to, .. } => Some(*to),
+            SimEvent::LinkTimeout { from, .. } | SimEvent::Dialed { from, .. } => Some(*from),
+            SimEvent::Mesh { node, .. }
+            | SimEvent::Engine { node, event: EngineSimEvent::Notify(..) | EngineSimEvent::Snapshot(_) } => Some(*node),
             _ => None,
         }
     }
 
-    fn step(&mut self, ev: Ev) {
-        if let Some(n) = Self::process_of(&ev) {
+    fn step(&mut self, event: SimEvent) {
+        if let Some(n) = Self::process_of(&event) {
             let node = &mut self.nodes[n];
-            let free = node.paused_until.max(node.busy_until);
-            if free > self.now {
-                if !matches!(ev, Ev::LinkDead { .. }) {
-                    let at = if node.queued_until > self.now { node.queued_until.min(free) } else { free };
+            let free_at = node.paused_until.max(node.busy_until);
+            if free_at > self.now {
+                if !matches!(event, SimEvent::LinkTimeout { .. }) {
+                    let at = if node.queued_until > self.now { node.queued_until.min(free_at) } else { free_at };
                     node.queued_until = at;
-                    self.push_at(at, ev);
+                    self.schedule_at(at, event);
                     return;
                 }
             } else if node.slow_until > self.now {
-                node.busy_until = self.now + node.slow_cost;
+                node.busy_until = self.now + node.slow_cost_us;
             }
         }
         self.events += 1;
-        match ev {
-            Ev::Start { node } => self.start(node),
-            Ev::Wake { node, life } => self.wake(node, life),
-            Ev::Deliver { from, to, life, bytes } => {
+        match event {
+            SimEvent::Start { node } => self.start(node),
+            SimEvent::Wake { node, generation } => self.wake(node, generation),
+            SimEvent::Deliver { from, to, generation, bytes } => {
                 let banned = self.nodes[to].banned.contains(&self.nodes[from].id);
-                if self.nodes[to].life == life && !self.nodes[from].gone && !banned {
+                if self.nodes[to].generation == generation && !self.nodes[from].gone && !banned {
                     let from = self.nodes[from].id;
-                    self.feed(to, Event::Message { from, bytes });
+                    self.dispatch(to, Event::Message { from, bytes });
                 }
             }
-            Ev::Dialed { from, to, epoch, began } => self.dialed(from, to, epoch, began),
-            Ev::LinkDead { from, to, epoch } => self.link_dead(from, to, epoch),
-            Ev::Written { node, life, id } => {
-                if self.nodes[node].life == life && self.nodes[node].core.is_some() {
+            SimEvent::Dialed { from, to, epoch, began } => self.finish_dial(from, to, epoch, began),
+            SimEvent::LinkTimeout { from, to, epoch } => self.close_timed_out_link(from, to, epoch),
+            SimEvent::Written { node, generation, id } => {
+                if self.nodes[node].generation == generation && self.nodes[node].core.is_some() {
                     self.nodes[node].disk.complete(id, self.now);
                     self.check.disks[node].acknowledge(id);
-                    self.feed(node, Event::Persisted(id));
+                    self.dispatch(node, Event::Persisted(id));
                 }
             }
-            Ev::WriteFailed { node, life, id } => {
-                if self.nodes[node].life == life && self.nodes[node].core.is_some() {
-                    self.nodes[node].disk.refuse(id);
-                    self.check.disks[node].refuse(id);
-                    self.nodes[node].refused_at = self.now;
-                    self.feed(node, Event::PersistFailed { id, why: "no space left on device".to_owned() });
+            SimEvent::WriteFailed { node, generation, id } => {
+                if self.nodes[node].generation == generation && self.nodes[node].core.is_some() {
+                    self.nodes[node].disk.discard(id);
+                    self.check.disks[node].discard(id);
+                    self.nodes[node].write_failed_at = self.now;
+                    self.dispatch(node, Event::PersistFailed { id, reason: "no space left on device".to_owned() });
                 }
             }
-            Ev::Engine { node, ev } => self.engine_event(node, ev),
-            Ev::EngineBack { node } => self.engine_back(node),
-            Ev::Mesh { node, life, ev } => {
-                if self.nodes[node].life == life && self.nodes[node].core.is_some() {
-                    self.mesh_event(node, ev);
+            SimEvent::Engine { node, event } => self.engine_event(node, event),
+            SimEvent::EngineRecovered { node } => self.engine_recover(node),
+            SimEvent::Mesh { node, generation, event } => {
+                if self.nodes[node].generation == generation && self.nodes[node].core.is_some() {
+                    self.mesh_event(node, event);
                 }
             }
-            Ev::Client => self.client_comes(),
-            Ev::ClientTry(id) => self.client_try(id),
-            Ev::ClientArrive { id, task, at, port } => self.client_arrives(id, task, at, port),
-            Ev::ClientDone { id, task } => self.client_done(id, task),
-            Ev::Op(n) => self.operate(n),
-            Ev::Again(n) => self.operate_again(n),
-            Ev::Fault(n) => self.break_something(n),
-            Ev::End(n) => self.end_fault(n),
-            Ev::Tick => self.tick(),
+            SimEvent::NewClientRequest => self.start_client_request(),
+            SimEvent::ClientTry(id) => self.client_try(id),
+            SimEvent::ClientArrive { id, task, at, port } => self.client_arrives(id, task, at, port),
+            SimEvent::ClientDone { id, task } => self.client_done(id, task),
+            SimEvent::Op(n) => self.run_operation(n),
+            SimEvent::RetryOp(n) => self.retry_operation(n),
+            SimEvent::Fault(n) => self.start_fault(n),
+            SimEvent::EndFault(n) => self.end_fault(n),
+            SimEvent::Tick => self.tick(),
         }
     }
 
     fn tick(&mut self) {
-        self.push_in(SECOND, Ev::Tick);
+        self.schedule_in(SECOND, SimEvent::Tick);
         for n in 0..self.nodes.len() {
-            if self.nodes[n].events_this_second > STORM {
+            if self.nodes[n].events_this_second > MAX_EVENTS_PER_SECOND {
                 let count = self.nodes[n].events_this_second;
-                self.violate("storm", || format!("n{n} handled {count} events within a second"));
+                self.report_violation("storm", || format!("n{n} handled {count} events within a second"));
             }
             self.nodes[n].events_this_second = 0;
-            self.clients_look(n);
+            self.retry_waiting_clients(n);
         }
         self.check_each_second();
-        if !self.healed && self.now >= self.plan.secs * SECOND {
-            self.heal();
-        } else if self.healed {
+        if !self.faults_ended && self.now >= self.plan.secs * SECOND {
+            self.end_fault_phase();
+        } else if self.faults_ended {
             self.remove_replaced();
-            self.switch_off_stranded();
-            self.look_whether_settled();
+            self.power_off_stranded_node();
+            self.check_convergence();
         }
     }
 
-    fn wake(&mut self, n: usize, life: u32) {
+    fn wake(&mut self, n: usize, generation: u32) {
         let node = &mut self.nodes[n];
-        if node.life != life || node.core.is_none() || node.wake_at > self.now {
+        if node.generation != generation || node.core.is_none() || node.wake_at > self.now {
             return;
         }
         node.wake_at = u64::MAX;
-        let due = node.core.as_ref().and_then(Core::deadline).map(|at| node.clock.when(at));
+        let due = node.core.as_ref().and_then(Core::deadline).map(|at| node.clock.true_time_of(at));
         if due.is_some_and(|due| due <= self.now) {
-            self.feed(n, Event::Wake);
+            self.dispatch(n, Event::Wake);
         } else {
             self.schedule_wake(n);
         }
@@ -580,52 +583,54 @@ impl World {
         let node = &mut self.nodes[n];
         let Some(at) = node.core.as_ref().and_then(Core::deadline) else { return };
         // Timers have a minimum delay of 100 µs.
-        let at = node.clock.when(at).max(self.now + 100);
+        let at = node.clock.true_time_of(at).max(self.now + 100);
         if at < node.wake_at {
             node.wake_at = at;
-            let life = node.life;
-            self.push_at(at, Ev::Wake { node: n, life });
+            let generation = node.generation;
+            self.schedule_at(at, SimEvent::Wake { node: n, generation });
         }
     }
 
     /// Passes an event to node `n`'s core, executes the resulting effects and runs the checks. Does
     /// nothing if the agent is not running.
-    pub fn feed(&mut self, n: usize, event: Event) {
-        if let Some(tap) = &mut self.tap {
-            return tap.push((n, event));
+    pub fn dispatch(&mut self, n: usize, event: Event) {
+        if let Some(captured_events) = &mut self.captured_events {
+            return captured_events.push((n, event));
         }
         let node = &mut self.nodes[n];
         let now = node.clock.now(self.now);
         let Some(core) = node.core.as_mut() else { return };
-        self.hash.word(self.now << 8 | n as u64);
+        self.hash.mix_u64(self.now << 8 | n as u64);
         node.events_this_second += 1;
         core.handle(event, now);
-        self.after(n);
+        self.after_event(n);
     }
 
-    fn after(&mut self, n: usize) {
+    fn after_event(&mut self, n: usize) {
         while let Some(effect) = self.nodes[n].core.as_mut().and_then(Core::poll_effect) {
-            self.carry_out(n, effect);
+            self.execute_effect(n, effect);
         }
         self.schedule_wake(n);
-        self.check_after(n);
-        self.gauge_after(n);
+        self.check_after_event(n);
+        self.update_propagation_times(n);
     }
 
     /// Returns the protocol timing for this run.
     pub fn timing(&self) -> Timing {
-        let retention = self.plan.weather.retention_s.map(Duration::from_secs);
+        let retention = self.plan.conditions.tombstone_retention_s.map(Duration::from_secs);
         let default = Timing::default();
         Timing { tombstone_retention: retention.unwrap_or(default.tombstone_retention), ..default }
     }
 
     /// Returns the index and the core of each member whose agent is running.
-    pub fn live(&self) -> impl Iterator<Item = (usize, &Core)> {
+    pub fn running_cores(&self) -> impl Iterator<Item = (usize, &Core)> {
         self.nodes.iter().enumerate().filter(|(_, n)| !n.gone).filter_map(|(i, n)| Some((i, n.core.as_ref()?)))
     }
 
     /// Returns the node that currently holds the lease according to its own clock.
-    pub fn holder(&self) -> Option<usize> {
-        self.live().find(|(n, core)| core.held(self.nodes[*n].clock.now(self.now).mono).is_some()).map(|(n, _)| n)
+    pub fn leader(&self) -> Option<usize> {
+        self.running_cores()
+            .find(|(n, core)| core.held_term(self.nodes[*n].clock.now(self.now).mono).is_some())
+            .map(|(n, _)| n)
     }
 }

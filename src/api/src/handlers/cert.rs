@@ -5,10 +5,10 @@
 //! minimum.
 
 use crate::Api;
-use crate::request::{self, Call};
-use crate::response::{self, Answer, Failure};
+use crate::request::{self, ParsedRequest};
+use crate::response::{self, ApiError, ApiResult};
 use axum::http::StatusCode;
-use peer_core::io::{Accepted, Refused, Request as CoreRequest};
+use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_core::view::ObjectView;
 use peer_identity::ClientName;
 use peer_model::object::ObjectKind;
@@ -23,15 +23,15 @@ const ATTEMPTS: usize = 4;
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Wanted {
+struct IssueRequest {
     name: String,
 }
 
 /// Lists the known clients, sorted by name.
-pub async fn list(api: &Api) -> Answer {
-    let mut all = api.backend.objects(ObjectKind::Client).await?;
-    all.sort_by(|a, b| a.object.name.cmp(&b.object.name));
-    let shown = |view: &ObjectView| {
+pub async fn list(api: &Api) -> ApiResult {
+    let mut clients = api.backend.objects(ObjectKind::Client).await?;
+    clients.sort_by(|a, b| a.object.name.cmp(&b.object.name));
+    let render = |view: &ObjectView| {
         json!({
             "Name": view.object.name,
             "Revoked": issued(view).is_none_or(|issued| issued < generation(view)),
@@ -39,33 +39,33 @@ pub async fn list(api: &Api) -> Answer {
             "UpdatedAt": view.object.updated.rfc3339(),
         })
     };
-    response::ok(&all.iter().map(shown).collect::<Vec<_>>())
+    response::ok(&clients.iter().map(render).collect::<Vec<_>>())
 }
 
 /// Issues a certificate. The name is recorded so that a later revocation can detect a misspelt
 /// name.
-pub async fn issue(api: &Api, call: &Call) -> Answer {
-    let name = fit(&request::json::<Wanted>(&call.body)?.name)?;
-    let (generation, warnings) = change(api, &name, |found| {
-        let generation = found.map_or(0, generation);
-        let known = found.is_some_and(|view| issued(view) == Some(generation));
-        Ok(Change { generation, issued: Some(generation), write: !known })
+pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
+    let name = validate_name(&request::json::<IssueRequest>(&call.body)?.name)?;
+    let (generation, warnings) = update_client(api, &name, |existing| {
+        let generation = existing.map_or(0, generation);
+        let already_recorded = existing.is_some_and(|view| issued(view) == Some(generation));
+        Ok(ClientUpdate { generation, issued: Some(generation), needs_write: !already_recorded })
     })
     .await?;
-    let (cert, key) = (api.extra.client_cert)(&name, generation).map_err(Failure::unavailable)?;
+    let (cert, key) = (api.deps.client_cert)(&name, generation).map_err(ApiError::unavailable)?;
     tracing::info!(client = name, "issued an API client certificate");
-    response::ok(&json!({ "Name": name, "CA": &*api.extra.ca, "Cert": cert, "Key": key, "Warnings": warnings }))
+    response::ok(&json!({ "Name": name, "CA": &*api.deps.ca, "Cert": cert, "Key": key, "Warnings": warnings }))
 }
 
 /// Revokes all existing certificates of a client. Certificates issued later are valid. With
 /// `force`, also accepts a name that was never recorded, because older agents did not record names.
-pub async fn revoke(api: &Api, name: &str, call: &Call) -> Answer {
-    let (name, force) = (fit(name)?, call.query.flag("force"));
-    let (_, warnings) = change(api, &name, |found| match found {
-        None if !force => Err(Failure::not_found(format!("client {name} not found: no certificate was issued to it"))),
+pub async fn revoke(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
+    let (name, force) = (validate_name(name)?, call.query.flag("force"));
+    let (_, warnings) = update_client(api, &name, |existing| match existing {
+        None if !force => Err(ApiError::not_found(format!("client {name} not found: no certificate was issued to it"))),
         _ => {
-            let generation = found.map_or(0, generation) + 1;
-            Ok(Change { generation, issued: found.and_then(issued), write: true })
+            let generation = existing.map_or(0, generation) + 1;
+            Ok(ClientUpdate { generation, issued: existing.and_then(issued), needs_write: true })
         }
     })
     .await?;
@@ -73,59 +73,64 @@ pub async fn revoke(api: &Api, name: &str, call: &Call) -> Answer {
     response::ok(&json!({ "Warnings": warnings }))
 }
 
-struct Change {
+struct ClientUpdate {
     generation: u64,
     issued: Option<u64>,
     /// False if the stored record already has these values.
-    write: bool,
+    needs_write: bool,
 }
 
 /// Applies `compute` to a client's record and retries on conflicts. Returns the minimum valid
 /// generation and the write's warnings.
-async fn change(
+async fn update_client(
     api: &Api,
     name: &str,
-    wanted: impl Fn(Option<&ObjectView>) -> Result<Change, Failure>,
-) -> Result<(u64, Vec<String>), Failure> {
+    compute: impl Fn(Option<&ObjectView>) -> Result<ClientUpdate, ApiError>,
+) -> Result<(u64, Vec<String>), ApiError> {
     for attempt in 1.. {
-        let found = find(api, name).await?;
-        let change = wanted(found.as_ref())?;
-        if !change.write {
-            return Ok((change.generation, Vec::new()));
+        let existing = find(api, name).await?;
+        let update = compute(existing.as_ref())?;
+        if !update.needs_write {
+            return Ok((update.generation, Vec::new()));
         }
-        match put(api, name, found, &change).await {
-            Err(Refused::OutOfSequence | Refused::Conflict(_)) if attempt < ATTEMPTS => {}
-            result => return Ok((change.generation, result?.warnings)),
+        match write_client(api, name, existing, &update).await {
+            Err(RequestError::OutOfSequence | RequestError::Conflict(_)) if attempt < ATTEMPTS => {}
+            result => return Ok((update.generation, result?.warnings)),
         }
     }
-    Err(Failure::unavailable("too many concurrent changes to this client: try again"))
+    Err(ApiError::unavailable("too many concurrent changes to this client: try again"))
 }
 
-async fn put(api: &Api, name: &str, found: Option<ObjectView>, change: &Change) -> Result<Accepted, Refused> {
+async fn write_client(
+    api: &Api,
+    name: &str,
+    existing: Option<ObjectView>,
+    update: &ClientUpdate,
+) -> Result<WriteReceipt, RequestError> {
     let kind = ObjectKind::Client;
-    let mut labels = BTreeMap::from([(GENERATION, change.generation.to_string())]);
-    labels.extend(change.issued.map(|issued| (ISSUED, issued.to_string())));
+    let mut labels = BTreeMap::from([(GENERATION, update.generation.to_string())]);
+    labels.extend(update.issued.map(|issued| (ISSUED, issued.to_string())));
     let spec_json = json!({ "Name": name, "Labels": labels }).to_string();
     api.backend
-        .request(match found {
+        .request(match existing {
             None => CoreRequest::CreateObject { kind, spec_json, data: Vec::new() },
             Some(view) => CoreRequest::UpdateObject { kind, id: view.object.id, version: Some(view.index), spec_json },
         })
         .await
 }
 
-fn fit(name: &str) -> Result<String, Failure> {
-    if ClientName::is_fit(name) {
+fn validate_name(name: &str) -> Result<String, ApiError> {
+    if ClientName::is_valid(name) {
         return Ok(name.to_owned());
     }
-    Err(Failure::invalid(format!(
+    Err(ApiError::invalid(format!(
         "Name: {name:?} is not a valid client name: use at most 40 lowercase letters, digits and hyphens"
     )))
 }
 
-async fn find(api: &Api, name: &str) -> Result<Option<ObjectView>, Failure> {
-    let all = api.backend.objects(ObjectKind::Client).await?;
-    Ok(all.into_iter().find(|view| view.object.name == name))
+async fn find(api: &Api, name: &str) -> Result<Option<ObjectView>, ApiError> {
+    let clients = api.backend.objects(ObjectKind::Client).await?;
+    Ok(clients.into_iter().find(|view| view.object.name == name))
 }
 
 /// Returns the minimum valid generation. An unreadable value revokes all certificates permanently.
@@ -140,12 +145,12 @@ fn issued(view: &ObjectView) -> Option<u64> {
 
 /// Checks that the certificate of an authenticated client has not been revoked. Returns 403 if it
 /// has.
-pub async fn check(api: &Api, client: &ClientName) -> Result<(), Failure> {
-    let wanted = find(api, &client.name).await?.map_or(0, |view| generation(&view));
-    if client.generation >= wanted {
+pub async fn check_not_revoked(api: &Api, client: &ClientName) -> Result<(), ApiError> {
+    let min_generation = find(api, &client.name).await?.map_or(0, |view| generation(&view));
+    if client.generation >= min_generation {
         return Ok(());
     }
-    Err(Failure::new(
+    Err(ApiError::new(
         StatusCode::FORBIDDEN,
         format!(
             "the certificate of client {} was revoked; issue a new one with `peer cert issue --client {0}`",

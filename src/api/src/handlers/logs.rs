@@ -3,11 +3,11 @@
 //! Log lines from all nodes are merged into Docker's multiplexed stream. An unreachable node
 //! produces one error line and does not affect the other nodes' lines.
 
-use crate::backend::{Backend, Snapshot, Want};
-use crate::request::{Call, Query};
-use crate::logs::{LogAsk, LogItem, LogSource, LogStream, merge};
-use crate::render::task::{Row, rows};
-use crate::response::{Answer, Failure};
+use crate::backend::{Backend, Snapshot, SnapshotScope};
+use crate::logs::{LogItem, LogRequest, LogSource, LogStream, merge};
+use crate::render::task::{TaskRow, rows};
+use crate::request::{ParsedRequest, Query};
+use crate::response::{ApiError, ApiResult};
 use crate::{Api, ApiVersion, lookup};
 use axum::body::{Body, Bytes};
 use axum::http::HeaderValue;
@@ -24,152 +24,155 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// How often a `follow` request checks for new tasks and recovered nodes.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a node that failed.
-const ASK_AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Capacity of the channels toward the client.
-const WAITING_FRAMES: usize = 64;
+const FRAME_QUEUE_CAPACITY: usize = 64;
 /// The first API version that has a separate content type for multiplexed streams.
-const NAMED_STREAMS: ApiVersion = ApiVersion { major: 1, minor: 42 };
+const MULTIPLEXED_TYPE_VERSION: ApiVersion = ApiVersion { major: 1, minor: 42 };
 
 #[derive(Clone, Copy)]
-enum Of {
+enum LogTarget {
     Service(ServiceId),
     Task(TaskId),
 }
 
-impl Of {
-    fn takes(self, view: &TaskView) -> bool {
+impl LogTarget {
+    fn includes(self, view: &TaskView) -> bool {
         match self {
-            Of::Service(id) => view.task.service == id,
-            Of::Task(id) => view.task.id == id,
+            LogTarget::Service(id) => view.task.service == id,
+            LogTarget::Task(id) => view.task.id == id,
         }
     }
 }
 
 /// Handles `GET /services/ID/logs`.
-pub async fn of_service(api: &Api, text: &str, call: &Call) -> Answer {
-    let snapshot = api.backend.snapshot(Want::ALL).await?;
-    let service = lookup::service(&snapshot, text)?;
+pub async fn service_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let service = lookup::service(&snapshot, reference)?;
     let tty = service.spec.task.container.tty;
-    answer(api, Of::Service(service.service.id), snapshot.clone(), tty, call)
+    stream_logs(api, LogTarget::Service(service.service.id), snapshot.clone(), tty, call)
 }
 
 /// Handles `GET /tasks/ID/logs`.
-pub async fn of_task(api: &Api, text: &str, call: &Call) -> Answer {
-    let snapshot = api.backend.snapshot(Want::ALL).await?;
-    let found = {
-        let all: Vec<Row<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
-        let row = lookup::find(&all, "task", text, |row| row.id.to_string(), |row| row.name() == text)?;
+pub async fn task_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    let task_and_tty = {
+        let all_rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
+        let row = lookup::find(&all_rows, "task", reference, |row| row.id.to_string(), |row| row.name() == reference)?;
         (row.view.task.id, row.view.spec.as_ref().is_some_and(|spec| spec.task.container.tty))
     };
-    answer(api, Of::Task(found.0), snapshot, found.1, call)
+    stream_logs(api, LogTarget::Task(task_and_tty.0), snapshot, task_and_tty.1, call)
 }
 
-fn answer(api: &Api, of: Of, snapshot: Snapshot, tty: bool, call: &Call) -> Answer {
-    let wanted = Wanted::read(&call.query, tty)?;
-    let (frames, waiting) = mpsc::channel(WAITING_FRAMES);
-    let reader = Reader {
-        of,
-        wanted,
+fn stream_logs(api: &Api, target: LogTarget, snapshot: Snapshot, tty: bool, call: &ParsedRequest) -> ApiResult {
+    let params = LogParams::parse(&call.query, tty)?;
+    let (frames, receiver) = mpsc::channel(FRAME_QUEUE_CAPACITY);
+    let reader = LogReader {
+        target,
+        params,
         backend: api.backend.clone(),
-        source: api.extra.logs.clone(),
+        source: api.deps.logs.clone(),
         nodes: BTreeMap::new(),
         tasks: BTreeMap::new(),
     };
     tokio::spawn(reader.run(snapshot, frames, api.stop.clone()));
-    let body = futures_util::stream::unfold(waiting, |mut waiting: mpsc::Receiver<Vec<u8>>| async {
-        let frame = waiting.recv().await?;
-        Some((Ok::<_, std::convert::Infallible>(Bytes::from(frame)), waiting))
+    let body = futures_util::stream::unfold(receiver, |mut receiver: mpsc::Receiver<Vec<u8>>| async {
+        let frame = receiver.recv().await?;
+        Some((Ok::<_, std::convert::Infallible>(Bytes::from(frame)), receiver))
     });
     let mut response = Response::new(Body::from_stream(body));
-    let named = call.version.is_none_or(|version| version >= NAMED_STREAMS);
-    let kind =
-        if named && !tty { "application/vnd.docker.multiplexed-stream" } else { "application/vnd.docker.raw-stream" };
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    let has_multiplexed_type = call.version.is_none_or(|version| version >= MULTIPLEXED_TYPE_VERSION);
+    let content_type = if has_multiplexed_type && !tty {
+        "application/vnd.docker.multiplexed-stream"
+    } else {
+        "application/vnd.docker.raw-stream"
+    };
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     Ok(response)
 }
 
 /// The parameters of a logs request.
 #[derive(Debug, Clone)]
-struct Wanted {
+struct LogParams {
     /// Template for the per-node requests. Its task list is empty.
-    ask: LogAsk,
+    request: LogRequest,
     timestamps: bool,
     details: bool,
     /// The container has a TTY, so the output is not framed.
     tty: bool,
 }
 
-impl Wanted {
-    fn read(query: &Query, tty: bool) -> Result<Self, Failure> {
-        let ask = LogAsk {
+impl LogParams {
+    fn parse(query: &Query, tty: bool) -> Result<Self, ApiError> {
+        let request = LogRequest {
             tasks: Vec::new(),
             follow: query.flag("follow"),
             stdout: query.flag("stdout"),
             stderr: query.flag("stderr"),
-            since_ns: time(query, "since")?,
-            until_ns: time(query, "until")?,
+            since_ns: parse_timestamp(query, "since")?,
+            until_ns: parse_timestamp(query, "until")?,
             tail: match query.text("tail") {
                 None | Some("all") => None,
                 // As in Docker, any value that is not a number means all lines.
                 Some(text) => text.parse().ok(),
             },
         };
-        if !ask.stdout && !ask.stderr {
-            return Err(Failure::invalid("Bad parameters: you must choose at least one stream"));
+        if !request.stdout && !request.stderr {
+            return Err(ApiError::invalid("Bad parameters: you must choose at least one stream"));
         }
-        Ok(Self { ask, timestamps: query.flag("timestamps"), details: query.flag("details"), tty })
+        Ok(Self { request, timestamps: query.flag("timestamps"), details: query.flag("details"), tty })
     }
 }
 
 /// Parses a timestamp parameter such as "1136073600.000000001" into nanoseconds. Returns 0 if it is
 /// absent.
-pub(super) fn time(query: &Query, key: &str) -> Result<u64, Failure> {
+pub(super) fn parse_timestamp(query: &Query, key: &str) -> Result<u64, ApiError> {
     let Some(text) = query.text(key) else { return Ok(0) };
     let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
     let nanos = format!("{fraction:0<9.9}");
     let parsed = seconds.parse::<u64>().ok().zip(nanos.parse::<u64>().ok());
     let total = parsed.and_then(|(seconds, nanos)| seconds.checked_mul(1_000_000_000)?.checked_add(nanos));
     total.ok_or_else(|| {
-        Failure::invalid(format!("invalid {key} {text:?}: expected a Unix timestamp such as 1136073600.5"))
+        ApiError::invalid(format!("invalid {key} {text:?}: expected a Unix timestamp such as 1136073600.5"))
     })
 }
 
-struct Reader {
-    of: Of,
-    wanted: Wanted,
+struct LogReader {
+    target: LogTarget,
+    params: LogParams,
     backend: Arc<dyn Backend>,
     source: Arc<dyn LogSource>,
-    nodes: BTreeMap<NodeId, Asked>,
+    nodes: BTreeMap<NodeId, NodeStreamState>,
     /// The tasks whose logs were already requested, with their node and service.
     tasks: BTreeMap<TaskId, (NodeId, ServiceId)>,
 }
 
 /// The state of the log streams from one node.
 #[derive(Default)]
-struct Asked {
+struct NodeStreamState {
     /// Timestamp of the latest line, in nanoseconds. 0 before the first line.
-    heard_ns: u64,
+    last_line_ns: u64,
     /// The last error reported to the client.
-    trouble: String,
+    last_error: String,
     /// When to retry after a failure.
-    again_at: Option<Instant>,
+    retry_at: Option<Instant>,
     /// Has strong references while a stream from this node is open.
     open: Weak<()>,
 }
 
-impl Reader {
+impl LogReader {
     async fn run(mut self, snapshot: Snapshot, frames: mpsc::Sender<Vec<u8>>, stop: CancellationToken) {
         // This channel is unbounded to avoid a deadlock: `merge` accepts no new stream while it
         // waits for this task to read.
-        let (more, later) = mpsc::unbounded_channel();
-        let (out, mut items) = mpsc::channel(WAITING_FRAMES);
-        let first = self.open(&snapshot, true);
+        let (new_streams, new_stream_receiver) = mpsc::unbounded_channel();
+        let (out, mut items) = mpsc::channel(FRAME_QUEUE_CAPACITY);
+        let initial_streams = self.open_streams(&snapshot, true);
         drop(snapshot);
-        tokio::spawn(merge(first, later, out));
-        let mut more = Some(more).filter(|_| self.wanted.ask.follow);
-        let mut look = Instant::now() + LOOK_AGAIN;
+        tokio::spawn(merge(initial_streams, new_stream_receiver, out));
+        let mut new_streams = Some(new_streams).filter(|_| self.params.request.follow);
+        let mut next_poll = Instant::now() + POLL_INTERVAL;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -184,14 +187,14 @@ impl Reader {
                         }
                     }
                 },
-                () = tokio::time::sleep_until(look), if more.is_some() => {
-                    look = Instant::now() + LOOK_AGAIN;
-                    match self.look().await {
-                        None => more = None,
+                () = tokio::time::sleep_until(next_poll), if new_streams.is_some() => {
+                    next_poll = Instant::now() + POLL_INTERVAL;
+                    match self.poll_tasks().await {
+                        None => new_streams = None,
                         Some(streams) => {
                             for stream in streams {
-                                if let Some(more) = &more
-                                    && more.send(stream).is_err()
+                                if let Some(new_streams) = &new_streams
+                                    && new_streams.send(stream).is_err()
                                 {
                                     return;
                                 }
@@ -205,70 +208,70 @@ impl Reader {
 
     /// Opens streams for new tasks and recovered nodes. Returns `None` if the service or task is
     /// gone, or the agent has stopped.
-    async fn look(&mut self) -> Option<Vec<LogStream>> {
-        let snapshot = self.backend.snapshot(Want::ALL).await.ok()?;
-        let there = match self.of {
-            Of::Service(id) => snapshot.services.iter().any(|view| view.service.id == id),
-            Of::Task(id) => snapshot.tasks.iter().any(|view| view.task.id == id),
+    async fn poll_tasks(&mut self) -> Option<Vec<LogStream>> {
+        let snapshot = self.backend.snapshot(SnapshotScope::ALL).await.ok()?;
+        let exists = match self.target {
+            LogTarget::Service(id) => snapshot.services.iter().any(|view| view.service.id == id),
+            LogTarget::Task(id) => snapshot.tasks.iter().any(|view| view.task.id == id),
         };
-        there.then(|| self.open(&snapshot, false))
+        exists.then(|| self.open_streams(&snapshot, false))
     }
 
     /// Opens streams for the tasks that were not requested yet, and retries failed nodes that are
     /// alive.
-    fn open(&mut self, snapshot: &Snapshot, first: bool) -> Vec<LogStream> {
-        let mut wanted: BTreeMap<NodeId, (LogAsk, bool)> = BTreeMap::new();
-        let of = self.of;
-        for view in snapshot.tasks.iter().filter(|view| of.takes(view)) {
+    fn open_streams(&mut self, snapshot: &Snapshot, is_initial: bool) -> Vec<LogStream> {
+        let mut requests: BTreeMap<NodeId, (LogRequest, bool)> = BTreeMap::new();
+        let target = self.target;
+        for view in snapshot.tasks.iter().filter(|view| target.includes(view)) {
             // An unassigned task has no logs.
             let Some(node) = view.task.node else { continue };
-            let asked = self.nodes.entry(node).or_default();
-            let again = asked.again_at.is_some_and(|at| at <= Instant::now())
-                && asked.open.strong_count() == 0
+            let state = self.nodes.entry(node).or_default();
+            let retry = state.retry_at.is_some_and(|at| at <= Instant::now())
+                && state.open.strong_count() == 0
                 && snapshot.node(node).is_some_and(|node| node.liveness == Liveness::Alive);
             let known = self.tasks.insert(view.task.id, (node, view.task.service)).is_some();
-            if known && !again {
+            if known && !retry {
                 continue;
             }
-            let (ask, _) = wanted.entry(node).or_insert_with(|| (self.wanted.ask.clone(), again));
-            ask.tasks.push(view.task.id);
+            let (request, _) = requests.entry(node).or_insert_with(|| (self.params.request.clone(), retry));
+            request.tasks.push(view.task.id);
         }
         let mut streams = Vec::new();
-        for (node, (mut ask, again)) in wanted {
-            let asked = self.nodes.entry(node).or_default();
-            if again {
-                asked.again_at = None;
+        for (node, (mut request, retry)) in requests {
+            let state = self.nodes.entry(node).or_default();
+            if retry {
+                state.retry_at = None;
             }
-            if again && asked.heard_ns > 0 {
-                ask.since_ns = ask.since_ns.max(asked.heard_ns + 1);
+            if retry && state.last_line_ns > 0 {
+                request.since_ns = request.since_ns.max(state.last_line_ns + 1);
             }
             // `tail` applies only to lines from before the request. New tasks and resumed streams
             // return all lines.
-            if !first && (!again || asked.heard_ns > 0) {
-                ask.tail = None;
+            if !is_initial && (!retry || state.last_line_ns > 0) {
+                request.tail = None;
             }
-            let open = match asked.open.upgrade() {
+            let open = match state.open.upgrade() {
                 Some(open) => open,
                 None => {
                     let open = Arc::new(());
-                    asked.open = Arc::downgrade(&open);
+                    state.open = Arc::downgrade(&open);
                     open
                 }
             };
-            streams.push(marked(self.ask(snapshot.node(node), node, ask), open));
+            streams.push(hold_while_open(self.open_node_stream(snapshot.node(node), node, request), open));
         }
         streams
     }
 
-    fn ask(&self, view: Option<&NodeView>, node: NodeId, ask: LogAsk) -> LogStream {
-        let addr = view.and_then(|view| view.fact.as_ref()).map(|fact| fact.addr);
+    fn open_node_stream(&self, view: Option<&NodeView>, node: NodeId, open_node_stream: LogRequest) -> LogStream {
+        let addr = view.and_then(|view| view.description.as_ref()).map(|fact| fact.addr);
         match addr.filter(|_| view.is_some_and(|view| view.is_self || view.liveness != Liveness::Down)) {
-            Some(addr) => self.source.open(node, addr, ask),
+            Some(addr) => self.source.open(node, addr, open_node_stream),
             None => {
                 let (out, stream) = mpsc::channel(1);
-                if let Some(task) = ask.tasks.first() {
+                if let Some(task) = open_node_stream.tasks.first() {
                     // This cannot fail: the new channel has capacity for one item.
-                    let _ = out.try_send(LogItem::Trouble { task: *task, why: "the node is down".to_owned() });
+                    let _ = out.try_send(LogItem::Error { task: *task, reason: "the node is down".to_owned() });
                 }
                 stream
             }
@@ -279,37 +282,37 @@ impl Reader {
     fn frame(&mut self, item: LogItem) -> Option<Vec<u8>> {
         let (task, stderr, at_ns, text) = match item {
             LogItem::Line(line) => (line.task, line.stderr, line.at_ns, line.text),
-            LogItem::Trouble { task, why } => {
+            LogItem::Error { task, reason } => {
                 let (node, _) = self.tasks.get(&task)?;
-                let asked = self.nodes.entry(*node).or_default();
-                asked.again_at = Some(Instant::now() + ASK_AGAIN);
-                if asked.trouble == why {
+                let state = self.nodes.entry(*node).or_default();
+                state.retry_at = Some(Instant::now() + RETRY_DELAY);
+                if state.last_error == reason {
                     return None;
                 }
-                asked.trouble.clone_from(&why);
-                let text = format!("peer: lines of node {node} are missing: {why}\n");
+                state.last_error.clone_from(&reason);
+                let text = format!("peer: lines of node {node} are missing: {reason}\n");
                 (task, true, 0, text.into_bytes())
             }
         };
         let (node, service) = *self.tasks.get(&task)?;
         if at_ns > 0 {
-            let asked = self.nodes.entry(node).or_default();
-            asked.heard_ns = asked.heard_ns.max(at_ns);
+            let state = self.nodes.entry(node).or_default();
+            state.last_line_ns = state.last_line_ns.max(at_ns);
         }
         let mut message = Vec::with_capacity(text.len() + 160);
-        if self.wanted.timestamps {
+        if self.params.timestamps {
             message.extend_from_slice(rfc3339_nanos(at_ns).as_bytes());
             message.push(b' ');
         }
         // The client prints TTY output as it is and would not strip the details.
-        if self.wanted.details && !self.wanted.tty {
+        if self.params.details && !self.params.tty {
             let details = format!(
                 "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
             );
             message.extend_from_slice(details.as_bytes());
         }
         message.extend_from_slice(&text);
-        if self.wanted.tty {
+        if self.params.tty {
             return Some(message);
         }
         // A line is far smaller than 4 GiB.
@@ -322,8 +325,8 @@ impl Reader {
 }
 
 /// Forwards `stream` and holds `open` until the stream ends.
-fn marked(mut stream: LogStream, open: Arc<()>) -> LogStream {
-    let (out, marked) = mpsc::channel(WAITING_FRAMES);
+fn hold_while_open(mut stream: LogStream, open: Arc<()>) -> LogStream {
+    let (out, forwarded) = mpsc::channel(FRAME_QUEUE_CAPACITY);
     tokio::spawn(async move {
         let _open = open;
         loop {
@@ -337,7 +340,7 @@ fn marked(mut stream: LogStream, open: Arc<()>) -> LogStream {
             }
         }
     });
-    marked
+    forwarded
 }
 
 /// Formats a timestamp with exactly nine fractional digits, as Docker does.
@@ -351,25 +354,25 @@ mod tests {
     use super::*;
 
     fn query(text: &str) -> Query {
-        Query::of(&format!("/x?{text}").parse().unwrap()).unwrap()
+        Query::from_uri(&format!("/x?{text}").parse().unwrap()).unwrap()
     }
 
     #[test]
-    fn times_have_nine_digits_in_and_out() {
-        assert_eq!(time(&query("since=12.5"), "since").unwrap(), 12_500_000_000);
-        assert_eq!(time(&query("since=12.000000001"), "since").unwrap(), 12_000_000_001);
-        assert_eq!(time(&query("since=12"), "since").unwrap(), 12_000_000_000);
-        assert_eq!(time(&query(""), "since").unwrap(), 0);
-        assert!(time(&query("since=yesterday"), "since").unwrap_err().message.contains("invalid since"));
+    fn timestamps_parse_and_format_with_nanoseconds() {
+        assert_eq!(parse_timestamp(&query("since=12.5"), "since").unwrap(), 12_500_000_000);
+        assert_eq!(parse_timestamp(&query("since=12.000000001"), "since").unwrap(), 12_000_000_001);
+        assert_eq!(parse_timestamp(&query("since=12"), "since").unwrap(), 12_000_000_000);
+        assert_eq!(parse_timestamp(&query(""), "since").unwrap(), 0);
+        assert!(parse_timestamp(&query("since=yesterday"), "since").unwrap_err().message.contains("invalid since"));
         assert_eq!(rfc3339_nanos(1_795_379_847_953_532_810), "2026-11-22T20:37:27.953532810Z");
         assert_eq!(rfc3339_nanos(1_000_000_000), "1970-01-01T00:00:01.000000000Z");
     }
 
     #[test]
-    fn a_question_is_read_as_docker_reads_it() {
-        let wanted = Wanted::read(&query("stdout=1&follow=1&tail=5&details=1"), false).unwrap();
-        assert_eq!((wanted.ask.follow, wanted.ask.stderr, wanted.ask.tail), (true, false, Some(5)));
-        assert_eq!(Wanted::read(&query("stdout=1&tail=all"), false).unwrap().ask.tail, None);
-        assert!(Wanted::read(&query("tail=5"), false).unwrap_err().message.contains("at least one stream"));
+    fn log_params_are_parsed_like_docker() {
+        let params = LogParams::parse(&query("stdout=1&follow=1&tail=5&details=1"), false).unwrap();
+        assert_eq!((params.request.follow, params.request.stderr, params.request.tail), (true, false, Some(5)));
+        assert_eq!(LogParams::parse(&query("stdout=1&tail=all"), false).unwrap().request.tail, None);
+        assert!(LogParams::parse(&query("tail=5"), false).unwrap_err().message.contains("at least one stream"));
     }
 }

@@ -1,12 +1,12 @@
 //! Handlers for `/secrets` and `/configs`. The two differ only in that a secret's content is
 //! encrypted before it reaches the core.
 
-use crate::backend::Want;
+use crate::backend::SnapshotScope;
 use crate::filters::Filters;
-use crate::request::Call;
-use crate::render::raw_object::Fields;
 use crate::render::object::object;
-use crate::response::{self, Answer, Failure};
+use crate::render::raw_object::RawObject;
+use crate::request::ParsedRequest;
+use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -16,7 +16,7 @@ use base64::engine::general_purpose::STANDARD;
 use peer_core::io::Request as CoreRequest;
 use peer_core::view::{ObjectView, ServiceView};
 use peer_model::ids::ObjectId;
-use peer_model::object::{Object, ObjectKind, heading, template_driver};
+use peer_model::object::{Object, ObjectKind, parse_object_meta, template_driver};
 use peer_model::spec::template;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,69 +24,75 @@ use std::collections::{BTreeMap, BTreeSet};
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
 
 /// Handles a request under `/secrets` or `/configs`. `path` excludes that first segment.
-pub async fn route(api: &Api, kind: ObjectKind, method: &str, path: &[&str], call: &Call) -> Answer {
+pub async fn route(api: &Api, kind: ObjectKind, method: &str, path: &[&str], call: &ParsedRequest) -> ApiResult {
     match (method, path) {
         ("GET", []) => list(api, kind, call).await,
         ("POST", ["create"]) => create(api, kind, call).await,
-        ("GET", [text]) => response::ok(&object(&find(api, kind, text).await?)),
-        ("POST", [text, "update"]) => update(api, kind, text, call).await,
+        ("GET", [reference]) => response::ok(&object(&find(api, kind, reference).await?)),
+        ("POST", [reference, "update"]) => update(api, kind, reference, call).await,
         ("DELETE", [text]) => remove(api, kind, text).await,
-        _ => Err(Failure::not_found(format!("page not found: {method} /{}s/{}", kind.as_str(), path.join("/")))),
+        _ => Err(ApiError::not_found(format!("page not found: {method} /{}s/{}", kind.as_str(), path.join("/")))),
     }
 }
 
-async fn list(api: &Api, kind: ObjectKind, call: &Call) -> Answer {
-    let filters = Filters::of(&call.query, FILTERS)?;
-    let all = api.backend.objects(kind).await?;
+async fn list(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
+    let filters = Filters::from_query(&call.query, FILTERS)?;
+    let objects = api.backend.objects(kind).await?;
     let matches = |view: &&ObjectView| {
-        filters.begins("id", &view.object.id.to_string())
-            && filters.begins("name", &view.object.name)
+        filters.has_prefix("id", &view.object.id.to_string())
+            && filters.has_prefix("name", &view.object.name)
             && filters.equals("names", &view.object.name)
-            && filters.labels("label", &view.object.labels)
+            && filters.matches_labels("label", &view.object.labels)
     };
-    response::ok(&all.iter().filter(matches).map(object).collect::<Vec<_>>())
+    response::ok(&objects.iter().filter(matches).map(object).collect::<Vec<_>>())
 }
 
 /// Looks up an object by id, name or id prefix.
-pub async fn find(api: &Api, kind: ObjectKind, text: &str) -> Result<ObjectView, Failure> {
-    among(&api.backend.objects(kind).await?, kind, text).cloned()
+pub async fn find(api: &Api, kind: ObjectKind, reference: &str) -> Result<ObjectView, ApiError> {
+    find_in(&api.backend.objects(kind).await?, kind, reference).cloned()
 }
 
-fn among<'a>(all: &'a [ObjectView], kind: ObjectKind, text: &str) -> Result<&'a ObjectView, Failure> {
-    lookup::find(all, kind.as_str(), text, |view| view.object.id.to_string(), |view| view.object.name == text)
+fn find_in<'a>(objects: &'a [ObjectView], kind: ObjectKind, reference: &str) -> Result<&'a ObjectView, ApiError> {
+    lookup::find(
+        objects,
+        kind.as_str(),
+        reference,
+        |view| view.object.id.to_string(),
+        |view| view.object.name == reference,
+    )
 }
 
-async fn create(api: &Api, kind: ObjectKind, call: &Call) -> Answer {
-    let (spec, data) = read(kind, call)?;
-    let data = sealed(api, kind, &spec, data.unwrap_or_default()).await?;
+async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult {
+    let (spec, data) = parse_body(kind, call)?;
+    let data = prepare_content(api, kind, &spec, data.unwrap_or_default()).await?;
     let accepted = api.backend.request(CoreRequest::CreateObject { kind, spec_json: spec, data }).await?;
     response::created(&accepted)
 }
 
 /// Validates the content and returns it in its stored form. A secret's content is encrypted.
-async fn sealed(api: &Api, kind: ObjectKind, spec: &str, data: Vec<u8>) -> Result<Vec<u8>, Failure> {
+async fn prepare_content(api: &Api, kind: ObjectKind, spec: &str, data: Vec<u8>) -> Result<Vec<u8>, ApiError> {
     if data.is_empty() || data.len() > kind.max_bytes() {
-        let (what, most) = (kind.as_str(), kind.max_bytes());
-        return Err(Failure::invalid(format!("{what} data must be larger than 0 and at most {most} bytes")));
+        let (kind_name, max_bytes) = (kind.as_str(), kind.max_bytes());
+        return Err(ApiError::invalid(format!("{kind_name} data must be larger than 0 and at most {max_bytes} bytes")));
     }
     check_template(spec, &data)?;
     if kind != ObjectKind::Secret {
         return Ok(data);
     }
-    let cluster = api.backend.snapshot(Want::CLUSTER).await?.cluster.id;
-    let name = heading(spec).map_err(Failure::invalid)?.name;
-    let sealed = api.extra.vault.seal(ObjectId::of_name(cluster, kind, &name), &data);
-    sealed.map_err(|error| Failure::unavailable(format!("cannot encrypt the secret: {error}")))
+    let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.id;
+    let name = parse_object_meta(spec).map_err(ApiError::invalid)?.name;
+    let encrypted = api.deps.secret_cipher.seal(ObjectId::from_name(cluster, kind, &name), &data);
+    encrypted.map_err(|error| ApiError::unavailable(format!("cannot encrypt the secret: {error}")))
 }
 
 /// Validates a template now, so that errors do not first appear when a task starts.
-fn check_template(spec: &str, data: &[u8]) -> Result<(), Failure> {
+fn check_template(spec: &str, data: &[u8]) -> Result<(), ApiError> {
     let Some(driver) = template_driver(spec) else { return Ok(()) };
     if driver != "golang" {
-        return Err(Failure::unsupported(format!("Templating: the driver {driver:?} is not supported: use golang")));
+        return Err(ApiError::unsupported(format!("Templating: the driver {driver:?} is not supported: use golang")));
     }
-    let text = std::str::from_utf8(data).map_err(|_| Failure::invalid("Data: a template must be text (UTF-8)"))?;
-    template::check_content(text).map_err(|why| Failure::invalid(format!("Data: {why}")))
+    let text = std::str::from_utf8(data).map_err(|_| ApiError::invalid("Data: a template must be text (UTF-8)"))?;
+    template::check_content(text).map_err(|reason| ApiError::invalid(format!("Data: {reason}")))
 }
 
 /// Label on a later version of a secret or config. Its value is the name of the first version.
@@ -94,35 +100,39 @@ const VERSION_OF: &str = "com.peer.version-of";
 
 /// Stores new content as a new version with its own name, and updates the services that use an
 /// older version. Older versions remain available for rollbacks. Docker's API has no equivalent.
-pub async fn renew(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answer {
-    let (said, data) = read(kind, call)?;
-    let mut said = Fields::parse(&said).unwrap_or_default();
-    let all = api.backend.objects(kind).await?;
+pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRequest) -> ApiResult {
+    let (request_spec, data) = parse_body(kind, call)?;
+    let mut request_spec = RawObject::parse(&request_spec).unwrap_or_default();
+    let objects = api.backend.objects(kind).await?;
     // The first version may have been removed while later versions still exist.
-    let is_later = |view: &&ObjectView| view.object.labels.get(VERSION_OF).is_some_and(|of| of == text);
-    let view = match (among(&all, kind, text), all.iter().filter(is_later).max_by_key(|v| v.object.created)) {
+    let is_later_version =
+        |view: &&ObjectView| view.object.labels.get(VERSION_OF).is_some_and(|base| base == reference);
+    let view = match (
+        find_in(&objects, kind, reference),
+        objects.iter().filter(is_later_version).max_by_key(|v| v.object.created),
+    ) {
         (Err(failure), Some(newest)) if failure.status == StatusCode::NOT_FOUND => newest,
         (found, _) => found?,
     };
-    let first = view.object.labels.get(VERSION_OF).unwrap_or(&view.object.name).clone();
-    let is_of = |object: &Object| match object.labels.get(VERSION_OF) {
-        Some(of) => *of == first,
-        None => object.name == first,
+    let base_name = view.object.labels.get(VERSION_OF).unwrap_or(&view.object.name).clone();
+    let is_version = |object: &Object| match object.labels.get(VERSION_OF) {
+        Some(base) => *base == base_name,
+        None => object.name == base_name,
     };
     // `peer stack deploy` updates the services itself, together with its other changes.
-    let moves = call.query.text("move") != Some("false");
+    let update_services = call.query.text("move") != Some("false");
     let old: BTreeSet<ObjectId> =
-        all.iter().filter(|_| moves).filter(|v| is_of(&v.object)).map(|v| v.object.id).collect();
-    let services = api.backend.snapshot(Want::SERVICES).await?.services;
-    let uses = |view: &ServiceView, wanted: &dyn Fn(ObjectId) -> bool| {
-        view.spec.task.container.files.iter().any(|file| file.kind == kind && wanted(file.object))
+        objects.iter().filter(|_| update_services).filter(|v| is_version(&v.object)).map(|v| v.object.id).collect();
+    let services = api.backend.snapshot(SnapshotScope::SERVICES).await?.services;
+    let uses = |view: &ServiceView, matches_id: &dyn Fn(ObjectId) -> bool| {
+        view.spec.task.container.files.iter().any(|file| file.kind == kind && matches_id(file.object))
     };
     // Unchanged content creates no new version, unless a service still uses an older version.
     if let (Some(newest), Some(data)) =
-        (all.iter().filter(|v| is_of(&v.object)).max_by_key(|v| v.object.created), &data)
-        && said.get("Labels").is_none()
-        && said.get("Templating").is_none()
-        && is_its_content(api, newest, data)?
+        (objects.iter().filter(|v| is_version(&v.object)).max_by_key(|v| v.object.created), &data)
+        && request_spec.get("Labels").is_none()
+        && request_spec.get("Templating").is_none()
+        && content_equals(api, newest, data)?
         && !services
             .iter()
             .any(|view| !view.spec.mode.is_job() && uses(view, &|id| id != newest.object.id && old.contains(&id)))
@@ -130,29 +140,29 @@ pub async fn renew(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answ
         let (id, name) = (newest.object.id.to_string(), &newest.object.name);
         return response::ok(&json!({ "ID": id, "Name": name, "Services": [], "Warnings": [], "Unchanged": true }));
     }
-    let taken = |name: &str| all.iter().any(|view| view.object.name == name);
+    let taken = |name: &str| objects.iter().any(|view| view.object.name == name);
     // Use a number above all existing ones. The highest number must identify the newest version,
     // even after older versions were removed.
-    let number = |object: &Object| object.name.strip_prefix(&first)?.strip_prefix(".v")?.parse::<u32>().ok();
-    let last = all.iter().filter(|v| is_of(&v.object)).filter_map(|v| number(&v.object)).max().unwrap_or(1);
-    let later = |number| format!("{first}.v{number}");
-    let name = (u64::from(last) + 1..).map(later).find(|name| !taken(name)).unwrap_or_default();
+    let number = |object: &Object| object.name.strip_prefix(&base_name)?.strip_prefix(".v")?.parse::<u32>().ok();
+    let last = objects.iter().filter(|v| is_version(&v.object)).filter_map(|v| number(&v.object)).max().unwrap_or(1);
+    let version_name = |number| format!("{base_name}.v{number}");
+    let name = (u64::from(last) + 1..).map(version_name).find(|name| !taken(name)).unwrap_or_default();
     // Labels in the request replace the labels of the previous version.
-    let mut spec = Fields::parse(&view.object.spec_json).unwrap_or_default();
-    let said_labels: Option<BTreeMap<String, String>> =
-        said.get("Labels").and_then(|text| serde_json::from_str(text).ok());
-    let mut labels = said_labels.unwrap_or_else(|| view.object.labels.clone());
-    labels.insert(VERSION_OF.to_owned(), first);
+    let mut spec = RawObject::parse(&view.object.spec_json).unwrap_or_default();
+    let request_labels: Option<BTreeMap<String, String>> =
+        request_spec.get("Labels").and_then(|text| serde_json::from_str(text).ok());
+    let mut labels = request_labels.unwrap_or_else(|| view.object.labels.clone());
+    labels.insert(VERSION_OF.to_owned(), base_name);
     spec.set("Name", &name);
     spec.set("Labels", &labels);
     // Keep the previous value if the request omits the field. An explicit `null` clears it.
-    if let Some(templating) = said.take("Templating") {
-        spec.set_text("Templating", &templating);
+    if let Some(templating) = request_spec.take("Templating") {
+        spec.set_raw("Templating", &templating);
     }
-    let spec_json = serde_json::to_string(&spec).map_err(|error| Failure::invalid(error.to_string()))?;
-    let data = sealed(api, kind, &spec_json, data.unwrap_or_default()).await?;
-    let accepted = api.backend.request(CoreRequest::RenewObject { kind, old, spec_json, data }).await?;
-    let services = api.backend.snapshot(Want::SERVICES).await?.services;
+    let spec_json = serde_json::to_string(&spec).map_err(|error| ApiError::invalid(error.to_string()))?;
+    let data = prepare_content(api, kind, &spec_json, data.unwrap_or_default()).await?;
+    let accepted = api.backend.request(CoreRequest::RotateObject { kind, old, spec_json, data }).await?;
+    let services = api.backend.snapshot(SnapshotScope::SERVICES).await?.services;
     let services: Vec<Value> = services
         .iter()
         .filter(|view| uses(view, &|id| id.to_string() == accepted.id))
@@ -163,27 +173,27 @@ pub async fn renew(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answ
 
 /// Reports whether the request's content equals the stored content. Clients need this because they
 /// cannot read a secret back.
-pub async fn compare(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answer {
-    let (_, data) = read(kind, call)?;
-    let view = find(api, kind, text).await?;
-    response::ok(&json!({ "Same": is_its_content(api, &view, &data.unwrap_or_default())? }))
+pub async fn compare(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRequest) -> ApiResult {
+    let (_, data) = parse_body(kind, call)?;
+    let view = find(api, kind, reference).await?;
+    response::ok(&json!({ "Same": content_equals(api, &view, &data.unwrap_or_default())? }))
 }
 
 /// Updates the labels, which is the only change that Docker allows. The request may repeat the
 /// unchanged content.
-async fn update(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answer {
-    let (spec_json, data) = read(kind, call)?;
-    let view = find(api, kind, text).await?;
+async fn update(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRequest) -> ApiResult {
+    let (spec_json, data) = parse_body(kind, call)?;
+    let view = find(api, kind, reference).await?;
     let version = Some(call.query.version(kind.as_str(), view.index)?);
     let same_driver = template_driver(&spec_json) == template_driver(&view.object.spec_json);
     let same = match data.filter(|data| !data.is_empty()) {
-        Some(data) => same_driver && is_its_content(api, &view, &data)?,
+        Some(data) => same_driver && content_equals(api, &view, &data)?,
         None => same_driver,
     };
     if !same {
-        let (what, name) = (kind.as_str(), &view.object.name);
-        return Err(Failure::invalid(format!(
-            "only updates to Labels are allowed: the content of {what} {name} cannot change; create one with another name and update the services to use it"
+        let (kind_name, name) = (kind.as_str(), &view.object.name);
+        return Err(ApiError::invalid(format!(
+            "only updates to Labels are allowed: the content of {kind_name} {name} cannot change; create one with another name and update the services to use it"
         )));
     }
     response::updated(
@@ -191,18 +201,19 @@ async fn update(api: &Api, kind: ObjectKind, text: &str, call: &Call) -> Answer 
     )
 }
 
-fn is_its_content(api: &Api, view: &ObjectView, data: &[u8]) -> Result<bool, Failure> {
+fn content_equals(api: &Api, view: &ObjectView, data: &[u8]) -> Result<bool, ApiError> {
     if view.object.kind != ObjectKind::Secret {
         return Ok(view.object.data == data);
     }
-    let plain = api.extra.vault.open(view.object.id, &view.object.data);
-    let plain = plain.map_err(|error| Failure::unavailable(format!("secret {}: {error}", view.object.name)))?;
-    Ok(ring::digest::digest(&ring::digest::SHA256, &plain).as_ref()
+    let plaintext = api.deps.secret_cipher.open(view.object.id, &view.object.data);
+    let plaintext =
+        plaintext.map_err(|error| ApiError::unavailable(format!("secret {}: {error}", view.object.name)))?;
+    Ok(ring::digest::digest(&ring::digest::SHA256, &plaintext).as_ref()
         == ring::digest::digest(&ring::digest::SHA256, data).as_ref())
 }
 
-async fn remove(api: &Api, kind: ObjectKind, text: &str) -> Answer {
-    let id = find(api, kind, text).await?.object.id;
+async fn remove(api: &Api, kind: ObjectKind, reference: &str) -> ApiResult {
+    let id = find(api, kind, reference).await?.object.id;
     api.backend.request(CoreRequest::RemoveObject { kind, id }).await?;
     Ok(no_content())
 }
@@ -215,20 +226,20 @@ pub fn no_content() -> Response {
 }
 
 /// Splits the request body into the spec without `Data` and the decoded `Data`.
-fn read(kind: ObjectKind, call: &Call) -> Result<(String, Option<Vec<u8>>), Failure> {
+fn parse_body(kind: ObjectKind, call: &ParsedRequest) -> Result<(String, Option<Vec<u8>>), ApiError> {
     let text = call.json_object()?;
-    let mut spec = Fields::parse(&text).ok_or_else(|| Failure::invalid("invalid JSON: expected an object"))?;
+    let mut spec = RawObject::parse(&text).ok_or_else(|| ApiError::invalid("invalid JSON: expected an object"))?;
     if spec.get("Driver").is_some_and(|text| text != "{}") {
-        return Err(Failure::unsupported(format!("Driver: drivers of {}s are not supported", kind.as_str())));
+        return Err(ApiError::unsupported(format!("Driver: drivers of {}s are not supported", kind.as_str())));
     }
     let data = match spec.take("Data").filter(|text| text != "null") {
         None => None,
         Some(text) => {
             let base64: String =
-                serde_json::from_str(&text).map_err(|_| Failure::invalid("Data: expected a base64 string"))?;
-            Some(STANDARD.decode(base64).map_err(|error| Failure::invalid(format!("Data: not base64: {error}")))?)
+                serde_json::from_str(&text).map_err(|_| ApiError::invalid("Data: expected a base64 string"))?;
+            Some(STANDARD.decode(base64).map_err(|error| ApiError::invalid(format!("Data: not base64: {error}")))?)
         }
     };
-    let spec = serde_json::to_string(&spec).map_err(|error| Failure::invalid(error.to_string()))?;
+    let spec = serde_json::to_string(&spec).map_err(|error| ApiError::invalid(error.to_string()))?;
     Ok((spec, data))
 }

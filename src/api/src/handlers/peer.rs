@@ -1,48 +1,48 @@
 //! Handlers for `/peer`: operations that Docker's API does not have.
 
-use crate::backend::Want;
-use crate::request::Call;
+use crate::backend::SnapshotScope;
 use crate::render::spec::spec;
-use crate::response::{self, Answer, Failure};
+use crate::request::ParsedRequest;
+use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup, render};
 use peer_core::cluster_events::change_id;
-use peer_core::io::{Accepted, Request as CoreRequest};
+use peer_core::io::{Request as CoreRequest, WriteReceipt};
 use peer_core::view::RevisionView;
 use peer_model::record::RevisionId;
 use serde::Serialize;
 use serde_json::json;
 
 /// Handles `GET /peer/status`.
-pub async fn status(api: &Api) -> Answer {
-    let snapshot = api.backend.snapshot(Want::ALL).await?;
-    response::ok(&render::cluster::status(&snapshot, &api.agent_version, &api.extra.carried_by))
+pub async fn status(api: &Api) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    response::ok(&render::cluster::status(&snapshot, &api.agent_version, &api.deps.mesh_description))
 }
 
 /// Handles `GET /peer/token`: returns the join token.
-pub async fn token(api: &Api) -> Answer {
-    let snapshot = api.backend.snapshot(Want::CLUSTER).await?;
-    response::ok(&json!({ "Token": (api.extra.token)(&snapshot.cluster.join_secret) }))
+pub async fn token(api: &Api) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    response::ok(&json!({ "Token": (api.deps.token)(&snapshot.cluster.join_secret) }))
 }
 
 /// Handles `POST /peer/token/rotate`: returns the new join token.
-pub async fn rotate_token(api: &Api) -> Answer {
+pub async fn rotate_token(api: &Api) -> ApiResult {
     let accepted = rotate(api).await?;
-    let snapshot = api.backend.snapshot(Want::CLUSTER).await?;
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
     response::ok(&json!({
-        "Token": (api.extra.token)(&snapshot.cluster.join_secret),
+        "Token": (api.deps.token)(&snapshot.cluster.join_secret),
         "Warnings": accepted.warnings,
     }))
 }
 
 /// Replaces the cluster's join secret, which invalidates the old join token.
-pub async fn rotate(api: &Api) -> Result<Accepted, Failure> {
-    Ok(api.backend.request(CoreRequest::RotateToken { secret: (api.extra.new_secret)() }).await?)
+pub async fn rotate(api: &Api) -> Result<WriteReceipt, ApiError> {
+    Ok(api.backend.request(CoreRequest::RotateToken { secret: (api.deps.new_secret)() }).await?)
 }
 
 /// Handles `GET /peer/mesh`: returns the published ports as this node's data plane reports them.
-pub async fn mesh(api: &Api) -> Answer {
-    let snapshot = api.backend.snapshot(Want::ALL).await?;
-    response::ok(&render::mesh::mesh(&api.extra.mesh.view(), &snapshot))
+pub async fn mesh(api: &Api) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
+    response::ok(&render::mesh::mesh(&api.deps.mesh.view(), &snapshot))
 }
 
 #[derive(Serialize)]
@@ -63,14 +63,14 @@ struct Revision {
     /// The node that accepted the change.
     author: String,
     created_at: String,
-    spec: render::raw_object::Fields,
+    spec: render::raw_object::RawObject,
 }
 
 /// Returns the retained revisions of a service, oldest first.
-pub async fn history(api: &Api, service: &str) -> Answer {
-    let snapshot = api.backend.snapshot(Want::SERVICES).await?;
+pub async fn history(api: &Api, service: &str) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await?;
     let id = lookup::service(&snapshot, service)?.service.id;
-    let shown = |view: &RevisionView| Revision {
+    let render_revision = |view: &RevisionView| Revision {
         number: view.revision.id.number(),
         current: view.current,
         rolled_back_from: view.rolled_back_from,
@@ -81,38 +81,41 @@ pub async fn history(api: &Api, service: &str) -> Answer {
         created_at: view.revision.created.rfc3339(),
         spec: spec(&view.revision.spec_json, false),
     };
-    response::ok(&api.backend.revisions(id).await?.iter().map(shown).collect::<Vec<_>>())
+    response::ok(&api.backend.revisions(id).await?.iter().map(render_revision).collect::<Vec<_>>())
 }
 
 /// Rolls a service back. `?to=` is a revision number or a change id; the default is the previous
 /// revision.
-pub async fn rollback(api: &Api, service: &str, call: &Call) -> Answer {
+pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
-    let snapshot = api.backend.snapshot(Want::SERVICES).await?;
+    let snapshot = api.backend.snapshot(SnapshotScope::SERVICES).await?;
     let view = lookup::service(&snapshot, service)?;
     let id = view.service.id;
     let to = match query.text("to") {
-        Some(number) => Some(numbered(&api.backend.revisions(id).await?, &view.service.name, number)?),
+        Some(number) => Some(find_revision(&api.backend.revisions(id).await?, &view.service.name, number)?),
         None => None,
     };
     let version = query.optional_version("service", view.index)?;
     response::updated(&api.backend.request(CoreRequest::RollbackService { id, version, to }).await?)
 }
 
-fn numbered(revisions: &[RevisionView], service: &str, text: &str) -> Result<RevisionId, Failure> {
+fn find_revision(revisions: &[RevisionView], service: &str, reference: &str) -> Result<RevisionId, ApiError> {
     let change = |view: &RevisionView| change_id(view.revision.id);
     let number = |view: &RevisionView| view.revision.id.number().to_string();
-    let is_it = |view: &&RevisionView| number(view) == text || change(view) == text;
-    match revisions.iter().filter(is_it).collect::<Vec<_>>()[..] {
-        [one] => Ok(one.revision.id),
+    let is_match = |view: &&RevisionView| number(view) == reference || change(view) == reference;
+    match revisions.iter().filter(is_match).collect::<Vec<_>>()[..] {
+        [only] => Ok(only.revision.id),
         [] => {
-            let kept: Vec<String> = revisions.iter().map(number).collect();
-            Err(Failure::not_found(format!("service {service} has no revision {text} (kept: {})", kept.join(", "))))
+            let retained: Vec<String> = revisions.iter().map(number).collect();
+            Err(ApiError::not_found(format!(
+                "service {service} has no revision {reference} (kept: {})",
+                retained.join(", ")
+            )))
         }
         ref several => {
             let changes: Vec<String> = several.iter().map(|view| change(view)).collect();
-            Err(Failure::invalid(format!(
-                "service {service} has {} revisions numbered {text}, created concurrently on different nodes: select one by its change id, {}",
+            Err(ApiError::invalid(format!(
+                "service {service} has {} revisions numbered {reference}, created concurrently on different nodes: select one by its change id, {}",
                 several.len(),
                 changes.join(" or ")
             )))
@@ -121,10 +124,10 @@ fn numbered(revisions: &[RevisionView], service: &str, text: &str) -> Result<Rev
 }
 
 /// Handles `GET /peer/dashboard`: returns the dashboard link, including its token.
-pub fn dashboard(api: &Api) -> Answer {
-    match &api.extra.page {
+pub fn dashboard(api: &Api) -> ApiResult {
+    match &api.deps.dashboard_link {
         Some(link) => response::ok(&json!({ "Link": link })),
-        None => Err(Failure::not_found(
+        None => Err(ApiError::not_found(
             "this node serves no dashboard: start it with --dashboard IP:PORT, or check its log if you already did",
         )),
     }
@@ -132,12 +135,12 @@ pub fn dashboard(api: &Api) -> Answer {
 
 /// Forms a new voter set from the live nodes. The client is responsible for warning the operator
 /// first.
-pub async fn recover(api: &Api) -> Answer {
+pub async fn recover(api: &Api) -> ApiResult {
     response::updated(&api.backend.request(CoreRequest::Recover).await?)
 }
 
 /// Handles `POST /peer/stop`: stops the agent.
-pub async fn stop(api: &Api) -> Answer {
+pub async fn stop(api: &Api) -> ApiResult {
     response::updated(&api.backend.request(CoreRequest::Stop).await?)
 }
 
@@ -147,15 +150,15 @@ mod tests {
     use crate::tests::views;
 
     #[test]
-    fn of_two_revisions_with_one_number_the_change_says_which() {
+    fn duplicate_revision_number_requires_change_id() {
         let mut revisions = views::revisions(&views::service("web", 2));
-        assert_eq!(numbered(&revisions, "web", "1").unwrap(), revisions[0].revision.id);
+        assert_eq!(find_revision(&revisions, "web", "1").unwrap(), revisions[0].revision.id);
         revisions[1].revision.id = RevisionId { author: views::node_id(2), ..revisions[0].revision.id };
-        let refused = numbered(&revisions, "web", "1").unwrap_err().message;
+        let message = find_revision(&revisions, "web", "1").unwrap_err().message;
         for view in &revisions {
             let change = change_id(view.revision.id);
-            assert!(refused.contains(&change), "{refused}");
-            assert_eq!(numbered(&revisions, "web", &change).unwrap(), view.revision.id);
+            assert!(message.contains(&change), "{message}");
+            assert_eq!(find_revision(&revisions, "web", &change).unwrap(), view.revision.id);
         }
     }
 }

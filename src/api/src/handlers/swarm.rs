@@ -1,29 +1,29 @@
 //! Handlers for `/swarm`. If an operation is unsupported, the error names the `peer` command to use
 //! instead.
 
-use crate::backend::Want;
-use crate::request::{self, Call};
-use crate::response::{self, Answer, Failure};
-use crate::standby::{SETTINGS, TASK_HISTORY};
+use crate::backend::SnapshotScope;
+use crate::request::{self, ParsedRequest};
+use crate::response::{self, ApiError, ApiResult};
+use crate::standby::{TASK_HISTORY, UNSUPPORTED_SETTINGS};
 use crate::{Api, handlers::peer, render};
-use peer_core::io::{Refused, Request as CoreRequest};
+use peer_core::io::{Request as CoreRequest, RequestError};
 use serde_json::{Value, json};
 
 /// Handles `GET /swarm`.
-pub async fn inspect(api: &Api) -> Answer {
-    let snapshot = api.backend.snapshot(Want::CLUSTER).await?;
-    let token = (api.extra.token)(&snapshot.cluster.join_secret);
-    response::ok(&render::cluster::cluster(&snapshot, Some(token), &api.extra.ca))
+pub async fn inspect(api: &Api) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
+    let token = (api.deps.token)(&snapshot.cluster.join_secret);
+    response::ok(&render::cluster::cluster(&snapshot, Some(token), &api.deps.ca))
 }
 
 /// Handles `POST /swarm/update`. Only the join token and the task history limit can change.
-pub async fn update(api: &Api, call: &Call) -> Answer {
+pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     if query.flag("rotateWorkerToken") || query.flag("rotateManagerToken") {
         return response::updated(&peer::rotate(api).await?);
     }
-    if asks_for_another_ca(call) {
-        return Err(Failure::unsupported(
+    if requests_ca_rotation(call) {
+        return Err(ApiError::unsupported(
             "the CA can't be rotated, and nothing was changed: all node certificates, all join tokens and the \
                  encryption key for secrets depend on it, and staged rotation is not implemented. To revoke access, use \
                  `docker swarm join-token --rotate worker` for the join token, `peer node rm --force NODE` for a node, \
@@ -31,23 +31,24 @@ pub async fn update(api: &Api, call: &Call) -> Answer {
         ));
     }
     let spec: Value = request::json(&call.body)?;
-    let ours = render::cluster::spec(api.backend.snapshot(Want::CLUSTER).await?.cluster.task_history);
-    let differs = |pointer: &str| spec.pointer(pointer).is_some_and(|said| Some(said) != ours.pointer(pointer));
-    let other = SETTINGS.into_iter().chain([("/EncryptionConfig/AutoLockManagers", "--autolock")]);
-    if let Some((_, flag)) = other.into_iter().find(|(pointer, _)| differs(pointer)) {
-        return Err(Failure::unsupported(format!(
+    let current = render::cluster::spec(api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.task_history);
+    let differs =
+        |pointer: &str| spec.pointer(pointer).is_some_and(|requested| Some(requested) != current.pointer(pointer));
+    let unsupported = UNSUPPORTED_SETTINGS.into_iter().chain([("/EncryptionConfig/AutoLockManagers", "--autolock")]);
+    if let Some((_, flag)) = unsupported.into_iter().find(|(pointer, _)| differs(pointer)) {
+        return Err(ApiError::unsupported(format!(
             "{flag}: not supported in a peer cluster, and nothing was changed; you can change only `--task-history-limit` and the join token (`docker swarm join-token --rotate worker`)"
         )));
     }
-    let limit = spec.pointer(TASK_HISTORY).or(ours.pointer(TASK_HISTORY)).unwrap_or(&Value::Null);
+    let limit = spec.pointer(TASK_HISTORY).or(current.pointer(TASK_HISTORY)).unwrap_or(&Value::Null);
     let Some(limit) = limit.as_u64().and_then(|limit| usize::try_from(limit).ok()) else {
-        return Err(Failure::invalid(format!("--task-history-limit: expected a non-negative integer, got {limit}")));
+        return Err(ApiError::invalid(format!("--task-history-limit: expected a non-negative integer, got {limit}")));
     };
-    response::updated(&api.backend.request(CoreRequest::KeepHistory { tasks: limit.saturating_sub(1) }).await?)
+    response::updated(&api.backend.request(CoreRequest::SetTaskHistoryLimit { tasks: limit.saturating_sub(1) }).await?)
 }
 
 /// Detects `docker swarm ca --rotate`, which sends a non-zero `ForceRotate` or a new certificate.
-fn asks_for_another_ca(call: &Call) -> bool {
+fn requests_ca_rotation(call: &ParsedRequest) -> bool {
     let spec: Value = serde_json::from_str(&call.body).unwrap_or_default();
     let ca = &spec["CAConfig"];
     ca["ForceRotate"].as_u64().is_some_and(|count| count > 0)
@@ -55,9 +56,9 @@ fn asks_for_another_ca(call: &Call) -> bool {
 }
 
 /// Rejects `swarm init` and `swarm join` on a node that is already a member.
-pub async fn already_there(api: &Api) -> Answer {
-    let cluster = api.backend.snapshot(Want::CLUSTER).await?.cluster.id;
-    Err(Failure::unavailable(format!(
+pub async fn reject_already_member(api: &Api) -> ApiResult {
+    let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.id;
+    Err(ApiError::unavailable(format!(
         "this node is already part of the peer cluster {cluster}; to add another machine, run \
          `peer start --join HOST --token TOKEN` there, with the token that `peer token` prints here"
     )))
@@ -66,28 +67,30 @@ pub async fn already_there(api: &Api) -> Answer {
 /// Handles `POST /swarm/leave`, which requires `force`. The node leaves immediately, as in Docker,
 /// and its tasks are rescheduled afterwards. Unlike in Swarm, the node is also removed, so `docker
 /// node rm` is not needed.
-pub async fn leave(api: &Api, call: &Call) -> Answer {
+pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
     if !call.query.flag("force") {
-        return Err(Failure::unavailable(
+        return Err(ApiError::unavailable(
             "this node is a manager, as every node is: `peer leave` on it moves its tasks away first and then leaves; \
              `docker swarm leave --force` leaves at once, and its tasks start elsewhere after that",
         ));
     }
-    let id = api.backend.snapshot(Want::CLUSTER).await?.cluster.node;
+    let id = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.node;
     match api.backend.request(CoreRequest::RemoveNode { id, force: true }).await {
         Ok(accepted) => response::updated(&accepted),
         // The agent shut down before it replied, so the node has left.
-        Err(Refused::Unavailable(_)) if api.backend.snapshot(Want::CLUSTER).await.is_err() => response::ok(&json!({})),
+        Err(RequestError::Unavailable(_)) if api.backend.snapshot(SnapshotScope::CLUSTER).await.is_err() => {
+            response::ok(&json!({}))
+        }
         Err(refused) => Err(refused.into()),
     }
 }
 
 /// Handles `GET /swarm/unlockkey`. The key is always empty because autolock is not supported.
-pub fn unlock_key() -> Answer {
+pub fn unlock_key() -> ApiResult {
     response::ok(&json!({ "UnlockKey": "" }))
 }
 
 /// Handles `POST /swarm/unlock`, which is not supported.
-pub fn unlock() -> Answer {
-    Err(Failure::unsupported("a peer cluster has no lock"))
+pub fn unlock() -> ApiResult {
+    Err(ApiError::unsupported("a peer cluster has no lock"))
 }

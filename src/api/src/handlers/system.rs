@@ -3,9 +3,9 @@
 //! Each handler adds the agent's fields to the local engine's response. Without an engine, the
 //! agent builds the whole response.
 
-use crate::backend::{Snapshot, Want};
-use crate::passthrough::Engine;
-use crate::response::{self, Answer};
+use crate::backend::{Snapshot, SnapshotScope};
+use crate::passthrough::EngineProxy;
+use crate::response::{self, ApiResult};
 use crate::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, render};
 use axum::body::Body;
 use axum::http::HeaderValue;
@@ -14,14 +14,14 @@ use serde_json::{Map, Value, json};
 
 /// Handles `/_ping`, which the docker CLI uses to negotiate the API version. `swarm` is the value
 /// of the `Swarm` header, which reports cluster membership.
-pub async fn ping(engine: Option<&Engine>, swarm: &'static str) -> Answer {
+pub async fn ping(engine: Option<&EngineProxy>, swarm: &'static str) -> ApiResult {
     let mut response = Response::new(Body::from("OK"));
     let headers = response.headers_mut();
     if let Some(engine) = engine
-        && let Some(theirs) = engine.ping().await
+        && let Some(engine_headers) = engine.ping().await
     {
         for name in ["builder-version", "docker-experimental"] {
-            if let Some(value) = theirs.get(name) {
+            if let Some(value) = engine_headers.get(name) {
                 headers.insert(name, value.clone());
             }
         }
@@ -39,14 +39,14 @@ pub async fn ping(engine: Option<&Engine>, swarm: &'static str) -> Answer {
 
 /// Handles `GET /version`. `api` is called after the engine has responded, because its result
 /// depends on the engine's version.
-pub async fn version(engine: Option<&Engine>, agent_version: &str, api: impl Fn() -> ApiVersion) -> Answer {
+pub async fn version(engine: Option<&EngineProxy>, agent_version: &str, api: impl Fn() -> ApiVersion) -> ApiResult {
     let engine = match engine {
-        Some(engine) => engine.json("/version").await.ok(),
+        Some(engine) => engine.get_json("/version").await.ok(),
         None => None,
     };
     let version = match engine {
         Some(engine) => merged_version(engine, agent_version, api()),
-        None => own_version(agent_version),
+        None => agent_only_version(agent_version),
     };
     response::ok(&version)
 }
@@ -54,7 +54,7 @@ pub async fn version(engine: Option<&Engine>, agent_version: &str, api: impl Fn(
 fn merged_version(mut engine: Map<String, Value>, agent_version: &str, api: ApiVersion) -> Value {
     engine.insert("ApiVersion".to_owned(), json!(api.to_string()));
     let oldest = engine.get("MinAPIVersion").and_then(Value::as_str).and_then(ApiVersion::parse);
-    let oldest = oldest.map_or(MIN_API_VERSION, |theirs| theirs.max(MIN_API_VERSION));
+    let oldest = oldest.map_or(MIN_API_VERSION, |engine_min| engine_min.max(MIN_API_VERSION));
     engine.insert("MinAPIVersion".to_owned(), json!(oldest.to_string()));
     let agent =
         json!({ "Name": "peer", "Version": agent_version, "Details": { "ApiVersion": API_VERSION.to_string() } });
@@ -66,7 +66,7 @@ fn merged_version(mut engine: Map<String, Value>, agent_version: &str, api: ApiV
     Value::Object(engine)
 }
 
-fn own_version(agent_version: &str) -> Value {
+fn agent_only_version(agent_version: &str) -> Value {
     let system = rustix::system::uname();
     let (kernel, arch) = (system.release().to_string_lossy(), go_arch());
     let (api, oldest) = (API_VERSION.to_string(), MIN_API_VERSION.to_string());
@@ -100,40 +100,40 @@ fn go_arch() -> &'static str {
 }
 
 /// Handles `GET /info`.
-pub async fn info(api: &Api) -> Answer {
-    let snapshot = api.backend.snapshot(Want::NODES).await?;
+pub async fn info(api: &Api) -> ApiResult {
+    let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
     let mut info = match &api.engine {
-        Some(engine) => engine.json("/info").await.unwrap_or_else(|why| {
-            let mut info = members_info(&snapshot, &api.agent_version);
-            warn_of_engine(&mut info, &why);
+        Some(engine) => engine.get_json("/info").await.unwrap_or_else(|reason| {
+            let mut info = member_info(&snapshot, &api.agent_version);
+            add_engine_warning(&mut info, &reason);
             info
         }),
-        None => members_info(&snapshot, &api.agent_version),
+        None => member_info(&snapshot, &api.agent_version),
     };
-    info.insert("Swarm".to_owned(), json!(render::cluster::swarm(&snapshot, &api.extra.ca)));
+    info.insert("Swarm".to_owned(), json!(render::cluster::swarm(&snapshot, &api.deps.ca)));
     response::ok(&info)
 }
 
 /// Adds a warning to `info` that the engine is unreachable.
-pub fn warn_of_engine(info: &mut Map<String, Value>, why: &str) {
-    let warning = format!("WARNING: this node's Docker Engine is unreachable: {why}");
+pub fn add_engine_warning(info: &mut Map<String, Value>, reason: &str) {
+    let warning = format!("WARNING: this node's Docker Engine is unreachable: {reason}");
     info.insert("Warnings".to_owned(), json!([warning]));
 }
 
-fn members_info(snapshot: &Snapshot, agent_version: &str) -> Map<String, Value> {
-    let fact = snapshot.this_node().and_then(|node| node.fact.as_ref());
-    let mut info = own_info(fact.map_or("", |fact| &fact.hostname), agent_version);
+fn member_info(snapshot: &Snapshot, agent_version: &str) -> Map<String, Value> {
+    let description = snapshot.local_node().and_then(|node| node.description.as_ref());
+    let mut info = agent_only_info(description.map_or("", |description| &description.hostname), agent_version);
     info.insert("ID".to_owned(), json!(snapshot.cluster.node.to_string()));
-    if let Some(fact) = fact {
-        info.insert("Architecture".to_owned(), json!(fact.arch));
-        info.insert("NCPU".to_owned(), json!(fact.nano_cpus / 1_000_000_000));
-        info.insert("MemTotal".to_owned(), json!(fact.memory_bytes));
+    if let Some(description) = description {
+        info.insert("Architecture".to_owned(), json!(description.arch));
+        info.insert("NCPU".to_owned(), json!(description.nano_cpus / 1_000_000_000));
+        info.insert("MemTotal".to_owned(), json!(description.memory_bytes));
     }
     info
 }
 
 /// Builds `/info` without an engine. It has only the fields that the docker CLI needs.
-pub fn own_info(hostname: &str, agent_version: &str) -> Map<String, Value> {
+pub fn agent_only_info(hostname: &str, agent_version: &str) -> Map<String, Value> {
     let system = rustix::system::uname();
     let info = json!({
         "ID": "",
@@ -194,7 +194,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_engines_version_is_kept_and_ours_added() {
+    fn version_keeps_engine_fields_and_adds_agent() {
         let engine = json!({ "Version": "20.10.24", "ApiVersion": "1.41", "MinAPIVersion": "1.12",
             "Components": [{ "Name": "Engine" }] });
         let Value::Object(engine) = engine else { unreachable!() };
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn the_systems_name_comes_without_its_quotes() {
+    fn pretty_name_strips_quotes() {
         assert_eq!(pretty_name("ID=debian\nPRETTY_NAME=\"Debian GNU/Linux 12\"\n"), Some("Debian GNU/Linux 12"));
         assert_eq!(pretty_name("ID=x\n"), None);
     }

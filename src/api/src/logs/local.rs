@@ -1,8 +1,8 @@
 //! Reads task logs from the local engine, one container (attempt) after another.
 
-use super::{LogAsk, LogItem, LogStream, WAITING_LINES, merge};
+use super::{LINE_QUEUE_CAPACITY, LogItem, LogRequest, LogStream, merge};
 use peer_engine::{AnyEngine, Engine};
-use peer_model::engine::{ContainerState, ObservedContainer, OpError, Owner};
+use peer_model::engine::{ContainerOwner, ContainerState, ObservedContainer, OpError};
 use peer_model::ids::TaskId;
 use peer_runtime::clock::wall;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,106 +11,115 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 /// How often a `follow` request checks for new attempts.
-const LOOK_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn open(engine: AnyEngine, owner: Owner, ask: LogAsk) -> LogStream {
-    let (found, seen) = watch::channel(Seen::NotYet);
-    let mut streams = Vec::with_capacity(ask.tasks.len());
-    for task in ask.tasks.clone() {
-        let (out, stream) = mpsc::channel(WAITING_LINES);
+pub(super) fn open(engine: AnyEngine, owner: ContainerOwner, request: LogRequest) -> LogStream {
+    let (list_sender, list_receiver) = watch::channel(ContainerList::Pending);
+    let mut streams = Vec::with_capacity(request.tasks.len());
+    for task in request.tasks.clone() {
+        let (out, stream) = mpsc::channel(LINE_QUEUE_CAPACITY);
         streams.push(stream);
-        tokio::spawn(read(engine.clone(), owner, task, ask.clone(), seen.clone(), out));
+        tokio::spawn(read_task_logs(engine.clone(), owner, task, request.clone(), list_receiver.clone(), out));
     }
-    tokio::spawn(look(engine, owner, ask.follow, found));
+    tokio::spawn(poll_containers(engine, owner, request.follow, list_sender));
     if streams.len() == 1 {
         return streams.remove(0);
     }
-    let (_, nothing_later) = mpsc::unbounded_channel();
-    let (out, merged) = mpsc::channel(WAITING_LINES);
-    tokio::spawn(merge(streams, nothing_later, out));
+    let (_, no_new_streams) = mpsc::unbounded_channel();
+    let (out, merged) = mpsc::channel(LINE_QUEUE_CAPACITY);
+    tokio::spawn(merge(streams, no_new_streams, out));
     merged
 }
 
 /// The latest container list from the engine. All tasks of one request share it.
 #[derive(Clone)]
-enum Seen {
-    NotYet,
+enum ContainerList {
+    Pending,
     Containers(Arc<[ObservedContainer]>),
-    Trouble(String),
+    Error(String),
 }
 
 /// Lists the containers once or, with `follow`, repeatedly until all readers are gone.
-async fn look(engine: AnyEngine, owner: Owner, follow: bool, found: watch::Sender<Seen>) {
-    let mut has_seen = false;
+async fn poll_containers(
+    engine: AnyEngine,
+    owner: ContainerOwner,
+    follow: bool,
+    list_sender: watch::Sender<ContainerList>,
+) {
+    let mut has_listed = false;
     loop {
-        let told = match engine.list(owner).await {
+        let sent = match engine.list(owner).await {
             Ok(containers) => {
-                has_seen = true;
-                found.send(Seen::Containers(containers.into()))
+                has_listed = true;
+                list_sender.send(ContainerList::Containers(containers.into()))
             }
             // The engine may recover before the next poll.
-            Err(_) if has_seen => Ok(()),
-            Err(error) => return drop(found.send(Seen::Trouble(error.to_string()))),
+            Err(_) if has_listed => Ok(()),
+            Err(error) => return drop(list_sender.send(ContainerList::Error(error.to_string()))),
         };
-        if told.is_err() || !follow {
+        if sent.is_err() || !follow {
             return;
         }
         tokio::select! {
-            () = found.closed() => return,
-            () = tokio::time::sleep(LOOK_AGAIN) => {}
+            () = list_sender.closed() => return,
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-async fn read(
+async fn read_task_logs(
     engine: AnyEngine,
-    owner: Owner,
+    owner: ContainerOwner,
     task: TaskId,
-    mut ask: LogAsk,
-    mut seen: watch::Receiver<Seen>,
+    mut request: LogRequest,
+    mut list_receiver: watch::Receiver<ContainerList>,
     out: mpsc::Sender<LogItem>,
 ) {
-    let mut read = BTreeSet::new();
+    let mut finished = BTreeSet::new();
     // Containers whose log stream failed, with the time of the failure.
-    let mut broken: BTreeMap<String, u64> = BTreeMap::new();
+    let mut interrupted: BTreeMap<String, u64> = BTreeMap::new();
     loop {
         tokio::select! {
             () = out.closed() => return,
-            changed = seen.changed() => if changed.is_err() {
+            changed = list_receiver.changed() => if changed.is_err() {
                 return; // Polling has ended.
             }
         }
-        let found = seen.borrow_and_update().clone();
-        let containers = match found {
-            Seen::NotYet => continue,
-            Seen::Containers(containers) => containers,
-            Seen::Trouble(error) => {
-                let why = format!("cannot read the container's log: {error}");
+        let latest = list_receiver.borrow_and_update().clone();
+        let containers = match latest {
+            ContainerList::Pending => continue,
+            ContainerList::Containers(containers) => containers,
+            ContainerList::Error(error) => {
+                let reason = format!("cannot read the container's log: {error}");
                 // The client may have disconnected.
-                let _ = out.send(LogItem::Trouble { task, why }).await;
+                let _ = out.send(LogItem::Error { task, reason }).await;
                 return;
             }
         };
         // Skip containers that have not started. They have no logs and the engine would end the
         // stream immediately. A later poll picks them up.
-        let is_new =
-            |c: &&ObservedContainer| c.task == task && c.state != ContainerState::Created && !read.contains(&c.name);
-        let mut mine: Vec<ObservedContainer> = containers.iter().filter(is_new).cloned().collect();
-        mine.sort_by_key(|container| container.attempt);
-        for container in mine {
-            let since = broken.remove(&container.name);
-            let again = since.map(|at| LogAsk { since_ns: at.max(ask.since_ns), tail: None, ..ask.clone() });
-            if let Err(error) = engine.container_logs(owner, &container, again.as_ref().unwrap_or(&ask), &out).await {
-                let why = format!("cannot read the log of container {}: {error}", container.name);
-                let _ = out.send(LogItem::Trouble { task, why }).await;
+        let is_new = |c: &&ObservedContainer| {
+            c.task == task && c.state != ContainerState::Created && !finished.contains(&c.name)
+        };
+        let mut unread: Vec<ObservedContainer> = containers.iter().filter(is_new).cloned().collect();
+        unread.sort_by_key(|container| container.attempt);
+        for container in unread {
+            let since = interrupted.remove(&container.name);
+            let resumed =
+                since.map(|at| LogRequest { since_ns: at.max(request.since_ns), tail: None, ..request.clone() });
+            if let Err(error) =
+                engine.container_logs(owner, &container, resumed.as_ref().unwrap_or(&request), &out).await
+            {
+                let reason = format!("cannot read the log of container {}: {error}", container.name);
+                let _ = out.send(LogItem::Error { task, reason }).await;
                 if !matches!(error, OpError::Refused(_)) {
-                    broken.insert(container.name, wall().0.saturating_mul(1_000_000));
+                    interrupted.insert(container.name, wall().0.saturating_mul(1_000_000));
                     continue;
                 }
             }
-            read.insert(container.name);
+            finished.insert(container.name);
         }
         // `tail` does not apply to containers that start later.
-        ask.tail = None;
+        request.tail = None;
     }
 }

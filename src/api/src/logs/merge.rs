@@ -11,35 +11,35 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TryRecvError;
 
 /// How long to wait for a stream's first item. Its node may have to be dialled first.
-const FIRST_WORD: Duration = Duration::from_secs(3);
-const SILENCE: Duration = Duration::from_millis(200);
+const FIRST_ITEM_TIMEOUT: Duration = Duration::from_secs(3);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(200);
 
 struct Source {
     stream: LogStream,
     head: Option<LogItem>,
-    spoken: bool,
+    has_produced: bool,
     /// The stream has timed out, so the merge does not wait for it.
-    quiet: bool,
+    idle: bool,
     ended: bool,
 }
 
 impl Source {
     fn new(stream: LogStream) -> Self {
-        Self { stream, head: None, spoken: false, quiet: false, ended: false }
+        Self { stream, head: None, has_produced: false, idle: false, ended: false }
     }
 
-    fn take(&mut self, item: Option<LogItem>) {
+    fn store(&mut self, item: Option<LogItem>) {
         match item {
-            Some(item) => (self.head, self.spoken, self.quiet) = (Some(item), true, false),
+            Some(item) => (self.head, self.has_produced, self.idle) = (Some(item), true, false),
             None => self.ended = true,
         }
     }
 
-    fn look(&mut self) {
+    fn try_fill(&mut self) {
         if self.head.is_none() && !self.ended {
             match self.stream.try_recv() {
-                Ok(item) => self.take(Some(item)),
-                Err(TryRecvError::Disconnected) => self.take(None),
+                Ok(item) => self.store(Some(item)),
+                Err(TryRecvError::Disconnected) => self.store(None),
                 Err(TryRecvError::Empty) => {}
             }
         }
@@ -51,7 +51,7 @@ impl Source {
         }
         match self.stream.poll_recv(context) {
             Poll::Ready(item) => {
-                self.take(item);
+                self.store(item);
                 true
             }
             Poll::Pending => false,
@@ -59,33 +59,37 @@ impl Source {
     }
 
     fn is_awaited(&self) -> bool {
-        self.head.is_none() && !self.quiet
+        self.head.is_none() && !self.idle
     }
 }
 
-fn at(item: &LogItem) -> u64 {
+fn timestamp(item: &LogItem) -> u64 {
     match item {
         LogItem::Line(line) => line.at_ns,
         // Errors sort first, so they are reported immediately.
-        LogItem::Trouble { .. } => 0,
+        LogItem::Error { .. } => 0,
     }
 }
 
 /// Merges `sources`, and the streams later received on `new_streams`, into `out`. Returns when all
 /// streams have ended and `new_streams` is closed, or when `out` is closed.
-pub async fn merge(sources: Vec<LogStream>, mut more: mpsc::UnboundedReceiver<LogStream>, out: mpsc::Sender<LogItem>) {
+pub async fn merge(
+    sources: Vec<LogStream>,
+    mut new_streams: mpsc::UnboundedReceiver<LogStream>,
+    out: mpsc::Sender<LogItem>,
+) {
     let mut sources: Vec<Source> = sources.into_iter().map(Source::new).collect();
     let mut open = true;
     loop {
-        sources.iter_mut().for_each(Source::look);
+        sources.iter_mut().for_each(Source::try_fill);
         sources.retain(|source| source.head.is_some() || !source.ended);
         if sources.is_empty() && !open {
             return;
         }
         let ready = sources.iter().any(|source| source.head.is_some());
         if ready && !sources.iter().any(Source::is_awaited) {
-            let speaking = sources.iter_mut().filter(|source| source.head.is_some());
-            let first = speaking.min_by_key(|source| source.head.as_ref().map(at));
+            let with_items = sources.iter_mut().filter(|source| source.head.is_some());
+            let first = with_items.min_by_key(|source| source.head.as_ref().map(timestamp));
             if let Some(item) = first.and_then(|source| source.head.take())
                 && out.send(item).await.is_err()
             {
@@ -93,27 +97,27 @@ pub async fn merge(sources: Vec<LogStream>, mut more: mpsc::UnboundedReceiver<Lo
             }
             continue;
         }
-        let unheard = sources.iter().any(|source| source.is_awaited() && !source.spoken);
-        let patience = if unheard { FIRST_WORD } else { SILENCE };
+        let awaits_first_item = sources.iter().any(|source| source.is_awaited() && !source.has_produced);
+        let wait = if awaits_first_item { FIRST_ITEM_TIMEOUT } else { IDLE_TIMEOUT };
         tokio::select! {
             () = out.closed() => return,
-            stream = more.recv(), if open => match stream {
+            stream = new_streams.recv(), if open => match stream {
                 Some(stream) => sources.push(Source::new(stream)),
                 None => open = false,
             },
-            () = any_news(&mut sources) => {}
-            () = tokio::time::sleep(patience), if ready => {
-                sources.iter_mut().filter(|source| source.head.is_none()).for_each(|source| source.quiet = true);
+            () = wait_for_any(&mut sources) => {}
+            () = tokio::time::sleep(wait), if ready => {
+                sources.iter_mut().filter(|source| source.head.is_none()).for_each(|source| source.idle = true);
             }
         }
     }
 }
 
-async fn any_news(sources: &mut [Source]) {
+async fn wait_for_any(sources: &mut [Source]) {
     poll_fn(|context| {
         // Poll every source, so that each one registers the waker.
-        let news = sources.iter_mut().filter_map(|source| source.poll(context).then_some(())).count();
-        if news > 0 { Poll::Ready(()) } else { Poll::Pending }
+        let ready_count = sources.iter_mut().filter_map(|source| source.poll(context).then_some(())).count();
+        if ready_count > 0 { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
 }
@@ -128,19 +132,19 @@ mod tests {
         LogItem::Line(LogLine { task: TaskId::from_u128(1), stderr: false, at_ns, text: Vec::new() })
     }
 
-    fn started(sources: Vec<LogStream>) -> (mpsc::UnboundedSender<LogStream>, LogStream) {
-        let (more, later) = mpsc::unbounded_channel();
+    fn spawn_merge(sources: Vec<LogStream>) -> (mpsc::UnboundedSender<LogStream>, LogStream) {
+        let (new_streams, receiver) = mpsc::unbounded_channel();
         let (out, merged) = mpsc::channel(4);
-        tokio::spawn(merge(sources, later, out));
-        (more, merged)
+        tokio::spawn(merge(sources, receiver, out));
+        (new_streams, merged)
     }
 
     async fn next(merged: &mut LogStream) -> Option<u64> {
-        merged.recv().await.map(|item| at(&item))
+        merged.recv().await.map(|item| timestamp(&item))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn ended_streams_come_out_in_the_order_of_time() {
+    async fn finished_streams_merge_in_time_order() {
         let mut sources = Vec::new();
         for times in [[1, 4, 9], [2, 3, 10], [5, 6, 7]] {
             let (send, stream) = mpsc::channel(8);
@@ -149,48 +153,48 @@ mod tests {
             }
             sources.push(stream);
         }
-        let (more, mut merged) = started(sources);
-        drop(more);
-        for want in [1, 2, 3, 4, 5, 6, 7, 9, 10] {
-            assert_eq!(next(&mut merged).await, Some(want));
+        let (new_streams, mut merged) = spawn_merge(sources);
+        drop(new_streams);
+        for expected in [1, 2, 3, 4, 5, 6, 7, 9, 10] {
+            assert_eq!(next(&mut merged).await, Some(expected));
         }
         assert_eq!(next(&mut merged).await, None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_stream_holds_up_the_others_only_once() {
+    async fn idle_stream_delays_others_only_once() {
         let (silent, stream) = mpsc::channel(8);
-        let (chatty, other) = mpsc::channel(8);
-        let (_more, mut merged) = started(vec![stream, other]);
+        let (busy, other) = mpsc::channel(8);
+        let (_new_streams, mut merged) = spawn_merge(vec![stream, other]);
         let began = tokio::time::Instant::now();
         for time in 1..50 {
-            chatty.send(line(time)).await.unwrap();
+            busy.send(line(time)).await.unwrap();
             assert_eq!(next(&mut merged).await, Some(time));
         }
-        assert!(began.elapsed() <= FIRST_WORD + SILENCE, "{:?}", began.elapsed());
+        assert!(began.elapsed() <= FIRST_ITEM_TIMEOUT + IDLE_TIMEOUT, "{:?}", began.elapsed());
         // The idle stream is merged again as soon as it produces a line.
         silent.send(line(1)).await.unwrap();
         assert_eq!(next(&mut merged).await, Some(1));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_stream_that_comes_later_is_merged_in() {
+    async fn late_stream_is_merged() {
         let (first, stream) = mpsc::channel(8);
-        let (more, mut merged) = started(vec![stream]);
+        let (new_streams, mut merged) = spawn_merge(vec![stream]);
         first.send(line(5)).await.unwrap();
         assert_eq!(next(&mut merged).await, Some(5));
         let (second, stream) = mpsc::channel(8);
-        more.send(stream).unwrap();
+        new_streams.send(stream).unwrap();
         second.send(line(3)).await.unwrap();
         assert_eq!(next(&mut merged).await, Some(3));
-        drop((first, second, more));
+        drop((first, second, new_streams));
         assert_eq!(next(&mut merged).await, None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn it_ends_when_nobody_listens() {
+    async fn merge_ends_when_receiver_is_dropped() {
         let (first, stream) = mpsc::channel(8);
-        let (_more, merged) = started(vec![stream]);
+        let (_new_streams, merged) = spawn_merge(vec![stream]);
         drop(merged);
         tokio::time::timeout(Duration::from_secs(5), first.closed()).await.expect("the source is closed");
     }

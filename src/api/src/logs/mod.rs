@@ -9,16 +9,16 @@
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
-mod merge;
 mod local;
+mod merge;
 mod remote;
 
 pub use merge::merge;
-pub use peer_engine::logs::{LogAsk, LogItem, LogLine};
-pub use remote::KIND;
+pub use peer_engine::logs::{LogItem, LogLine, LogRequest};
+pub use remote::STREAM_KIND;
 
 use peer_engine::AnyEngine;
-use peer_model::engine::Owner;
+use peer_model::engine::ContainerOwner;
 use peer_model::ids::NodeId;
 use peer_transport::Net;
 use std::net::SocketAddr;
@@ -27,11 +27,11 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 /// Capacity of a log channel. When it is full, reading from the engine pauses.
-const WAITING_LINES: usize = 64;
+const LINE_QUEUE_CAPACITY: usize = 64;
 /// Lines sent to another node are truncated to this size.
 const MAX_LINE_BYTES: usize = 256 * 1024;
 /// Maximum number of concurrent log requests from other nodes.
-const MAX_SERVED: usize = 128;
+const MAX_REMOTE_READERS: usize = 128;
 /// Maximum number of tasks in one request.
 const MAX_TASKS: usize = 50_000;
 
@@ -42,50 +42,50 @@ pub type LogStream = mpsc::Receiver<LogItem>;
 pub trait LogSource: Send + Sync + 'static {
     /// Opens a time-ordered stream from `node` at `addr`. The stream ends after the last line.
     /// Dropping it cancels the read.
-    fn open(&self, node: NodeId, addr: SocketAddr, ask: LogAsk) -> LogStream;
+    fn open(&self, node: NodeId, addr: SocketAddr, request: LogRequest) -> LogStream;
 }
 
 /// Reads logs from the local engine and from other nodes, and serves other nodes' log requests.
 #[derive(Clone)]
-pub struct Logs {
+pub struct LogService {
     engine: AnyEngine,
-    owner: Owner,
+    owner: ContainerOwner,
     net: Net,
-    served: Arc<Semaphore>,
+    remote_readers: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
-impl Logs {
+impl LogService {
     /// Creates the log service for the node in `owner`. Remote streams end when `stop` is
     /// cancelled.
-    pub fn new(engine: AnyEngine, owner: Owner, net: Net, stop: CancellationToken) -> Self {
-        Self { engine, owner, net, served: Arc::new(Semaphore::new(MAX_SERVED)), stop }
+    pub fn new(engine: AnyEngine, owner: ContainerOwner, net: Net, stop: CancellationToken) -> Self {
+        Self { engine, owner, net, remote_readers: Arc::new(Semaphore::new(MAX_REMOTE_READERS)), stop }
     }
 
     /// Serves a log request from another node. The caller has already read the first byte,
     /// [`STREAM_KIND`].
     pub async fn serve(&self, send: quinn::SendStream, recv: quinn::RecvStream) {
-        let Ok(_place) = self.served.try_acquire() else { return };
+        let Ok(_permit) = self.remote_readers.try_acquire() else { return };
         tokio::select! {
             () = remote::serve(self, send, recv) => {}
             () = self.stop.cancelled() => {}
         }
     }
 
-    fn here(&self, ask: LogAsk) -> LogStream {
-        local::open(self.engine.clone(), self.owner, ask)
+    fn open_local(&self, request: LogRequest) -> LogStream {
+        local::open(self.engine.clone(), self.owner, request)
     }
 }
 
-impl LogSource for Logs {
-    fn open(&self, node: NodeId, addr: SocketAddr, ask: LogAsk) -> LogStream {
+impl LogSource for LogService {
+    fn open(&self, node: NodeId, addr: SocketAddr, request: LogRequest) -> LogStream {
         if node == self.owner.node {
-            return self.here(ask);
+            return self.open_local(request);
         }
-        let (out, stream) = mpsc::channel(WAITING_LINES);
+        let (out, stream) = mpsc::channel(LINE_QUEUE_CAPACITY);
         let (net, stop) = (self.net.clone(), self.stop.clone());
         tokio::spawn(stop.run_until_cancelled_owned(async move {
-            remote::fetch(&net, node, addr, ask, out).await;
+            remote::fetch(&net, node, addr, request, out).await;
         }));
         stream
     }

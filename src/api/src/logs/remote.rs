@@ -4,7 +4,7 @@
 //! items and ends with an empty one. Each length is checked against a limit before the data is
 //! read.
 
-use super::{LogAsk, LogItem, Logs, MAX_LINE_BYTES, MAX_TASKS};
+use super::{LogItem, LogRequest, LogService, MAX_LINE_BYTES, MAX_TASKS};
 use peer_model::ids::NodeId;
 use peer_model::wire::codec;
 use peer_transport::Net;
@@ -17,37 +17,37 @@ use tokio::time::timeout;
 
 /// The first byte of a log stream. It distinguishes the stream from mesh tunnels and other stream
 /// types.
-pub const KIND: u8 = 2;
-const MAX_ASK_BYTES: usize = 1024 + MAX_TASKS * 16;
+pub const STREAM_KIND: u8 = 2;
+const MAX_REQUEST_BYTES: usize = 1024 + MAX_TASKS * 16;
 const MAX_ITEM_BYTES: usize = MAX_LINE_BYTES + 1024;
 /// Timeout for receiving the request.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn fetch(net: &Net, node: NodeId, addr: SocketAddr, ask: LogAsk, out: mpsc::Sender<LogItem>) {
-    let Some(task) = ask.tasks.first().copied() else { return };
-    let why = tokio::select! {
+pub(super) async fn fetch(net: &Net, node: NodeId, addr: SocketAddr, request: LogRequest, out: mpsc::Sender<LogItem>) {
+    let Some(task) = request.tasks.first().copied() else { return };
+    let reason = tokio::select! {
         () = out.closed() => return,
-        result = exchange(net, node, addr, &ask, &out) => match result {
+        result = receive_items(net, node, addr, &request, &out) => match result {
             Ok(()) => return,
             Err(error) => error.to_string(),
         },
     };
     // The client may have disconnected.
-    let _ = out.send(LogItem::Trouble { task, why }).await;
+    let _ = out.send(LogItem::Error { task, reason }).await;
 }
 
-async fn exchange(
+async fn receive_items(
     net: &Net,
     node: NodeId,
     addr: SocketAddr,
-    ask: &LogAsk,
+    request: &LogRequest,
     out: &mpsc::Sender<LogItem>,
 ) -> io::Result<()> {
     let (mut send, mut recv) = net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
-    send.write_u8(KIND).await?;
-    write(&mut send, &codec::encode(ask)).await?;
+    send.write_u8(STREAM_KIND).await?;
+    write_frame(&mut send, &codec::encode(request)).await?;
     loop {
-        let bytes = match read(&mut recv, MAX_ITEM_BYTES).await {
+        let bytes = match read_frame(&mut recv, MAX_ITEM_BYTES).await {
             Ok(bytes) => bytes,
             Err(error) => return Err(io::Error::other(format!("the connection to the node failed: {error}"))),
         };
@@ -61,23 +61,23 @@ async fn exchange(
     }
 }
 
-pub(super) async fn serve(logs: &Logs, mut send: quinn::SendStream, mut recv: quinn::RecvStream) {
-    let Ok(Ok(bytes)) = timeout(ASK_TIMEOUT, read(&mut recv, MAX_ASK_BYTES)).await else { return };
-    let Ok(ask) = codec::decode::<LogAsk>(&bytes, MAX_ASK_BYTES) else { return };
-    if ask.tasks.is_empty() || ask.tasks.len() > MAX_TASKS {
+pub(super) async fn serve(logs: &LogService, mut send: quinn::SendStream, mut recv: quinn::RecvStream) {
+    let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, read_frame(&mut recv, MAX_REQUEST_BYTES)).await else { return };
+    let Ok(request) = codec::decode::<LogRequest>(&bytes, MAX_REQUEST_BYTES) else { return };
+    if request.tasks.is_empty() || request.tasks.len() > MAX_TASKS {
         return;
     }
-    let mut stream = logs.here(ask);
+    let mut stream = logs.open_local(request);
     // Until this side finishes the stream, this future completes only if the client drops it.
-    let let_go = send.stopped();
-    tokio::pin!(let_go);
+    let client_gone = send.stopped();
+    tokio::pin!(client_gone);
     loop {
         let item = tokio::select! {
-            _ = &mut let_go => return,
+            _ = &mut client_gone => return,
             item = stream.recv() => item,
         };
-        let bytes = item.map_or_else(Vec::new, |item| codec::encode(&clipped(item)));
-        if write(&mut send, &bytes).await.is_err() || bytes.is_empty() {
+        let bytes = item.map_or_else(Vec::new, |item| codec::encode(&truncated(item)));
+        if write_frame(&mut send, &bytes).await.is_err() || bytes.is_empty() {
             break;
         }
     }
@@ -85,21 +85,21 @@ pub(super) async fn serve(logs: &Logs, mut send: quinn::SendStream, mut recv: qu
     let _ = send.finish();
 }
 
-fn clipped(mut item: LogItem) -> LogItem {
+fn truncated(mut item: LogItem) -> LogItem {
     match &mut item {
         LogItem::Line(line) => line.text.truncate(MAX_LINE_BYTES),
-        LogItem::Trouble { why, .. } => *why = why.chars().take(200).collect(),
+        LogItem::Error { reason, .. } => *reason = reason.chars().take(200).collect(),
     }
     item
 }
 
-async fn write(send: &mut quinn::SendStream, bytes: &[u8]) -> io::Result<()> {
+async fn write_frame(send: &mut quinn::SendStream, bytes: &[u8]) -> io::Result<()> {
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
     AsyncWriteExt::write_all(send, &length.to_be_bytes()).await?;
     AsyncWriteExt::write_all(send, bytes).await
 }
 
-async fn read(recv: &mut quinn::RecvStream, max: usize) -> io::Result<Vec<u8>> {
+async fn read_frame(recv: &mut quinn::RecvStream, max: usize) -> io::Result<Vec<u8>> {
     let length = recv.read_u32().await? as usize;
     if length > max {
         return Err(io::Error::other(format!("{length} bytes, more than the {max} allowed")));

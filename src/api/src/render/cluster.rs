@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 /// Node certificates are valid for 90 days, as in Swarm.
-const CERTIFICATE_LIFE_NS: u64 = 90 * 24 * 3600 * 1_000_000_000;
+const CERTIFICATE_VALIDITY_NS: u64 = 90 * 24 * 3600 * 1_000_000_000;
 
 /// Docker's `Swarm` object, which `/info` includes without the join tokens.
 #[derive(Debug, Serialize)]
@@ -70,7 +70,7 @@ pub fn spec(task_history: usize) -> Value {
         "Raft": { "SnapshotInterval": 0, "KeepOldSnapshots": 0, "LogEntriesForSlowFollowers": 0,
             "ElectionTick": 0, "HeartbeatTick": 0 },
         "Dispatcher": { "HeartbeatPeriod": 0 },
-        "CAConfig": { "NodeCertExpiry": CERTIFICATE_LIFE_NS },
+        "CAConfig": { "NodeCertExpiry": CERTIFICATE_VALIDITY_NS },
         "TaskDefaults": {},
         "EncryptionConfig": { "AutoLockManagers": false },
     })
@@ -102,17 +102,17 @@ struct RemoteManager {
 
 /// Renders the `Swarm` section of `/info`. `trust_root` is the CA certificate as PEM.
 pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> Swarm {
-    let this = snapshot.this_node().and_then(|node| node.fact.as_ref());
+    let local = snapshot.local_node().and_then(|node| node.description.as_ref());
     let remote = |node: &NodeView| {
-        let fact = node.fact.as_ref().filter(|_| node.liveness != Liveness::Down)?;
-        Some(RemoteManager { node_id: node.id.to_string(), addr: fact.addr.to_string() })
+        let description = node.description.as_ref().filter(|_| node.liveness != Liveness::Down)?;
+        Some(RemoteManager { node_id: node.id.to_string(), addr: description.addr.to_string() })
     };
     Swarm {
         node_id: snapshot.cluster.node.to_string(),
-        node_addr: this.map(|fact| fact.addr.ip().to_string()).unwrap_or_default(),
+        node_addr: local.map(|description| description.addr.ip().to_string()).unwrap_or_default(),
         local_node_state: "active",
         control_available: true,
-        error: troubles(snapshot).join("; "),
+        error: warnings(snapshot).join("; "),
         remote_managers: snapshot.nodes.iter().filter_map(remote).collect(),
         nodes: snapshot.nodes.len(),
         managers: snapshot.nodes.len(),
@@ -121,27 +121,28 @@ pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> Swarm {
 }
 
 /// Returns the problems that need an operator's attention, most serious first.
-fn troubles(snapshot: &Snapshot) -> Vec<String> {
-    let mut troubles = Vec::new();
+fn warnings(snapshot: &Snapshot) -> Vec<String> {
+    let mut warnings = Vec::new();
     if !snapshot.cluster.has_quorum {
         let missing = snapshot.nodes.iter().filter(|node| node.is_voter && node.liveness >= Liveness::Away);
-        let missing: Vec<&str> = missing.filter_map(|node| Some(node.fact.as_ref()?.hostname.as_str())).collect();
-        troubles.push(format!(
+        let missing: Vec<&str> =
+            missing.filter_map(|node| Some(node.description.as_ref()?.hostname.as_str())).collect();
+        warnings.push(format!(
             "no majority of the voters is alive (missing: {}): running containers continue, but no new tasks are \
                  scheduled; if the voters are permanently lost, run `peer cluster recover`",
             missing.join(", ")
         ));
     }
-    if let Some(why) = &snapshot.cluster.disk_trouble {
-        troubles.push(format!("this node cannot write to its disk: {why}"));
+    if let Some(reason) = &snapshot.cluster.disk_error {
+        warnings.push(format!("this node cannot write to its disk: {reason}"));
     }
     for node in &snapshot.nodes {
-        let Some(fact) = node.fact.as_ref().filter(|_| node.liveness != Liveness::Down) else { continue };
-        for (port, why) in &fact.blocked_ports {
-            troubles.push(format!("published port {port} can't be opened on {}: {why}", fact.hostname));
+        let Some(description) = node.description.as_ref().filter(|_| node.liveness != Liveness::Down) else { continue };
+        for (port, reason) in &description.blocked_ports {
+            warnings.push(format!("published port {port} can't be opened on {}: {reason}", description.hostname));
         }
     }
-    troubles
+    warnings
 }
 
 /// The response of `/peer/status`.
@@ -153,11 +154,11 @@ pub struct Status<'a> {
     created_at: String,
     agent_version: &'a str,
     mesh: &'a str,
-    node: Named<'a>,
+    node: NodeSummary<'a>,
     quorum: bool,
-    holder: Option<Holder<'a>>,
-    electorate_epoch: u32,
-    voters: Vec<Named<'a>>,
+    leader: Option<Leader<'a>>,
+    voter_set_epoch: u32,
+    voters: Vec<NodeSummary<'a>>,
     nodes: NodeCounts,
     services: usize,
     /// The number of stored tasks, including those that have ended.
@@ -169,15 +170,15 @@ pub struct Status<'a> {
     /// Tasks on down nodes whose last known state is not terminal.
     tasks_on_down_nodes: usize,
     /// Changes that a majority of the voters has not acknowledged yet.
-    pending: Vec<Pending<'a>>,
+    pending: Vec<PendingChange<'a>>,
     records: usize,
     refused_records: u64,
-    troubles: Vec<String>,
+    warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Named<'a> {
+struct NodeSummary<'a> {
     #[serde(rename = "ID")]
     id: String,
     hostname: &'a str,
@@ -188,10 +189,10 @@ struct Named<'a> {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Holder<'a> {
+struct Leader<'a> {
     term: u64,
     #[serde(flatten)]
-    node: Named<'a>,
+    node: NodeSummary<'a>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -206,55 +207,56 @@ struct NodeCounts {
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Pending<'a> {
+struct PendingChange<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     service: Option<&'a str>,
     /// Names the changed object if it is not a service, for example "secret key".
     #[serde(skip_serializing_if = "Option::is_none")]
     change: Option<&'a str>,
-    why: &'a str,
+    reason: &'a str,
 }
 
 /// Renders `/peer/status`. `mesh` is a description of the data plane.
 pub fn status<'a>(snapshot: &'a Snapshot, agent_version: &'a str, mesh: &'a str) -> Status<'a> {
     let cluster = &snapshot.cluster;
-    let counted = |wanted: &str| snapshot.nodes.iter().filter(|node| state(node) == wanted).count();
-    let here = |view: &TaskView| view.task.node == Some(cluster.node);
+    let count_in_state = |node_state: &str| snapshot.nodes.iter().filter(|node| state(node) == node_state).count();
+    let is_local = |view: &TaskView| view.task.node == Some(cluster.node);
     let pending = |view: &'a peer_core::view::ServiceView| {
-        view.pending.as_deref().map(|why| Pending { service: Some(&view.service.name), change: None, why })
+        view.pending.as_deref().map(|reason| PendingChange { service: Some(&view.service.name), change: None, reason })
     };
-    let others = snapshot.pending.iter().map(|(change, why)| Pending { service: None, change: Some(change), why });
+    let others =
+        snapshot.pending.iter().map(|(change, reason)| PendingChange { service: None, change: Some(change), reason });
     Status {
         cluster_id: cluster.id.to_string(),
         created_at: cluster.created.rfc3339(),
         agent_version,
         mesh,
-        node: named(snapshot, cluster.node),
+        node: node_summary(snapshot, cluster.node),
         quorum: cluster.has_quorum,
-        holder: cluster.holder.map(|(node, term)| Holder { term: term.round, node: named(snapshot, node) }),
-        electorate_epoch: cluster.electorate_epoch,
-        voters: cluster.voters.iter().map(|node| named(snapshot, *node)).collect(),
+        leader: cluster.leader.map(|(node, term)| Leader { term: term.round, node: node_summary(snapshot, node) }),
+        voter_set_epoch: cluster.voter_set_epoch,
+        voters: cluster.voters.iter().map(|node| node_summary(snapshot, *node)).collect(),
         nodes: NodeCounts {
             total: snapshot.nodes.len(),
-            ready: counted("ready"),
-            away: counted("disconnected"),
-            down: counted("down"),
+            ready: count_in_state("ready"),
+            away: count_in_state("disconnected"),
+            down: count_in_state("down"),
         },
         services: snapshot.services.len(),
         tasks: snapshot.tasks.len(),
-        tasks_here: cluster.tasks_here.len(),
-        tasks_running: snapshot.tasks.iter().filter(|view| view.runs()).count(),
-        tasks_running_here: snapshot.tasks.iter().filter(|view| here(view) && view.runs()).count(),
+        tasks_here: cluster.local_tasks.len(),
+        tasks_running: snapshot.tasks.iter().filter(|view| view.is_running()).count(),
+        tasks_running_here: snapshot.tasks.iter().filter(|view| is_local(view) && view.is_running()).count(),
         tasks_ended: snapshot.tasks.iter().filter(|view| has_ended(view)).count(),
         tasks_on_down_nodes: snapshot
             .tasks
             .iter()
-            .filter(|view| view.out_of_sight.is_some() && !has_ended(view))
+            .filter(|view| view.stale_reason.is_some() && !has_ended(view))
             .count(),
         pending: snapshot.services.iter().filter_map(pending).chain(others).collect(),
         records: cluster.records,
-        refused_records: cluster.refused_records,
-        troubles: troubles(snapshot),
+        refused_records: cluster.rejected_records,
+        warnings: warnings(snapshot),
     }
 }
 
@@ -263,13 +265,13 @@ fn has_ended(view: &TaskView) -> bool {
     view.status.as_ref().map_or(!view.task.desired.is_live(), |status| status.phase > TaskPhase::Running)
 }
 
-fn named(snapshot: &Snapshot, id: NodeId) -> Named<'_> {
+fn node_summary(snapshot: &Snapshot, id: NodeId) -> NodeSummary<'_> {
     let node = snapshot.node(id);
-    let fact = node.and_then(|node| node.fact.as_ref());
-    Named {
+    let description = node.and_then(|node| node.description.as_ref());
+    NodeSummary {
         id: id.to_string(),
-        hostname: fact.map_or("", |fact| &fact.hostname),
-        addr: fact.map(|fact| fact.addr.to_string()).unwrap_or_default(),
+        hostname: description.map_or("", |description| &description.hostname),
+        addr: description.map(|description| description.addr.to_string()).unwrap_or_default(),
         state: node.map_or("unknown", state),
         liveness: node.map_or("unknown", |node| liveness(node.liveness)),
     }
@@ -281,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_node_is_a_manager_and_one_token_serves_both_roles() {
+    fn all_nodes_are_managers_with_one_token() {
         let snapshot = views::snapshot();
         let swarm = serde_json::to_value(swarm(&snapshot, "PEM")).unwrap();
         assert_eq!((&swarm["Nodes"], &swarm["Managers"]), (&json!(3), &json!(3)));
@@ -295,22 +297,22 @@ mod tests {
     }
 
     #[test]
-    fn what_a_dead_node_said_last_is_not_counted_as_running() {
+    fn task_on_down_node_is_not_counted_as_running() {
         let mut snapshot = views::snapshot();
         let counts = |snapshot: &Snapshot| {
             let status = serde_json::to_value(status(snapshot, "0.1.0", "")).unwrap();
             ["Tasks", "TasksRunning", "TasksOnDownNodes", "TasksEnded"].map(|key| status[key].as_u64().unwrap())
         };
         assert_eq!(counts(&snapshot), [3, 3, 0, 0]);
-        snapshot.tasks[1].out_of_sight = Some("node node2 is down".to_owned());
+        snapshot.tasks[1].stale_reason = Some("node node2 is down".to_owned());
         assert_eq!(counts(&snapshot), [3, 2, 1, 0]);
     }
 
     #[test]
-    fn a_lost_quorum_is_said_first() {
+    fn lost_quorum_is_first_warning() {
         let mut snapshot = views::snapshot();
         assert_eq!(serde_json::to_value(swarm(&snapshot, "PEM")).unwrap()["Error"], "");
-        snapshot.nodes[1].fact.as_mut().unwrap().blocked_ports.insert(7373, "address in use".to_owned());
+        snapshot.nodes[1].description.as_mut().unwrap().blocked_ports.insert(7373, "address in use".to_owned());
         snapshot.cluster.has_quorum = false;
         snapshot.services[0].pending = Some("held by 1 of 3 nodes".to_owned());
         snapshot.pending = vec![("node web3".to_owned(), "held by 1 of 3 nodes".to_owned())];

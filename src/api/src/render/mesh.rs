@@ -3,7 +3,7 @@
 
 use crate::Snapshot;
 use peer_core::view::{ServiceView, TaskView};
-use peer_mesh::{PortView, ReplicaState, ReplicaView, View};
+use peer_mesh::{MeshView, PortView, ReplicaState, ReplicaView};
 use peer_model::task::Slot;
 use serde::Serialize;
 
@@ -12,7 +12,7 @@ use serde::Serialize;
 #[serde(rename_all = "PascalCase")]
 pub struct Mesh {
     /// The name of the data plane in use.
-    plane: &'static str,
+    data_plane: &'static str,
     ports: Vec<Port>,
 }
 
@@ -54,51 +54,56 @@ struct Replica {
 }
 
 /// Renders the data plane's state, using `snapshot` to resolve names.
-pub fn mesh(view: &View, seen: &Snapshot) -> Mesh {
-    Mesh { plane: view.plane, ports: view.ports.iter().map(|of| port(of, seen)).collect() }
+pub fn mesh(view: &MeshView, snapshot: &Snapshot) -> Mesh {
+    Mesh { data_plane: view.plane, ports: view.ports.iter().map(|port_view| port(port_view, snapshot)).collect() }
 }
 
-fn port(of: &PortView, seen: &Snapshot) -> Port {
-    let at = (of.protocol, of.port);
-    let has = |view: &&ServiceView| view.service.ports.iter().any(|port| (port.protocol, port.published) == at);
-    let owner = seen.services.iter().filter(has).find(|view| !view.contested.contains_key(&at));
+fn port(port_view: &PortView, snapshot: &Snapshot) -> Port {
+    let port_key = (port_view.protocol, port_view.port);
+    let publishes_port =
+        |view: &&ServiceView| view.service.ports.iter().any(|port| (port.protocol, port.published) == port_key);
+    let owner =
+        snapshot.services.iter().filter(publishes_port).find(|view| !view.port_conflicts.contains_key(&port_key));
     Port {
-        port: of.port,
-        protocol: of.protocol.as_str(),
-        options: of.options.to_string(),
-        path: of.path,
+        port: port_view.port,
+        protocol: port_view.protocol.as_str(),
+        options: port_view.options.to_string(),
+        path: port_view.path,
         service: owner.map(|s| s.service.name.clone()).unwrap_or_default(),
-        blocked: of.blocked.clone().unwrap_or_default(),
-        connections: of.totals.connections,
-        open: of.totals.open,
-        retries: of.totals.retries,
-        failures: of.totals.failures,
-        sent_bytes: of.totals.sent_bytes,
-        received_bytes: of.totals.received_bytes,
-        replicas: of.replicas.iter().map(|r| replica(r, seen)).collect(),
+        blocked: port_view.blocked.clone().unwrap_or_default(),
+        connections: port_view.totals.connections,
+        open: port_view.totals.open,
+        retries: port_view.totals.retries,
+        failures: port_view.totals.failures,
+        sent_bytes: port_view.totals.sent_bytes,
+        received_bytes: port_view.totals.received_bytes,
+        replicas: port_view.replicas.iter().map(|r| replica(r, snapshot)).collect(),
     }
 }
 
-fn replica(of: &ReplicaView, seen: &Snapshot) -> Replica {
-    let task = seen.tasks.iter().find(|view| view.task.id == of.task);
-    let node = seen.node(of.node);
+fn replica(replica_view: &ReplicaView, snapshot: &Snapshot) -> Replica {
+    let task = snapshot.tasks.iter().find(|view| view.task.id == replica_view.task);
+    let node = snapshot.node(replica_view.node);
     let name = |view: &TaskView| match view.task.slot {
         Slot::Replica(number) => format!("{}.{number}", view.service_name),
         Slot::Node(node) => format!("{}.{node}", view.service_name),
     };
     Replica {
-        task_id: of.task.to_string(),
+        task_id: replica_view.task.to_string(),
         name: task.map(name).unwrap_or_default(),
-        node_id: of.node.to_string(),
-        hostname: node.and_then(|node| node.fact.as_ref()).map(|fact| fact.hostname.clone()).unwrap_or_default(),
-        local: of.local,
-        target_port: of.target,
-        state: match of.state {
+        node_id: replica_view.node.to_string(),
+        hostname: node
+            .and_then(|node| node.description.as_ref())
+            .map(|description| description.hostname.clone())
+            .unwrap_or_default(),
+        local: replica_view.local,
+        target_port: replica_view.target,
+        state: match replica_view.state {
             ReplicaState::Routable => "routable",
             ReplicaState::Draining => "draining",
         },
-        open: of.open,
-        total: of.total,
-        failures: of.failures,
+        open: replica_view.open,
+        total: replica_view.total,
+        failures: replica_view.failures,
     }
 }

@@ -4,10 +4,10 @@
 //! `Peer`.
 
 pub mod cluster;
-pub mod raw_object;
 pub mod mesh;
 pub mod node;
 pub mod object;
+pub mod raw_object;
 pub mod service;
 pub mod spec;
 pub mod task;

@@ -3,7 +3,7 @@
 use super::Version;
 use peer_core::view::NodeView;
 use peer_model::generic_resources;
-use peer_model::node::{EngineState, Liveness, NodeFact};
+use peer_model::node::{EngineState, Liveness, NodeDescription};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -71,21 +71,21 @@ struct Resources {
 #[serde(rename_all = "PascalCase")]
 struct GenericResource {
     #[serde(skip_serializing_if = "Option::is_none")]
-    named_resource_spec: Option<Named>,
+    named_resource_spec: Option<NamedResource>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    discrete_resource_spec: Option<Discrete>,
+    discrete_resource_spec: Option<DiscreteResource>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Named {
+struct NamedResource {
     kind: String,
     value: String,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
-struct Discrete {
+struct DiscreteResource {
     kind: String,
     value: u64,
 }
@@ -123,52 +123,59 @@ struct PeerStatus<'a> {
     liveness: &'static str,
     voter: bool,
     #[serde(rename = "Self")]
-    this: bool,
+    is_local: bool,
     agent_version: &'a str,
     blocked_ports: BTreeMap<u16, &'a str>,
 }
 
 /// Renders a node. `trust_root` is the CA certificate as PEM.
 pub fn node<'a>(view: &'a NodeView, trust_root: &'a str) -> Node<'a> {
-    let fact = view.fact.as_ref();
-    let joined = fact.map(|fact| fact.joined).unwrap_or_default();
+    let description = view.description.as_ref();
+    let joined = description.map(|description| description.joined).unwrap_or_default();
     Node {
         id: view.id.to_string(),
         version: view.index.into(),
         created_at: joined.rfc3339(),
         updated_at: view.index.wall().max(joined).rfc3339(),
-        spec: Spec { labels: &view.policy.labels, role: "manager", availability: view.policy.availability.as_str() },
-        description: description(fact, trust_root),
+        spec: Spec { labels: &view.spec.labels, role: "manager", availability: view.spec.availability.as_str() },
+        description: render_description(description, trust_root),
         status: status(view),
         manager_status: ManagerStatus {
-            leader: view.is_holder,
+            leader: view.is_leader,
             reachability: if view.liveness <= Liveness::Suspect { "reachable" } else { "unreachable" },
-            addr: fact.map(|fact| fact.addr.to_string()).unwrap_or_default(),
+            addr: description.map(|description| description.addr.to_string()).unwrap_or_default(),
         },
         peer_status: PeerStatus {
             liveness: liveness(view.liveness),
             voter: view.is_voter,
-            this: view.is_self,
-            agent_version: fact.map_or("", |fact| &fact.agent_version),
-            blocked_ports: fact
-                .map(|fact| fact.blocked_ports.iter().map(|(port, why)| (*port, why.as_str())).collect())
+            is_local: view.is_self,
+            agent_version: description.map_or("", |description| &description.agent_version),
+            blocked_ports: description
+                .map(|description| {
+                    description.blocked_ports.iter().map(|(port, reason)| (*port, reason.as_str())).collect()
+                })
                 .unwrap_or_default(),
         },
     }
 }
 
-fn description<'a>(fact: Option<&'a NodeFact>, trust_root: &'a str) -> Description<'a> {
-    let engine_labels = fact.into_iter().flat_map(|fact| &fact.engine_labels);
+fn render_description<'a>(description: Option<&'a NodeDescription>, trust_root: &'a str) -> Description<'a> {
+    let engine_labels = description.into_iter().flat_map(|description| &description.engine_labels);
     Description {
-        hostname: fact.map_or("", |fact| &fact.hostname),
-        platform: Platform { architecture: fact.map_or("", |fact| &fact.arch), os: fact.map_or("", |fact| &fact.os) },
+        hostname: description.map_or("", |description| &description.hostname),
+        platform: Platform {
+            architecture: description.map_or("", |description| &description.arch),
+            os: description.map_or("", |description| &description.os),
+        },
         resources: Resources {
-            nano_cpus: fact.map_or(0, |fact| fact.nano_cpus),
-            memory_bytes: fact.map_or(0, |fact| fact.memory_bytes),
-            generic_resources: fact.map(|fact| generic_resources(&fact.engine_labels)).unwrap_or_default(),
+            nano_cpus: description.map_or(0, |description| description.nano_cpus),
+            memory_bytes: description.map_or(0, |description| description.memory_bytes),
+            generic_resources: description
+                .map(|description| generic_resources(&description.engine_labels))
+                .unwrap_or_default(),
         },
         engine: Engine {
-            engine_version: fact.map_or("", |fact| &fact.engine_version),
+            engine_version: description.map_or("", |description| &description.engine_version),
             labels: engine_labels.map(|(key, value)| (key.as_str(), value.as_str())).collect(),
             plugins: [],
         },
@@ -178,16 +185,20 @@ fn description<'a>(fact: Option<&'a NodeFact>, trust_root: &'a str) -> Descripti
 
 /// Returns one entry for each named resource, and a count for each other resource kind.
 fn generic_resources(labels: &BTreeMap<String, String>) -> Vec<GenericResource> {
-    let names = labels.get(generic_resources::NAMES).map(|text| generic_resources::parse_names(text)).unwrap_or_default();
-    let counted = generic_resources::of_node(labels).into_iter().filter(|(kind, _)| !names.contains_key(kind));
+    let names = labels
+        .get(generic_resources::RESOURCE_NAMES_LABEL)
+        .map(|text| generic_resources::parse_names(text))
+        .unwrap_or_default();
+    let counted =
+        generic_resources::from_engine_labels(labels).into_iter().filter(|(kind, _)| !names.contains_key(kind));
     let discrete = |(kind, value)| GenericResource {
         named_resource_spec: None,
-        discrete_resource_spec: Some(Discrete { kind, value }),
+        discrete_resource_spec: Some(DiscreteResource { kind, value }),
     };
     let counted: Vec<GenericResource> = counted.map(discrete).collect();
     let named = names.into_iter().flat_map(|(kind, names)| names.into_iter().map(move |value| (kind.clone(), value)));
     let named = named.map(|(kind, value)| GenericResource {
-        named_resource_spec: Some(Named { kind, value }),
+        named_resource_spec: Some(NamedResource { kind, value }),
         discrete_resource_spec: None,
     });
     named.chain(counted).collect()
@@ -206,7 +217,7 @@ pub fn liveness(liveness: Liveness) -> &'static str {
 /// Returns Docker's node state: `ready`, `down`, `disconnected` or `unknown`. The docker CLI counts
 /// tasks on all nodes that are not `down`.
 pub fn state(view: &NodeView) -> &'static str {
-    match (view.liveness, view.fact.as_ref().map(|fact| &fact.engine)) {
+    match (view.liveness, view.description.as_ref().map(|description| &description.engine)) {
         (Liveness::Down, _) => "down",
         (Liveness::Away, _) => "disconnected",
         (_, Some(EngineState::Ready)) => "ready",
@@ -224,18 +235,18 @@ fn status(view: &NodeView) -> Status {
         }
         Liveness::Down => notes.push("down: doesn't answer".to_owned()),
     }
-    match view.fact.as_ref().map(|fact| &fact.engine) {
+    match view.description.as_ref().map(|description| &description.engine) {
         Some(EngineState::Ready) => {}
         Some(EngineState::Unknown) => notes.push("its engine has not responded yet".to_owned()),
-        Some(EngineState::Unreachable(why)) => notes.push(format!("engine unreachable: {why}")),
+        Some(EngineState::Unreachable(reason)) => notes.push(format!("engine unreachable: {reason}")),
         None => notes.push("no description received from this node yet".to_owned()),
     }
-    let blocked = view.fact.iter().flat_map(|fact| &fact.blocked_ports);
-    notes.extend(blocked.map(|(port, why)| format!("port {port} can't be opened here: {why}")));
+    let blocked = view.description.iter().flat_map(|description| &description.blocked_ports);
+    notes.extend(blocked.map(|(port, reason)| format!("port {port} can't be opened here: {reason}")));
     Status {
         state: state(view),
         message: notes.join("; "),
-        addr: view.fact.as_ref().map(|fact| fact.addr.ip().to_string()).unwrap_or_default(),
+        addr: view.description.as_ref().map(|description| description.addr.ip().to_string()).unwrap_or_default(),
     }
 }
 
@@ -245,15 +256,15 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn shown(view: &NodeView) -> Value {
+    fn rendered(view: &NodeView) -> Value {
         serde_json::to_value(node(view, "PEM")).unwrap()
     }
 
     #[test]
-    fn every_field_that_the_docker_cli_reads_is_there() {
+    fn node_has_all_fields_docker_cli_reads() {
         let mut view = views::node(1, "node1");
-        view.is_holder = true;
-        let node = shown(&view);
+        view.is_leader = true;
+        let node = rendered(&view);
         assert_eq!(node["ID"], view.id.to_string());
         assert_eq!(node["Version"]["Index"], view.index.0);
         assert!(node["CreatedAt"].as_str().unwrap().ends_with('Z'));
@@ -270,21 +281,21 @@ mod tests {
     }
 
     #[test]
-    fn a_node_says_why_it_is_not_ready() {
+    fn unready_node_reports_reason() {
         let mut view = views::node(1, "node1");
-        view.fact.as_mut().unwrap().engine = EngineState::Unreachable("connection refused".to_owned());
-        assert_eq!(shown(&view)["Status"]["State"], "unknown");
-        assert_eq!(shown(&view)["Status"]["Message"], "engine unreachable: connection refused");
+        view.description.as_mut().unwrap().engine = EngineState::Unreachable("connection refused".to_owned());
+        assert_eq!(rendered(&view)["Status"]["State"], "unknown");
+        assert_eq!(rendered(&view)["Status"]["Message"], "engine unreachable: connection refused");
         view.liveness = Liveness::Down;
-        assert_eq!(shown(&view)["Status"]["State"], "down");
-        assert_eq!(shown(&view)["ManagerStatus"]["Reachability"], "unreachable");
+        assert_eq!(rendered(&view)["Status"]["State"], "down");
+        assert_eq!(rendered(&view)["ManagerStatus"]["Reachability"], "unreachable");
         // The agent was stopped: the node is not ready or reachable, but not down yet.
         view.liveness = Liveness::Away;
-        assert_eq!(shown(&view)["Status"]["State"], "disconnected");
-        assert_eq!(shown(&view)["ManagerStatus"]["Reachability"], "unreachable");
+        assert_eq!(rendered(&view)["Status"]["State"], "disconnected");
+        assert_eq!(rendered(&view)["ManagerStatus"]["Reachability"], "unreachable");
         view.liveness = Liveness::Alive;
-        view.fact = None;
-        assert_eq!(shown(&view)["Status"]["State"], "unknown");
-        assert_eq!(shown(&view)["Description"]["Hostname"], "");
+        view.description = None;
+        assert_eq!(rendered(&view)["Status"]["State"], "unknown");
+        assert_eq!(rendered(&view)["Description"]["Hostname"], "");
     }
 }

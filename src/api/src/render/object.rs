@@ -1,7 +1,7 @@
 //! Docker's `Secret`, `Config` and `NetworkResource` objects.
 
 use super::Version;
-use super::raw_object::Fields;
+use super::raw_object::RawObject;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use peer_core::view::ObjectView;
@@ -19,13 +19,13 @@ pub struct Object {
     version: Version,
     created_at: String,
     updated_at: String,
-    spec: Fields,
+    spec: RawObject,
 }
 
 /// Renders a secret or a config. A secret's content is never included.
 pub fn object(view: &ObjectView) -> Object {
-    let mut spec = Fields::parse(&view.object.spec_json).unwrap_or_default();
-    spec.default("Labels", &serde_json::Map::new());
+    let mut spec = RawObject::parse(&view.object.spec_json).unwrap_or_default();
+    spec.set_default("Labels", &serde_json::Map::new());
     if view.object.kind == ObjectKind::Config {
         spec.set("Data", &STANDARD.encode(&view.object.data));
     }
@@ -40,9 +40,9 @@ pub fn object(view: &ObjectView) -> Object {
 
 /// Renders Docker's `NetworkResource`. Clients see an overlay network, although each node
 /// implements it with a local bridge.
-pub fn network(view: &ObjectView) -> Fields {
-    let spec = Fields::parse(&view.object.spec_json).unwrap_or_default();
-    let mut network: Fields = Default::default();
+pub fn network(view: &ObjectView) -> RawObject {
+    let spec = RawObject::parse(&view.object.spec_json).unwrap_or_default();
+    let mut network: RawObject = Default::default();
     network.set("Name", &view.object.name);
     network.set("Id", &view.object.id.to_string());
     network.set("Created", &view.object.created.rfc3339());
@@ -57,7 +57,7 @@ pub fn network(view: &ObjectView) -> Fields {
         ("Ingress", json!(false)),
     ] {
         match spec.get(key) {
-            Some(text) => network.set_text(key, text),
+            Some(text) => network.set_raw(key, text),
             None => network.set(key, &default),
         }
     }
@@ -66,7 +66,7 @@ pub fn network(view: &ObjectView) -> Fields {
     network.set("Containers", &json!(null));
     for key in ["Options", "Labels"] {
         match spec.get(key) {
-            Some(text) => network.set_text(key, text),
+            Some(text) => network.set_raw(key, text),
             None => network.set(key, &json!({})),
         }
     }
@@ -88,25 +88,25 @@ mod tests {
     use super::super::super::tests::views;
     use super::*;
 
-    fn shown(value: impl Serialize) -> Value {
+    fn to_json(value: impl Serialize) -> Value {
         serde_json::to_value(value).unwrap()
     }
 
     #[test]
-    fn a_config_shows_its_content_and_a_secret_never() {
+    fn config_includes_data_and_secret_does_not() {
         let spec = r#"{"Name":"x","Labels":null,"Unheard":1}"#;
-        let config = shown(object(&views::object(ObjectKind::Config, spec, b"hello")));
+        let config = to_json(object(&views::object(ObjectKind::Config, spec, b"hello")));
         assert_eq!(config["Spec"], json!({ "Name": "x", "Labels": {}, "Unheard": 1, "Data": "aGVsbG8=" }));
         assert_eq!(config["ID"].as_str().unwrap().len(), 25);
         assert!(config["Version"]["Index"].is_u64());
-        let secret = shown(object(&views::object(ObjectKind::Secret, spec, b"hello")));
+        let secret = to_json(object(&views::object(ObjectKind::Secret, spec, b"hello")));
         assert_eq!(secret["Spec"].get("Data"), None);
     }
 
     #[test]
-    fn a_network_has_every_field_that_docker_gives() {
+    fn network_has_all_docker_fields() {
         let spec = r#"{"Name":"n","Driver":"overlay","IPAM":null,"Options":null,"Attachable":true,"Labels":{"a":"b"}}"#;
-        let network = shown(network(&views::object(ObjectKind::Network, spec, b"")));
+        let network = to_json(network(&views::object(ObjectKind::Network, spec, b"")));
         assert_eq!((&network["Scope"], &network["Driver"]), (&json!("swarm"), &json!("overlay")));
         assert_eq!((&network["Attachable"], &network["Labels"]), (&json!(true), &json!({ "a": "b" })));
         assert_eq!((&network["IPAM"]["Driver"], &network["Options"]), (&json!("default"), &json!({})));

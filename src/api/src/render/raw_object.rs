@@ -9,9 +9,9 @@ use std::fmt;
 
 /// The fields of a JSON object in their original order, with unparsed values.
 #[derive(Debug, Clone, Default)]
-pub struct Fields(Vec<(String, Box<RawValue>)>);
+pub struct RawObject(Vec<(String, Box<RawValue>)>);
 
-impl Fields {
+impl RawObject {
     /// Parses a JSON object. Returns `None` for any other input.
     pub fn parse(text: &str) -> Option<Self> {
         serde_json::from_str(text).ok()
@@ -40,7 +40,7 @@ impl Fields {
     }
 
     /// Sets a field to the given JSON text. Does nothing if the text is invalid.
-    pub fn set_text(&mut self, key: &str, text: &str) {
+    pub fn set_raw(&mut self, key: &str, text: &str) {
         if let Ok(raw) = RawValue::from_string(text.to_owned()) {
             self.set(key, &raw);
         }
@@ -48,35 +48,35 @@ impl Fields {
 
     /// Removes a field and returns its JSON text.
     pub fn take(&mut self, key: &str) -> Option<String> {
-        let at = self.0.iter().position(|(name, _)| name == key)?;
-        Some(self.0.remove(at).1.get().to_owned())
+        let index = self.0.iter().position(|(name, _)| name == key)?;
+        Some(self.0.remove(index).1.get().to_owned())
     }
 
     /// Sets a field if it is absent or null.
-    pub fn default(&mut self, key: &str, value: &impl Serialize) {
+    pub fn set_default(&mut self, key: &str, value: &impl Serialize) {
         if self.get(key).is_none() {
             self.set(key, value);
         }
     }
 
     /// Sets a field if it is absent, null or an empty string.
-    pub fn fill(&mut self, key: &str, text: &str) {
-        if self.get(key).is_none_or(|said| said == "\"\"") {
+    pub fn set_if_empty(&mut self, key: &str, text: &str) {
+        if self.get(key).is_none_or(|current| current == "\"\"") {
             self.set(key, &text);
         }
     }
 
     /// Applies `change` to each object in the array at `key`. Does nothing unless the field is an
     /// array of objects.
-    pub fn each(&mut self, key: &str, change: impl FnMut(&mut Self)) {
-        if let Some(mut all) = self.get(key).and_then(|text| serde_json::from_str::<Vec<Self>>(text).ok()) {
-            all.iter_mut().for_each(change);
-            self.set(key, &all);
+    pub fn edit_each(&mut self, key: &str, change: impl FnMut(&mut Self)) {
+        if let Some(mut items) = self.get(key).and_then(|text| serde_json::from_str::<Vec<Self>>(text).ok()) {
+            items.iter_mut().for_each(change);
+            self.set(key, &items);
         }
     }
 
     /// Applies `change` to the object at `key`. Does nothing unless the field is an object.
-    pub fn within(&mut self, key: &str, change: impl FnOnce(&mut Self)) {
+    pub fn edit_object(&mut self, key: &str, change: impl FnOnce(&mut Self)) {
         if let Some(mut object) = self.object(key) {
             change(&mut object);
             self.set(key, &object);
@@ -84,7 +84,7 @@ impl Fields {
     }
 }
 
-impl Serialize for Fields {
+impl Serialize for RawObject {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.0.len()))?;
         for (key, raw) in &self.0 {
@@ -94,23 +94,23 @@ impl Serialize for Fields {
     }
 }
 
-impl<'de> Deserialize<'de> for Fields {
+impl<'de> Deserialize<'de> for RawObject {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Object;
-        impl<'de> Visitor<'de> for Object {
-            type Value = Fields;
+        struct ObjectVisitor;
+        impl<'de> Visitor<'de> for ObjectVisitor {
+            type Value = RawObject;
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("an object")
             }
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RawObject, A::Error> {
                 let mut fields = Vec::new();
                 while let Some(entry) = map.next_entry()? {
                     fields.push(entry);
                 }
-                Ok(Fields(fields))
+                Ok(RawObject(fields))
             }
         }
-        deserializer.deserialize_map(Object)
+        deserializer.deserialize_map(ObjectVisitor)
     }
 }
 
@@ -119,18 +119,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_not_touched_comes_back_to_the_letter() {
+    fn unmodified_fields_round_trip_verbatim() {
         let text = r#"{"z":1.10,"a":{"Big":18446744073709551615,"u":"\u00e9"},"n":null}"#;
-        let mut fields = Fields::parse(text).unwrap();
+        let mut fields = RawObject::parse(text).unwrap();
         assert_eq!(serde_json::to_string(&fields).unwrap(), text);
-        fields.default("n", &7);
-        fields.default("z", &7);
-        fields.within("a", |a| a.set("new", &true));
-        fields.within("missing", |_| panic!("must not be called for a missing key"));
+        fields.set_default("n", &7);
+        fields.set_default("z", &7);
+        fields.edit_object("a", |a| a.set("new", &true));
+        fields.edit_object("missing", |_| panic!("must not be called for a missing key"));
         assert_eq!(
             serde_json::to_string(&fields).unwrap(),
             r#"{"z":1.10,"a":{"Big":18446744073709551615,"u":"\u00e9","new":true},"n":7}"#
         );
-        assert!(Fields::parse("[1]").is_none());
+        assert!(RawObject::parse("[1]").is_none());
     }
 }

@@ -1,6 +1,6 @@
 //! Docker's `Service` object.
 
-use super::raw_object::Fields;
+use super::raw_object::RawObject;
 use super::{Port, Version, spec};
 use peer_core::view::ServiceView;
 use peer_model::rollout::RolloutState;
@@ -16,9 +16,9 @@ pub struct Service<'a> {
     version: Version,
     created_at: String,
     updated_at: String,
-    spec: Fields,
+    spec: RawObject,
     #[serde(skip_serializing_if = "Option::is_none")]
-    previous_spec: Option<Fields>,
+    previous_spec: Option<RawObject>,
     endpoint: Endpoint<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     update_status: Option<UpdateStatus>,
@@ -31,13 +31,13 @@ pub struct Service<'a> {
     peer_pending: Option<&'a str>,
     /// Extension: one message for each published port that routes to another service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    peer_contested: Vec<&'a str>,
+    peer_port_conflicts: Vec<&'a str>,
 }
 
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Endpoint<'a> {
-    spec: Fields,
+    spec: RawObject,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ports: Vec<Port<'a>>,
 }
@@ -70,14 +70,14 @@ struct JobStatus {
 
 /// Renders a service. `with_status` adds task counts. For `insert_defaults`, see [`spec::spec`].
 pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> Service<'_> {
-    let shown = spec::spec(&view.spec_json, insert_defaults);
+    let rendered_spec = spec::spec(&view.spec_json, insert_defaults);
     Service {
         id: view.service.id.to_string(),
         version: view.index.into(),
         created_at: view.service.created.rfc3339(),
         updated_at: view.service.updated.rfc3339(),
-        endpoint: endpoint(&shown, &view.service.ports),
-        spec: shown,
+        endpoint: endpoint(&rendered_spec, &view.service.ports),
+        spec: rendered_spec,
         previous_spec: view.previous_json.as_deref().map(|text| spec::spec(text, false)),
         update_status: update_status(view),
         service_status: with_status.then_some(ServiceStatus {
@@ -90,26 +90,26 @@ pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> 
             last_execution: view.effective.hlc.wall().rfc3339(),
         }),
         peer_pending: view.pending.as_deref(),
-        peer_contested: view.contested.values().map(String::as_str).collect(),
+        peer_port_conflicts: view.port_conflicts.values().map(String::as_str).collect(),
     }
 }
 
 /// Renders the endpoint. It has no virtual IPs; every node serves the published ports instead.
-fn endpoint<'a>(spec: &Fields, ports: &'a [PublishedPort]) -> Endpoint<'a> {
+fn endpoint<'a>(spec: &RawObject, ports: &'a [PublishedPort]) -> Endpoint<'a> {
     Endpoint { spec: spec.object("EndpointSpec").unwrap_or_default(), ports: ports.iter().map(Port::from).collect() }
 }
 
 /// Returns the status of the current spec's rollout. An earlier rollout must be hidden, because the
 /// docker CLI would treat its `completed` state as the end of the update that it just sent.
 fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
-    if let Some(why) = view.pending.as_deref().filter(|_| view.awaits_majority) {
+    if let Some(reason) = view.pending.as_deref().filter(|_| view.awaits_quorum) {
         // Report "paused". Otherwise the docker CLI would wait until the quorum returns.
-        let state = shown_state(RolloutState::Paused, view.service.rolled_back);
+        let state = reported_state(RolloutState::Paused, view.service.rolled_back);
         return Some(UpdateStatus {
             state: state.as_str(),
             started_at: view.service.updated.rfc3339(),
             completed_at: None,
-            message: format!("{why}; it will be applied when a majority of the voters is reachable"),
+            message: format!("{reason}; it will be applied when a majority of the voters is reachable"),
         });
     }
     let rollout = view.rollout.as_ref().filter(|rollout| rollout.to == view.service.current)?;
@@ -117,17 +117,17 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
         // The initial deployment of a service is not an update.
         return None;
     }
-    let state = shown_state(rollout.state, view.service.rolled_back);
+    let state = reported_state(rollout.state, view.service.rolled_back);
     Some(UpdateStatus {
         state: state.as_str(),
         started_at: rollout.started.rfc3339(),
         completed_at: rollout.completed.map(|at| at.rfc3339()),
-        message: if rollout.message.is_empty() { said(state).to_owned() } else { rollout.message.clone() },
+        message: if rollout.message.is_empty() { default_message(state).to_owned() } else { rollout.message.clone() },
     })
 }
 
 /// Maps the state to its rollback equivalent after a manual rollback, as Docker does.
-fn shown_state(state: RolloutState, rolled_back: bool) -> RolloutState {
+fn reported_state(state: RolloutState, rolled_back: bool) -> RolloutState {
     match state {
         RolloutState::Updating if rolled_back => RolloutState::RollbackStarted,
         RolloutState::Paused if rolled_back => RolloutState::RollbackPaused,
@@ -137,7 +137,7 @@ fn shown_state(state: RolloutState, rolled_back: bool) -> RolloutState {
 }
 
 /// Returns Swarm's message for a rollout state.
-fn said(state: RolloutState) -> &'static str {
+fn default_message(state: RolloutState) -> &'static str {
     match state {
         RolloutState::Updating => "update in progress",
         RolloutState::Paused => "update paused",
@@ -154,14 +154,14 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn shown(view: &ServiceView) -> Value {
+    fn rendered(view: &ServiceView) -> Value {
         serde_json::to_value(service(view, true, false)).unwrap()
     }
 
     #[test]
-    fn a_service_looks_as_the_recorded_one_did() {
+    fn service_matches_recorded_swarm_response() {
         let view = views::service("greeters", 5);
-        let service = shown(&view);
+        let service = rendered(&view);
         assert_eq!(service["ID"], view.service.id.to_string());
         assert_eq!(service["Version"]["Index"], view.index.0);
         assert_eq!(service["Spec"]["Name"], "greeters");
@@ -181,44 +181,44 @@ mod tests {
 
     /// Regression test: the docker CLI waited forever and printed ten lines per second.
     #[test]
-    fn a_change_that_no_majority_can_carry_out_shows_as_paused() {
+    fn change_without_quorum_is_reported_paused() {
         let mut view = views::service("web", 2);
         view.pending = Some("pending: held by 1 of 3 nodes".to_owned());
-        assert_eq!(shown(&view).get("UpdateStatus"), None, "the voters may still respond");
-        view.awaits_majority = true;
-        let status = &shown(&view)["UpdateStatus"];
+        assert_eq!(rendered(&view).get("UpdateStatus"), None, "the voters may still respond");
+        view.awaits_quorum = true;
+        let status = &rendered(&view)["UpdateStatus"];
         assert_eq!(status["State"], "paused");
         assert!(status["Message"].as_str().unwrap().starts_with("pending: held by 1 of 3 nodes; "), "{status}");
         view.service.rolled_back = true;
-        assert_eq!(shown(&view)["UpdateStatus"]["State"], "rollback_paused");
+        assert_eq!(rendered(&view)["UpdateStatus"]["State"], "rollback_paused");
     }
 
     #[test]
-    fn an_update_shows_only_while_it_is_about_the_spec_that_stands() {
+    fn update_status_covers_only_current_spec() {
         let mut view = views::service("web", 2);
         view.rollout = Some(views::rollout(&view, RolloutState::Completed));
-        assert_eq!(shown(&view)["UpdateStatus"]["State"], "completed");
-        assert_eq!(shown(&view)["UpdateStatus"]["Message"], "update completed");
-        assert!(shown(&view)["UpdateStatus"]["CompletedAt"].is_string());
+        assert_eq!(rendered(&view)["UpdateStatus"]["State"], "completed");
+        assert_eq!(rendered(&view)["UpdateStatus"]["Message"], "update completed");
+        assert!(rendered(&view)["UpdateStatus"]["CompletedAt"].is_string());
         view.service.current.hlc.0 += 1;
-        assert_eq!(shown(&view).get("UpdateStatus"), None, "the next update must not look finished at once");
+        assert_eq!(rendered(&view).get("UpdateStatus"), None, "the next update must not look finished at once");
     }
 
     #[test]
-    fn an_operators_rollback_shows_as_a_rollback() {
+    fn manual_rollback_is_reported_as_rollback() {
         let mut view = views::service("web", 2);
         view.service.rolled_back = true;
         view.rollout = Some(views::rollout(&view, RolloutState::Updating));
-        assert_eq!(shown(&view)["UpdateStatus"]["State"], "rollback_started");
-        assert_eq!(shown(&view)["UpdateStatus"].get("CompletedAt"), None);
+        assert_eq!(rendered(&view)["UpdateStatus"]["State"], "rollback_started");
+        assert_eq!(rendered(&view)["UpdateStatus"].get("CompletedAt"), None);
     }
 
     #[test]
-    fn the_first_start_of_a_service_is_no_update() {
+    fn initial_deployment_has_no_update_status() {
         let mut view = views::service("web", 2);
         let mut rollout = views::rollout(&view, RolloutState::Updating);
         rollout.from = None;
         view.rollout = Some(rollout);
-        assert_eq!(shown(&view).get("UpdateStatus"), None);
+        assert_eq!(rendered(&view).get("UpdateStatus"), None);
     }
 }

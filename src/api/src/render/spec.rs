@@ -3,7 +3,7 @@
 //! The submitted spec is preserved, and the fields that Docker always sets are added.
 //! `insertDefaults` also adds the defaults from Swarm's api/defaults/service.go.
 
-use super::raw_object::Fields;
+use super::raw_object::RawObject;
 use serde::Serialize;
 use serde_json::json;
 
@@ -12,8 +12,8 @@ const SECOND: u64 = 1_000_000_000;
 
 /// Renders a stored spec. `insert_defaults` adds Swarm's default values. Specs are validated on
 /// write, so invalid text is simply treated as an empty object.
-pub fn spec(text: &str, insert_defaults: bool) -> Fields {
-    let mut spec = Fields::parse(text).unwrap_or_default();
+pub fn spec(text: &str, insert_defaults: bool) -> RawObject {
+    let mut spec = RawObject::parse(text).unwrap_or_default();
     normalise(&mut spec);
     if insert_defaults {
         defaults(&mut spec);
@@ -23,40 +23,40 @@ pub fn spec(text: &str, insert_defaults: bool) -> Fields {
 
 /// Returns the `TaskTemplate` of a spec. It always has a `ContainerSpec`, because the docker CLI's
 /// tables fail without one.
-pub fn task_template(text: Option<&str>, image: &str) -> Fields {
-    let mut template = text.and_then(Fields::parse).and_then(|spec| spec.object("TaskTemplate")).unwrap_or_default();
-    template.default("ContainerSpec", &json!({ "Image": image }));
+pub fn task_template(text: Option<&str>, image: &str) -> RawObject {
+    let mut template = text.and_then(RawObject::parse).and_then(|spec| spec.object("TaskTemplate")).unwrap_or_default();
+    template.set_default("ContainerSpec", &json!({ "Image": image }));
     template
 }
 
 /// Adds the fields that Docker always returns. For example, the docker CLI omits the replica count
 /// when it is 1, but fails with "no replica count" if the response omits it. For a job, it panics.
-fn normalise(spec: &mut Fields) {
+fn normalise(spec: &mut RawObject) {
     let no_labels = serde_json::Map::new();
-    spec.default("Labels", &no_labels);
-    spec.default("TaskTemplate", &no_labels);
-    spec.default("Mode", &json!({ "Replicated": { "Replicas": 1 } }));
+    spec.set_default("Labels", &no_labels);
+    spec.set_default("TaskTemplate", &no_labels);
+    spec.set_default("Mode", &json!({ "Replicated": { "Replicas": 1 } }));
     // `docker stack deploy` omits these fields. Swarm always returns them, and clients compare and
     // print them.
-    spec.within("EndpointSpec", |endpoint| {
-        endpoint.each("Ports", |port| {
-            port.fill("Protocol", "tcp");
-            port.fill("PublishMode", "ingress");
+    spec.edit_object("EndpointSpec", |endpoint| {
+        endpoint.edit_each("Ports", |port| {
+            port.set_if_empty("Protocol", "tcp");
+            port.set_if_empty("PublishMode", "ingress");
         });
     });
     for config in ["UpdateConfig", "RollbackConfig"] {
-        spec.within(config, |config| {
-            config.fill("FailureAction", "pause");
-            config.fill("Order", "stop-first");
+        spec.edit_object(config, |config| {
+            config.set_if_empty("FailureAction", "pause");
+            config.set_if_empty("Order", "stop-first");
         });
     }
-    spec.within("Mode", |mode| {
-        mode.within("Replicated", |replicated| replicated.default("Replicas", &1));
-        mode.within("ReplicatedJob", |job| {
-            job.default("MaxConcurrent", &1);
-            let at_once = job.get("MaxConcurrent").unwrap_or("1").to_owned();
+    spec.edit_object("Mode", |mode| {
+        mode.edit_object("Replicated", |replicated| replicated.set_default("Replicas", &1));
+        mode.edit_object("ReplicatedJob", |job| {
+            job.set_default("MaxConcurrent", &1);
+            let max_concurrent = job.get("MaxConcurrent").unwrap_or("1").to_owned();
             if job.get("TotalCompletions").is_none() {
-                job.set_text("TotalCompletions", &at_once);
+                job.set_raw("TotalCompletions", &max_concurrent);
             }
         });
     });
@@ -81,7 +81,7 @@ struct RestartDefaults {
 }
 
 /// Adds the default values for `insertDefaults`.
-fn defaults(spec: &mut Fields) {
+fn defaults(spec: &mut RawObject) {
     const UPDATE: UpdateDefaults = UpdateDefaults {
         parallelism: 1,
         failure_action: "pause",
@@ -90,27 +90,27 @@ fn defaults(spec: &mut Fields) {
         order: "stop-first",
     };
     const RESTART: RestartDefaults = RestartDefaults { condition: "any", delay: 5 * SECOND, max_attempts: 0 };
-    spec.within("TaskTemplate", |task| {
-        task.within("ContainerSpec", |container| {
-            container.default("StopGracePeriod", &(10 * SECOND));
-            container.default("DNSConfig", &serde_json::Map::new());
+    spec.edit_object("TaskTemplate", |task| {
+        task.edit_object("ContainerSpec", |container| {
+            container.set_default("StopGracePeriod", &(10 * SECOND));
+            container.set_default("DNSConfig", &serde_json::Map::new());
         });
-        task.default("RestartPolicy", &RESTART);
-        task.within("RestartPolicy", |restart| {
-            restart.default("Condition", &RESTART.condition);
-            restart.default("Delay", &RESTART.delay);
+        task.set_default("RestartPolicy", &RESTART);
+        task.edit_object("RestartPolicy", |restart| {
+            restart.set_default("Condition", &RESTART.condition);
+            restart.set_default("Delay", &RESTART.delay);
         });
-        task.default("Placement", &serde_json::Map::new());
+        task.set_default("Placement", &serde_json::Map::new());
     });
     for config in ["UpdateConfig", "RollbackConfig"] {
-        spec.default(config, &UPDATE);
-        spec.within(config, |config| {
-            config.default("Monitor", &UPDATE.monitor);
-            config.default("MaxFailureRatio", &UPDATE.max_failure_ratio);
+        spec.set_default(config, &UPDATE);
+        spec.edit_object(config, |config| {
+            config.set_default("Monitor", &UPDATE.monitor);
+            config.set_default("MaxFailureRatio", &UPDATE.max_failure_ratio);
         });
     }
-    spec.default("EndpointSpec", &serde_json::Map::new());
-    spec.within("EndpointSpec", |endpoint| endpoint.default("Mode", &"vip"));
+    spec.set_default("EndpointSpec", &serde_json::Map::new());
+    spec.edit_object("EndpointSpec", |endpoint| endpoint.set_default("Mode", &"vip"));
 }
 
 #[cfg(test)]
@@ -123,11 +123,11 @@ mod tests {
     }
 
     /// Recorded from the docker CLI for `service create --name glob IMAGE`.
-    const SENT: &str = r#"{"Name":"glob","Labels":{},"TaskTemplate":{"ContainerSpec":{"Image":"greeter:1","Init":false,"DNSConfig":{}},"Resources":{"Limits":{},"Reservations":{}},"ForceUpdate":0},"Mode":{"Replicated":{}},"EndpointSpec":{"Mode":"vip"}}"#;
+    const RECORDED_SPEC: &str = r#"{"Name":"glob","Labels":{},"TaskTemplate":{"ContainerSpec":{"Image":"greeter:1","Init":false,"DNSConfig":{}},"Resources":{"Limits":{},"Reservations":{}},"ForceUpdate":0},"Mode":{"Replicated":{}},"EndpointSpec":{"Mode":"vip"}}"#;
 
     #[test]
-    fn the_number_of_replicas_is_always_there() {
-        assert_eq!(value(SENT, false)["Mode"], json!({ "Replicated": { "Replicas": 1 } }));
+    fn replica_count_is_always_present() {
+        assert_eq!(value(RECORDED_SPEC, false)["Mode"], json!({ "Replicated": { "Replicas": 1 } }));
         assert_eq!(value(r#"{"Name":"x"}"#, false)["Mode"], json!({ "Replicated": { "Replicas": 1 } }));
         assert_eq!(value(r#"{"Mode":{"Global":{}}}"#, false)["Mode"], json!({ "Global": {} }));
         let job = |text: &str| {
@@ -139,8 +139,8 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_those_that_swarm_was_seen_to_insert() {
-        let spec = value(SENT, true);
+    fn inserted_defaults_match_swarm() {
+        let spec = value(RECORDED_SPEC, true);
         let update = json!({ "Parallelism": 1, "FailureAction": "pause", "Monitor": 5_000_000_000u64,
             "MaxFailureRatio": 0, "Order": "stop-first" });
         assert_eq!(spec["UpdateConfig"], update);
@@ -150,13 +150,13 @@ mod tests {
             json!({ "Condition": "any", "Delay": 5_000_000_000u64, "MaxAttempts": 0 })
         );
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"], 10_000_000_000u64);
-        assert_eq!(value(SENT, false).get("UpdateConfig"), None);
+        assert_eq!(value(RECORDED_SPEC, false).get("UpdateConfig"), None);
     }
 
     /// Regression test: `docker stack deploy` left these fields empty, and `service inspect
     /// --pretty` showed no update order.
     #[test]
-    fn what_a_client_leaves_empty_is_told_as_it_is_taken() {
+    fn empty_fields_get_effective_values() {
         let text = r#"{"EndpointSpec":{"Ports":[{"TargetPort":80,"PublishedPort":80},{"TargetPort":53,"Protocol":"udp","PublishMode":"host"}]},"UpdateConfig":{"Parallelism":2,"Order":""}}"#;
         let spec = value(text, false);
         let ports = json!([{ "TargetPort": 80, "PublishedPort": 80, "Protocol": "tcp", "PublishMode": "ingress" },
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_author_wrote_stays() {
+    fn explicit_and_unknown_fields_are_preserved() {
         let text = r#"{"Mode":{"Replicated":{"Replicas":3}},"UpdateConfig":{"Parallelism":0,"Order":"start-first"},"Unheard":[1]}"#;
         let spec = value(text, true);
         assert_eq!(spec["UpdateConfig"]["Parallelism"], 0);

@@ -4,24 +4,24 @@
 //! attempts. Each past attempt is therefore reported as a separate task with a derived id, and
 //! `service ps` lists it below the current one.
 
-use super::raw_object::Fields;
+use super::raw_object::RawObject;
 use super::{Port, Version, spec};
 use peer_core::view::TaskView;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::record::RevisionId;
 use peer_model::task::{PastAttempt, Slot, TaskPhase};
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
 /// One row of `service ps`.
 #[derive(Debug, Clone)]
-pub struct Row<'a> {
+pub struct TaskRow<'a> {
     /// The task's id, or a derived id for a past attempt.
     pub id: TaskId,
     /// The task that this row belongs to.
     pub view: &'a TaskView,
-    created: Wall,
+    created: WallTime,
     attempt: Attempt<'a>,
 }
 
@@ -35,16 +35,16 @@ enum Attempt<'a> {
 ///
 /// An attempt's creation time is the end time of the previous attempt. The times strictly increase
 /// even if a clock went backwards, because clients sort a slot's rows by them.
-pub fn rows(view: &TaskView) -> Vec<Row<'_>> {
-    let past = view.status.as_ref().map_or(&[] as &[PastAttempt], |status| &status.past);
+pub fn rows(view: &TaskView) -> Vec<TaskRow<'_>> {
+    let past = view.status.as_ref().map_or(&[] as &[PastAttempt], |status| &status.past_attempts);
     let mut created = view.task.created;
     let mut rows = Vec::with_capacity(past.len() + 1);
     for attempt in past {
         let id = past_id(view.task.id, attempt.attempt);
-        rows.push(Row { id, view, created, attempt: Attempt::Past(attempt) });
-        created = attempt.since.max(Wall(created.0.saturating_add(1)));
+        rows.push(TaskRow { id, view, created, attempt: Attempt::Past(attempt) });
+        created = attempt.since.max(WallTime(created.0.saturating_add(1)));
     }
-    rows.push(Row { id: view.task.id, view, created, attempt: Attempt::Last });
+    rows.push(TaskRow { id: view.task.id, view, created, attempt: Attempt::Last });
     rows.reverse();
     rows
 }
@@ -58,11 +58,11 @@ fn past_id(task: TaskId, attempt: u32) -> TaskId {
     TaskId::from_u128(hash)
 }
 
-impl Row<'_> {
+impl TaskRow<'_> {
     /// Returns Docker's `DesiredState` for this row.
     pub fn desired(&self) -> &'static str {
         match self.attempt {
-            Attempt::Last if self.view.task.desired.is_live() && is_of_job(self.view) => "complete",
+            Attempt::Last if self.view.task.desired.is_live() && is_job_task(self.view) => "complete",
             Attempt::Last => self.view.task.desired.as_str(),
             Attempt::Past(_) => "shutdown",
         }
@@ -78,7 +78,7 @@ impl Row<'_> {
     }
 }
 
-fn is_of_job(view: &TaskView) -> bool {
+fn is_job_task(view: &TaskView) -> bool {
     view.spec.as_ref().is_some_and(|spec| spec.mode.is_job())
 }
 
@@ -92,7 +92,7 @@ pub struct Task<'a> {
     created_at: String,
     updated_at: String,
     labels: BTreeMap<(), ()>,
-    spec: Fields,
+    spec: RawObject,
     #[serde(rename = "ServiceID")]
     service_id: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -106,7 +106,7 @@ pub struct Task<'a> {
     job_iteration: Option<Version>,
     /// Extension: the restart policy allows no further attempts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    peer_given_up: bool,
+    peer_restarts_exhausted: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -142,10 +142,10 @@ struct PortStatus<'a> {
 
 /// Cache of rendered task templates by revision. Thousands of tasks share a few templates.
 #[derive(Default)]
-pub struct Templates(BTreeMap<(ServiceId, RevisionId), Fields>);
+pub struct TemplateCache(BTreeMap<(ServiceId, RevisionId), RawObject>);
 
-impl Templates {
-    fn of(&mut self, view: &TaskView) -> Fields {
+impl TemplateCache {
+    fn get(&mut self, view: &TaskView) -> RawObject {
         let image = || view.spec.as_ref().map_or("", |spec| &spec.task.container.image);
         let key = (view.task.service, view.task.revision);
         self.0.entry(key).or_insert_with(|| spec::task_template(view.spec_json.as_deref(), image())).clone()
@@ -153,7 +153,7 @@ impl Templates {
 }
 
 /// Renders one row as a Docker task.
-pub fn task<'a>(row: &Row<'a>, templates: &mut Templates) -> Task<'a> {
+pub fn task<'a>(row: &TaskRow<'a>, templates: &mut TemplateCache) -> Task<'a> {
     let task = &row.view.task;
     let status = status(row);
     Task {
@@ -162,35 +162,35 @@ pub fn task<'a>(row: &Row<'a>, templates: &mut Templates) -> Task<'a> {
         created_at: row.created.rfc3339(),
         updated_at: status.since.max(task.updated).rfc3339(),
         labels: BTreeMap::new(),
-        spec: templates.of(row.view),
+        spec: templates.get(row.view),
         service_id: task.service.to_string(),
         slot: match task.slot {
             Slot::Replica(slot) => Some(slot),
             Slot::Node(_) => None,
         },
         node_id: task.node.map(|node| node.to_string()),
-        status: status.shown,
+        status: status.rendered,
         desired_state: row.desired(),
-        job_iteration: is_of_job(row.view).then(|| task.revision.hlc.into()),
-        peer_given_up: matches!(row.attempt, Attempt::Last)
-            && row.view.status.as_ref().is_some_and(|s| s.is_given_up()),
+        job_iteration: is_job_task(row.view).then(|| task.revision.hlc.into()),
+        peer_restarts_exhausted: matches!(row.attempt, Attempt::Last)
+            && row.view.status.as_ref().is_some_and(|s| s.will_not_restart()),
     }
 }
 
-struct Seen<'a> {
-    since: Wall,
-    shown: Status<'a>,
+struct TimedStatus<'a> {
+    since: WallTime,
+    rendered: Status<'a>,
 }
 
-fn status<'a>(row: &Row<'a>) -> Seen<'a> {
+fn status<'a>(row: &TaskRow<'a>) -> TimedStatus<'a> {
     let view = row.view;
     match (row.attempt, &view.status) {
-        (Attempt::Past(past), _) => Seen {
+        (Attempt::Past(past), _) => TimedStatus {
             since: past.since,
-            shown: Status {
+            rendered: Status {
                 timestamp: past.since.rfc3339(),
                 state: past.phase.as_str(),
-                message: spoken(past.phase),
+                message: default_message(past.phase),
                 err: &past.error,
                 container_status: ContainerStatus {
                     container_id: past.container_id.as_deref().unwrap_or_default(),
@@ -200,26 +200,26 @@ fn status<'a>(row: &Row<'a>) -> Seen<'a> {
                 port_status: PortStatus { ports: Vec::new() },
             },
         },
-        (Attempt::Last, Some(status)) => Seen {
+        (Attempt::Last, Some(status)) => TimedStatus {
             since: status.since,
-            shown: Status {
+            rendered: Status {
                 timestamp: status.since.rfc3339(),
                 state: status.phase.as_str(),
                 message: match (&*status.message, &*view.task.message) {
                     // The reason for the shutdown is more useful than the generic message.
-                    ("", why) if status.phase == TaskPhase::Shutdown && !why.is_empty() => why,
-                    ("", _) => spoken(status.phase),
+                    ("", reason) if status.phase == TaskPhase::Shutdown && !reason.is_empty() => reason,
+                    ("", _) => default_message(status.phase),
                     (message, _) => message,
                 },
                 // The state is the last one that the node reported. If the node is unreachable,
                 // `Err` explains that the state may be stale.
-                err: match &view.out_of_sight {
-                    Some(why) => why,
+                err: match &view.stale_reason {
+                    Some(reason) => reason,
                     // The docker CLI shows only `Err`, so put messages such as "waiting for port
                     // 80" there. The generic "starting" message would only repeat the state.
                     None if status.phase == TaskPhase::Starting
                         && status.error.is_empty()
-                        && status.message != spoken(TaskPhase::Starting) =>
+                        && status.message != default_message(TaskPhase::Starting) =>
                     {
                         &status.message
                     }
@@ -233,23 +233,23 @@ fn status<'a>(row: &Row<'a>) -> Seen<'a> {
                 port_status: PortStatus { ports: host_ports(view, status.phase) },
             },
         },
-        (Attempt::Last, None) => unseen(view),
+        (Attempt::Last, None) => unreported_status(view),
     }
 }
 
 /// Returns the status of a task that no node has reported on, because it is unassigned or was just
 /// assigned.
-fn unseen(view: &TaskView) -> Seen<'_> {
+fn unreported_status(view: &TaskView) -> TimedStatus<'_> {
     let task = &view.task;
     let phase = if task.node.is_some() { TaskPhase::Assigned } else { TaskPhase::Pending };
-    Seen {
+    TimedStatus {
         since: task.created,
-        shown: Status {
+        rendered: Status {
             timestamp: task.created.rfc3339(),
             state: phase.as_str(),
-            message: spoken(phase),
+            message: default_message(phase),
             // The docker CLI shows "no suitable node (...)" in its error column.
-            err: if task.node.is_none() { &task.message } else { view.out_of_sight.as_deref().unwrap_or_default() },
+            err: if task.node.is_none() { &task.message } else { view.stale_reason.as_deref().unwrap_or_default() },
             container_status: ContainerStatus { container_id: "", pid: 0, exit_code: 0 },
             port_status: PortStatus { ports: Vec::new() },
         },
@@ -262,7 +262,7 @@ fn host_ports(view: &TaskView, phase: TaskPhase) -> Vec<Port<'_>> {
 }
 
 /// Returns Swarm's default status message for a phase.
-fn spoken(phase: TaskPhase) -> &'static str {
+fn default_message(phase: TaskPhase) -> &'static str {
     match phase {
         TaskPhase::Pending => "pending task scheduling",
         TaskPhase::Assigned => "scheduler assigned task to node",
@@ -282,19 +282,19 @@ fn spoken(phase: TaskPhase) -> &'static str {
 mod tests {
     use super::super::super::tests::views;
     use super::*;
-    use peer_model::task::Desired;
+    use peer_model::task::DesiredState;
     use serde_json::{Value, json};
 
-    fn shown(view: &TaskView) -> Vec<Value> {
-        let mut templates = Templates::default();
+    fn rendered(view: &TaskView) -> Vec<Value> {
+        let mut templates = TemplateCache::default();
         rows(view).iter().map(|row| serde_json::to_value(task(row, &mut templates)).unwrap()).collect()
     }
 
     #[test]
-    fn a_running_task_looks_as_the_recorded_one_did() {
+    fn running_task_matches_recorded_swarm_response() {
         let service = views::service("greeters", 1);
         let view = views::task(&service, 1, 9, views::node_id(5));
-        let [task] = shown(&view).try_into().unwrap();
+        let [task] = rendered(&view).try_into().unwrap();
         assert_eq!(task["ID"], view.task.id.to_string());
         assert_eq!(task["ServiceID"], service.service.id.to_string());
         assert_eq!(task["Slot"], 1);
@@ -318,15 +318,15 @@ mod tests {
         let failed = |attempt, since| PastAttempt {
             attempt,
             phase: TaskPhase::Failed,
-            since: Wall(since),
+            since: WallTime(since),
             error: "task: non-zero exit (3)".to_owned(),
             exit_code: Some(3),
             container_id: None,
         };
         // The clock went backwards, so the second attempt appears to end before the first.
-        status.past = vec![failed(0, view.task.created.0 + 500), failed(1, view.task.created.0 - 500)];
+        status.past_attempts = vec![failed(0, view.task.created.0 + 500), failed(1, view.task.created.0 - 500)];
         status.attempt = 2;
-        let rows = shown(&view);
+        let rows = rendered(&view);
         assert_eq!(rows.len(), 3);
         assert_eq!(rows[0]["ID"], view.task.id.to_string());
         assert_eq!(rows[0]["Status"]["State"], "running");
@@ -335,20 +335,20 @@ mod tests {
             assert_eq!(row["Status"]["Err"], "task: non-zero exit (3)");
             assert_eq!((&row["Slot"], &row["Status"]["ContainerStatus"]["ExitCode"]), (&json!(1), &json!(3)));
         }
-        let made: Vec<&str> = rows.iter().map(|row| row["CreatedAt"].as_str().unwrap()).collect();
-        assert!(made.is_sorted_by(|newer, older| newer > older), "{made:?}");
+        let created: Vec<&str> = rows.iter().map(|row| row["CreatedAt"].as_str().unwrap()).collect();
+        assert!(created.is_sorted_by(|newer, older| newer > older), "{created:?}");
         let ids: std::collections::BTreeSet<_> = rows.iter().map(|row| row["ID"].as_str().unwrap()).collect();
         assert_eq!(ids.len(), 3);
     }
 
     #[test]
-    fn a_task_that_no_node_can_take_says_why() {
+    fn unschedulable_task_reports_reason() {
         let service = views::service("web", 1);
         let mut view = views::task(&service, 1, 9, views::node_id(1));
         view.status = None;
         view.task.node = None;
         view.task.message = "no suitable node (insufficient memory on 2 nodes)".to_owned();
-        let [task] = shown(&view).try_into().unwrap();
+        let [task] = rendered(&view).try_into().unwrap();
         assert_eq!(task["Status"]["State"], "pending");
         assert_eq!(task["Status"]["Err"], "no suitable node (insufficient memory on 2 nodes)");
         assert_eq!(task.get("NodeID"), None);
@@ -356,17 +356,17 @@ mod tests {
     }
 
     #[test]
-    fn a_task_on_a_node_that_is_down_is_what_it_was_and_says_why_that_may_be_so_no_more() {
+    fn task_on_down_node_keeps_state_and_reports_error() {
         let service = views::service("web", 1);
         let mut view = views::task(&service, 1, 9, views::node_id(2));
-        view.out_of_sight = Some("node node2 is down".to_owned());
-        let [task] = shown(&view).try_into().unwrap();
+        view.stale_reason = Some("node node2 is down".to_owned());
+        let [task] = rendered(&view).try_into().unwrap();
         assert_eq!(
             (&task["Status"]["State"], &task["Status"]["Err"]),
             (&json!("running"), &json!("node node2 is down"))
         );
         view.status = None;
-        let [task] = shown(&view).try_into().unwrap();
+        let [task] = rendered(&view).try_into().unwrap();
         assert_eq!(
             (&task["Status"]["State"], &task["Status"]["Err"]),
             (&json!("assigned"), &json!("node node2 is down"))
@@ -374,12 +374,12 @@ mod tests {
     }
 
     #[test]
-    fn a_task_whose_revision_has_not_arrived_still_has_a_container_spec() {
+    fn task_without_revision_has_container_spec() {
         let service = views::service("web", 1);
         let mut view = views::task(&service, 1, 9, views::node_id(1));
         (view.spec, view.spec_json) = (None, None);
-        view.task.desired = Desired::Shutdown;
-        let [task] = shown(&view).try_into().unwrap();
+        view.task.desired = DesiredState::Shutdown;
+        let [task] = rendered(&view).try_into().unwrap();
         assert_eq!(task["Spec"], json!({ "ContainerSpec": { "Image": "" } }));
         assert_eq!(task["DesiredState"], "shutdown");
     }

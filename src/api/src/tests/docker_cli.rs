@@ -15,7 +15,7 @@ impl Server {
     }
 
     /// Writes a file to the CLI's working directory.
-    fn file(&self, name: &str, content: &str) {
+    fn write_file(&self, name: &str, content: &str) {
         std::fs::write(self.dir.path().join(name), content).unwrap();
     }
 
@@ -29,7 +29,7 @@ impl Server {
     }
 
     /// Runs a command that must fail and returns its stderr.
-    async fn refused(&self, args: &str) -> String {
+    async fn run_failing(&self, args: &str) -> String {
         let output = self.docker(args).await;
         assert!(!output.status.success(), "docker {args} should fail: {}", String::from_utf8_lossy(&output.stdout));
         String::from_utf8_lossy(&output.stderr).into_owned()
@@ -47,13 +47,13 @@ async fn start() -> Option<Server> {
 }
 
 /// Returns the fields of the first table row that contains the word `cell`.
-fn row<'a>(table: &'a str, with: &str) -> Vec<&'a str> {
-    let line = table.lines().find(|line| line.split_whitespace().any(|word| word == with));
-    line.unwrap_or_else(|| panic!("no {with} in\n{table}")).split_whitespace().collect()
+fn row<'a>(table: &'a str, cell: &str) -> Vec<&'a str> {
+    let line = table.lines().find(|line| line.split_whitespace().any(|word| word == cell));
+    line.unwrap_or_else(|| panic!("no {cell} in\n{table}")).split_whitespace().collect()
 }
 
 #[tokio::test]
-async fn docker_node() {
+async fn node_commands_work() {
     let Some(server) = start().await else { return };
     let nodes = server.run("node ls").await;
     assert_eq!(row(&nodes, "node1")[1..], ["*", "node1", "Ready", "Active", "Leader", "28.2.2"]);
@@ -66,15 +66,15 @@ async fn docker_node() {
     server.run("node update --availability drain --label-add zone=a node2").await;
     assert_eq!(row(&server.run("node ls").await, "node2")[2..4], ["Ready", "Drain"]);
     assert_eq!(server.run("node inspect --format {{.Spec.Labels.zone}} node2").await.trim(), "a");
-    assert!(server.refused("node rm node2").await.contains("is not down"));
+    assert!(server.run_failing("node rm node2").await.contains("is not down"));
     server.run("node rm --force node2").await;
     assert!(!server.run("node ls").await.contains("node2"));
-    assert!(server.refused("node demote node3").await.contains("nothing to demote"));
+    assert!(server.run_failing("node demote node3").await.contains("nothing to demote"));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn docker_service() {
+async fn service_commands_work() {
     let Some(server) = start().await else { return };
     let services = server.run("service ls").await;
     assert_eq!(row(&services, "web")[1..], ["web", "replicated", "2/2", "greeter:1", "*:30000->5000/tcp"]);
@@ -83,10 +83,10 @@ async fn docker_service() {
     let created = server.run("service create --name api --replicas 3 --update-monitor 100ms greeter:1").await;
     assert!(created.contains("verify: Service") && created.contains("converged"), "{created}");
     assert_eq!(row(&server.run("service ls").await, "api")[2..4], ["replicated", "3/3"]);
-    assert!(server.refused("service create -d --name api greeter:1").await.contains("already exists"));
+    assert!(server.run_failing("service create -d --name api greeter:1").await.contains("already exists"));
 
-    let one = server.run("service create --name single --update-monitor 100ms greeter:1").await;
-    assert!(one.contains("1/1"), "the replica count defaults to 1: {one}");
+    let single = server.run("service create --name single --update-monitor 100ms greeter:1").await;
+    assert!(single.contains("1/1"), "the replica count defaults to 1: {single}");
 
     let updated = server.run("service update --image greeter:2 api").await;
     assert!(updated.contains("converged"), "{updated}");
@@ -104,16 +104,16 @@ async fn docker_service() {
     assert!(server.run("service inspect api").await.contains("PreviousSpec"));
 
     assert_eq!(server.run("service rm api web").await, "api\nweb\n");
-    assert!(server.refused("service inspect web").await.contains("no such service: web"));
+    assert!(server.run_failing("service inspect web").await.contains("no such service: web"));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn past_attempts_are_drawn_below_their_task() {
+async fn service_ps_lists_past_attempts_below_task() {
     use peer_model::task::{PastAttempt, TaskPhase};
     let Some(server) = start().await else { return };
     if let Some(status) = &mut server.agent.state.lock().unwrap().tasks[0].status {
-        status.past = vec![PastAttempt {
+        status.past_attempts = vec![PastAttempt {
             attempt: 0,
             phase: TaskPhase::Failed,
             since: status.since,
@@ -131,7 +131,7 @@ async fn past_attempts_are_drawn_below_their_task() {
 }
 
 #[tokio::test]
-async fn docker_version_info_and_swarm() {
+async fn version_info_and_swarm_commands_work() {
     let Some(server) = start().await else { return };
     assert!(server.run("version").await.contains("0.1.0"));
     let info = server.run("info").await;
@@ -140,29 +140,29 @@ async fn docker_version_info_and_swarm() {
     }
     assert!(server.run("swarm join-token worker").await.contains("PEERTKN-1-secret"));
     assert!(server.run("swarm join-token --rotate -q worker").await.contains("PEERTKN-1-fresh"));
-    assert!(server.refused("swarm init").await.contains("already part of the peer cluster"));
-    assert!(server.refused("swarm leave").await.contains("peer leave"));
+    assert!(server.run_failing("swarm init").await.contains("already part of the peer cluster"));
+    assert!(server.run_failing("swarm leave").await.contains("peer leave"));
     assert!(server.run("swarm ca").await.contains("BEGIN CERTIFICATE"));
-    assert!(server.refused("swarm ca --rotate").await.contains("can't be rotated, and nothing was changed"));
-    assert!(server.refused("ps").await.contains("Docker Engine"));
+    assert!(server.run_failing("swarm ca --rotate").await.contains("can't be rotated, and nothing was changed"));
+    assert!(server.run_failing("ps").await.contains("Docker Engine"));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn docker_secret_and_config() {
+async fn secret_and_config_commands_work() {
     use peer_model::ids::ObjectId;
     use peer_model::object::ObjectKind;
     let Some(server) = start().await else { return };
-    server.file("token", "not-a-secret");
+    server.write_file("token", "not-a-secret");
     for (kind, other) in [("secret", "config"), ("config", "secret")] {
         let id = server.run(&format!("{kind} create --label a=b token token")).await;
         assert_eq!(id.trim().len(), 25);
         assert_eq!(row(&server.run(&format!("{kind} ls")).await, "token")[..2], [id.trim(), "token"]);
         assert_eq!(server.run(&format!("{kind} ls -q --filter label=a=c")).await, "");
         assert_eq!(server.run(&format!("{kind} inspect --format {{{{.Spec.Labels.a}}}} token")).await.trim(), "b");
-        let again = server.refused(&format!("{kind} create token token")).await;
-        assert!(again.contains("already exists"), "{again}");
-        assert!(server.refused(&format!("{other} rm nothing")).await.contains("not found"));
+        let duplicate = server.run_failing(&format!("{kind} create token token")).await;
+        assert!(duplicate.contains("already exists"), "{duplicate}");
+        assert!(server.run_failing(&format!("{other} rm nothing")).await.contains("not found"));
     }
     assert!(server.run("config inspect --pretty token").await.contains("not-a-secret"));
     assert!(!server.run("secret inspect token").await.contains("Data"));
@@ -170,44 +170,44 @@ async fn docker_secret_and_config() {
         // The stored content is encrypted.
         let objects = server.agent.objects.lock().unwrap();
         let secret = objects.iter().find(|view| view.object.kind == ObjectKind::Secret).unwrap();
-        assert_eq!(secret.object.id, ObjectId::of_name(super::views::CLUSTER, ObjectKind::Secret, "token"));
+        assert_eq!(secret.object.id, ObjectId::from_name(super::views::CLUSTER, ObjectKind::Secret, "token"));
         assert!(!String::from_utf8_lossy(&secret.object.data).contains("not-a-secret"));
         assert!(!secret.object.spec_json.contains("Data"));
     }
     server.run("service create -d --name user --secret source=token,target=t,mode=0400 --config token greeter:1").await;
     for kind in ["secret", "config"] {
-        assert!(server.refused(&format!("{kind} rm token")).await.contains("in use by"));
+        assert!(server.run_failing(&format!("{kind} rm token")).await.contains("in use by"));
     }
     server.run("service rm user").await;
     for kind in ["secret", "config"] {
         server.run(&format!("{kind} rm token")).await;
         assert_eq!(server.run(&format!("{kind} ls -q")).await, "");
     }
-    server.file("big", &"x".repeat(500 * 1024 + 1));
-    assert!(server.refused("secret create big big").await.contains("at most 512000 bytes"));
+    server.write_file("big", &"x".repeat(500 * 1024 + 1));
+    assert!(server.run_failing("secret create big big").await.contains("at most 512000 bytes"));
     server.run("config create big big").await;
-    assert!(server.refused("secret create --driver vault other").await.contains("not supported"));
+    assert!(server.run_failing("secret create --driver vault other").await.contains("not supported"));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn docker_network() {
+async fn network_commands_work() {
     let Some(server) = start().await else { return };
     let id = server.run("network create -d overlay --attachable --label a=b front").await;
     assert_eq!(row(&server.run("network ls").await, "front")[1..], ["front", "overlay", "swarm"]);
     assert_eq!(server.run("network inspect --format {{.Id}} front").await, id);
     assert_eq!(server.run("network ls -q --filter label=a=c").await, "");
-    assert!(server.refused("network create -d overlay front").await.contains("already exists"));
-    assert!(server.refused("network create -d overlay host").await.contains("predefined"));
-    assert!(server.refused("network create -d overlay --ingress other").await.contains("no ingress network"));
-    let local = server.refused("network create other").await;
+    assert!(server.run_failing("network create -d overlay front").await.contains("already exists"));
+    assert!(server.run_failing("network create -d overlay host").await.contains("predefined"));
+    assert!(server.run_failing("network create -d overlay --ingress other").await.contains("no ingress network"));
+    let local = server.run_failing("network create other").await;
     assert!(local.contains("Docker Engine"), "a local network needs the engine: {local}");
     server.run("service create -d --name user --network front greeter:1").await;
     assert!(server.run("service inspect user").await.contains(&format!(r#""Target": "{}""#, id.trim())));
-    assert!(server.refused("network rm front").await.contains("in use"));
+    assert!(server.run_failing("network rm front").await.contains("in use"));
     server.run("service rm user").await;
     server.run("network rm front").await;
-    assert!(server.refused("network inspect front").await.contains("not found"));
+    assert!(server.run_failing("network inspect front").await.contains("not found"));
     server.stop().await;
 }
 
@@ -232,15 +232,15 @@ configs: {motd: {file: ./motd}}
 ";
 
 #[tokio::test]
-async fn docker_stack() {
+async fn stack_commands_work() {
     let Some(server) = start().await else { return };
-    server.file("compose.yml", STACK);
-    server.file("token", "not-a-secret");
-    server.file("motd", "hello");
+    server.write_file("compose.yml", STACK);
+    server.write_file("token", "not-a-secret");
+    server.write_file("motd", "hello");
     let deploy = "stack deploy --detach=true --resolve-image never -c compose.yml st";
-    let made = server.run(deploy).await;
+    let deployed = server.run(deploy).await;
     for line in ["network st_front", "secret st_token", "config st_motd", "service st_web", "service st_back"] {
-        assert!(made.contains(&format!("Creating {line}")), "{made}");
+        assert!(deployed.contains(&format!("Creating {line}")), "{deployed}");
     }
     assert_eq!(row(&server.run("stack ls").await, "st"), ["st", "2"]);
     assert_eq!(row(&server.run("stack services st").await, "st_web")[1..4], ["st_web", "replicated", "2/2"]);
@@ -250,25 +250,25 @@ async fn docker_stack() {
     assert!(spec.contains(&format!(r#""Target": "{}""#, network.trim())), "by id: {spec}");
 
     // Redeploying with a new label succeeds. Redeploying with different content fails.
-    server.file("compose.yml", &STACK.replace("{file: ./motd}", "{file: ./motd, labels: {v: '2'}}"));
+    server.write_file("compose.yml", &STACK.replace("{file: ./motd}", "{file: ./motd, labels: {v: '2'}}"));
     assert!(server.run(deploy).await.contains("Updating service st_web"));
     assert_eq!(server.run("config inspect --format {{.Spec.Labels.v}} st_motd").await.trim(), "2");
-    server.file("token", "another");
-    assert!(server.refused(deploy).await.contains("only updates to Labels are allowed"));
+    server.write_file("token", "another");
+    assert!(server.run_failing(deploy).await.contains("only updates to Labels are allowed"));
 
     let removed = server.run("stack rm st").await;
     for line in ["service st_web", "secret st_token", "config st_motd", "network st_front"] {
         assert!(removed.contains(&format!("Removing {line}")), "{removed}");
     }
     for kind in ["service", "secret", "config", "network"] {
-        let left = server.run(&format!("{kind} ls -q --filter label=com.docker.stack.namespace=st")).await;
-        assert_eq!(left, "", "{kind}");
+        let remaining = server.run(&format!("{kind} ls -q --filter label=com.docker.stack.namespace=st")).await;
+        assert_eq!(remaining, "", "{kind}");
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn docker_service_logs() {
+async fn service_logs_reports_unreachable_node() {
     let Some(server) = start().await else { return };
     let output = server.docker("service logs --timestamps web").await;
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -279,6 +279,6 @@ async fn docker_service_logs() {
     assert!(missing.contains("are missing: cable cut"), "{missing}");
     let task = server.run("service ps -q --filter name=web.1 web").await;
     assert_eq!(server.run(&format!("service logs --raw {}", task.trim())).await, "line 0\n");
-    assert!(server.refused("service logs nothing").await.contains("no such task or service: nothing"));
+    assert!(server.run_failing("service logs nothing").await.contains("no such task or service: nothing"));
     server.stop().await;
 }

@@ -1,9 +1,9 @@
 //! Tests of `/events` with a fake engine that disconnects and returns.
 
 use super::Server;
-use crate::events::Events;
-use peer_core::cluster_events::{Happening, Kind};
-use peer_model::time::Wall;
+use crate::events::EventLog;
+use peer_core::cluster_events::{ClusterEvent, ClusterEventKind};
+use peer_model::time::WallTime;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ use tokio::sync::mpsc;
 
 /// Starts a fake engine. The n-th connection gets one event for container `c<n>`, split into two
 /// chunks, and closes on a `hang_up` signal.
-async fn engine(dir: &Path, mut hang_up: mpsc::Receiver<()>) -> (PathBuf, mpsc::Receiver<String>) {
+async fn fake_engine(dir: &Path, mut hang_up: mpsc::Receiver<()>) -> (PathBuf, mpsc::Receiver<String>) {
     let path = dir.join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
-    let (asked, requests) = mpsc::channel(8);
+    let (request_sender, requests) = mpsc::channel(8);
     tokio::spawn(async move {
         let mut count = 0;
         while let Ok((mut stream, _)) = listener.accept().await {
@@ -29,7 +29,7 @@ async fn engine(dir: &Path, mut hang_up: mpsc::Receiver<()>) -> (PathBuf, mpsc::
             if !line.contains("/events") {
                 continue;
             }
-            asked.send(line).await.unwrap();
+            request_sender.send(line).await.unwrap();
             count += 1;
             stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();
             let event = format!("{{\"Type\":\"container\",\"Action\":\"start\",\"Actor\":{{\"ID\":\"c{count}\"}}}}\n");
@@ -43,10 +43,16 @@ async fn engine(dir: &Path, mut hang_up: mpsc::Receiver<()>) -> (PathBuf, mpsc::
     (path, requests)
 }
 
-fn happened(events: &Events, id: &str) {
+fn emit_event(events: &EventLog, id: &str) {
     let attributes = BTreeMap::from([("name", "web".to_owned())]);
-    let happening = Happening { at: Wall(5_000), kind: Kind::Service, action: "update", id: id.to_owned(), attributes };
-    events.add([happening]);
+    let event = ClusterEvent {
+        at: WallTime(5_000),
+        kind: ClusterEventKind::Service,
+        action: "update",
+        id: id.to_owned(),
+        attributes,
+    };
+    events.add([event]);
 }
 
 struct Client(Lines<BufReader<UnixStream>>);
@@ -81,10 +87,10 @@ impl Client {
 }
 
 #[tokio::test]
-async fn the_clusters_events_and_the_engines_are_one_stream_and_either_survives_the_other() {
+async fn merged_stream_survives_engine_disconnect() {
     let dir = tempfile::tempdir().unwrap();
-    let (hang_up, told) = mpsc::channel(1);
-    let (path, mut requests) = engine(dir.path(), told).await;
+    let (hang_up, hang_up_receiver) = mpsc::channel(1);
+    let (path, mut requests) = fake_engine(dir.path(), hang_up_receiver).await;
     let server = Server::start(Some(path)).await;
     let mut client = Client::open(&server, "/v1.41/events?filters=%7B%22label%22%3A%5B%5D%7D").await;
     assert_eq!(client.next().await.unwrap(), "c1", "the two chunks are reassembled");
@@ -92,22 +98,22 @@ async fn the_clusters_events_and_the_engines_are_one_stream_and_either_survives_
         requests.recv().await.unwrap().starts_with("GET /v1.41/events?filters="),
         "the request is forwarded unmodified"
     );
-    happened(&server.events, "s1");
+    emit_event(&server.events, "s1");
     assert_eq!(client.next().await.unwrap(), "s1");
     hang_up.send(()).await.unwrap();
-    happened(&server.events, "s2");
+    emit_event(&server.events, "s2");
     assert_eq!(client.next().await.unwrap(), "s2", "cluster events continue without the engine");
     assert_eq!(client.next().await.unwrap(), "c2", "the engine stream reconnects");
-    let again = requests.recv().await.unwrap();
-    assert!(again.contains("since=") && again.contains("filters=%7B%22label"), "{again}");
+    let retry = requests.recv().await.unwrap();
+    assert!(retry.contains("since=") && retry.contains("filters=%7B%22label"), "{retry}");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn what_was_kept_is_told_and_ends_where_it_was_asked_to() {
+async fn since_and_until_select_stored_events() {
     let server = Server::start(None).await;
     for id in ["s1", "s2", "s3"] {
-        happened(&server.events, id);
+        emit_event(&server.events, id);
     }
     // Events with the same clock reading get timestamps one nanosecond apart.
     let mut client = Client::open(&server, "/events?since=5.000000001&until=5.000000002").await;
@@ -121,48 +127,52 @@ async fn what_was_kept_is_told_and_ends_where_it_was_asked_to() {
 
 /// Covers both past and live events.
 #[tokio::test]
-async fn past_events_of_both_come_in_the_order_of_their_times() {
+async fn past_events_are_merged_in_time_order() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
     let engine = tokio::spawn(async move {
-        let mut asked = Vec::new();
+        let mut requests = Vec::new();
         for nanos in [vec![4_999_999_999_u64, 5_000_000_002], vec![9_000_000_000]] {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut lines = BufReader::new(&mut stream).lines();
-            asked.push(lines.next_line().await.unwrap().unwrap());
+            requests.push(lines.next_line().await.unwrap().unwrap());
             while !lines.next_line().await.unwrap().unwrap().is_empty() {}
             let line = |nano| format!("{{\"Actor\":{{\"ID\":\"c{nano}\"}},\"timeNano\":{nano}}}\n");
             let body: String = nanos.into_iter().map(line).collect();
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", body.len());
             stream.write_all((head + &body).as_bytes()).await.unwrap();
         }
-        asked
+        requests
     });
     let server = Server::start(Some(path)).await;
-    happened(&server.events, "s1");
-    happened(&server.events, "s2");
+    emit_event(&server.events, "s1");
+    emit_event(&server.events, "s2");
     let mut client = Client::open(&server, "/events?since=4").await;
     for id in ["c4999999999", "s1", "s2", "c5000000002", "c9000000000"] {
         assert_eq!(client.next().await.unwrap(), id);
     }
     // A range that ends in the past returns its events and closes the stream.
-    let asked = engine.await.unwrap();
+    let requests = engine.await.unwrap();
     let mut client = Client::open(&server, "/events?since=4&until=6").await;
     assert_eq!((client.next().await.unwrap(), client.next().await.unwrap()), ("s1".to_owned(), "s2".to_owned()));
     assert_eq!(client.next().await, None);
-    let ends = asked[0].split("until=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
-    let next = asked[1].split("since=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
-    assert!(asked[0].contains("since=4.000000000") && next == format!("{}1", &ends[..ends.len() - 1]), "{asked:?}");
+    let history_end = requests[0].split("until=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
+    let live_start = requests[1].split("since=").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
+    assert!(
+        requests[0].contains("since=4.000000000")
+            && live_start == format!("{}1", &history_end[..history_end.len() - 1]),
+        "{requests:?}"
+    );
     server.stop().await;
 }
 
 #[tokio::test]
-async fn an_engine_that_is_gone_takes_no_event_of_the_cluster_with_it() {
+async fn cluster_events_stream_when_engine_is_unreachable() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(Some(dir.path().join("missing.sock"))).await;
     let mut client = Client::open(&server, "/events").await;
-    happened(&server.events, "s1");
+    emit_event(&server.events, "s1");
     assert_eq!(client.next().await.unwrap(), "s1");
     server.stop().await;
 }

@@ -1,9 +1,9 @@
 //! Fake agent that applies each request immediately, in memory.
 
 use super::views;
-use crate::backend::{Backend, Snapshot, Want};
+use crate::backend::{Backend, Snapshot, SnapshotScope};
 use futures_util::future::{BoxFuture, ready};
-use peer_core::io::{Accepted, Refused, Reply, Request};
+use peer_core::io::{Reply, Request, RequestError, WriteReceipt};
 use peer_core::view::{ObjectView, RevisionView, ServiceView};
 use peer_model::ids::ServiceId;
 use peer_model::object::ObjectKind;
@@ -12,127 +12,135 @@ use peer_model::rollout::RolloutState;
 use peer_model::spec::Mode;
 use std::sync::{Arc, Mutex};
 
-pub struct Fake {
+pub struct FakeAgent {
     pub state: Mutex<Snapshot>,
     pub objects: Mutex<Vec<ObjectView>>,
     /// The requests received, in order.
-    pub asked: Mutex<Vec<Request>>,
+    pub requests: Mutex<Vec<Request>>,
     /// If set, the next request gets this reply and is not applied.
-    pub next: Mutex<Option<Reply>>,
+    pub next_reply: Mutex<Option<Reply>>,
 }
 
-impl Fake {
+impl FakeAgent {
     pub fn new(snapshot: Snapshot) -> Self {
-        Self { state: Mutex::new(snapshot), objects: Mutex::default(), asked: Mutex::default(), next: Mutex::default() }
+        Self {
+            state: Mutex::new(snapshot),
+            objects: Mutex::default(),
+            requests: Mutex::default(),
+            next_reply: Mutex::default(),
+        }
     }
 
-    pub fn last(&self) -> Request {
-        self.asked.lock().unwrap().last().cloned().expect("the agent received a request")
+    pub fn last_request(&self) -> Request {
+        self.requests.lock().unwrap().last().cloned().expect("the agent received a request")
     }
 
     fn apply(&self, request: Request) -> Reply {
         let state = &mut *self.state.lock().unwrap();
-        let done = |id: String, index: Hlc| Ok(Accepted { id, index, warnings: Vec::new() });
+        let accept = |id: String, index: Hlc| Ok(WriteReceipt { id, index, warnings: Vec::new() });
         match request {
             Request::CreateService { spec_json, .. } => {
-                let mut view = views::service(named(&spec_json).as_str(), 1);
+                let mut view = views::service(spec_name(&spec_json).as_str(), 1);
                 if state.services.iter().any(|known| known.service.id == view.service.id) {
-                    return Err(Refused::Conflict(format!(
+                    return Err(RequestError::Conflict(format!(
                         "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service {} already exists",
                         view.service.name
                     )));
                 }
-                take(&mut view, spec_json);
-                settle(state, &view);
+                set_spec(&mut view, spec_json);
+                converge_tasks(state, &view);
                 let id = view.service.id.to_string();
                 state.services.push(view);
-                done(id, Hlc::new(views::NOW, 1))
+                accept(id, Hlc::new(views::NOW, 1))
             }
-            Request::UpdateService { id, version, spec_json, .. } => change(state, id, version, |view| {
+            Request::UpdateService { id, version, spec_json, .. } => update_service(state, id, version, |view| {
                 view.previous_json = Some(std::mem::take(&mut view.spec_json));
-                take(view, spec_json);
+                set_spec(view, spec_json);
             }),
-            Request::RollbackService { id, version, .. } => change(state, id, version, |view| {
-                let back = view.previous_json.take().unwrap_or_else(|| view.spec_json.clone());
+            Request::RollbackService { id, version, .. } => update_service(state, id, version, |view| {
+                let previous = view.previous_json.take().unwrap_or_else(|| view.spec_json.clone());
                 view.previous_json = Some(std::mem::take(&mut view.spec_json));
                 view.service.rolled_back = true;
-                take(view, back);
+                set_spec(view, previous);
             }),
             Request::RemoveService { id } => {
                 state.services.retain(|view| view.service.id != id);
                 state.tasks.retain(|view| view.task.service != id);
-                done(id.to_string(), Hlc(0))
+                accept(id.to_string(), Hlc(0))
             }
             Request::CreateObject { kind, spec_json, data } => {
                 let view = views::object(kind, &spec_json, &data);
                 let mut objects = self.objects.lock().unwrap();
                 if objects.iter().any(|known| known.object.id == view.object.id) {
-                    return Err(Refused::Conflict(format!("{} already exists", view.object.name)));
+                    return Err(RequestError::Conflict(format!("{} already exists", view.object.name)));
                 }
                 objects.push(view.clone());
-                done(view.object.id.to_string(), view.index)
+                accept(view.object.id.to_string(), view.index)
             }
             Request::UpdateObject { kind, id, version, spec_json } => {
                 let mut objects = self.objects.lock().unwrap();
                 let view = objects.iter_mut().find(|view| view.object.id == id && view.object.kind == kind).unwrap();
                 if version != Some(view.index) {
-                    return Err(Refused::OutOfSequence);
+                    return Err(RequestError::OutOfSequence);
                 }
                 view.object = views::object(kind, &spec_json, &view.object.data).object;
                 view.index.0 += 1;
-                done(id.to_string(), view.index)
+                accept(id.to_string(), view.index)
             }
             Request::RemoveObject { id, .. } => {
                 let id_text = id.to_string();
                 if let Some(user) = state.services.iter().find(|s| s.spec_json.contains(&id_text)) {
-                    return Err(Refused::Invalid(format!("in use by the following service: {}", user.service.name)));
+                    return Err(RequestError::Invalid(format!(
+                        "in use by the following service: {}",
+                        user.service.name
+                    )));
                 }
                 self.objects.lock().unwrap().retain(|view| view.object.id != id);
-                done(id.to_string(), Hlc(0))
+                accept(id.to_string(), Hlc(0))
             }
             Request::UpdateNode { id, version, availability, labels } => {
                 let Some(node) = state.nodes.iter_mut().find(|node| node.id == id) else {
-                    return Err(Refused::NotFound(format!("node {id} not found")));
+                    return Err(RequestError::NotFound(format!("node {id} not found")));
                 };
                 if version.is_some_and(|version| version != node.index) {
-                    return Err(Refused::OutOfSequence);
+                    return Err(RequestError::OutOfSequence);
                 }
-                node.policy.availability = availability.unwrap_or(node.policy.availability);
-                node.policy.labels = labels.unwrap_or_default();
+                node.spec.availability = availability.unwrap_or(node.spec.availability);
+                node.spec.labels = labels.unwrap_or_default();
                 node.index.0 += 1;
-                done(id.to_string(), node.index)
+                accept(id.to_string(), node.index)
             }
             Request::RemoveNode { id, force: false } => {
-                Err(Refused::Invalid(format!("node {id} is not down and can't be removed")))
+                Err(RequestError::Invalid(format!("node {id} is not down and can't be removed")))
             }
             Request::RemoveNode { id, .. } => {
                 state.nodes.retain(|node| node.id != id);
-                done(id.to_string(), Hlc(0))
+                accept(id.to_string(), Hlc(0))
             }
             Request::RotateToken { secret } => {
                 state.cluster.join_secret = secret;
-                done(String::new(), Hlc(0))
+                accept(String::new(), Hlc(0))
             }
-            Request::KeepHistory { tasks } => {
+            Request::SetTaskHistoryLimit { tasks } => {
                 state.cluster.task_history = tasks;
-                done(String::new(), Hlc(0))
+                accept(String::new(), Hlc(0))
             }
-            Request::RenewObject { .. } | Request::Recover | Request::Stop => done(String::new(), Hlc(0)),
+            Request::RotateObject { .. } | Request::Recover | Request::Stop => accept(String::new(), Hlc(0)),
         }
     }
 }
 
-fn value(spec_json: &str) -> serde_json::Value {
+fn parse_json(spec_json: &str) -> serde_json::Value {
     serde_json::from_str(spec_json).unwrap()
 }
 
-fn named(spec_json: &str) -> String {
-    value(spec_json)["Name"].as_str().unwrap_or_default().to_owned()
+fn spec_name(spec_json: &str) -> String {
+    parse_json(spec_json)["Name"].as_str().unwrap_or_default().to_owned()
 }
 
 /// Sets the service's spec.
-fn take(view: &mut ServiceView, spec_json: String) {
-    let value = value(&spec_json);
+fn set_spec(view: &mut ServiceView, spec_json: String) {
+    let value = parse_json(&spec_json);
     let replicas = value["Mode"]["Replicated"]["Replicas"].as_u64().unwrap_or(1);
     let image = value["TaskTemplate"]["ContainerSpec"]["Image"].as_str().unwrap_or_default();
     let mut spec = views::spec(&view.service.name, u32::try_from(replicas).unwrap(), image);
@@ -148,27 +156,32 @@ fn take(view: &mut ServiceView, spec_json: String) {
     view.spec_json = spec_json;
 }
 
-fn change(state: &mut Snapshot, id: ServiceId, version: Option<Hlc>, how: impl FnOnce(&mut ServiceView)) -> Reply {
-    let Some(at) = state.services.iter().position(|view| view.service.id == id) else {
-        return Err(Refused::NotFound(format!("service {id} not found")));
+fn update_service(
+    state: &mut Snapshot,
+    id: ServiceId,
+    version: Option<Hlc>,
+    edit: impl FnOnce(&mut ServiceView),
+) -> Reply {
+    let Some(position) = state.services.iter().position(|view| view.service.id == id) else {
+        return Err(RequestError::NotFound(format!("service {id} not found")));
     };
-    let mut view = state.services[at].clone();
+    let mut view = state.services[position].clone();
     if version.is_some_and(|version| version != view.index) {
-        return Err(Refused::OutOfSequence);
+        return Err(RequestError::OutOfSequence);
     }
     view.service.rolled_back = false;
-    how(&mut view);
+    edit(&mut view);
     view.index.0 += 1;
     view.service.current.hlc = view.index;
     view.rollout = Some(views::rollout(&view, RolloutState::Updating));
-    settle(state, &view);
+    converge_tasks(state, &view);
     let index = view.index;
-    state.services[at] = view;
-    Ok(Accepted { id: id.to_string(), index, warnings: Vec::new() })
+    state.services[position] = view;
+    Ok(WriteReceipt { id: id.to_string(), index, warnings: Vec::new() })
 }
 
 /// Replaces the service's tasks with running ones.
-fn settle(state: &mut Snapshot, view: &ServiceView) {
+fn converge_tasks(state: &mut Snapshot, view: &ServiceView) {
     state.tasks.retain(|task| task.task.service != view.service.id);
     let seed = u8::try_from(state.tasks.len()).unwrap() * 7 + 1;
     for slot in 1..=view.desired {
@@ -177,37 +190,37 @@ fn settle(state: &mut Snapshot, view: &ServiceView) {
     }
 }
 
-impl Backend for Fake {
-    fn snapshot(&self, want: Want) -> BoxFuture<'_, Result<Snapshot, Refused>> {
+impl Backend for FakeAgent {
+    fn snapshot(&self, scope: SnapshotScope) -> BoxFuture<'_, Result<Snapshot, RequestError>> {
         let mut snapshot = self.state.lock().unwrap().clone();
         // Clear the lists that were not requested, so that a handler cannot rely on them.
-        if !want.services {
+        if !scope.services {
             snapshot.services.clear();
         }
-        if !want.tasks {
+        if !scope.tasks {
             snapshot.tasks.clear();
         }
-        if !want.nodes {
+        if !scope.nodes {
             snapshot.nodes.clear();
         }
         Box::pin(ready(Ok(snapshot)))
     }
 
-    fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, Refused>> {
+    fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
         let state = self.state.lock().unwrap();
         let view = state.services.iter().find(|view| view.service.id == service);
         Box::pin(ready(Ok(view.map(views::revisions).unwrap_or_default())))
     }
 
-    fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, Refused>> {
-        let all = self.objects.lock().unwrap();
-        let views = all.iter().filter(|view| view.object.kind == kind).cloned().collect();
+    fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>> {
+        let objects = self.objects.lock().unwrap();
+        let views = objects.iter().filter(|view| view.object.kind == kind).cloned().collect();
         Box::pin(ready(Ok(views)))
     }
 
     fn request(&self, request: Request) -> BoxFuture<'_, Reply> {
-        self.asked.lock().unwrap().push(request.clone());
-        let planned = self.next.lock().unwrap().take();
-        Box::pin(ready(planned.unwrap_or_else(|| self.apply(request))))
+        self.requests.lock().unwrap().push(request.clone());
+        let scripted = self.next_reply.lock().unwrap().take();
+        Box::pin(ready(scripted.unwrap_or_else(|| self.apply(request))))
     }
 }

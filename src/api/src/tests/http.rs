@@ -4,7 +4,7 @@ use super::{Server, views};
 use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use peer_core::io::{Accepted, Refused, Request as CoreRequest};
+use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_core::view::NodeView;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_API_BODY_BYTES;
@@ -15,13 +15,13 @@ use serde_json::{Value, json};
 use std::path::Path;
 use tokio::net::UnixStream;
 
-pub struct Answer {
+pub struct TestResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
 }
 
-impl Answer {
+impl TestResponse {
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body)
             .unwrap_or_else(|_| panic!("not JSON: {}", String::from_utf8_lossy(&self.body)))
@@ -33,22 +33,22 @@ impl Answer {
     }
 }
 
-pub async fn send(socket: &Path, request: Request<Body>) -> Answer {
+pub async fn send(socket: &Path, request: Request<Body>) -> TestResponse {
     let stream = UnixStream::connect(socket).await.unwrap();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
     let (parts, body) = sender.send_request(request).await.unwrap().into_parts();
     let body = axum::body::to_bytes(Body::new(body), usize::MAX).await.unwrap();
-    Answer { status: parts.status, headers: parts.headers, body: body.into() }
+    TestResponse { status: parts.status, headers: parts.headers, body: body.into() }
 }
 
 impl Server {
-    pub async fn call(&self, method: &str, path: &str, body: impl Into<Body>) -> Answer {
+    pub async fn call(&self, method: &str, path: &str, body: impl Into<Body>) -> TestResponse {
         let request = Request::builder().method(method).uri(path).header("host", "docker");
         send(&self.socket(), request.body(body.into()).unwrap()).await
     }
 
-    pub async fn get(&self, path: &str) -> Answer {
+    pub async fn get(&self, path: &str) -> TestResponse {
         self.call("GET", path, Body::empty()).await
     }
 }
@@ -58,37 +58,37 @@ fn filters(value: &Value) -> String {
 }
 
 #[tokio::test]
-async fn the_mesh_is_told_with_the_names_of_what_it_carries() {
+async fn mesh_response_includes_names() {
     let server = Server::start(None).await;
-    let told = server.get("/peer/mesh").await.json();
-    let port = &told["Ports"][0];
-    assert_eq!((told["DataPlane"].as_str(), port["Service"].as_str()), (Some("userspace"), Some("web")));
+    let mesh = server.get("/peer/mesh").await.json();
+    let port = &mesh["Ports"][0];
+    assert_eq!((mesh["DataPlane"].as_str(), port["Service"].as_str()), (Some("userspace"), Some("web")));
     assert_eq!((port["Port"].as_u64(), port["Options"].as_str()), (Some(30000), Some("prefer=local")));
-    let shown = |n: usize| {
+    let replica_fields = |n: usize| {
         let replica = &port["Replicas"][n];
         ["Name", "Hostname", "State"].map(|key| replica[key].as_str().unwrap().to_owned())
     };
-    assert_eq!(shown(0), ["web.1", "node1", "routable"]);
-    assert_eq!(shown(1), ["web.2", "node2", "draining"]);
+    assert_eq!(replica_fields(0), ["web.1", "node1", "routable"]);
+    assert_eq!(replica_fields(1), ["web.2", "node2", "draining"]);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_ping_says_what_we_speak() {
+async fn ping_reports_api_version() {
     let server = Server::start(None).await;
     for method in ["GET", "HEAD"] {
-        let answer = server.call(method, "/_ping", Body::empty()).await;
-        assert_eq!(answer.status, StatusCode::OK);
-        assert_eq!(answer.headers["api-version"], "1.50");
-        assert_eq!(answer.headers["ostype"], "linux");
-        assert_eq!(answer.headers["docker-experimental"], "false");
-        assert_eq!(answer.headers["swarm"], "active/manager");
+        let response = server.call(method, "/_ping", Body::empty()).await;
+        assert_eq!(response.status, StatusCode::OK);
+        assert_eq!(response.headers["api-version"], "1.50");
+        assert_eq!(response.headers["ostype"], "linux");
+        assert_eq!(response.headers["docker-experimental"], "false");
+        assert_eq!(response.headers["swarm"], "active/manager");
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn things_are_found_by_id_name_or_prefix_with_any_version_or_none() {
+async fn objects_resolve_by_id_name_or_prefix() {
     let server = Server::start(None).await;
     let id = views::service("web", 2).service.id.to_string();
     for path in ["/services/web".to_owned(), format!("/v1.24/services/{id}"), format!("/v1.50/services/{}", &id[..12])]
@@ -104,7 +104,7 @@ async fn things_are_found_by_id_name_or_prefix_with_any_version_or_none() {
 }
 
 #[tokio::test]
-async fn the_status_of_services_comes_only_when_asked_for() {
+async fn service_status_is_included_only_on_request() {
     let server = Server::start(None).await;
     assert_eq!(server.get("/services").await.json()[0].get("ServiceStatus"), None);
     assert_eq!(server.get("/services?status=true").await.json()[0]["ServiceStatus"]["RunningTasks"], 2);
@@ -116,39 +116,39 @@ async fn the_status_of_services_comes_only_when_asked_for() {
 /// Otherwise `docker service scale` waits forever while all nodes are drained, although the
 /// requested number of tasks is running.
 #[tokio::test]
-async fn nobody_waits_for_what_goes_on_on_a_drained_node_for_want_of_another() {
+async fn up_to_date_filter_hides_replacement_blocked_by_drain() {
     let server = Server::start(None).await;
     let old = {
         let mut state = server.agent.state.lock().unwrap();
         let old = state.tasks[0].clone();
-        let mut successor = old.clone();
-        successor.task =
+        let mut replacement = old.clone();
+        replacement.task =
             Task { id: TaskId::from_u128(99), node: None, replaces: Some(old.task.id), ..old.task.clone() };
-        successor.status = None;
-        state.tasks.push(successor);
+        replacement.status = None;
+        state.tasks.push(replacement);
         old.task
     };
     let ids = async || {
-        let answer = server.get(&format!("/tasks?filters={}", filters(&json!({ "_up-to-date": ["true"] })))).await;
-        let tasks = answer.json().as_array().unwrap().clone();
+        let response = server.get(&format!("/tasks?filters={}", filters(&json!({ "_up-to-date": ["true"] })))).await;
+        let tasks = response.json().as_array().unwrap().clone();
         tasks.iter().map(|task| task["ID"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     assert_eq!(ids().await.len(), 4, "the replacement is listed while the node is not drained");
-    let drain = |node: &mut NodeView| node.policy.availability = Availability::Drain;
+    let drain = |node: &mut NodeView| node.spec.availability = Availability::Drain;
     server.agent.state.lock().unwrap().nodes.iter_mut().for_each(drain);
-    let left = ids().await;
-    assert!(left.len() == 3 && left.contains(&old.id.to_string()), "{left:?}");
+    let remaining = ids().await;
+    assert!(remaining.len() == 3 && remaining.contains(&old.id.to_string()), "{remaining:?}");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn tasks_are_filtered_as_the_docker_cli_asks() {
+async fn task_list_applies_docker_filters() {
     let server = Server::start(None).await;
     server.agent.state.lock().unwrap().tasks[1].up_to_date = false;
     let web = views::service("web", 2).service.id.to_string();
     let count = async |filter: Value| {
-        let answer = server.get(&format!("/v1.41/tasks?filters={}", filters(&filter))).await;
-        answer.json().as_array().unwrap_or_else(|| panic!("{filter}: {}", answer.json())).len()
+        let response = server.get(&format!("/v1.41/tasks?filters={}", filters(&filter))).await;
+        response.json().as_array().unwrap_or_else(|| panic!("{filter}: {}", response.json())).len()
     };
     assert_eq!(count(json!({ "service": { web.clone(): true } })).await, 2);
     assert_eq!(count(json!({ "service": { web.clone(): true }, "_up-to-date": { "true": true } })).await, 1);
@@ -159,30 +159,30 @@ async fn tasks_are_filtered_as_the_docker_cli_asks() {
     assert_eq!(count(json!({ "label": ["tier=front"] })).await, 3);
     assert_eq!(count(json!({ "desired-state": ["shutdown"] })).await, 0);
     for bad in [json!({ "colour": ["red"] }), json!({ "desired-state": ["happy"] })] {
-        let answer = server.get(&format!("/tasks?filters={}", filters(&bad))).await;
-        assert_eq!(answer.status, StatusCode::BAD_REQUEST, "{}", answer.message());
+        let response = server.get(&format!("/tasks?filters={}", filters(&bad))).await;
+        assert_eq!(response.status, StatusCode::BAD_REQUEST, "{}", response.message());
     }
-    let answer = server.get(&format!("/tasks?filters={}", filters(&json!({ "service": ["nope"] })))).await;
-    assert_eq!(answer.status, StatusCode::NOT_FOUND);
+    let response = server.get(&format!("/tasks?filters={}", filters(&json!({ "service": ["nope"] })))).await;
+    assert_eq!(response.status, StatusCode::NOT_FOUND);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_new_service_goes_to_the_agent_to_the_letter() {
+async fn service_create_passes_spec_verbatim() {
     let server = Server::start(None).await;
     let text = "{ \"Name\":\"new\",\n\"Unheard\": 1.10 }";
     let request = Request::post("/v1.47/services/create").header("host", "docker").header("x-registry-auth", "e30=");
-    let answer = send(&server.socket(), request.body(Body::from(text)).unwrap()).await;
-    assert_eq!(answer.status, StatusCode::CREATED);
+    let response = send(&server.socket(), request.body(Body::from(text)).unwrap()).await;
+    assert_eq!(response.status, StatusCode::CREATED);
     let id = views::service("new", 1).service.id.to_string();
-    assert_eq!(answer.json(), json!({ "ID": id, "Warnings": null }));
-    let asked = CoreRequest::CreateService { spec_json: text.to_owned(), auth: Some("e30=".to_owned()) };
-    assert_eq!(server.agent.last(), asked);
+    assert_eq!(response.json(), json!({ "ID": id, "Warnings": null }));
+    let expected = CoreRequest::CreateService { spec_json: text.to_owned(), auth: Some("e30=".to_owned()) };
+    assert_eq!(server.agent.last_request(), expected);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn what_cannot_be_read_never_reaches_the_agent() {
+async fn malformed_requests_do_not_reach_agent() {
     let server = Server::start(None).await;
     let bad = server.call("POST", "/services/create", "{\n\"Name\": }").await;
     assert_eq!(bad.status, StatusCode::BAD_REQUEST);
@@ -196,14 +196,14 @@ async fn what_cannot_be_read_never_reaches_the_agent() {
     assert!(huge.message().contains("MAX_API_BODY_BYTES"));
     let version = server.call("POST", "/services/web/update?version=x", "{}").await;
     assert_eq!(version.status, StatusCode::BAD_REQUEST);
-    assert!(server.agent.asked.lock().unwrap().is_empty());
+    assert!(server.agent.requests.lock().unwrap().is_empty());
     server.stop().await;
 }
 
 /// Regression test: the docker CLI reported "broken pipe" when an error arrived before it had sent
 /// the body.
 #[tokio::test]
-async fn a_body_is_read_even_where_it_says_nothing() {
+async fn unused_body_is_read_before_responding() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let server = Server::start(None).await;
     for path in ["/swarm/join", "/containers/create", "/nonsense", "/services/web/update?rollback=previous&version=1"] {
@@ -213,24 +213,24 @@ async fn a_body_is_read_even_where_it_says_nothing() {
         let early = tokio::time::timeout(std::time::Duration::from_millis(50), client.read_u8()).await;
         assert!(early.is_err(), "{path} responded before the body was sent");
         client.write_all(b"{  }").await.unwrap();
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 "), "{path}: {answer}");
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 "), "{path}: {response}");
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn an_update_names_the_version_it_read() {
+async fn service_update_requires_current_version() {
     let server = Server::start(None).await;
     let view = views::service("web", 2);
     let path = format!("/services/web/update?registryAuthFrom=spec&version={}", view.index.0);
     let spec = views::spec_json("web", 4, "greeter:2");
-    let answer = server.call("POST", &path, spec.clone()).await;
-    assert_eq!((answer.status, answer.json()), (StatusCode::OK, json!({ "Warnings": null })));
+    let response = server.call("POST", &path, spec.clone()).await;
+    assert_eq!((response.status, response.json()), (StatusCode::OK, json!({ "Warnings": null })));
     let id = view.service.id;
-    let asked = CoreRequest::UpdateService { id, version: Some(view.index), spec_json: spec.clone(), auth: None };
-    assert_eq!(server.agent.last(), asked);
+    let expected = CoreRequest::UpdateService { id, version: Some(view.index), spec_json: spec.clone(), auth: None };
+    assert_eq!(server.agent.last_request(), expected);
 
     let stale = server.call("POST", &path, spec).await;
     assert_eq!(stale.status, StatusCode::INTERNAL_SERVER_ERROR);
@@ -238,43 +238,43 @@ async fn an_update_names_the_version_it_read() {
 
     let index = view.index.0 + 1;
     server.call("POST", &format!("/services/web/update?rollback=previous&version={index}"), "{}").await;
-    assert_eq!(server.agent.last(), CoreRequest::RollbackService { id, version: Some(Hlc(index)), to: None });
-    let odd = server.call("POST", &format!("/services/web/update?rollback=next&version={index}"), "{}").await;
-    assert_eq!(odd.message(), "unrecognized rollback option next");
+    assert_eq!(server.agent.last_request(), CoreRequest::RollbackService { id, version: Some(Hlc(index)), to: None });
+    let invalid = server.call("POST", &format!("/services/web/update?rollback=next&version={index}"), "{}").await;
+    assert_eq!(invalid.message(), "unrecognized rollback option next");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn refusals_and_warnings_come_through() {
+async fn agent_errors_and_warnings_reach_client() {
     let server = Server::start(None).await;
     for (refused, status) in [
-        (Refused::NotFound("a".to_owned()), StatusCode::NOT_FOUND),
-        (Refused::Conflict("b".to_owned()), StatusCode::CONFLICT),
-        (Refused::Invalid("c".to_owned()), StatusCode::BAD_REQUEST),
-        (Refused::Unavailable("d".to_owned()), StatusCode::SERVICE_UNAVAILABLE),
+        (RequestError::NotFound("a".to_owned()), StatusCode::NOT_FOUND),
+        (RequestError::Conflict("b".to_owned()), StatusCode::CONFLICT),
+        (RequestError::Invalid("c".to_owned()), StatusCode::BAD_REQUEST),
+        (RequestError::Unavailable("d".to_owned()), StatusCode::SERVICE_UNAVAILABLE),
     ] {
-        *server.agent.next.lock().unwrap() = Some(Err(refused.clone()));
-        let answer = server.call("DELETE", "/services/web", Body::empty()).await;
-        assert_eq!((answer.status, answer.message()), (status, refused.to_string()));
+        *server.agent.next_reply.lock().unwrap() = Some(Err(refused.clone()));
+        let response = server.call("DELETE", "/services/web", Body::empty()).await;
+        assert_eq!((response.status, response.message()), (status, refused.to_string()));
     }
     let warnings = vec!["pending: held by 1 of 3 nodes".to_owned()];
-    *server.agent.next.lock().unwrap() =
-        Some(Ok(Accepted { id: "x".to_owned(), index: Hlc(1), warnings: warnings.clone() }));
-    let answer = server.call("POST", "/services/create", "{}").await;
-    assert_eq!(answer.json(), json!({ "ID": "x", "Warnings": warnings }));
+    *server.agent.next_reply.lock().unwrap() =
+        Some(Ok(WriteReceipt { id: "x".to_owned(), index: Hlc(1), warnings: warnings.clone() }));
+    let response = server.call("POST", "/services/create", "{}").await;
+    assert_eq!(response.json(), json!({ "ID": "x", "Warnings": warnings }));
     server.agent.state.lock().unwrap().services[0].pending = Some("held by 1 of 3 nodes".to_owned());
     assert_eq!(server.get("/services/web").await.json()["PeerPending"], "held by 1 of 3 nodes");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_is_drained_labelled_and_removed_but_never_demoted() {
+async fn node_can_be_updated_and_removed_but_not_demoted() {
     let server = Server::start(None).await;
     let index = views::node(2, "node2").index;
     let path = format!("/v1.41/nodes/node2/update?version={}", index.0);
     let drain = r#"{"Labels":{"zone":"a"},"Role":"manager","Availability":"drain"}"#;
     assert_eq!(server.call("POST", &path, drain).await.status, StatusCode::OK);
-    let CoreRequest::UpdateNode { id, version, availability, labels } = server.agent.last() else {
+    let CoreRequest::UpdateNode { id, version, availability, labels } = server.agent.last_request() else {
         panic!("an update")
     };
     assert_eq!((id, version, availability), (views::node_id(2), Some(index), Some(Availability::Drain)));
@@ -294,21 +294,21 @@ async fn a_node_is_drained_labelled_and_removed_but_never_demoted() {
 }
 
 #[tokio::test]
-async fn versions_from_1_24_to_1_50_are_spoken() {
+async fn api_versions_1_24_to_1_50_are_accepted() {
     let server = Server::start(None).await;
     for path in ["/v1.24/nodes", "/v1.41/nodes", "/v1.50/nodes", "/nodes"] {
         assert_eq!(server.get(path).await.status, StatusCode::OK, "{path}");
     }
-    for (path, why) in [("/v1.51/nodes", "is too new. Maximum"), ("/v1.23/nodes", "is too old. Minimum")] {
+    for (path, expected) in [("/v1.51/nodes", "is too new. Maximum"), ("/v1.23/nodes", "is too old. Minimum")] {
         let refused = server.get(path).await;
         assert_eq!(refused.status, StatusCode::BAD_REQUEST);
-        assert!(refused.message().contains(why), "{}", refused.message());
+        assert!(refused.message().contains(expected), "{}", refused.message());
     }
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_swarms_own_commands_say_what_to_do_instead() {
+async fn swarm_endpoints_work_or_suggest_alternative() {
     let server = Server::start(None).await;
     let swarm = server.get("/swarm").await.json();
     assert_eq!(swarm["JoinTokens"]["Worker"], "PEERTKN-1-secret");
@@ -319,15 +319,15 @@ async fn a_swarms_own_commands_say_what_to_do_instead() {
     assert_eq!(leave.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(leave.message().contains("peer leave"));
     assert_eq!(server.call("POST", "/swarm/leave?force=1", Body::empty()).await.status, StatusCode::OK);
-    assert_eq!(server.agent.last(), CoreRequest::RemoveNode { id: views::node_id(1), force: true });
+    assert_eq!(server.agent.last_request(), CoreRequest::RemoveNode { id: views::node_id(1), force: true });
     let rotate = "/swarm/update?rotateWorkerToken=true&rotateManagerToken=false&version=1";
     assert_eq!(server.call("POST", rotate, "{}").await.status, StatusCode::OK);
-    assert_eq!(server.agent.last(), CoreRequest::RotateToken { secret: "fresh".to_owned() });
+    assert_eq!(server.agent.last_request(), CoreRequest::RotateToken { secret: "fresh".to_owned() });
     assert_eq!(server.get("/swarm").await.json()["JoinTokens"]["Manager"], "PEERTKN-1-fresh");
     let mut spec = server.get("/swarm").await.json()["Spec"].clone();
     spec["Orchestration"]["TaskHistoryRetentionLimit"] = 3.into();
     assert_eq!(server.call("POST", "/swarm/update?version=1", spec.to_string()).await.status, StatusCode::OK);
-    assert_eq!(server.agent.last(), CoreRequest::KeepHistory { tasks: 2 });
+    assert_eq!(server.agent.last_request(), CoreRequest::SetTaskHistoryLimit { tasks: 2 });
     assert_eq!(server.get("/swarm").await.json()["Spec"], spec);
     spec["Dispatcher"]["HeartbeatPeriod"] = 7.into();
     let refused = server.call("POST", "/swarm/update?version=1", spec.to_string()).await;
@@ -336,7 +336,7 @@ async fn a_swarms_own_commands_say_what_to_do_instead() {
 }
 
 #[tokio::test]
-async fn our_own_paths() {
+async fn peer_endpoints_work() {
     let server = Server::start(None).await;
     assert_eq!(
         server.get("/peer/status").await.json()["Nodes"],
@@ -354,25 +354,25 @@ async fn our_own_paths() {
     assert_eq!(server.call("POST", "/peer/services/web/rollback?to=1", Body::empty()).await.status, StatusCode::OK);
     let id = views::service("web", 2).service.id;
     assert_eq!(
-        server.agent.last(),
+        server.agent.last_request(),
         CoreRequest::RollbackService { id, version: None, to: Some(views::revision_id(1)) }
     );
-    let none = server.call("POST", "/peer/services/web/rollback?to=9", Body::empty()).await;
-    assert_eq!(none.message(), "service web has no revision 9 (kept: 1, 2)");
+    let missing = server.call("POST", "/peer/services/web/rollback?to=9", Body::empty()).await;
+    assert_eq!(missing.message(), "service web has no revision 9 (kept: 1, 2)");
     let change = history.json()[0]["Change"].as_str().unwrap().to_owned();
     let by_change = format!("/peer/services/web/rollback?to={change}");
     assert_eq!(server.call("POST", &by_change, Body::empty()).await.status, StatusCode::OK);
 
     server.call("POST", "/peer/recover", Body::empty()).await;
-    assert_eq!(server.agent.last(), CoreRequest::Recover);
+    assert_eq!(server.agent.last_request(), CoreRequest::Recover);
     server.call("POST", "/peer/stop", Body::empty()).await;
-    assert_eq!(server.agent.last(), CoreRequest::Stop);
+    assert_eq!(server.agent.last_request(), CoreRequest::Stop);
     assert_eq!(server.get("/peer/nonsense").await.status, StatusCode::NOT_FOUND);
     server.stop().await;
 }
 
 #[tokio::test]
-async fn a_node_without_an_engine_says_so() {
+async fn engine_paths_fail_without_engine() {
     let server = Server::start(None).await;
     let containers = server.get("/v1.47/containers/json").await;
     assert_eq!(containers.status, StatusCode::NOT_IMPLEMENTED);
@@ -385,7 +385,7 @@ async fn a_node_without_an_engine_says_so() {
 }
 
 #[tokio::test]
-async fn an_event_stream_ends_when_the_agent_stops() {
+async fn event_stream_ends_when_agent_stops() {
     let server = Server::start(None).await;
     let socket = server.socket();
     let stop = server.stop.clone();
@@ -393,10 +393,10 @@ async fn an_event_stream_ends_when_the_agent_stops() {
     let stream = UnixStream::connect(&socket).await.unwrap();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
     tokio::spawn(connection);
-    let answer = sender.send_request(request).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::OK);
+    let response = sender.send_request(request).await.unwrap();
+    assert_eq!(response.status(), StatusCode::OK);
     stop.cancel();
-    let body = axum::body::to_bytes(Body::new(answer.into_body()), 1024).await.unwrap();
+    let body = axum::body::to_bytes(Body::new(response.into_body()), 1024).await.unwrap();
     assert!(body.is_empty());
     server.stop().await;
 }

@@ -8,14 +8,14 @@ mod passthrough;
 pub mod views;
 mod visualizer;
 
-use super::{Api, ApiConfig, Extra, serve, socket};
-use crate::events::Events;
-use crate::logs::{LogAsk, LogItem, LogLine, LogSource, LogStream};
-use fake::Fake;
+use super::{Api, ApiConfig, ApiDependencies, serve, socket};
+use crate::events::EventLog;
+use crate::logs::{LogItem, LogLine, LogRequest, LogSource, LogStream};
+use fake::FakeAgent;
 use peer_engine::{Bridges, DockerEngine};
-use peer_identity::secret_cipher::Vault;
-use peer_mesh::{DataPlane, PortView, ReplicaState, ReplicaView, Totals, TunnelKind, View};
-use peer_model::engine::Owner;
+use peer_identity::secret_cipher::SecretCipher;
+use peer_mesh::{DataPlane, MeshView, PortTotals, PortView, ReplicaState, ReplicaView, TunnelKind};
+use peer_model::engine::ContainerOwner;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::spec::{PortOptions, Protocol};
 use peer_routing::RouteTable;
@@ -29,17 +29,17 @@ use tokio_util::sync::CancellationToken;
 
 /// Fake log source. Each task logs one numbered line, alternating between stdout and stderr. Node 2
 /// is unreachable.
-struct Said;
+struct FakeLogs;
 
-impl LogSource for Said {
-    fn open(&self, node: NodeId, _: SocketAddr, ask: LogAsk) -> LogStream {
+impl LogSource for FakeLogs {
+    fn open(&self, node: NodeId, _: SocketAddr, request: LogRequest) -> LogStream {
         let (out, stream) = mpsc::channel(64);
         if node == views::node_id(2) {
-            let trouble = LogItem::Trouble { task: ask.tasks[0], why: "cable cut".to_owned() };
-            out.try_send(trouble).unwrap();
+            let error = LogItem::Error { task: request.tasks[0], reason: "cable cut".to_owned() };
+            out.try_send(error).unwrap();
             return stream;
         }
-        for (number, task) in ask.tasks.iter().enumerate() {
+        for (number, task) in request.tasks.iter().enumerate() {
             let at_ns = 1_700_000_000_000_000_000 + number as u64;
             let text = format!("line {number}\n").into_bytes();
             out.try_send(LogItem::Line(LogLine { task: *task, stderr: number % 2 == 1, at_ns, text })).unwrap();
@@ -49,17 +49,17 @@ impl LogSource for Said {
 }
 
 /// Fake data plane that serves the first service's port with one routable and one draining replica.
-struct Plane;
+struct FakeDataPlane;
 
-impl DataPlane for Plane {
+impl DataPlane for FakeDataPlane {
     fn apply(&self, _: u64, _: Arc<RouteTable>) {}
     fn await_drained(&self, _: TaskId, _: bool) {}
-    fn accept(&self, _: TunnelKind, _: NodeId, _: quinn::SendStream, _: quinn::RecvStream) {}
-    fn view(&self) -> View {
-        let seen = views::snapshot();
+    fn accept_tunnel(&self, _: TunnelKind, _: NodeId, _: quinn::SendStream, _: quinn::RecvStream) {}
+    fn view(&self) -> MeshView {
+        let snapshot = views::snapshot();
         let replica = |n: usize, state| ReplicaView {
-            task: seen.tasks[n].task.id,
-            node: seen.tasks[n].task.node.unwrap(),
+            task: snapshot.tasks[n].task.id,
+            node: snapshot.tasks[n].task.node.unwrap(),
             target: 5000,
             local: n == 0,
             state,
@@ -73,10 +73,10 @@ impl DataPlane for Plane {
             options: PortOptions { prefer_local: true, ..PortOptions::default() },
             path: "userspace",
             blocked: None,
-            totals: Totals { connections: 14, open: 4, ..Totals::default() },
+            totals: PortTotals { connections: 14, open: 4, ..PortTotals::default() },
             replicas: vec![replica(0, ReplicaState::Routable), replica(1, ReplicaState::Draining)],
         };
-        View { plane: "userspace", ports: vec![port] }
+        MeshView { plane: "userspace", ports: vec![port] }
     }
 }
 
@@ -84,8 +84,8 @@ impl DataPlane for Plane {
 struct Server {
     api: Arc<Api>,
     dir: tempfile::TempDir,
-    agent: Arc<Fake>,
-    events: Events,
+    agent: Arc<FakeAgent>,
+    events: EventLog,
     stop: CancellationToken,
     serving: JoinHandle<anyhow::Result<()>>,
 }
@@ -93,29 +93,29 @@ struct Server {
 impl Server {
     async fn start(engine: Option<PathBuf>) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let agent = Arc::new(Fake::new(views::snapshot()));
-        let (stop, events) = (CancellationToken::new(), Events::default());
-        let owner = Owner { cluster: views::CLUSTER, node: NodeId::from_u128(1) };
+        let agent = Arc::new(FakeAgent::new(views::snapshot()));
+        let (stop, events) = (CancellationToken::new(), EventLog::default());
+        let owner = ContainerOwner { cluster: views::CLUSTER, node: NodeId::from_u128(1) };
         let bridges = engine.as_ref().map(|socket| Bridges::new(DockerEngine::new(socket), owner));
         let config = ApiConfig { socket: dir.path().join("peer.sock"), engine, agent_version: "0.1.0".to_owned() };
-        let extra = Extra {
+        let deps = ApiDependencies {
             token: Arc::new(|secret| format!("PEERTKN-1-{secret}")),
             new_secret: Arc::new(|| "fresh".to_owned()),
             ca: "-----BEGIN CERTIFICATE-----\n".into(),
-            vault: Arc::new(Vault::new("test")),
-            logs: Arc::new(Said),
+            secret_cipher: Arc::new(SecretCipher::new("test")),
+            logs: Arc::new(FakeLogs),
             events: events.clone(),
             client_cert: Arc::new(|name, generation| Ok((format!("cert of {name}"), generation.to_string()))),
-            page: Some("http://127.0.0.1:7373/#token=t".to_owned()),
-            mesh: Arc::new(Plane),
-            carried_by: "userspace".to_owned(),
+            dashboard_link: Some("http://127.0.0.1:7373/#token=t".to_owned()),
+            mesh: Arc::new(FakeDataPlane),
+            mesh_description: "userspace".to_owned(),
             bridges,
         };
         let bound = socket::bind(&config.socket).await.unwrap();
-        let api = Arc::new(Api::new(&config, agent.clone(), extra, stop.clone()));
+        let api = Arc::new(Api::new(&config, agent.clone(), deps, stop.clone()));
         let serving = tokio::spawn(serve(bound, api.clone()));
         let server = Self { api, dir, agent, events, stop, serving };
-        server.reachable().await;
+        server.wait_until_reachable().await;
         server
     }
 
@@ -124,13 +124,13 @@ impl Server {
     }
 
     /// Waits until the socket accepts connections.
-    async fn reachable(&self) {
-        let answering = async {
+    async fn wait_until_reachable(&self) {
+        let connecting = async {
             while tokio::net::UnixStream::connect(self.socket()).await.is_err() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(5), answering)
+        tokio::time::timeout(Duration::from_secs(5), connecting)
             .await
             .expect("the API socket accepts connections within 5 s");
     }

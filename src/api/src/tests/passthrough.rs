@@ -16,23 +16,23 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
 /// Starts a fake engine that chooses its response by the request line.
-async fn engine(dir: &Path) -> PathBuf {
+async fn fake_engine(dir: &Path) -> PathBuf {
     let path = dir.join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(answer(stream));
+            tokio::spawn(serve_connection(stream));
         }
     });
     path
 }
 
-async fn answer(mut stream: UnixStream) {
+async fn serve_connection(mut stream: UnixStream) {
     let head = read_head(&mut stream).await;
     let line = head.lines().next().unwrap_or_default().to_owned();
     // `NETWORK` in a body is replaced with the id of the network `front`.
     let json = |body: &str| {
-        let body = &body.replace("NETWORK", &front().to_string());
+        let body = &body.replace("NETWORK", &front_network_id().to_string());
         format!(
             "HTTP/1.1 200 OK\r\nApi-Version: 1.41\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
@@ -87,21 +87,21 @@ async fn read_head(stream: &mut UnixStream) -> String {
 }
 
 #[tokio::test]
-async fn what_is_not_ours_passes_untouched() {
+async fn engine_requests_are_forwarded_unmodified() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(engine(dir.path()).await)).await;
+    let server = Server::start(Some(fake_engine(dir.path()).await)).await;
     let request = Request::get("/v1.41/images/json?all=1").header("host", "docker").body(Body::empty()).unwrap();
-    let answer = send(&server.socket(), request).await;
-    assert_eq!(answer.status, StatusCode::NOT_FOUND);
-    assert_eq!(answer.headers["x-seen"], "GET /v1.41/images/json?all=1 HTTP/1.1");
-    assert_eq!(answer.body, b"gone");
+    let response = send(&server.socket(), request).await;
+    assert_eq!(response.status, StatusCode::NOT_FOUND);
+    assert_eq!(response.headers["x-seen"], "GET /v1.41/images/json?all=1 HTTP/1.1");
+    assert_eq!(response.body, b"gone");
     server.stop().await;
 }
 
 #[tokio::test]
-async fn clients_are_told_to_speak_what_the_engine_understands() {
+async fn advertised_version_is_capped_by_engine() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(engine(dir.path()).await)).await;
+    let server = Server::start(Some(fake_engine(dir.path()).await)).await;
     let ping = server.get("/_ping").await;
     assert_eq!(ping.headers["api-version"], "1.41");
     assert_eq!(ping.headers["builder-version"], "2");
@@ -112,26 +112,26 @@ async fn clients_are_told_to_speak_what_the_engine_understands() {
 }
 
 #[tokio::test]
-async fn info_is_the_engines_with_our_swarm_in_it() {
+async fn info_merges_engine_and_swarm_fields() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(engine(dir.path()).await)).await;
+    let server = Server::start(Some(fake_engine(dir.path()).await)).await;
     let info = server.get("/v1.41/info").await.json();
     assert_eq!(info["Images"], 36);
     assert_eq!(info["Swarm"]["LocalNodeState"], "active");
     server.stop().await;
 }
 
-fn front() -> ObjectId {
-    ObjectId::of_name(CLUSTER, ObjectKind::Network, "front")
+fn front_network_id() -> ObjectId {
+    ObjectId::from_name(CLUSTER, ObjectKind::Network, "front")
 }
 
 #[tokio::test]
-async fn networks_are_the_engines_and_the_clusters_each_once() {
+async fn network_list_hides_cluster_bridges() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(engine(dir.path()).await)).await;
-    let made =
+    let server = Server::start(Some(fake_engine(dir.path()).await)).await;
+    let created =
         server.call("POST", "/v1.41/networks/create", Body::from(r#"{"Name":"front","Driver":"overlay"}"#)).await;
-    assert_eq!(made.status, StatusCode::CREATED);
+    assert_eq!(created.status, StatusCode::CREATED);
     let listed = server.get("/v1.41/networks?filters={}").await.json();
     let names: Vec<_> = listed.as_array().unwrap().iter().map(|n| (&n["Name"], &n["Scope"])).collect();
     assert_eq!(names, [(&json!("front"), &json!("swarm")), (&json!("bridge"), &json!("local"))]);
@@ -146,21 +146,21 @@ async fn networks_are_the_engines_and_the_clusters_each_once() {
 
 /// Simulates `docker run --network front` on a node that runs no task on that network.
 #[tokio::test]
-async fn a_container_made_by_hand_finds_the_clusters_network_if_it_may() {
+async fn standalone_container_requires_attachable_network() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(engine(dir.path()).await)).await;
+    let server = Server::start(Some(fake_engine(dir.path()).await)).await;
     let post = async |path: &str, body: &'static str| server.call("POST", path, Body::from(body)).await;
     post("/v1.41/networks/create", r#"{"Name":"front","Driver":"overlay","Attachable":true}"#).await;
     post("/v1.41/networks/create", r#"{"Name":"back","Driver":"overlay"}"#).await;
-    let made = post("/v1.41/containers/create", r#"{"HostConfig":{"NetworkMode":"front"}}"#).await;
-    assert_eq!(made.headers["x-seen"], "POST /v1.41/containers/create HTTP/1.1");
+    let created = post("/v1.41/containers/create", r#"{"HostConfig":{"NetworkMode":"front"}}"#).await;
+    assert_eq!(created.headers["x-seen"], "POST /v1.41/containers/create HTTP/1.1");
     let body = r#"{"NetworkingConfig":{"EndpointsConfig":{"back":{}}}}"#;
     for (path, body) in [("/v1.41/containers/create", body), ("/v1.41/networks/back/connect", "{}")] {
         let refused = post(path, body).await;
         assert_eq!(refused.status, StatusCode::FORBIDDEN);
         assert!(refused.message().starts_with("network back not manually attachable"), "{}", refused.message());
     }
-    for (body, why) in [
+    for (body, expected) in [
         (r#"{"Name":"a","Driver":"overlay","IPAM":{"Config":[{"Subnet":"300.1.1.1/24"}]}}"#, "invalid subnet"),
         (r#"{"Name":"a","Driver":"overlay","IPAM":{"Config":[{"Subnet":"10.0.0.0"}]}}"#, "invalid subnet"),
         (
@@ -169,15 +169,15 @@ async fn a_container_made_by_hand_finds_the_clusters_network_if_it_may() {
         ),
         (r#"{"Name":"a","Driver":"overlay","IPAM":{"Driver":"foo"}}"#, "IPAM.Driver"),
     ] {
-        assert!(post("/v1.41/networks/create", body).await.message().contains(why), "{why}");
+        assert!(post("/v1.41/networks/create", body).await.message().contains(expected), "{expected}");
     }
-    let made = post("/v1.41/networks/create", r#"{"Name":"b","Driver":"overlay","Options":{"encrypted":""}}"#).await;
-    assert!(made.json()["Warning"].as_str().unwrap().contains("option encrypted has no effect"));
+    let created = post("/v1.41/networks/create", r#"{"Name":"b","Driver":"overlay","Options":{"encrypted":""}}"#).await;
+    assert!(created.json()["Warning"].as_str().unwrap().contains("option encrypted has no effect"));
     server.stop().await;
 }
 
 #[tokio::test]
-async fn an_engine_that_is_gone_takes_only_its_own_paths_with_it() {
+async fn unreachable_engine_fails_only_engine_paths() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(Some(dir.path().join("missing.sock"))).await;
     assert_eq!(server.get("/_ping").await.headers["api-version"], "1.50");
@@ -192,9 +192,9 @@ async fn an_engine_that_is_gone_takes_only_its_own_paths_with_it() {
 }
 
 #[tokio::test]
-async fn an_attached_terminal_is_joined_both_ways_until_each_half_ends() {
+async fn attach_relays_both_directions_until_closed() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(engine(dir.path()).await)).await;
+    let server = Server::start(Some(fake_engine(dir.path()).await)).await;
     let mut client = UnixStream::connect(server.socket()).await.unwrap();
     let request = "POST /v1.41/containers/x/attach?stream=1 HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: 0\r\n\r\n";
     client.write_all(request.as_bytes()).await.unwrap();
@@ -213,12 +213,12 @@ async fn an_attached_terminal_is_joined_both_ways_until_each_half_ends() {
 }
 
 #[tokio::test]
-async fn a_terminal_ends_when_its_clients_certificate_is_revoked() {
+async fn attach_ends_when_certificate_is_revoked() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(engine(dir.path()).await)).await;
-    let (mut client, far) = tokio::io::duplex(4096);
+    let server = Server::start(Some(fake_engine(dir.path()).await)).await;
+    let (mut client, server_end) = tokio::io::duplex(4096);
     let ann = ClientName { name: "ann".to_owned(), generation: 0, cluster: CLUSTER };
-    let serving = tokio::spawn(serve_client(server.api.clone(), far, ann, Duration::from_millis(10)));
+    let serving = tokio::spawn(serve_client(server.api.clone(), server_end, ann, Duration::from_millis(10)));
     let request = "POST /v1.41/containers/x/attach?stream=1 HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: 0\r\n\r\n";
     client.write_all(request.as_bytes()).await.unwrap();
     let mut head = Vec::new();
@@ -243,21 +243,21 @@ async fn a_terminal_ends_when_its_clients_certificate_is_revoked() {
 
 /// The connection slot must be held until the last upgraded stream ends.
 #[tokio::test]
-async fn a_connection_that_was_upgraded_is_over_when_the_terminal_is() {
+async fn upgraded_connection_ends_with_its_stream() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(Some(engine(dir.path()).await)).await;
-    let (mut client, far) = tokio::io::duplex(4096);
+    let server = Server::start(Some(fake_engine(dir.path()).await)).await;
+    let (mut client, server_end) = tokio::io::duplex(4096);
     let ann = ClientName { name: "ann".to_owned(), generation: 0, cluster: CLUSTER };
-    let serving = tokio::spawn(serve_client(server.api.clone(), far, ann, Duration::from_secs(60)));
+    let serving = tokio::spawn(serve_client(server.api.clone(), server_end, ann, Duration::from_secs(60)));
     let request = "POST /v1.41/containers/x/attach HTTP/1.1\r\nHost: docker\r\nConnection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: 0\r\n\r\n";
     client.write_all(request.as_bytes()).await.unwrap();
-    let mut all = Vec::new();
-    while !all.ends_with(b"\r\n\r\n") {
-        all.push(client.read_u8().await.unwrap());
+    let mut received = Vec::new();
+    while !received.ends_with(b"\r\n\r\n") {
+        received.push(client.read_u8().await.unwrap());
     }
     client.shutdown().await.unwrap();
-    tokio::time::timeout(Duration::from_secs(10), client.read_to_end(&mut all)).await.unwrap().unwrap();
-    assert!(all.ends_with(b"bye"), "{}", String::from_utf8_lossy(&all));
+    tokio::time::timeout(Duration::from_secs(10), client.read_to_end(&mut received)).await.unwrap().unwrap();
+    assert!(received.ends_with(b"bye"), "{}", String::from_utf8_lossy(&received));
     tokio::time::timeout(Duration::from_secs(10), serving).await.expect("the connection ends").unwrap();
     server.stop().await;
 }

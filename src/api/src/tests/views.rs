@@ -1,9 +1,9 @@
 //! Test fixtures for the core's view types.
 
 use crate::backend::Snapshot;
-use peer_core::view::{ClusterView, NodeView, ObjectView, RevisionView, ServiceView, Since, TaskView};
+use peer_core::view::{ClusterView, NodeView, ObjectView, RevisionView, ServiceView, StartTime, TaskView};
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
-use peer_model::node::{EngineState, Liveness, NodeFact, NodePolicy};
+use peer_model::node::{EngineState, Liveness, NodeDescription, NodeSpec};
 use peer_model::object::{self, Object, ObjectKind};
 use peer_model::record::{Hlc, RevisionId, Term};
 use peer_model::rollout::{Rollout, RolloutState};
@@ -12,12 +12,12 @@ use peer_model::spec::{
     ContainerSpec, Mode, Placement, Protocol, PublishMode, PublishedPort, Resources, RestartPolicy, ServiceSpec,
     TaskSpec, UpdateConfig,
 };
-use peer_model::task::{Desired, Slot, Task, TaskPhase, TaskStatus};
-use peer_model::time::Wall;
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub const NOW: Wall = Wall(1_780_000_000_000);
+pub const NOW: WallTime = WallTime(1_780_000_000_000);
 pub const CLUSTER: ClusterId = ClusterId::from_u128(42);
 
 /// Puts `n` in the high bits, so that shortened ids differ.
@@ -27,7 +27,7 @@ pub fn node_id(n: u8) -> NodeId {
 
 pub fn node(n: u8, hostname: &str) -> NodeView {
     let id = node_id(n);
-    let fact = NodeFact {
+    let description = NodeDescription {
         id,
         hostname: hostname.to_owned(),
         addr: format!("10.0.0.{n}:7717").parse().unwrap(),
@@ -39,19 +39,19 @@ pub fn node(n: u8, hostname: &str) -> NodeView {
         engine_version: "28.2.2".to_owned(),
         engine_labels: BTreeMap::new(),
         engine: EngineState::Ready,
-        boot: 1,
+        boot_id: 1,
         joined: NOW,
         blocked_ports: BTreeMap::new(),
     };
     NodeView {
         id,
-        fact: Some(fact),
-        policy: NodePolicy::new(id),
+        description: Some(description),
+        spec: NodeSpec::new(id),
         index: Hlc::new(NOW, 1),
         liveness: Liveness::Alive,
-        heard: None,
+        last_seen: None,
         is_self: n == 1,
-        is_holder: n == 1,
+        is_leader: n == 1,
         is_voter: true,
     }
 }
@@ -90,9 +90,9 @@ pub fn revision_id(count: u16) -> RevisionId {
 }
 
 pub fn object(kind: ObjectKind, spec_json: &str, data: &[u8]) -> ObjectView {
-    let heading = object::heading(spec_json).unwrap();
+    let heading = object::parse_object_meta(spec_json).unwrap();
     let object = Object {
-        id: ObjectId::of_name(CLUSTER, kind, &heading.name),
+        id: ObjectId::from_name(CLUSTER, kind, &heading.name),
         kind,
         name: heading.name,
         labels: heading.labels,
@@ -107,7 +107,7 @@ pub fn object(kind: ObjectKind, spec_json: &str, data: &[u8]) -> ObjectView {
 pub fn service(name: &str, replicas: u32) -> ServiceView {
     ServiceView {
         service: Service {
-            id: ServiceId::of_name(CLUSTER, name),
+            id: ServiceId::from_name(CLUSTER, name),
             name: name.to_owned(),
             created: NOW,
             updated: NOW,
@@ -126,8 +126,8 @@ pub fn service(name: &str, replicas: u32) -> ServiceView {
         desired: replicas,
         completed: 0,
         pending: None,
-        awaits_majority: false,
-        contested: BTreeMap::new(),
+        awaits_quorum: false,
+        port_conflicts: BTreeMap::new(),
     }
 }
 
@@ -138,7 +138,7 @@ pub fn rollout(view: &ServiceView, state: RolloutState) -> Rollout {
         to: view.service.current,
         state,
         started: NOW,
-        completed: (!state.is_active()).then_some(Wall(NOW.0 + 1000)),
+        completed: (!state.is_active()).then_some(WallTime(NOW.0 + 1000)),
         message: String::new(),
         total: 2,
         failed: BTreeSet::new(),
@@ -176,7 +176,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
             slot: Slot::Replica(slot),
             node: Some(node),
             revision: service.effective,
-            desired: Desired::Running,
+            desired: DesiredState::Running,
             created: NOW,
             updated: NOW,
             replaces: None,
@@ -189,7 +189,7 @@ pub fn task(service: &ServiceView, slot: u32, id: u8, node: NodeId) -> TaskView 
         spec_json: Some(service.spec_json.clone()),
         spec: Some(service.spec.clone()),
         up_to_date: true,
-        out_of_sight: None,
+        stale_reason: None,
     }
 }
 
@@ -205,15 +205,15 @@ pub fn snapshot() -> Snapshot {
         join_secret: "secret".to_owned(),
         index: Hlc::new(NOW, 0),
         voters: nodes.iter().map(|node| node.id).collect(),
-        electorate_epoch: 0,
-        holder: Some((node_id(1), Term { round: 7, node: node_id(1) })),
-        holder_since: Some(Since { at: NOW, is_exact: true }),
+        voter_set_epoch: 0,
+        leader: Some((node_id(1), Term { round: 7, node: node_id(1) })),
+        leader_since: Some(StartTime { at: NOW, is_exact: true }),
         has_quorum: true,
-        task_history: peer_model::limits::TASK_HISTORY,
+        task_history: peer_model::limits::DEFAULT_TASK_HISTORY,
         records: 17,
-        disk_trouble: None,
-        refused_records: 0,
-        tasks_here: vec![tasks[0].task.id],
+        disk_error: None,
+        rejected_records: 0,
+        local_tasks: vec![tasks[0].task.id],
     };
     Snapshot { services: vec![web, db], pending: Vec::new(), tasks, nodes, cluster }
 }

@@ -13,7 +13,7 @@ fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
 }
 
 #[tokio::test]
-async fn the_swarm_visualizer_finds_every_field_that_it_reads() {
+async fn responses_have_all_fields_visualizer_reads() {
     let server = Server::start(None).await;
     // Add a task without a container. A missing `ContainerStatus` used to crash the visualizer.
     {
@@ -25,10 +25,10 @@ async fn the_swarm_visualizer_finds_every_field_that_it_reads() {
         assert!(state.tasks.iter().any(|task| task.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running)));
     }
     let list = async |path: &str| {
-        let answer = server.get(path).await;
-        assert_eq!(answer.status, StatusCode::OK, "{path}");
-        assert!(answer.headers["content-type"].to_str().unwrap().starts_with("application/json"));
-        answer.json().as_array().unwrap_or_else(|| panic!("{path} is not a list")).clone()
+        let response = server.get(path).await;
+        assert_eq!(response.status, StatusCode::OK, "{path}");
+        assert!(response.headers["content-type"].to_str().unwrap().starts_with("application/json"));
+        response.json().as_array().unwrap_or_else(|| panic!("{path} is not a list")).clone()
     };
     let (nodes, services, tasks) = (list("/nodes").await, list("/services").await, list("/tasks").await);
     assert!(!nodes.is_empty() && !services.is_empty() && tasks.len() > 1);

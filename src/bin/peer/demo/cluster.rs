@@ -1,16 +1,16 @@
 //! Setup, supervision and teardown of the demo cluster.
 
 use super::chaos::Chaos;
-use super::node::{Ended, Node};
+use super::node::{Node, NodeExit};
 use super::tour::{Tour, kill};
-use super::{DemoArgs, Engine};
+use super::{DemoArgs, EngineArg};
 use anyhow::{Context, bail, ensure};
 use futures_util::future::try_join_all;
-use peer_agent::{StartError, answers};
+use peer_agent::{StartError, ping_engine};
 use peer_cli::client::Client;
-use peer_cli::json::{items, text};
+use peer_cli::json::{items, str_at};
 use peer_demo::image::{self, DemoDocker};
-use peer_demo::{address, free_tcp_addr, tempfile_dir};
+use peer_demo::{address, free_tcp_addr, temp_dir};
 use std::collections::VecDeque;
 use std::net::{IpAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -22,23 +22,23 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// How long to wait for all nodes to be ready.
-const FORMED_LIMIT: Duration = Duration::from_secs(60);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Name of the sample service.
 pub const SERVICE: &str = "greeters";
 const REPLICAS: &str = "3";
 
 /// The demo's nodes and the resources that must be cleaned up with them.
-pub struct Stage {
-    dir: tempfile_dir::Dir,
+pub struct LocalCluster {
+    dir: temp_dir::PrivateTempDir,
     port: u16,
     /// How long a killed node stays down.
-    away: Duration,
+    restart_delay: Duration,
     docker: Option<Docker>,
     nodes: Vec<Node>,
-    cluster: Option<String>,
-    ended: mpsc::UnboundedReceiver<Ended>,
-    report: mpsc::UnboundedSender<Ended>,
+    cluster_id: Option<String>,
+    exit_receiver: mpsc::UnboundedReceiver<NodeExit>,
+    exit_sender: mpsc::UnboundedSender<NodeExit>,
 }
 
 struct Docker {
@@ -46,16 +46,25 @@ struct Docker {
     engine: DemoDocker,
 }
 
-impl Stage {
+impl LocalCluster {
     /// Creates the temporary directory. `port` is the published port of the sample service.
-    pub fn new(port: u16, away: Duration) -> anyhow::Result<Self> {
-        let (report, ended) = mpsc::unbounded_channel();
-        let dir = tempfile_dir::Dir::new()?;
-        Ok(Self { dir, port, away, docker: None, nodes: Vec::new(), cluster: None, ended, report })
+    pub fn new(port: u16, restart_delay: Duration) -> anyhow::Result<Self> {
+        let (exit_sender, exit_receiver) = mpsc::unbounded_channel();
+        let dir = temp_dir::PrivateTempDir::new()?;
+        Ok(Self {
+            dir,
+            port,
+            restart_delay,
+            docker: None,
+            nodes: Vec::new(),
+            cluster_id: None,
+            exit_receiver,
+            exit_sender,
+        })
     }
 
     /// Returns true if nodes or Docker resources have been created.
-    pub fn is_set(&self) -> bool {
+    pub fn needs_cleanup(&self) -> bool {
         self.docker.is_some() || !self.nodes.is_empty()
     }
 
@@ -66,8 +75,8 @@ impl Stage {
 
     /// Starts the cluster, deploys the sample service and supervises the nodes. Returns only on
     /// failure.
-    pub async fn play(&mut self, args: &DemoArgs) -> anyhow::Result<()> {
-        ports_are_free(args)?;
+    pub async fn run(&mut self, args: &DemoArgs) -> anyhow::Result<()> {
+        check_port_is_free(args)?;
         ensure!(
             !args.chaos || args.nodes >= 3,
             "--chaos requires 3 nodes or more: a smaller cluster cannot lose a node and keep a majority"
@@ -76,29 +85,29 @@ impl Stage {
         outln!("Starting {} agents on this machine ...", args.nodes)?;
         self.start_nodes(args).await?;
         self.deploy().await?;
-        self.explain(args).await?;
-        let (kills, killed) = mpsc::unbounded_channel();
+        self.print_instructions(args).await?;
+        let (kill_sender, kill_requests) = mpsc::unbounded_channel();
         let tour: Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>> = match args.tour {
-            true => Box::pin(Tour::of(self, args.pace(), kills)?.play()),
+            true => Box::pin(Tour::new(self, args.pace(), kill_sender)?.run()),
             false => Box::pin(std::future::pending()),
         };
         let chaos = if args.chaos { Some(Chaos::new(self.nodes.len(), args.pace())?) } else { None };
-        self.watch(tour, killed, chaos).await
+        self.supervise(tour, kill_requests, chaos).await
     }
 
-    async fn choose_engine(&mut self, choice: &Engine) -> anyhow::Result<()> {
+    async fn choose_engine(&mut self, choice: &EngineArg) -> anyhow::Result<()> {
         match choice {
-            Engine::BuiltIn => outln!("Using the built-in demo engine: containers are simulated.")?,
-            Engine::Docker(socket) => {
-                answers(socket).await?;
+            EngineArg::BuiltIn => outln!("Using the built-in demo engine: containers are simulated.")?,
+            EngineArg::Docker(socket) => {
+                ping_engine(socket).await?;
                 self.use_docker(socket).await.with_context(|| format!("--engine {}", socket.display()))?;
             }
-            Engine::Auto => {
-                let socket = usual_socket();
+            EngineArg::Auto => {
+                let socket = default_docker_socket();
                 if let Err(error) = self.use_docker(&socket).await {
                     outln!("Using the built-in demo engine: containers are simulated.")?;
                     outln!("(Docker at {} can't be used: {error:#})", socket.display())?;
-                    if let Err(error) = self.clear_docker().await {
+                    if let Err(error) = self.clean_up_docker().await {
                         outln!("(Cleanup failed, so demo resources may remain in Docker: {error:#})")?;
                         self.docker = None;
                     }
@@ -109,7 +118,7 @@ impl Stage {
     }
 
     async fn use_docker(&mut self, socket: &Path) -> anyhow::Result<()> {
-        let engine = DemoDocker::find(socket).await?;
+        let engine = DemoDocker::connect(socket).await?;
         outln!("Using the Docker Engine at {}: loading the greeter images ...", socket.display())?;
         // Store the engine first, so that a failed preparation is cleaned up too.
         let docker = self.docker.insert(Docker { socket: socket.to_owned(), engine });
@@ -125,29 +134,29 @@ impl Stage {
         for index in 0..count {
             // Only the first node's dashboard URL is printed. The other dashboards stay available
             // if that node is killed.
-            let page = match args.dashboard.as_deref() {
-                said if index == 0 || said == Some("none") => said.map(str::to_owned),
+            let dashboard = match args.dashboard.as_deref() {
+                flag if index == 0 || flag == Some("none") => flag.map(str::to_owned),
                 _ => Some(free_tcp_addr(address(index + 1))?.to_string()),
             };
-            self.nodes.push(Node::new(index, self.dir.path(), &engine, page, self.report.clone())?);
+            self.nodes.push(Node::new(index, self.dir.path(), &engine, dashboard, self.exit_sender.clone())?);
         }
         let Some((first, others)) = self.nodes.split_first_mut() else { bail!("the demo has no nodes") };
         first.start(None).await?;
         let client = first.client();
-        self.cluster = Some(text(&client.get("/swarm").await.map_err(said)?, "/ID").to_owned());
-        let token = client.get("/peer/token").await.map_err(said)?;
-        let (host, token) = (first.join_addr(), text(&token, "/Token"));
+        self.cluster_id = Some(str_at(&client.get("/swarm").await.map_err(to_anyhow)?, "/ID").to_owned());
+        let token = client.get("/peer/token").await.map_err(to_anyhow)?;
+        let (host, token) = (first.join_addr(), str_at(&token, "/Token"));
         try_join_all(others.iter_mut().map(|node| node.start(Some((&host, token))))).await?;
 
-        let deadline = Instant::now() + FORMED_LIMIT;
+        let deadline = Instant::now() + FORMATION_TIMEOUT;
         loop {
-            let nodes = client.get("/nodes").await.map_err(said)?;
-            let ready = items(&nodes).iter().filter(|node| text(node, "/Status/State") == "ready").count();
+            let nodes = client.get("/nodes").await.map_err(to_anyhow)?;
+            let ready = items(&nodes).iter().filter(|node| str_at(node, "/Status/State") == "ready").count();
             if ready == count {
                 return Ok(());
             }
-            ensure!(Instant::now() < deadline, "only {ready} of {count} nodes are ready after {FORMED_LIMIT:?}");
-            sleep(LOOK_AGAIN).await;
+            ensure!(Instant::now() < deadline, "only {ready} of {count} nodes are ready after {FORMATION_TIMEOUT:?}");
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -163,8 +172,8 @@ impl Stage {
             args.extend(["--hostname", "{{.Service.Name}}-{{.Task.Slot}}-{{.Node.Hostname}}"]);
         }
         args.push(&image);
-        let shown: Vec<String> = args.iter().map(|arg| quoted(arg)).collect();
-        outln!("\n$ peer {}", shown.join(" "))?;
+        let quoted_args: Vec<String> = args.iter().map(|arg| quoted(arg)).collect();
+        outln!("\n$ peer {}", quoted_args.join(" "))?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(&args).env("PEER_HOST", self.host()?).kill_on_drop(true);
         ensure!(command.status().await?.success(), "the greeters service failed to start");
@@ -193,12 +202,12 @@ impl Stage {
     }
 
     /// Returns how long a killed node stays down.
-    pub fn away(&self) -> Duration {
-        self.away
+    pub fn restart_delay(&self) -> Duration {
+        self.restart_delay
     }
 
     /// Returns the name and address of the first and the last node.
-    pub fn ends(&self) -> anyhow::Result<[(String, IpAddr); 2]> {
+    pub fn first_and_last_node(&self) -> anyhow::Result<[(String, IpAddr); 2]> {
         let (first, last) = self.nodes.first().zip(self.nodes.last()).context("no node")?;
         Ok([first, last].map(|node| (node.name.clone(), node.ip)))
     }
@@ -208,14 +217,14 @@ impl Stage {
         self.nodes.get(1).map(|victim| victim.name.clone())
     }
 
-    async fn explain(&self, args: &DemoArgs) -> anyhow::Result<()> {
+    async fn print_instructions(&self, args: &DemoArgs) -> anyhow::Result<()> {
         let (first, last) = self.nodes.first().zip(self.nodes.last()).context("no node")?;
         let (host, port) = (self.host()?, self.port);
-        let path = missing_path()?.map(|dir| format!("PATH=\"{}:$PATH\" ", dir.display())).unwrap_or_default();
+        let path = dir_missing_from_path()?.map(|dir| format!("PATH=\"{}:$PATH\" ", dir.display())).unwrap_or_default();
         outln!("\nA cluster of {} identical nodes is running. Any node accepts any command.", self.nodes.len())?;
         if args.dashboard.as_deref() != Some("none") {
-            let page = first.client().get("/peer/dashboard").await.map_err(said)?;
-            outln!("Open the dashboard in a browser on this machine:\n\n  {}\n", text(&page, "/Link"))?;
+            let dashboard = first.client().get("/peer/dashboard").await.map_err(to_anyhow)?;
+            outln!("Open the dashboard in a browser on this machine:\n\n  {}\n", str_at(&dashboard, "/Link"))?;
             if args.tour {
                 outln!("The dashboard shows each step of the tour as it happens.")?;
             }
@@ -223,7 +232,7 @@ impl Stage {
         if args.tour {
             return Ok(());
         }
-        let away = self.away;
+        let restart_delay = self.restart_delay;
         outln!("In another terminal:\n")?;
         outln!("  export {path}PEER_HOST={host}\n")?;
         outln!("  peer node ls")?;
@@ -243,7 +252,7 @@ impl Stage {
         if let [_, victim, ..] = &self.nodes[..] {
             let pid = victim.pid().context("the node has exited")?;
             outln!(
-                "Kill {}. Its tasks move to other nodes within seconds, and it restarts after {away:?}:\n",
+                "Kill {}. Its tasks move to other nodes within seconds, and it restarts after {restart_delay:?}:\n",
                 victim.name
             )?;
             outln!("  kill -9 {pid}\n")?;
@@ -256,54 +265,54 @@ impl Stage {
 
     /// Restarts killed nodes and drives the tour or the fault injection. A node that exits normally
     /// (removed, left or stopped) is not restarted.
-    async fn watch(
+    async fn supervise(
         &mut self,
         mut tour: Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>,
-        mut kills: mpsc::UnboundedReceiver<()>,
+        mut kill_requests: mpsc::UnboundedReceiver<()>,
         mut chaos: Option<Chaos>,
     ) -> anyhow::Result<()> {
-        let mut away: VecDeque<(Instant, usize)> = VecDeque::new();
+        let mut restart_queue: VecDeque<(Instant, usize)> = VecDeque::new();
         loop {
-            let next = away.front().map(|(at, _)| *at);
-            let strike = chaos.as_ref().map(Chaos::next);
+            let next_restart = restart_queue.front().map(|(at, _)| *at);
+            let next_fault = chaos.as_ref().map(Chaos::next_deadline);
             tokio::select! {
-                Some(ended) = self.ended.recv() => {
-                    let name = &self.nodes[ended.index].name;
-                    if ended.was_killed() {
-                        outln!("\n{name} was killed and will restart in {:?}.", self.away)?;
-                        away.push_back((Instant::now() + self.away, ended.index));
+                Some(exit) = self.exit_receiver.recv() => {
+                    let name = &self.nodes[exit.index].name;
+                    if exit.was_killed() {
+                        outln!("\n{name} was killed and will restart in {:?}.", self.restart_delay)?;
+                        restart_queue.push_back((Instant::now() + self.restart_delay, exit.index));
                     } else {
                         outln!("\n{name} has exited.")?;
                     }
                 }
-                Some(()) = kills.recv() => {
+                Some(()) = kill_requests.recv() => {
                     if let Some(pid) = self.nodes.get(1).and_then(Node::pid) {
                         outln!("\n$ kill -9 {pid}")?;
                         kill(pid)?;
                     }
                 }
-                played = &mut tour => {
-                    played?;
+                result = &mut tour => {
+                    result?;
                     tour = Box::pin(std::future::pending());
                 }
-                () = sleep_until(strike.unwrap_or_else(Instant::now)), if strike.is_some() => {
+                () = sleep_until(next_fault.unwrap_or_else(Instant::now)), if next_fault.is_some() => {
                     if let Some(chaos) = &mut chaos {
-                        let gone: Vec<usize> = away.iter().map(|(_, index)| *index).collect();
-                        chaos.strike(&self.nodes, &gone)?;
+                        let killed: Vec<usize> = restart_queue.iter().map(|(_, index)| *index).collect();
+                        chaos.tick(&self.nodes, &killed)?;
                     }
                 }
-                () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => {
-                    if let Some((_, index)) = away.pop_front() {
-                        self.bring_back(index).await?;
+                () = sleep_until(next_restart.unwrap_or_else(Instant::now)), if next_restart.is_some() => {
+                    if let Some((_, index)) = restart_queue.pop_front() {
+                        self.restart_node(index).await?;
                     }
                 }
             }
         }
     }
 
-    async fn bring_back(&mut self, index: usize) -> anyhow::Result<()> {
+    async fn restart_node(&mut self, index: usize) -> anyhow::Result<()> {
         let node = &mut self.nodes[index];
-        match node.start_again().await {
+        match node.restart().await {
             Ok(()) => outln!("{} is back, as process {}.", node.name, node.pid().unwrap_or_default())?,
             // The node may have been removed from the cluster in the meantime. The demo continues
             // without it.
@@ -313,16 +322,18 @@ impl Stage {
     }
 
     /// Kills all nodes and removes the demo's Docker resources.
-    pub async fn clear(&mut self) -> anyhow::Result<()> {
+    pub async fn clean_up(&mut self) -> anyhow::Result<()> {
         for node in &mut self.nodes {
-            node.end().await;
+            node.kill().await;
         }
-        self.clear_docker().await
+        self.clean_up_docker().await
     }
 
-    async fn clear_docker(&mut self) -> anyhow::Result<()> {
+    async fn clean_up_docker(&mut self) -> anyhow::Result<()> {
         match &self.docker {
-            Some(docker) => docker.engine.clear(self.cluster.as_deref()).await.context("cleaning up in Docker")?,
+            Some(docker) => {
+                docker.engine.clean_up(self.cluster_id.as_deref()).await.context("cleaning up in Docker")?
+            }
             None => return Ok(()),
         }
         self.docker = None;
@@ -331,19 +342,19 @@ impl Stage {
 }
 
 /// Returns the path in `DOCKER_HOST` if that is a unix socket, otherwise Docker's default socket.
-fn usual_socket() -> PathBuf {
-    let said = std::env::var("DOCKER_HOST").ok();
-    said.as_deref().and_then(|host| host.strip_prefix("unix://")).unwrap_or(DOCKER_SOCKET).into()
+fn default_docker_socket() -> PathBuf {
+    let docker_host = std::env::var("DOCKER_HOST").ok();
+    docker_host.as_deref().and_then(|host| host.strip_prefix("unix://")).unwrap_or(DOCKER_SOCKET).into()
 }
 
 /// Checks that the published port is free on every node address. Otherwise the service would start
 /// but be unreachable.
-fn ports_are_free(args: &DemoArgs) -> anyhow::Result<()> {
+fn check_port_is_free(args: &DemoArgs) -> anyhow::Result<()> {
     for number in 1..=usize::from(args.nodes) {
         let ip = address(number);
         if let Err(error) = TcpListener::bind((ip, args.port)) {
             bail!(StartError {
-                why: format!("--port {}: cannot listen on {ip}: {error}", args.port),
+                reason: format!("--port {}: cannot listen on {ip}: {error}", args.port),
                 hint: "another demo or program may be using this port; choose another one, such as --port 9100",
             });
         }
@@ -352,18 +363,18 @@ fn ports_are_free(args: &DemoArgs) -> anyhow::Result<()> {
 }
 
 /// Returns the directory of this executable if `peer` in `PATH` does not resolve to it.
-fn missing_path() -> anyhow::Result<Option<PathBuf>> {
-    let own = std::env::current_exe()?;
+fn dir_missing_from_path() -> anyhow::Result<Option<PathBuf>> {
+    let current_exe = std::env::current_exe()?;
     let dirs = std::env::var_os("PATH").unwrap_or_default();
-    let found = std::env::split_paths(&dirs).map(|dir| dir.join("peer")).find(|path| path.exists());
-    let same = found.and_then(|path| path.canonicalize().ok()) == own.canonicalize().ok();
-    Ok(if same { None } else { own.parent().map(Path::to_owned) })
+    let on_path = std::env::split_paths(&dirs).map(|dir| dir.join("peer")).find(|path| path.exists());
+    let same = on_path.and_then(|path| path.canonicalize().ok()) == current_exe.canonicalize().ok();
+    Ok(if same { None } else { current_exe.parent().map(Path::to_owned) })
 }
 
 fn quoted(arg: &str) -> String {
     if arg.contains(['{', ' ']) { format!("'{arg}'") } else { arg.to_owned() }
 }
 
-fn said(error: peer_cli::client::ApiError) -> anyhow::Error {
+fn to_anyhow(error: peer_cli::client::ApiError) -> anyhow::Error {
     peer_cli::CliError::from(error).into()
 }

@@ -11,17 +11,17 @@ macro_rules! outln {
 }
 
 mod chaos;
-mod node;
 mod cluster;
+mod node;
 mod tour;
 
-use super::start::{dashboard, failed, runtime};
+use super::start::{parse_dashboard, runtime, to_cli_error};
 use crate::logging::{LogArgs, log_to_stderr};
 use clap::Args;
+use cluster::LocalCluster;
 use peer_cli::CliError;
 use peer_cli::console::Console;
 use peer_demo::greeter::{self, Greeter};
-use cluster::Stage;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -48,15 +48,15 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct DemoArgs {
     /// Number of nodes
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = |text: &str| number(text, 1..=MAX_NODES))]
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = |text: &str| parse_in_range(text, 1..=MAX_NODES))]
     nodes: u16,
     /// Published port of the sample service
-    #[arg(long, value_name = "PORT", default_value_t = 9000, value_parser = |text: &str| number(text, 1..=u16::MAX))]
+    #[arg(long, value_name = "PORT", default_value_t = 9000, value_parser = |text: &str| parse_in_range(text, 1..=u16::MAX))]
     port: u16,
     /// Container engine: a Docker Engine socket, demo (simulated containers), or auto (Docker if
     /// available)
     #[arg(long, value_name = "auto|demo|unix:///PATH", default_value = "auto")]
-    engine: Engine,
+    engine: EngineArg,
     /// Address of node1's dashboard, or none to disable all dashboards; other nodes use free ports
     /// [default: 127.0.0.1:7373, or a free port]
     #[arg(long, value_name = "IP[:PORT]|none")]
@@ -68,20 +68,20 @@ pub struct DemoArgs {
     #[arg(long, conflicts_with = "tour")]
     chaos: bool,
     /// Seconds between tour steps; faults are about twice as far apart
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = |text: &str| number(text, 0..=MAX_PACE_S))]
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = |text: &str| parse_in_range(text, 0..=MAX_PACE_S))]
     pace: u16,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Engine {
+enum EngineArg {
     Auto,
     BuiltIn,
     Docker(PathBuf),
 }
 
-fn number(text: &str, range: RangeInclusive<u16>) -> Result<u16, String> {
-    let wanted = || format!("expected an integer from {} to {}", range.start(), range.end());
-    text.parse().ok().filter(|number| range.contains(number)).ok_or_else(wanted)
+fn parse_in_range(text: &str, range: RangeInclusive<u16>) -> Result<u16, String> {
+    let range_error = || format!("expected an integer from {} to {}", range.start(), range.end());
+    text.parse().ok().filter(|number| range.contains(number)).ok_or_else(range_error)
 }
 
 impl DemoArgs {
@@ -91,12 +91,12 @@ impl DemoArgs {
 
     /// Returns how long a killed node stays down. This is long enough to watch the other nodes take
     /// over.
-    fn away(&self) -> Duration {
+    fn restart_delay(&self) -> Duration {
         self.pace() * 3 + Duration::from_secs(5)
     }
 }
 
-impl FromStr for Engine {
+impl FromStr for EngineArg {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -110,46 +110,46 @@ impl FromStr for Engine {
 }
 
 fn print(line: &str) -> Result<(), CliError> {
-    Console::of_process().line(line)
+    Console::stdio().line(line)
 }
 
 /// Runs `peer demo` until it fails or receives a shutdown signal.
 pub fn run(args: &DemoArgs) -> Result<(), CliError> {
     log_to_stderr(&LogArgs::default(), "error");
     // Validate the flag before starting anything.
-    args.dashboard.as_deref().map(dashboard).transpose()?;
-    runtime()?.block_on(until_told_to_end(args)).map_err(failed)
+    args.dashboard.as_deref().map(parse_dashboard).transpose()?;
+    runtime()?.block_on(run_until_signal(args)).map_err(to_cli_error)
 }
 
-async fn until_told_to_end(args: &DemoArgs) -> anyhow::Result<()> {
-    let mut ending = Ending::new()?;
-    let mut stage = Stage::new(args.port, args.away())?;
-    let played = tokio::select! {
-        played = stage.play(args) => played,
-        () = ending.come() => Ok(()),
+async fn run_until_signal(args: &DemoArgs) -> anyhow::Result<()> {
+    let mut signals = ShutdownSignals::new()?;
+    let mut cluster = LocalCluster::new(args.port, args.restart_delay())?;
+    let run_result = tokio::select! {
+        run_result = cluster.run(args) => run_result,
+        () = signals.recv() => Ok(()),
     };
-    if stage.is_set() {
+    if cluster.needs_cleanup() {
         // Clean up even if stdout is closed.
         let _ = outln!("\nStopping and cleaning up.");
     }
-    let left = if stage.uses_docker() { ": some containers may remain" } else { "" };
-    let cleared = tokio::select! {
-        cleared = stage.clear() => cleared,
+    let leftover_note = if cluster.uses_docker() { ": some containers may remain" } else { "" };
+    let cleanup_result = tokio::select! {
+        cleanup_result = cluster.clean_up() => cleanup_result,
         // A second signal aborts the cleanup.
-        () = ending.come() => Err(anyhow::anyhow!("interrupted while cleaning up{left}")),
+        () = signals.recv() => Err(anyhow::anyhow!("interrupted while cleaning up{leftover_note}")),
     };
-    played.and(cleared)
+    run_result.and(cleanup_result)
 }
 
 /// Listeners for SIGINT (Ctrl-C), SIGTERM and SIGHUP (terminal closed).
-struct Ending([Signal; 3]);
+struct ShutdownSignals([Signal; 3]);
 
-impl Ending {
+impl ShutdownSignals {
     fn new() -> anyhow::Result<Self> {
         Ok(Self([signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?]))
     }
 
-    async fn come(&mut self) {
+    async fn recv(&mut self) {
         let [int, term, hup] = &mut self.0;
         tokio::select! {
             _ = int.recv() => {}
@@ -170,15 +170,15 @@ Examples:
 pub struct GreeterArgs {
     /// Variant to run
     #[arg(value_name = "1|2|bad|sick")]
-    which: Greeter,
+    variant: Greeter,
     /// Run the health check instead of the server; it fails for the sick variant
     #[arg(long)]
     check: bool,
 }
 
 /// Runs the hidden command `peer greeter`.
-pub fn greet(args: &GreeterArgs) -> Result<(), CliError> {
-    if args.check && args.which == Greeter::Sick {
+pub fn run_greeter(args: &GreeterArgs) -> Result<(), CliError> {
+    if args.check && args.variant == Greeter::Sick {
         return Err(CliError::new("the sick greeter always fails its health check"));
     }
     if args.check {
@@ -186,7 +186,7 @@ pub fn greet(args: &GreeterArgs) -> Result<(), CliError> {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| CliError::new(format!("cannot start the async runtime: {error}")))?;
-    match runtime.block_on(greeter::run(args.which)).map_err(failed)? {
+    match runtime.block_on(greeter::run(args.variant)).map_err(to_cli_error)? {
         0 => Ok(()),
         _ => Err(CliError::silent()),
     }
@@ -197,20 +197,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_out_of_range_is_told_the_range() {
+    fn out_of_range_number_error_states_range() {
         for bad in ["x", "0", "51", "-1", ""] {
-            assert_eq!(number(bad, 1..=MAX_NODES), Err("expected an integer from 1 to 50".to_owned()), "{bad}");
+            assert_eq!(parse_in_range(bad, 1..=MAX_NODES), Err("expected an integer from 1 to 50".to_owned()), "{bad}");
         }
-        assert_eq!(number("50", 1..=MAX_NODES), Ok(50));
+        assert_eq!(parse_in_range("50", 1..=MAX_NODES), Ok(50));
     }
 
     #[test]
-    fn engines_are_parsed() {
-        assert_eq!("auto".parse(), Ok(Engine::Auto));
-        assert_eq!("demo".parse(), Ok(Engine::BuiltIn));
-        let docker = Engine::Docker("/run/docker.sock".into());
+    fn engine_flag_accepts_auto_demo_and_socket() {
+        assert_eq!("auto".parse(), Ok(EngineArg::Auto));
+        assert_eq!("demo".parse(), Ok(EngineArg::BuiltIn));
+        let docker = EngineArg::Docker("/run/docker.sock".into());
         assert_eq!("unix:///run/docker.sock".parse(), Ok(docker.clone()));
         assert_eq!("/run/docker.sock".parse(), Ok(docker));
-        assert!("tcp://10.0.0.1:2375".parse::<Engine>().unwrap_err().contains("unix:///var/run/docker.sock"));
+        assert!("tcp://10.0.0.1:2375".parse::<EngineArg>().unwrap_err().contains("unix:///var/run/docker.sock"));
     }
 }

@@ -16,20 +16,20 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 /// How long to wait for a started agent to respond.
-const UP_LIMIT: Duration = Duration::from_secs(60);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of log lines to show when an agent fails to start.
 const LOG_LINES: usize = 10;
 
 /// Notification that a node's process has exited.
-pub struct Ended {
+pub struct NodeExit {
     /// Zero-based index of the node.
     pub index: usize,
     /// Exit status of the process.
     pub status: ExitStatus,
 }
 
-impl Ended {
+impl NodeExit {
     /// Returns true if a signal terminated the process.
     pub fn was_killed(&self) -> bool {
         self.status.signal().is_some()
@@ -47,10 +47,10 @@ pub struct Node {
     dir: PathBuf,
     engine: String,
     /// Value of `--dashboard`.
-    page: Option<String>,
+    dashboard: Option<String>,
     /// Log file. It is outside the node's data directory, which the agent may delete when it exits.
     log: PathBuf,
-    ended: mpsc::UnboundedSender<Ended>,
+    exits: mpsc::UnboundedSender<NodeExit>,
     process: Option<Process>,
 }
 
@@ -58,9 +58,9 @@ struct Process {
     pid: u32,
     /// The agent's stdin. The pipe closes when the demo exits for any reason, which stops the
     /// agent.
-    _life_line: Option<ChildStdin>,
+    _stdin: Option<ChildStdin>,
     kill: CancellationToken,
-    over: JoinHandle<()>,
+    monitor: JoinHandle<()>,
 }
 
 impl Node {
@@ -70,14 +70,14 @@ impl Node {
         index: usize,
         dir: &Path,
         engine: &str,
-        page: Option<String>,
-        ended: mpsc::UnboundedSender<Ended>,
+        dashboard: Option<String>,
+        exits: mpsc::UnboundedSender<NodeExit>,
     ) -> anyhow::Result<Self> {
         let name = format!("node{}", index + 1);
         let ip = address(index + 1);
         let listen = SocketAddr::new(ip, free_udp_port(ip)?);
         let (dir, log) = (dir.join(&name), dir.join(format!("{name}.log")));
-        Ok(Self { index, name, ip, listen, dir, engine: engine.to_owned(), page, log, ended, process: None })
+        Ok(Self { index, name, ip, listen, dir, engine: engine.to_owned(), dashboard, log, exits, process: None })
     }
 
     /// Returns the path of the agent's API socket.
@@ -93,7 +93,7 @@ impl Node {
     /// Returns the process id while the agent runs. After it exits, the id may belong to an
     /// unrelated process.
     pub fn pid(&self) -> Option<u32> {
-        self.process.as_ref().filter(|process| !process.over.is_finished()).map(|process| process.pid)
+        self.process.as_ref().filter(|process| !process.monitor.is_finished()).map(|process| process.pid)
     }
 
     /// Returns the address that other nodes pass to `--join`.
@@ -112,8 +112,8 @@ impl Node {
             command.args([flag, &self.listen.to_string()]);
         }
         command.args(["--publish-addr", &self.ip.to_string(), "--mesh", "userspace"]);
-        if let Some(page) = &self.page {
-            command.args(["--dashboard", page]);
+        if let Some(dashboard) = &self.dashboard {
+            command.args(["--dashboard", dashboard]);
         }
         if let Some((host, token)) = join {
             command.args(["--join", host]).env("PEER_TOKEN", token);
@@ -121,58 +121,58 @@ impl Node {
         // Use a separate process group, so that Ctrl-C reaches only the demo process.
         command.process_group(0).stdin(Stdio::piped()).stdout(log.try_clone()?).stderr(log);
         let child = command.spawn().context("starting an agent")?;
-        self.process = Some(Process::watch(child, self.index, self.ended.clone())?);
-        self.answers().await.with_context(|| self.name.clone())
+        self.process = Some(Process::watch(child, self.index, self.exits.clone())?);
+        self.wait_until_ready().await.with_context(|| self.name.clone())
     }
 
     /// Restarts a killed agent. It loads its identity from its data directory.
-    pub async fn start_again(&mut self) -> anyhow::Result<()> {
+    pub async fn restart(&mut self) -> anyhow::Result<()> {
         self.start(None).await
     }
 
-    async fn answers(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + UP_LIMIT;
+    async fn wait_until_ready(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + STARTUP_TIMEOUT;
         while self.client().get("/peer/status").await.is_err() {
-            let over = self.process.as_ref().is_none_or(|process| process.over.is_finished());
-            if over || Instant::now() > deadline {
+            let exited = self.process.as_ref().is_none_or(|process| process.monitor.is_finished());
+            if exited || Instant::now() > deadline {
                 let log = std::fs::read_to_string(&self.log).unwrap_or_default();
                 let lines: Vec<&str> = log.lines().collect();
                 let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
-                bail!("the agent {}:\n{tail}", if over { "exited" } else { "is not responding" });
+                bail!("the agent {}:\n{tail}", if exited { "exited" } else { "is not responding" });
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Kills the agent. No graceful shutdown is needed, because its state is about to be deleted.
-    pub async fn end(&mut self) {
+    pub async fn kill(&mut self) {
         if let Some(process) = self.process.take() {
             process.kill.cancel();
             // The monitor task cannot fail.
-            let _ = process.over.await;
+            let _ = process.monitor.await;
         }
     }
 }
 
 impl Process {
-    fn watch(mut child: Child, index: usize, ended: mpsc::UnboundedSender<Ended>) -> anyhow::Result<Self> {
+    fn watch(mut child: Child, index: usize, exits: mpsc::UnboundedSender<NodeExit>) -> anyhow::Result<Self> {
         let pid = child.id().context("the agent exited immediately")?;
-        let life_line = child.stdin.take();
+        let stdin = child.stdin.take();
         let kill = CancellationToken::new();
-        let told = kill.clone();
-        let over = tokio::spawn(async move {
+        let kill_requested = kill.clone();
+        let monitor = tokio::spawn(async move {
             tokio::select! {
                 status = child.wait() => {
                     if let Ok(status) = status {
                         // The receiver may be gone while the demo shuts down.
-                        let _ = ended.send(Ended { index, status });
+                        let _ = exits.send(NodeExit { index, status });
                     }
                 }
                 // Killing fails only if the agent has already exited.
-                () = told.cancelled() => drop(child.kill().await),
+                () = kill_requested.cancelled() => drop(child.kill().await),
             }
         });
-        Ok(Self { pid, _life_line: life_line, kill, over })
+        Ok(Self { pid, _stdin: stdin, kill, monitor })
     }
 }

@@ -1,10 +1,10 @@
 //! `peer demo --tour`: a scripted tour that explains and runs ordinary `peer` commands.
 
-use super::cluster::{SERVICE, Stage};
+use super::cluster::{LocalCluster, SERVICE};
 use anyhow::{Context, ensure};
 use peer_cli::CliError;
 use peer_cli::client::Client;
-use peer_cli::json::{items, text};
+use peer_cli::json::{items, str_at};
 use std::net::{IpAddr, SocketAddr};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -17,9 +17,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 /// A request that takes longer than this counts as failed.
-const GREETING_LIMIT: Duration = Duration::from_secs(5);
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
-const BETWEEN_GREETINGS: Duration = Duration::from_millis(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The tour's inputs. They are copied from the cluster, so that it can supervise its nodes while
 /// the tour runs.
@@ -29,69 +29,73 @@ pub struct Tour {
     pace: Duration,
     images: [String; 2],
     /// Name of the last node, which the tour drains.
-    last: String,
+    last_node: String,
     /// Name of the node to kill. The cluster owns the process and kills it on request.
     victim: Option<String>,
-    kills: mpsc::UnboundedSender<()>,
-    away: Duration,
+    kill_requests: mpsc::UnboundedSender<()>,
+    restart_delay: Duration,
     /// Address of the sample service on the first node, which is never killed.
-    greeters: SocketAddr,
+    service_addr: SocketAddr,
 }
 
 impl Tour {
     /// Creates a tour of the cluster. A message on `kill_requests` makes the cluster kill the
     /// victim node.
-    pub fn of(stage: &Stage, pace: Duration, kills: mpsc::UnboundedSender<()>) -> anyhow::Result<Self> {
-        let [first, last] = stage.ends()?;
+    pub fn new(
+        cluster: &LocalCluster,
+        pace: Duration,
+        kill_requests: mpsc::UnboundedSender<()>,
+    ) -> anyhow::Result<Self> {
+        let [first_node, last_node] = cluster.first_and_last_node()?;
         Ok(Self {
-            host: stage.host()?,
-            client: stage.client()?,
+            host: cluster.host()?,
+            client: cluster.client()?,
             pace,
-            images: [stage.image("2"), stage.image("bad")],
-            last: last.0,
-            victim: stage.victim(),
-            kills,
-            away: stage.away(),
-            greeters: SocketAddr::new(first.1, stage.port()),
+            images: [cluster.image("2"), cluster.image("bad")],
+            last_node: last_node.0,
+            victim: cluster.victim(),
+            kill_requests,
+            restart_delay: cluster.restart_delay(),
+            service_addr: SocketAddr::new(first_node.1, cluster.port()),
         })
     }
 
     /// Runs all steps. Fails if a step has an unexpected result.
-    pub async fn play(self) -> anyhow::Result<()> {
-        self.say("The tour begins.").await?;
-        self.say("Three replicas are spread over the nodes. First, scale to five.").await?;
-        self.peer(&["service", "scale", &format!("{SERVICE}=5")]).await?;
-        self.say("Update to version 2, one replica at a time. Each new task starts before the old one stops. A client sends requests throughout:").await?;
-        let load = Load::start(self.greeters);
+    pub async fn run(self) -> anyhow::Result<()> {
+        self.narrate("The tour begins.").await?;
+        self.narrate("Three replicas are spread over the nodes. First, scale to five.").await?;
+        self.run_peer(&["service", "scale", &format!("{SERVICE}=5")]).await?;
+        self.narrate("Update to version 2, one replica at a time. Each new task starts before the old one stops. A client sends requests throughout:").await?;
+        let load = LoadGenerator::start(self.service_addr);
         self.update(&self.images[0]).await?;
-        let (asked, failed) = load.end().await;
-        outln!("{asked} requests were sent during the update; {failed} failed.")?;
-        self.say(
+        let (sent, failed) = load.stop().await;
+        outln!("{sent} requests were sent during the update; {failed} failed.")?;
+        self.narrate(
             "Update to a version that crashes. The update pauses at the first failure, and the other replicas keep running:",
         )
         .await?;
         ensure!(self.update(&self.images[1]).await.is_err(), "the update to the bad version unexpectedly succeeded");
-        self.peer(&["service", "ps", SERVICE]).await?;
-        self.say("Roll back to the previous version:").await?;
-        self.peer(&["service", "rollback", SERVICE]).await?;
-        self.say(&format!("Drain {} for maintenance. Its tasks move to other nodes.", self.last)).await?;
-        self.peer(&["node", "update", "--availability", "drain", &self.last]).await?;
-        self.rest().await;
-        self.say("Make the node active again. Running tasks do not move back automatically.").await?;
-        self.peer(&["node", "update", "--availability", "active", &self.last]).await?;
+        self.run_peer(&["service", "ps", SERVICE]).await?;
+        self.narrate("Roll back to the previous version:").await?;
+        self.run_peer(&["service", "rollback", SERVICE]).await?;
+        self.narrate(&format!("Drain {} for maintenance. Its tasks move to other nodes.", self.last_node)).await?;
+        self.run_peer(&["node", "update", "--availability", "drain", &self.last_node]).await?;
+        self.pause().await;
+        self.narrate("Make the node active again. Running tasks do not move back automatically.").await?;
+        self.run_peer(&["node", "update", "--availability", "active", &self.last_node]).await?;
         if let Some(name) = &self.victim {
-            let away = self.away;
-            self.say(&format!(
-                "Now {name} crashes. Its tasks move to other nodes within seconds, and it restarts after {away:?}."
+            let restart_delay = self.restart_delay;
+            self.narrate(&format!(
+                "Now {name} crashes. Its tasks move to other nodes within seconds, and it restarts after {restart_delay:?}."
             ))
             .await?;
-            self.kills.send(()).context("the demo cluster has stopped")?;
-            self.down(name).await?;
-            self.rest().await;
-            self.peer(&["node", "ls"]).await?;
-            sleep(away).await;
+            self.kill_requests.send(()).context("the demo cluster has stopped")?;
+            self.wait_until_down(name).await?;
+            self.pause().await;
+            self.run_peer(&["node", "ls"]).await?;
+            sleep(restart_delay).await;
         }
-        self.peer(&["service", "ls"]).await?;
+        self.run_peer(&["service", "ls"]).await?;
         outln!(
             "\nThe tour is complete. The cluster keeps running, so you can try it yourself. Ctrl-C ends the demo and cleans up."
         )?;
@@ -100,34 +104,34 @@ impl Tour {
 
     /// Waits until the node is marked down, so that the next output shows it. Stops waiting when
     /// the node is due to restart.
-    async fn down(&self, name: &str) -> anyhow::Result<()> {
-        let deadline = Instant::now() + self.away;
+    async fn wait_until_down(&self, name: &str) -> anyhow::Result<()> {
+        let deadline = Instant::now() + self.restart_delay;
         loop {
             let nodes = self.client.get("/nodes").await.map_err(CliError::from)?;
-            let mut nodes = items(&nodes).iter().filter(|node| text(node, "/Description/Hostname") == name);
-            if nodes.any(|node| text(node, "/Status/State") == "down") || Instant::now() >= deadline {
+            let mut nodes = items(&nodes).iter().filter(|node| str_at(node, "/Description/Hostname") == name);
+            if nodes.any(|node| str_at(node, "/Status/State") == "down") || Instant::now() >= deadline {
                 return Ok(());
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn rest(&self) {
+    async fn pause(&self) {
         sleep(self.pace).await;
     }
 
-    async fn say(&self, text: &str) -> anyhow::Result<()> {
-        self.rest().await;
+    async fn narrate(&self, text: &str) -> anyhow::Result<()> {
+        self.pause().await;
         outln!("\n# {text}")?;
-        self.rest().await;
+        self.pause().await;
         Ok(())
     }
 
     async fn update(&self, image: &str) -> anyhow::Result<()> {
-        self.peer(&["service", "update", "--no-resolve-image", "--image", image, SERVICE]).await
+        self.run_peer(&["service", "update", "--no-resolve-image", "--image", image, SERVICE]).await
     }
 
-    async fn peer(&self, args: &[&str]) -> anyhow::Result<()> {
+    async fn run_peer(&self, args: &[&str]) -> anyhow::Result<()> {
         outln!("\n$ peer {}", args.join(" "))?;
         let mut command = Command::new(std::env::current_exe()?);
         command.args(args).env("PEER_HOST", &self.host).stdin(Stdio::null()).kill_on_drop(true);
@@ -148,44 +152,44 @@ pub fn signal(pid: u32, signal: rustix::process::Signal) -> anyhow::Result<()> {
 }
 
 /// Sends requests to the sample service in a loop, each over a new connection.
-struct Load {
-    over: Arc<AtomicBool>,
+struct LoadGenerator {
+    stop_flag: Arc<AtomicBool>,
     counts: Arc<[AtomicU64; 2]>,
-    asking: tokio::task::JoinHandle<()>,
+    task: tokio::task::JoinHandle<()>,
 }
 
-impl Load {
+impl LoadGenerator {
     fn start(addr: SocketAddr) -> Self {
-        let (over, counts) = (Arc::new(AtomicBool::new(false)), Arc::new([AtomicU64::new(0), AtomicU64::new(0)]));
-        let (told, counted) = (over.clone(), counts.clone());
-        let asking = tokio::spawn(async move {
-            while !told.load(Ordering::Relaxed) {
-                let greeted = timeout(GREETING_LIMIT, greeting(addr)).await;
-                counted[0].fetch_add(1, Ordering::Relaxed);
-                counted[1].fetch_add(u64::from(!matches!(greeted, Ok(Ok(true)))), Ordering::Relaxed);
-                sleep(BETWEEN_GREETINGS).await;
+        let (stop_flag, counts) = (Arc::new(AtomicBool::new(false)), Arc::new([AtomicU64::new(0), AtomicU64::new(0)]));
+        let (should_stop, task_counts) = (stop_flag.clone(), counts.clone());
+        let task = tokio::spawn(async move {
+            while !should_stop.load(Ordering::Relaxed) {
+                let result = timeout(REQUEST_TIMEOUT, send_request(addr)).await;
+                task_counts[0].fetch_add(1, Ordering::Relaxed);
+                task_counts[1].fetch_add(u64::from(!matches!(result, Ok(Ok(true)))), Ordering::Relaxed);
+                sleep(REQUEST_INTERVAL).await;
             }
         });
-        Self { over, counts, asking }
+        Self { stop_flag, counts, task }
     }
 
     /// Stops sending. Returns the total number of requests and the number that failed.
-    async fn end(self) -> (u64, u64) {
-        self.over.store(true, Ordering::Relaxed);
+    async fn stop(self) -> (u64, u64) {
+        self.stop_flag.store(true, Ordering::Relaxed);
         // The task cannot fail.
-        let _ = self.asking.await;
+        let _ = self.task.await;
         (self.counts[0].load(Ordering::Relaxed), self.counts[1].load(Ordering::Relaxed))
     }
 }
 
-async fn greeting(addr: SocketAddr) -> std::io::Result<bool> {
+async fn send_request(addr: SocketAddr) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect(addr).await?;
     let host = match addr.ip() {
         IpAddr::V4(ip) => ip.to_string(),
         IpAddr::V6(ip) => format!("[{ip}]"),
     };
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n").as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.take(64 * 1024).read_to_end(&mut answer).await?;
-    Ok(answer.starts_with(b"HTTP/1.1 200"))
+    let mut response = Vec::new();
+    stream.take(64 * 1024).read_to_end(&mut response).await?;
+    Ok(response.starts_with(b"HTTP/1.1 200"))
 }

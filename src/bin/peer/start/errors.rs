@@ -1,17 +1,17 @@
 //! Conversion of agent startup errors into CLI errors that name the relevant flag and suggest a
 //! fix.
 
-use super::{CliError, SHOW_TOKEN};
+use super::{CliError, TOKEN_HINT};
 use peer_agent::StartError;
 use peer_identity::DataDirError;
 use peer_transport::{JoinError, NetError};
 use std::io::ErrorKind;
 
 /// Formats the error and all its causes on one line, and adds a hint for known causes.
-pub fn failed(error: anyhow::Error) -> CliError {
-    let failed = CliError::new(format!("{error:#}"));
+pub fn to_cli_error(error: anyhow::Error) -> CliError {
+    let cli_error = CliError::new(format!("{error:#}"));
     if let Some(error) = error.downcast_ref::<StartError>() {
-        return failed.hint(error.hint);
+        return cli_error.hint(error.hint);
     }
     if let Some(DataDirError::Io { .. }) = error.downcast_ref() {
         return CliError::new(format!("--data-dir: {error:#}"))
@@ -21,30 +21,29 @@ pub fn failed(error: anyhow::Error) -> CliError {
         return CliError::new(format!("--data-dir: {error:#}"))
             .hint("to run a second agent, give it its own --data-dir, --socket and --listen-addr");
     }
-    if let Some(NetError::Listen { error: why, .. }) = error.downcast_ref() {
-        return match why.kind() {
-            ErrorKind::AddrInUse => failed.hint("another agent may already be running; to run a second one, give it its own --listen-addr IP:PORT, --data-dir and --socket"),
-            ErrorKind::AddrNotAvailable => failed.hint("specify an address of this machine: --listen-addr IP[:PORT]"),
-            _ => failed,
+    if let Some(NetError::Listen { error: io_error, .. }) = error.downcast_ref() {
+        return match io_error.kind() {
+            ErrorKind::AddrInUse => cli_error.hint("another agent may already be running; to run a second one, give it its own --listen-addr IP:PORT, --data-dir and --socket"),
+            ErrorKind::AddrNotAvailable => cli_error.hint("specify an address of this machine: --listen-addr IP[:PORT]"),
+            _ => cli_error,
         };
     }
     match error.downcast_ref::<JoinError>() {
-        Some(JoinError::Unreachable { .. }) => {
-            failed.hint("check that the agent on that node is running (run peer status there) and reachable over UDP")
+        Some(JoinError::Unreachable { .. }) => cli_error
+            .hint("check that the agent on that node is running (run peer status there) and reachable over UDP"),
+        Some(JoinError::UnknownHost { .. }) => {
+            cli_error.hint("specify the hostname or address of a cluster node: --join HOST[:PORT]")
         }
-        Some(JoinError::Unknown { .. }) => {
-            failed.hint("specify the hostname or address of a cluster node: --join HOST[:PORT]")
-        }
-        Some(JoinError::OtherCluster { .. }) => failed.hint(SHOW_TOKEN),
+        Some(JoinError::OtherCluster { .. }) => cli_error.hint(TOKEN_HINT),
         // The token may have been replaced by `peer token --rotate`.
-        Some(JoinError::Refused { why, .. }) if why.contains("token") => failed.hint(SHOW_TOKEN),
-        Some(_) => failed,
-        None if is_taken(&error) => failed.hint("the port is already in use: choose another port"),
-        None => failed,
+        Some(JoinError::Refused { reason, .. }) if reason.contains("token") => cli_error.hint(TOKEN_HINT),
+        Some(_) => cli_error,
+        None if is_addr_in_use(&error) => cli_error.hint("the port is already in use: choose another port"),
+        None => cli_error,
     }
 }
 
-fn is_taken(error: &anyhow::Error) -> bool {
+fn is_addr_in_use(error: &anyhow::Error) -> bool {
     error.root_cause().downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == ErrorKind::AddrInUse)
 }
 
@@ -55,27 +54,31 @@ mod tests {
     use std::net::SocketAddr;
 
     #[test]
-    fn what_helps_stands_below() {
+    fn startup_errors_include_matching_hint() {
         let addr = SocketAddr::from(([10, 0, 0, 1], 7373));
         let listen = |kind: ErrorKind| NetError::Listen { addr, error: io::Error::from(kind) }.into();
         let join = |error: JoinError| anyhow::Error::new(error).context("--join n1");
-        let refused = |why: &str| join(JoinError::Refused { addr, why: why.to_owned() });
-        let unknown = JoinError::Unknown { host: "n1".to_owned(), why: "no address".to_owned() };
-        let taken = anyhow::Error::new(io::Error::from(ErrorKind::AddrInUse)).context("--dashboard 10.0.0.1:80");
+        let refused = |reason: &str| join(JoinError::Refused { addr, reason: reason.to_owned() });
+        let unknown = JoinError::UnknownHost { host: "n1".to_owned(), reason: "no address".to_owned() };
+        let port_in_use = anyhow::Error::new(io::Error::from(ErrorKind::AddrInUse)).context("--dashboard 10.0.0.1:80");
         let in_use = DataDirError::InUse { dir: "/d".into(), pid: Some(7) };
         let errors: [(anyhow::Error, &str, Option<&str>); 9] = [
             (listen(ErrorKind::AddrInUse), "can't listen on 10.0.0.1:7373", Some("--listen-addr")),
             (listen(ErrorKind::AddrNotAvailable), "can't listen on 10.0.0.1:7373", Some("--listen-addr")),
-            (join(JoinError::Unreachable { addr, why: "timed out".to_owned() }), "--join n1: no answer", Some("UDP")),
+            (
+                join(JoinError::Unreachable { addr, reason: "timed out".to_owned() }),
+                "--join n1: no answer",
+                Some("UDP"),
+            ),
             (join(JoinError::OtherCluster { addr }), "--join n1: 10.0.0.1:7373: the cluster's CA", Some("peer token")),
-            (taken, "--dashboard 10.0.0.1:80: ", Some("another port")),
+            (port_in_use, "--dashboard 10.0.0.1:80: ", Some("another port")),
             (in_use.into(), "--data-dir: /d is in use by another agent (pid 7)", Some("--listen-addr")),
             (join(unknown), "--join n1: no such host: n1: no", Some("--join HOST")),
             (refused("wrong token"), "--join n1: refused by", Some("peer token")),
             (refused("duplicate node id"), "--join n1: refused by", None),
         ];
         for (error, message, hint) in errors {
-            let error = failed(error);
+            let error = to_cli_error(error);
             assert!(error.message().starts_with(message), "{error}");
             assert_eq!(error.hint_text().is_some(), hint.is_some(), "{error}");
             assert!(hint.is_none_or(|hint| error.hint_text().unwrap().contains(hint)), "{error}");

@@ -6,17 +6,19 @@ mod errors;
 #[cfg(test)]
 mod tests;
 
-pub use errors::failed;
+pub use errors::to_cli_error;
 
 use crate::logging::{LogArgs, log_to_stderr};
 use clap::Args;
-use peer_agent::{Before, Dashboard, Ended, EngineChoice, Join, MeshChoice, MeshTransport, StartOptions};
+use peer_agent::{
+    DashboardChoice, DataDirBaseline, EngineChoice, ExitReason, JoinTarget, MeshChoice, MeshTransport, StartOptions,
+};
 use peer_cli::CliError;
-use peer_cli::client::{own_data_dir, own_socket, socket_of};
-use peer_cli::pair;
-use peer_identity::{BadToken, Token};
+use peer_cli::client::{default_agent_socket, default_data_dir, parse_socket_path};
+use peer_cli::parse_pair;
+use peer_identity::{Token, TokenError};
 use peer_model::node::Availability;
-use peer_transport::interface::ip_and_port;
+use peer_transport::interface::parse_ip_and_port;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
@@ -24,8 +26,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const DEFAULT_PORT: u16 = 7373;
-const TOKEN_VARIABLE: &str = "PEER_TOKEN";
-const SHOW_TOKEN: &str = "get the token by running this on any cluster node: peer token";
+const TOKEN_ENV: &str = "PEER_TOKEN";
+const TOKEN_HINT: &str = "get the token by running this on any cluster node: peer token";
 
 const START_EXAMPLES: &str = "\
 Examples:
@@ -115,49 +117,50 @@ pub struct StartArgs {
 
 /// Runs `peer start`. Returns when the agent stops.
 pub fn start(args: StartArgs) -> Result<(), CliError> {
-    let options = args.options(&Surroundings::of_process())?;
+    let options = args.options(&Defaults::from_env())?;
     if let Some(token) = &args.token {
-        take_out_of_sight(token);
+        reexec_without_token_argument(token);
     }
     let (until_eof, trace_file) = (args.until_eof, args.trace_file.clone());
     log_to_stderr(&args.log, "info");
-    if let Some(passed_over) = args.passed_over(&options) {
-        tracing::warn!("{passed_over}");
+    if let Some(warning) = args.ignored_join_warning(&options) {
+        tracing::warn!("{warning}");
     }
-    let before = Before::of(&options.data_dir);
-    let orphaned = async move { if until_eof { stdin_ends().await } else { std::future::pending().await } };
-    let ended = runtime()?.block_on(async {
-        let mut config = options.settle()?;
+    let baseline = DataDirBaseline::record(&options.data_dir);
+    let parent_exited =
+        async move { if until_eof { wait_for_stdin_eof().await } else { std::future::pending().await } };
+    let result = runtime()?.block_on(async {
+        let mut config = options.resolve()?;
         config.trace_file = trace_file;
-        before.check_engine(&config).await?;
-        peer_agent::run(config, orphaned).await
+        baseline.check_engine(&config).await?;
+        peer_agent::run(config, parent_exited).await
     });
-    if ended.is_err() {
-        before.undo();
+    if result.is_err() {
+        baseline.undo();
     }
-    over(ended.map_err(failed)?)
+    exit_result(result.map_err(to_cli_error)?)
 }
 
 /// Re-executes this process with the token in the environment instead of in the arguments.
 ///
 /// Any local user can read the arguments of a process, and the agent runs for a long time. Only the
 /// same user can read its environment.
-fn take_out_of_sight(token: &str) {
-    let mut all = std::env::args_os();
-    let name = all.next().unwrap_or_default();
-    let mut kept = Vec::new();
-    while let Some(arg) = all.next() {
+fn reexec_without_token_argument(token: &str) {
+    let mut args = std::env::args_os();
+    let name = args.next().unwrap_or_default();
+    let mut kept_args = Vec::new();
+    while let Some(arg) = args.next() {
         let text = arg.to_string_lossy();
         if text == "--token" {
             // Skip the flag's value.
-            all.next();
+            args.next();
         } else if !text.starts_with("--token=") {
-            kept.push(arg);
+            kept_args.push(arg);
         }
     }
     let error = match std::env::current_exe() {
         // `exec` returns only on failure.
-        Ok(exe) => Command::new(exe).arg0(name).args(kept).env(TOKEN_VARIABLE, token).exec(),
+        Ok(exe) => Command::new(exe).arg0(name).args(kept_args).env(TOKEN_ENV, token).exec(),
         Err(error) => error,
     };
     eprintln!(
@@ -165,13 +168,13 @@ fn take_out_of_sight(token: &str) {
     );
 }
 
-fn over(ended: Ended) -> Result<(), CliError> {
-    match ended {
-        Ended::Stopped => Ok(()),
+fn exit_result(reason: ExitReason) -> Result<(), CliError> {
+    match reason {
+        ExitReason::Stopped => Ok(()),
         // The user requested this, so there is no message. The exit code still prevents a restart.
-        Ended::Left => Err(CliError::removed("")),
+        ExitReason::Left => Err(CliError::removed("")),
         // The systemd unit does not restart the agent after this exit code.
-        Ended::Removed => Err(CliError::removed(
+        ExitReason::Removed => Err(CliError::removed(
             "this node was removed from the cluster; to rejoin, start it with --join and an empty --data-dir",
         )),
     }
@@ -179,14 +182,14 @@ fn over(ended: Ended) -> Result<(), CliError> {
 
 /// Completes when stdin is closed. It reads on a detached thread, because a blocking read cannot be
 /// cancelled.
-async fn stdin_ends() {
-    let (ended, told) = tokio::sync::oneshot::channel();
+async fn wait_for_stdin_eof() {
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         // A read error also counts as the end of input.
         let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
-        let _ = ended.send(());
+        let _ = sender.send(());
     });
-    let _ = told.await;
+    let _ = receiver.await;
 }
 
 /// Creates a multi-threaded Tokio runtime.
@@ -196,18 +199,18 @@ pub fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
 }
 
 /// Defaults that depend on the user and the environment. Tests substitute their own.
-struct Surroundings {
+struct Defaults {
     data_dir: PathBuf,
     token: Option<String>,
     socket: fn(&Path) -> PathBuf,
 }
 
-impl Surroundings {
-    fn of_process() -> Self {
+impl Defaults {
+    fn from_env() -> Self {
         Self {
-            data_dir: own_data_dir(),
-            token: std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.trim().is_empty()),
-            socket: own_socket,
+            data_dir: default_data_dir(),
+            token: std::env::var(TOKEN_ENV).ok().filter(|token| !token.trim().is_empty()),
+            socket: default_agent_socket,
         }
     }
 }
@@ -215,56 +218,64 @@ impl Surroundings {
 impl StartArgs {
     /// Validates the flags. Options that are not given stay `None` and later take their value from
     /// the previous start.
-    fn options(&self, around: &Surroundings) -> Result<StartOptions, CliError> {
-        let data_dir = self.data_dir.clone().unwrap_or_else(|| around.data_dir.clone());
+    fn options(&self, defaults: &Defaults) -> Result<StartOptions, CliError> {
+        let data_dir = self.data_dir.clone().unwrap_or_else(|| defaults.data_dir.clone());
         let data_dir = absolute("--data-dir", &data_dir)?;
-        let default_socket = (around.socket)(&data_dir);
+        let default_socket = (defaults.socket)(&data_dir);
         let socket = self.socket.as_deref().map(socket_path).transpose()?;
         check_socket(socket.as_ref().unwrap_or(&default_socket))?;
-        let availability = |text: &str| text.parse::<Availability>().map_err(|why| wrong("--availability", text, &why));
+        let availability =
+            |text: &str| text.parse::<Availability>().map_err(|reason| invalid_value("--availability", text, &reason));
         Ok(StartOptions {
-            listen: self.listen_addr.as_deref().map(|text| address("--listen-addr", text, DEFAULT_PORT)).transpose()?,
-            advertise: self.advertise_addr.as_deref().map(advertise).transpose()?,
-            join: self.join(around, &data_dir)?,
+            listen: self
+                .listen_addr
+                .as_deref()
+                .map(|text| parse_address("--listen-addr", text, DEFAULT_PORT))
+                .transpose()?,
+            advertise: self.advertise_addr.as_deref().map(parse_advertise_addr).transpose()?,
+            join: self.join(defaults, &data_dir)?,
             standby: self.standby,
-            engine: self.engine.as_deref().map(engine).transpose()?,
+            engine: self.engine.as_deref().map(parse_engine).transpose()?,
             socket,
             default_socket,
-            hostname: self.hostname.as_deref().map(hostname).transpose()?,
+            hostname: self.hostname.as_deref().map(parse_hostname).transpose()?,
             labels: self.labels()?,
             availability: self.availability.as_deref().map(availability).transpose()?,
-            dashboard: self.dashboard.as_deref().map(dashboard).transpose()?,
-            publish_on: self.publish_addr.as_deref().map(|text| ip("--publish-addr", text)).transpose()?,
-            mesh: self.mesh.as_deref().map(mesh).transpose()?,
-            mesh_transport: self.mesh_transport.as_deref().map(mesh_transport).transpose()?,
-            api: self.api.as_deref().map(api).transpose()?,
+            dashboard: self.dashboard.as_deref().map(parse_dashboard).transpose()?,
+            publish_on: self.publish_addr.as_deref().map(|text| parse_ip("--publish-addr", text)).transpose()?,
+            mesh: self.mesh.as_deref().map(parse_mesh).transpose()?,
+            mesh_transport: self.mesh_transport.as_deref().map(parse_mesh_transport).transpose()?,
+            api: self.api.as_deref().map(parse_api).transpose()?,
             data_dir,
         })
     }
 
     fn labels(&self) -> Result<std::collections::BTreeMap<String, String>, CliError> {
-        self.label.iter().map(|text| pair(text).map_err(|why| wrong("--label", text, &why))).collect()
+        self.label
+            .iter()
+            .map(|text| parse_pair(text).map_err(|reason| invalid_value("--label", text, &reason)))
+            .collect()
     }
 
-    fn join(&self, around: &Surroundings, data_dir: &Path) -> Result<Option<Join>, CliError> {
+    fn join(&self, defaults: &Defaults, data_dir: &Path) -> Result<Option<JoinTarget>, CliError> {
         let Some(host) = self.join.as_deref() else {
             return match (&self.token, &self.token_file) {
                 (None, None) => Ok(None),
-                _ => Err(CliError::misuse("--token requires --join")
+                _ => Err(CliError::usage("--token requires --join")
                     .hint("specify a node of the cluster: peer start --join HOST --token TOKEN")),
             };
         };
         check_host(host)?;
-        match self.token(around)? {
-            Some(token) => Ok(Some(Join { host: host.to_owned(), token })),
+        match self.token(defaults)? {
+            Some(token) => Ok(Some(JoinTarget { host: host.to_owned(), token })),
             // A member no longer needs the token, which may have been deleted after the first
             // start.
             None if is_member(data_dir) => Ok(None),
             None => Err(match &self.token_file {
-                Some(file) => CliError::misuse(format!("--token-file {}: no such file", file.display())),
-                None => CliError::misuse("--join requires a join token: use --token, --token-file or PEER_TOKEN"),
+                Some(file) => CliError::usage(format!("--token-file {}: no such file", file.display())),
+                None => CliError::usage("--join requires a join token: use --token, --token-file or PEER_TOKEN"),
             }
-            .hint(SHOW_TOKEN)),
+            .hint(TOKEN_HINT)),
         }
     }
 
@@ -273,7 +284,7 @@ impl StartArgs {
     ///
     /// A systemd unit passes `--join` on every start. Without the token, the agent cannot check
     /// that it refers to the node's current cluster.
-    fn passed_over(&self, options: &StartOptions) -> Option<String> {
+    fn ignored_join_warning(&self, options: &StartOptions) -> Option<String> {
         let host = self.join.as_ref().filter(|_| options.join.is_none())?;
         Some(format!(
             "--join {host} is ignored because {} already belongs to a cluster member; to join another cluster, use an empty --data-dir",
@@ -283,15 +294,17 @@ impl StartArgs {
 
     /// Returns the validated join token, or `None` if none was given or the token file does not
     /// exist.
-    fn token(&self, around: &Surroundings) -> Result<Option<String>, CliError> {
-        let (flag, text) = match (&self.token, &self.token_file, &around.token) {
+    fn token(&self, defaults: &Defaults) -> Result<Option<String>, CliError> {
+        let (flag, text) = match (&self.token, &self.token_file, &defaults.token) {
             (Some(token), _, _) => ("--token", token.clone()),
             (None, Some(file), _) => match std::fs::read_to_string(file) {
                 Ok(text) => ("--token-file", text),
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                Err(error) => return Err(wrong("--token-file", &file.display().to_string(), &error.to_string())),
+                Err(error) => {
+                    return Err(invalid_value("--token-file", &file.display().to_string(), &error.to_string()));
+                }
             },
-            (None, None, Some(token)) => (TOKEN_VARIABLE, token.clone()),
+            (None, None, Some(token)) => (TOKEN_ENV, token.clone()),
             (None, None, None) => return Ok(None),
         };
         let token = text.trim();
@@ -299,8 +312,8 @@ impl StartArgs {
         match Token::parse(token) {
             Ok(_) => Ok(Some(token.to_owned())),
             // No hint here: `peer token` would show the same unsupported token.
-            Err(error @ BadToken::Version(_)) => Err(CliError::misuse(format!("{flag}: {error}"))),
-            Err(error) => Err(CliError::misuse(format!("{flag}: {error}")).hint(SHOW_TOKEN)),
+            Err(error @ TokenError::Version(_)) => Err(CliError::usage(format!("{flag}: {error}"))),
+            Err(error) => Err(CliError::usage(format!("{flag}: {error}")).hint(TOKEN_HINT)),
         }
     }
 }
@@ -310,20 +323,21 @@ fn is_member(data_dir: &Path) -> bool {
     data_dir.join("identity.json").exists()
 }
 
-fn wrong(flag: &str, value: &str, why: &str) -> CliError {
-    CliError::misuse(format!("{flag} {value}: {why}"))
+fn invalid_value(flag: &str, value: &str, reason: &str) -> CliError {
+    CliError::usage(format!("{flag} {value}: {reason}"))
 }
 
 fn absolute(flag: &str, path: &Path) -> Result<PathBuf, CliError> {
     if path.as_os_str().is_empty() {
-        return Err(CliError::misuse(format!("{flag}: the path is empty")));
+        return Err(CliError::usage(format!("{flag}: the path is empty")));
     }
-    std::path::absolute(path).map_err(|error| wrong(flag, &path.display().to_string(), &error.to_string()))
+    std::path::absolute(path).map_err(|error| invalid_value(flag, &path.display().to_string(), &error.to_string()))
 }
 
 fn socket_path(text: &str) -> Result<PathBuf, CliError> {
     if text.contains("://") {
-        return socket_of("--socket", text).map_err(|_| wrong("--socket", text, "expected the path of a unix socket"));
+        return parse_socket_path("--socket", text)
+            .map_err(|_| invalid_value("--socket", text, "expected the path of a unix socket"));
     }
     absolute("--socket", Path::new(text))
 }
@@ -335,74 +349,77 @@ fn check_socket(socket: &Path) -> Result<(), CliError> {
     if socket.as_os_str().len() <= MAX_SOCKET_PATH {
         return Ok(());
     }
-    Err(wrong(
+    Err(invalid_value(
         "--socket",
         &socket.display().to_string(),
         &format!("the path exceeds the system limit of {MAX_SOCKET_PATH} bytes"),
     ))
 }
 
-fn ip(flag: &str, text: &str) -> Result<IpAddr, CliError> {
-    text.trim_start_matches('[').trim_end_matches(']').parse().map_err(|_| wrong(flag, text, "expected an IP address"))
+fn parse_ip(flag: &str, text: &str) -> Result<IpAddr, CliError> {
+    text.trim_start_matches('[')
+        .trim_end_matches(']')
+        .parse()
+        .map_err(|_| invalid_value(flag, text, "expected an IP address"))
 }
 
 /// Parses `IP[:PORT]`, `INTERFACE[:PORT]` or `:PORT`. The port defaults to `port`.
-fn address(flag: &str, text: &str, port: u16) -> Result<SocketAddr, CliError> {
-    said_address(flag, text).map(|(ip, said)| SocketAddr::new(ip, said.unwrap_or(port)))
+fn parse_address(flag: &str, text: &str, port: u16) -> Result<SocketAddr, CliError> {
+    parse_flag_address(flag, text).map(|(ip, explicit_port)| SocketAddr::new(ip, explicit_port.unwrap_or(port)))
 }
 
 /// Like [`parse_address`], but returns `None` if the port is omitted.
-fn said_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
+fn parse_flag_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
     if let Some(port) = text.strip_prefix(':').filter(|_| text.parse::<IpAddr>().is_err()) {
         let port: u16 =
-            port.parse().ok().filter(|port| *port > 0).ok_or_else(|| wrong(flag, text, "expected IP:PORT"))?;
+            port.parse().ok().filter(|port| *port > 0).ok_or_else(|| invalid_value(flag, text, "expected IP:PORT"))?;
         return Ok((Ipv4Addr::UNSPECIFIED.into(), Some(port)));
     }
-    match ip_and_port(text).map_err(|why| wrong(flag, text, &why))? {
-        (_, Some(0)) => Err(wrong(flag, text, "the port can't be 0")),
-        said => Ok(said),
+    match parse_ip_and_port(text).map_err(|reason| invalid_value(flag, text, &reason))? {
+        (_, Some(0)) => Err(invalid_value(flag, text, "the port can't be 0")),
+        parsed => Ok(parsed),
     }
 }
 
 /// Parses the value of `--dashboard`.
-pub(super) fn dashboard(text: &str) -> Result<Dashboard, CliError> {
+pub(super) fn parse_dashboard(text: &str) -> Result<DashboardChoice, CliError> {
     if text == "none" {
-        return Ok(Dashboard::None);
+        return Ok(DashboardChoice::None);
     }
-    address("--dashboard", text, DEFAULT_PORT).map(Dashboard::On)
+    parse_address("--dashboard", text, DEFAULT_PORT).map(DashboardChoice::On)
 }
 
-fn mesh(text: &str) -> Result<MeshChoice, CliError> {
+fn parse_mesh(text: &str) -> Result<MeshChoice, CliError> {
     match text {
         "auto" => Ok(MeshChoice::Auto),
         "kernel" => Ok(MeshChoice::Kernel),
         "userspace" => Ok(MeshChoice::Userspace),
-        _ => Err(wrong("--mesh", text, "expected auto, kernel or userspace")),
+        _ => Err(invalid_value("--mesh", text, "expected auto, kernel or userspace")),
     }
 }
 
-fn mesh_transport(text: &str) -> Result<MeshTransport, CliError> {
+fn parse_mesh_transport(text: &str) -> Result<MeshTransport, CliError> {
     match text {
         "auto" => Ok(MeshTransport::Auto),
         "quic" => Ok(MeshTransport::Quic),
         "tcp" => Ok(MeshTransport::Tcp),
-        _ => Err(wrong("--mesh-transport", text, "expected auto, quic or tcp")),
+        _ => Err(invalid_value("--mesh-transport", text, "expected auto, quic or tcp")),
     }
 }
 
-fn api(text: &str) -> Result<Option<SocketAddr>, CliError> {
+fn parse_api(text: &str) -> Result<Option<SocketAddr>, CliError> {
     match text.strip_prefix("tcp://") {
-        Some(text) => address("--api", text, 2376).map(Some),
+        Some(text) => parse_address("--api", text, 2376).map(Some),
         None if text == "none" => Ok(None),
-        None => Err(wrong("--api", text, "expected tcp://IP[:PORT], or none")),
+        None => Err(invalid_value("--api", text, "expected tcp://IP[:PORT], or none")),
     }
 }
 
 /// Parses `--advertise-addr`. Without a port, the agent advertises the port that it listens on.
-fn advertise(text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
-    let (ip, port) = said_address("--advertise-addr", text)?;
+fn parse_advertise_addr(text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
+    let (ip, port) = parse_flag_address("--advertise-addr", text)?;
     if ip.is_unspecified() || ip.is_multicast() {
-        return Err(wrong(
+        return Err(invalid_value(
             "--advertise-addr",
             text,
             "other nodes cannot reach this address: expected a unicast address of this machine",
@@ -414,25 +431,25 @@ fn advertise(text: &str) -> Result<(IpAddr, Option<u16>), CliError> {
 /// Checks the syntax of `HOST`, `HOST:PORT`, `IP` or `[IPv6]:PORT`. The agent resolves hostnames
 /// later.
 fn check_host(text: &str) -> Result<(), CliError> {
-    let bad = |why: &str| Err(wrong("--join", text, why));
+    let invalid = |reason: &str| Err(invalid_value("--join", text, reason));
     if text.parse::<IpAddr>().is_ok() || text.parse::<SocketAddr>().is_ok_and(|address| address.port() > 0) {
         return Ok(());
     }
     let (host, port) = text.split_once(':').unwrap_or((text, "1"));
     match () {
-        () if text.contains("://") => bad("expected HOST or HOST:PORT, without a scheme"),
-        () if host.is_empty() => bad("expected HOST or HOST:PORT"),
-        () if !port.parse::<u16>().is_ok_and(|port| port > 0) => bad("the port must be a number from 1 to 65535"),
-        () if !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) => bad("invalid hostname"),
+        () if text.contains("://") => invalid("expected HOST or HOST:PORT, without a scheme"),
+        () if host.is_empty() => invalid("expected HOST or HOST:PORT"),
+        () if !port.parse::<u16>().is_ok_and(|port| port > 0) => invalid("the port must be a number from 1 to 65535"),
+        () if !host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c)) => invalid("invalid hostname"),
         () => Ok(()),
     }
 }
 
-fn engine(text: &str) -> Result<EngineChoice, CliError> {
+fn parse_engine(text: &str) -> Result<EngineChoice, CliError> {
     match text.strip_prefix("unix://").unwrap_or(text) {
         "demo" => Ok(EngineChoice::Demo),
         path if path.starts_with('/') => Ok(EngineChoice::Docker(PathBuf::from(path))),
-        _ => Err(wrong(
+        _ => Err(invalid_value(
             "--engine",
             text,
             "expected demo or the socket of a local Docker Engine, such as unix:///var/run/docker.sock",
@@ -440,11 +457,11 @@ fn engine(text: &str) -> Result<EngineChoice, CliError> {
     }
 }
 
-fn hostname(text: &str) -> Result<String, CliError> {
-    let fits =
+fn parse_hostname(text: &str) -> Result<String, CliError> {
+    let valid =
         !text.is_empty() && text.len() <= 253 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
-    if fits && !text.starts_with(['-', '.']) {
+    if valid && !text.starts_with(['-', '.']) {
         return Ok(text.to_owned());
     }
-    Err(wrong("--hostname", text, "expected at most 253 letters, digits, hyphens, dots and underscores"))
+    Err(invalid_value("--hostname", text, "expected at most 253 letters, digits, hyphens, dots and underscores"))
 }

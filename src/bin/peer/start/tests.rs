@@ -3,7 +3,7 @@ use super::*;
 use clap::Parser;
 
 #[derive(Debug, Parser)]
-struct Only {
+struct TestCli {
     #[command(flatten)]
     start: StartArgs,
 }
@@ -15,24 +15,24 @@ fn with_token(line: &str) -> String {
     line.replace("TOKEN", TOKEN)
 }
 
-fn around() -> Surroundings {
-    Surroundings { data_dir: "/var/lib/peer".into(), token: None, socket: |dir| dir.join("peer.sock") }
+fn test_defaults() -> Defaults {
+    Defaults { data_dir: "/var/lib/peer".into(), token: None, socket: |dir| dir.join("peer.sock") }
 }
 
 fn args(line: &str) -> StartArgs {
-    Only::try_parse_from(std::iter::once("start").chain(line.split_whitespace())).unwrap().start
+    TestCli::try_parse_from(std::iter::once("start").chain(line.split_whitespace())).unwrap().start
 }
 
-fn options_in(around: &Surroundings, line: &str) -> Result<StartOptions, CliError> {
-    args(&with_token(line)).options(around)
+fn options_with(defaults: &Defaults, line: &str) -> Result<StartOptions, CliError> {
+    args(&with_token(line)).options(defaults)
 }
 
 fn options(line: &str) -> Result<StartOptions, CliError> {
-    options_in(&around(), line)
+    options_with(&test_defaults(), line)
 }
 
 #[test]
-fn nothing_needs_to_be_said() {
+fn all_flags_are_optional() {
     let options = options("").unwrap();
     assert_eq!((options.listen, options.advertise, options.engine, options.socket), (None, None, None, None));
     assert!(options.join.is_none() && options.hostname.is_none() && options.labels.is_empty());
@@ -42,7 +42,7 @@ fn nothing_needs_to_be_said() {
 }
 
 #[test]
-fn everything_can_be_said() {
+fn flags_are_parsed_into_options() {
     let line = "--join 10.0.0.1:7400 --token TOKEN --advertise-addr 10.0.0.2 --listen-addr 10.0.0.2:7401 \
          --data-dir /tmp/p --engine demo --socket /tmp/p.sock --hostname n2 --label zone=east --label ssd \
          --availability drain --publish-addr 127.0.0.1 --mesh kernel --mesh-transport quic";
@@ -59,24 +59,24 @@ fn everything_can_be_said() {
     );
     assert_eq!(options.availability, Some(Availability::Drain));
     assert_eq!((options.mesh, options.mesh_transport), (Some(MeshChoice::Kernel), Some(MeshTransport::Quic)));
-    assert_eq!(advertise("::1").unwrap(), ("::1".parse().unwrap(), None));
-    assert_eq!(address("--listen-addr", "::1", 7373).unwrap(), "[::1]:7373".parse().unwrap());
-    assert_eq!(address("--listen-addr", ":7400", 7373).unwrap(), "0.0.0.0:7400".parse().unwrap());
-    assert_eq!(advertise("10.0.0.2:9").unwrap(), ("10.0.0.2".parse().unwrap(), Some(9)));
-    assert_eq!(engine("/run/docker.sock").unwrap(), EngineChoice::Docker("/run/docker.sock".into()));
+    assert_eq!(parse_advertise_addr("::1").unwrap(), ("::1".parse().unwrap(), None));
+    assert_eq!(parse_address("--listen-addr", "::1", 7373).unwrap(), "[::1]:7373".parse().unwrap());
+    assert_eq!(parse_address("--listen-addr", ":7400", 7373).unwrap(), "0.0.0.0:7400".parse().unwrap());
+    assert_eq!(parse_advertise_addr("10.0.0.2:9").unwrap(), ("10.0.0.2".parse().unwrap(), Some(9)));
+    assert_eq!(parse_engine("/run/docker.sock").unwrap(), EngineChoice::Docker("/run/docker.sock".into()));
 }
 
 #[test]
-fn a_node_that_was_removed_is_told_apart() {
-    assert_eq!(over(Ended::Removed).unwrap_err().code(), 3);
-    let left = over(Ended::Left).unwrap_err();
+fn removed_node_exits_with_code_3() {
+    assert_eq!(exit_result(ExitReason::Removed).unwrap_err().code(), 3);
+    let left = exit_result(ExitReason::Left).unwrap_err();
     assert_eq!((left.code(), left.message()), (3, ""), "the exit code must prevent a restart by systemd");
-    assert!(over(Ended::Stopped).is_ok());
-    assert_eq!(failed(anyhow::anyhow!("disk full")).code(), 1);
+    assert!(exit_result(ExitReason::Stopped).is_ok());
+    assert_eq!(to_cli_error(anyhow::anyhow!("disk full")).code(), 1);
 }
 
 #[test]
-fn one_error_names_the_flag() {
+fn invalid_value_error_names_flag() {
     for (line, flag) in [
         ("--listen-addr nowhere", "--listen-addr"),
         ("--listen-addr 1.2.3.4:0", "--listen-addr"),
@@ -111,42 +111,43 @@ fn one_error_names_the_flag() {
 }
 
 #[test]
-fn the_token_may_come_from_a_file_or_the_environment() {
+fn token_is_read_from_file_or_environment() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("token");
     std::fs::write(&file, format!("{TOKEN}\n")).unwrap();
     let line = format!("--join host --token-file {}", file.display());
     assert_eq!(options(&line).unwrap().join.unwrap().token, TOKEN);
-    let around = Surroundings { token: Some(TOKEN.to_owned()), ..around() };
-    assert_eq!(options_in(&around, "--join host").unwrap().join.unwrap().token, TOKEN);
-    assert!(options_in(&around, "").unwrap().join.is_none(), "PEER_TOKEN without --join is not an error");
+    let defaults = Defaults { token: Some(TOKEN.to_owned()), ..test_defaults() };
+    assert_eq!(options_with(&defaults, "--join host").unwrap().join.unwrap().token, TOKEN);
+    assert!(options_with(&defaults, "").unwrap().join.is_none(), "PEER_TOKEN without --join is not an error");
 }
 
 /// A systemd unit passes `--join` on every start. A malformed token is still an error.
 #[test]
-fn a_member_starts_again_without_its_token_and_says_what_it_passes_over() {
+fn member_restarts_without_token_and_warns_about_join() {
     let dir = tempfile::tempdir().unwrap();
-    let (data, none, cut) = (dir.path().join("data"), dir.path().join("none"), dir.path().join("cut"));
+    let (data, missing_file, truncated_file) =
+        (dir.path().join("data"), dir.path().join("none"), dir.path().join("cut"));
     std::fs::create_dir(&data).unwrap();
-    std::fs::write(&cut, &TOKEN[..40]).unwrap();
-    let line = |said: &str| format!("--join host {said} --data-dir {}", data.display());
+    std::fs::write(&truncated_file, &TOKEN[..40]).unwrap();
+    let line = |flags: &str| format!("--join host {flags} --data-dir {}", data.display());
     let with_file = |file: &Path| line(&format!("--token-file {}", file.display()));
-    let error = options(&with_file(&none)).unwrap_err();
+    let error = options(&with_file(&missing_file)).unwrap_err();
     assert!(error.message().ends_with("/none: no such file") && error.hint_text().is_some(), "{error}");
 
     std::fs::write(data.join("identity.json"), "{}").unwrap();
-    for line in [line(""), with_file(&none)] {
+    for line in [line(""), with_file(&missing_file)] {
         let args = args(&line);
-        let passed_over = args.passed_over(&args.options(&around()).unwrap()).unwrap();
-        assert!(passed_over.contains("--join host is ignored"), "{passed_over}");
+        let warning = args.ignored_join_warning(&args.options(&test_defaults()).unwrap()).unwrap();
+        assert!(warning.contains("--join host is ignored"), "{warning}");
     }
     let args = args(&with_token(&line("--token TOKEN")));
     assert_eq!(
-        args.passed_over(&args.options(&around()).unwrap()),
+        args.ignored_join_warning(&args.options(&test_defaults()).unwrap()),
         None,
         "with a token, the agent checks the cluster itself"
     );
-    for bad in [line("--token hunter2"), line("--token SWMTKN-1-a-b"), with_file(&cut)] {
+    for bad in [line("--token hunter2"), line("--token SWMTKN-1-a-b"), with_file(&truncated_file)] {
         assert_eq!(options(&bad).unwrap_err().code(), 2, "{bad}");
     }
 }

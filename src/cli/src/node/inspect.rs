@@ -1,12 +1,12 @@
 //! `peer node inspect`: prints the agent's JSON unchanged, or in Docker's `--pretty` layout.
 
-use super::{missing, path};
+use super::{no_such_node, node_path};
 use crate::client::Client;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::units::{capital, long_time, size};
-use crate::json::{flag, is_there, list, number, pairs, text};
-use crate::service::{Shape, one_error, show};
+use crate::json::{array_at, bool_at, is_present, str_at, string_pairs_at, u64_at};
+use crate::service::{InspectFormat, combine_errors, print_objects};
+use crate::units::{capitalize, format_size, format_timestamp};
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -35,93 +35,97 @@ pub struct Inspect {
 
 /// Runs `peer node inspect`. Missing nodes are reported after the others are printed.
 pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let myself = ["self".to_owned()];
-    let asked = if args.nodes.is_empty() { &myself[..] } else { &args.nodes };
-    let mut found = Vec::new();
-    let mut failed = Vec::new();
-    for node in asked {
-        match client.get_text(&path(node)).await {
-            Ok(text) => found.push(text),
-            Err(error) if error.is_not_found() => failed.push(missing(node)),
+    let local_node = ["self".to_owned()];
+    let requested = if args.nodes.is_empty() { &local_node[..] } else { &args.nodes };
+    let mut bodies = Vec::new();
+    let mut errors = Vec::new();
+    for node in requested {
+        match client.get_text(&node_path(node)).await {
+            Ok(text) => bodies.push(text),
+            Err(error) if error.is_not_found() => errors.push(no_such_node(node)),
             Err(error) => return Err(error.into()),
         }
     }
-    let shape = if args.pretty { Shape::Pretty(pretty) } else { Shape::of(args.format.as_deref()) };
-    show(&found, shape, console)?;
-    one_error(failed)
+    let format = if args.pretty {
+        InspectFormat::Pretty(format_pretty)
+    } else {
+        InspectFormat::from_flag(args.format.as_deref())
+    };
+    print_objects(&bodies, format, console)?;
+    combine_errors(errors)
 }
 
-fn pretty(node: &Value, _now: Timestamp) -> String {
-    let mut page = Vec::new();
-    page.push(format!("ID:\t\t\t{}", text(node, "/ID")));
-    labels(&mut page, "Labels:", &pairs(node, "/Spec/Labels"));
-    page.push(format!("Hostname:              \t{}", text(node, "/Description/Hostname")));
-    page.push(format!("Joined at:             \t{}", long_time(text(node, "/CreatedAt"))));
-    status(&mut page, node);
-    if is_there(node, "/ManagerStatus") {
-        page.push("Manager Status:".to_owned());
-        page.push(format!(" Address:\t\t{}", text(node, "/ManagerStatus/Addr")));
-        page.push(format!(" Raft Status:\t\t{}", capital(text(node, "/ManagerStatus/Reachability"))));
-        page.push(format!(" Leader:\t\t{}", if flag(node, "/ManagerStatus/Leader") { "Yes" } else { "No" }));
+fn format_pretty(node: &Value, _now: Timestamp) -> String {
+    let mut lines = Vec::new();
+    lines.push(format!("ID:\t\t\t{}", str_at(node, "/ID")));
+    push_labels(&mut lines, "Labels:", &string_pairs_at(node, "/Spec/Labels"));
+    lines.push(format!("Hostname:              \t{}", str_at(node, "/Description/Hostname")));
+    lines.push(format!("Joined at:             \t{}", format_timestamp(str_at(node, "/CreatedAt"))));
+    push_status(&mut lines, node);
+    if is_present(node, "/ManagerStatus") {
+        lines.push("Manager Status:".to_owned());
+        lines.push(format!(" Address:\t\t{}", str_at(node, "/ManagerStatus/Addr")));
+        lines.push(format!(" Raft Status:\t\t{}", capitalize(str_at(node, "/ManagerStatus/Reachability"))));
+        lines.push(format!(" Leader:\t\t{}", if bool_at(node, "/ManagerStatus/Leader") { "Yes" } else { "No" }));
     }
-    description(&mut page, node);
-    tls(&mut page, node);
-    page.join("\n") + "\n"
+    push_description(&mut lines, node);
+    push_tls_info(&mut lines, node);
+    lines.join("\n") + "\n"
 }
 
-fn labels(page: &mut Vec<String>, title: &str, entries: &[(&str, &str)]) {
+fn push_labels(lines: &mut Vec<String>, title: &str, entries: &[(&str, &str)]) {
     if !entries.is_empty() {
-        page.push(title.to_owned());
+        lines.push(title.to_owned());
     }
-    page.extend(
+    lines.extend(
         entries
             .iter()
             .map(|(key, value)| if value.is_empty() { format!(" - {key}") } else { format!(" - {key}={value}") }),
     );
 }
 
-fn status(page: &mut Vec<String>, node: &Value) {
-    page.push("Status:".to_owned());
-    page.push(format!(" State:\t\t\t{}", capital(text(node, "/Status/State"))));
-    if !text(node, "/Status/Message").is_empty() {
-        page.push(format!(" Message:              \t{}", text(node, "/Status/Message")));
+fn push_status(lines: &mut Vec<String>, node: &Value) {
+    lines.push("Status:".to_owned());
+    lines.push(format!(" State:\t\t\t{}", capitalize(str_at(node, "/Status/State"))));
+    if !str_at(node, "/Status/Message").is_empty() {
+        lines.push(format!(" Message:              \t{}", str_at(node, "/Status/Message")));
     }
-    page.push(format!(" Availability:         \t{}", capital(text(node, "/Spec/Availability"))));
-    if !text(node, "/Status/Addr").is_empty() {
-        page.push(format!(" Address:\t\t{}", text(node, "/Status/Addr")));
+    lines.push(format!(" Availability:         \t{}", capitalize(str_at(node, "/Spec/Availability"))));
+    if !str_at(node, "/Status/Addr").is_empty() {
+        lines.push(format!(" Address:\t\t{}", str_at(node, "/Status/Addr")));
     }
 }
 
-fn description(page: &mut Vec<String>, node: &Value) {
-    page.push("Platform:".to_owned());
-    page.push(format!(" Operating System:\t{}", text(node, "/Description/Platform/OS")));
-    page.push(format!(" Architecture:\t\t{}", text(node, "/Description/Platform/Architecture")));
-    page.push("Resources:".to_owned());
-    page.push(format!(" CPUs:\t\t\t{}", number(node, "/Description/Resources/NanoCPUs") / 1_000_000_000));
-    let memory = number(node, "/Description/Resources/MemoryBytes");
-    page.push(format!(" Memory:\t\t{}", if memory == 0 { String::new() } else { size(memory) }));
+fn push_description(lines: &mut Vec<String>, node: &Value) {
+    lines.push("Platform:".to_owned());
+    lines.push(format!(" Operating System:\t{}", str_at(node, "/Description/Platform/OS")));
+    lines.push(format!(" Architecture:\t\t{}", str_at(node, "/Description/Platform/Architecture")));
+    lines.push("Resources:".to_owned());
+    lines.push(format!(" CPUs:\t\t\t{}", u64_at(node, "/Description/Resources/NanoCPUs") / 1_000_000_000));
+    let memory = u64_at(node, "/Description/Resources/MemoryBytes");
+    lines.push(format!(" Memory:\t\t{}", if memory == 0 { String::new() } else { format_size(memory) }));
     let mut plugins: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for plugin in list(node, "/Description/Engine/Plugins") {
-        plugins.entry(text(plugin, "/Type")).or_default().push(text(plugin, "/Name"));
+    for plugin in array_at(node, "/Description/Engine/Plugins") {
+        plugins.entry(str_at(plugin, "/Type")).or_default().push(str_at(plugin, "/Name"));
     }
     if !plugins.is_empty() {
-        page.push("Plugins:".to_owned());
+        lines.push("Plugins:".to_owned());
     }
-    page.extend(plugins.iter().map(|(kind, names)| format!(" {kind}:\t\t{}", names.join(", "))));
-    page.push(format!("Engine Version:\t\t{}", text(node, "/Description/Engine/EngineVersion")));
-    labels(page, "Engine Labels:", &pairs(node, "/Description/Engine/Labels"));
+    lines.extend(plugins.iter().map(|(kind, names)| format!(" {kind}:\t\t{}", names.join(", "))));
+    lines.push(format!("Engine Version:\t\t{}", str_at(node, "/Description/Engine/EngineVersion")));
+    push_labels(lines, "Engine Labels:", &string_pairs_at(node, "/Description/Engine/Labels"));
 }
 
-fn tls(page: &mut Vec<String>, node: &Value) {
-    let info = |key: &str| text(node, &format!("/Description/TLSInfo/{key}"));
+fn push_tls_info(lines: &mut Vec<String>, node: &Value) {
+    let info = |key: &str| str_at(node, &format!("/Description/TLSInfo/{key}"));
     let (root, subject, key) = (info("TrustRoot"), info("CertIssuerSubject"), info("CertIssuerPublicKey"));
     if root.is_empty() && subject.is_empty() && key.is_empty() {
         return;
     }
-    page.push("TLS Info:".to_owned());
-    page.push(format!(" TrustRoot:\n{root}"));
-    page.push(format!(" Issuer Subject:\t{subject}"));
-    page.push(format!(" Issuer Public Key:\t{key}"));
+    lines.push("TLS Info:".to_owned());
+    lines.push(format!(" TrustRoot:\n{root}"));
+    lines.push(format!(" Issuer Subject:\t{subject}"));
+    lines.push(format!(" Issuer Public Key:\t{key}"));
 }
 
 #[cfg(test)]
@@ -130,7 +134,7 @@ mod tests {
     use crate::fixtures;
 
     #[test]
-    fn pretty_is_as_docker_lays_it_out() {
-        assert_eq!(pretty(&fixtures::node_self(), Timestamp::UNIX_EPOCH), fixtures::NODE_PRETTY);
+    fn pretty_output_matches_docker() {
+        assert_eq!(format_pretty(&fixtures::node_self(), Timestamp::UNIX_EPOCH), fixtures::NODE_PRETTY);
     }
 }

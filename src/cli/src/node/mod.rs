@@ -2,20 +2,20 @@
 
 mod inspect;
 
-use super::client::{Answer, Client, escaped, no_such, with_query};
+use super::client::{ApiResult, Client, escaped, no_such, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::units::capital;
-use super::json::{child, flag, index, is_there, items, put, text};
+use super::json::{bool_at, child_object, is_present, items, put, str_at, version_index};
 use super::list::{self, ListArgs, Row};
-use super::service::{one_error, tell_warnings};
-use super::table::natural;
+use super::service::{combine_errors, print_warnings};
+use super::table::natural_cmp;
 use super::tasks;
+use super::units::capitalize;
 use clap::{Args, Subcommand};
 use serde_json::Value;
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes.
-const ATTEMPTS: usize = 4;
+const MAX_UPDATE_ATTEMPTS: usize = 4;
 
 /// Manage nodes
 #[derive(Debug, Subcommand)]
@@ -32,21 +32,21 @@ pub enum NodeCommand {
     Rm(Rm),
     /// Not supported: there are no managers, and every node accepts all commands
     #[command(hide = true)]
-    Promote(Managers),
+    Promote(RoleChangeArgs),
     /// Not supported: there are no managers, and every node accepts all commands
     #[command(hide = true)]
-    Demote(Managers),
+    Demote(RoleChangeArgs),
 }
 
-const MANAGERS_EXAMPLES: &str = "\
+const ROLE_CHANGE_EXAMPLES: &str = "\
 Examples:
   peer node ls                            the MANAGER STATUS column shows the current leader";
 
 /// Arguments of `promote` and `demote`. They are accepted only so that the error can explain why
 /// these commands are not supported.
 #[derive(Debug, Args)]
-#[command(after_help = MANAGERS_EXAMPLES)]
-pub struct Managers {
+#[command(after_help = ROLE_CHANGE_EXAMPLES)]
+pub struct RoleChangeArgs {
     #[arg(value_name = "NODE")]
     _nodes: Vec<String>,
 }
@@ -98,7 +98,7 @@ pub struct Update {
     #[arg(long, value_name = "active|pause|drain", value_parser = ["active", "pause", "drain"], hide_possible_values = true)]
     availability: Option<String>,
     /// Add or update a node label
-    #[arg(long, value_name = "KEY=VALUE", value_parser = super::service::pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = super::service::parse_pair)]
     label_add: Vec<(String, String)>,
     /// Remove a node label
     #[arg(long, value_name = "KEY")]
@@ -130,33 +130,33 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
         NodeCommand::Inspect(args) => inspect::inspect(&args, client, console).await,
         NodeCommand::Update(args) => {
             if args.is_empty() {
-                return Err(CliError::misuse(format!("node update {}: no changes specified", args.node)).hint(
+                return Err(CliError::usage(format!("node update {}: no changes specified", args.node)).hint(
                     "use one or more of --availability active|pause|drain, --label-add KEY=VALUE and --label-rm KEY",
                 ));
             }
-            let held = update(&args.node, |spec| args.edit(spec), client, console).await?;
+            let is_pending = update(&args.node, |spec| args.edit(spec), client, console).await?;
             console.line(&args.node)?;
             if args.availability.as_deref() == Some("drain")
-                && !held
-                && let (Ok(node), Ok(nodes)) = (client.get(&path(&args.node)).await, client.get("/nodes").await)
+                && !is_pending
+                && let (Ok(node), Ok(nodes)) = (client.get(&node_path(&args.node)).await, client.get("/nodes").await)
             {
-                let is_down = text(&node, "/Status/State") == "down";
-                console.note(&after_a_drain(&args.node, is_down, items(&nodes)));
+                let is_down = str_at(&node, "/Status/State") == "down";
+                console.note(&drain_notice(&args.node, is_down, items(&nodes)));
             }
             Ok(())
         }
         NodeCommand::Rm(args) => remove(&args, client, console).await,
         NodeCommand::Promote(_) | NodeCommand::Demote(_) => {
-            Err(CliError::misuse("there are no managers to promote or demote: every node accepts all commands")
+            Err(CliError::usage("there are no managers to promote or demote: every node accepts all commands")
                 .hint("to find the current leader, see the MANAGER STATUS column of: peer node ls"))
         }
     }
 }
 
-fn after_a_drain(node: &str, is_down: bool, nodes: &[Value]) -> String {
-    let takes_tasks =
-        |node: &Value| text(node, "/Spec/Availability") == "active" && text(node, "/Status/State") == "ready";
-    match nodes.iter().any(takes_tasks) {
+fn drain_notice(node: &str, is_down: bool, nodes: &[Value]) -> String {
+    let is_schedulable =
+        |node: &Value| str_at(node, "/Spec/Availability") == "active" && str_at(node, "/Status/State") == "ready";
+    match nodes.iter().any(is_schedulable) {
         true if is_down => format!("{node} is down: its tasks are replaced on other nodes, as after any node failure"),
         false if is_down => {
             format!("{node} is down, and its tasks can't be replaced until another node is ready and active (see: peer node ls)")
@@ -169,7 +169,7 @@ fn after_a_drain(node: &str, is_down: bool, nodes: &[Value]) -> String {
 }
 
 /// Returns the API path of a node, given its hostname or id, or `self`.
-pub fn path(node: &str) -> String {
+pub fn node_path(node: &str) -> String {
     format!("/nodes/{}", escaped(node))
 }
 
@@ -177,65 +177,65 @@ const HEADER: [&str; 6] = ["ID", "HOSTNAME", "STATUS", "AVAILABILITY", "MANAGER 
 const FIELDS: [&str; 6] = ["ID", "Hostname", "Status", "Availability", "ManagerStatus", "EngineVersion"];
 
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let filters = list::filters(&args.list.filter);
+    let filters = list::encode_filters(&args.list.filter);
     let parameters: Vec<(&str, &str)> = filters.iter().map(|filters| ("filters", filters.as_str())).collect();
-    let answer = client.get(&with_query("/nodes", &parameters)).await?;
-    let mut nodes: Vec<&Value> = items(&answer).iter().collect();
-    nodes.sort_by(|a, b| natural(text(a, "/Description/Hostname"), text(b, "/Description/Hostname")));
-    let me = own_id(&nodes, client).await?;
-    let rows = nodes.iter().map(|node| row(node, &me)).collect();
-    list::show(&args.list, &HEADER, rows, console)
+    let response = client.get(&with_query("/nodes", &parameters)).await?;
+    let mut nodes: Vec<&Value> = items(&response).iter().collect();
+    nodes.sort_by(|a, b| natural_cmp(str_at(a, "/Description/Hostname"), str_at(b, "/Description/Hostname")));
+    let local_id = local_node_id(&nodes, client).await?;
+    let rows = nodes.iter().map(|node| row(node, &local_id)).collect();
+    list::print_rows(&args.list, &HEADER, rows, console)
 }
 
 /// Returns the id of the node that serves the API. A peer agent marks it in the node list. A Docker
 /// daemon reports it only in `/info`.
-async fn own_id(nodes: &[&Value], client: &Client) -> Answer<String> {
-    if nodes.iter().any(|node| is_there(node, "/PeerStatus/Self")) {
-        let me = nodes.iter().find(|node| flag(node, "/PeerStatus/Self"));
-        return Ok(me.map(|node| text(node, "/ID").to_owned()).unwrap_or_default());
+async fn local_node_id(nodes: &[&Value], client: &Client) -> ApiResult<String> {
+    if nodes.iter().any(|node| is_present(node, "/PeerStatus/Self")) {
+        let local_node = nodes.iter().find(|node| bool_at(node, "/PeerStatus/Self"));
+        return Ok(local_node.map(|node| str_at(node, "/ID").to_owned()).unwrap_or_default());
     }
-    Ok(text(&client.get("/info").await?, "/Swarm/NodeID").to_owned())
+    Ok(str_at(&client.get("/info").await?, "/Swarm/NodeID").to_owned())
 }
 
-fn row(node: &Value, me: &str) -> Row {
-    let id = text(node, "/ID").to_owned();
+fn row(node: &Value, local_id: &str) -> Row {
+    let id = str_at(node, "/ID").to_owned();
     let manager =
-        if flag(node, "/ManagerStatus/Leader") { "leader" } else { text(node, "/ManagerStatus/Reachability") };
+        if bool_at(node, "/ManagerStatus/Leader") { "leader" } else { str_at(node, "/ManagerStatus/Reachability") };
     let cells = vec![
         id.clone(),
-        text(node, "/Description/Hostname").to_owned(),
-        capital(text(node, "/Status/State")),
-        capital(text(node, "/Spec/Availability")),
-        capital(manager),
-        text(node, "/Description/Engine/EngineVersion").to_owned(),
+        str_at(node, "/Description/Hostname").to_owned(),
+        capitalize(str_at(node, "/Status/State")),
+        capitalize(str_at(node, "/Spec/Availability")),
+        capitalize(manager),
+        str_at(node, "/Description/Engine/EngineVersion").to_owned(),
     ];
     let mut row = Row::new(id.clone(), &FIELDS, cells);
-    row.fields.insert("Self".to_owned(), (id == me).into());
+    row.fields.insert("Self".to_owned(), (id == local_id).into());
     if let Some(first) = row.cells.first_mut() {
-        first.push_str(if id == me { " *" } else { "  " });
+        first.push_str(if id == local_id { " *" } else { "  " });
     }
     row
 }
 
 async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let myself = ["self".to_owned()];
-    let asked = if args.nodes.is_empty() { &myself[..] } else { &args.nodes };
+    let local_node = ["self".to_owned()];
+    let requested = if args.nodes.is_empty() { &local_node[..] } else { &args.nodes };
     let mut ids = Vec::new();
-    let mut failed = Vec::new();
-    for node in asked {
-        match client.get(&path(node)).await {
-            Ok(found) => ids.push(text(&found, "/ID").to_owned()),
-            Err(error) if error.is_not_found() => failed.push(missing(node)),
+    let mut errors = Vec::new();
+    for node in requested {
+        match client.get(&node_path(node)).await {
+            Ok(current) => ids.push(str_at(&current, "/ID").to_owned()),
+            Err(error) if error.is_not_found() => errors.push(no_such_node(node)),
             Err(error) => return Err(error.into()),
         }
     }
     if !ids.is_empty() {
-        tasks::show(&args.tasks, "node", &ids, client, console).await?;
+        tasks::print_tasks(&args.tasks, "node", &ids, client, console).await?;
     }
-    one_error(failed)
+    combine_errors(errors)
 }
 
-fn missing(node: &str) -> CliError {
+fn no_such_node(node: &str) -> CliError {
     no_such("node", node)
 }
 
@@ -248,7 +248,7 @@ impl Update {
         if let Some(availability) = &self.availability {
             put(spec, "Availability", availability.as_str());
         }
-        let labels = child(spec, "Labels");
+        let labels = child_object(spec, "Labels");
         for (key, value) in &self.label_add {
             put(labels, key, value.as_str());
         }
@@ -274,14 +274,17 @@ pub async fn update(
 ) -> Result<bool, CliError> {
     let mut attempt = 1;
     loop {
-        let found = client.get(&path(node)).await?;
-        let mut spec = found.get("Spec").and_then(Value::as_object).cloned().unwrap_or_default();
+        let current = client.get(&node_path(node)).await?;
+        let mut spec = current.get("Spec").and_then(Value::as_object).cloned().unwrap_or_default();
         edit(&mut spec)?;
-        let path = with_query(&format!("{}/update", path(text(&found, "/ID"))), &[("version", &index(&found))]);
+        let path = with_query(
+            &format!("{}/update", node_path(str_at(&current, "/ID"))),
+            &[("version", &version_index(&current))],
+        );
         match client.post(&path, Some(&Value::Object(spec))).await {
-            Err(error) if error.is_out_of_sequence() && attempt < ATTEMPTS => attempt += 1,
-            answer => {
-                return Ok(tell_warnings(&answer?, console));
+            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
+            response => {
+                return Ok(print_warnings(&response?, console));
             }
         }
     }
@@ -289,18 +292,18 @@ pub async fn update(
 
 async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let parameters: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
-    let mut failed = Vec::new();
+    let mut errors = Vec::new();
     for node in &args.nodes {
-        match client.delete(&with_query(&path(node), parameters)).await {
-            Ok(answer) => {
-                tell_warnings(&answer, console);
+        match client.delete(&with_query(&node_path(node), parameters)).await {
+            Ok(response) => {
+                print_warnings(&response, console);
                 console.line(node)?;
             }
-            Err(error) if error.is_not_found() => failed.push(missing(node)),
-            Err(error) => failed.push(error.into()),
+            Err(error) if error.is_not_found() => errors.push(no_such_node(node)),
+            Err(error) => errors.push(error.into()),
         }
     }
-    one_error(failed)
+    combine_errors(errors)
 }
 
 #[cfg(test)]
@@ -315,7 +318,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_looks_as_docker_prints_it() {
+    async fn ls_output_matches_docker() {
         let agent = FakeAgent::start(|request| match request.path.as_str() {
             "/info" => (200, json!({ "Swarm": { "NodeID": "c7gdukl1zdpgwzkbpn3j622j0" } })),
             _ => (200, fixtures::nodes()),
@@ -326,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn our_agent_need_not_be_asked_who_it_is() {
+    async fn ls_skips_info_request_when_list_marks_local_node() {
         let agent = FakeAgent::start(|request| {
             assert_eq!(request.path, "/nodes");
             (
@@ -341,7 +344,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_update_is_tried_again_on_what_somebody_else_wrote() {
+    async fn update_retries_after_concurrent_write() {
         let mut index = 7;
         let mut written = Vec::new();
         let agent = FakeAgent::start(move |request| {
@@ -377,19 +380,19 @@ mod tests {
         run(NodeCommand::Update(args), &agent.client(), &mut console).await.unwrap();
         assert_eq!(out.text(), "node4\n");
         assert!(err.text().starts_with("No other node can run tasks"), "{}", err.text());
-        assert_eq!(agent.asked().len(), 6);
+        assert_eq!(agent.requests().len(), 6);
     }
 
     #[test]
-    fn who_drains_a_dead_node_is_not_told_to_watch() {
+    fn drain_notice_depends_on_node_states() {
         let ready = [json!({ "Spec": { "Availability": "active" }, "Status": { "State": "ready" } })];
-        assert!(after_a_drain("two", false, &ready).starts_with("Moving the node's tasks"));
-        assert!(after_a_drain("two", true, &ready).contains("are replaced on other nodes"));
-        assert!(after_a_drain("two", true, &[]).contains("can't be replaced"));
+        assert!(drain_notice("two", false, &ready).starts_with("Moving the node's tasks"));
+        assert!(drain_notice("two", true, &ready).contains("are replaced on other nodes"));
+        assert!(drain_notice("two", true, &[]).contains("can't be replaced"));
     }
 
     #[tokio::test]
-    async fn an_update_of_nothing_is_misuse_and_asks_nobody() {
+    async fn update_without_flags_fails_before_any_request() {
         let agent = FakeAgent::start(|request| panic!("{}", request.path));
         let (mut console, out, _) = console(false);
         let args = Update { node: "node4".to_owned(), availability: None, label_add: Vec::new(), label_rm: Vec::new() };
@@ -398,11 +401,11 @@ mod tests {
         for flag in ["--availability", "--label-add", "--label-rm"] {
             assert!(error.hint_text().unwrap().contains(flag), "{flag}");
         }
-        assert_eq!((out.text().as_str(), agent.asked().len()), ("", 0));
+        assert_eq!((out.text().as_str(), agent.requests().len()), ("", 0));
     }
 
     #[tokio::test]
-    async fn the_rest_goes_on_when_one_can_not_be_removed() {
+    async fn rm_continues_after_one_node_fails() {
         let agent = FakeAgent::start(|request| match request.path.as_str() {
             "/nodes/b" => (500, json!({ "message": "node b is not down and can't be removed" })),
             _ => (200, json!({})),

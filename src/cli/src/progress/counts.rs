@@ -1,8 +1,8 @@
 //! Counts of a service's up-to-date tasks. One task counts per slot, or per node for a global
 //! service.
 
-use super::display::{OVERALL, Screen};
-use crate::json::{flag, is_there, items, number, text};
+use super::display::{OVERALL_LINE, ProgressDisplay};
+use crate::json::{bool_at, is_present, items, str_at, u64_at};
 use crate::task_error;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -18,7 +18,7 @@ const COMPLETE: u64 = 10;
 
 /// Returns the position of a state in the task lifecycle, starting at 1. Returns 0 for any other
 /// state, such as "remove".
-fn rank(state: &str) -> u64 {
+fn state_rank(state: &str) -> u64 {
     const STATES: [&str; 13] = [
         "new",
         "allocated",
@@ -39,7 +39,7 @@ fn rank(state: &str) -> u64 {
 
 /// The state of the service's rollout, which affects the overall progress line.
 #[derive(Debug, Clone, Copy)]
-pub struct Course {
+pub struct RolloutState {
     /// True if the service is being rolled back, or was rolled back.
     pub rolling_back: bool,
     /// During a rollout, the number of running tasks across all revisions. Showing only the updated
@@ -48,66 +48,72 @@ pub struct Course {
 }
 
 /// The progress of a service's tasks at one poll.
-pub struct Tally<'a> {
+pub struct TaskCounts<'a> {
     /// The task that counts for each slot or node, with the id of its progress line.
     lines: Vec<(String, &'a Value)>,
     /// Number of running tasks. For a job, the number of completed tasks.
     running: usize,
     /// Desired number of tasks. `None` for a global service that has no tasks yet.
-    wanted: Option<usize>,
+    desired: Option<usize>,
     /// For a job, the errors of the tasks that failed and will not be restarted.
-    failed: Vec<&'a str>,
+    failures: Vec<&'a str>,
     is_job: bool,
 }
 
-impl<'a> Tally<'a> {
+impl<'a> TaskCounts<'a> {
     /// Counts the tasks of `service`. `tasks` must contain only its up-to-date tasks.
-    pub fn of(service: &Value, tasks: &'a Value, nodes: &Value) -> Self {
-        let down = items(nodes).iter().filter(|node| text(node, "/Status/State") == "down");
-        let known: BTreeSet<&str> = items(nodes).iter().map(|node| text(node, "/ID")).collect();
-        let down: BTreeSet<&str> = down.map(|node| text(node, "/ID")).collect();
-        let alive = |node: &str| known.contains(node) && !down.contains(node);
-        if is_there(service, "/Spec/Mode/Global") {
+    pub fn new(service: &Value, tasks: &'a Value, nodes: &Value) -> Self {
+        let down = items(nodes).iter().filter(|node| str_at(node, "/Status/State") == "down");
+        let known: BTreeSet<&str> = items(nodes).iter().map(|node| str_at(node, "/ID")).collect();
+        let down: BTreeSet<&str> = down.map(|node| str_at(node, "/ID")).collect();
+        let is_alive = |node: &str| known.contains(node) && !down.contains(node);
+        if is_present(service, "/Spec/Mode/Global") {
             // A drained or ineligible node keeps its last task in the list. That task must not
             // count.
-            let counts = |task: &Value| alive(text(task, "/NodeID")) && rank(text(task, "/DesiredState")) <= RUNNING;
-            let takes = |node: &Value| {
-                text(node, "/Status/State") == "ready"
-                    && !["drain", "pause"].contains(&text(node, "/Spec/Availability"))
+            let is_counted = |task: &Value| {
+                is_alive(str_at(task, "/NodeID")) && state_rank(str_at(task, "/DesiredState")) <= RUNNING
+            };
+            let is_schedulable = |node: &Value| {
+                str_at(node, "/Status/State") == "ready"
+                    && !["drain", "pause"].contains(&str_at(node, "/Spec/Availability"))
             };
             // If no node can run the service, there is nothing to wait for.
-            let nowhere = !items(nodes).is_empty() && !items(nodes).iter().any(takes);
-            let tally = Self::of_nodes(tasks, counts);
-            return if nowhere && tally.wanted.is_none() { Self { wanted: Some(0), ..tally } } else { tally };
+            let no_schedulable_node = !items(nodes).is_empty() && !items(nodes).iter().any(is_schedulable);
+            let node_counts = Self::per_node(tasks, is_counted);
+            return if no_schedulable_node && node_counts.desired.is_none() {
+                Self { desired: Some(0), ..node_counts }
+            } else {
+                node_counts
+            };
         }
-        if is_there(service, "/Spec/Mode/GlobalJob") {
-            return Self::of_nodes(tasks, |_| true).of_job();
+        if is_present(service, "/Spec/Mode/GlobalJob") {
+            return Self::per_node(tasks, |_| true).into_job();
         }
         let count = |path: &str| service.pointer(path).and_then(Value::as_u64);
         let slots = |count: Option<u64>| usize::try_from(count.unwrap_or(1)).unwrap_or(usize::MAX);
-        if is_there(service, "/Spec/Mode/ReplicatedJob") {
+        if is_present(service, "/Spec/Mode/ReplicatedJob") {
             let total = slots(count("/Spec/Mode/ReplicatedJob/TotalCompletions"));
-            return Self::of_slots(tasks, total, |_| true).of_job();
+            return Self::per_slot(tasks, total, |_| true).into_job();
         }
-        Self::of_slots(tasks, slots(count("/Spec/Mode/Replicated/Replicas")), alive)
+        Self::per_slot(tasks, slots(count("/Spec/Mode/Replicated/Replicas")), is_alive)
     }
 
     /// Converts the counts for a job, which counts completed tasks instead of running tasks.
-    fn of_job(self) -> Self {
-        let ended =
-            |state: &str| self.lines.iter().filter(move |(_, task)| text(task, "/Status/State") == state).count();
-        let given_up = self.lines.iter().filter(|(_, task)| flag(task, "/PeerRestartsExhausted"));
-        let failed = given_up.filter(|(_, task)| text(task, "/Status/State") != "complete");
-        let failed = failed.map(|(_, task)| text(task, "/Status/Err")).collect();
-        Self { running: ended("complete"), failed, is_job: true, ..self }
+    fn into_job(self) -> Self {
+        let count_in_state =
+            |state: &str| self.lines.iter().filter(move |(_, task)| str_at(task, "/Status/State") == state).count();
+        let not_restarted = self.lines.iter().filter(|(_, task)| bool_at(task, "/PeerRestartsExhausted"));
+        let failures = not_restarted.filter(|(_, task)| str_at(task, "/Status/State") != "complete");
+        let failures = failures.map(|(_, task)| str_at(task, "/Status/Err")).collect();
+        Self { running: count_in_state("complete"), failures, is_job: true, ..self }
     }
 
     /// Returns an error message if all tasks of a job have finished and at least one failed.
-    pub fn failure(&self) -> Option<String> {
-        let why = self.failed.first()?;
-        let ended = self.running + self.failed.len();
-        let wanted = self.wanted.filter(|wanted| ended >= *wanted)?;
-        Some(format!("{} out of {wanted} tasks failed permanently: {why}", self.failed.len()))
+    pub fn job_failure(&self) -> Option<String> {
+        let error = self.failures.first()?;
+        let finished = self.running + self.failures.len();
+        let desired = self.desired.filter(|desired| finished >= *desired)?;
+        Some(format!("{} out of {desired} tasks failed permanently: {error}", self.failures.len()))
     }
 
     /// Returns true if the service is a job.
@@ -116,100 +122,100 @@ impl<'a> Tally<'a> {
     }
 
     /// Counts one task per slot. Ignores tasks on nodes for which `is_alive` returns false.
-    fn of_slots(tasks: &'a Value, replicas: usize, alive: impl Fn(&str) -> bool) -> Self {
+    fn per_slot(tasks: &'a Value, replicas: usize, is_alive: impl Fn(&str) -> bool) -> Self {
         let mut slots: BTreeMap<u64, &Value> = BTreeMap::new();
         for task in items(tasks) {
-            let node = text(task, "/NodeID");
-            if node.is_empty() || alive(node) {
-                put_if_better(&mut slots, number(task, "/Slot"), task);
+            let node = str_at(task, "/NodeID");
+            if node.is_empty() || is_alive(node) {
+                keep_least_advanced(&mut slots, u64_at(task, "/Slot"), task);
             }
         }
-        let running = slots.values().filter(|task| runs(task)).count();
+        let running = slots.values().filter(|task| is_running(task)).count();
         let lines =
             slots.into_values().zip(1..).map(|(task, n): (_, usize)| (format!("{n}/{replicas}"), task)).collect();
-        Self { lines, running, wanted: Some(replicas), failed: Vec::new(), is_job: false }
+        Self { lines, running, desired: Some(replicas), failures: Vec::new(), is_job: false }
     }
 
     /// Counts one task per node. The API does not report how many nodes should run the service. The
     /// leader creates all their tasks at once, so the number of tasks is used.
-    fn of_nodes(tasks: &'a Value, counts: impl Fn(&Value) -> bool) -> Self {
-        let mut per_node: BTreeMap<&str, &Value> = BTreeMap::new();
-        for task in items(tasks).iter().filter(|task| counts(task)) {
-            put_if_better(&mut per_node, text(task, "/NodeID"), task);
+    fn per_node(tasks: &'a Value, is_counted: impl Fn(&Value) -> bool) -> Self {
+        let mut by_node: BTreeMap<&str, &Value> = BTreeMap::new();
+        for task in items(tasks).iter().filter(|task| is_counted(task)) {
+            keep_least_advanced(&mut by_node, str_at(task, "/NodeID"), task);
         }
-        let wanted = Some(per_node.len()).filter(|_| !items(tasks).is_empty());
-        let running = per_node.values().filter(|task| runs(task)).count();
-        let lines = per_node.into_iter().map(|(node, task)| (node.chars().take(12).collect(), task)).collect();
-        Self { lines, running, wanted, failed: Vec::new(), is_job: false }
+        let desired = Some(by_node.len()).filter(|_| !items(tasks).is_empty());
+        let running = by_node.values().filter(|task| is_running(task)).count();
+        let lines = by_node.into_iter().map(|(node, task)| (node.chars().take(12).collect(), task)).collect();
+        Self { lines, running, desired, failures: Vec::new(), is_job: false }
     }
 
     /// Returns true if all desired tasks are running or, for a job, complete.
     pub fn converged(&self) -> bool {
-        self.wanted == Some(self.running)
+        self.desired == Some(self.running)
     }
 
     /// Returns true if the desired number of tasks is zero.
     pub fn is_empty(&self) -> bool {
-        self.wanted == Some(0)
+        self.desired == Some(0)
     }
 
     /// Returns how long the most recently started task has been running.
-    pub fn running_for(&self, now: Timestamp) -> Duration {
-        let running = self.lines.iter().filter(|(_, task)| runs(task));
-        running.map(|(_, task)| super::ran_for(task, now)).min().unwrap_or_default()
+    pub fn min_uptime(&self, now: Timestamp) -> Duration {
+        let running = self.lines.iter().filter(|(_, task)| is_running(task));
+        running.map(|(_, task)| super::task_uptime(task, now)).min().unwrap_or_default()
     }
 
     /// Returns true if the service has not converged and a task reports an error.
-    pub fn is_troubled(&self) -> bool {
-        self.trouble().is_some()
+    pub fn has_task_error(&self) -> bool {
+        self.first_task_error().is_some()
     }
 
     /// Returns the first task error, prefixed with its line id. Returns `None` once the service has
     /// converged.
-    pub fn trouble(&self) -> Option<String> {
-        let told = |(name, task): &(String, &Value)| match text(task, "/Status/Err") {
+    pub fn first_task_error(&self) -> Option<String> {
+        let describe_error = |(name, task): &(String, &Value)| match str_at(task, "/Status/Err") {
             "" => None,
-            error => Some(format!("{name}: {}", task_error::short(error, MAX_ERROR_CHARS))),
+            error => Some(format!("{name}: {}", task_error::shorten(error, MAX_ERROR_CHARS))),
         };
-        if self.converged() { None } else { self.lines.iter().find_map(told) }
+        if self.converged() { None } else { self.lines.iter().find_map(describe_error) }
     }
 
     /// Returns true if a task reports an error or has stopped.
     pub fn has_failure(&self) -> bool {
-        self.is_troubled() || self.lines.iter().any(|(_, task)| rank(text(task, "/Status/State")) > RUNNING)
+        self.has_task_error() || self.lines.iter().any(|(_, task)| state_rank(str_at(task, "/Status/State")) > RUNNING)
     }
 
     /// Updates the overall line and the task lines of `display`.
-    pub fn show(&self, screen: &mut Screen, course: Course) {
-        let Some(wanted) = self.wanted else {
-            return screen.set(OVERALL, "waiting for new tasks", None);
+    pub fn update_display(&self, display: &mut ProgressDisplay, rollout: RolloutState) {
+        let Some(desired) = self.desired else {
+            return display.set(OVERALL_LINE, "waiting for new tasks", None);
         };
         if self.is_job {
-            screen.set("job progress", &format!("{} out of {wanted} complete", self.running), None);
+            display.set("job progress", &format!("{} out of {desired} complete", self.running), None);
         } else {
-            let (prefix, done) = if course.rolling_back { ("rolling back update: ", "done") } else { ("", "updated") };
-            let mut told = format!("{prefix}{} out of {wanted} tasks", self.running);
-            if let Some(serving) = course.serving {
+            let (prefix, done) = if rollout.rolling_back { ("rolling back update: ", "done") } else { ("", "updated") };
+            let mut overall = format!("{prefix}{} out of {desired} tasks", self.running);
+            if let Some(serving) = rollout.serving {
                 // In a start-first update, the old and the new task both run briefly. Do not show
                 // more than the desired number.
-                let serving = serving.min(u64::try_from(wanted).unwrap_or(u64::MAX));
-                told.push_str(&format!(" {done}, {serving} of {wanted} serving"));
+                let serving = serving.min(u64::try_from(desired).unwrap_or(u64::MAX));
+                overall.push_str(&format!(" {done}, {serving} of {desired} serving"));
             }
-            screen.set(OVERALL, &told, None);
+            display.set(OVERALL_LINE, &overall, None);
         }
-        let end = if self.is_job { COMPLETE } else { RUNNING };
-        if wanted > MAX_LINES {
+        let target_rank = if self.is_job { COMPLETE } else { RUNNING };
+        if desired > MAX_LINES {
             return;
         }
-        for n in self.lines.len() + 1..=wanted {
-            screen.reserve(&format!("{n}/{wanted}"));
+        for n in self.lines.len() + 1..=desired {
+            display.reserve(&format!("{n}/{desired}"));
         }
-        for (name, task) in self.lines.iter().take(wanted) {
-            let (error, state) = (text(task, "/Status/Err"), text(task, "/Status/State"));
+        for (name, task) in self.lines.iter().take(desired) {
+            let (error, state) = (str_at(task, "/Status/Err"), str_at(task, "/Status/State"));
             if !error.is_empty() {
-                screen.set(name, &task_error::short(error, MAX_ERROR_CHARS), None);
-            } else if rank(text(task, "/DesiredState")) <= end && rank(state) <= end {
-                screen.set(name, &format!("{state:<9}"), Some((rank(state), end)));
+                display.set(name, &task_error::shorten(error, MAX_ERROR_CHARS), None);
+            } else if state_rank(str_at(task, "/DesiredState")) <= target_rank && state_rank(state) <= target_rank {
+                display.set(name, &format!("{state:<9}"), Some((state_rank(state), target_rank)));
             }
         }
     }
@@ -217,24 +223,24 @@ impl<'a> Tally<'a> {
 
 /// Selects the least advanced task for `key`: the lowest desired state, then the lowest observed
 /// state. During a start-first update a slot has two tasks, and this selects the new one.
-fn put_if_better<'a, K: Ord>(chosen: &mut BTreeMap<K, &'a Value>, key: K, task: &'a Value) {
-    let order = |task: &Value| (rank(text(task, "/DesiredState")), rank(text(task, "/Status/State")));
+fn keep_least_advanced<'a, K: Ord>(selected: &mut BTreeMap<K, &'a Value>, key: K, task: &'a Value) {
+    let order = |task: &Value| (state_rank(str_at(task, "/DesiredState")), state_rank(str_at(task, "/Status/State")));
     let (desired, observed) = order(task);
     if desired == 0 || observed == 0 {
         return;
     }
-    let slot = chosen.entry(key).or_insert(task);
+    let slot = selected.entry(key).or_insert(task);
     if order(slot) > (desired, observed) {
         *slot = task;
     }
 }
 
-fn runs(task: &Value) -> bool {
-    text(task, "/Status/State") == "running" && rank(text(task, "/DesiredState")) <= RUNNING
+fn is_running(task: &Value) -> bool {
+    str_at(task, "/Status/State") == "running" && state_rank(str_at(task, "/DesiredState")) <= RUNNING
 }
 
 /// Returns the ids of the tasks that count.
 #[cfg(test)]
-pub fn chosen<'a>(tally: &'a Tally<'_>) -> Vec<&'a str> {
-    tally.lines.iter().map(|(_, task)| text(task, "/ID")).collect()
+pub fn counted_task_ids<'a>(node_counts: &'a TaskCounts<'_>) -> Vec<&'a str> {
+    node_counts.lines.iter().map(|(_, task)| str_at(task, "/ID")).collect()
 }

@@ -8,10 +8,10 @@ const NO_WRAP: &str = "\x1b[?7l";
 const WRAP: &str = "\x1b[?7h";
 const BAR_WIDTH: u64 = 50;
 /// Id of the line that shows the overall progress.
-pub const OVERALL: &str = "overall progress";
+pub const OVERALL_LINE: &str = "overall progress";
 
 /// An ordered set of progress lines. Each line has an id, which is printed as its prefix.
-pub struct Screen {
+pub struct ProgressDisplay {
     quiet: bool,
     lines: Vec<Line>,
     /// Number of lines already drawn on the terminal.
@@ -25,7 +25,7 @@ struct Line {
     changed: bool,
 }
 
-impl Screen {
+impl ProgressDisplay {
     /// Creates an empty display. A `quiet` display tracks lines but prints nothing.
     pub fn new(quiet: bool) -> Self {
         Self { quiet, lines: Vec::new(), drawn: 0 }
@@ -49,8 +49,9 @@ impl Screen {
     /// Joins the overall, verify and rollback lines into one, for commands that wait for several
     /// services.
     pub fn summary(&self) -> String {
-        let told = |line: &&Line| matches!(line.id.as_str(), OVERALL | "verify" | "rollback");
-        let texts = self.lines.iter().filter(told).map(|line| line.text.trim_end()).filter(|text| !text.is_empty());
+        let is_summary_line = |line: &&Line| matches!(line.id.as_str(), OVERALL_LINE | "verify" | "rollback");
+        let texts =
+            self.lines.iter().filter(is_summary_line).map(|line| line.text.trim_end()).filter(|text| !text.is_empty());
         texts.collect::<Vec<_>>().join("; ")
     }
 
@@ -60,14 +61,14 @@ impl Screen {
             return Ok(());
         }
         let mut out = String::new();
-        if console.terminal {
+        if console.is_terminal {
             if self.drawn > 0 {
                 out.push_str(&format!("\x1b[{}A", self.drawn));
             }
             // Disable line wrapping. A wrapped line takes two rows, so the next redraw would not
             // move the cursor up far enough.
             out.push_str(NO_WRAP);
-            self.lines.iter().for_each(|line| out.push_str(&format!("\r\x1b[2K{}\n", line.in_full())));
+            self.lines.iter().for_each(|line| out.push_str(&format!("\r\x1b[2K{}\n", line.render())));
             out.push_str(WRAP);
             self.drawn = self.lines.len();
         } else {
@@ -80,9 +81,9 @@ impl Screen {
 }
 
 impl Line {
-    fn in_full(&self) -> String {
-        let Some((done, all)) = self.bar else { return format!("{}: {} ", self.id, self.text) };
-        let filled = (done * BAR_WIDTH / all.max(1)).min(BAR_WIDTH);
+    fn render(&self) -> String {
+        let Some((done, total)) = self.bar else { return format!("{}: {} ", self.id, self.text) };
+        let filled = (done * BAR_WIDTH / total.max(1)).min(BAR_WIDTH);
         let count = |n: u64| usize::try_from(n).unwrap_or_default();
         let (bar, rest) = ("=".repeat(count(filled)), " ".repeat(count(BAR_WIDTH - filled)));
         format!("{}: {} [{bar}>{rest}] ", self.id, self.text)
@@ -95,8 +96,8 @@ mod tests {
     use crate::testing::console;
 
     #[test]
-    fn a_terminal_is_drawn_over_and_a_file_gets_what_changed() {
-        for (terminal, want) in [
+    fn terminal_is_redrawn_and_file_gets_only_changes() {
+        for (terminal, expected) in [
             (false, "overall progress: 0 out of 2 tasks\noverall progress: 1 out of 2 tasks\n1/2: running\n"),
             (
                 true,
@@ -106,15 +107,15 @@ mod tests {
             ),
         ] {
             let (mut console, out, _) = console(terminal);
-            let mut screen = Screen::new(false);
-            screen.set("overall progress", "0 out of 2 tasks", None);
-            screen.reserve("1/2");
-            screen.draw(&mut console).unwrap();
-            screen.draw(&mut console).unwrap();
-            screen.set("overall progress", "1 out of 2 tasks", None);
-            screen.set("1/2", "running  ", Some((9, 9)));
-            screen.draw(&mut console).unwrap();
-            assert_eq!(out.text(), want);
+            let mut display = ProgressDisplay::new(false);
+            display.set("overall progress", "0 out of 2 tasks", None);
+            display.reserve("1/2");
+            display.draw(&mut console).unwrap();
+            display.draw(&mut console).unwrap();
+            display.set("overall progress", "1 out of 2 tasks", None);
+            display.set("1/2", "running  ", Some((9, 9)));
+            display.draw(&mut console).unwrap();
+            assert_eq!(out.text(), expected);
         }
     }
 }

@@ -7,76 +7,79 @@
 //! a few polls. Keep our own progress lines within 80 columns, because the terminal cuts off longer
 //! lines.
 
-mod display;
 mod counts;
+mod display;
 
 use super::client::{ApiError, Client, escaped, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::units::{self, Nanos};
-use super::json::{flag, items, number, text};
+use super::json::{bool_at, items, str_at, u64_at};
+use super::service::{combine_errors, service_path};
 use super::task_error;
-use super::service::{one_error, path};
-use display::{OVERALL, Screen};
+use super::units::{self, Nanos};
+use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};
+use display::{OVERALL_LINE, ProgressDisplay};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
-use counts::{Course, MAX_ERROR_CHARS, Tally};
 
 /// Default time between two polls.
-pub const POLL: Duration = Duration::from_millis(150);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// How long the agent may be unreachable before the wait fails. This is long enough for an agent
 /// restart.
-const PATIENCE: Duration = Duration::from_secs(20);
-const HINT: &str = "hint";
-const WAY_OUT: &str = "to recover";
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(20);
+const HINT_LINE: &str = "hint";
+const RECOVERY_LINE: &str = "to recover";
 /// A rollback that has not converged after this many polls (about 30 s) counts as stalled, even if
 /// no task reports an error.
-const SLOW: usize = 200;
+const STALLED_ROLLBACK_POLLS: usize = 200;
 const DEFAULT_MONITOR: Duration = Duration::from_secs(5);
 
 /// A service to wait for, and how to wait for it.
-pub struct Wait<'a> {
+pub struct WaitTarget<'a> {
     /// The service's id.
     pub id: &'a str,
     /// The name or id that the user gave, for use in messages.
-    pub shown: &'a str,
+    pub display_name: &'a str,
     /// The operation that the command started.
-    pub doing: Doing,
+    pub operation: Operation,
     /// The timeout and output options.
-    pub limits: Limits,
+    pub options: WaitOptions,
     /// Time between two polls.
-    pub poll: Duration,
+    pub poll_interval: Duration,
 }
 
 /// Timeout and output options of a wait.
 #[derive(Debug, Clone, Copy)]
-pub struct Limits {
+pub struct WaitOptions {
     /// Suppresses the progress output.
     pub quiet: bool,
     /// The wait fails at this time. `None` means no timeout.
-    until: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
-impl Limits {
+impl WaitOptions {
     /// Creates the options. The timeout starts now.
     pub fn new(quiet: bool, timeout: Option<Nanos>) -> Self {
-        Self { quiet, until: timeout.and_then(|Nanos(nanos)| Instant::now().checked_add(Duration::from_nanos(nanos))) }
+        Self {
+            quiet,
+            deadline: timeout.and_then(|Nanos(nanos)| Instant::now().checked_add(Duration::from_nanos(nanos))),
+        }
     }
 
-    fn are_up(&self) -> bool {
-        self.until.is_some_and(|until| Instant::now() >= until)
+    fn has_timed_out(&self) -> bool {
+        self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 }
 
 /// The operation whose result is awaited. It determines whether a rollback counts as a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Doing {
+pub enum Operation {
     /// The service was created or updated. A rollback is a failure.
-    Deploying,
+    Deploy,
     /// The user requested a rollback, so a rollback is not a failure.
-    RollingBack,
+    Rollback,
     /// The service already had the desired spec. A rollback of an earlier update is not a failure.
-    Nothing,
+    Unchanged,
 }
 
 /// Waits until the service has converged.
@@ -84,283 +87,293 @@ pub enum Doing {
 /// Fails if the update is paused or rolled back, a job fails, the service is removed, the agent
 /// stays unreachable, the timeout expires or the user presses Ctrl-C. The cluster continues the
 /// operation regardless.
-pub async fn wait(wait: &Wait<'_>, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut follow = Follow::new(wait, Screen::new(wait.limits.quiet), client);
+pub async fn wait(wait: &WaitTarget<'_>, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let mut watcher = ServiceWatcher::new(wait, ProgressDisplay::new(wait.options.quiet), client);
     let interrupted = tokio::select! {
-        result = follow.run(console) => return result,
+        result = watcher.run(console) => return result,
         _ = tokio::signal::ctrl_c() => CliError::interrupted(),
     };
     console.line("Operation continuing in background.")?;
-    console.line(&format!("Use `peer service ps {}` to check progress.", wait.shown))?;
+    console.line(&format!("Use `peer service ps {}` to check progress.", wait.display_name))?;
     Err(interrupted)
 }
 
 /// Waits for several services, with one progress line each. Waits for all of them even if some
 /// fail, and combines the failures into one error.
-pub async fn wait_all(waits: &[Wait<'_>], client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let following = follow_all(waits, client, console);
+pub async fn wait_all(targets: &[WaitTarget<'_>], client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let watching = watch_all(targets, client, console);
     let interrupted = tokio::select! {
-        result = following => return result,
+        result = watching => return result,
         _ = tokio::signal::ctrl_c() => CliError::interrupted(),
     };
     console.line("Operation continuing in background.")?;
     Err(interrupted)
 }
 
-async fn follow_all(waits: &[Wait<'_>], client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut all: Vec<(Follow<'_>, Option<Result<(), CliError>>)> =
-        waits.iter().map(|wait| (Follow::new(wait, Screen::new(true), client), None)).collect();
-    let mut screen = Screen::new(waits.iter().all(|wait| wait.limits.quiet));
-    while all.iter().any(|(_, ended)| ended.is_none()) {
-        for (follow, ended) in all.iter_mut().filter(|(_, ended)| ended.is_none()) {
-            *ended = follow.step(console).await;
-            let line = match ended {
+async fn watch_all(targets: &[WaitTarget<'_>], client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let mut watchers: Vec<(ServiceWatcher<'_>, Option<Result<(), CliError>>)> =
+        targets.iter().map(|target| (ServiceWatcher::new(target, ProgressDisplay::new(true), client), None)).collect();
+    let mut display = ProgressDisplay::new(targets.iter().all(|target| target.options.quiet));
+    while watchers.iter().any(|(_, outcome)| outcome.is_none()) {
+        for (watcher, outcome) in watchers.iter_mut().filter(|(_, outcome)| outcome.is_none()) {
+            *outcome = watcher.step(console).await;
+            let line = match outcome {
                 Some(Ok(())) => "converged".to_owned(),
                 Some(Err(error)) => error.message().to_owned(),
-                None => follow.summary(),
+                None => watcher.summary(),
             };
-            screen.set(follow.wait.shown, &line, None);
+            display.set(watcher.target.display_name, &line, None);
         }
         // Show the hint for the first stalled service only. Setting it for each service would
         // change the line, and so print it again, on every poll.
-        if let Some((follow, _)) = all.iter().find(|(follow, _)| follow.troubled) {
-            screen.set(HINT, &leave_safely(follow.wait.shown), None);
+        if let Some((watcher, _)) = watchers.iter().find(|(watcher, _)| watcher.stalled) {
+            display.set(HINT_LINE, &interrupt_hint(watcher.target.display_name), None);
         }
-        screen.draw(console)?;
-        tokio::time::sleep(POLL).await;
+        display.draw(console)?;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    one_error(all.into_iter().filter_map(|(_, ended)| ended?.err()).collect())
+    combine_errors(watchers.into_iter().filter_map(|(_, outcome)| outcome?.err()).collect())
 }
 
 /// The state of the wait for one service.
-struct Follow<'a> {
-    wait: &'a Wait<'a>,
+struct ServiceWatcher<'a> {
+    target: &'a WaitTarget<'a>,
     client: &'a Client,
-    screen: Screen,
+    display: ProgressDisplay,
     /// The local time since which all desired tasks have been running.
-    converged: Option<Instant>,
-    looks: usize,
+    converged_since: Option<Instant>,
+    poll_count: usize,
     /// True once the service appears unable to converge by itself. The hints have then been
     /// displayed.
-    troubled: bool,
+    stalled: bool,
     /// The error of a task that was not running at the last poll.
-    why: Option<String>,
+    task_error: Option<String>,
     /// The reason for an automatic rollback, if one was observed.
-    rolled_back: Option<String>,
-    heard: Instant,
+    rollback_reason: Option<String>,
+    last_response: Instant,
     /// One warning for each published port and node on which the port cannot be opened.
-    blocked: Vec<String>,
+    port_warnings: Vec<String>,
 }
 
-fn leave_safely(shown: &str) -> String {
-    format!("Ctrl-C only stops waiting; details: peer service ps --no-trunc {shown}")
+fn interrupt_hint(display_name: &str) -> String {
+    format!("Ctrl-C only stops waiting; details: peer service ps --no-trunc {display_name}")
 }
 
 /// The result of a successful poll.
-enum Look {
-    GoOn,
+enum PollOutcome {
+    Continue,
     Converged,
 }
 
 /// The error of a poll. An API error may be temporary. A fatal error always ends the wait.
-enum Trouble {
+enum PollError {
     Api(ApiError),
-    Final(CliError),
+    Fatal(CliError),
 }
 
-impl From<ApiError> for Trouble {
+impl From<ApiError> for PollError {
     fn from(error: ApiError) -> Self {
-        Trouble::Api(error)
+        PollError::Api(error)
     }
 }
 
-impl From<CliError> for Trouble {
+impl From<CliError> for PollError {
     fn from(error: CliError) -> Self {
-        Trouble::Final(error)
+        PollError::Fatal(error)
     }
 }
 
-impl<'a> Follow<'a> {
-    fn new(wait: &'a Wait<'a>, screen: Screen, client: &'a Client) -> Self {
-        let (heard, blocked) = (Instant::now(), Vec::new());
+impl<'a> ServiceWatcher<'a> {
+    fn new(target: &'a WaitTarget<'a>, display: ProgressDisplay, client: &'a Client) -> Self {
+        let (last_response, port_warnings) = (Instant::now(), Vec::new());
         Self {
-            wait,
+            target,
             client,
-            screen,
-            converged: None,
-            looks: 0,
-            troubled: false,
-            why: None,
-            rolled_back: None,
-            heard,
-            blocked,
+            display,
+            converged_since: None,
+            poll_count: 0,
+            stalled: false,
+            task_error: None,
+            rollback_reason: None,
+            last_response,
+            port_warnings,
         }
     }
 
     /// Returns the progress and the current task error, if any, on one line.
     fn summary(&self) -> String {
-        let parts = [Some(self.screen.summary()), self.why.clone()].into_iter().flatten();
+        let parts = [Some(self.display.summary()), self.task_error.clone()].into_iter().flatten();
         parts.filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ")
     }
 
-    fn too_late(&self) -> CliError {
-        let mut told = format!("timed out waiting for service {} to converge", self.wait.shown);
+    fn timeout_error(&self) -> CliError {
+        let mut message = format!("timed out waiting for service {} to converge", self.target.display_name);
         if !self.summary().is_empty() {
-            told.push_str(&format!(": {}", self.summary()));
+            message.push_str(&format!(": {}", self.summary()));
         }
-        CliError::new(told).hint(format!(
+        CliError::new(message).hint(format!(
             "the operation continues in the background; see task errors with: peer service ps --no-trunc {}",
-            self.wait.shown
+            self.target.display_name
         ))
     }
 
     async fn run(&mut self, console: &mut Console) -> Result<(), CliError> {
         loop {
-            if let Some(ended) = self.step(console).await {
-                return ended;
+            if let Some(outcome) = self.step(console).await {
+                return outcome;
             }
-            tokio::time::sleep(self.wait.poll).await;
+            tokio::time::sleep(self.target.poll_interval).await;
         }
     }
 
     /// Polls once. Returns the result of the wait, or `None` if the wait continues.
     async fn step(&mut self, console: &mut Console) -> Option<Result<(), CliError>> {
-        match self.look(console).await {
-            Ok(Look::Converged) => return Some(self.end(console)),
-            Ok(Look::GoOn) => self.heard = Instant::now(),
-            Err(Trouble::Api(ApiError::Unreachable { .. })) if self.heard.elapsed() < PATIENCE => {}
-            Err(Trouble::Api(error @ ApiError::Unreachable { .. })) => {
+        match self.poll_once(console).await {
+            Ok(PollOutcome::Converged) => return Some(self.finish(console)),
+            Ok(PollOutcome::Continue) => self.last_response = Instant::now(),
+            Err(PollError::Api(ApiError::Unreachable { .. })) if self.last_response.elapsed() < UNREACHABLE_TIMEOUT => {
+            }
+            Err(PollError::Api(error @ ApiError::Unreachable { .. })) => {
                 let hint = format!(
                     "the operation continues in the background; check progress with: peer service ps {}",
-                    self.wait.shown
+                    self.target.display_name
                 );
                 return Some(Err(CliError::from(error).hint(hint)));
             }
-            Err(Trouble::Api(error)) if error.is_not_found() => {
+            Err(PollError::Api(error)) if error.is_not_found() => {
                 return Some(Err(CliError::new(format!(
                     "service {} was removed before it converged",
-                    self.wait.shown
+                    self.target.display_name
                 ))));
             }
-            Err(Trouble::Api(error)) => return Some(Err(error.into())),
-            Err(Trouble::Final(error)) => return Some(Err(error)),
+            Err(PollError::Api(error)) => return Some(Err(error.into())),
+            Err(PollError::Fatal(error)) => return Some(Err(error)),
         }
-        self.wait.limits.are_up().then(|| Err(self.too_late()))
+        self.target.options.has_timed_out().then(|| Err(self.timeout_error()))
     }
 
-    async fn look(&mut self, console: &mut Console) -> Result<Look, Trouble> {
-        let service = self.client.get(&path(self.wait.id)).await?;
-        let state = text(&service, "/UpdateStatus/State");
-        self.judge(state, text(&service, "/UpdateStatus/Message")).await?;
-        let filters = json!({ "_up-to-date": { "true": true }, "service": { self.wait.id: true } }).to_string();
+    async fn poll_once(&mut self, console: &mut Console) -> Result<PollOutcome, PollError> {
+        let service = self.client.get(&service_path(self.target.id)).await?;
+        let state = str_at(&service, "/UpdateStatus/State");
+        self.check_update_state(state, str_at(&service, "/UpdateStatus/Message")).await?;
+        let filters = json!({ "_up-to-date": { "true": true }, "service": { self.target.id: true } }).to_string();
         let tasks = self.client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
         let nodes = self.client.get("/nodes").await?;
         let rolling_back = state.starts_with("rollback");
-        let tally = Tally::of(&service, &tasks, &nodes);
-        if self.wait.doing == Doing::RollingBack && state.is_empty() && !tally.is_job() {
+        let counts = TaskCounts::new(&service, &tasks, &nodes);
+        if self.target.operation == Operation::Rollback && state.is_empty() && !counts.is_job() {
             // Until the rollback starts, the leader has not checked whether the running tasks may
             // stay on their nodes. They would wrongly count as done.
-            self.screen.set(OVERALL, "waiting for the rollback to begin", None);
-            self.screen.draw(console)?;
-            return Ok(Look::GoOn);
+            self.display.set(OVERALL_LINE, "waiting for the rollback to begin", None);
+            self.display.draw(console)?;
+            return Ok(PollOutcome::Continue);
         }
-        self.looks += 1;
-        let under_way = matches!(state, "updating" | "rollback_started") && !tally.is_job();
-        let serving = if under_way { self.serving().await? } else { None };
-        tally.show(&mut self.screen, Course { rolling_back, serving });
-        self.why = tally.trouble();
-        if !self.troubled && (tally.is_troubled() || self.is_stuck(&tally)) {
-            self.troubled = true;
-            self.screen.set(HINT, &leave_safely(self.wait.shown), None);
-            let way = if under_way { self.way_out(rolling_back).await } else { None };
-            way.iter().for_each(|way| self.screen.set(WAY_OUT, way, None));
+        self.poll_count += 1;
+        let in_progress = matches!(state, "updating" | "rollback_started") && !counts.is_job();
+        let serving = if in_progress { self.serving_task_count().await? } else { None };
+        counts.update_display(&mut self.display, RolloutState { rolling_back, serving });
+        self.task_error = counts.first_task_error();
+        if !self.stalled && (counts.has_task_error() || self.is_rollback_stalled(&counts)) {
+            self.stalled = true;
+            self.display.set(HINT_LINE, &interrupt_hint(self.target.display_name), None);
+            let command = if in_progress { self.recovery_command(rolling_back).await } else { None };
+            command.iter().for_each(|command| self.display.set(RECOVERY_LINE, command, None));
         }
-        if let Some(why) = tally.failure() {
-            self.screen.draw(console)?;
+        if let Some(reason) = counts.job_failure() {
+            self.display.draw(console)?;
             let hint = format!(
                 "see task errors with: peer service ps --no-trunc {}; run the job again with: peer service update --force {0}",
-                self.wait.shown
+                self.target.display_name
             );
-            return Err(CliError::new(format!("job failed: {why}")).hint(hint).into());
+            return Err(CliError::new(format!("job failed: {reason}")).hint(hint).into());
         }
         // A finished job needs no monitor period.
-        let monitor = if tally.is_job() { Duration::ZERO } else { monitor(&service, rolling_back) };
-        let completed = matches!(state, "completed" | "rollback_completed") && covers(&service, &tally, console.now());
-        let verdict = self.verify(&tally, monitor, completed, console);
-        self.blocked = blocked(&service, &nodes);
-        self.screen.draw(console)?;
-        Ok(verdict)
+        let monitor = if counts.is_job() { Duration::ZERO } else { monitor_period(&service, rolling_back) };
+        let completed = matches!(state, "completed" | "rollback_completed")
+            && completion_covers_tasks(&service, &counts, console.now());
+        let outcome = self.check_stability(&counts, monitor, completed, console);
+        self.port_warnings = blocked_port_warnings(&service, &nodes);
+        self.display.draw(console)?;
+        Ok(outcome)
     }
 
-    fn is_stuck(&self, tally: &Tally<'_>) -> bool {
-        self.wait.doing == Doing::RollingBack && self.looks >= SLOW && !tally.converged()
+    fn is_rollback_stalled(&self, counts: &TaskCounts<'_>) -> bool {
+        self.target.operation == Operation::Rollback && self.poll_count >= STALLED_ROLLBACK_POLLS && !counts.converged()
     }
 
     /// Returns the number of running tasks of the service, across all revisions.
-    async fn serving(&self) -> Result<Option<u64>, ApiError> {
-        let filters = json!({ "id": { self.wait.id: true } }).to_string();
-        let found = self.client.get(&with_query("/services", &[("status", "true"), ("filters", &filters)])).await?;
-        Ok(items(&found).first().map(|service| number(service, "/ServiceStatus/RunningTasks")))
+    async fn serving_task_count(&self) -> Result<Option<u64>, ApiError> {
+        let filters = json!({ "id": { self.target.id: true } }).to_string();
+        let services = self.client.get(&with_query("/services", &[("status", "true"), ("filters", &filters)])).await?;
+        Ok(items(&services).first().map(|service| u64_at(service, "/ServiceStatus/RunningTasks")))
     }
 
     /// Returns the command that recovers from a failing rollout: a rollback to the revision that is
     /// still serving, if known. A rollback without `--to` could select a revision that also fails.
-    async fn way_out(&self, rolling_back: bool) -> Option<String> {
-        let shown = self.wait.shown;
-        let history = self.client.get(&format!("/peer/services/{}/history", escaped(self.wait.id))).await;
+    async fn recovery_command(&self, rolling_back: bool) -> Option<String> {
+        let display_name = self.target.display_name;
+        let history = self.client.get(&format!("/peer/services/{}/history", escaped(self.target.id))).await;
         // Ignore errors: without the history, the hint is only less specific.
         let history = history.unwrap_or_default();
-        match items(&history).iter().find(|revision| flag(revision, "/Fallback")) {
-            Some(revision) => Some(format!("peer service rollback --to {} {shown}", number(revision, "/Number"))),
-            None if rolling_back => {
-                Some(format!("peer service rollback --to N {shown} (find N with: peer service history {shown})"))
+        match items(&history).iter().find(|revision| bool_at(revision, "/Fallback")) {
+            Some(revision) => {
+                Some(format!("peer service rollback --to {} {display_name}", u64_at(revision, "/Number")))
             }
+            None if rolling_back => Some(format!(
+                "peer service rollback --to N {display_name} (find N with: peer service history {display_name})"
+            )),
             None => None,
         }
     }
 
     /// Returns " (error)" for the task whose id ends `message`, or "" if no error is available.
-    async fn reason_of(&self, message: &str) -> String {
+    async fn failed_task_detail(&self, message: &str) -> String {
         let Some((_, task)) = message.rsplit_once(" task ") else { return String::new() };
         // Ignore errors: the detail is optional, and the task may have been deleted.
         let task = self.client.get(&format!("/tasks/{}", escaped(task))).await.unwrap_or_default();
-        match text(&task, "/Status/Err") {
+        match str_at(&task, "/Status/Err") {
             "" => String::new(),
-            error => format!(" ({})", task_error::short(error.strip_prefix("task: ").unwrap_or(error), MAX_ERROR_CHARS)),
+            error => {
+                format!(" ({})", task_error::shorten(error.strip_prefix("task: ").unwrap_or(error), MAX_ERROR_CHARS))
+            }
         }
     }
 
     /// Checks the update state. Fails if the update or rollback is paused. Records an automatic
     /// rollback, so that the wait fails once the service has converged.
-    async fn judge(&mut self, state: &str, message: &str) -> Result<(), CliError> {
-        let shown = self.wait.shown;
+    async fn check_update_state(&mut self, state: &str, message: &str) -> Result<(), CliError> {
+        let display_name = self.target.display_name;
         match state {
             "paused" => {
-                let way = self.way_out(false).await.unwrap_or_else(|| format!("peer service rollback {shown}"));
-                let why = self.reason_of(message).await;
-                Err(CliError::new(format!("service update paused: {message}{why}"))
-                    .hint(format!("see task errors with: peer service ps --no-trunc {shown}; roll back with: {way}")))
-            }
-            "rollback_paused" => {
-                let way = self.way_out(true).await.unwrap_or_default();
-                let why = self.reason_of(message).await;
-                Err(CliError::new(format!("service rollback paused: {message}{why}")).hint(format!(
-                    "see task errors with: peer service ps --no-trunc {shown}; try another revision with: {way}"
+                let command = self
+                    .recovery_command(false)
+                    .await
+                    .unwrap_or_else(|| format!("peer service rollback {display_name}"));
+                let detail = self.failed_task_detail(message).await;
+                Err(CliError::new(format!("service update paused: {message}{detail}")).hint(format!(
+                    "see task errors with: peer service ps --no-trunc {display_name}; roll back with: {command}"
                 )))
             }
-            "rollback_started" | "rollback_completed" if self.wait.doing == Doing::Deploying => {
-                if self.rolled_back.is_none() {
+            "rollback_paused" => {
+                let command = self.recovery_command(true).await.unwrap_or_default();
+                let detail = self.failed_task_detail(message).await;
+                Err(CliError::new(format!("service rollback paused: {message}{detail}")).hint(format!(
+                    "see task errors with: peer service ps --no-trunc {display_name}; try another revision with: {command}"
+                )))
+            }
+            "rollback_started" | "rollback_completed" if self.target.operation == Operation::Deploy => {
+                if self.rollback_reason.is_none() {
                     // The rollback may finish between two polls. The message then reports its
                     // completion instead of its cause.
                     let started = state == "rollback_started" && !message.is_empty();
-                    let why = if started { message } else { "update rolled back due to failure of new tasks" };
-                    self.screen.set("rollback", why, None);
-                    self.rolled_back = Some(why.to_owned());
+                    let reason = if started { message } else { "update rolled back due to failure of new tasks" };
+                    self.display.set("rollback", reason, None);
+                    self.rollback_reason = Some(reason.to_owned());
                 }
                 Ok(())
             }
             "rollback_started" => {
-                self.screen.set("rollback", "manually requested rollback", None);
+                self.display.set("rollback", "manually requested rollback", None);
                 Ok(())
             }
             _ => Ok(()),
@@ -369,80 +382,86 @@ impl<'a> Follow<'a> {
 
     /// Counts down the monitor period, which starts when the last task starts running. `completed`
     /// means that the leader has already observed the full period.
-    fn verify(&mut self, tally: &Tally, monitor: Duration, completed: bool, console: &Console) -> Look {
-        if !tally.converged() {
-            if self.converged.take().is_some() {
+    fn check_stability(
+        &mut self,
+        counts: &TaskCounts,
+        monitor: Duration,
+        completed: bool,
+        console: &Console,
+    ) -> PollOutcome {
+        if !counts.converged() {
+            if self.converged_since.take().is_some() {
                 // The count also drops when more tasks are replaced or a node is lost. Those are
                 // not task failures.
-                let why =
-                    if tally.has_failure() { "Detected task failure" } else { "Waiting for the rest of the tasks" };
-                self.screen.set("verify", why, None);
+                let status =
+                    if counts.has_failure() { "Detected task failure" } else { "Waiting for the rest of the tasks" };
+                self.display.set("verify", status, None);
             }
-            return Look::GoOn;
+            return PollOutcome::Continue;
         }
-        let since = *self.converged.get_or_insert_with(Instant::now);
+        let since = *self.converged_since.get_or_insert_with(Instant::now);
         // If the tasks were already running at the first poll, that time counts towards the monitor
         // period.
-        let before = if self.looks == 1 { tally.running_for(console.now()) } else { Duration::ZERO };
-        if let Some(earlier) = Instant::now().checked_sub(before).filter(|earlier| *earlier < since) {
-            self.converged = Some(earlier);
+        let already_running = if self.poll_count == 1 { counts.min_uptime(console.now()) } else { Duration::ZERO };
+        if let Some(earlier) = Instant::now().checked_sub(already_running).filter(|earlier| *earlier < since) {
+            self.converged_since = Some(earlier);
         }
-        let left = monitor.saturating_sub(self.converged.map_or(Duration::ZERO, |since| since.elapsed()));
-        if completed || left.is_zero() || tally.is_empty() {
-            return Look::Converged;
+        let remaining = monitor.saturating_sub(self.converged_since.map_or(Duration::ZERO, |since| since.elapsed()));
+        if completed || remaining.is_zero() || counts.is_empty() {
+            return PollOutcome::Converged;
         }
-        let seconds = left.as_nanos().div_ceil(1_000_000_000);
-        self.screen.set("verify", &format!("Waiting {seconds} seconds to verify that tasks are stable..."), None);
-        Look::GoOn
+        let seconds = remaining.as_nanos().div_ceil(1_000_000_000);
+        self.display.set("verify", &format!("Waiting {seconds} seconds to verify that tasks are stable..."), None);
+        PollOutcome::Continue
     }
 
-    fn end(&mut self, console: &mut Console) -> Result<(), CliError> {
-        self.screen.set("verify", &format!("Service {} converged", self.wait.id), None);
-        self.screen.draw(console)?;
-        for port in &self.blocked {
+    fn finish(&mut self, console: &mut Console) -> Result<(), CliError> {
+        self.display.set("verify", &format!("Service {} converged", self.target.id), None);
+        self.display.draw(console)?;
+        for port in &self.port_warnings {
             console.warn(port);
         }
-        match &self.rolled_back {
+        match &self.rollback_reason {
             None => Ok(()),
-            Some(why) => Err(CliError::new(format!("service update rolled back: {why}"))
-                .hint(format!("see task errors with: peer service ps --no-trunc {}", self.wait.shown))),
+            Some(reason) => Err(CliError::new(format!("service update rolled back: {reason}"))
+                .hint(format!("see task errors with: peer service ps --no-trunc {}", self.target.display_name))),
         }
     }
 }
 
 /// Returns true if all running tasks started before the update completed. A task that started later
 /// has not passed its monitor period yet.
-fn covers(service: &Value, tally: &Tally, now: jiff::Timestamp) -> bool {
-    let since = units::age(text(service, "/UpdateStatus/CompletedAt"), now);
-    since.is_none_or(|since| tally.running_for(now) >= since)
+fn completion_covers_tasks(service: &Value, counts: &TaskCounts, now: jiff::Timestamp) -> bool {
+    let since = units::age(str_at(service, "/UpdateStatus/CompletedAt"), now);
+    since.is_none_or(|since| counts.min_uptime(now) >= since)
 }
 
 /// Returns a warning for each published port that a live node cannot open. This is not an error,
 /// because other nodes can still serve the port.
-fn blocked(service: &Value, nodes: &Value) -> Vec<String> {
+fn blocked_port_warnings(service: &Value, nodes: &Value) -> Vec<String> {
     let ports = service.pointer("/Endpoint/Ports").map(items).unwrap_or_default();
-    let ports: Vec<String> = ports.iter().map(|port| number(port, "/PublishedPort").to_string()).collect();
-    let mut blocked = Vec::new();
-    for node in items(nodes).iter().filter(|node| text(node, "/Status/State") != "down") {
+    let ports: Vec<String> = ports.iter().map(|port| u64_at(port, "/PublishedPort").to_string()).collect();
+    let mut warnings = Vec::new();
+    for node in items(nodes).iter().filter(|node| str_at(node, "/Status/State") != "down") {
         for port in &ports {
-            let why = text(node, &format!("/PeerStatus/BlockedPorts/{port}"));
-            if !why.is_empty() {
-                let name = text(node, "/Description/Hostname");
-                blocked.push(format!("published port {port} can't be opened on {name}: {why}"));
+            let reason = str_at(node, &format!("/PeerStatus/BlockedPorts/{port}"));
+            if !reason.is_empty() {
+                let name = str_at(node, "/Description/Hostname");
+                warnings.push(format!("published port {port} can't be opened on {name}: {reason}"));
             }
         }
     }
-    blocked
+    warnings
 }
 
-fn monitor(service: &Value, rolling_back: bool) -> Duration {
+fn monitor_period(service: &Value, rolling_back: bool) -> Duration {
     let config = if rolling_back { "/Spec/RollbackConfig/Monitor" } else { "/Spec/UpdateConfig/Monitor" };
     service.pointer(config).and_then(Value::as_u64).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
 /// Returns how long a running task has been running.
-fn ran_for(task: &Value, now: jiff::Timestamp) -> Duration {
-    units::age(text(task, "/Status/Timestamp"), now).unwrap_or_default()
+fn task_uptime(task: &Value, now: jiff::Timestamp) -> Duration {
+    units::age(str_at(task, "/Status/Timestamp"), now).unwrap_or_default()
 }
 
 #[cfg(test)]

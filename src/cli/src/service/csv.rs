@@ -2,7 +2,7 @@
 
 /// Splits comma-separated fields with CSV quoting, so `a=1,"b=2,3"` is two fields. Fails if a quote
 /// is not closed.
-pub fn fields(text: &str) -> Result<Vec<String>, String> {
+pub fn split_fields(text: &str) -> Result<Vec<String>, String> {
     let mut fields = Vec::new();
     let mut field = String::new();
     let mut chars = text.chars().peekable();
@@ -24,31 +24,31 @@ pub fn fields(text: &str) -> Result<Vec<String>, String> {
 
 /// A command line split by shell rules, without variable expansion: `--args "sh -c 'echo hi'"`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Words(pub Vec<String>);
+pub struct ShellWords(pub Vec<String>);
 
-impl std::str::FromStr for Words {
+impl std::str::FromStr for ShellWords {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let mut words = Vec::new();
         let mut word: Option<String> = None;
         let mut chars = text.chars();
-        let open = || format!("unclosed quote in {text:?}");
+        let unclosed_quote = || format!("unclosed quote in {text:?}");
         while let Some(c) = chars.next() {
             match c {
                 c if c.is_whitespace() => words.extend(word.take()),
                 '\'' => loop {
                     let word = word.get_or_insert_default();
-                    match chars.next().ok_or_else(open)? {
+                    match chars.next().ok_or_else(unclosed_quote)? {
                         '\'' => break,
                         c => word.push(c),
                     }
                 },
                 '"' => loop {
                     let word = word.get_or_insert_default();
-                    match chars.next().ok_or_else(open)? {
+                    match chars.next().ok_or_else(unclosed_quote)? {
                         '"' => break,
-                        '\\' => match chars.next().ok_or_else(open)? {
+                        '\\' => match chars.next().ok_or_else(unclosed_quote)? {
                             c @ ('"' | '\\' | '$' | '`') => word.push(c),
                             c => word.extend(['\\', c]),
                         },
@@ -70,14 +70,14 @@ mod tests {
 
     #[test]
     fn quoted_fields_keep_their_commas() {
-        assert_eq!(fields("type=tmpfs,target=/run").unwrap(), ["type=tmpfs", "target=/run"]);
-        assert_eq!(fields(r#"a,"b=1,2","say ""hi""""#).unwrap(), ["a", "b=1,2", "say \"hi\""]);
-        assert!(fields("\"a").is_err());
+        assert_eq!(split_fields("type=tmpfs,target=/run").unwrap(), ["type=tmpfs", "target=/run"]);
+        assert_eq!(split_fields(r#"a,"b=1,2","say ""hi""""#).unwrap(), ["a", "b=1,2", "say \"hi\""]);
+        assert!(split_fields("\"a").is_err());
     }
 
     #[test]
-    fn words_are_split_as_a_shell_does() {
-        let words = |text: &str| text.parse::<Words>().map(|words| words.0);
+    fn words_are_split_by_shell_rules() {
+        let words = |text: &str| text.parse::<ShellWords>().map(|words| words.0);
         assert_eq!(
             words(r#"sh -c 'echo "a b"' x\ y "p \"q\" \n" "" "#).unwrap(),
             ["sh", "-c", "echo \"a b\"", "x y", "p \"q\" \\n", ""]

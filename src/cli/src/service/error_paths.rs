@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// The command that wrote a spec. List fields have different flags in each command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum By {
+pub enum SpecCommand {
     /// `peer service create`.
     Create,
     /// `peer service update`.
@@ -97,13 +97,13 @@ const FLAGS: [(&str, &str); 75] = [
 ];
 
 /// Returns the flag for `field`, and the part of the path below the flag's own field.
-fn flag_of(field: &str) -> Option<(&'static str, &str)> {
-    entry_of(&FLAGS, field)
+fn flag_for_field(field: &str) -> Option<(&'static str, &str)> {
+    lookup_field(&FLAGS, field)
 }
 
 /// Finds the first path in `table` that is `field` or one of its ancestors. Returns the table's
 /// value and the remainder of `field`.
-pub fn entry_of<'f>(table: &[(&str, &'static str)], field: &'f str) -> Option<(&'static str, &'f str)> {
+pub fn lookup_field<'f>(table: &[(&str, &'static str)], field: &'f str) -> Option<(&'static str, &'f str)> {
     table.iter().find_map(|(path, entry)| {
         let rest = field.strip_prefix(path)?;
         (rest.is_empty() || rest.starts_with(['.', '['])).then_some((*entry, rest))
@@ -112,14 +112,14 @@ pub fn entry_of<'f>(table: &[(&str, &'static str)], field: &'f str) -> Option<(&
 
 /// Returns the last field name in a path: "TargetPort" for "[0].TargetPort". The index is dropped,
 /// because the error text identifies the entry.
-pub fn part_of(rest: &str) -> Option<&str> {
+pub fn last_field_name(rest: &str) -> Option<&str> {
     rest.rsplit(['.', ']']).find(|part| !part.is_empty() && !part.starts_with('['))
 }
 
 /// Returns the name of the field's flag without leading dashes, for example "limit-memory". A field
 /// without a flag returns its own name in lower case.
-pub fn word(field: &str) -> String {
-    match flag_of(field) {
+pub fn short_name(field: &str) -> String {
+    match flag_for_field(field) {
         // `--force` is not in the table, because it exists only for updates and the agent never
         // rejects its value.
         None if field == "TaskTemplate.ForceUpdate" => "force".to_owned(),
@@ -131,18 +131,18 @@ pub fn word(field: &str) -> String {
 
 /// Replaces the field path at the start of `message` with its flag. Returns `None` if there is no
 /// such flag.
-fn in_flags(message: &str, by: By) -> Option<String> {
-    let (field, why) = message.split_once(": ")?;
-    let (flag, rest) = flag_of(field)?;
-    let flag = match (flag.strip_suffix('+'), flag, by) {
-        (Some(flag), _, By::Create) => flag.to_owned(),
-        (Some(flag), _, By::Update) => format!("{flag}-add"),
-        (None, "the image", By::Update) => "--image".to_owned(),
+fn replace_field_with_flag(message: &str, command: SpecCommand) -> Option<String> {
+    let (field, reason) = message.split_once(": ")?;
+    let (flag, rest) = flag_for_field(field)?;
+    let flag = match (flag.strip_suffix('+'), flag, command) {
+        (Some(flag), _, SpecCommand::Create) => flag.to_owned(),
+        (Some(flag), _, SpecCommand::Update) => format!("{flag}-add"),
+        (None, "the image", SpecCommand::Update) => "--image".to_owned(),
         (None, flag, _) => flag.to_owned(),
     };
-    Some(match part_of(rest) {
-        Some(part) => format!("{flag}: {part}: {why}"),
-        None => format!("{flag}: {why}"),
+    Some(match last_field_name(rest) {
+        Some(part) => format!("{flag}: {part}: {reason}"),
+        None => format!("{flag}: {reason}"),
     })
 }
 
@@ -150,25 +150,27 @@ fn in_flags(message: &str, by: By) -> Option<String> {
 ///
 /// An invalid value is a usage error. A conflict with the cluster's current state, such as a port
 /// that is in use, is an ordinary failure.
-pub fn refused(error: ApiError, by: By) -> CliError {
-    let ApiError::Refused { status: status @ (400 | 501), message } = &error else { return error.into() };
-    match in_flags(message, by) {
-        Some(told) if *status == 400 && !told.contains("already in use") && !told.ends_with(" not found") => {
-            CliError::misuse(told)
+pub fn translate_error(error: ApiError, command: SpecCommand) -> CliError {
+    let ApiError::Rejected { status: status @ (400 | 501), message } = &error else { return error.into() };
+    match replace_field_with_flag(message, command) {
+        Some(translated)
+            if *status == 400 && !translated.contains("already in use") && !translated.ends_with(" not found") =>
+        {
+            CliError::usage(translated)
         }
-        Some(told) => CliError::new(told),
+        Some(translated) => CliError::new(translated),
         None => error.into(),
     }
 }
 
 /// Replaces field paths with flags in the warnings of a response.
-pub fn warned(mut answer: Value, by: By) -> Value {
-    for warning in answer.get_mut("Warnings").and_then(Value::as_array_mut).into_iter().flatten() {
-        if let Some(told) = warning.as_str().and_then(|text| in_flags(text, by)) {
-            *warning = told.into();
+pub fn translate_warnings(mut response: Value, command: SpecCommand) -> Value {
+    for warning in response.get_mut("Warnings").and_then(Value::as_array_mut).into_iter().flatten() {
+        if let Some(translated) = warning.as_str().and_then(|text| replace_field_with_flag(text, command)) {
+            *warning = translated.into();
         }
     }
-    answer
+    response
 }
 
 /// Returns all field paths in the table. A test checks that the Compose key table covers them.
@@ -185,36 +187,36 @@ mod tests {
     use serde_json::json;
 
     #[derive(Debug, Parser)]
-    struct Only {
+    struct TestCli {
         #[command(subcommand)]
         _command: ServiceCommand,
     }
 
     #[test]
-    fn every_flag_of_the_table_is_one() {
-        let command = Only::command();
-        let has = |of: &str, flag: &str| {
+    fn every_table_entry_is_an_existing_flag() {
+        let command = TestCli::command();
+        let has_flag = |subcommand: &str, flag: &str| {
             let flag = flag.trim_start_matches('-');
-            command.find_subcommand(of).unwrap().get_arguments().any(|arg| arg.get_long() == Some(flag))
+            command.find_subcommand(subcommand).unwrap().get_arguments().any(|arg| arg.get_long() == Some(flag))
         };
         for (path, flag) in FLAGS.iter().filter(|(_, flag)| flag.starts_with("--")) {
-            let bare = flag.trim_end_matches('+');
+            let create_flag = flag.trim_end_matches('+');
             // `create` takes the command as positional arguments. `update` cannot change the name
             // or the mode.
-            assert!(*flag == "--args" || has("create", bare), "{path}: {bare}");
-            let of_update = if flag.ends_with('+') { format!("{bare}-add") } else { bare.to_owned() };
-            let only_new = ["--name", "--mode"].contains(flag);
-            assert!(only_new || has("update", &of_update), "{path}: {of_update}");
+            assert!(*flag == "--args" || has_flag("create", create_flag), "{path}: {create_flag}");
+            let update_flag = if flag.ends_with('+') { format!("{create_flag}-add") } else { create_flag.to_owned() };
+            let create_only = ["--name", "--mode"].contains(flag);
+            assert!(create_only || has_flag("update", &update_flag), "{path}: {update_flag}");
         }
         for (n, (path, _)) in FLAGS.iter().enumerate() {
-            let hidden =
+            let shadowing =
                 FLAGS[..n].iter().find(|(before, _)| path.strip_prefix(before).is_some_and(|r| r.starts_with('.')));
-            assert_eq!(hidden, None, "{path} is shadowed by an earlier entry");
+            assert_eq!(shadowing, None, "{path} is shadowed by an earlier entry");
         }
     }
 
     #[test]
-    fn fields_become_flags() {
+    fn field_paths_are_replaced_with_flags() {
         for (message, create, update) in [
             ("TaskTemplate.Placement.Constraints[0]: unknown", "--constraint: unknown", "--constraint-add: unknown"),
             ("TaskTemplate.ContainerSpec.Image: \"A\" is none", "the image: \"A\" is none", "--image: \"A\" is none"),
@@ -229,23 +231,27 @@ mod tests {
                 "--name: \"a b\" is not a valid name: expected letters",
             ),
         ] {
-            assert_eq!(in_flags(message, By::Create).as_deref(), Some(create));
-            assert_eq!(in_flags(message, By::Update).as_deref(), Some(update));
+            assert_eq!(replace_field_with_flag(message, SpecCommand::Create).as_deref(), Some(create));
+            assert_eq!(replace_field_with_flag(message, SpecCommand::Update).as_deref(), Some(update));
         }
         for message in ["NameOrSo: x", "a majority is away", "TaskTemplate.PluginSpec: not supported"] {
-            assert_eq!(in_flags(message, By::Create), None, "{message}");
+            assert_eq!(replace_field_with_flag(message, SpecCommand::Create), None, "{message}");
         }
-        let warned = warned(json!({ "Warnings": ["TaskTemplate.Placement.MaxReplicas: no effect", "x"] }), By::Create);
-        assert_eq!(warned["Warnings"], json!(["--replicas-max-per-node: no effect", "x"]));
+        let response = translate_warnings(
+            json!({ "Warnings": ["TaskTemplate.Placement.MaxReplicas: no effect", "x"] }),
+            SpecCommand::Create,
+        );
+        assert_eq!(response["Warnings"], json!(["--replicas-max-per-node: no effect", "x"]));
     }
 
     #[test]
-    fn misuse_is_told_from_what_only_does_not_fit_now() {
-        let refused =
-            |status: u16, message: &str| refused(ApiError::Refused { status, message: message.to_owned() }, By::Create);
-        assert_eq!(refused(400, "EndpointSpec.Ports[0].Protocol: expected tcp").code(), 2);
-        assert_eq!(refused(400, "EndpointSpec.Ports: port '80' is already in use by service 'web'").code(), 1);
-        assert_eq!(refused(400, "something else: no").code(), 1);
-        assert_eq!(refused(503, "Name: x").message(), "Name: x");
+    fn invalid_value_is_usage_error_but_conflict_is_not() {
+        let translate = |status: u16, message: &str| {
+            translate_error(ApiError::Rejected { status, message: message.to_owned() }, SpecCommand::Create)
+        };
+        assert_eq!(translate(400, "EndpointSpec.Ports[0].Protocol: expected tcp").code(), 2);
+        assert_eq!(translate(400, "EndpointSpec.Ports: port '80' is already in use by service 'web'").code(), 1);
+        assert_eq!(translate(400, "something else: no").code(), 1);
+        assert_eq!(translate(503, "Name: x").message(), "Name: x");
     }
 }

@@ -2,24 +2,26 @@
 //!
 //! An omitted flag leaves the spec unchanged, so `create` applies the same code to an empty spec.
 
-use super::csv::Words;
+use super::csv::ShellWords;
 use super::values;
 use crate::error::CliError;
+use crate::json::{
+    Object, child_object, get_strings, put, put_if_true, put_list, put_nonempty, put_nonzero, put_strings,
+};
 use crate::units::{Bytes, NanoCpus, Nanos, parse_bool};
-use crate::json::{Object, child, put, put_list, put_nonzero, put_text, put_texts, put_true, take_texts};
 use clap::{ArgAction, Args};
-use peer_model::spec::{STOP_AFTER_DISCONNECT, devices};
+use peer_model::spec::{STOP_AFTER_DISCONNECT_LABEL, devices};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 /// The flags shared by `service create` and `service update`.
 #[derive(Debug, Default, Args)]
-pub struct Settings {
+pub struct ServiceFlags {
     /// Number of tasks (for a job, the number of tasks that must complete)
-    #[arg(long, value_name = "N", value_parser = values::count::<u64>)]
+    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>)]
     pub replicas: Option<u64>,
     /// Number of job tasks to run concurrently (default: all)
-    #[arg(long, value_name = "N", value_parser = values::count::<u64>)]
+    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>)]
     max_concurrent: Option<u64>,
     /// Username or UID (NAME|UID[:GROUP|GID])
     #[arg(short, long)]
@@ -32,7 +34,7 @@ pub struct Settings {
     hostname: Option<String>,
     /// Override the default ENTRYPOINT of the image
     #[arg(long, value_name = "WORDS")]
-    entrypoint: Option<Words>,
+    entrypoint: Option<ShellWords>,
     /// Run an init process inside each container to forward signals and reap processes
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
     init: Option<bool>,
@@ -49,10 +51,10 @@ pub struct Settings {
     #[arg(long, value_name = "DURATION")]
     stop_grace_period: Option<Nanos>,
     /// Add a Linux capability
-    #[arg(long, value_name = "CAP", value_parser = values::capability)]
+    #[arg(long, value_name = "CAP", value_parser = values::parse_capability)]
     cap_add: Vec<String>,
     /// Drop a Linux capability
-    #[arg(long, value_name = "CAP", value_parser = values::capability)]
+    #[arg(long, value_name = "CAP", value_parser = values::parse_capability)]
     cap_drop: Vec<String>,
     /// Give the containers all capabilities and host devices, and disable the engine's security
     /// profiles
@@ -62,11 +64,11 @@ pub struct Settings {
     #[arg(long, value_name = "BYTES")]
     shm_size: Option<Bytes>,
     /// GPUs to add to the containers: all, a number, or device=ID[,ID...] (none to remove)
-    #[arg(long, value_name = "GPUS", value_parser = values::gpus)]
+    #[arg(long, value_name = "GPUS", value_parser = values::parse_gpus)]
     gpus: Option<String>,
     /// Run at most one instance of each task: stop a task after its node has been disconnected from
     /// the cluster for this long, and do not replace it earlier (e.g. 30s; none to disable)
-    #[arg(long, value_name = "DURATION", value_parser = values::disconnect)]
+    #[arg(long, value_name = "DURATION", value_parser = values::parse_stop_after_disconnect)]
     stop_after_disconnect: Option<String>,
     /// Tune the out-of-memory killer's preference (-1000 to 1000; higher scores are killed first)
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(i64).range(-1000..=1000))]
@@ -75,7 +77,7 @@ pub struct Settings {
     #[arg(long, value_name = "DRIVER")]
     log_driver: Option<String>,
     /// Set a logging driver option
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair)]
     log_opt: Vec<(String, String)>,
     /// Endpoint mode: vip or dnsrr
     #[arg(long, value_name = "MODE", value_parser = ["vip", "dnsrr"], hide = true)]
@@ -91,7 +93,7 @@ pub struct Settings {
     #[arg(long, value_name = "DURATION", help_heading = "Health")]
     health_timeout: Option<Nanos>,
     /// Consecutive failures needed to report unhealthy
-    #[arg(long, value_name = "N", value_parser = values::count::<u32>, help_heading = "Health")]
+    #[arg(long, value_name = "N", value_parser = values::parse_count::<u32>, help_heading = "Health")]
     health_retries: Option<u32>,
     /// Start period during which failed checks are not counted
     #[arg(long, value_name = "DURATION", help_heading = "Health")]
@@ -110,7 +112,7 @@ pub struct Settings {
     #[arg(long, value_name = "BYTES", help_heading = "Resources and placement")]
     limit_memory: Option<Bytes>,
     /// Limit the number of processes (0 for unlimited)
-    #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Resources and placement")]
+    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Resources and placement")]
     limit_pids: Option<u64>,
     /// Reserve CPUs for each task
     #[arg(long, value_name = "CPUS", help_heading = "Resources and placement")]
@@ -119,7 +121,7 @@ pub struct Settings {
     #[arg(long, value_name = "BYTES", help_heading = "Resources and placement")]
     reserve_memory: Option<Bytes>,
     /// Maximum number of tasks per node (0 for unlimited)
-    #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Resources and placement")]
+    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Resources and placement")]
     replicas_max_per_node: Option<u64>,
 
     /// Restart a stopped task when this condition is met (default any)
@@ -129,14 +131,14 @@ pub struct Settings {
     #[arg(long, value_name = "DURATION", help_heading = "Restart")]
     restart_delay: Option<Nanos>,
     /// Maximum number of restarts (default 0: unlimited)
-    #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Restart")]
+    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Restart")]
     restart_max_attempts: Option<u64>,
     /// Window in which restart attempts are counted (default 0: unlimited)
     #[arg(long, value_name = "DURATION", help_heading = "Restart")]
     restart_window: Option<Nanos>,
 
     /// Maximum number of tasks updated simultaneously (default 1; 0 to update all at once)
-    #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Updates")]
+    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Updates")]
     update_parallelism: Option<u64>,
     /// Delay between task updates (default 0s)
     #[arg(long, value_name = "DURATION", help_heading = "Updates")]
@@ -151,11 +153,11 @@ pub struct Settings {
     #[arg(long, value_name = "DURATION", help_heading = "Updates")]
     update_monitor: Option<Nanos>,
     /// Failure rate to tolerate during an update (default 0)
-    #[arg(long, value_name = "RATIO", value_parser = values::ratio, help_heading = "Updates")]
+    #[arg(long, value_name = "RATIO", value_parser = values::parse_ratio, help_heading = "Updates")]
     update_max_failure_ratio: Option<f64>,
 
     /// Maximum number of tasks rolled back simultaneously (default 1; 0 to roll back all at once)
-    #[arg(long, value_name = "N", value_parser = values::count::<u64>, help_heading = "Rollbacks")]
+    #[arg(long, value_name = "N", value_parser = values::parse_count::<u64>, help_heading = "Rollbacks")]
     rollback_parallelism: Option<u64>,
     /// Delay between task rollbacks (default 0s)
     #[arg(long, value_name = "DURATION", help_heading = "Rollbacks")]
@@ -170,17 +172,17 @@ pub struct Settings {
     #[arg(long, value_name = "DURATION", help_heading = "Rollbacks")]
     rollback_monitor: Option<Nanos>,
     /// Failure rate to tolerate during a rollback (default 0)
-    #[arg(long, value_name = "RATIO", value_parser = values::ratio, help_heading = "Rollbacks")]
+    #[arg(long, value_name = "RATIO", value_parser = values::parse_ratio, help_heading = "Rollbacks")]
     rollback_max_failure_ratio: Option<f64>,
 
     /// The flags that are not stored in the spec.
     #[command(flatten)]
-    pub how: How,
+    pub options: CommandOptions,
 }
 
 /// Flags that control how the command runs. They are not stored in the spec.
 #[derive(Debug, Default, Args)]
-pub struct How {
+pub struct CommandOptions {
     /// Send the registry credentials stored by `docker login` to the nodes
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL", action = ArgAction::Set)]
     pub with_registry_auth: Option<bool>,
@@ -189,12 +191,12 @@ pub struct How {
     pub no_resolve_image: Option<bool>,
     /// The flags that control the wait for convergence.
     #[command(flatten)]
-    pub waiting: Waiting,
+    pub wait_args: WaitArgs,
 }
 
 /// Flags that control how a command waits for the service to converge.
 #[derive(Debug, Default, Clone, Copy, Args)]
-pub struct Waiting {
+pub struct WaitArgs {
     /// Exit immediately instead of waiting for the service to converge
     #[arg(short, long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_parser = parse_bool, value_name = "BOOL")]
     pub detach: Option<bool>,
@@ -211,9 +213,9 @@ pub struct Waiting {
 /// global modes.
 pub fn set_replicas(mode: &mut Object, replicas: u64) -> Result<(), ()> {
     if mode.contains_key("Replicated") {
-        put(child(mode, "Replicated"), "Replicas", replicas);
+        put(child_object(mode, "Replicated"), "Replicas", replicas);
     } else if mode.contains_key("ReplicatedJob") {
-        put(child(mode, "ReplicatedJob"), "TotalCompletions", replicas);
+        put(child_object(mode, "ReplicatedJob"), "TotalCompletions", replicas);
     } else {
         return Err(());
     }
@@ -222,56 +224,56 @@ pub fn set_replicas(mode: &mut Object, replicas: u64) -> Result<(), ()> {
 
 const SECOND: u64 = 1_000_000_000;
 
-impl Settings {
+impl ServiceFlags {
     /// Applies the flags to `spec`. Fails if the flags conflict with each other or with the
     /// service's mode.
     pub fn apply(&self, spec: &mut Object) -> Result<(), CliError> {
-        self.mode(spec)?;
-        self.hardware(spec);
-        let task = child(spec, "TaskTemplate");
-        self.container(child(task, "ContainerSpec"))?;
-        self.resources(task);
-        self.restart(task);
-        self.log(task)?;
+        self.apply_mode(spec)?;
+        self.apply_labels(spec);
+        let task = child_object(spec, "TaskTemplate");
+        self.container(child_object(task, "ContainerSpec"))?;
+        self.apply_resources(task);
+        self.apply_restart_policy(task);
+        self.apply_log_driver(task)?;
         if let Some(max) = self.replicas_max_per_node {
-            put_nonzero(child(task, "Placement"), "MaxReplicas", max);
+            put_nonzero(child_object(task, "Placement"), "MaxReplicas", max);
         }
         if let Some(mode) = &self.endpoint_mode {
-            put(child(spec, "EndpointSpec"), "Mode", mode.as_str());
+            put(child_object(spec, "EndpointSpec"), "Mode", mode.as_str());
         }
         self.update_config().apply(spec, "UpdateConfig");
         self.rollback_config().apply(spec, "RollbackConfig");
         Ok(())
     }
 
-    fn mode(&self, spec: &mut Object) -> Result<(), CliError> {
+    fn apply_mode(&self, spec: &mut Object) -> Result<(), CliError> {
         if self.replicas.or(self.max_concurrent).is_none() {
             return Ok(());
         }
-        let mode = child(spec, "Mode");
+        let mode = child_object(spec, "Mode");
         if let Some(replicas) = self.replicas {
             set_replicas(mode, replicas)
-                .map_err(|()| CliError::misuse("--replicas can only be used with replicated or replicated-job mode"))?;
+                .map_err(|()| CliError::usage("--replicas can only be used with replicated or replicated-job mode"))?;
         }
         if let Some(concurrent) = self.max_concurrent {
             if !mode.contains_key("ReplicatedJob") {
-                return Err(CliError::misuse("--max-concurrent can only be used with replicated-job mode"));
+                return Err(CliError::usage("--max-concurrent can only be used with replicated-job mode"));
             }
-            put(child(mode, "ReplicatedJob"), "MaxConcurrent", concurrent);
+            put(child_object(mode, "ReplicatedJob"), "MaxConcurrent", concurrent);
         }
         Ok(())
     }
 
     /// Stores the settings for which Docker's spec has no field in service labels.
-    fn hardware(&self, spec: &mut Object) {
+    fn apply_labels(&self, spec: &mut Object) {
         let labels = [
-            (devices::PRIVILEGED, self.privileged.map(|on| if on { "true".to_owned() } else { String::new() })),
+            (devices::PRIVILEGED_LABEL, self.privileged.map(|on| if on { "true".to_owned() } else { String::new() })),
             (
-                devices::SHM_SIZE,
+                devices::SHM_SIZE_LABEL,
                 self.shm_size.map(|bytes| if bytes.0 == 0 { String::new() } else { bytes.0.to_string() }),
             ),
-            (devices::GPUS, self.gpus.clone()),
-            (STOP_AFTER_DISCONNECT, self.stop_after_disconnect.clone()),
+            (devices::GPUS_LABEL, self.gpus.clone()),
+            (STOP_AFTER_DISCONNECT_LABEL, self.stop_after_disconnect.clone()),
         ];
         for (key, value) in labels {
             if let Some(value) = value {
@@ -289,18 +291,18 @@ impl Settings {
         ];
         for (key, value) in texts {
             if let Some(value) = value {
-                put_text(container, key, value);
+                put_nonempty(container, key, value);
             }
         }
         if let Some(words) = &self.entrypoint {
-            put_texts(container, "Command", words.0.clone());
+            put_strings(container, "Command", words.0.clone());
         }
         if let Some(init) = self.init {
             put(container, "Init", init);
         }
         for (key, value) in [("ReadOnly", self.read_only), ("TTY", self.tty)] {
             if let Some(value) = value {
-                put_true(container, key, value);
+                put_if_true(container, key, value);
             }
         }
         if let Some(grace) = self.stop_grace_period {
@@ -311,8 +313,8 @@ impl Settings {
             Some(score) => put(container, "OomScoreAdj", score),
             None => {}
         }
-        self.capabilities(container);
-        self.health(container)
+        self.apply_capabilities(container);
+        self.apply_healthcheck(container)
     }
 
     /// Updates the capability lists with the docker CLI's rules:
@@ -320,19 +322,20 @@ impl Settings {
     /// - Adding a dropped capability, or dropping an added one, restores the default.
     /// - `ALL` replaces all other entries of its list, and `RESET` clears the list.
     /// - If one command both adds and drops a capability, the add wins.
-    fn capabilities(&self, container: &mut Object) {
+    fn apply_capabilities(&self, container: &mut Object) {
         const RESET: &str = "RESET";
         if self.cap_add.is_empty() && self.cap_drop.is_empty() {
             return;
         }
-        let had = |key: &str, flags: &[String]| -> BTreeSet<String> {
+        let existing = |key: &str, flags: &[String]| -> BTreeSet<String> {
             if flags.iter().any(|cap| cap == RESET) {
                 BTreeSet::new()
             } else {
-                take_texts(container, key).into_iter().collect()
+                get_strings(container, key).into_iter().collect()
             }
         };
-        let (mut add, mut drop) = (had("CapabilityAdd", &self.cap_add), had("CapabilityDrop", &self.cap_drop));
+        let (mut add, mut drop) =
+            (existing("CapabilityAdd", &self.cap_add), existing("CapabilityDrop", &self.cap_drop));
         for cap in self.cap_drop.iter().filter(|cap| *cap != RESET && !self.cap_add.contains(cap)) {
             if !add.remove(cap) {
                 drop.insert(cap.clone());
@@ -343,33 +346,33 @@ impl Settings {
                 add.insert(cap.clone());
             }
         }
-        let all = |caps: BTreeSet<String>| {
+        let collapse_all = |caps: BTreeSet<String>| {
             if caps.contains("ALL") { vec!["ALL".to_owned()] } else { caps.into_iter().collect() }
         };
-        put_texts(container, "CapabilityAdd", all(add));
-        put_texts(container, "CapabilityDrop", all(drop));
+        put_strings(container, "CapabilityAdd", collapse_all(add));
+        put_strings(container, "CapabilityDrop", collapse_all(drop));
     }
 
-    fn health(&self, container: &mut Object) -> Result<(), CliError> {
+    fn apply_healthcheck(&self, container: &mut Object) -> Result<(), CliError> {
         let durations = [
             ("Interval", self.health_interval),
             ("Timeout", self.health_timeout),
             ("StartPeriod", self.health_start_period),
             ("StartInterval", self.health_start_interval),
         ];
-        let any =
+        let any_flag_set =
             self.health_cmd.is_some() || self.health_retries.is_some() || durations.iter().any(|(_, d)| d.is_some());
         if self.no_healthcheck == Some(true) {
-            if any {
-                return Err(CliError::misuse("--no-healthcheck conflicts with the --health-* options"));
+            if any_flag_set {
+                return Err(CliError::usage("--no-healthcheck conflicts with the --health-* options"));
             }
             put(container, "Healthcheck", json!({ "Test": ["NONE"] }));
             return Ok(());
         }
-        if !any {
+        if !any_flag_set {
             return Ok(());
         }
-        let check = child(container, "Healthcheck");
+        let check = child_object(container, "Healthcheck");
         if check.get("Test") == Some(&json!(["NONE"])) {
             check.remove("Test");
         }
@@ -389,7 +392,7 @@ impl Settings {
         Ok(())
     }
 
-    fn resources(&self, task: &mut Object) {
+    fn apply_resources(&self, task: &mut Object) {
         let limits = [
             ("Limits", "NanoCPUs", self.limit_cpu.map(|cpus| cpus.0)),
             ("Limits", "MemoryBytes", self.limit_memory.map(|bytes| bytes.0)),
@@ -399,21 +402,21 @@ impl Settings {
         ];
         for (kind, key, value) in limits {
             if let Some(value) = value {
-                put_nonzero(child(child(task, "Resources"), kind), key, value);
+                put_nonzero(child_object(child_object(task, "Resources"), kind), key, value);
             }
         }
     }
 
-    fn restart(&self, task: &mut Object) {
+    fn apply_restart_policy(&self, task: &mut Object) {
         let durations = [("Delay", self.restart_delay), ("Window", self.restart_window)];
-        let any = self.restart_condition.is_some() || self.restart_max_attempts.is_some();
-        if !any && durations.iter().all(|(_, d)| d.is_none()) {
+        let any_flag_set = self.restart_condition.is_some() || self.restart_max_attempts.is_some();
+        if !any_flag_set && durations.iter().all(|(_, d)| d.is_none()) {
             return;
         }
         if task.get("RestartPolicy").is_none_or(Value::is_null) {
             put(task, "RestartPolicy", json!({ "Condition": "any", "Delay": 5 * SECOND, "MaxAttempts": 0 }));
         }
-        let policy = child(task, "RestartPolicy");
+        let policy = child_object(task, "RestartPolicy");
         if let Some(condition) = &self.restart_condition {
             put(policy, "Condition", condition.as_str());
         }
@@ -428,10 +431,10 @@ impl Settings {
     }
 
     /// Sets the log driver. The options of the previous driver are discarded.
-    fn log(&self, task: &mut Object) -> Result<(), CliError> {
+    fn apply_log_driver(&self, task: &mut Object) -> Result<(), CliError> {
         match self.log_driver.as_deref() {
             None if self.log_opt.is_empty() => {}
-            None => return Err(CliError::misuse("--log-opt requires --log-driver")),
+            None => return Err(CliError::usage("--log-opt requires --log-driver")),
             Some("") => drop(task.remove("LogDriver")),
             Some(driver) => {
                 let mut log = Object::new();
@@ -449,8 +452,8 @@ impl Settings {
         Ok(())
     }
 
-    fn update_config(&self) -> Pace<'_> {
-        Pace {
+    fn update_config(&self) -> RolloutFlags<'_> {
+        RolloutFlags {
             parallelism: self.update_parallelism,
             delay: self.update_delay,
             order: self.update_order.as_deref(),
@@ -460,8 +463,8 @@ impl Settings {
         }
     }
 
-    fn rollback_config(&self) -> Pace<'_> {
-        Pace {
+    fn rollback_config(&self) -> RolloutFlags<'_> {
+        RolloutFlags {
             parallelism: self.rollback_parallelism,
             delay: self.rollback_delay,
             order: self.rollback_order.as_deref(),
@@ -474,7 +477,7 @@ impl Settings {
 
 /// The values of either the `--update-*` or the `--rollback-*` flags.
 #[derive(PartialEq, Default)]
-struct Pace<'a> {
+struct RolloutFlags<'a> {
     parallelism: Option<u64>,
     delay: Option<Nanos>,
     order: Option<&'a str>,
@@ -483,16 +486,16 @@ struct Pace<'a> {
     max_failure_ratio: Option<f64>,
 }
 
-impl Pace<'_> {
+impl RolloutFlags<'_> {
     fn apply(&self, spec: &mut Object, key: &str) {
-        if *self == Pace::default() {
+        if *self == RolloutFlags::default() {
             return;
         }
         if spec.get(key).is_none_or(Value::is_null) {
             let defaults = json!({ "Parallelism": 1, "FailureAction": "pause", "Monitor": 5 * SECOND, "MaxFailureRatio": 0, "Order": "stop-first" });
             put(spec, key, defaults);
         }
-        let config = child(spec, key);
+        let config = child_object(spec, key);
         if let Some(parallelism) = self.parallelism {
             put(config, "Parallelism", parallelism);
         }
@@ -522,7 +525,7 @@ impl Pace<'_> {
 
 /// Sets a service label, or removes it if `value` is empty.
 pub fn put_label(spec: &mut Object, key: &str, value: &str) {
-    let labels = child(spec, "Labels");
+    let labels = child_object(spec, "Labels");
     match value {
         "" => drop(labels.remove(key)),
         value => put(labels, key, value),

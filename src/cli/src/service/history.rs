@@ -1,15 +1,15 @@
 //! `peer service history`: lists the revisions that a service can be rolled back to.
 
+use super::image::familiar_name;
 use super::revision_summary;
-use super::image::familiar;
-use super::path;
+use super::service_path;
 use crate::client::{Client, escaped};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::units;
-use crate::json::{flag, is_there, items, number, pending, text};
+use crate::json::{bool_at, is_present, items, pending_reason, str_at, u64_at};
 use crate::list::{self, ListArgs, Row};
 use crate::task_error;
+use crate::units;
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::Value;
@@ -38,31 +38,31 @@ const MAX_CHANGES_CHARS: usize = 50;
 
 /// Runs `peer service history`.
 pub async fn history(args: &History, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    args.list.refuse_filters("revisions")?;
-    let answer = client.get(&format!("/peer/services/{}/history", escaped(&args.service))).await?;
-    let mut revisions: Vec<&Value> = items(&answer).iter().collect();
-    revisions.sort_by_key(|revision| std::cmp::Reverse(number(revision, "/Number")));
-    let rollout = match client.get(&path(&args.service)).await {
+    args.list.reject_filters("revisions")?;
+    let response = client.get(&format!("/peer/services/{}/history", escaped(&args.service))).await?;
+    let mut revisions: Vec<&Value> = items(&response).iter().collect();
+    revisions.sort_by_key(|revision| std::cmp::Reverse(u64_at(revision, "/Number")));
+    let rollout = match client.get(&service_path(&args.service)).await {
         // The API reports a pending write as a paused update, so that the docker CLI does not wait
         // forever. Show the real state.
-        Ok(service) if pending(&service).is_some() => "pending",
-        Ok(service) => in_words(text(&service, "/UpdateStatus/State")),
+        Ok(service) if pending_reason(&service).is_some() => "pending",
+        Ok(service) => rollout_note(str_at(&service, "/UpdateStatus/State")),
         // The service was removed after the first request. Show its revisions anyway.
         Err(error) if error.is_not_found() => "",
         Err(error) => return Err(error.into()),
     };
-    let replaced = revisions.iter().find(|revision| flag(revision, "/Replaced"));
+    let replaced = revisions.iter().find(|revision| bool_at(revision, "/Replaced"));
     let row = |(n, revision): (usize, &&Value)| {
-        let before = replaced.filter(|_| flag(revision, "/Current")).or(revisions.get(n + 1)).copied();
-        row(revision, before, rollout, args.list.no_trunc, console.now())
+        let base = replaced.filter(|_| bool_at(revision, "/Current")).or(revisions.get(n + 1)).copied();
+        row(revision, base, rollout, args.list.no_trunc, console.now())
     };
     let rows = revisions.iter().enumerate().map(row).collect();
-    list::show(&args.list, &HEADER, rows, console)
+    list::print_rows(&args.list, &HEADER, rows, console)
 }
 
 /// Returns the note on the current revision's rollout, or "" after a successful update. The agent
 /// keeps no state for earlier rollouts.
-fn in_words(state: &str) -> &'static str {
+fn rollout_note(state: &str) -> &'static str {
     match state {
         "updating" => "rolling out",
         "paused" => "update paused",
@@ -75,27 +75,29 @@ fn in_words(state: &str) -> &'static str {
 
 /// Builds a revision's row. `base` is the revision that it was most likely derived from, if that
 /// one is retained.
-fn row(revision: &Value, before: Option<&Value>, rollout: &str, no_trunc: bool, now: Timestamp) -> Row {
-    let number_text = number(revision, "/Number").to_string();
-    let image = text(revision, "/Spec/TaskTemplate/ContainerSpec/Image");
-    let image = if no_trunc { image.to_owned() } else { familiar(image) };
+fn row(revision: &Value, base: Option<&Value>, rollout: &str, no_trunc: bool, now: Timestamp) -> Row {
+    let number_text = u64_at(revision, "/Number").to_string();
+    let image = str_at(revision, "/Spec/TaskTemplate/ContainerSpec/Image");
+    let image = if no_trunc { image.to_owned() } else { familiar_name(image) };
     let modes = ["/Spec/Mode/Replicated/Replicas", "/Spec/Mode/ReplicatedJob/TotalCompletions"];
     let replicas = match modes.iter().find_map(|mode| revision.pointer(mode).and_then(Value::as_u64)) {
         Some(replicas) => replicas.to_string(),
-        None if is_there(revision, "/Spec/Mode/Global") || is_there(revision, "/Spec/Mode/GlobalJob") => {
+        None if is_present(revision, "/Spec/Mode/Global") || is_present(revision, "/Spec/Mode/GlobalJob") => {
             "global".to_owned()
         }
         None => "1".to_owned(),
     };
-    let (current, rollout) = if flag(revision, "/Current") { ("current", rollout) } else { ("", "") };
-    let left = if flag(revision, "/RolledBackFrom") { "rolled back" } else { "" };
-    let fallback = if flag(revision, "/Fallback") { "still serving" } else { "" };
-    let notes = [current, rollout, left, fallback, text(revision, "/Note")].into_iter().filter(|note| !note.is_empty());
+    let (current, rollout) = if bool_at(revision, "/Current") { ("current", rollout) } else { ("", "") };
+    let rolled_back = if bool_at(revision, "/RolledBackFrom") { "rolled back" } else { "" };
+    let fallback = if bool_at(revision, "/Fallback") { "still serving" } else { "" };
+    let notes = [current, rollout, rolled_back, fallback, str_at(revision, "/Note")]
+        .into_iter()
+        .filter(|note| !note.is_empty());
     let note = notes.collect::<Vec<_>>().join(", ");
     let spec = |revision: &Value| revision.get("Spec").cloned().unwrap_or_default();
-    let changes = before.map(|before| revision_summary::in_words(&spec(before), &spec(revision))).unwrap_or_default();
-    let changes = task_error::short(&changes, if no_trunc { usize::MAX } else { MAX_CHANGES_CHARS });
-    let created = units::ago(text(revision, "/CreatedAt"), now);
+    let changes = base.map(|base| revision_summary::summarize(&spec(base), &spec(revision))).unwrap_or_default();
+    let changes = task_error::shorten(&changes, if no_trunc { usize::MAX } else { MAX_CHANGES_CHARS });
+    let created = units::format_ago(str_at(revision, "/CreatedAt"), now);
     Row::new(number_text.clone(), &FIELDS, vec![number_text, image, replicas, created, changes, note])
 }
 
@@ -106,7 +108,7 @@ mod tests {
     use serde_json::json;
 
     #[tokio::test]
-    async fn what_followed_a_rollback_is_compared_with_what_that_led_to() {
+    async fn revision_after_rollback_is_compared_with_rollback_target() {
         let agent = FakeAgent::start(|request| {
             if request.path == "/services/web" {
                 let paused = json!({ "State": "paused" });
@@ -127,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_newest_stands_first_and_the_current_is_marked() {
+    async fn history_lists_newest_first_and_marks_current() {
         let agent = FakeAgent::start(|request| {
             if request.path == "/services/web" {
                 return (200, json!({ "UpdateStatus": { "State": "rollback_completed" } }));

@@ -2,23 +2,23 @@
 
 use crate::client::{Client, escaped};
 use crate::error::CliError;
-use crate::json::{Object, child, items, put, text};
+use crate::json::{Object, child_object, items, put, str_at};
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, STANDARD, URL_SAFE};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const HUB: &str = "docker.io";
+const DOCKER_HUB: &str = "docker.io";
 /// The key for Docker Hub in Docker's `config.json`.
-const HUB_KEY: &str = "https://index.docker.io/v1/";
+const DOCKER_HUB_CONFIG_KEY: &str = "https://index.docker.io/v1/";
 /// A registry that does not respond within this time is treated as unreachable.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Encoding of the `auth` field in `config.json`: base64 with padding, as `docker login` writes it.
-const AUTH: &GeneralPurpose = &STANDARD;
+const AUTH_ENCODING: &GeneralPurpose = &STANDARD;
 
 /// Appends `:latest` if the image has neither a tag nor a digest.
-pub fn tagged(image: &str) -> String {
+pub fn with_default_tag(image: &str) -> String {
     if image.contains('@') || has_tag(image) { image.to_owned() } else { format!("{image}:latest") }
 }
 
@@ -29,12 +29,12 @@ fn has_tag(image: &str) -> bool {
 
 /// Returns the short form that tables show. It omits the Docker Hub prefix, and the digest if there
 /// is a tag.
-pub fn familiar(image: &str) -> String {
-    let Some((name, digest)) = image.split_once('@') else { return short_host(image) };
-    if has_tag(name) { short_host(name) } else { format!("{}@{digest}", short_host(name)) }
+pub fn familiar_name(image: &str) -> String {
+    let Some((name, digest)) = image.split_once('@') else { return strip_hub_prefix(image) };
+    if has_tag(name) { strip_hub_prefix(name) } else { format!("{}@{digest}", strip_hub_prefix(name)) }
 }
 
-fn short_host(image: &str) -> String {
+fn strip_hub_prefix(image: &str) -> String {
     let rest = image.strip_prefix("docker.io/").unwrap_or(image);
     rest.strip_prefix("library/").filter(|_| rest.len() < image.len()).unwrap_or(rest).to_owned()
 }
@@ -44,51 +44,54 @@ fn short_host(image: &str) -> String {
 pub fn registry(image: &str) -> &str {
     match image.split_once('/') {
         Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
-        _ => HUB,
+        _ => DOCKER_HUB,
     }
 }
 
 /// Resolves the image's tag, and writes the digest and the supported platforms into `spec`.
 ///
 /// If the lookup fails, the image is unchanged and `Err` contains the docker CLI's warning text.
-pub async fn pin(client: &Client, spec: &mut Object, auth: Option<&str>) -> Result<(), String> {
-    let task = child(spec, "TaskTemplate");
-    let image = text(&Value::Object(task.clone()), "/ContainerSpec/Image").to_owned();
-    let path = format!("/distribution/{}/json", image.split('/').map(path_part).collect::<Vec<_>>().join("/"));
-    let Ok(found) = client.get_within(&path, auth, LOOKUP_TIMEOUT).await else { return Err(warning(&image)) };
-    let digest = text(&found, "/Descriptor/digest");
+pub async fn pin_digest(client: &Client, spec: &mut Object, auth: Option<&str>) -> Result<(), String> {
+    let task = child_object(spec, "TaskTemplate");
+    let image = str_at(&Value::Object(task.clone()), "/ContainerSpec/Image").to_owned();
+    let path = format!("/distribution/{}/json", image.split('/').map(encode_segment).collect::<Vec<_>>().join("/"));
+    let Ok(distribution) = client.get_with_timeout(&path, auth, LOOKUP_TIMEOUT).await else {
+        return Err(unresolved_warning(&image));
+    };
+    let digest = str_at(&distribution, "/Descriptor/digest");
     if digest.is_empty() {
-        return Err(warning(&image));
+        return Err(unresolved_warning(&image));
     }
     if !image.contains('@') {
-        put(child(task, "ContainerSpec"), "Image", format!("{image}@{digest}"));
+        put(child_object(task, "ContainerSpec"), "Image", format!("{image}@{digest}"));
     }
-    let platforms: Vec<Value> = found.get("Platforms").map(items).unwrap_or_default().iter().map(platform).collect();
+    let platforms: Vec<Value> =
+        distribution.get("Platforms").map(items).unwrap_or_default().iter().map(platform).collect();
     if !platforms.is_empty() {
-        put(child(task, "Placement"), "Platforms", platforms);
+        put(child_object(task, "Placement"), "Platforms", platforms);
     }
     Ok(())
 }
 
 /// Percent-encodes a path segment, except for `:` and `@`. Both are valid in a path, and proxies
 /// expect them unescaped.
-fn path_part(part: &str) -> String {
+fn encode_segment(part: &str) -> String {
     escaped(part).replace("%3A", ":").replace("%40", "@")
 }
 
 /// Converts a registry platform to a placement platform. Like the docker CLI, it omits the
 /// architecture `arm`, because nodes report ARM variants under other names.
-fn platform(found: &Value) -> Value {
-    let architecture = text(found, "/architecture");
+fn platform(registry_platform: &Value) -> Value {
+    let architecture = str_at(registry_platform, "/architecture");
     let mut platform = Object::new();
     if !architecture.is_empty() && architecture != "arm" {
         put(&mut platform, "Architecture", architecture);
     }
-    put(&mut platform, "OS", text(found, "/os"));
+    put(&mut platform, "OS", str_at(registry_platform, "/os"));
     Value::Object(platform)
 }
 
-fn warning(image: &str) -> String {
+fn unresolved_warning(image: &str) -> String {
     format!(
         "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\n\
          possibly leading to different nodes running different\nversions of the image.\n"
@@ -102,7 +105,7 @@ fn warning(image: &str) -> String {
 /// store.
 pub fn stored_auth(image: &str) -> Result<Option<String>, CliError> {
     match std::fs::read_to_string(config_file()) {
-        Ok(text) => auth_in(&text, registry(image)),
+        Ok(text) => auth_from_config(&text, registry(image)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(CliError::new(format!("can't read {}: {error}", config_file().display()))),
     }
@@ -114,33 +117,34 @@ fn config_file() -> PathBuf {
     dir.unwrap_or_else(home).join("config.json")
 }
 
-fn auth_in(config: &str, registry: &str) -> Result<Option<String>, CliError> {
-    let broken = |why: String| {
-        CliError::new(format!("invalid Docker config.json: {why}")).hint("log in again with: docker login")
+fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliError> {
+    let invalid_config = |reason: String| {
+        CliError::new(format!("invalid Docker config.json: {reason}")).hint("log in again with: docker login")
     };
-    let config: Value = serde_json::from_str(config).map_err(|error| broken(error.to_string()))?;
+    let config: Value = serde_json::from_str(config).map_err(|error| invalid_config(error.to_string()))?;
     let auths = config.get("auths").and_then(Value::as_object);
-    let Some((key, entry)) = auths.into_iter().flatten().find(|(key, _)| host_of(key) == registry) else {
+    let Some((key, entry)) = auths.into_iter().flatten().find(|(key, _)| registry_of_config_key(key) == registry)
+    else {
         return Ok(None);
     };
-    let (mut user, mut password) = (text(entry, "/username").to_owned(), text(entry, "/password").to_owned());
-    let encoded = text(entry, "/auth").trim_end_matches('\0');
+    let (mut user, mut password) = (str_at(entry, "/username").to_owned(), str_at(entry, "/password").to_owned());
+    let encoded = str_at(entry, "/auth").trim_end_matches('\0');
     if !encoded.is_empty() {
-        let decoded = AUTH.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
-        let decoded = decoded.ok_or_else(|| broken(format!("the entry for {key} is not valid base64")))?;
+        let decoded = AUTH_ENCODING.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+        let decoded = decoded.ok_or_else(|| invalid_config(format!("the entry for {key} is not valid base64")))?;
         let (name, secret) =
-            decoded.split_once(':').ok_or_else(|| broken(format!("the entry for {key} has no user name")))?;
+            decoded.split_once(':').ok_or_else(|| invalid_config(format!("the entry for {key} has no user name")))?;
         (user, password) = (name.to_owned(), secret.trim_end_matches('\0').to_owned());
     }
-    let token = text(entry, "/identitytoken");
+    let token = str_at(entry, "/identitytoken");
     if user.is_empty() && token.is_empty() {
-        let store = text(&config, "/credsStore");
-        let why = if store.is_empty() {
+        let store = str_at(&config, "/credsStore");
+        let reason = if store.is_empty() {
             "empty".to_owned()
         } else {
             format!("in the credential store {store:?}, which peer can't read")
         };
-        return Err(CliError::new(format!("the credentials for {key} are {why}"))
+        return Err(CliError::new(format!("the credentials for {key} are {reason}"))
             .hint("store them in Docker's config.json: remove the credsStore setting and run docker login again"));
     }
     let mut auth = Object::new();
@@ -154,13 +158,13 @@ fn auth_in(config: &str, registry: &str) -> Result<Option<String>, CliError> {
     Ok(Some(URL_SAFE.encode(json!(auth).to_string())))
 }
 
-fn host_of(key: &str) -> &str {
-    if key == HUB_KEY {
-        return HUB;
+fn registry_of_config_key(key: &str) -> &str {
+    if key == DOCKER_HUB_CONFIG_KEY {
+        return DOCKER_HUB;
     }
-    let bare = key.split_once("://").map_or(key, |(_, rest)| rest);
-    match bare.split('/').next().unwrap_or(bare) {
-        "index.docker.io" | "registry-1.docker.io" => HUB,
+    let without_scheme = key.split_once("://").map_or(key, |(_, rest)| rest);
+    match without_scheme.split('/').next().unwrap_or(without_scheme) {
+        "index.docker.io" | "registry-1.docker.io" => DOCKER_HUB,
         host => host,
     }
 }
@@ -172,14 +176,14 @@ mod tests {
     use crate::testing::FakeAgent;
 
     #[test]
-    fn names_of_images() {
-        assert_eq!(tagged("nginx"), "nginx:latest");
-        assert_eq!(tagged("localhost:5000/a"), "localhost:5000/a:latest");
-        assert_eq!(tagged("a:1"), "a:1");
-        assert_eq!(tagged("a@sha256:0"), "a@sha256:0");
-        assert_eq!(familiar("localhost:5000/a:1@sha256:0"), "localhost:5000/a:1");
-        assert_eq!(familiar("a@sha256:0"), "a@sha256:0");
-        assert_eq!(familiar("docker.io/library/nginx:1"), "nginx:1");
+    fn image_names_are_expanded_and_shortened() {
+        assert_eq!(with_default_tag("nginx"), "nginx:latest");
+        assert_eq!(with_default_tag("localhost:5000/a"), "localhost:5000/a:latest");
+        assert_eq!(with_default_tag("a:1"), "a:1");
+        assert_eq!(with_default_tag("a@sha256:0"), "a@sha256:0");
+        assert_eq!(familiar_name("localhost:5000/a:1@sha256:0"), "localhost:5000/a:1");
+        assert_eq!(familiar_name("a@sha256:0"), "a@sha256:0");
+        assert_eq!(familiar_name("docker.io/library/nginx:1"), "nginx:1");
         assert_eq!(
             (registry("nginx"), registry("acme/x"), registry("localhost:5000/x")),
             ("docker.io", "docker.io", "localhost:5000")
@@ -187,13 +191,13 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_those_of_the_images_registry() {
+    fn credentials_are_selected_by_registry() {
         let config = json!({ "auths": {
             "https://index.docker.io/v1/": { "auth": STANDARD.encode("me:secret:colon") },
             "registry.example:5000": { "identitytoken": "T" },
             "kept.example": {},
         }, "credsStore": "desktop" });
-        let auth = |registry: &str| auth_in(&config.to_string(), registry);
+        let auth = |registry: &str| auth_from_config(&config.to_string(), registry);
         let decoded = |text: String| serde_json::from_slice::<Value>(&URL_SAFE.decode(text).unwrap()).unwrap();
         assert_eq!(
             decoded(auth("docker.io").unwrap().unwrap()),
@@ -205,7 +209,7 @@ mod tests {
         );
         assert_eq!(auth("other.example").unwrap(), None);
         assert!(auth("kept.example").unwrap_err().message().contains("desktop"));
-        assert!(auth_in("{", "docker.io").is_err());
+        assert!(auth_from_config("{", "docker.io").is_err());
     }
 
     fn spec(image: &str) -> Object {
@@ -213,7 +217,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_tag_is_pinned_to_its_digest() {
+    async fn tag_is_pinned_to_digest() {
         let agent = FakeAgent::start(|request| {
             assert_eq!(request.path, "/distribution/registry.example:5000/acme/web:1/json");
             assert_eq!(request.auth.as_deref(), Some("abc"));
@@ -224,7 +228,7 @@ mod tests {
             )
         });
         let mut spec = spec("registry.example:5000/acme/web:1");
-        pin(&agent.client(), &mut spec, Some("abc")).await.unwrap();
+        pin_digest(&agent.client(), &mut spec, Some("abc")).await.unwrap();
         assert_eq!(
             json!(spec["TaskTemplate"]),
             json!({
@@ -234,10 +238,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_a_registry_the_image_stays_and_docker_warns() {
+    async fn failed_lookup_keeps_image_and_warns() {
         let agent = FakeAgent::start(|_| (404, json!({ "message": "no such image" })));
         let mut spec = spec("web:1");
-        let warning = pin(&agent.client(), &mut spec, None).await.unwrap_err();
+        let warning = pin_digest(&agent.client(), &mut spec, None).await.unwrap_err();
         assert!(warning.starts_with("image web:1 could not be accessed on a registry to record"));
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Image"], "web:1");
     }

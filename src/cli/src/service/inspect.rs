@@ -1,16 +1,18 @@
 //! `peer service inspect`: prints the agent's JSON unchanged, or in Docker's `--pretty` layout.
 
-use super::path;
-use super::ports::options_of;
+use super::ports::mesh_options;
+use super::service_path;
 use crate::client::{Client, no_such, with_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::units;
-use crate::json::{flag, indented, is_there, list, number, pairs, pending, text, texts};
+use crate::json::{
+    array_at, bool_at, indented, is_present, pending_reason, str_at, string_pairs_at, strings_at, u64_at,
+};
 use crate::template;
+use crate::units;
 use clap::Args;
 use jiff::Timestamp;
-use peer_model::spec::STOP_AFTER_DISCONNECT;
+use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
 use serde_json::Value;
 use std::fmt::Write;
 
@@ -37,24 +39,28 @@ pub struct Inspect {
 
 /// Runs `peer service inspect`. Missing services are reported after the others are printed.
 pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut found = Vec::new();
-    let mut failed = Vec::new();
+    let mut bodies = Vec::new();
+    let mut errors = Vec::new();
     for service in &args.services {
-        match client.get_text(&with_query(&path(service), &[("insertDefaults", "true")])).await {
-            Ok(text) => found.push(text),
+        match client.get_text(&with_query(&service_path(service), &[("insertDefaults", "true")])).await {
+            Ok(text) => bodies.push(text),
             Err(error) if error.is_not_found() => {
-                failed.push(no_such("service", service));
+                errors.push(no_such("service", service));
             }
             Err(error) => return Err(error.into()),
         }
     }
-    let shown = if args.pretty { Shape::Pretty(pretty) } else { Shape::of(args.format.as_deref()) };
-    show(&found, shown, console)?;
-    super::one_error(failed)
+    let output_format = if args.pretty {
+        InspectFormat::Pretty(format_pretty)
+    } else {
+        InspectFormat::from_flag(args.format.as_deref())
+    };
+    print_objects(&bodies, output_format, console)?;
+    super::combine_errors(errors)
 }
 
 /// Output format of the `inspect` commands.
-pub enum Shape<'a> {
+pub enum InspectFormat<'a> {
     /// One indented JSON array. This is the default.
     Json,
     /// One JSON object per line.
@@ -65,24 +71,24 @@ pub enum Shape<'a> {
     Pretty(fn(&Value, Timestamp) -> String),
 }
 
-impl<'a> Shape<'a> {
+impl<'a> InspectFormat<'a> {
     /// Returns the format that a `--format` value selects.
-    pub fn of(format: Option<&'a str>) -> Self {
+    pub fn from_flag(format: Option<&'a str>) -> Self {
         match format {
-            None | Some("") => Shape::Json,
-            Some("json") => Shape::JsonLines,
-            Some(template) => Shape::Template(template),
+            None | Some("") => InspectFormat::Json,
+            Some("json") => InspectFormat::JsonLines,
+            Some(template) => InspectFormat::Template(template),
         }
     }
 }
 
 /// Fields that a service's JSON may omit. They are set to null before rendering a template, so that
 /// they are not rejected as unknown.
-const OPTIONAL: [&str; 4] = ["PreviousSpec", "UpdateStatus", "JobStatus", "ServiceStatus"];
+const OPTIONAL_FIELDS: [&str; 4] = ["PreviousSpec", "UpdateStatus", "JobStatus", "ServiceStatus"];
 
-fn whole(mut value: Value) -> Value {
+fn with_optional_fields(mut value: Value) -> Value {
     if let Some(service) = value.as_object_mut().filter(|object| object.contains_key("Endpoint")) {
-        for name in OPTIONAL {
+        for name in OPTIONAL_FIELDS {
             service.entry(name).or_insert(Value::Null);
         }
     }
@@ -90,15 +96,15 @@ fn whole(mut value: Value) -> Value {
 }
 
 /// Prints objects in the given format. `bodies` are the agent's unparsed responses.
-pub fn show(found: &[String], shape: Shape<'_>, console: &mut Console) -> Result<(), CliError> {
-    let values = found.iter().map(|text| serde_json::from_str::<Value>(text).unwrap_or(Value::Null));
-    match shape {
-        Shape::Json => console.line(&indented(&format!("[{}]", found.join(",")))),
-        Shape::JsonLines => found.iter().try_for_each(|text| console.line(text.trim())),
-        Shape::Template(template) => {
-            values.map(|value| template::render(template, &whole(value))).try_for_each(|line| console.line(&line?))
-        }
-        Shape::Pretty(pretty) => values
+pub fn print_objects(bodies: &[String], format: InspectFormat<'_>, console: &mut Console) -> Result<(), CliError> {
+    let values = bodies.iter().map(|text| serde_json::from_str::<Value>(text).unwrap_or(Value::Null));
+    match format {
+        InspectFormat::Json => console.line(&indented(&format!("[{}]", bodies.join(",")))),
+        InspectFormat::JsonLines => bodies.iter().try_for_each(|text| console.line(text.trim())),
+        InspectFormat::Template(template) => values
+            .map(|value| template::render(template, &with_optional_fields(value)))
+            .try_for_each(|line| console.line(&line?)),
+        InspectFormat::Pretty(pretty) => values
             .map(|value| pretty(&value, console.now()))
             .collect::<Vec<_>>()
             .iter()
@@ -108,9 +114,9 @@ pub fn show(found: &[String], shape: Shape<'_>, console: &mut Console) -> Result
 
 /// Builder for `--pretty` output. It ignores the results of `write!`, because writing to a `String`
 /// cannot fail.
-struct Page(String);
+struct PrettyWriter(String);
 
-impl Page {
+impl PrettyWriter {
     fn line(&mut self, text: &str) {
         self.0.push_str(text);
         self.0.push('\n');
@@ -121,83 +127,83 @@ impl Page {
     }
 
     /// Writes the field unless `value` is empty.
-    fn some(&mut self, label: &str, value: &str) {
+    fn optional_field(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
             self.field(label, value);
         }
     }
 }
 
-fn pretty(service: &Value, now: Timestamp) -> String {
-    let mut page = Page("\n".to_owned());
-    page.field("ID:\t\t", text(service, "/ID"));
-    page.field("Name:\t\t", text(service, "/Spec/Name"));
-    page.some("Pending:\t", pending(service).unwrap_or_default());
-    texts(service, "/PeerPortConflicts").iter().for_each(|why| page.field("Warning:\t", why));
-    map(&mut page, "Labels:", " ", "=", &pairs(service, "/Spec/Labels"));
-    if is_there(service, "/Spec/Mode/Global") {
-        page.line("Service Mode:\tGlobal");
-    } else if is_there(service, "/Spec/Mode/GlobalJob") {
-        page.line("Service Mode:\tGlobal Job");
-    } else if is_there(service, "/Spec/Mode/ReplicatedJob") {
-        page.line("Service Mode:\tReplicated Job");
-        page.field(" Max Concurrent:\t", number(service, "/Spec/Mode/ReplicatedJob/MaxConcurrent"));
-        page.field(" Total Completions:\t", number(service, "/Spec/Mode/ReplicatedJob/TotalCompletions"));
+fn format_pretty(service: &Value, now: Timestamp) -> String {
+    let mut out = PrettyWriter("\n".to_owned());
+    out.field("ID:\t\t", str_at(service, "/ID"));
+    out.field("Name:\t\t", str_at(service, "/Spec/Name"));
+    out.optional_field("Pending:\t", pending_reason(service).unwrap_or_default());
+    strings_at(service, "/PeerPortConflicts").iter().for_each(|warning| out.field("Warning:\t", warning));
+    write_map(&mut out, "Labels:", " ", "=", &string_pairs_at(service, "/Spec/Labels"));
+    if is_present(service, "/Spec/Mode/Global") {
+        out.line("Service Mode:\tGlobal");
+    } else if is_present(service, "/Spec/Mode/GlobalJob") {
+        out.line("Service Mode:\tGlobal Job");
+    } else if is_present(service, "/Spec/Mode/ReplicatedJob") {
+        out.line("Service Mode:\tReplicated Job");
+        out.field(" Max Concurrent:\t", u64_at(service, "/Spec/Mode/ReplicatedJob/MaxConcurrent"));
+        out.field(" Total Completions:\t", u64_at(service, "/Spec/Mode/ReplicatedJob/TotalCompletions"));
     } else {
-        page.line("Service Mode:\tReplicated");
-        page.field(
+        out.line("Service Mode:\tReplicated");
+        out.field(
             " Replicas:\t",
             service.pointer("/Spec/Mode/Replicated/Replicas").and_then(Value::as_u64).unwrap_or(1),
         );
     }
-    match text(service, &format!("/Spec/Labels/{STOP_AFTER_DISCONNECT}")) {
+    match str_at(service, &format!("/Spec/Labels/{STOP_AFTER_DISCONNECT_LABEL}")) {
         "" => {}
-        after => page.field(" At Most Once:\t", format!("stops after {after} without contact")),
+        after => out.field(" At Most Once:\t", format!("stops after {after} without contact")),
     }
-    update_status(&mut page, service, now);
-    placement(&mut page, service);
-    pace(&mut page, service, "Update");
-    pace(&mut page, service, "Rollback");
-    container(&mut page, service);
-    kernel(&mut page, service);
-    mounts(&mut page, service);
-    log_driver(&mut page, service);
-    resources(&mut page, service);
-    page.field("Endpoint Mode:\t", text(service, "/Spec/EndpointSpec/Mode"));
-    ports(&mut page, service);
-    health(&mut page, service);
-    page.0.push('\n');
-    page.0
+    write_update_status(&mut out, service, now);
+    write_placement(&mut out, service);
+    write_rollout_config(&mut out, service, "Update");
+    write_rollout_config(&mut out, service, "Rollback");
+    write_container(&mut out, service);
+    write_kernel_settings(&mut out, service);
+    write_mounts(&mut out, service);
+    write_log_driver(&mut out, service);
+    write_resources(&mut out, service);
+    out.field("Endpoint Mode:\t", str_at(service, "/Spec/EndpointSpec/Mode"));
+    write_ports(&mut out, service);
+    write_healthcheck(&mut out, service);
+    out.0.push('\n');
+    out.0
 }
 
-fn map(page: &mut Page, title: &str, indent: &str, between: &str, pairs: &[(&str, &str)]) {
+fn write_map(out: &mut PrettyWriter, title: &str, indent: &str, separator: &str, pairs: &[(&str, &str)]) {
     if pairs.is_empty() {
         return;
     }
-    page.line(title);
+    out.line(title);
     for (key, value) in pairs {
         if value.is_empty() {
-            page.line(&format!("{indent}{key}"))
+            out.line(&format!("{indent}{key}"))
         } else {
-            page.line(&format!("{indent}{key}{between}{value}"))
+            out.line(&format!("{indent}{key}{separator}{value}"))
         }
     }
 }
 
-fn update_status(page: &mut Page, service: &Value, now: Timestamp) {
-    let state = text(service, "/UpdateStatus/State");
+fn write_update_status(out: &mut PrettyWriter, service: &Value, now: Timestamp) {
+    let state = str_at(service, "/UpdateStatus/State");
     if state.is_empty() {
         return;
     }
-    page.line("UpdateStatus:");
-    page.field(" State:\t\t", state);
-    if is_there(service, "/UpdateStatus/StartedAt") {
-        page.field(" Started:\t", units::ago(text(service, "/UpdateStatus/StartedAt"), now));
+    out.line("UpdateStatus:");
+    out.field(" State:\t\t", state);
+    if is_present(service, "/UpdateStatus/StartedAt") {
+        out.field(" Started:\t", units::format_ago(str_at(service, "/UpdateStatus/StartedAt"), now));
     }
-    if state == "completed" && is_there(service, "/UpdateStatus/CompletedAt") {
-        page.field(" Completed:\t", units::ago(text(service, "/UpdateStatus/CompletedAt"), now));
+    if state == "completed" && is_present(service, "/UpdateStatus/CompletedAt") {
+        out.field(" Completed:\t", units::format_ago(str_at(service, "/UpdateStatus/CompletedAt"), now));
     }
-    page.field(" Message:\t", text(service, "/UpdateStatus/Message"));
+    out.field(" Message:\t", str_at(service, "/UpdateStatus/Message"));
 }
 
 fn bracketed(texts: &[impl AsRef<str>]) -> String {
@@ -207,170 +213,171 @@ fn bracketed(texts: &[impl AsRef<str>]) -> String {
     format!("[{}]", texts.iter().map(AsRef::as_ref).collect::<Vec<_>>().join(" "))
 }
 
-fn placement(page: &mut Page, service: &Value) {
-    let at = "/Spec/TaskTemplate/Placement";
-    page.line("Placement:");
-    page.some(" Constraints:\t", &bracketed(&texts(service, &format!("{at}/Constraints"))));
-    let preferences = list(service, &format!("{at}/Preferences")).iter();
-    let spread: Vec<String> = preferences.map(|p| format!("spread={}", text(p, "/Spread/SpreadDescriptor"))).collect();
-    page.some(" Preferences:   ", &bracketed(&spread));
-    match number(service, &format!("{at}/MaxReplicas")) {
+fn write_placement(out: &mut PrettyWriter, service: &Value) {
+    let pointer = "/Spec/TaskTemplate/Placement";
+    out.line("Placement:");
+    out.optional_field(" Constraints:\t", &bracketed(&strings_at(service, &format!("{pointer}/Constraints"))));
+    let preferences = array_at(service, &format!("{pointer}/Preferences")).iter();
+    let spread: Vec<String> =
+        preferences.map(|p| format!("spread={}", str_at(p, "/Spread/SpreadDescriptor"))).collect();
+    out.optional_field(" Preferences:   ", &bracketed(&spread));
+    match u64_at(service, &format!("{pointer}/MaxReplicas")) {
         0 => {}
-        max => page.field(" Max Replicas Per Node:   ", max),
+        max => out.field(" Max Replicas Per Node:   ", max),
     }
 }
 
 /// Writes the update or rollback settings. `kind` is "Update" or "Rollback".
-fn pace(page: &mut Page, service: &Value, which: &str) {
-    let Some(config) = service.pointer(&format!("/Spec/{which}Config")).filter(|config| config.is_object()) else {
+fn write_rollout_config(out: &mut PrettyWriter, service: &Value, kind: &str) {
+    let Some(config) = service.pointer(&format!("/Spec/{kind}Config")).filter(|config| config.is_object()) else {
         return;
     };
-    page.line(&format!("{which}Config:"));
-    page.field(" Parallelism:\t", number(config, "/Parallelism"));
-    if number(config, "/Delay") > 0 {
-        page.field(" Delay:\t\t", units::duration(number(config, "/Delay")));
+    out.line(&format!("{kind}Config:"));
+    out.field(" Parallelism:\t", u64_at(config, "/Parallelism"));
+    if u64_at(config, "/Delay") > 0 {
+        out.field(" Delay:\t\t", units::format_duration(u64_at(config, "/Delay")));
     }
-    page.field(" On failure:\t", text(config, "/FailureAction"));
-    if number(config, "/Monitor") > 0 {
-        page.field(" Monitoring Period: ", units::duration(number(config, "/Monitor")));
+    out.field(" On failure:\t", str_at(config, "/FailureAction"));
+    if u64_at(config, "/Monitor") > 0 {
+        out.field(" Monitoring Period: ", units::format_duration(u64_at(config, "/Monitor")));
     }
-    page.field(" Max failure ratio: ", config.get("MaxFailureRatio").and_then(Value::as_f64).unwrap_or_default());
-    let order = text(config, "/Order");
-    page.line(&format!(" {:<18} {order}", format!("{which} order:")));
+    out.field(" Max failure ratio: ", config.get("MaxFailureRatio").and_then(Value::as_f64).unwrap_or_default());
+    let order = str_at(config, "/Order");
+    out.line(&format!(" {:<18} {order}", format!("{kind} order:")));
 }
 
-fn container(page: &mut Page, service: &Value) {
+fn write_container(out: &mut PrettyWriter, service: &Value) {
     let spaced = |texts: Vec<&str>| texts.iter().map(|text| format!("{text} ")).collect::<String>();
-    let at = |key: &str| format!("/Spec/TaskTemplate/ContainerSpec/{key}");
-    page.line("ContainerSpec:");
-    page.field(" Image:\t\t", text(service, &at("Image")));
-    page.some(" Args:\t\t", &spaced(texts(service, &at("Args"))));
-    page.some(" Env:\t\t", &spaced(texts(service, &at("Env"))));
-    page.some(" Dir:\t\t", text(service, &at("Dir")));
-    if is_there(service, &at("Init")) {
-        page.field(" Init:\t\t", flag(service, &at("Init")));
+    let pointer = |key: &str| format!("/Spec/TaskTemplate/ContainerSpec/{key}");
+    out.line("ContainerSpec:");
+    out.field(" Image:\t\t", str_at(service, &pointer("Image")));
+    out.optional_field(" Args:\t\t", &spaced(strings_at(service, &pointer("Args"))));
+    out.optional_field(" Env:\t\t", &spaced(strings_at(service, &pointer("Env"))));
+    out.optional_field(" Dir:\t\t", str_at(service, &pointer("Dir")));
+    if is_present(service, &pointer("Init")) {
+        out.field(" Init:\t\t", bool_at(service, &pointer("Init")));
     }
-    page.some(" User: ", text(service, &at("User")));
+    out.optional_field(" User: ", str_at(service, &pointer("User")));
 }
 
-fn kernel(page: &mut Page, service: &Value) {
-    let at = |key: &str| format!("/Spec/TaskTemplate/ContainerSpec/{key}");
-    let (add, drop) = (texts(service, &at("CapabilityAdd")), texts(service, &at("CapabilityDrop")));
+fn write_kernel_settings(out: &mut PrettyWriter, service: &Value) {
+    let pointer = |key: &str| format!("/Spec/TaskTemplate/ContainerSpec/{key}");
+    let (add, drop) = (strings_at(service, &pointer("CapabilityAdd")), strings_at(service, &pointer("CapabilityDrop")));
     if !add.is_empty() || !drop.is_empty() {
-        page.line("Capabilities:");
-        page.some(" Add: ", &add.join(", "));
-        page.some(" Drop: ", &drop.join(", "));
+        out.line("Capabilities:");
+        out.optional_field(" Add: ", &add.join(", "));
+        out.optional_field(" Drop: ", &drop.join(", "));
     }
-    map(page, "SysCtls:", " ", ": ", &pairs(service, &at("Sysctls")));
+    write_map(out, "SysCtls:", " ", ": ", &string_pairs_at(service, &pointer("Sysctls")));
     let limit = |limit: &Value, key: &str| limit.get(key).and_then(Value::as_i64).unwrap_or_default();
-    let ulimits = list(service, &at("Ulimits"));
+    let ulimits = array_at(service, &pointer("Ulimits"));
     if !ulimits.is_empty() {
-        page.line("Ulimits:");
+        out.line("Ulimits:");
         for entry in ulimits {
-            page.line(&format!(" {}: {}:{}", text(entry, "/Name"), limit(entry, "Soft"), limit(entry, "Hard")));
+            out.line(&format!(" {}: {}:{}", str_at(entry, "/Name"), limit(entry, "Soft"), limit(entry, "Hard")));
         }
     }
 }
 
-fn mounts(page: &mut Page, service: &Value) {
-    let at = |key: &str| format!("/Spec/TaskTemplate/ContainerSpec/{key}");
-    let mounts = list(service, &at("Mounts"));
+fn write_mounts(out: &mut PrettyWriter, service: &Value) {
+    let pointer = |key: &str| format!("/Spec/TaskTemplate/ContainerSpec/{key}");
+    let mounts = array_at(service, &pointer("Mounts"));
     if !mounts.is_empty() {
-        page.line("Mounts:");
+        out.line("Mounts:");
     }
     for mount in mounts {
-        page.field(" Target:\t", text(mount, "/Target"));
-        page.field("  Source:\t", text(mount, "/Source"));
-        page.field("  ReadOnly:\t", flag(mount, "/ReadOnly"));
-        page.field("  Type:\t\t", text(mount, "/Type"));
+        out.field(" Target:\t", str_at(mount, "/Target"));
+        out.field("  Source:\t", str_at(mount, "/Source"));
+        out.field("  ReadOnly:\t", bool_at(mount, "/ReadOnly"));
+        out.field("  Type:\t\t", str_at(mount, "/Type"));
     }
     for (title, key, name) in [("Configs:", "Configs", "/ConfigName"), ("Secrets:", "Secrets", "/SecretName")] {
-        let references = list(service, &at(key));
+        let references = array_at(service, &pointer(key));
         if !references.is_empty() {
-            page.line(title);
+            out.line(title);
         }
         for reference in references {
-            page.field(" Target:\t", text(reference, "/File/Name"));
-            page.field("  Source:\t", text(reference, name));
+            out.field(" Target:\t", str_at(reference, "/File/Name"));
+            out.field("  Source:\t", str_at(reference, name));
         }
     }
 }
 
-fn log_driver(page: &mut Page, service: &Value) {
-    let at = "/Spec/TaskTemplate/LogDriver";
-    if !is_there(service, at) {
+fn write_log_driver(out: &mut PrettyWriter, service: &Value) {
+    let pointer = "/Spec/TaskTemplate/LogDriver";
+    if !is_present(service, pointer) {
         return;
     }
-    page.line("Log Driver:");
-    page.some(" Name:\t\t", text(service, &format!("{at}/Name")));
-    map(page, " LogOpts:", "  ", ":       ", &pairs(service, &format!("{at}/Options")));
-    page.line("");
+    out.line("Log Driver:");
+    out.optional_field(" Name:\t\t", str_at(service, &format!("{pointer}/Name")));
+    write_map(out, " LogOpts:", "  ", ":       ", &string_pairs_at(service, &format!("{pointer}/Options")));
+    out.line("");
 }
 
-fn resources(page: &mut Page, service: &Value) {
-    let at = "/Spec/TaskTemplate/Resources";
-    if is_there(service, at) {
-        page.line("Resources:");
+fn write_resources(out: &mut PrettyWriter, service: &Value) {
+    let pointer = "/Spec/TaskTemplate/Resources";
+    if is_present(service, pointer) {
+        out.line("Resources:");
     }
     for kind in ["Reservations", "Limits"] {
-        let value = |key: &str| number(service, &format!("{at}/{kind}/{key}"));
+        let value = |key: &str| u64_at(service, &format!("{pointer}/{kind}/{key}"));
         let (cpus, memory, pids) = (value("NanoCPUs"), value("MemoryBytes"), value("Pids"));
         if cpus > 0 || memory > 0 || pids > 0 {
-            page.line(&format!(" {kind}:"));
+            out.line(&format!(" {kind}:"));
         }
         if cpus > 0 {
             #[allow(clippy::cast_precision_loss)]
-            page.field("  CPU:\t\t", cpus as f64 / 1e9);
+            out.field("  CPU:\t\t", cpus as f64 / 1e9);
         }
         if memory > 0 {
-            page.field("  Memory:\t", units::size(memory));
+            out.field("  Memory:\t", units::format_size(memory));
         }
         if pids > 0 {
-            page.field("  PIDs:\t\t", pids);
+            out.field("  PIDs:\t\t", pids);
         }
     }
 }
 
 /// Writes the published ports. The last line ends with a space, as in Docker's template.
-fn ports(page: &mut Page, service: &Value) {
-    let ports = list(service, "/Endpoint/Ports");
+fn write_ports(out: &mut PrettyWriter, service: &Value) {
+    let ports = array_at(service, "/Endpoint/Ports");
     if ports.is_empty() {
         return;
     }
-    page.line("Ports:");
+    out.line("Ports:");
     for port in ports {
-        page.field(" PublishedPort = ", number(port, "/PublishedPort"));
-        page.field("  Protocol = ", text(port, "/Protocol"));
-        page.field("  TargetPort = ", number(port, "/TargetPort"));
-        page.field("  PublishMode = ", text(port, "/PublishMode"));
-        let (published, target) = (number(port, "/PublishedPort"), number(port, "/TargetPort"));
-        page.some("  Options = ", &options_of(service, published, target).unwrap_or_default());
+        out.field(" PublishedPort = ", u64_at(port, "/PublishedPort"));
+        out.field("  Protocol = ", str_at(port, "/Protocol"));
+        out.field("  TargetPort = ", u64_at(port, "/TargetPort"));
+        out.field("  PublishMode = ", str_at(port, "/PublishMode"));
+        let (published, target) = (u64_at(port, "/PublishedPort"), u64_at(port, "/TargetPort"));
+        out.optional_field("  Options = ", &mesh_options(service, published, target).unwrap_or_default());
     }
-    page.0.pop();
-    page.line(" ");
+    out.0.pop();
+    out.line(" ");
 }
 
-fn health(page: &mut Page, service: &Value) {
+fn write_healthcheck(out: &mut PrettyWriter, service: &Value) {
     let Some(check) = service.pointer("/Spec/TaskTemplate/ContainerSpec/Healthcheck").filter(|c| c.is_object()) else {
         return;
     };
-    let period = |key: &str| units::duration(number(check, key));
+    let period = |key: &str| units::format_duration(u64_at(check, key));
     // Docker's template omits the newline after the ports. Here the newline is kept.
-    if page.0.ends_with(" \n") {
-        page.0.pop();
-        page.0.push('\n');
+    if out.0.ends_with(" \n") {
+        out.0.pop();
+        out.0.push('\n');
     }
-    page.line(" Healthcheck:");
-    page.field("  Interval = ", period("/Interval"));
-    page.field("  Retries = ", number(check, "/Retries"));
-    page.field("  StartPeriod =\t", period("/StartPeriod"));
-    page.field("  Timeout =\t", period("/Timeout"));
-    let test = texts(check, "/Test");
+    out.line(" Healthcheck:");
+    out.field("  Interval = ", period("/Interval"));
+    out.field("  Retries = ", u64_at(check, "/Retries"));
+    out.field("  StartPeriod =\t", period("/StartPeriod"));
+    out.field("  Timeout =\t", period("/Timeout"));
+    let test = strings_at(check, "/Test");
     if !test.is_empty() {
-        page.line("  Tests:");
-        test.iter().for_each(|word| page.field("\t Test = ", word));
-        page.0.pop();
-        page.line(" ");
+        out.line("  Tests:");
+        test.iter().for_each(|arg| out.field("\t Test = ", arg));
+        out.0.pop();
+        out.line(" ");
     }
 }
 
@@ -386,7 +393,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pretty_is_as_docker_lays_it_out() {
+    async fn pretty_output_matches_docker() {
         let agent = FakeAgent::start(|request| {
             assert_eq!(request.path, "/services/greeters?insertDefaults=true");
             (200, fixtures::service_updated())
@@ -398,7 +405,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_template_may_ask_for_what_a_service_does_without() {
+    async fn template_renders_missing_optional_field_as_null() {
         let agent = FakeAgent::start(|_| (200, json!({ "ID": "1", "Endpoint": {} })));
         let (mut console, out, _) = console(false);
         let format = Some("{{json .UpdateStatus}}".to_owned());
@@ -408,7 +415,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_missing_one_doesnt_hide_the_others() {
+    async fn inspect_prints_other_services_when_one_is_missing() {
         let agent = FakeAgent::start(|request| match request.path.as_str() {
             "/services/web?insertDefaults=true" => (200, json!({ "ID": "1" })),
             _ => (404, json!({ "message": "service missing not found" })),

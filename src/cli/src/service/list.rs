@@ -1,13 +1,13 @@
 //! `peer service ls`: lists services in the docker CLI's table format.
 
-use super::image::familiar;
-use super::ports::options_of;
+use super::image::familiar_name;
+use super::ports::mesh_options;
 use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::json::{is_there, items, list, number, pending, text, texts};
-use crate::list::{self as listing, ListArgs, Row, short};
-use crate::table::natural;
+use crate::json::{array_at, is_present, items, pending_reason, str_at, strings_at, u64_at};
+use crate::list::{self as listing, ListArgs, Row, short_id};
+use crate::table::natural_cmp;
 use clap::Args;
 use serde_json::Value;
 
@@ -30,51 +30,51 @@ const FIELDS: [&str; 6] = ["ID", "Name", "Mode", "Replicas", "Image", "Ports"];
 
 /// Runs `peer service ls`.
 pub async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    show(&args.list, &[], client, console).await
+    print_services(&args.list, &[], client, console).await
 }
 
 /// Prints the services that match both the user's filters and `extra_filters`. Pending writes and
 /// port conflicts are reported on stderr.
-pub async fn show(
+pub async fn print_services(
     args: &ListArgs,
-    also: &[(String, String)],
+    extra_filters: &[(String, String)],
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let filters = listing::filters(&[&args.filter, also].concat());
+    let filters = listing::encode_filters(&[&args.filter, extra_filters].concat());
     let mut parameters = vec![("status", "true")];
     parameters.extend(filters.as_deref().map(|filters| ("filters", filters)));
-    let answer = client.get(&with_query("/services", &parameters)).await?;
-    let mut services: Vec<&Value> = items(&answer).iter().collect();
-    services.sort_by(|a, b| natural(text(a, "/Spec/Name"), text(b, "/Spec/Name")));
+    let response = client.get(&with_query("/services", &parameters)).await?;
+    let mut services: Vec<&Value> = items(&response).iter().collect();
+    services.sort_by(|a, b| natural_cmp(str_at(a, "/Spec/Name"), str_at(b, "/Spec/Name")));
     let rows = services.iter().map(|service| row(service, args.no_trunc)).collect();
-    listing::show(args, &HEADER, rows, console)?;
+    listing::print_rows(args, &HEADER, rows, console)?;
     for service in &services {
-        if let Some(why) = pending(service) {
-            console.note(&format!("note: {} is pending: {why}", text(service, "/Spec/Name")));
+        if let Some(reason) = pending_reason(service) {
+            console.note(&format!("note: {} is pending: {reason}", str_at(service, "/Spec/Name")));
         }
-        for why in texts(service, "/PeerPortConflicts") {
-            console.note(&format!("note: {why}"));
+        for reason in strings_at(service, "/PeerPortConflicts") {
+            console.note(&format!("note: {reason}"));
         }
     }
     Ok(())
 }
 
 fn row(service: &Value, no_trunc: bool) -> Row {
-    let id = short(text(service, "/ID"), no_trunc);
-    let image = text(service, "/Spec/TaskTemplate/ContainerSpec/Image");
-    let image = if no_trunc { image.to_owned() } else { familiar(image) };
+    let id = short_id(str_at(service, "/ID"), no_trunc);
+    let image = str_at(service, "/Spec/TaskTemplate/ContainerSpec/Image");
+    let image = if no_trunc { image.to_owned() } else { familiar_name(image) };
     let cells = vec![
         id.clone(),
-        text(service, "/Spec/Name").to_owned(),
+        str_at(service, "/Spec/Name").to_owned(),
         mode(service).to_owned(),
-        replicas(service),
+        replicas_cell(service),
         image,
-        ports(service),
+        ports_cell(service),
     ];
     let mut row = Row::new(id, &FIELDS, cells);
-    if let Some(why) = pending(service) {
-        row.fields.insert("Pending".to_owned(), why.into());
+    if let Some(reason) = pending_reason(service) {
+        row.fields.insert("Pending".to_owned(), reason.into());
     }
     row
 }
@@ -87,42 +87,42 @@ pub fn mode(service: &Value) -> &'static str {
         ("ReplicatedJob", "replicated job"),
         ("GlobalJob", "global job"),
     ];
-    let found = modes.iter().find(|(key, _)| is_there(service, &format!("/Spec/Mode/{key}")));
-    found.map_or("", |(_, shown)| shown)
+    let entry = modes.iter().find(|(key, _)| is_present(service, &format!("/Spec/Mode/{key}")));
+    entry.map_or("", |(_, label)| label)
 }
 
-fn replicas(service: &Value) -> String {
-    let status = |key: &str| number(service, &format!("/ServiceStatus/{key}"));
+fn replicas_cell(service: &Value) -> String {
+    let status = |key: &str| u64_at(service, &format!("/ServiceStatus/{key}"));
     let (desired, completed) = (status("DesiredTasks"), status("CompletedTasks"));
-    let mut shown = format!("{}/{desired}", status("RunningTasks"));
+    let mut cell = format!("{}/{desired}", status("RunningTasks"));
     match mode(service) {
         "replicated job" => {
-            let total = number(service, "/Spec/Mode/ReplicatedJob/TotalCompletions");
-            shown.push_str(&format!(" ({completed}/{total} completed)"));
+            let total = u64_at(service, "/Spec/Mode/ReplicatedJob/TotalCompletions");
+            cell.push_str(&format!(" ({completed}/{total} completed)"));
         }
-        "global job" => shown.push_str(&format!(" ({completed}/{} completed)", desired + completed)),
+        "global job" => cell.push_str(&format!(" ({completed}/{} completed)", desired + completed)),
         _ => {}
     }
-    let max = number(service, "/Spec/TaskTemplate/Placement/MaxReplicas");
+    let max = u64_at(service, "/Spec/TaskTemplate/Placement/MaxReplicas");
     if max > 0 && mode(service) == "replicated" {
-        shown.push_str(&format!(" (max {max} per node)"));
+        cell.push_str(&format!(" (max {max} per node)"));
     }
-    if pending(service).is_some() {
-        shown.push_str(" (pending)");
+    if pending_reason(service).is_some() {
+        cell.push_str(" (pending)");
     }
-    shown
+    cell
 }
 
 /// A range of consecutive published ports. The target ports are either consecutive or all the same.
-struct Run {
+struct PortRange {
     protocol: String,
     options: String,
     published: (u64, u64),
     target: (u64, u64),
 }
 
-impl Run {
-    fn takes(&self, published: u64, target: u64, protocol: &str, options: &str) -> bool {
+impl PortRange {
+    fn can_extend(&self, published: u64, target: u64, protocol: &str, options: &str) -> bool {
         let one_target = self.target.0 == self.target.1;
         let width = self.published.1 - self.published.0;
         let same_target = one_target && target == self.target.1;
@@ -132,31 +132,37 @@ impl Run {
             && (same_target || next_target)
     }
 
-    fn shown(&self) -> String {
-        let side = |(first, last): (u64, u64)| if last > first { format!("{first}-{last}") } else { first.to_string() };
+    fn format(&self) -> String {
+        let format_range =
+            |(first, last): (u64, u64)| if last > first { format!("{first}-{last}") } else { first.to_string() };
         let options = if self.options.is_empty() { String::new() } else { format!(" [{}]", self.options) };
-        format!("*:{}->{}/{}{options}", side(self.published), side(self.target), self.protocol)
+        format!("*:{}->{}/{}{options}", format_range(self.published), format_range(self.target), self.protocol)
     }
 }
 
 /// Formats the ingress ports with their routing mesh options. Consecutive ports are merged:
 /// `*:80-81->80-81/tcp`.
-fn ports(service: &Value) -> String {
+fn ports_cell(service: &Value) -> String {
     let port = |port: &Value| {
-        (text(port, "/Protocol").to_owned(), number(port, "/PublishedPort"), number(port, "/TargetPort"))
+        (str_at(port, "/Protocol").to_owned(), u64_at(port, "/PublishedPort"), u64_at(port, "/TargetPort"))
     };
-    let ingress = list(service, "/Endpoint/Ports").iter().filter(|port| text(port, "/PublishMode") == "ingress");
+    let ingress = array_at(service, "/Endpoint/Ports").iter().filter(|port| str_at(port, "/PublishMode") == "ingress");
     let mut ports: Vec<(String, u64, u64)> = ingress.map(port).collect();
     ports.sort();
-    let mut runs: Vec<Run> = Vec::new();
+    let mut ranges: Vec<PortRange> = Vec::new();
     for (protocol, published, target) in ports {
-        let options = options_of(service, published, target).unwrap_or_default();
-        match runs.last_mut().filter(|run| run.takes(published, target, &protocol, &options)) {
-            Some(run) => (run.published.1, run.target.1) = (published, target),
-            None => runs.push(Run { protocol, options, published: (published, published), target: (target, target) }),
+        let options = mesh_options(service, published, target).unwrap_or_default();
+        match ranges.last_mut().filter(|range| range.can_extend(published, target, &protocol, &options)) {
+            Some(range) => (range.published.1, range.target.1) = (published, target),
+            None => ranges.push(PortRange {
+                protocol,
+                options,
+                published: (published, published),
+                target: (target, target),
+            }),
         }
     }
-    runs.iter().map(Run::shown).collect::<Vec<_>>().join(", ")
+    ranges.iter().map(PortRange::format).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]
@@ -166,58 +172,58 @@ mod tests {
     use crate::testing::{FakeAgent, console};
     use serde_json::json;
 
-    async fn printed(services: Value, args: &[&str]) -> (String, String) {
+    async fn run_ls(services: Value, args: &[&str]) -> (String, String) {
         #[derive(clap::Parser)]
-        struct Only {
+        struct TestCli {
             #[command(flatten)]
             ls: Ls,
         }
         let agent = FakeAgent::start(move |_| (200, services.clone()));
         let (mut console, out, err) = console(false);
-        let args: Only = clap::Parser::parse_from(std::iter::once(&"ls").chain(args));
+        let args: TestCli = clap::Parser::parse_from(std::iter::once(&"ls").chain(args));
         ls(&args.ls, &agent.client(), &mut console).await.unwrap();
         (out.text(), err.text())
     }
 
     #[tokio::test]
-    async fn it_looks_as_docker_prints_it() {
-        let (out, _) = printed(fixtures::services_two(), &[]).await;
+    async fn ls_output_matches_docker() {
+        let (out, _) = run_ls(fixtures::services_two(), &[]).await;
         assert_eq!(out, fixtures::SERVICE_LS_TWO);
-        let (out, _) = printed(json!([fixtures::service_greeters()]), &[]).await;
+        let (out, _) = run_ls(json!([fixtures::service_greeters()]), &[]).await;
         assert_eq!(out, fixtures::SERVICE_LS);
-        assert_eq!(printed(json!([]), &[]).await.0, "ID        NAME      MODE      REPLICAS   IMAGE     PORTS\n");
+        assert_eq!(run_ls(json!([]), &[]).await.0, "ID        NAME      MODE      REPLICAS   IMAGE     PORTS\n");
     }
 
     #[tokio::test]
-    async fn a_write_that_no_majority_holds_is_marked() {
+    async fn pending_write_is_marked() {
         let mut service = fixtures::service_greeters();
         service["PeerPending"] = json!("pending: held by 1 of 5 nodes");
-        let (out, err) = printed(json!([service]), &["--format", "{{.Name}} {{.Replicas}}"]).await;
+        let (out, err) = run_ls(json!([service]), &["--format", "{{.Name}} {{.Replicas}}"]).await;
         assert_eq!(out, "greeters 1/1 (pending)\n");
         assert_eq!(err, "note: greeters is pending: held by 1 of 5 nodes\n");
     }
 
     #[tokio::test]
-    async fn a_port_that_leads_to_another_service_is_told() {
+    async fn port_conflict_is_reported() {
         let mut service = fixtures::service_greeters();
         service["PeerPortConflicts"] = json!(["port 80/tcp leads to service a"]);
-        let (_, err) = printed(json!([service]), &[]).await;
+        let (_, err) = run_ls(json!([service]), &[]).await;
         assert_eq!(err, "note: port 80/tcp leads to service a\n");
     }
 
     #[tokio::test]
-    async fn ids_and_json() {
+    async fn ls_prints_ids_or_json() {
         let services = || json!([fixtures::service_greeters()]);
-        assert_eq!(printed(services(), &["-q"]).await.0, "6i7dqo2au2r1\n");
-        let (out, _) = printed(services(), &["--format", "json"]).await;
+        assert_eq!(run_ls(services(), &["-q"]).await.0, "6i7dqo2au2r1\n");
+        let (out, _) = run_ls(services(), &["--format", "json"]).await;
         assert_eq!(serde_json::from_str::<Value>(&out).unwrap()["Ports"], "*:9000->5000/tcp");
     }
 
     #[test]
-    fn neighbouring_ports_are_drawn_together() {
+    fn consecutive_ports_are_merged() {
         let ports = |list: &[(u64, u64)]| {
             let port = |(published, target): &(u64, u64)| json!({ "Protocol": "tcp", "PublishedPort": published, "TargetPort": target, "PublishMode": "ingress" });
-            super::ports(&json!({ "Endpoint": { "Ports": list.iter().map(port).collect::<Vec<_>>() } }))
+            super::ports_cell(&json!({ "Endpoint": { "Ports": list.iter().map(port).collect::<Vec<_>>() } }))
         };
         assert_eq!(ports(&[(80, 80), (81, 81)]), "*:80-81->80-81/tcp");
         assert_eq!(ports(&[(80, 80), (81, 80)]), "*:80-81->80/tcp");
@@ -230,6 +236,6 @@ mod tests {
                 { "Protocol": "tcp", "PublishedPort": 81, "TargetPort": 81, "PublishMode": "ingress" },
             ] },
         });
-        assert_eq!(super::ports(&http), "*:80->80/tcp, *:81->81/tcp [protocol=http]");
+        assert_eq!(super::ports_cell(&http), "*:80->80/tcp, *:81->81/tcp [protocol=http]");
     }
 }

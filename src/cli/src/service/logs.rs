@@ -1,13 +1,13 @@
 //! `peer service logs`: prints the logs of a service or task from all nodes, in the docker CLI's
 //! format.
 
-use super::path;
+use super::service_path;
 use crate::client::{Client, escaped, with_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::units::{Since, since};
-use crate::json::{items, number, text};
-use crate::list::short;
+use crate::json::{items, str_at, u64_at};
+use crate::list::short_id;
+use crate::units::{Since, parse_since};
 use clap::Args;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -29,11 +29,11 @@ pub struct Logs {
     #[arg(short, long)]
     follow: bool,
     /// Number of lines to show from the end of each task's logs
-    #[arg(short = 'n', long, value_name = "N|all", value_parser = tail, default_value = "all")]
+    #[arg(short = 'n', long, value_name = "N|all", value_parser = parse_tail, default_value = "all")]
     tail: String,
     /// Show logs since a timestamp (e.g. 2026-11-22T20:26:09Z or Unix time) or relative time (e.g.
     /// 10m)
-    #[arg(long, value_name = "TIME", value_parser = since)]
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<Since>,
     /// Show timestamps
     #[arg(short, long)]
@@ -55,23 +55,23 @@ pub struct Logs {
     no_task_ids: bool,
 }
 
-fn tail(text: &str) -> Result<String, String> {
+fn parse_tail(text: &str) -> Result<String, String> {
     match text {
         "all" => Ok(text.to_owned()),
-        _ => super::values::count::<u64>(text).map(|lines| lines.to_string()),
+        _ => super::values::parse_count::<u64>(text).map(|lines| lines.to_string()),
     }
 }
 
 /// Runs `peer service logs`.
 pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let of = find(&args.service, client).await?;
-    let mut names = Names { nodes: BTreeMap::new(), tasks: BTreeMap::new() };
+    let resource_path = resolve_resource_path(&args.service, client).await?;
+    let mut formatter = LineFormatter { nodes: BTreeMap::new(), tasks: BTreeMap::new() };
     if !args.no_resolve {
         for node in items(&client.get("/nodes").await?) {
-            names.nodes.insert(text(node, "/ID").to_owned(), text(node, "/Description/Hostname").to_owned());
+            formatter.nodes.insert(str_at(node, "/ID").to_owned(), str_at(node, "/Description/Hostname").to_owned());
         }
     }
-    let since = args.since.map(|since| since.seconds(console.now())).unwrap_or_default();
+    let since = args.since.map(|since| since.to_unix_seconds(console.now())).unwrap_or_default();
     let flag = |set: bool| if set { "1" } else { "0" };
     let mut parameters = vec![
         ("stdout", "1"),
@@ -84,18 +84,18 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
     if !since.is_empty() {
         parameters.push(("since", &since));
     }
-    let mut stream = client.stream(&with_query(&format!("{of}/logs"), &parameters)).await?;
-    let mut frames = Frames::default();
+    let mut stream = client.stream(&with_query(&format!("{resource_path}/logs"), &parameters)).await?;
+    let mut frames = FrameDecoder::default();
     while let Some(bytes) = stream.next().await? {
-        if !stream.is_framed() {
+        if !stream.is_multiplexed() {
             // The output of a container with a TTY is not framed, so the lines cannot be prefixed.
             console.print(&String::from_utf8_lossy(&bytes))?;
             continue;
         }
         frames.push(&bytes);
-        while let Some((stderr, line)) = frames.take() {
+        while let Some((stderr, line)) = frames.next_frame() {
             let line = String::from_utf8_lossy(&line).into_owned();
-            let line = if args.raw { line } else { names.format(&line, args, client).await };
+            let line = if args.raw { line } else { formatter.format(&line, args, client).await };
             if stderr { console.print_to_err(&line) } else { console.print(&line)? }
         }
     }
@@ -103,12 +103,12 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
 }
 
 /// Returns the API path of the service called `name`, or else of the task with that name or id.
-async fn find(name: &str, client: &Client) -> Result<String, CliError> {
-    match client.get(&path(name)).await {
-        Ok(found) => Ok(path(text(&found, "/ID"))),
+async fn resolve_resource_path(name: &str, client: &Client) -> Result<String, CliError> {
+    match client.get(&service_path(name)).await {
+        Ok(object) => Ok(service_path(str_at(&object, "/ID"))),
         Err(error) if error.is_not_found() => {
             match client.get(&format!("/tasks/{}", escaped(name))).await {
-                Ok(found) => Ok(format!("/tasks/{}", escaped(text(&found, "/ID")))),
+                Ok(object) => Ok(format!("/tasks/{}", escaped(str_at(&object, "/ID")))),
                 Err(error) if error.is_not_found() => Err(CliError::new(format!("no such task or service: {name}"))
                     .hint("list services with: peer service ls")),
                 Err(error) => Err(error.into()),
@@ -121,15 +121,15 @@ async fn find(name: &str, client: &Client) -> Result<String, CliError> {
 /// Decoder for Docker's multiplexed stream. A frame consists of the stream number, three zero
 /// bytes, a 32-bit big-endian length and the payload.
 #[derive(Default)]
-struct Frames(Vec<u8>);
+struct FrameDecoder(Vec<u8>);
 
-impl Frames {
+impl FrameDecoder {
     fn push(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
     /// Removes the next complete frame and returns (is stderr, payload).
-    fn take(&mut self) -> Option<(bool, Vec<u8>)> {
+    fn next_frame(&mut self) -> Option<(bool, Vec<u8>)> {
         let header: [u8; 8] = self.0.get(..8)?.try_into().ok()?;
         let [stream, _, _, _, a, b, c, d] = header;
         let end = usize::try_from(u32::from_be_bytes([a, b, c, d])).ok()?.checked_add(8)?;
@@ -139,13 +139,13 @@ impl Frames {
     }
 }
 
-struct Names {
+struct LineFormatter {
     nodes: BTreeMap<String, String>,
     /// Cached line prefixes by task id.
     tasks: BTreeMap<String, String>,
 }
 
-impl Names {
+impl LineFormatter {
     /// Formats a line as `[time ]web.1.5x2yxqyuz0ip@node1    | [details ]message`.
     async fn format(&mut self, line: &str, args: &Logs, client: &Client) -> String {
         let (time, line) = match line.split_once(' ') {
@@ -154,36 +154,42 @@ impl Names {
         };
         let (details, message) = line.split_once(' ').unwrap_or(("", line));
         let pairs = details.split(',').filter_map(|pair| pair.split_once('='));
-        let (own, shown): (Vec<_>, Vec<_>) = pairs.partition(|(key, _)| key.starts_with("com.docker.swarm."));
-        let of = |what: &str| own.iter().find(|(key, _)| key.ends_with(what)).map_or("", |(_, value)| *value);
-        let (task, node) = (of("task.id"), of("node.id"));
+        let (swarm_details, other_details): (Vec<_>, Vec<_>) =
+            pairs.partition(|(key, _)| key.starts_with("com.docker.swarm."));
+        let swarm_detail =
+            |suffix: &str| swarm_details.iter().find(|(key, _)| key.ends_with(suffix)).map_or("", |(_, value)| *value);
+        let (task, node) = (swarm_detail("task.id"), swarm_detail("node.id"));
         if !self.tasks.contains_key(task) {
-            let name = self.name(task, node, args, client).await;
+            let name = self.task_prefix(task, node, args, client).await;
             self.tasks.insert(task.to_owned(), name);
         }
         let name = self.tasks.get(task).map_or(task, String::as_str);
-        let shown: Vec<String> = shown.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let details = if args.details && !shown.is_empty() { format!("{} ", shown.join(",")) } else { String::new() };
+        let other_details: Vec<String> = other_details.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        let details = if args.details && !other_details.is_empty() {
+            format!("{} ", other_details.join(","))
+        } else {
+            String::new()
+        };
         format!("{time}{name}    | {details}{message}")
     }
 
-    async fn name(&self, id: &str, node: &str, args: &Logs, client: &Client) -> String {
+    async fn task_prefix(&self, id: &str, node: &str, args: &Logs, client: &Client) -> String {
         // The task may have been deleted after it logged the line. The prefix then uses only its
         // id.
         let task = client.get(&format!("/tasks/{}", escaped(id))).await.unwrap_or(Value::Null);
-        let service = text(&task, "/ServiceID");
-        let service = match client.get(&path(service)).await {
-            Ok(found) if !args.no_resolve && !service.is_empty() => text(&found, "/Spec/Name").to_owned(),
+        let service = str_at(&task, "/ServiceID");
+        let service = match client.get(&service_path(service)).await {
+            Ok(object) if !args.no_resolve && !service.is_empty() => str_at(&object, "/Spec/Name").to_owned(),
             _ => service.to_owned(),
         };
-        let slot = match number(&task, "/Slot") {
+        let slot = match u64_at(&task, "/Slot") {
             0 => node.to_owned(),
             slot => slot.to_string(),
         };
         let mut name = if service.is_empty() { String::new() } else { format!("{service}.{slot}") };
         if !args.no_task_ids || name.is_empty() {
             let dot = if name.is_empty() { "" } else { "." };
-            name = format!("{name}{dot}{}", short(id, args.no_trunc));
+            name = format!("{name}{dot}{}", short_id(id, args.no_trunc));
         }
         format!("{name}@{}", self.nodes.get(node).filter(|name| !name.is_empty()).map_or(node, String::as_str))
     }
@@ -194,25 +200,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_in_pieces() {
-        let mut frames = Frames::default();
+    fn frames_are_decoded_from_partial_reads() {
+        let mut frames = FrameDecoder::default();
         let bytes = b"\x01\0\0\0\0\0\0\x03hi\n\x02\0\0\0\0\0\0\x04no!\n";
-        let mut seen = Vec::new();
+        let mut decoded = Vec::new();
         for byte in bytes {
             frames.push(&[*byte]);
-            seen.extend(frames.take());
+            decoded.extend(frames.next_frame());
         }
-        assert_eq!(seen, [(false, b"hi\n".to_vec()), (true, b"no!\n".to_vec())]);
+        assert_eq!(decoded, [(false, b"hi\n".to_vec()), (true, b"no!\n".to_vec())]);
     }
 
     #[test]
-    fn times_are_read_as_docker_reads_them() {
+    fn since_and_tail_parsing_matches_docker() {
         let now = "2026-11-22T20:26:09Z".parse().unwrap();
-        let seconds = |text: &str| since(text).map(|since| since.seconds(now));
+        let seconds = |text: &str| parse_since(text).map(|since| since.to_unix_seconds(now));
         assert_eq!(seconds("9s").unwrap(), "1795379160.000000000");
         assert_eq!(seconds("2026-11-22T20:26:00Z").unwrap(), "1795379160.000000000");
         assert_eq!(seconds("1795379160.5").unwrap(), "1795379160.500000000");
         assert!(seconds("yesterday").is_err());
-        assert!(tail("few").unwrap_err().contains("whole number"));
+        assert!(parse_tail("few").unwrap_err().contains("whole number"));
     }
 }

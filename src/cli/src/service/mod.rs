@@ -1,11 +1,10 @@
 //! `peer service`: command dispatch and the commands that modify services. Flag parsing and most
 //! read-only commands are in submodules.
 
-mod revision_summary;
 mod create;
 pub mod csv;
-mod update;
 mod error_paths;
+mod flags;
 mod history;
 pub mod image;
 mod inspect;
@@ -14,31 +13,32 @@ mod logs;
 mod mounts;
 pub mod ports;
 mod references;
-mod flags;
+mod revision_summary;
 #[cfg(test)]
 mod tests;
+mod update;
 pub mod values;
 
 #[cfg(test)]
 pub use error_paths::fields_with_flags;
-pub use error_paths::{entry_of, part_of};
-pub use inspect::{Shape, show};
-pub use values::pair;
+pub use error_paths::{last_field_name, lookup_field};
+pub use inspect::{InspectFormat, print_objects};
+pub use values::parse_pair;
 
-use super::client::{Answer, Client, escaped, no_such, with_query};
+use super::client::{ApiResult, Client, escaped, no_such, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::json::{Object, child, index, into_object, put, text, texts};
-use super::progress::{self, Doing, Limits};
+use super::json::{Object, child_object, into_object, put, str_at, strings_at, version_index};
+use super::progress::{self, Operation, WaitOptions};
 use super::tasks;
 use clap::{Args, Subcommand};
-use error_paths::By;
+use error_paths::SpecCommand;
+use flags::{CommandOptions, WaitArgs};
 use serde_json::Value;
-use flags::{How, Waiting};
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes. Each attempt
 /// reads the service again.
-const ATTEMPTS: usize = 4;
+const MAX_UPDATE_ATTEMPTS: usize = 4;
 
 /// Manage services
 #[derive(Debug, Subcommand)]
@@ -93,13 +93,13 @@ Examples:
 #[command(after_help = SCALE_EXAMPLES)]
 pub struct Scale {
     /// Name or ID of a service, and the desired number of tasks
-    #[arg(value_name = "SERVICE=N", required = true, value_parser = service_and_number)]
+    #[arg(value_name = "SERVICE=N", required = true, value_parser = parse_scale_arg)]
     services: Vec<(String, u64)>,
     #[command(flatten)]
-    waiting: Waiting,
+    wait_args: WaitArgs,
 }
 
-fn service_and_number(text: &str) -> Result<(String, u64), String> {
+fn parse_scale_arg(text: &str) -> Result<(String, u64), String> {
     let (service, number) = text
         .split_once('=')
         .filter(|(service, _)| !service.is_empty())
@@ -123,10 +123,10 @@ pub struct Rollback {
     #[arg(value_name = "SERVICE")]
     service: String,
     /// Revision number to roll back to (default: the previous revision)
-    #[arg(long, value_name = "REVISION", value_parser = values::revision)]
+    #[arg(long, value_name = "REVISION", value_parser = values::parse_revision)]
     to: Option<String>,
     #[command(flatten)]
-    waiting: Waiting,
+    wait_args: WaitArgs,
 }
 
 const RM_EXAMPLES: &str = "\
@@ -153,7 +153,7 @@ pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console
         ServiceCommand::Update(args) => update(&args, client, console).await,
         ServiceCommand::Scale(args) => scale(&args, client, console).await,
         ServiceCommand::Rollback(args) => {
-            roll_back(&args.service, args.to.as_deref(), args.waiting, client, console).await
+            roll_back(&args.service, args.to.as_deref(), args.wait_args, client, console).await
         }
         ServiceCommand::History(args) => history::history(&args, client, console).await,
         ServiceCommand::Logs(args) => logs::logs(&args, client, console).await,
@@ -162,123 +162,148 @@ pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console
 }
 
 /// Returns the API path of a service, given its name or id.
-pub fn path(service: &str) -> String {
+pub fn service_path(service: &str) -> String {
     format!("/services/{}", escaped(service))
 }
 
 async fn create(args: &create::Create, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut spec = args.spec()?;
-    args.refs.apply(&mut spec, client).await?;
-    let image = resolve_image(&mut spec, &args.settings.how, client).await?;
+    let mut spec = args.to_spec()?;
+    args.references.apply(&mut spec, client).await?;
+    let image = resolve_image(&mut spec, &args.shared.options, client).await?;
     let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned();
-    let answer = client.post_with("/services/create", Some(&Value::Object(spec)), image.auth.as_deref()).await;
-    let answer = error_paths::warned(answer.map_err(|error| error_paths::refused(error, By::Create))?, By::Create);
-    image.tell(console);
-    let held = tell_warnings(&answer, console);
-    let id = text(&answer, "/ID").to_owned();
+    let response = client.post_with_auth("/services/create", Some(&Value::Object(spec)), image.auth.as_deref()).await;
+    let response = error_paths::translate_warnings(
+        response.map_err(|error| error_paths::translate_error(error, SpecCommand::Create))?,
+        SpecCommand::Create,
+    );
+    image.print_warnings(console);
+    let is_pending = print_warnings(&response, console);
+    let id = str_at(&response, "/ID").to_owned();
     console.line(&id)?;
     // The response does not include a generated name, so use the id if no name was given.
-    let shown = if name.is_empty() { &id } else { &name };
-    wait(&id, shown, Doing::Deploying, args.settings.how.waiting, held, client, console).await
+    let display_name = if name.is_empty() { &id } else { &name };
+    wait_unless_detached(
+        &id,
+        display_name,
+        Operation::Deploy,
+        args.shared.options.wait_args,
+        is_pending,
+        client,
+        console,
+    )
+    .await
 }
 
 /// The results of image resolution, apart from the digest that is written into the spec.
 #[derive(Default)]
-struct Resolved {
+struct ImageResolution {
     /// Registry credentials to send with the spec. Set only with `--with-registry-auth`.
     auth: Option<String>,
     /// Warnings to print once the write has been accepted.
     warnings: Vec<String>,
 }
 
-impl Resolved {
-    fn tell(&self, console: &mut Console) {
+impl ImageResolution {
+    fn print_warnings(&self, console: &mut Console) {
         self.warnings.iter().for_each(|warning| console.note(warning));
     }
 }
 
 /// Adds the default tag to the spec's image, loads the registry credentials and pins the digest.
-async fn resolve_image(spec: &mut Object, how: &How, client: &Client) -> Result<Resolved, CliError> {
-    let container = child(child(spec, "TaskTemplate"), "ContainerSpec");
-    let image = image::tagged(container.get("Image").and_then(Value::as_str).unwrap_or_default());
+async fn resolve_image(
+    spec: &mut Object,
+    options: &CommandOptions,
+    client: &Client,
+) -> Result<ImageResolution, CliError> {
+    let container = child_object(child_object(spec, "TaskTemplate"), "ContainerSpec");
+    let image = image::with_default_tag(container.get("Image").and_then(Value::as_str).unwrap_or_default());
     put(container, "Image", image.as_str());
-    let send = how.with_registry_auth == Some(true);
+    let send_auth = options.with_registry_auth == Some(true);
     let stored = match image::stored_auth(&image) {
         Ok(auth) => auth,
-        Err(error) if send => return Err(error),
+        Err(error) if send_auth => return Err(error),
         // The credentials are only needed for the digest lookup, which may succeed without them.
         Err(_) => None,
     };
     let mut warnings = Vec::new();
-    if how.no_resolve_image != Some(true) {
-        warnings.extend(image::pin(client, spec, stored.as_deref()).await.err());
+    if options.no_resolve_image != Some(true) {
+        warnings.extend(image::pin_digest(client, spec, stored.as_deref()).await.err());
     }
-    if send && stored.is_none() {
+    if send_auth && stored.is_none() {
         let host = image::registry(&image);
         warnings.push(format!("warning: --with-registry-auth: Docker's config.json has no credentials for {host}"));
     }
-    Ok(Resolved { auth: stored.filter(|_| send), warnings })
+    Ok(ImageResolution { auth: stored.filter(|_| send_auth), warnings })
 }
 
 async fn update(args: &update::Update, client: &Client, console: &mut Console) -> Result<(), CliError> {
     if args.rollback {
-        let mut spec = read(&args.service, client).await?.1;
+        let mut spec = fetch_service(&args.service, client).await?.1;
         let before = spec.clone();
-        args.edit(&mut spec)?;
-        args.refs.apply(&mut spec, client).await?;
+        args.apply(&mut spec)?;
+        args.references.apply(&mut spec, client).await?;
         if spec != before {
-            return Err(CliError::misuse("other flags may not be combined with --rollback"));
+            return Err(CliError::usage("other flags may not be combined with --rollback"));
         }
-        return roll_back(&args.service, None, args.settings.how.waiting, client, console).await;
+        return roll_back(&args.service, None, args.shared.options.wait_args, client, console).await;
     }
     // Resolve the image only once, even if the write is retried.
     let mut pinned: Option<Object> = None;
-    let mut image = Resolved::default();
+    let mut image = ImageResolution::default();
     for attempt in 1.. {
-        let (service, mut spec) = read(&args.service, client).await?;
+        let (service, mut spec) = fetch_service(&args.service, client).await?;
         let before = spec.clone();
-        args.edit(&mut spec)?;
-        args.refs.apply(&mut spec, client).await?;
+        args.apply(&mut spec)?;
+        args.references.apply(&mut spec, client).await?;
         if args.image.is_some() {
             match &pinned {
                 Some(pinned) => copy_image(pinned, &mut spec),
                 None => {
-                    image = resolve_image(&mut spec, &args.settings.how, client).await?;
+                    image = resolve_image(&mut spec, &args.shared.options, client).await?;
                     pinned = Some(spec.clone());
                 }
             }
-        } else if attempt == 1 && args.settings.how.with_registry_auth == Some(true) {
-            let name = text(&Value::Object(spec.clone()), "/TaskTemplate/ContainerSpec/Image").to_owned();
+        } else if attempt == 1 && args.shared.options.with_registry_auth == Some(true) {
+            let name = str_at(&Value::Object(spec.clone()), "/TaskTemplate/ContainerSpec/Image").to_owned();
             image.auth = image::stored_auth(&name)?;
         }
-        let unchanged = same(&before, &spec);
+        let unchanged = specs_equal(&before, &spec);
         if unchanged {
             spec = before;
         }
         let unchanged = unchanged && image.auth.is_none();
-        let version = index(&service);
+        let version = version_index(&service);
         let mut parameters = vec![("version", version.as_str())];
-        if args.settings.how.with_registry_auth != Some(true) {
+        if args.shared.options.with_registry_auth != Some(true) {
             parameters.insert(0, ("registryAuthFrom", "spec"));
         }
-        let path = with_query(&format!("{}/update", path(text(&service, "/ID"))), &parameters);
-        match client.post_with(&path, Some(&Value::Object(spec)), image.auth.as_deref()).await {
-            Err(error) if error.is_out_of_sequence() && attempt < ATTEMPTS => {}
-            answer => {
-                let answer = answer.map_err(|error| error_paths::refused(error, By::Update))?;
-                image.tell(console);
-                let held = tell_warnings(&error_paths::warned(answer, By::Update), console);
-                if unchanged && !is_held_up(&service) {
+        let path = with_query(&format!("{}/update", service_path(str_at(&service, "/ID"))), &parameters);
+        match client.post_with_auth(&path, Some(&Value::Object(spec)), image.auth.as_deref()).await {
+            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {}
+            response => {
+                let response = response.map_err(|error| error_paths::translate_error(error, SpecCommand::Update))?;
+                image.print_warnings(console);
+                let is_pending =
+                    print_warnings(&error_paths::translate_warnings(response, SpecCommand::Update), console);
+                if unchanged && !is_paused_or_rolled_back(&service) {
                     console.note(&format!("nothing to change: {} already matches the given flags", args.service));
-                    args.targets_meant(&service).iter().for_each(|meant| console.note(meant));
-                    if !is_under_way(&service) {
+                    args.publish_rm_hints(&service).iter().for_each(|hint| console.note(hint));
+                    if !is_updating(&service) {
                         return Ok(());
                     }
                 }
                 console.line(&args.service)?;
-                let id = text(&service, "/ID");
-                return wait(id, &args.service, Doing::Deploying, args.settings.how.waiting, held, client, console)
-                    .await;
+                let id = str_at(&service, "/ID");
+                return wait_unless_detached(
+                    id,
+                    &args.service,
+                    Operation::Deploy,
+                    args.shared.options.wait_args,
+                    is_pending,
+                    client,
+                    console,
+                )
+                .await;
             }
         }
     }
@@ -286,26 +311,26 @@ async fn update(args: &update::Update, client: &Client, console: &mut Console) -
 }
 
 /// Returns true if an update is being rolled out.
-fn is_under_way(service: &Value) -> bool {
-    text(service, "/UpdateStatus/State") == "updating"
+fn is_updating(service: &Value) -> bool {
+    str_at(service, "/UpdateStatus/State") == "updating"
 }
 
 /// Returns true if the last update was paused or rolled back. Sending the same spec again then
 /// retries the update, so it is not a no-op.
-fn is_held_up(service: &Value) -> bool {
-    let state = text(service, "/UpdateStatus/State");
+fn is_paused_or_rolled_back(service: &Value) -> bool {
+    let state = str_at(service, "/UpdateStatus/State");
     state == "paused" || state.starts_with("rollback")
 }
 
 /// Compares two specs, treating null, empty objects and empty arrays as absent.
-fn same(a: &Object, b: &Object) -> bool {
-    fn bare(object: &Object) -> Object {
-        let bare = |value: &Value| match value {
-            Value::Object(object) => Value::Object(bare(object)),
+fn specs_equal(a: &Object, b: &Object) -> bool {
+    fn strip_empty(object: &Object) -> Object {
+        let strip_value = |value: &Value| match value {
+            Value::Object(object) => Value::Object(strip_empty(object)),
             value => value.clone(),
         };
-        let kept = object.iter().map(|(key, value)| (key.clone(), bare(value)));
-        kept.filter(|(_, value)| !is_empty(value)).collect()
+        let entries = object.iter().map(|(key, value)| (key.clone(), strip_value(value)));
+        entries.filter(|(_, value)| !is_empty(value)).collect()
     }
     fn is_empty(value: &Value) -> bool {
         match value {
@@ -315,43 +340,45 @@ fn same(a: &Object, b: &Object) -> bool {
             _ => false,
         }
     }
-    bare(a) == bare(b)
+    strip_empty(a) == strip_empty(b)
 }
 
 fn copy_image(from: &Object, to: &mut Object) {
     let from = Value::Object(from.clone());
-    let task = child(to, "TaskTemplate");
-    put(child(task, "ContainerSpec"), "Image", text(&from, "/TaskTemplate/ContainerSpec/Image"));
+    let task = child_object(to, "TaskTemplate");
+    put(child_object(task, "ContainerSpec"), "Image", str_at(&from, "/TaskTemplate/ContainerSpec/Image"));
     if let Some(platforms) = from.pointer("/TaskTemplate/Placement/Platforms") {
-        put(child(task, "Placement"), "Platforms", platforms.clone());
+        put(child_object(task, "Placement"), "Platforms", platforms.clone());
     }
 }
 
 /// Fetches a service. Returns it together with a copy of its spec for editing.
-async fn read(service: &str, client: &Client) -> Answer<(Value, Object)> {
-    let found = client.get(&path(service)).await?;
-    let spec = found.get("Spec").and_then(Value::as_object).cloned().unwrap_or_default();
-    Ok((found, spec))
+async fn fetch_service(service: &str, client: &Client) -> ApiResult<(Value, Object)> {
+    let current = client.get(&service_path(service)).await?;
+    let spec = current.get("Spec").and_then(Value::as_object).cloned().unwrap_or_default();
+    Ok((current, spec))
 }
 
 async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut scaled = Vec::new();
-    let mut failed = Vec::new();
+    let mut errors = Vec::new();
     for (service, replicas) in &args.services {
         match scale_one(service, *replicas, client, console).await {
             Ok(to_wait_for) => {
                 console.line(&format!("{service} scaled to {replicas}"))?;
-                scaled.extend(to_wait_for.map(|id_and_held| (service, id_and_held)));
+                scaled.extend(to_wait_for.map(|id_and_pending| (service, id_and_pending)));
             }
-            Err(error) => failed.push(error),
+            Err(error) => errors.push(error),
         }
     }
-    for (service, (id, held)) in scaled {
-        if let Err(error) = wait(&id, service, Doing::Deploying, args.waiting, held, client, console).await {
-            failed.push(error);
+    for (service, (id, is_pending)) in scaled {
+        if let Err(error) =
+            wait_unless_detached(&id, service, Operation::Deploy, args.wait_args, is_pending, client, console).await
+        {
+            errors.push(error);
         }
     }
-    one_error(failed)
+    combine_errors(errors)
 }
 
 /// Scales one service. Returns its id and whether the write is pending, or `None` if there is
@@ -364,28 +391,28 @@ async fn scale_one(
 ) -> Result<Option<(String, bool)>, CliError> {
     let mut attempt = 1;
     loop {
-        let (found, mut spec) = read(service, client).await?;
-        flags::set_replicas(child(&mut spec, "Mode"), replicas).map_err(|()| {
+        let (current, mut spec) = fetch_service(service, client).await?;
+        flags::set_replicas(child_object(&mut spec, "Mode"), replicas).map_err(|()| {
             CliError::new(format!("{service}: scale can only be used with replicated or replicated-job mode"))
         })?;
-        let id = text(&found, "/ID").to_owned();
-        let path = with_query(&format!("{}/update", path(&id)), &[("version", &index(&found))]);
+        let id = str_at(&current, "/ID").to_owned();
+        let path = with_query(&format!("{}/update", service_path(&id)), &[("version", &version_index(&current))]);
         let spec = Value::Object(spec);
         match client.post(&path, Some(&spec)).await {
-            Err(error) if error.is_out_of_sequence() && attempt < ATTEMPTS => attempt += 1,
-            answer => {
-                let is_held = tell_warnings(&answer?, console);
+            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
+            response => {
+                let is_pending = print_warnings(&response?, console);
                 // Scaling to the current number retries a paused update. Any other number leaves it
                 // paused.
-                let is_paused = text(&found, "/UpdateStatus/State") == "paused"
-                    && found.get("Spec").is_some_and(|old| *old != spec);
+                let is_paused = str_at(&current, "/UpdateStatus/State") == "paused"
+                    && current.get("Spec").is_some_and(|old| *old != spec);
                 if is_paused {
                     console.note(&format!(
                         "the update of {service} stays paused and the previous revision keeps running; retry it with: peer service update {service}"
                     ));
                 }
                 // A paused update never completes, so do not wait for it.
-                return Ok((is_held || !is_paused).then_some((id, is_held)));
+                return Ok((is_pending || !is_paused).then_some((id, is_pending)));
             }
         }
     }
@@ -394,115 +421,121 @@ async fn scale_one(
 async fn roll_back(
     service: &str,
     to: Option<&str>,
-    waiting: Waiting,
+    wait_args: WaitArgs,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let found = client.get(&path(service)).await?;
-    let id = text(&found, "/ID");
-    if to.is_none() && text(&found, "/UpdateStatus/State").starts_with("rollback") {
-        let image = text(&found, "/PreviousSpec/TaskTemplate/ContainerSpec/Image");
+    let current = client.get(&service_path(service)).await?;
+    let id = str_at(&current, "/ID");
+    if to.is_none() && str_at(&current, "/UpdateStatus/State").starts_with("rollback") {
+        let image = str_at(&current, "/PreviousSpec/TaskTemplate/ContainerSpec/Image");
         console.note(&format!(
             "{service} was already rolled back, so this rollback returns it to {image}; list other revisions with: peer service history {service}"
         ));
     }
-    let version = index(&found);
+    let version = version_index(&current);
     let mut parameters = vec![("version", version.as_str())];
     parameters.extend(to.map(|to| ("to", to)));
     let path = with_query(&format!("/peer/services/{}/rollback", escaped(id)), &parameters);
-    let answer = client.post(&path, None).await.map_err(|error| {
+    let response = client.post(&path, None).await.map_err(|error| {
         // If the revision is missing, the default hint to list services does not help.
-        let of_revision = to.is_some() && error.is_not_found();
+        let revision_missing = to.is_some() && error.is_not_found();
         let error = CliError::from(error);
-        if error.hint_text().is_some() && !of_revision {
+        if error.hint_text().is_some() && !revision_missing {
             error
         } else {
             error.hint(format!("list the available revisions with: peer service history {service}"))
         }
     })?;
-    let held = tell_warnings(&answer, console);
+    let is_pending = print_warnings(&response, console);
     console.line(service)?;
-    wait(id, service, Doing::RollingBack, waiting, held, client, console).await
+    wait_unless_detached(id, service, Operation::Rollback, wait_args, is_pending, client, console).await
 }
 
 async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut failed = Vec::new();
+    let mut errors = Vec::new();
     for service in &args.services {
-        match client.delete(&path(service)).await {
-            Ok(answer) => {
-                tell_warnings(&answer, console);
+        match client.delete(&service_path(service)).await {
+            Ok(response) => {
+                print_warnings(&response, console);
                 console.line(service)?;
             }
-            Err(error) => failed.push(error.into()),
+            Err(error) => errors.push(error.into()),
         }
     }
-    one_error(failed)
+    combine_errors(errors)
 }
 
 /// Combines errors into one that has all the messages and the first error's hint. Returns `Ok` if
 /// there are no errors.
-pub fn one_error(failed: Vec<CliError>) -> Result<(), CliError> {
-    let mut failed = failed.into_iter();
-    let Some(first) = failed.next() else { return Ok(()) };
-    let rest: Vec<CliError> = failed.collect();
+pub fn combine_errors(errors: Vec<CliError>) -> Result<(), CliError> {
+    let mut errors = errors.into_iter();
+    let Some(first) = errors.next() else { return Ok(()) };
+    let rest: Vec<CliError> = errors.collect();
     if rest.is_empty() {
         return Err(first);
     }
     let messages: Vec<&str> =
         std::iter::once(&first).chain(&rest).map(CliError::message).filter(|m| !m.is_empty()).collect();
-    let all = CliError::new(messages.join("\nerror: "));
-    let all = if rest.iter().all(|error| error.code() == first.code()) { all.coded_as(&first) } else { all };
-    Err(first.hint_text().into_iter().fold(all, |all, hint| all.hint(hint)))
+    let combined = CliError::new(messages.join("\nerror: "));
+    let combined =
+        if rest.iter().all(|error| error.code() == first.code()) { combined.with_code_of(&first) } else { combined };
+    Err(first.hint_text().into_iter().fold(combined, |combined, hint| combined.hint(hint)))
 }
 
 /// Prints the warnings of a response. Returns true if the write is pending until a quorum is
 /// available.
-pub fn tell_warnings(answer: &Value, console: &mut Console) -> bool {
-    let warnings = texts(answer, "/Warnings");
+pub fn print_warnings(response: &Value, console: &mut Console) -> bool {
+    let warnings = strings_at(response, "/Warnings");
     warnings.iter().for_each(|warning| console.warn(warning));
     warnings.iter().any(|warning| warning.starts_with("pending:"))
 }
 
 /// Waits for the service to converge, unless `--detach` is set. If the write is pending, returns an
 /// error immediately, because it is only applied once a quorum is available.
-async fn wait(
+async fn wait_unless_detached(
     id: &str,
-    shown: &str,
-    doing: Doing,
-    waiting: Waiting,
-    held: bool,
+    display_name: &str,
+    operation: Operation,
+    wait_args: WaitArgs,
+    is_pending: bool,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    if waiting.detach == Some(true) {
+    if wait_args.detach == Some(true) {
         return Ok(());
     }
-    if held {
-        return Err(CliError::pending(shown));
+    if is_pending {
+        return Err(CliError::pending(display_name));
     }
-    let limits = Limits::new(waiting.quiet == Some(true), waiting.timeout);
-    progress::wait(&progress::Wait { id, shown, doing, limits, poll: progress::POLL }, client, console).await
+    let options = WaitOptions::new(wait_args.quiet == Some(true), wait_args.timeout);
+    progress::wait(
+        &progress::WaitTarget { id, display_name, operation, options, poll_interval: progress::POLL_INTERVAL },
+        client,
+        console,
+    )
+    .await
 }
 
 async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut ids = Vec::new();
-    let mut failed = Vec::new();
+    let mut errors = Vec::new();
     for service in &args.services {
-        match client.get(&path(service)).await {
-            Ok(found) => ids.push(text(&found, "/ID").to_owned()),
+        match client.get(&service_path(service)).await {
+            Ok(current) => ids.push(str_at(&current, "/ID").to_owned()),
             Err(error) if error.is_not_found() => {
-                failed.push(no_such("service", service));
+                errors.push(no_such("service", service));
             }
             Err(error) => return Err(error.into()),
         }
     }
     if !ids.is_empty() {
-        tasks::show(&args.tasks, "service", &ids, client, console).await?;
+        tasks::print_tasks(&args.tasks, "service", &ids, client, console).await?;
     }
-    one_error(failed)
+    combine_errors(errors)
 }
 
 /// Fetches `path`. Fails if the response is not a JSON object.
-pub async fn object(client: &Client, path: &str) -> Result<Object, CliError> {
+pub async fn get_object(client: &Client, path: &str) -> Result<Object, CliError> {
     into_object(client.get(path).await?)
 }

@@ -1,8 +1,8 @@
 //! Parser for `--mount type=bind|volume|tmpfs,source=,target=,readonly,...`.
 
 use super::csv;
+use crate::json::{Object, child_object, put, put_if_true, put_nonempty};
 use crate::units::{Bytes, parse_bool};
-use crate::json::{Object, child, put, put_text, put_true};
 use serde_json::{Value, json};
 
 /// A mount in the JSON format of Docker's API.
@@ -12,7 +12,7 @@ pub struct Mount(pub Value);
 impl Mount {
     /// Returns the mount's path inside the container.
     pub fn target(&self) -> &str {
-        crate::json::text(&self.0, "/Target")
+        crate::json::str_at(&self.0, "/Target")
     }
 }
 
@@ -22,60 +22,72 @@ impl std::str::FromStr for Mount {
     fn from_str(text: &str) -> Result<Self, String> {
         let (mut kind, mut source, mut target) = ("volume".to_owned(), String::new(), String::new());
         let mut mount = Object::new();
-        for field in csv::fields(text)? {
+        for field in csv::split_fields(text)? {
             let (key, value) = match field.split_once('=') {
                 Some((key, value)) => (key.trim().to_ascii_lowercase(), Some(value)),
                 None => (field.trim().to_ascii_lowercase(), None),
             };
-            let needed = || value.ok_or_else(|| format!("{key}: expected {key}=VALUE"));
+            let required_value = || value.ok_or_else(|| format!("{key}: expected {key}=VALUE"));
             match key.as_str() {
-                "type" => kind = needed()?.to_ascii_lowercase(),
-                "source" | "src" => needed()?.clone_into(&mut source),
-                "target" | "dst" | "destination" => needed()?.clone_into(&mut target),
-                "readonly" | "ro" => put_true(&mut mount, "ReadOnly", truth(&key, value)?),
-                "consistency" => put_text(&mut mount, "Consistency", &needed()?.to_ascii_lowercase()),
-                _ => option(&mut mount, &key, value)?,
+                "type" => kind = required_value()?.to_ascii_lowercase(),
+                "source" | "src" => required_value()?.clone_into(&mut source),
+                "target" | "dst" | "destination" => required_value()?.clone_into(&mut target),
+                "readonly" | "ro" => put_if_true(&mut mount, "ReadOnly", parse_bool_field(&key, value)?),
+                "consistency" => put_nonempty(&mut mount, "Consistency", &required_value()?.to_ascii_lowercase()),
+                _ => apply_type_option(&mut mount, &key, value)?,
             }
         }
-        check(&kind, &source, &target, &mount)?;
+        validate(&kind, &source, &target, &mount)?;
         put(&mut mount, "Type", kind);
-        put_text(&mut mount, "Source", &source);
+        put_nonempty(&mut mount, "Source", &source);
         put(&mut mount, "Target", target);
         Ok(Self(Value::Object(mount)))
     }
 }
 
-fn truth(key: &str, value: Option<&str>) -> Result<bool, String> {
-    value.map_or(Ok(true), |value| parse_bool(value).map_err(|why| format!("{key}: {why}")))
+fn parse_bool_field(key: &str, value: Option<&str>) -> Result<bool, String> {
+    value.map_or(Ok(true), |value| parse_bool(value).map_err(|reason| format!("{key}: {reason}")))
 }
 
 /// Applies a field that is specific to one mount type. Fails if the field is unknown.
-fn option(mount: &mut Object, key: &str, value: Option<&str>) -> Result<(), String> {
-    let needed = || value.ok_or_else(|| format!("{key}: expected {key}=VALUE"));
+fn apply_type_option(mount: &mut Object, key: &str, value: Option<&str>) -> Result<(), String> {
+    let required_value = || value.ok_or_else(|| format!("{key}: expected {key}=VALUE"));
     let pair = || {
-        let value = needed()?;
+        let value = required_value()?;
         Ok::<_, String>(value.split_once('=').unwrap_or((value, "")))
     };
     match key {
-        "bind-propagation" => put(child(mount, "BindOptions"), "Propagation", needed()?.to_ascii_lowercase()),
-        "bind-nonrecursive" => put_true(child(mount, "BindOptions"), "NonRecursive", truth(key, value)?),
-        "bind-create-src" => put_true(child(mount, "BindOptions"), "CreateMountpoint", truth(key, value)?),
-        "volume-nocopy" => put_true(child(mount, "VolumeOptions"), "NoCopy", truth(key, value)?),
-        "volume-subpath" => put(child(mount, "VolumeOptions"), "Subpath", needed()?),
-        "volume-driver" => put(child(child(mount, "VolumeOptions"), "DriverConfig"), "Name", needed()?),
+        "bind-propagation" => {
+            put(child_object(mount, "BindOptions"), "Propagation", required_value()?.to_ascii_lowercase())
+        }
+        "bind-nonrecursive" => {
+            put_if_true(child_object(mount, "BindOptions"), "NonRecursive", parse_bool_field(key, value)?)
+        }
+        "bind-create-src" => {
+            put_if_true(child_object(mount, "BindOptions"), "CreateMountpoint", parse_bool_field(key, value)?)
+        }
+        "volume-nocopy" => put_if_true(child_object(mount, "VolumeOptions"), "NoCopy", parse_bool_field(key, value)?),
+        "volume-subpath" => put(child_object(mount, "VolumeOptions"), "Subpath", required_value()?),
+        "volume-driver" => {
+            put(child_object(child_object(mount, "VolumeOptions"), "DriverConfig"), "Name", required_value()?)
+        }
         "volume-label" => {
             let (name, value) = pair()?;
-            put(child(child(mount, "VolumeOptions"), "Labels"), name, value);
+            put(child_object(child_object(mount, "VolumeOptions"), "Labels"), name, value);
         }
         "volume-opt" => {
             let (name, value) = pair()?;
-            put(child(child(child(mount, "VolumeOptions"), "DriverConfig"), "Options"), name, value);
+            put(
+                child_object(child_object(child_object(mount, "VolumeOptions"), "DriverConfig"), "Options"),
+                name,
+                value,
+            );
         }
-        "tmpfs-size" => put(child(mount, "TmpfsOptions"), "SizeBytes", needed()?.parse::<Bytes>()?.0),
+        "tmpfs-size" => put(child_object(mount, "TmpfsOptions"), "SizeBytes", required_value()?.parse::<Bytes>()?.0),
         "tmpfs-mode" => {
-            let mode = u32::from_str_radix(needed()?, 8)
+            let mode = u32::from_str_radix(required_value()?, 8)
                 .map_err(|_| "tmpfs-mode: expected an octal mode, for example 1777".to_owned())?;
-            put(child(mount, "TmpfsOptions"), "Mode", mode);
+            put(child_object(mount, "TmpfsOptions"), "Mode", mode);
         }
         _ => {
             return Err(format!(
@@ -86,26 +98,26 @@ fn option(mount: &mut Object, key: &str, value: Option<&str>) -> Result<(), Stri
     Ok(())
 }
 
-fn check(kind: &str, source: &str, target: &str, mount: &Object) -> Result<(), String> {
-    let own = match kind {
+fn validate(kind: &str, source: &str, target: &str, mount: &Object) -> Result<(), String> {
+    let options_key = match kind {
         "bind" => "BindOptions",
         "volume" => "VolumeOptions",
         "tmpfs" => "TmpfsOptions",
         _ => return Err(format!("invalid type {kind:?}: expected bind, volume or tmpfs")),
     };
     if let Some(other) =
-        ["BindOptions", "VolumeOptions", "TmpfsOptions"].iter().find(|o| **o != own && mount.contains_key(**o))
+        ["BindOptions", "VolumeOptions", "TmpfsOptions"].iter().find(|o| **o != options_key && mount.contains_key(**o))
     {
         let prefix = other.trim_end_matches("Options").to_ascii_lowercase();
         return Err(format!("{prefix}-* fields can't be used with type={kind}"));
     }
     // A path that contains a template is validated on the node, after expansion.
-    let relative = |path: &str| !path.starts_with('/') && !path.contains("{{");
+    let is_relative = |path: &str| !path.starts_with('/') && !path.contains("{{");
     match () {
         () if target.is_empty() => Err("target is missing: expected the path inside the container".to_owned()),
-        () if relative(target) => Err(format!("target {target:?} must be an absolute path")),
+        () if is_relative(target) => Err(format!("target {target:?} must be an absolute path")),
         () if kind == "bind" && source.is_empty() => Err("type=bind needs a source: the path on the node".to_owned()),
-        () if kind == "bind" && relative(source) => {
+        () if kind == "bind" && is_relative(source) => {
             Err(format!("source {source:?} of a bind mount must be an absolute path"))
         }
         () if kind == "tmpfs" && !source.is_empty() => Err("type=tmpfs takes no source".to_owned()),
@@ -134,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_three_types() {
+    fn all_mount_types_are_parsed() {
         assert_eq!(
             mount("type=volume,source=data,target=/data").unwrap(),
             json!({ "Type": "volume", "Source": "data", "Target": "/data" })
@@ -156,8 +168,8 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_named() {
-        for (bad, why) in [
+    fn invalid_mount_is_rejected_with_reason() {
+        for (input, reason) in [
             ("type=bind,target=/x", "needs a source"),
             ("type=bind,source=rel,target=/x", "absolute"),
             ("source=data", "target is missing"),
@@ -168,7 +180,7 @@ mod tests {
             ("target=/x,readonly=perhaps", "readonly"),
             ("target", "expected target=VALUE"),
         ] {
-            assert!(mount(bad).unwrap_err().contains(why), "{bad}: {:?}", mount(bad));
+            assert!(mount(input).unwrap_err().contains(reason), "{input}: {:?}", mount(input));
         }
     }
 }

@@ -7,7 +7,7 @@ use super::csv;
 use super::flags::edit_list;
 use crate::client::{Client, escaped, with_query};
 use crate::error::CliError;
-use crate::json::{Object, child, items, text};
+use crate::json::{Object, child_object, items, str_at};
 use clap::Args;
 use peer_model::spec::HOST_NETWORK;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use std::str::FromStr;
 
 /// The value of `--secret` or `--config`: `NAME`, or `source=NAME,target=…,uid=…,gid=…,mode=…`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileFlag {
+pub struct FileReferenceFlag {
     source: String,
     target: String,
     uid: String,
@@ -23,7 +23,7 @@ pub struct FileFlag {
     mode: u32,
 }
 
-impl FromStr for FileFlag {
+impl FromStr for FileReferenceFlag {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -37,14 +37,14 @@ impl FromStr for FileFlag {
         if !text.contains(['=', ',']) {
             text.clone_into(&mut file.source);
         } else {
-            for field in csv::fields(text)? {
+            for field in csv::split_fields(text)? {
                 let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: expected {field}=VALUE"))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "source" | "src" => value.clone_into(&mut file.source),
                     "target" => value.clone_into(&mut file.target),
                     "uid" => value.clone_into(&mut file.uid),
                     "gid" => value.clone_into(&mut file.gid),
-                    "mode" => file.mode = mode(value)?,
+                    "mode" => file.mode = parse_mode(value)?,
                     _ => return Err(format!("unknown field {key:?}: expected source, target, uid, gid or mode")),
                 }
             }
@@ -60,7 +60,7 @@ impl FromStr for FileFlag {
 }
 
 /// Parses a file mode like Go parses an integer: a leading 0 means octal.
-fn mode(text: &str) -> Result<u32, String> {
+fn parse_mode(text: &str) -> Result<u32, String> {
     let parsed = match text.strip_prefix("0o").or_else(|| text.strip_prefix('0')) {
         Some("") => Ok(0),
         Some(octal) => u32::from_str_radix(octal, 8),
@@ -84,7 +84,7 @@ impl FromStr for NetworkFlag {
         if !text.contains(['=', ',']) {
             text.clone_into(&mut network.name);
         } else {
-            for field in csv::fields(text)? {
+            for field in csv::split_fields(text)? {
                 let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: expected {field}=VALUE"))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "name" => value.clone_into(&mut network.name),
@@ -103,33 +103,33 @@ impl FromStr for NetworkFlag {
 
 /// The secret, config and network flags of `service create`.
 #[derive(Debug, Default, Args)]
-pub struct Refs {
+pub struct ReferenceArgs {
     /// Expose a secret to the service (NAME or source=NAME,target=…[,uid=…][,gid=…][,mode=…])
     #[arg(long, value_name = "SECRET")]
-    secret: Vec<FileFlag>,
+    secret: Vec<FileReferenceFlag>,
     /// Expose a config to the service (same syntax as --secret)
     #[arg(long, value_name = "CONFIG")]
-    config: Vec<FileFlag>,
+    config: Vec<FileReferenceFlag>,
     /// Attach the service to a network (NAME or name=NAME[,alias=…])
     #[arg(long, value_name = "NETWORK")]
     network: Vec<NetworkFlag>,
     #[command(flatten)]
-    unsupported: Unsupported,
+    default_only: DefaultOnlyFlags,
 }
 
 /// The secret, config and network flags of `service update`.
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Add or remove list entries")]
-pub struct RefEdits {
+pub struct ReferenceEdits {
     /// Add or update a secret
     #[arg(long, value_name = "SECRET")]
-    secret_add: Vec<FileFlag>,
+    secret_add: Vec<FileReferenceFlag>,
     /// Remove a secret
     #[arg(long, value_name = "SECRET")]
     secret_rm: Vec<String>,
     /// Add or update a config
     #[arg(long, value_name = "CONFIG")]
-    config_add: Vec<FileFlag>,
+    config_add: Vec<FileReferenceFlag>,
     /// Remove a config
     #[arg(long, value_name = "CONFIG")]
     config_rm: Vec<String>,
@@ -140,58 +140,60 @@ pub struct RefEdits {
     #[arg(long, value_name = "NETWORK")]
     network_rm: Vec<String>,
     #[command(flatten)]
-    unsupported: Unsupported,
+    default_only: DefaultOnlyFlags,
 }
 
 /// Docker flags that are accepted only with their default value. Flags that are never accepted are
 /// listed in the `unsupported_flags` module.
 #[derive(Debug, Default, Args)]
-struct Unsupported {
-    #[arg(long, hide = true, value_parser = windows)]
+struct DefaultOnlyFlags {
+    #[arg(long, hide = true, value_parser = parse_isolation)]
     isolation: Option<String>,
 }
 
-fn windows(text: &str) -> Result<String, String> {
+fn parse_isolation(text: &str) -> Result<String, String> {
     if text == "default" { Ok(text.to_owned()) } else { Err("this flag only applies to Windows containers".to_owned()) }
 }
 
 #[derive(Clone, Copy)]
-struct Kind {
+struct ObjectKind {
     noun: &'static str,
     /// The key of the list in `ContainerSpec`. `id_key` and `name_key` are keys of its entries.
-    list: &'static str,
-    id: &'static str,
-    name: &'static str,
+    list_key: &'static str,
+    id_key: &'static str,
+    name_key: &'static str,
 }
 
-const SECRET: Kind = Kind { noun: "secret", list: "Secrets", id: "SecretID", name: "SecretName" };
-const CONFIG: Kind = Kind { noun: "config", list: "Configs", id: "ConfigID", name: "ConfigName" };
+const SECRET: ObjectKind =
+    ObjectKind { noun: "secret", list_key: "Secrets", id_key: "SecretID", name_key: "SecretName" };
+const CONFIG: ObjectKind =
+    ObjectKind { noun: "config", list_key: "Configs", id_key: "ConfigID", name_key: "ConfigName" };
 
-impl Refs {
+impl ReferenceArgs {
     /// Resolves the names and adds the references to `spec`. Fails if an object does not exist, or
     /// if a network is local to one node.
     pub async fn apply(&self, spec: &mut Object, client: &Client) -> Result<(), CliError> {
-        files(SECRET, &self.secret, &[], spec, client).await?;
-        files(CONFIG, &self.config, &[], spec, client).await?;
-        networks(&self.network, &[], spec, client).await
+        edit_file_references(SECRET, &self.secret, &[], spec, client).await?;
+        edit_file_references(CONFIG, &self.config, &[], spec, client).await?;
+        edit_networks(&self.network, &[], spec, client).await
     }
 }
 
-impl RefEdits {
+impl ReferenceEdits {
     /// Resolves the names and updates the references in `spec`. Fails if a network or an added
     /// object does not exist, or if a network is local to one node.
     pub async fn apply(&self, spec: &mut Object, client: &Client) -> Result<(), CliError> {
-        files(SECRET, &self.secret_add, &self.secret_rm, spec, client).await?;
-        files(CONFIG, &self.config_add, &self.config_rm, spec, client).await?;
-        networks(&self.network_add, &self.network_rm, spec, client).await
+        edit_file_references(SECRET, &self.secret_add, &self.secret_rm, spec, client).await?;
+        edit_file_references(CONFIG, &self.config_add, &self.config_rm, spec, client).await?;
+        edit_networks(&self.network_add, &self.network_rm, spec, client).await
     }
 }
 
 /// Adds and removes secret or config references. An added reference replaces one with the same name
 /// and target.
-async fn files(
-    kind: Kind,
-    add: &[FileFlag],
+async fn edit_file_references(
+    kind: ObjectKind,
+    add: &[FileReferenceFlag],
     rm: &[String],
     spec: &mut Object,
     client: &Client,
@@ -200,39 +202,41 @@ async fn files(
     for file in add {
         added.push(json!({
             "File": { "Name": file.target, "UID": file.uid, "GID": file.gid, "Mode": file.mode },
-            kind.id: id_of(kind, &file.source, client).await?,
-            kind.name: file.source,
+            kind.id_key: resolve_object_id(kind, &file.source, client).await?,
+            kind.name_key: file.source,
         }));
     }
     if add.is_empty() && rm.is_empty() {
         return Ok(());
     }
-    let (name, target) = (format!("/{}", kind.name), "/File/Name");
-    edit_list(child(child(spec, "TaskTemplate"), "ContainerSpec"), kind.list, |list| {
-        list.retain(|entry| !rm.iter().any(|rm| rm == text(entry, &name)));
+    let (name, target) = (format!("/{}", kind.name_key), "/File/Name");
+    edit_list(child_object(child_object(spec, "TaskTemplate"), "ContainerSpec"), kind.list_key, |list| {
+        list.retain(|entry| !rm.iter().any(|rm| rm == str_at(entry, &name)));
         list.retain(|entry| {
-            !added.iter().any(|new| text(new, &name) == text(entry, &name) && text(new, target) == text(entry, target))
+            !added
+                .iter()
+                .any(|new| str_at(new, &name) == str_at(entry, &name) && str_at(new, target) == str_at(entry, target))
         });
         list.extend(added);
     });
     Ok(())
 }
 
-async fn id_of(kind: Kind, name: &str, client: &Client) -> Result<String, CliError> {
+async fn resolve_object_id(kind: ObjectKind, name: &str, client: &Client) -> Result<String, CliError> {
     let filters = json!({ "name": { name: true } }).to_string();
-    let found = client.get(&with_query(&format!("/{}s", kind.noun), &[("filters", &filters)])).await?;
+    let objects = client.get(&with_query(&format!("/{}s", kind.noun), &[("filters", &filters)])).await?;
     // The name filter also matches prefixes, so look for the exact name.
-    let found = items(&found).iter().find(|object| text(object, "/Spec/Name") == name);
-    found.map(|object| text(object, "/ID").to_owned()).ok_or_else(|| {
+    let exact_match = items(&objects).iter().find(|object| str_at(object, "/Spec/Name") == name);
+    exact_match.map(|object| str_at(object, "/ID").to_owned()).ok_or_else(|| {
         CliError::new(format!("no such {}: {name}", kind.noun))
             .hint(format!("create it with: peer {} create {name} FILE", kind.noun))
     })
 }
 
-async fn networks(add: &[NetworkFlag], rm: &[String], spec: &mut Object, client: &Client) -> Result<(), CliError> {
+async fn edit_networks(add: &[NetworkFlag], rm: &[String], spec: &mut Object, client: &Client) -> Result<(), CliError> {
     let mut added = Vec::with_capacity(add.len());
     for network in add {
-        let id = network_id(&network.name, client).await?;
+        let id = resolve_network_id(&network.name, client).await?;
         added.push(match network.aliases.as_slice() {
             [] => json!({ "Target": id }),
             aliases => json!({ "Target": id, "Aliases": aliases }),
@@ -240,30 +244,30 @@ async fn networks(add: &[NetworkFlag], rm: &[String], spec: &mut Object, client:
     }
     let mut removed = Vec::with_capacity(rm.len());
     for name in rm {
-        removed.extend([network_id(name, client).await?, name.clone()]);
+        removed.extend([resolve_network_id(name, client).await?, name.clone()]);
     }
     if added.is_empty() && removed.is_empty() {
         return Ok(());
     }
-    let target = |entry: &Value| text(entry, "/Target").to_owned();
-    edit_list(child(spec, "TaskTemplate"), "Networks", |list| {
+    let target = |entry: &Value| str_at(entry, "/Target").to_owned();
+    edit_list(child_object(spec, "TaskTemplate"), "Networks", |list| {
         list.retain(|entry| !removed.contains(&target(entry)) && !added.iter().any(|new| target(new) == target(entry)));
         list.extend(added);
     });
     Ok(())
 }
 
-async fn network_id(name: &str, client: &Client) -> Result<String, CliError> {
+async fn resolve_network_id(name: &str, client: &Client) -> Result<String, CliError> {
     // The host network has a different id on every node, so the spec uses its name.
     if name == HOST_NETWORK {
         return Ok(name.to_owned());
     }
     match client.get(&format!("/networks/{}", escaped(name))).await {
-        Ok(found) if text(&found, "/Scope") == "local" => {
+        Ok(network) if str_at(&network, "/Scope") == "local" => {
             Err(CliError::new(format!("network {name} is local to this node: a service needs a cluster-wide network"))
                 .hint("create one with: docker network create -d overlay NAME"))
         }
-        Ok(found) => Ok(text(&found, "/Id").to_owned()),
+        Ok(network) => Ok(str_at(&network, "/Id").to_owned()),
         Err(error) if error.is_not_found() => Err(CliError::new(format!("no such network: {name}"))
             .hint(format!("create it with: docker network create -d overlay {name}"))),
         Err(error) => Err(error.into()),

@@ -1,10 +1,10 @@
 //! One-line summary of what a revision changed, for `service history`. Each change is named after
 //! its flag. Replica counts and constraints also show their values.
 
-use super::error_paths::word;
-use super::image::familiar;
+use super::error_paths::short_name;
+use super::image::familiar_name;
+use crate::json::{str_at, strings_at};
 use crate::spec_diff::{Difference, differences};
-use crate::json::{text, texts};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -13,34 +13,44 @@ const CONSTRAINTS: &str = "/TaskTemplate/Placement/Constraints";
 
 /// Returns a summary such as `image, replicas 3->5, constraint +node.labels.zone==east`, or "none"
 /// if the specs are equivalent.
-pub fn in_words(old: &Value, new: &Value) -> String {
-    let mut words: Vec<String> = Vec::new();
+pub fn summarize(old: &Value, new: &Value) -> String {
+    let mut changes: Vec<String> = Vec::new();
     // Both specs refer to networks by id, so no names are needed.
-    for found in differences(old, new, &BTreeMap::new()) {
-        let told = told(&found, old, new);
-        if !words.contains(&told) {
-            words.push(told);
+    for difference in differences(old, new, &BTreeMap::new()) {
+        let change = describe(&difference, old, new);
+        if !changes.contains(&change) {
+            changes.push(change);
         }
     }
-    if words.is_empty() { "none".to_owned() } else { words.join(", ") }
+    if changes.is_empty() { "none".to_owned() } else { changes.join(", ") }
 }
 
-fn told(found: &Difference, old: &Value, new: &Value) -> String {
+fn describe(difference: &Difference, old: &Value, new: &Value) -> String {
     // Port options are stored in labels, because Docker's spec has no field for them.
-    let word = if found.path.starts_with("Labels.peer.port.") { "publish".to_owned() } else { word(&found.path) };
-    match word.as_str() {
-        "image" if familiar(text(old, IMAGE)) == familiar(text(new, IMAGE)) => "image digest".to_owned(),
+    let name = if difference.path.starts_with("Labels.peer.port.") {
+        "publish".to_owned()
+    } else {
+        short_name(&difference.path)
+    };
+    match name.as_str() {
+        "image" if familiar_name(str_at(old, IMAGE)) == familiar_name(str_at(new, IMAGE)) => "image digest".to_owned(),
         "replicas" | "max-concurrent" => {
             let count = |value: &Option<String>| value.clone().unwrap_or_else(|| "1".to_owned());
-            format!("{word} {}->{}", count(&found.old), count(&found.new))
+            format!("{name} {}->{}", count(&difference.old), count(&difference.new))
         }
         "constraint" => {
-            let (before, after) = (texts(old, CONSTRAINTS), texts(new, CONSTRAINTS));
-            let gone = before.iter().filter(|one| !after.contains(one)).map(|one| format!(" -{one}"));
-            let come = after.iter().filter(|one| !before.contains(one)).map(|one| format!(" +{one}"));
-            format!("{word}{}", come.chain(gone).collect::<String>())
+            let (before, after) = (strings_at(old, CONSTRAINTS), strings_at(new, CONSTRAINTS));
+            let removed = before
+                .iter()
+                .filter(|constraint| !after.contains(constraint))
+                .map(|constraint| format!(" -{constraint}"));
+            let added = after
+                .iter()
+                .filter(|constraint| !before.contains(constraint))
+                .map(|constraint| format!(" +{constraint}"));
+            format!("{name}{}", added.chain(removed).collect::<String>())
         }
-        _ => word,
+        _ => name,
     }
 }
 
@@ -56,17 +66,17 @@ mod tests {
             "EndpointSpec": { "Ports": [{ "TargetPort": 80, "PublishedPort": 80 }] } })
     }
 
-    fn changed(pointer: &str, value: Value) -> String {
+    fn summary_after_setting(pointer: &str, value: Value) -> String {
         let mut new = spec();
-        let (at, key) = pointer.rsplit_once('/').unwrap();
-        new.pointer_mut(at).unwrap()[key] = value;
-        in_words(&spec(), &new)
+        let (parent, key) = pointer.rsplit_once('/').unwrap();
+        new.pointer_mut(parent).unwrap()[key] = value;
+        summarize(&spec(), &new)
     }
 
     #[test]
-    fn each_change_is_named_as_its_flag_is() {
+    fn changes_are_named_after_their_flags() {
         let container = "/TaskTemplate/ContainerSpec";
-        for (pointer, value, want) in [
+        for (pointer, value, expected) in [
             ("/TaskTemplate/ContainerSpec/Image", json!("web:2"), "image"),
             ("/TaskTemplate/ContainerSpec/Image", json!("web:1@sha256:9"), "image digest"),
             ("/Mode/Replicated/Replicas", json!(5), "replicas 3->5"),
@@ -92,11 +102,11 @@ mod tests {
             ("/TaskTemplate/ContainerSpec/Isolation", json!("x"), "isolation"),
             ("/Name", json!("web"), "none"),
         ] {
-            assert_eq!(changed(pointer, value), want, "{pointer}");
+            assert_eq!(summary_after_setting(pointer, value), expected, "{pointer}");
         }
         let mut both = spec();
         both.pointer_mut(container).unwrap()["Image"] = json!("web:2");
         both["Mode"]["Replicated"]["Replicas"] = json!(1);
-        assert_eq!(in_words(&spec(), &both), "replicas 3->1, image");
+        assert_eq!(summarize(&spec(), &both), "replicas 3->1, image");
     }
 }

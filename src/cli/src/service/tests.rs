@@ -3,37 +3,39 @@
 
 use super::*;
 use crate::fixtures;
-use crate::json::number;
+use crate::json::u64_at;
 use crate::testing::{FakeAgent, console};
 use serde_json::json;
 
-fn line(args: &[&str]) -> Result<crate::Command, clap::Error> {
+fn parse_args(args: &[&str]) -> Result<crate::Command, clap::Error> {
     let words = ["peer", "service"].iter().chain(args).map(std::ffi::OsString::from);
     let crate::AnyCommand::Client(command) = crate::parse::<crate::testing::NoLocalCommands>(words)?.0.command;
     Ok(command)
 }
 
-fn parsed(args: &[&str]) -> ServiceCommand {
-    match line(args).unwrap_or_else(|error| panic!("{error}")) {
+fn parse_service_command(args: &[&str]) -> ServiceCommand {
+    match parse_args(args).unwrap_or_else(|error| panic!("{error}")) {
         crate::Command::Service(command) => command,
         other => panic!("{other:?}"),
     }
 }
 
-fn refused(args: &[&str]) -> String {
-    line(args).unwrap_err().to_string()
+fn usage_error(args: &[&str]) -> String {
+    parse_args(args).unwrap_err().to_string()
 }
 
-fn created(args: &[&str]) -> Result<Value, CliError> {
-    match parsed(&[&["create"], args].concat()) {
-        ServiceCommand::Create(create) => create.spec().map(Value::Object),
+fn create_spec(args: &[&str]) -> Result<Value, CliError> {
+    match parse_service_command(&[&["create"], args].concat()) {
+        ServiceCommand::Create(create) => create.to_spec().map(Value::Object),
         other => panic!("{other:?}"),
     }
 }
 
-fn edited(mut spec: Value, args: &[&str]) -> Result<Value, CliError> {
-    let ServiceCommand::Update(update) = parsed(&[&["update"], args, &["web"]].concat()) else { panic!() };
-    update.edit(spec.as_object_mut().unwrap())?;
+fn updated_spec(mut spec: Value, args: &[&str]) -> Result<Value, CliError> {
+    let ServiceCommand::Update(update) = parse_service_command(&[&["update"], args, &["web"]].concat()) else {
+        panic!()
+    };
+    update.apply(spec.as_object_mut().unwrap())?;
     Ok(spec)
 }
 
@@ -48,25 +50,26 @@ fn pinned(mut spec: Value) -> Value {
 }
 
 #[test]
-fn what_is_taken_away_and_added_at_once_is_replaced_and_an_address_names_one_entry() {
+fn label_rm_with_add_replaces_and_host_rm_matches_address() {
     let spec = json!({"Name": "web", "Labels": {"tier": "front"}, "TaskTemplate": {"ContainerSpec": {"Image": "x",
         "Hosts": ["10.0.0.1 db", "10.0.0.2 db", "10.0.0.3 api"]}}});
-    let after = edited(spec.clone(), &["--label-rm", "tier", "--label-add", "tier=back", "--host-rm", "db:10.0.0.1"]);
+    let after =
+        updated_spec(spec.clone(), &["--label-rm", "tier", "--label-add", "tier=back", "--host-rm", "db:10.0.0.1"]);
     let after = after.unwrap();
     assert_eq!(after["Labels"], json!({"tier": "back"}));
     assert_eq!(after["TaskTemplate"]["ContainerSpec"]["Hosts"], json!(["10.0.0.2 db", "10.0.0.3 api"]));
-    let after = edited(spec, &["--host-rm", "db"]).unwrap();
+    let after = updated_spec(spec, &["--host-rm", "db"]).unwrap();
     assert_eq!(after["TaskTemplate"]["ContainerSpec"]["Hosts"], json!(["10.0.0.3 api"]));
 }
 
 #[test]
-fn a_small_create_is_what_docker_sends() {
-    let spec = created(&["--publish", "9000:5000", "--name", "greeters", IMAGE]).unwrap();
+fn minimal_create_spec_matches_docker() {
+    let spec = create_spec(&["--publish", "9000:5000", "--name", "greeters", IMAGE]).unwrap();
     assert_eq!(pinned(spec), fixtures::create_publish());
 }
 
 #[test]
-fn a_wide_create_is_what_docker_sends() {
+fn create_spec_with_many_flags_matches_docker() {
     let line = "-d --name rich --replicas 2 --publish mode=host,published=9002,target=5000,protocol=tcp --env GREETING=Rich \
         --mount type=volume,source=data,target=/data --mount type=tmpfs,target=/run --constraint node.role==worker \
         --placement-pref spread=node.labels.zone --limit-cpu 0.5 --limit-memory 64M --reserve-memory 16M \
@@ -74,17 +77,17 @@ fn a_wide_create_is_what_docker_sends() {
         --update-parallelism 1 --update-failure-action rollback --rollback-parallelism 0 --label tier=front --container-label c=d \
         --host db:10.0.0.9 --hostname h-{{.Task.Slot}} --user 0 --workdir / --no-healthcheck --endpoint-mode dnsrr";
     let args: Vec<&str> = line.split_whitespace().chain([IMAGE, "/greeter"]).collect();
-    let mut want = fixtures::create_rich();
+    let mut expected = fixtures::create_rich();
     // Networks, secrets and configs need a lookup and are tested separately.
-    want["TaskTemplate"].as_object_mut().unwrap().remove("Networks");
-    for gone in ["Secrets", "Configs"] {
-        want["TaskTemplate"]["ContainerSpec"].as_object_mut().unwrap().remove(gone);
+    expected["TaskTemplate"].as_object_mut().unwrap().remove("Networks");
+    for key in ["Secrets", "Configs"] {
+        expected["TaskTemplate"]["ContainerSpec"].as_object_mut().unwrap().remove(key);
     }
-    assert_eq!(pinned(created(&args).unwrap()), want);
+    assert_eq!(pinned(create_spec(&args).unwrap()), expected);
 }
 
 #[test]
-fn an_update_changes_what_docker_changes() {
+fn updated_spec_matches_docker() {
     let before = fixtures::update_before()["Spec"].clone();
     let args = [
         "--env-add",
@@ -101,48 +104,50 @@ fn an_update_changes_what_docker_changes() {
         "a=b",
         "--detach",
     ];
-    assert_eq!(edited(before, &args).unwrap(), fixtures::update_after());
+    assert_eq!(updated_spec(before, &args).unwrap(), fixtures::update_after());
 }
 
 #[test]
-fn what_follows_the_image_is_the_containers() {
-    let spec = created(&["--env", "-X=1", "--init", "alpine", "sh", "-c", "--env", "-d"]).unwrap();
+fn arguments_after_image_go_to_container() {
+    let spec = create_spec(&["--env", "-X=1", "--init", "alpine", "sh", "-c", "--env", "-d"]).unwrap();
     assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Args"], json!(["sh", "-c", "--env", "-d"]));
     assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Init"], true);
-    assert!(refused(&["create", "--frobnicate", "alpine"]).contains("--frobnicate"));
-    assert!(refused(&["create", "--replicas", "2"]).contains("IMAGE"));
+    assert!(usage_error(&["create", "--frobnicate", "alpine"]).contains("--frobnicate"));
+    assert!(usage_error(&["create", "--replicas", "2"]).contains("IMAGE"));
 }
 
 #[test]
-fn a_monitor_of_zero_is_sent_as_zero() {
-    let spec = created(&["--update-monitor", "0", "--rollback-monitor", "0s", "x"]).unwrap();
+fn zero_monitor_period_is_sent_explicitly() {
+    let spec = create_spec(&["--update-monitor", "0", "--rollback-monitor", "0s", "x"]).unwrap();
     assert_eq!(spec["UpdateConfig"]["Monitor"], 0);
     assert_eq!(spec["RollbackConfig"]["Monitor"], 0);
-    assert_eq!(created(&["x"]).unwrap().get("UpdateConfig"), None);
+    assert_eq!(create_spec(&["x"]).unwrap().get("UpdateConfig"), None);
 }
 
 #[test]
-fn a_flag_with_an_optional_value_doesnt_swallow_the_image() {
+fn boolean_flag_does_not_consume_image_argument() {
     let ServiceCommand::Create(create) =
-        parsed(&["create", "-d", "-q", "--with-registry-auth", "--read-only=false", "-t", "nginx"])
+        parse_service_command(&["create", "-d", "-q", "--with-registry-auth", "--read-only=false", "-t", "nginx"])
     else {
         panic!()
     };
-    let waiting = create.settings.how.waiting;
+    let waiting = create.shared.options.wait_args;
     assert_eq!((waiting.detach, waiting.quiet), (Some(true), Some(true)));
-    let container = create.spec().unwrap()["TaskTemplate"]["ContainerSpec"].clone();
+    let container = create.to_spec().unwrap()["TaskTemplate"]["ContainerSpec"].clone();
     assert_eq!(
         (&container["Image"], &container["TTY"], container.get("ReadOnly")),
         (&json!("nginx"), &json!(true), None)
     );
-    let ServiceCommand::Create(create) = parsed(&["create", "--detach=false", "nginx"]) else { panic!() };
-    assert_eq!(create.settings.how.waiting.detach, Some(false));
+    let ServiceCommand::Create(create) = parse_service_command(&["create", "--detach=false", "nginx"]) else {
+        panic!()
+    };
+    assert_eq!(create.shared.options.wait_args.detach, Some(false));
 }
 
 #[test]
-fn health_checks() {
+fn health_flags_set_healthcheck() {
     let check = |args: &[&str]| {
-        created(&[args, &["x"]].concat()).map(|spec| spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"].clone())
+        create_spec(&[args, &["x"]].concat()).map(|spec| spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"].clone())
     };
     let all = [
         "--health-cmd",
@@ -165,12 +170,12 @@ fn health_checks() {
     );
     assert_eq!(check(&["--no-healthcheck", "--health-cmd", "x"]).unwrap_err().code(), 2);
     let none = json!({ "TaskTemplate": { "ContainerSpec": { "Healthcheck": { "Test": ["NONE"] } } } });
-    let spec = edited(none, &["--health-interval", "2s"]).unwrap();
+    let spec = updated_spec(none, &["--health-interval", "2s"]).unwrap();
     assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"], json!({ "Interval": 2_000_000_000 }));
 }
 
 #[test]
-fn lists_are_edited_entry_by_entry() {
+fn add_and_rm_flags_edit_single_list_entries() {
     let spec = json!({ "Labels": { "a": "1", "b": "2" }, "Unknown": { "kept": [1.5] }, "TaskTemplate": {
         "ForceUpdate": 3,
         "ContainerSpec": { "Image": "x", "Env": ["A=1", "B=2", "C=3"], "Hosts": ["10.0.0.9 db alias", "10.0.0.8 web"],
@@ -182,10 +187,10 @@ fn lists_are_edited_entry_by_entry() {
         --mount-add type=bind,source=/srv,target=/data --cap-drop net_admin --sysctl-rm k --dns-add 8.8.8.8 --dns-rm 1.1.1.1 \
         --constraint-rm node.role==worker --constraint-add node.labels.x==1 --placement-pref-rm spread=node.labels.rack \
         --placement-pref-add spread=node.labels.zone --publish-rm 80 --publish-add 443:8443 --publish-add 80:8080 --force --ulimit-add nofile=5";
-    let got = edited(spec, &line.split_whitespace().collect::<Vec<_>>()).unwrap();
+    let actual = updated_spec(spec, &line.split_whitespace().collect::<Vec<_>>()).unwrap();
     let port = |published: u16, target: u16| json!({ "Protocol": "tcp", "TargetPort": target, "PublishedPort": published, "PublishMode": "ingress" });
     assert_eq!(
-        got,
+        actual,
         json!({ "Labels": { "b": "2", "c": "" }, "Unknown": { "kept": [1.5] }, "TaskTemplate": {
         "ForceUpdate": 4,
         "ContainerSpec": { "Image": "x", "Env": ["B=two", "C=3", "D=4"], "Hosts": ["10.0.0.8 web", "10.0.0.7 api"],
@@ -198,47 +203,47 @@ fn lists_are_edited_entry_by_entry() {
 }
 
 #[test]
-fn capabilities_cancel_each_other_out() {
+fn cap_add_and_cap_drop_cancel_out() {
     let caps = |add: &[&str], drop: &[&str], line: &str| {
         let spec = json!({ "TaskTemplate": { "ContainerSpec": { "CapabilityAdd": add, "CapabilityDrop": drop } } });
-        let spec = edited(spec, &line.split_whitespace().collect::<Vec<_>>()).unwrap();
-        let list = |key: &str| crate::json::texts(&spec, &format!("/TaskTemplate/ContainerSpec/{key}")).join(" ");
+        let spec = updated_spec(spec, &line.split_whitespace().collect::<Vec<_>>()).unwrap();
+        let list = |key: &str| crate::json::strings_at(&spec, &format!("/TaskTemplate/ContainerSpec/{key}")).join(" ");
         (list("CapabilityAdd"), list("CapabilityDrop"))
     };
-    let want = |add: &str, drop: &str| (add.to_owned(), drop.to_owned());
-    assert_eq!(caps(&["CAP_A"], &["CAP_B"], "--cap-add b"), want("CAP_A", ""));
-    assert_eq!(caps(&["CAP_A"], &["CAP_B"], "--cap-drop a --cap-add c"), want("CAP_C", "CAP_B"));
-    assert_eq!(caps(&[], &[], "--cap-drop a --cap-add a"), want("CAP_A", ""));
-    assert_eq!(caps(&["CAP_A"], &[], "--cap-add all"), want("ALL", ""));
-    assert_eq!(caps(&["CAP_A"], &["CAP_B"], "--cap-add RESET"), want("", "CAP_B"));
+    let expected = |add: &str, drop: &str| (add.to_owned(), drop.to_owned());
+    assert_eq!(caps(&["CAP_A"], &["CAP_B"], "--cap-add b"), expected("CAP_A", ""));
+    assert_eq!(caps(&["CAP_A"], &["CAP_B"], "--cap-drop a --cap-add c"), expected("CAP_C", "CAP_B"));
+    assert_eq!(caps(&[], &[], "--cap-drop a --cap-add a"), expected("CAP_A", ""));
+    assert_eq!(caps(&["CAP_A"], &[], "--cap-add all"), expected("ALL", ""));
+    assert_eq!(caps(&["CAP_A"], &["CAP_B"], "--cap-add RESET"), expected("", "CAP_B"));
 }
 
 #[test]
-fn an_update_without_flags_changes_nothing() {
+fn update_without_flags_changes_nothing() {
     let spec = fixtures::update_before()["Spec"].clone();
-    assert_eq!(edited(spec.clone(), &[]).unwrap(), spec);
-    assert_eq!(edited(json!({ "Mode": { "Global": {} } }), &["--replicas", "2"]).unwrap_err().code(), 2);
+    assert_eq!(updated_spec(spec.clone(), &[]).unwrap(), spec);
+    assert_eq!(updated_spec(json!({ "Mode": { "Global": {} } }), &["--replicas", "2"]).unwrap_err().code(), 2);
 }
 
 #[test]
-fn a_job_s_numbers_are_those_that_docker_sends() {
+fn job_mode_counts_match_docker() {
     let mode =
-        |args: &[&str]| created(&[&["--mode", "replicated-job"], args, &["x"]].concat()).unwrap()["Mode"].clone();
+        |args: &[&str]| create_spec(&[&["--mode", "replicated-job"], args, &["x"]].concat()).unwrap()["Mode"].clone();
     let job =
         |concurrent, total| json!({ "ReplicatedJob": { "MaxConcurrent": concurrent, "TotalCompletions": total } });
     assert_eq!(mode(&[]), job(1, 1));
     assert_eq!(mode(&["--replicas", "5"]), job(5, 5));
     assert_eq!(mode(&["--replicas", "5", "--max-concurrent", "2"]), job(2, 5));
-    assert_eq!(created(&["--mode", "global-job", "x"]).unwrap()["Mode"], json!({ "GlobalJob": {} }));
-    let edit = |args: &[&str]| edited(json!({ "Mode": job(2, 5) }), args).unwrap()["Mode"].clone();
+    assert_eq!(create_spec(&["--mode", "global-job", "x"]).unwrap()["Mode"], json!({ "GlobalJob": {} }));
+    let edit = |args: &[&str]| updated_spec(json!({ "Mode": job(2, 5) }), args).unwrap()["Mode"].clone();
     assert_eq!(edit(&["--replicas", "9"]), job(2, 9));
     assert_eq!(edit(&["--max-concurrent", "3"]), job(3, 5));
     let replicated = json!({ "Mode": { "Replicated": { "Replicas": 2 } } });
-    assert_eq!(edited(replicated, &["--max-concurrent", "3"]).unwrap_err().code(), 2);
+    assert_eq!(updated_spec(replicated, &["--max-concurrent", "3"]).unwrap_err().code(), 2);
 }
 
 #[test]
-fn nonsense_is_a_usage_error_that_names_the_flag() {
+fn invalid_value_error_names_flag() {
     for (args, flag) in [
         (&["create", "--update-delay", "-1s", "x"][..], "--update-delay"),
         (&["create", "--limit-memory", "lots", "x"], "--limit-memory"),
@@ -250,19 +255,19 @@ fn nonsense_is_a_usage_error_that_names_the_flag() {
         (&["scale", "web"], "SERVICE=N"),
         (&["scale", "web=-1"], "web=5"),
     ] {
-        let error = refused(args);
+        let error = usage_error(args);
         assert!(error.contains(flag), "{args:?}: {error}");
     }
 }
 
-async fn ran(agent: &FakeAgent, args: &[&str]) -> (Result<(), CliError>, String, String) {
+async fn run_command(agent: &FakeAgent, args: &[&str]) -> (Result<(), CliError>, String, String) {
     let (mut console, out, err) = console(false);
-    let result = run(parsed(args), &agent.client(), &mut console).await;
+    let result = run(parse_service_command(args), &agent.client(), &mut console).await;
     (result, out.text(), err.text())
 }
 
 #[tokio::test]
-async fn a_create_resolves_the_image_writes_and_waits() {
+async fn create_resolves_image_sends_spec_and_waits() {
     let agent = FakeAgent::start(|request| match request.path.as_str() {
         "/distribution/hub.example:5000/greeter-exit:1/json" => (
             200,
@@ -275,7 +280,8 @@ async fn a_create_resolves_the_image_writes_and_waits() {
         "/services/abc" => (200, json!({ "ID": "abc", "Spec": { "Mode": { "Replicated": { "Replicas": 0 } } } })),
         _ => (200, json!([])),
     });
-    let (result, out, err) = ran(&agent, &["create", "--publish", "9000:5000", "--name", "greeters", IMAGE]).await;
+    let (result, out, err) =
+        run_command(&agent, &["create", "--publish", "9000:5000", "--name", "greeters", IMAGE]).await;
     assert_eq!(result, Ok(()));
     assert_eq!(
         (out.as_str(), err.as_str()),
@@ -284,22 +290,22 @@ async fn a_create_resolves_the_image_writes_and_waits() {
 }
 
 #[tokio::test]
-async fn a_write_that_no_majority_has_is_told_and_not_waited_for() {
+async fn pending_write_is_reported_without_waiting() {
     let agent = FakeAgent::start(|request| match request.path.as_str() {
         "/services/create" => {
             (201, json!({ "ID": "abc", "Warnings": ["pending: held by 1 of 5 nodes; spreads when they return"] }))
         }
         path => panic!("{path}"),
     });
-    let (result, out, err) = ran(&agent, &["create", "--no-resolve-image", "nginx"]).await;
+    let (result, out, err) = run_command(&agent, &["create", "--no-resolve-image", "nginx"]).await;
     assert_eq!((result.unwrap_err().code(), out.as_str()), (4, "abc\n"));
     assert_eq!(err, "warning: pending: held by 1 of 5 nodes; spreads when they return\n");
-    let (result, ..) = ran(&agent, &["create", "-d", "--no-resolve-image", "nginx"]).await;
+    let (result, ..) = run_command(&agent, &["create", "-d", "--no-resolve-image", "nginx"]).await;
     assert_eq!(result, Ok(()));
 }
 
 #[tokio::test]
-async fn a_scale_goes_through_when_somebody_else_wrote_in_between() {
+async fn scale_retries_after_concurrent_write() {
     let mut writes = 0;
     let agent = FakeAgent::start(move |request| match request.method.as_str() {
         "GET" => (
@@ -315,13 +321,13 @@ async fn a_scale_goes_through_when_somebody_else_wrote_in_between() {
             (200, json!({ "Warnings": null }))
         }
     });
-    let (result, out, _) = ran(&agent, &["scale", "-d", "web=5"]).await;
+    let (result, out, _) = run_command(&agent, &["scale", "-d", "web=5"]).await;
     assert_eq!((result, out.as_str()), (Ok(()), "web scaled to 5\n"));
-    assert_eq!(agent.asked().last().unwrap(), "POST /services/abc/update?version=6");
+    assert_eq!(agent.requests().last().unwrap(), "POST /services/abc/update?version=6");
 }
 
 #[tokio::test]
-async fn scaling_what_has_paused_waits_for_no_update() {
+async fn scale_does_not_wait_when_update_is_paused() {
     let agent = FakeAgent::start(|request| match request.method.as_str() {
         "GET" => (
             200,
@@ -330,66 +336,66 @@ async fn scaling_what_has_paused_waits_for_no_update() {
         ),
         _ => (200, json!({ "Warnings": null })),
     });
-    let (result, out, told) = ran(&agent, &["scale", "web=5"]).await;
+    let (result, out, stderr) = run_command(&agent, &["scale", "web=5"]).await;
     assert_eq!((result, out.as_str()), (Ok(()), "web scaled to 5\n"));
-    assert!(told.contains("the update of web stays paused"), "{told}");
-    assert_eq!(agent.asked().len(), 2);
-    let (_, _, told) = ran(&agent, &["scale", "-d", "web=1"]).await;
-    assert!(!told.contains("stays paused"), "scaling to the current number retries the update: {told}");
+    assert!(stderr.contains("the update of web stays paused"), "{stderr}");
+    assert_eq!(agent.requests().len(), 2);
+    let (_, _, stderr) = run_command(&agent, &["scale", "-d", "web=1"]).await;
+    assert!(!stderr.contains("stays paused"), "scaling to the current number retries the update: {stderr}");
 }
 
 #[tokio::test]
-async fn an_update_asks_the_registry_only_for_a_new_image() {
+async fn update_queries_registry_only_for_new_image() {
     let agent = FakeAgent::start(|request| match request.method.as_str() {
         "GET" => (200, fixtures::update_before()),
         _ => (200, json!({ "Warnings": null })),
     });
-    let (result, out, _) = ran(&agent, &["update", "-d", "--env-add", "A=1", "greeters"]).await;
+    let (result, out, _) = run_command(&agent, &["update", "-d", "--env-add", "A=1", "greeters"]).await;
     assert_eq!((result, out.as_str()), (Ok(()), "greeters\n"));
     let index = fixtures::update_before()["Version"]["Index"].to_string();
     assert_eq!(
-        agent.asked(),
+        agent.requests(),
         [
             "GET /services/greeters",
             &format!("POST /services/6i7dqo2au2r1cxy823ykljwec/update?registryAuthFrom=spec&version={index}")
         ]
     );
-    let (_, _, err) = ran(&agent, &["update", "-d", "--image", "acme/web", "greeters"]).await;
-    assert_eq!(agent.asked().get(3).unwrap(), "GET /distribution/acme/web:latest/json");
+    let (_, _, err) = run_command(&agent, &["update", "-d", "--image", "acme/web", "greeters"]).await;
+    assert_eq!(agent.requests().get(3).unwrap(), "GET /distribution/acme/web:latest/json");
     assert!(err.starts_with("image acme/web:latest could not be accessed on a registry"));
 }
 
 #[tokio::test]
-async fn rollbacks_name_their_revision() {
+async fn rollback_sends_requested_revision() {
     let agent = FakeAgent::start(|request| match request.method.as_str() {
         "GET" => (200, json!({ "ID": "abc", "Version": { "Index": 9 }, "Spec": fixtures::update_before()["Spec"] })),
         _ if request.path.contains("to=7") => (404, json!({ "message": "service web has no revision 7 (kept: 1, 2)" })),
         _ => (200, json!({})),
     });
-    assert_eq!(ran(&agent, &["rollback", "-d", "--to", "2", "web"]).await.0, Ok(()));
-    assert_eq!(agent.asked().last().unwrap(), "POST /peer/services/abc/rollback?version=9&to=2");
-    assert_eq!(ran(&agent, &["update", "-d", "--rollback", "web"]).await.0, Ok(()));
-    assert_eq!(agent.asked().last().unwrap(), "POST /peer/services/abc/rollback?version=9");
-    let error = ran(&agent, &["rollback", "-d", "--to", "7", "web"]).await.0.unwrap_err();
+    assert_eq!(run_command(&agent, &["rollback", "-d", "--to", "2", "web"]).await.0, Ok(()));
+    assert_eq!(agent.requests().last().unwrap(), "POST /peer/services/abc/rollback?version=9&to=2");
+    assert_eq!(run_command(&agent, &["update", "-d", "--rollback", "web"]).await.0, Ok(()));
+    assert_eq!(agent.requests().last().unwrap(), "POST /peer/services/abc/rollback?version=9");
+    let error = run_command(&agent, &["rollback", "-d", "--to", "7", "web"]).await.0.unwrap_err();
     assert_eq!(error.message(), "service web has no revision 7 (kept: 1, 2)");
     assert_eq!(error.hint_text(), Some("list the available revisions with: peer service history web"));
-    let mixed = ran(&agent, &["update", "--rollback", "--force", "web"]).await.0.unwrap_err();
+    let mixed = run_command(&agent, &["update", "--rollback", "--force", "web"]).await.0.unwrap_err();
     assert_eq!(mixed.message(), "other flags may not be combined with --rollback");
 }
 
 #[tokio::test]
-async fn the_others_are_removed_when_one_is_missing() {
+async fn rm_continues_when_one_service_is_missing() {
     let agent = FakeAgent::start(|request| match request.path.as_str() {
         "/services/missing" => (404, json!({ "message": "service missing not found" })),
         _ => (200, json!({})),
     });
-    let (result, out, _) = ran(&agent, &["rm", "rich", "missing", "glob"]).await;
+    let (result, out, _) = run_command(&agent, &["rm", "rich", "missing", "glob"]).await;
     assert_eq!(out, "rich\nglob\n");
     assert_eq!(result.unwrap_err().message(), "no such service: missing");
 }
 
 /// Starts an agent that has the secret, config and network of the recorded spec.
-fn keeper() -> FakeAgent {
+fn agent_with_objects() -> FakeAgent {
     FakeAgent::start(|request| match request.path.as_str() {
         r#"/secrets?filters={"name":{"token":true}}"# => {
             let other = json!({ "ID": "other", "Spec": { "Name": "token2" } });
@@ -402,33 +408,33 @@ fn keeper() -> FakeAgent {
         "/networks/back" => (200, json!({ "Name": "back", "Id": "h6ep4hweyhmq9vhwvm2kldbkc" })),
         path if path.starts_with("/networks/") => (404, json!({ "message": "network x not found" })),
         "/services/web" => {
-            let mut found = json!({ "ID": "abc", "Version": { "Index": 9 }, "Spec": fixtures::create_rich() });
-            found["Spec"]["Name"] = "web".into();
-            (200, found)
+            let mut service = json!({ "ID": "abc", "Version": { "Index": 9 }, "Spec": fixtures::create_rich() });
+            service["Spec"]["Name"] = "web".into();
+            (200, service)
         }
         path if path.starts_with("/services/") => (200, json!({ "ID": "abc", "body": request.body })),
         _ => (200, json!([])),
     })
 }
 
-async fn referring(args: &[&str]) -> Result<Value, CliError> {
-    let ServiceCommand::Create(create) = parsed(&[&["create"], args, &["x"]].concat()) else { panic!() };
-    let (mut spec, agent) = (create.spec()?, keeper());
-    create.refs.apply(&mut spec, &agent.client()).await?;
+async fn create_spec_with_references(args: &[&str]) -> Result<Value, CliError> {
+    let ServiceCommand::Create(create) = parse_service_command(&[&["create"], args, &["x"]].concat()) else { panic!() };
+    let (mut spec, agent) = (create.to_spec()?, agent_with_objects());
+    create.references.apply(&mut spec, &agent.client()).await?;
     Ok(Value::Object(spec))
 }
 
 #[tokio::test]
-async fn secrets_configs_and_networks_are_named_and_sent_as_docker_sends_them() {
-    let want = fixtures::create_rich();
+async fn resolved_references_match_docker() {
+    let expected = fixtures::create_rich();
     let args = ["--secret", "token", "--config", "source=motd,target=/etc/motd", "--network", "back"];
-    let spec = referring(&args).await.unwrap();
+    let spec = create_spec_with_references(&args).await.unwrap();
     for list in ["/TaskTemplate/ContainerSpec/Secrets", "/TaskTemplate/ContainerSpec/Configs", "/TaskTemplate/Networks"]
     {
-        assert_eq!(spec.pointer(list), want.pointer(list), "{list}");
+        assert_eq!(spec.pointer(list), expected.pointer(list), "{list}");
     }
     let args = ["--secret", "src=token,target=t,uid=7,gid=8,mode=0400", "--network", "name=back,alias=a,alias=b"];
-    let spec = referring(&args).await.unwrap();
+    let spec = create_spec_with_references(&args).await.unwrap();
     let secret = json!({ "File": { "Name": "t", "UID": "7", "GID": "8", "Mode": 0o400 },
         "SecretID": "zdc70b6my1rq90l953qsl6ipg", "SecretName": "token" });
     assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Secrets"], json!([secret]));
@@ -436,26 +442,28 @@ async fn secrets_configs_and_networks_are_named_and_sent_as_docker_sends_them() 
         spec["TaskTemplate"]["Networks"],
         json!([{ "Target": "h6ep4hweyhmq9vhwvm2kldbkc", "Aliases": ["a", "b"] }])
     );
-    for (args, what) in [
+    for (args, message) in [
         (["--secret", "missing"], "no such secret: missing"),
         (["--config", "missing"], "no such config: missing"),
         (["--network", "missing"], "no such network: missing"),
     ] {
-        let error = referring(&args).await.unwrap_err();
-        assert_eq!(error.message(), what);
+        let error = create_spec_with_references(&args).await.unwrap_err();
+        assert_eq!(error.message(), message);
         assert!(error.hint_text().unwrap().starts_with("create it with: "), "{error:?}");
     }
-    let error = referring(&["--network", "mine"]).await.unwrap_err();
+    let error = create_spec_with_references(&["--network", "mine"]).await.unwrap_err();
     assert_eq!(error.message(), "network mine is local to this node: a service needs a cluster-wide network");
 }
 
 #[tokio::test]
-async fn what_a_service_refers_to_can_be_edited() {
+async fn update_adds_and_removes_references() {
     let changed = async |args: &[&str]| {
-        let agent = keeper();
-        let ServiceCommand::Update(update) = parsed(&[&["update"], args, &["web"]].concat()) else { panic!() };
+        let agent = agent_with_objects();
+        let ServiceCommand::Update(update) = parse_service_command(&[&["update"], args, &["web"]].concat()) else {
+            panic!()
+        };
         let Value::Object(mut spec) = fixtures::create_rich() else { panic!() };
-        update.refs.apply(&mut spec, &agent.client()).await.unwrap();
+        update.references.apply(&mut spec, &agent.client()).await.unwrap();
         Value::Object(spec)
     };
     assert_eq!(changed(&[]).await, fixtures::create_rich());
@@ -464,28 +472,28 @@ async fn what_a_service_refers_to_can_be_edited() {
     assert!(spec.pointer("/TaskTemplate/ContainerSpec/Secrets").is_none(), "{spec}");
     let spec = changed(&["--secret-add", "source=token,target=again", "--secret-add", "source=token,mode=0400"]).await;
     let secrets = spec["TaskTemplate"]["ContainerSpec"]["Secrets"].as_array().unwrap();
-    let shown: Vec<_> = secrets.iter().map(|s| (text(s, "/File/Name"), number(s, "/File/Mode"))).collect();
-    assert_eq!(shown, [("again", 0o444), ("token", 0o400)]);
-    let agent = keeper();
-    assert_eq!(ran(&agent, &["update", "-d", "--network-rm", "back", "web"]).await.0, Ok(()));
-    assert_eq!(agent.asked()[1], "GET /networks/back");
+    let files: Vec<_> = secrets.iter().map(|s| (str_at(s, "/File/Name"), u64_at(s, "/File/Mode"))).collect();
+    assert_eq!(files, [("again", 0o444), ("token", 0o400)]);
+    let agent = agent_with_objects();
+    assert_eq!(run_command(&agent, &["update", "-d", "--network-rm", "back", "web"]).await.0, Ok(()));
+    assert_eq!(agent.requests()[1], "GET /networks/back");
 }
 
 #[test]
-fn flags_of_docker_that_have_no_counterpart_are_refused_by_name() {
-    for (args, says) in [
+fn unsupported_value_error_names_flag() {
+    for (args, expected) in [
         (&["create", "--isolation", "hyperv", "x"][..], "Windows"),
         (&["create", "--secret", "target=x", "x"], "source is missing"),
         (&["create", "--config", "source=x,mode=rw", "x"], "for example 0440"),
         (&["create", "--network", "name=x,driver-opt=a=b", "x"], "not supported yet"),
     ] {
-        let error = refused(args);
-        assert!(error.contains(says) && error.contains(args[1]), "{args:?}: {error}");
+        let error = usage_error(args);
+        assert!(error.contains(expected) && error.contains(args[1]), "{args:?}: {error}");
     }
 }
 
 #[tokio::test]
-async fn logs_are_printed_as_docker_prints_them() {
+async fn logs_output_matches_docker() {
     let agent = FakeAgent::start(|request| match request.path.as_str() {
         "/services/web" => (200, json!({ "ID": "abc", "Spec": { "Name": "web" } })),
         "/services/abc" => (200, json!({ "ID": "abc", "Spec": { "Name": "web" } })),
@@ -501,22 +509,22 @@ async fn logs_are_printed_as_docker_prints_them() {
                 [&[stream, 0, 0, 0], &length[..], line.as_bytes()].concat()
             };
             let bytes = [frame(1, "hello there"), frame(2, "oh no")].concat();
-            (200, crate::testing::frames(&bytes))
+            (200, crate::testing::frames_response(&bytes))
         }
         path => (404, json!({ "message": format!("{path} not found") })),
     });
-    let (result, out, err) = ran(&agent, &["logs", "--tail", "5", "web"]).await;
+    let (result, out, err) = run_command(&agent, &["logs", "--tail", "5", "web"]).await;
     assert_eq!(result, Ok(()));
     assert_eq!(
         (out.as_str(), err.as_str()),
         ("web.2.0123456789ab@node1    | hello there\n", "web.2.0123456789ab@node1    | oh no\n")
     );
-    let error = ran(&agent, &["logs", "missing"]).await.0.unwrap_err();
+    let error = run_command(&agent, &["logs", "missing"]).await.0.unwrap_err();
     assert_eq!(error.message(), "no such task or service: missing");
 }
 
 #[tokio::test]
-async fn an_update_that_changes_nothing_says_only_that_and_sends_the_spec_as_it_is() {
+async fn noop_update_prints_note_and_sends_unchanged_spec() {
     let agent = FakeAgent::start(|request| match (request.method.as_str(), request.path.as_str()) {
         ("GET", path @ ("/services/web" | "/services/stuck" | "/services/open")) => {
             let mut spec = json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "web:1" } } });
@@ -540,24 +548,24 @@ async fn an_update_that_changes_nothing_says_only_that_and_sends_the_spec_as_it_
     });
     for flags in [&[][..], &["--env-rm", "NOPE"], &["--publish-rm", "7"]] {
         // `-d` is not needed, because there is nothing to wait for.
-        let (result, out, err) = ran(&agent, &[&["update"], flags, &["web"]].concat()).await;
+        let (result, out, err) = run_command(&agent, &[&["update"], flags, &["web"]].concat()).await;
         assert_eq!((result, out.as_str()), (Ok(()), ""));
         assert!(err.starts_with("nothing to change: ") && err.lines().count() == 1, "{flags:?}: {err}");
     }
-    let (_, _, err) = ran(&agent, &["update", "--publish-rm", "9000", "open"]).await;
+    let (_, _, err) = run_command(&agent, &["update", "--publish-rm", "9000", "open"]).await;
     assert!(err.contains("--publish-rm 5000 to remove published port 9000"), "{err}");
     // Sending the same spec retries a paused update.
-    let (result, out, err) = ran(&agent, &["update", "-d", "stuck"]).await;
+    let (result, out, err) = run_command(&agent, &["update", "-d", "stuck"]).await;
     assert_eq!((result, out.as_str(), err.as_str()), (Ok(()), "stuck\n", ""));
-    let (_, _, err) = ran(&agent, &["update", "-d", "--replicas-max-per-node", "2", "web"]).await;
+    let (_, _, err) = run_command(&agent, &["update", "-d", "--replicas-max-per-node", "2", "web"]).await;
     assert_eq!(err, "");
 }
 
 #[test]
-fn what_docker_has_no_flag_for_stands_in_labels_and_what_it_has_in_its_spec() {
+fn peer_only_flags_use_labels_and_generic_resources_use_spec() {
     let args = "--label a=b --device /dev/fuse --device /dev/a:/dev/b:r --privileged --shm-size 64m --gpus 2 \
         --stop-after-disconnect 1m --generic-resource ssd=1 x";
-    let spec = created(&args.split_whitespace().collect::<Vec<_>>()).unwrap();
+    let spec = create_spec(&args.split_whitespace().collect::<Vec<_>>()).unwrap();
     assert_eq!(
         spec["Labels"],
         json!({ "a": "b", "peer.devices": "/dev/fuse:/dev/fuse:rwm,/dev/a:/dev/b:r", "peer.privileged": "true",
@@ -568,18 +576,18 @@ fn what_docker_has_no_flag_for_stands_in_labels_and_what_it_has_in_its_spec() {
     assert_eq!(reserved(&spec), json!([ssd(1)]));
     let args = "--device-rm /dev/b --device-add /dev/c:/dev/fuse --privileged=false --shm-size 0 --gpus none \
         --stop-after-disconnect none --generic-resource-add ssd=2 --generic-resource-rm gpu";
-    let spec = edited(spec, &args.split_whitespace().collect::<Vec<_>>()).unwrap();
+    let spec = updated_spec(spec, &args.split_whitespace().collect::<Vec<_>>()).unwrap();
     assert_eq!(spec["Labels"], json!({ "a": "b", "peer.devices": "/dev/c:/dev/fuse:rwm" }));
     assert_eq!(reserved(&spec), json!([ssd(2)]));
-    let spec = edited(spec, &["--device-rm", "/dev/c", "--generic-resource-rm", "ssd"]).unwrap();
+    let spec = updated_spec(spec, &["--device-rm", "/dev/c", "--generic-resource-rm", "ssd"]).unwrap();
     assert_eq!((&spec["Labels"], reserved(&spec)), (&json!({ "a": "b" }), Value::Null));
-    for (args, why) in [
+    for (args, expected) in [
         (["create", "--device", "fuse", "x"], "expected absolute paths"),
         (["create", "--gpus", "some", "x"], "expected all, a number"),
         (["create", "--generic-resource", "gpu=UUID1", "x"], "expected a whole number"),
         (["create", "--shm-size", "much", "x"], "is not a size"),
         (["create", "--stop-after-disconnect", "5s", "x"], "expected 10s to 1h"),
     ] {
-        assert!(refused(&args).contains(why), "{args:?}: {}", refused(&args));
+        assert!(usage_error(&args).contains(expected), "{args:?}: {}", usage_error(&args));
     }
 }

@@ -1,14 +1,14 @@
 //! `peer service update`: applies flags to the service's current spec. Fields that no flag affects
 //! are preserved, including unknown fields.
 
-use super::csv::Words;
+use super::csv::ShellWords;
+use super::flags::{ServiceFlags, edit_list, put_label};
 use super::mounts::{self, Mount};
-use super::ports::{Port, Ports, drop_options, label_of};
-use super::references::RefEdits;
-use super::flags::{Settings, edit_list, put_label};
+use super::ports::{Port, Ports, options_label_of, remove_options};
+use super::references::ReferenceEdits;
 use super::values::{self, Ulimit};
 use crate::error::CliError;
-use crate::json::{Object, child, items, number, put, put_text, put_texts, take_texts, text};
+use crate::json::{Object, child_object, get_strings, items, put, put_nonempty, put_strings, str_at, u64_at};
 use clap::Args;
 use peer_model::spec::devices::{self, Device};
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ pub struct Update {
     pub image: Option<String>,
     /// Override the default CMD of the image
     #[arg(long, value_name = "WORDS")]
-    args: Option<Words>,
+    args: Option<ShellWords>,
     /// Replace all tasks even if the spec is unchanged
     #[arg(long)]
     force: bool,
@@ -43,32 +43,32 @@ pub struct Update {
     pub rollback: bool,
     /// The flags shared with `service create`.
     #[command(flatten)]
-    pub settings: Settings,
+    pub shared: ServiceFlags,
     #[command(flatten)]
-    lists: Lists,
+    lists: ListEdits,
     /// Changes to the secrets, configs and networks that the service uses.
     #[command(flatten)]
-    pub refs: RefEdits,
+    pub references: ReferenceEdits,
 }
 
 #[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Add or remove list entries")]
-struct Lists {
+struct ListEdits {
     /// Add or update an environment variable (KEY alone copies the value from the current
     /// environment)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::env)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_env)]
     env_add: Vec<String>,
     /// Remove an environment variable
     #[arg(long, value_name = "KEY")]
     env_rm: Vec<String>,
     /// Add or update a service label
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair)]
     label_add: Vec<(String, String)>,
     /// Remove a service label by its key
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
     /// Add or update a container label
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair)]
     container_label_add: Vec<(String, String)>,
     /// Remove a container label by its key
     #[arg(long, value_name = "KEY")]
@@ -88,25 +88,25 @@ struct Lists {
     #[arg(long, value_name = "TARGET-PORT")]
     publish_rm: Vec<Ports>,
     /// Add a placement constraint
-    #[arg(long, value_name = "EXPRESSION", value_parser = values::constraint)]
+    #[arg(long, value_name = "EXPRESSION", value_parser = values::parse_constraint)]
     constraint_add: Vec<String>,
     /// Remove a placement constraint
     #[arg(long, value_name = "EXPRESSION")]
     constraint_rm: Vec<String>,
     /// Add or update a reservation of a user-defined resource (e.g. gpu=2)
-    #[arg(long, value_name = "KIND=NUMBER", value_parser = values::generic)]
+    #[arg(long, value_name = "KIND=NUMBER", value_parser = values::parse_generic_resource)]
     generic_resource_add: Vec<(String, u64)>,
     /// Remove a reservation of a user-defined resource
     #[arg(long, value_name = "KIND")]
     generic_resource_rm: Vec<String>,
     /// Add a placement preference
-    #[arg(long, value_name = "PREFERENCE", value_parser = values::spread)]
+    #[arg(long, value_name = "PREFERENCE", value_parser = values::parse_spread)]
     placement_pref_add: Vec<String>,
     /// Remove a placement preference
-    #[arg(long, value_name = "PREFERENCE", value_parser = values::spread)]
+    #[arg(long, value_name = "PREFERENCE", value_parser = values::parse_spread)]
     placement_pref_rm: Vec<String>,
     /// Add a custom DNS server
-    #[arg(long, value_name = "IP", value_parser = values::ip)]
+    #[arg(long, value_name = "IP", value_parser = values::parse_ip)]
     dns_add: Vec<String>,
     /// Remove a custom DNS server
     #[arg(long, value_name = "IP")]
@@ -124,13 +124,13 @@ struct Lists {
     #[arg(long, value_name = "OPTION")]
     dns_option_rm: Vec<String>,
     /// Add a custom host-to-IP mapping (e.g. db:10.0.0.9)
-    #[arg(long, value_name = "HOST:IP", value_parser = values::host)]
+    #[arg(long, value_name = "HOST:IP", value_parser = values::parse_host)]
     host_add: Vec<String>,
     /// Remove the custom host-to-IP mappings of a host (HOST:IP removes only that mapping)
     #[arg(long, value_name = "HOST")]
     host_rm: Vec<String>,
     /// Add or update a sysctl option
-    #[arg(long, value_name = "KEY=VALUE", value_parser = values::full_pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair_with_value)]
     sysctl_add: Vec<(String, String)>,
     /// Remove a sysctl option
     #[arg(long, value_name = "KEY")]
@@ -158,105 +158,106 @@ struct Lists {
 impl Update {
     /// Applies the flags to `spec`, except those for secrets, configs and networks. Fails if the
     /// flags conflict with each other or with the service's mode.
-    pub fn edit(&self, spec: &mut Object) -> Result<(), CliError> {
-        self.lists.labels(spec);
-        self.lists.devices(spec);
-        let task = child(spec, "TaskTemplate");
-        let container = child(task, "ContainerSpec");
+    pub fn apply(&self, spec: &mut Object) -> Result<(), CliError> {
+        self.lists.edit_labels(spec);
+        self.lists.edit_devices(spec);
+        let task = child_object(spec, "TaskTemplate");
+        let container = child_object(task, "ContainerSpec");
         if let Some(image) = &self.image {
             if image.is_empty() {
-                return Err(CliError::misuse("--image: the image name is empty"));
+                return Err(CliError::usage("--image: the image name is empty"));
             }
             put(container, "Image", image.as_str());
         }
         if let Some(words) = &self.args {
-            put_texts(container, "Args", words.0.clone());
+            put_strings(container, "Args", words.0.clone());
         }
         self.lists.container(container)?;
-        self.lists.placement(task);
-        self.lists.generic(task);
-        self.lists.ports(spec);
+        self.lists.edit_placement(task);
+        self.lists.edit_generic_resources(task);
+        self.lists.edit_ports(spec);
         if self.force {
-            let forced = number(&Value::Object(spec.clone()), "/TaskTemplate/ForceUpdate").saturating_add(1);
-            put(child(spec, "TaskTemplate"), "ForceUpdate", forced);
+            let force_count = u64_at(&Value::Object(spec.clone()), "/TaskTemplate/ForceUpdate").saturating_add(1);
+            put(child_object(spec, "TaskTemplate"), "ForceUpdate", force_count);
         }
-        self.settings.apply(spec)
+        self.shared.apply(spec)
     }
 
     /// Returns a hint for each `--publish-rm` that was given a published port instead of a target
     /// port.
-    pub fn targets_meant(&self, service: &Value) -> Vec<String> {
+    pub fn publish_rm_hints(&self, service: &Value) -> Vec<String> {
         let entries = service.pointer("/Spec/EndpointSpec/Ports").map(items).unwrap_or_default();
         let given = self.lists.publish_rm.iter().flat_map(|ports| &ports.0).filter(|port| port.published == 0);
-        let unheeded = given.filter(|port| !entries.iter().any(|entry| port.removes(entry)));
-        let meant = unheeded.filter_map(|port| {
-            let published = |entry: &&Value| number(entry, "/PublishedPort") == u64::from(port.target);
-            let target = number(entries.iter().find(published)?, "/TargetPort");
+        let unmatched = given.filter(|port| !entries.iter().any(|entry| port.matches_for_removal(entry)));
+        let hints = unmatched.filter_map(|port| {
+            let published = |entry: &&Value| u64_at(entry, "/PublishedPort") == u64::from(port.target);
+            let target = u64_at(entries.iter().find(published)?, "/TargetPort");
             Some(format!(
                 "hint: --publish-rm takes the target port: use --publish-rm {target} to remove published port {}",
                 port.target
             ))
         });
-        meant.collect()
+        hints.collect()
     }
 }
 
-impl Lists {
-    fn labels(&self, spec: &mut Object) {
+impl ListEdits {
+    fn edit_labels(&self, spec: &mut Object) {
         if !self.label_add.is_empty() || !self.label_rm.is_empty() {
-            edit_map(child(spec, "Labels"), &self.label_add, &self.label_rm);
+            edit_map(child_object(spec, "Labels"), &self.label_add, &self.label_rm);
         }
     }
 
-    fn devices(&self, spec: &mut Object) {
+    fn edit_devices(&self, spec: &mut Object) {
         if self.device_add.is_empty() && self.device_rm.is_empty() {
             return;
         }
-        let label = child(spec, "Labels").get(devices::DEVICES).and_then(Value::as_str).unwrap_or_default();
+        let label =
+            child_object(spec, "Labels").get(devices::DEVICES_LABEL).and_then(Value::as_str).unwrap_or_default();
         // No entry should fail to parse, because the API validated the label.
         let mut devices: Vec<Device> = label.split(',').filter_map(|entry| entry.trim().parse().ok()).collect();
         devices.retain(|device| {
-            let gone = |path: &String| *path == device.host || *path == device.container;
-            let anew = |new: &Device| new.container == device.container;
-            !self.device_rm.iter().any(gone) && !self.device_add.iter().any(anew)
+            let is_removed = |path: &String| *path == device.host || *path == device.container;
+            let is_replaced = |new: &Device| new.container == device.container;
+            !self.device_rm.iter().any(is_removed) && !self.device_add.iter().any(is_replaced)
         });
         devices.extend(self.device_add.iter().cloned());
-        put_label(spec, devices::DEVICES, &devices::list(&devices));
+        put_label(spec, devices::DEVICES_LABEL, &devices::format_devices(&devices));
     }
 
     fn container(&self, container: &mut Object) -> Result<(), CliError> {
-        self.environment(container);
+        self.edit_env(container);
         if !self.container_label_add.is_empty() || !self.container_label_rm.is_empty() {
             edit_optional_map(container, "Labels", &self.container_label_add, &self.container_label_rm);
         }
         if !self.sysctl_add.is_empty() || !self.sysctl_rm.is_empty() {
             edit_optional_map(container, "Sysctls", &self.sysctl_add, &self.sysctl_rm);
         }
-        self.mounts(container)?;
+        self.edit_mounts(container)?;
         edit_sorted(container, "Groups", &self.group_add, &self.group_rm);
-        self.hosts(container);
-        self.dns(container);
+        self.edit_hosts(container);
+        self.edit_dns(container);
         if !self.ulimit_add.is_empty() || !self.ulimit_rm.is_empty() {
-            let gone = |entry: &Value| {
-                let name = text(entry, "/Name");
+            let is_removed = |entry: &Value| {
+                let name = str_at(entry, "/Name");
                 self.ulimit_rm.iter().any(|rm| rm == name) || self.ulimit_add.iter().any(|add| add.name == name)
             };
             edit_list(container, "Ulimits", |list| {
-                list.retain(|entry| !gone(entry));
-                list.extend(self.ulimit_add.iter().map(Ulimit::json));
-                list.sort_by_key(|entry| text(entry, "/Name").to_owned());
+                list.retain(|entry| !is_removed(entry));
+                list.extend(self.ulimit_add.iter().map(Ulimit::to_json));
+                list.sort_by_key(|entry| str_at(entry, "/Name").to_owned());
             });
         }
         Ok(())
     }
 
     /// Updates the environment. A variable that is overwritten keeps its position.
-    fn environment(&self, container: &mut Object) {
+    fn edit_env(&self, container: &mut Object) {
         if self.env_add.is_empty() && self.env_rm.is_empty() {
             return;
         }
         let name = |env: &str| env.split_once('=').map_or(env, |(name, _)| name).to_owned();
-        let mut env = take_texts(container, "Env");
+        let mut env = get_strings(container, "Env");
         env.retain(|entry| !self.env_rm.contains(&name(entry)));
         for new in &self.env_add {
             match env.iter_mut().find(|entry| name(entry) == name(new)) {
@@ -264,21 +265,21 @@ impl Lists {
                 None => env.push(new.clone()),
             }
         }
-        put_texts(container, "Env", env);
+        put_strings(container, "Env", env);
     }
 
-    fn mounts(&self, container: &mut Object) -> Result<(), CliError> {
+    fn edit_mounts(&self, container: &mut Object) -> Result<(), CliError> {
         if self.mount_add.is_empty() && self.mount_rm.is_empty() {
             return Ok(());
         }
         for (n, mount) in self.mount_add.iter().enumerate() {
             if self.mount_add.iter().take(n).any(|other| other.target() == mount.target()) {
-                return Err(CliError::misuse(format!("--mount-add: two mounts have the target {}", mount.target())));
+                return Err(CliError::usage(format!("--mount-add: two mounts have the target {}", mount.target())));
             }
         }
         edit_list(container, "Mounts", |list| {
             list.retain(|entry| {
-                let target = text(entry, "/Target");
+                let target = str_at(entry, "/Target");
                 !self.mount_rm.iter().any(|rm| rm == target) && !self.mount_add.iter().any(|add| add.target() == target)
             });
             list.extend(self.mount_add.iter().cloned().map(Value::from));
@@ -289,11 +290,11 @@ impl Lists {
 
     /// Updates the hosts entries, which have the form "IP host [alias...]". `--host-rm` matches the
     /// host, and also the address if one is given.
-    fn hosts(&self, container: &mut Object) {
+    fn edit_hosts(&self, container: &mut Object) {
         if self.host_add.is_empty() && self.host_rm.is_empty() {
             return;
         }
-        let is_gone = |entry: &String| {
+        let is_removed = |entry: &String| {
             let mut words = entry.split_whitespace();
             let (ip, host) = (words.next(), words.next());
             self.host_rm.iter().any(|rm| match rm.split_once(':') {
@@ -301,17 +302,17 @@ impl Lists {
                 None => host == Some(rm),
             })
         };
-        let mut hosts = take_texts(container, "Hosts");
-        hosts.retain(|entry| !is_gone(entry));
+        let mut hosts = get_strings(container, "Hosts");
+        hosts.retain(|entry| !is_removed(entry));
         for new in &self.host_add {
             if !hosts.contains(new) {
                 hosts.push(new.clone());
             }
         }
-        put_texts(container, "Hosts", hosts);
+        put_strings(container, "Hosts", hosts);
     }
 
-    fn dns(&self, container: &mut Object) {
+    fn edit_dns(&self, container: &mut Object) {
         let lists = [
             ("Nameservers", &self.dns_add, &self.dns_rm),
             ("Search", &self.dns_search_add, &self.dns_search_rm),
@@ -319,67 +320,67 @@ impl Lists {
         ];
         for (key, add, rm) in lists {
             if !add.is_empty() || !rm.is_empty() {
-                edit_sorted(child(container, "DNSConfig"), key, add, rm);
+                edit_sorted(child_object(container, "DNSConfig"), key, add, rm);
             }
         }
     }
 
-    fn placement(&self, task: &mut Object) {
+    fn edit_placement(&self, task: &mut Object) {
         if !self.constraint_add.is_empty() || !self.constraint_rm.is_empty() {
-            edit_sorted(child(task, "Placement"), "Constraints", &self.constraint_add, &self.constraint_rm);
+            edit_sorted(child_object(task, "Placement"), "Constraints", &self.constraint_add, &self.constraint_rm);
         }
         if !self.placement_pref_add.is_empty() || !self.placement_pref_rm.is_empty() {
-            edit_list(child(task, "Placement"), "Preferences", |list| {
+            edit_list(child_object(task, "Placement"), "Preferences", |list| {
                 list.retain(|entry| {
-                    !self.placement_pref_rm.iter().any(|rm| rm == text(entry, "/Spread/SpreadDescriptor"))
+                    !self.placement_pref_rm.iter().any(|rm| rm == str_at(entry, "/Spread/SpreadDescriptor"))
                 });
                 list.extend(self.placement_pref_add.iter().map(|attribute| values::spread_json(attribute)));
             });
         }
     }
 
-    fn generic(&self, task: &mut Object) {
+    fn edit_generic_resources(&self, task: &mut Object) {
         if self.generic_resource_add.is_empty() && self.generic_resource_rm.is_empty() {
             return;
         }
-        edit_list(child(child(task, "Resources"), "Reservations"), "GenericResources", |list| {
+        edit_list(child_object(child_object(task, "Resources"), "Reservations"), "GenericResources", |list| {
             list.retain(|entry| {
-                let kind = text(entry, "/DiscreteResourceSpec/Kind");
+                let kind = str_at(entry, "/DiscreteResourceSpec/Kind");
                 !self.generic_resource_rm.iter().any(|rm| rm == kind)
                     && !self.generic_resource_add.iter().any(|(add, _)| add == kind)
             });
-            list.extend(self.generic_resource_add.iter().map(values::generic_json));
-            list.sort_by_key(|entry| text(entry, "/DiscreteResourceSpec/Kind").to_owned());
+            list.extend(self.generic_resource_add.iter().map(values::generic_resource_json));
+            list.sort_by_key(|entry| str_at(entry, "/DiscreteResourceSpec/Kind").to_owned());
         });
     }
 
-    fn ports(&self, spec: &mut Object) {
+    fn edit_ports(&self, spec: &mut Object) {
         if self.publish_add.is_empty() && self.publish_rm.is_empty() {
             return;
         }
-        let all = |flags: &[Ports]| flags.iter().flat_map(|ports| ports.0.clone()).collect::<Vec<Port>>();
-        let (add, rm) = (all(&self.publish_add), all(&self.publish_rm));
-        let mut gone = Vec::new();
-        edit_list(child(spec, "EndpointSpec"), "Ports", |list| {
-            let is_gone = |entry: &Value| rm.iter().any(|port| port.removes(entry));
-            gone.extend(list.iter().filter(|entry| is_gone(entry)).map(label_of));
-            list.retain(|entry| !is_gone(entry));
-            for port in add.iter().map(Port::json) {
+        let flatten = |flags: &[Ports]| flags.iter().flat_map(|ports| ports.0.clone()).collect::<Vec<Port>>();
+        let (add, rm) = (flatten(&self.publish_add), flatten(&self.publish_rm));
+        let mut removed_labels = Vec::new();
+        edit_list(child_object(spec, "EndpointSpec"), "Ports", |list| {
+            let is_removed = |entry: &Value| rm.iter().any(|port| port.matches_for_removal(entry));
+            removed_labels.extend(list.iter().filter(|entry| is_removed(entry)).map(options_label_of));
+            list.retain(|entry| !is_removed(entry));
+            for port in add.iter().map(Port::to_json) {
                 if !list.contains(&port) {
                     list.push(port);
                 }
             }
-            list.sort_by_key(port_order);
+            list.sort_by_key(port_sort_key);
         });
-        gone.iter().for_each(|label| drop_options(spec, label));
+        removed_labels.iter().for_each(|label| remove_options(spec, label));
         add.iter().for_each(|port| port.put_options(spec));
     }
 }
 
 /// Returns the docker CLI's sort key for a port, so that both CLIs produce the same list.
-fn port_order(port: &Value) -> String {
-    let [published, target] = ["/PublishedPort", "/TargetPort"].map(|at| number(port, at));
-    format!("{published}:{target}/{}/{}", text(port, "/Protocol"), text(port, "/PublishMode"))
+fn port_sort_key(port: &Value) -> String {
+    let [published, target] = ["/PublishedPort", "/TargetPort"].map(|pointer| u64_at(port, pointer));
+    format!("{published}:{target}/{}/{}", str_at(port, "/Protocol"), str_at(port, "/PublishMode"))
 }
 
 fn edit_map(map: &mut Object, add: &[(String, String)], rm: &[String]) {
@@ -388,9 +389,9 @@ fn edit_map(map: &mut Object, add: &[(String, String)], rm: &[String]) {
 }
 
 fn edit_optional_map(object: &mut Object, key: &str, add: &[(String, String)], rm: &[String]) {
-    edit_map(child(object, key), add, rm);
+    edit_map(child_object(object, key), add, rm);
     if object.get(key).and_then(Value::as_object).is_some_and(Object::is_empty) {
-        put_text(object, key, "");
+        put_nonempty(object, key, "");
     }
 }
 
@@ -400,10 +401,10 @@ fn edit_sorted(object: &mut Object, key: &str, add: &[String], rm: &[String]) {
     if add.is_empty() && rm.is_empty() {
         return;
     }
-    let mut list = take_texts(object, key);
+    let mut list = get_strings(object, key);
     list.extend(add.iter().cloned());
     list.retain(|entry| !rm.contains(entry));
     list.sort();
     list.dedup();
-    put_texts(object, key, list);
+    put_strings(object, key, list);
 }

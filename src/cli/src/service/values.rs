@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 /// Parses `KEY=VALUE`, or `KEY` with an empty value. Used for labels and options.
-pub fn pair(text: &str) -> Result<(String, String), String> {
+pub fn parse_pair(text: &str) -> Result<(String, String), String> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.trim().is_empty() {
         return Err("expected KEY=VALUE".to_owned());
@@ -16,19 +16,19 @@ pub fn pair(text: &str) -> Result<(String, String), String> {
 }
 
 /// Parses a non-negative integer.
-pub fn count<N: std::str::FromStr>(text: &str) -> Result<N, String> {
+pub fn parse_count<N: std::str::FromStr>(text: &str) -> Result<N, String> {
     text.parse().map_err(|_| "expected a whole number, 0 or more".to_owned())
 }
 
 /// Parses a revision number. Also accepts the id of the change that created the revision, because
 /// two revisions can have the same number.
-pub fn revision(text: &str) -> Result<String, String> {
-    if text.contains('-') { Ok(text.to_owned()) } else { count::<u16>(text).map(|number| number.to_string()) }
+pub fn parse_revision(text: &str) -> Result<String, String> {
+    if text.contains('-') { Ok(text.to_owned()) } else { parse_count::<u16>(text).map(|number| number.to_string()) }
 }
 
 /// Validates `--gpus`, and returns "" for `none`. Surrounding double quotes are removed, because
 /// Docker requires them around a device list.
-pub fn gpus(text: &str) -> Result<String, String> {
+pub fn parse_gpus(text: &str) -> Result<String, String> {
     let text = text.trim_matches('"');
     if ["", "none"].contains(&text) {
         return Ok(String::new());
@@ -37,35 +37,35 @@ pub fn gpus(text: &str) -> Result<String, String> {
 }
 
 /// Validates `--stop-after-disconnect`, and returns "" for `none`.
-pub fn disconnect(text: &str) -> Result<String, String> {
+pub fn parse_stop_after_disconnect(text: &str) -> Result<String, String> {
     if ["", "none"].contains(&text) {
         return Ok(String::new());
     }
-    peer_model::spec::parse_disconnect(text).map(|_| text.to_owned())
+    peer_model::spec::parse_stop_after_disconnect(text).map(|_| text.to_owned())
 }
 
 /// Parses a generic resource: `KIND=NUMBER`, for example `gpu=2`.
-pub fn generic(text: &str) -> Result<(String, u64), String> {
+pub fn parse_generic_resource(text: &str) -> Result<(String, u64), String> {
     let mut parsed = peer_model::generic_resources::parse(text)?.into_iter();
     match (parsed.next(), parsed.next()) {
-        (Some(one), None) => Ok(one),
+        (Some(resource), None) => Ok(resource),
         _ => Err("expected KIND=NUMBER, for example gpu=2".to_owned()),
     }
 }
 
 /// Converts a generic resource to Docker's JSON.
-pub fn generic_json((kind, value): &(String, u64)) -> Value {
+pub fn generic_resource_json((kind, value): &(String, u64)) -> Value {
     json!({ "DiscreteResourceSpec": { "Kind": kind, "Value": value } })
 }
 
 /// Like [`parse_pair`], but the `=` is required.
-pub fn full_pair(text: &str) -> Result<(String, String), String> {
-    pair(text).and_then(|pair| if text.contains('=') { Ok(pair) } else { Err("expected KEY=VALUE".to_owned()) })
+pub fn parse_pair_with_value(text: &str) -> Result<(String, String), String> {
+    parse_pair(text).and_then(|pair| if text.contains('=') { Ok(pair) } else { Err("expected KEY=VALUE".to_owned()) })
 }
 
 /// Parses `KEY=VALUE`. A `KEY` alone takes its value from the CLI's environment, if it is set
 /// there.
-pub fn env(text: &str) -> Result<String, String> {
+pub fn parse_env(text: &str) -> Result<String, String> {
     match text.split_once('=') {
         Some(("", _)) => Err("expected KEY=VALUE or KEY".to_owned()),
         Some(_) => Ok(text.to_owned()),
@@ -76,58 +76,58 @@ pub fn env(text: &str) -> Result<String, String> {
 
 /// Reads a file of `KEY=VALUE` lines. Lines that start with `#` are comments. A `KEY` alone takes
 /// its value from the CLI's environment.
-pub fn env_file(path: &Path) -> Result<Vec<String>, String> {
-    let at = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| format!("--env-file {at}: {error}"))?;
+pub fn read_env_file(path: &Path) -> Result<Vec<String>, String> {
+    let file = path.display();
+    let text = std::fs::read_to_string(path).map_err(|error| format!("--env-file {file}: {error}"))?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    let mut found = Vec::new();
+    let mut variables = Vec::new();
     for (number, line) in text.lines().enumerate() {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let bad = |why: &str| format!("--env-file {at}: line {}: {why}", number + 1);
+        let invalid = |reason: &str| format!("--env-file {file}: line {}: {reason}", number + 1);
         let name = line.split_once('=').map_or(line, |(name, _)| name);
         if name.trim_end().is_empty() {
-            return Err(bad("the variable name is empty"));
+            return Err(invalid("the variable name is empty"));
         }
         if name.contains(char::is_whitespace) {
-            return Err(bad("the variable name contains whitespace"));
+            return Err(invalid("the variable name contains whitespace"));
         }
         match line.contains('=') {
-            true => found.push(line.to_owned()),
+            true => variables.push(line.to_owned()),
             // Skip a variable that is not set in the CLI's environment.
-            false => found.extend(std::env::var(line).ok().map(|value| format!("{line}={value}"))),
+            false => variables.extend(std::env::var(line).ok().map(|value| format!("{line}={value}"))),
         }
     }
-    Ok(found)
+    Ok(variables)
 }
 
 /// Keeps only the last assignment of each variable, at its original position.
-pub fn last_of_each_name(all: Vec<String>) -> Vec<String> {
+pub fn dedup_env(variables: Vec<String>) -> Vec<String> {
     let name = |env: &str| env.split_once('=').map_or(env, |(name, _)| name).to_owned();
-    let last: BTreeMap<String, usize> = all.iter().enumerate().map(|(n, env)| (name(env), n)).collect();
-    all.into_iter().enumerate().filter(|(n, env)| last.get(&name(env)) == Some(n)).map(|(_, env)| env).collect()
+    let last: BTreeMap<String, usize> = variables.iter().enumerate().map(|(n, env)| (name(env), n)).collect();
+    variables.into_iter().enumerate().filter(|(n, env)| last.get(&name(env)) == Some(n)).map(|(_, env)| env).collect()
 }
 
 /// Converts the flag syntax `host:ip` to Swarm's `IP host`.
-pub fn host(text: &str) -> Result<String, String> {
+pub fn parse_host(text: &str) -> Result<String, String> {
     let (name, ip) = text.split_once([':', '=']).ok_or("expected HOST:IP")?;
-    let bare = ip.trim_start_matches('[').trim_end_matches(']');
-    if name.is_empty() || name.contains(char::is_whitespace) || bare.parse::<IpAddr>().is_err() {
+    let address = ip.trim_start_matches('[').trim_end_matches(']');
+    if name.is_empty() || name.contains(char::is_whitespace) || address.parse::<IpAddr>().is_err() {
         return Err("expected HOST:IP, for example db:10.0.0.9".to_owned());
     }
-    Ok(format!("{bare} {name}"))
+    Ok(format!("{address} {name}"))
 }
 
 /// Parses an IP address and returns its canonical form.
-pub fn ip(text: &str) -> Result<String, String> {
+pub fn parse_ip(text: &str) -> Result<String, String> {
     text.trim().parse::<IpAddr>().map(|ip| ip.to_string()).map_err(|_| "expected an IP address".to_owned())
 }
 
 /// Normalizes a capability name: `net_admin` becomes `CAP_NET_ADMIN`. `ALL` and `RESET` get no
 /// prefix.
-pub fn capability(text: &str) -> Result<String, String> {
+pub fn parse_capability(text: &str) -> Result<String, String> {
     let upper = text.trim().to_ascii_uppercase();
     match upper.as_str() {
         "" => Err("expected a capability, for example NET_ADMIN".to_owned()),
@@ -149,13 +149,13 @@ pub struct Ulimit {
 impl std::str::FromStr for Ulimit {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || "expected NAME=SOFT[:HARD], for example nofile=1024:2048".to_owned();
-        let (name, limits) = text.split_once('=').ok_or_else(bad)?;
-        let limit = |text: &str| if text == "unlimited" { Ok(-1) } else { text.parse::<i64>().map_err(|_| bad()) };
+        let invalid = || "expected NAME=SOFT[:HARD], for example nofile=1024:2048".to_owned();
+        let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
+        let limit = |text: &str| if text == "unlimited" { Ok(-1) } else { text.parse::<i64>().map_err(|_| invalid()) };
         let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
         let (soft, hard) = (limit(soft)?, limit(hard)?);
         if name.is_empty() {
-            return Err(bad());
+            return Err(invalid());
         }
         if hard != -1 && (soft == -1 || soft > hard) {
             return Err("the soft limit must not exceed the hard limit".to_owned());
@@ -166,14 +166,14 @@ impl std::str::FromStr for Ulimit {
 
 impl Ulimit {
     /// Converts the ulimit to Docker's JSON.
-    pub fn json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         json!({ "Name": self.name, "Hard": self.hard, "Soft": self.soft })
     }
 }
 
 /// Checks the syntax of a constraint such as `node.labels.zone==east`, so that a typo is a usage
 /// error. The agent does the full validation.
-pub fn constraint(text: &str) -> Result<String, String> {
+pub fn parse_constraint(text: &str) -> Result<String, String> {
     let parts = text.split_once("==").or_else(|| text.split_once("!="));
     match parts {
         Some((key, value)) if !key.trim().is_empty() && !value.trim().is_empty() => Ok(text.to_owned()),
@@ -182,7 +182,7 @@ pub fn constraint(text: &str) -> Result<String, String> {
 }
 
 /// Parses a placement preference such as `spread=node.labels.zone`, and returns the attribute.
-pub fn spread(text: &str) -> Result<String, String> {
+pub fn parse_spread(text: &str) -> Result<String, String> {
     match text.split_once('=') {
         Some(("spread", attribute)) if !attribute.is_empty() => Ok(attribute.to_owned()),
         Some((strategy, _)) if strategy != "spread" => {
@@ -198,10 +198,10 @@ pub fn spread_json(attribute: &str) -> Value {
 }
 
 /// Parses a failure ratio from 0 to 1.
-pub fn ratio(text: &str) -> Result<f64, String> {
-    let bad = || "expected a ratio from 0 to 1, for example 0.2".to_owned();
-    let ratio: f64 = text.parse().map_err(|_| bad())?;
-    if (0.0..=1.0).contains(&ratio) { Ok(ratio) } else { Err(bad()) }
+pub fn parse_ratio(text: &str) -> Result<f64, String> {
+    let invalid = || "expected a ratio from 0 to 1, for example 0.2".to_owned();
+    let ratio: f64 = text.parse().map_err(|_| invalid())?;
+    if (0.0..=1.0).contains(&ratio) { Ok(ratio) } else { Err(invalid()) }
 }
 
 #[cfg(test)]
@@ -209,52 +209,52 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_and_environment() {
-        assert_eq!(pair("tier=front=1").unwrap(), ("tier".to_owned(), "front=1".to_owned()));
-        assert_eq!(pair("ssd").unwrap(), ("ssd".to_owned(), String::new()));
-        assert!(pair("=x").is_err() && full_pair("ssd").is_err());
-        assert_eq!(env("A=b=c").unwrap(), "A=b=c");
-        assert_eq!(env("PEER_TEST_NOT_SET").unwrap(), "PEER_TEST_NOT_SET");
-        assert!(env("").is_err() && env("=x").is_err());
-        let all = ["A=1", "B=1", "A=2"].map(str::to_owned).to_vec();
-        assert_eq!(last_of_each_name(all), ["B=1", "A=2"]);
+    fn pairs_and_env_variables_are_parsed() {
+        assert_eq!(parse_pair("tier=front=1").unwrap(), ("tier".to_owned(), "front=1".to_owned()));
+        assert_eq!(parse_pair("ssd").unwrap(), ("ssd".to_owned(), String::new()));
+        assert!(parse_pair("=x").is_err() && parse_pair_with_value("ssd").is_err());
+        assert_eq!(parse_env("A=b=c").unwrap(), "A=b=c");
+        assert_eq!(parse_env("PEER_TEST_NOT_SET").unwrap(), "PEER_TEST_NOT_SET");
+        assert!(parse_env("").is_err() && parse_env("=x").is_err());
+        let variables = ["A=1", "B=1", "A=2"].map(str::to_owned).to_vec();
+        assert_eq!(dedup_env(variables), ["B=1", "A=2"]);
     }
 
     #[test]
-    fn a_file_of_variables() {
+    fn env_file_skips_comments_and_rejects_invalid_names() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("env");
         std::fs::write(&file, "\u{feff}# comment\n\nA=1\n  B=two words \nPEER_TEST_NOT_SET\n").unwrap();
-        assert_eq!(env_file(&file).unwrap(), ["A=1", "B=two words "]);
+        assert_eq!(read_env_file(&file).unwrap(), ["A=1", "B=two words "]);
         std::fs::write(&file, "A=1\nB C=2\n").unwrap();
-        assert!(env_file(&file).unwrap_err().ends_with("line 2: the variable name contains whitespace"));
-        assert!(env_file(&dir.path().join("none")).unwrap_err().contains("--env-file"));
+        assert!(read_env_file(&file).unwrap_err().ends_with("line 2: the variable name contains whitespace"));
+        assert!(read_env_file(&dir.path().join("none")).unwrap_err().contains("--env-file"));
     }
 
     #[test]
-    fn hosts_limits_and_capabilities() {
-        assert_eq!(host("db:10.0.0.9").unwrap(), "10.0.0.9 db");
-        assert_eq!(host("db:[fd00::1]").unwrap(), "fd00::1 db");
-        assert!(host("db").is_err() && host("db:name").is_err() && host(":1.2.3.4").is_err());
+    fn hosts_ulimits_and_capabilities_are_parsed() {
+        assert_eq!(parse_host("db:10.0.0.9").unwrap(), "10.0.0.9 db");
+        assert_eq!(parse_host("db:[fd00::1]").unwrap(), "fd00::1 db");
+        assert!(parse_host("db").is_err() && parse_host("db:name").is_err() && parse_host(":1.2.3.4").is_err());
         assert_eq!(
-            "nofile=1024:2048".parse::<Ulimit>().unwrap().json(),
+            "nofile=1024:2048".parse::<Ulimit>().unwrap().to_json(),
             json!({ "Name": "nofile", "Hard": 2048, "Soft": 1024 })
         );
         assert_eq!(
-            "core=unlimited".parse::<Ulimit>().unwrap().json(),
+            "core=unlimited".parse::<Ulimit>().unwrap().to_json(),
             json!({ "Name": "core", "Hard": -1, "Soft": -1 })
         );
         assert!("nofile=3:2".parse::<Ulimit>().is_err() && "nofile".parse::<Ulimit>().is_err());
-        assert_eq!(capability("net_admin").unwrap(), "CAP_NET_ADMIN");
-        assert_eq!(capability("all").unwrap(), "ALL");
+        assert_eq!(parse_capability("net_admin").unwrap(), "CAP_NET_ADMIN");
+        assert_eq!(parse_capability("all").unwrap(), "ALL");
     }
 
     #[test]
-    fn placement_and_ratios() {
-        assert!(constraint("node.role==worker").is_ok() && constraint("node.labels.x != y").is_ok());
-        assert!(constraint("node.role=worker").is_err() && constraint("==x").is_err());
-        assert_eq!(spread("spread=node.labels.zone").unwrap(), "node.labels.zone");
-        assert!(spread("binpack=x").unwrap_err().contains("only spread"));
-        assert!(ratio("0.25").is_ok() && ratio("1.5").is_err() && ratio("NaN").is_err());
+    fn placement_rules_and_ratios_are_validated() {
+        assert!(parse_constraint("node.role==worker").is_ok() && parse_constraint("node.labels.x != y").is_ok());
+        assert!(parse_constraint("node.role=worker").is_err() && parse_constraint("==x").is_err());
+        assert_eq!(parse_spread("spread=node.labels.zone").unwrap(), "node.labels.zone");
+        assert!(parse_spread("binpack=x").unwrap_err().contains("only spread"));
+        assert!(parse_ratio("0.25").is_ok() && parse_ratio("1.5").is_err() && parse_ratio("NaN").is_err());
     }
 }

@@ -2,27 +2,27 @@
 //!
 //! A deploy uses the same comparison to skip unchanged services.
 
-use super::{Diff, apply, compose, existing};
+use super::{DiffArgs, apply, compose, deployed_services};
 use crate::client::{ApiError, Client, escaped, no_such};
-use crate::spec_diff::{Difference, differences};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::json::{items, text};
-use crate::service::image::familiar;
+use crate::json::{items, str_at};
+use crate::service::image::familiar_name;
+use crate::spec_diff::{Difference, differences};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
 /// Returns network names by id, so that a reference by name and a reference by id compare as equal.
 pub async fn network_names(client: &Client) -> Result<BTreeMap<String, String>, CliError> {
-    let answer = client.get("/networks").await?;
-    Ok(items(&answer).iter().map(|n| (text(n, "/Id").to_owned(), text(n, "/Name").to_owned())).collect())
+    let response = client.get("/networks").await?;
+    Ok(items(&response).iter().map(|n| (str_at(n, "/Id").to_owned(), str_at(n, "/Name").to_owned())).collect())
 }
 
 /// Runs `peer stack diff`.
-pub async fn diff(args: &Diff, client: &Client, console: &mut Console) -> Result<(), CliError> {
+pub async fn diff(args: &DiffArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let stack = args.files.load(console)?;
-    let before = existing(&args.files.stack, client).await?;
+    let deployed = deployed_services(&args.files.stack, client).await?;
     let networks = network_names(client).await?;
     let mut out = String::new();
     for network in
@@ -32,27 +32,27 @@ pub async fn diff(args: &Diff, client: &Client, console: &mut Console) -> Result
     }
     for (noun, objects) in [("secret", &stack.secrets), ("config", &stack.configs)] {
         for object in objects {
-            if differs(noun, object, client, &mut out).await? {
-                let users = users(noun, &object.name, &stack.services);
+            if content_differs(noun, object, client, &mut out).await? {
+                let users = affected_services_note(noun, &object.name, &stack.services);
                 let _ = writeln!(out, "~ {noun} {}: content changed{users}", object.name);
             }
         }
     }
     for service in &stack.services {
-        let Some(old) = before.get(&service.name) else {
+        let Some(old) = deployed.get(&service.name) else {
             let _ = writeln!(out, "+ service {}", service.name);
             continue;
         };
         let old = without_versions(old.get("Spec").cloned().unwrap_or(Value::Null));
-        let new = without_digest(Value::Object(service.spec.clone()), &old);
+        let new = ignore_digest(Value::Object(service.spec.clone()), &old);
         let changes = changes(&old, &without_versions(new), &networks);
         if !changes.is_empty() {
             let _ = writeln!(out, "~ service {}", service.name);
             changes.iter().for_each(|change| out.push_str(&format!("    {change}\n")));
         }
     }
-    let wanted: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
-    for name in before.keys().filter(|name| !wanted.contains(name)) {
+    let desired: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
+    for name in deployed.keys().filter(|name| !desired.contains(name)) {
         let _ = writeln!(out, "- service {name}   (only with --prune)");
     }
     console.print(&out)?;
@@ -64,14 +64,14 @@ pub async fn diff(args: &Diff, client: &Client, console: &mut Console) -> Result
 }
 
 /// Returns a suffix that lists the services that use the secret or config, or an empty string.
-fn users(noun: &str, name: &str, services: &[compose::Service]) -> String {
+fn affected_services_note(noun: &str, name: &str, services: &[compose::Service]) -> String {
     let (list, key) = if noun == "secret" { ("Secrets", "SecretName") } else { ("Configs", "ConfigName") };
-    let has_it = |service: &&compose::Service| {
+    let uses_object = |service: &&compose::Service| {
         let container = service.spec.get("TaskTemplate").and_then(|task| task.get("ContainerSpec"));
         let used = container.and_then(|container| container.get(list)).map(items).unwrap_or_default();
         used.iter().any(|object| object.get(key).and_then(Value::as_str) == Some(name))
     };
-    let names: Vec<&str> = services.iter().filter(has_it).map(|service| &*service.name).collect();
+    let names: Vec<&str> = services.iter().filter(uses_object).map(|service| &*service.name).collect();
     if names.is_empty() { String::new() } else { format!("; replaces the tasks of {}", names.join(", ")) }
 }
 
@@ -79,33 +79,34 @@ fn users(noun: &str, name: &str, services: &[compose::Service]) -> String {
 /// line to `out` and returns false.
 ///
 /// The agent compares secrets, because the API never returns their content.
-async fn differs(
+async fn content_differs(
     noun: &str,
     object: &compose::FileObject,
     client: &Client,
     out: &mut String,
 ) -> Result<bool, CliError> {
     use base64::Engine;
-    let found = apply::newest(noun, &object.name, client).await?;
+    let existing = apply::latest_version(noun, &object.name, client).await?;
     let Some(content) = &object.content else {
         // An external object must exist. A deploy would fail too.
-        return found.map(|_| false).ok_or_else(|| no_such(noun, &object.name));
+        return existing.map(|_| false).ok_or_else(|| no_such(noun, &object.name));
     };
-    let Some(found) = found else {
+    let Some(existing) = existing else {
         let _ = writeln!(out, "+ {noun} {}", object.name);
         return Ok(false);
     };
     let data = &content.data;
-    let same_driver = text(&found, "/Spec/Templating/Name") == content.template_driver.as_deref().unwrap_or_default();
+    let same_driver =
+        str_at(&existing, "/Spec/Templating/Name") == content.template_driver.as_deref().unwrap_or_default();
     let same = same_driver
         && match noun {
-            "config" => text(&found, "/Spec/Data") == base64::engine::general_purpose::STANDARD.encode(data),
+            "config" => str_at(&existing, "/Spec/Data") == base64::engine::general_purpose::STANDARD.encode(data),
             _ => {
-                let path = format!("/peer/secrets/{}/compare", escaped(text(&found, "/ID")));
+                let path = format!("/peer/secrets/{}/compare", escaped(str_at(&existing, "/ID")));
                 let body = json!({ "Data": base64::engine::general_purpose::STANDARD.encode(data) });
                 match client.post(&path, Some(&body)).await {
-                    Ok(answer) => answer["Same"] == true,
-                    Err(ApiError::Refused { status: 404, .. }) => true,
+                    Ok(response) => response["Same"] == true,
+                    Err(ApiError::Rejected { status: 404, .. }) => true,
                     Err(error) => return Err(error.into()),
                 }
             }
@@ -120,10 +121,10 @@ fn without_versions(mut spec: Value) -> Value {
         for entry in entries.into_iter().flatten().filter_map(Value::as_object_mut) {
             entry.remove(id);
             if let Some(Value::String(name)) = entry.get_mut(name)
-                && let Some((first, version)) = name.rsplit_once(".v")
+                && let Some((base_name, version)) = name.rsplit_once(".v")
                 && version.chars().all(|c| c.is_ascii_digit())
             {
-                *name = first.to_owned();
+                *name = base_name.to_owned();
             }
         }
     }
@@ -132,23 +133,24 @@ fn without_versions(mut spec: Value) -> Value {
 
 /// Copies the pinned image from `old` if both specs name the same tag, so that the digest is not
 /// reported as a change.
-fn without_digest(mut new: Value, old: &Value) -> Value {
-    const IMAGE: &str = "/TaskTemplate/ContainerSpec/Image";
-    let was = text(old, IMAGE).to_owned();
-    if let Some(image) = new.pointer_mut(IMAGE)
-        && familiar(&crate::service::image::tagged(image.as_str().unwrap_or_default())) == familiar(&was)
+fn ignore_digest(mut new: Value, old: &Value) -> Value {
+    const IMAGE_POINTER: &str = "/TaskTemplate/ContainerSpec/Image";
+    let old_image = str_at(old, IMAGE_POINTER).to_owned();
+    if let Some(image) = new.pointer_mut(IMAGE_POINTER)
+        && familiar_name(&crate::service::image::with_default_tag(image.as_str().unwrap_or_default()))
+            == familiar_name(&old_image)
     {
-        *image = json!(was);
+        *image = json!(old_image);
     }
     new
 }
 
 /// Returns one line for each value that differs between two service specs.
 pub fn changes(old: &Value, new: &Value, networks: &BTreeMap<String, String>) -> Vec<String> {
-    let line = |found: Difference| match (found.old, found.new) {
-        (old, None) => format!("{}: {} ->", found.path, old.unwrap_or_default()),
-        (None, Some(new)) => format!("{}: -> {new}", found.path),
-        (Some(old), Some(new)) => format!("{}: {old} -> {new}", found.path),
+    let line = |difference: Difference| match (difference.old, difference.new) {
+        (old, None) => format!("{}: {} ->", difference.path, old.unwrap_or_default()),
+        (None, Some(new)) => format!("{}: -> {new}", difference.path),
+        (Some(old), Some(new)) => format!("{}: {old} -> {new}", difference.path),
     };
     differences(old, new, networks).into_iter().map(line).collect()
 }
@@ -158,19 +160,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_means_the_same_is_no_change_and_what_changes_is_one_line() {
+    fn diff_ignores_equivalent_values_and_lists_changes() {
         let networks = BTreeMap::from([("n1".to_owned(), "st_front".to_owned())]);
         let old = json!({ "Name": "a", "EndpointSpec": { "Mode": "vip" }, "Labels": { "com.peer.stack.deployed": "x" }, "Mode": { "Global": {} },
             "TaskTemplate": { "Runtime": "container", "ForceUpdate": 0, "Networks": [{ "Target": "n1" }],
                 "ContainerSpec": { "Image": "x:1@sha256:0", "Env": ["A=1"], "TTY": false, "Mounts": null } } });
         let new = json!({ "Name": "a", "Mode": { "Global": {} },
             "TaskTemplate": { "Networks": [{ "Target": "st_front" }], "ContainerSpec": { "Image": "x:1", "Env": ["A=1"] } } });
-        assert!(changes(&old, &without_digest(new.clone(), &old), &networks).is_empty());
+        assert!(changes(&old, &ignore_digest(new.clone(), &old), &networks).is_empty());
         let mut changed = new.clone();
         changed["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["A=2"]);
         changed["Mode"] = json!({ "Replicated": { "Replicas": 0 } });
         assert_eq!(
-            changes(&old, &without_digest(changed, &old), &networks),
+            changes(&old, &ignore_digest(changed, &old), &networks),
             [
                 "Mode.Global: {} ->",
                 "Mode.Replicated.Replicas: -> 0",
@@ -180,13 +182,16 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_something_where_the_default_is_more() {
-        let none = BTreeMap::new();
-        let plain = json!({ "TaskTemplate": { "RestartPolicy": { "Condition": "any" } } });
-        let mut said = plain.clone();
-        said["TaskTemplate"]["RestartPolicy"]["Delay"] = json!(0);
-        said["Labels"] = json!({ "marked": "" });
-        assert_eq!(changes(&plain, &said, &none), ["Labels.marked: -> \"\"", "TaskTemplate.RestartPolicy.Delay: -> 0"]);
-        assert!(changes(&said, &said, &none).is_empty());
+    fn explicit_zero_or_empty_value_differs_from_default() {
+        let no_networks = BTreeMap::new();
+        let implicit = json!({ "TaskTemplate": { "RestartPolicy": { "Condition": "any" } } });
+        let mut explicit = implicit.clone();
+        explicit["TaskTemplate"]["RestartPolicy"]["Delay"] = json!(0);
+        explicit["Labels"] = json!({ "marked": "" });
+        assert_eq!(
+            changes(&implicit, &explicit, &no_networks),
+            ["Labels.marked: -> \"\"", "TaskTemplate.RestartPolicy.Delay: -> 0"]
+        );
+        assert!(changes(&explicit, &explicit, &no_networks).is_empty());
     }
 }

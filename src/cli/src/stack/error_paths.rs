@@ -5,16 +5,16 @@
 use crate::client::ApiError;
 use crate::console::Console;
 use crate::error::CliError;
-use crate::json::texts;
-use crate::service::{entry_of, part_of};
-use peer_model::spec::NETWORKS_ARE_LOCAL;
+use crate::json::strings_at;
+use crate::service::{last_field_name, lookup_field};
+use peer_model::spec::LOCAL_NETWORKS_WARNING;
 use serde_json::Value;
 
 /// Maps a `ServiceSpec` path to the key within a Compose service.
 ///
 /// A `[]` suffix means that list indexes are the same in both, so the index is shown. A path must
 /// come before any path that is a prefix of it.
-const KEYS: [(&str, &str); 75] = [
+const COMPOSE_KEYS: [(&str, &str); 75] = [
     ("Name", ""),
     ("Labels.peer.devices", "devices"),
     ("Labels.peer.privileged", "privileged"),
@@ -93,91 +93,91 @@ const KEYS: [(&str, &str); 75] = [
 ];
 
 /// Rewrites a `PATH: reason` message to use the Compose key. Returns `None` if the path has no key.
-fn in_keys(message: &str, service: &str) -> Option<String> {
-    let (field, why) = message.split_once(": ")?;
-    let (key, rest) = entry_of(&KEYS, field)?;
-    let (number, within) = match rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-        Some((number, within)) => (Some(number), within),
+fn translate_message(message: &str, service: &str) -> Option<String> {
+    let (field, reason) = message.split_once(": ")?;
+    let (key, rest) = lookup_field(&COMPOSE_KEYS, field)?;
+    let (index, subpath) = match rest.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((index, subpath)) => (Some(index), subpath),
         None => (None, rest),
     };
-    let mut place = format!("services.{service}");
+    let mut key_path = format!("services.{service}");
     if !key.is_empty() {
-        place.push('.');
-        place.push_str(key.trim_end_matches("[]"));
+        key_path.push('.');
+        key_path.push_str(key.trim_end_matches("[]"));
     }
-    if let Some(number) = number.filter(|_| key.ends_with("[]")) {
-        place.push_str(&format!("[{number}]"));
+    if let Some(index) = index.filter(|_| key.ends_with("[]")) {
+        key_path.push_str(&format!("[{index}]"));
     }
-    Some(match part_of(within) {
-        Some(part) => format!("{place}: {}: {why}", named(part, within)),
-        None => format!("{place}: {why}"),
+    Some(match last_field_name(subpath) {
+        Some(part) => format!("{key_path}: {}: {reason}", long_syntax_key(part, subpath)),
+        None => format!("{key_path}: {reason}"),
     })
 }
 
 /// Returns the Compose long-syntax key for a field of a port, mount, secret or config.
-fn named(part: &str, within: &str) -> String {
+fn long_syntax_key(part: &str, subpath: &str) -> String {
     match part {
         "TargetPort" => "target".to_owned(),
         "PublishedPort" => "published".to_owned(),
         "PublishMode" => "mode".to_owned(),
-        "Name" if within.contains(".File.") => "target".to_owned(),
+        "Name" if subpath.contains(".File.") => "target".to_owned(),
         _ => part.to_ascii_lowercase(),
     }
 }
 
 /// Converts an API error about a service, using Compose keys where possible.
-pub fn refused(error: ApiError, service: &str) -> CliError {
-    let ApiError::Refused { status: 400 | 501, message } = &error else { return error.into() };
-    match in_keys(message, service) {
-        Some(told) => CliError::new(told),
+pub fn service_error(error: ApiError, service: &str) -> CliError {
+    let ApiError::Rejected { status: 400 | 501, message } = &error else { return error.into() };
+    match translate_message(message, service) {
+        Some(translated) => CliError::new(translated),
         None => error.into(),
     }
 }
 
 /// Converts an API error about a network, secret or config. `key_path` is its key, such as
 /// `networks.front`.
-pub fn refused_at(error: ApiError, place: &str) -> CliError {
-    let ApiError::Refused { status: 400 | 501, message } = &error else { return error.into() };
+pub fn resource_error(error: ApiError, key_path: &str) -> CliError {
+    let ApiError::Rejected { status: 400 | 501, message } = &error else { return error.into() };
     match message.strip_prefix("Driver: ") {
-        Some(why) => CliError::new(format!("{place}.driver: {why}")),
-        None => CliError::new(format!("{place}: {message}")),
+        Some(reason) => CliError::new(format!("{key_path}.driver: {reason}")),
+        None => CliError::new(format!("{key_path}: {message}")),
     }
 }
 
 /// Prints the warnings of a response with Compose keys. Returns true if the write is pending
 /// without a quorum.
-pub fn tell_warnings(answer: &Value, service: &str, console: &mut Console) -> bool {
-    let warnings = texts(answer, "/Warnings");
+pub fn print_warnings(response: &Value, service: &str, console: &mut Console) -> bool {
+    let warnings = strings_at(response, "/Warnings");
     for warning in &warnings {
-        let told = in_keys(warning, service);
-        tell_once(told.as_deref().unwrap_or(warning), console);
+        let translated = translate_message(warning, service);
+        print_warning(translated.as_deref().unwrap_or(warning), console);
     }
     warnings.iter().any(|warning| warning.starts_with("pending:"))
 }
 
 /// Prints a warning. The general notice about networks is printed only once, although the agent
 /// repeats it for every network and service.
-pub fn tell_once(warning: &str, console: &mut Console) {
-    let Some(before) = warning.strip_suffix(NETWORKS_ARE_LOCAL) else { return console.warn(warning) };
-    let said = before.strip_suffix("; ").unwrap_or_default();
-    if !said.is_empty() {
-        console.warn(said);
+pub fn print_warning(warning: &str, console: &mut Console) {
+    let Some(prefix) = warning.strip_suffix(LOCAL_NETWORKS_WARNING) else { return console.warn(warning) };
+    let specific = prefix.strip_suffix("; ").unwrap_or_default();
+    if !specific.is_empty() {
+        console.warn(specific);
     }
-    console.warn_once(&format!("networks: {NETWORKS_ARE_LOCAL}"));
+    console.warn_once(&format!("networks: {LOCAL_NETWORKS_WARNING}"));
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stack::compose::{Source, Variables, load};
+    use crate::stack::compose::{LoadOptions, Variables, load};
     use crate::testing::console;
     use serde_json::json;
 
     #[test]
-    fn every_key_of_the_table_is_one() {
+    fn table_keys_are_valid_and_not_shadowed() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("c.yml");
-        for (n, (path, key)) in KEYS.iter().enumerate() {
+        for (n, (path, key)) in COMPOSE_KEYS.iter().enumerate() {
             let parts = key.trim_end_matches("[]").split('.').filter(|part| !part.is_empty());
             let inner = parts.rev().fold(Value::Null, |inner, part| json!({ part: inner }));
             let mut service = json!({ "image": "x" });
@@ -188,25 +188,31 @@ mod tests {
             // JSON is valid YAML.
             std::fs::write(&file, json!({ "services": { "web": service } }).to_string()).unwrap();
             let files = [file.clone()];
-            let source =
-                Source { files: &files, stack: "st", profiles: &[], environment: Variables::new(), env_files: &[] };
+            let source = LoadOptions {
+                files: &files,
+                stack: "st",
+                profiles: &[],
+                environment: Variables::new(),
+                env_files: &[],
+            };
             load(&source).unwrap_or_else(|error| panic!("{key}: {error}"));
-            let hidden =
-                KEYS[..n].iter().find(|(before, _)| path.strip_prefix(before).is_some_and(|r| r.starts_with('.')));
-            assert_eq!(hidden, None, "{path} is shadowed by an earlier entry");
+            let shadowed_by = COMPOSE_KEYS[..n]
+                .iter()
+                .find(|(prefix, _)| path.strip_prefix(prefix).is_some_and(|r| r.starts_with('.')));
+            assert_eq!(shadowed_by, None, "{path} is shadowed by an earlier entry");
         }
     }
 
     #[test]
     fn every_field_that_has_a_flag_has_a_key() {
         for path in crate::service::fields_with_flags() {
-            assert!(in_keys(&format!("{path}: no"), "web").is_some(), "{path}");
+            assert!(translate_message(&format!("{path}: no"), "web").is_some(), "{path}");
         }
     }
 
     #[test]
-    fn fields_become_keys() {
-        for (message, told) in [
+    fn api_paths_are_translated_to_compose_keys() {
+        for (message, translated) in [
             ("TaskTemplate.Placement.Constraints[0]: unknown", "services.web.deploy.placement.constraints[0]: unknown"),
             ("TaskTemplate.ContainerSpec.Image: \"A\" is none", "services.web.image: \"A\" is none"),
             ("EndpointSpec.Ports[1].TargetPort: want 1", "services.web.ports: target: want 1"),
@@ -215,37 +221,37 @@ mod tests {
             ("TaskTemplate.ContainerSpec.Mounts[0].Source: no", "services.web.volumes: source: no"),
             ("Name: \"st_a b\" is no name", "services.web: \"st_a b\" is no name"),
         ] {
-            assert_eq!(in_keys(message, "web").as_deref(), Some(told));
+            assert_eq!(translate_message(message, "web").as_deref(), Some(translated));
         }
         for message in ["NameOrSo: x", "a majority is away", "TaskTemplate.PluginSpec: not supported"] {
-            assert_eq!(in_keys(message, "web"), None, "{message}");
+            assert_eq!(translate_message(message, "web"), None, "{message}");
         }
-        let refuse = |status: u16, message: &str| ApiError::Refused { status, message: message.to_owned() };
-        assert_eq!(refused(refuse(400, "Mode: no"), "web").message(), "services.web.deploy.mode: no");
-        assert_eq!(refused(refuse(503, "Mode: no"), "web").message(), "Mode: no");
-        let driver = refuse(501, "Driver: \"x\" networks are not supported");
+        let rejection = |status: u16, message: &str| ApiError::Rejected { status, message: message.to_owned() };
+        assert_eq!(service_error(rejection(400, "Mode: no"), "web").message(), "services.web.deploy.mode: no");
+        assert_eq!(service_error(rejection(503, "Mode: no"), "web").message(), "Mode: no");
+        let driver = rejection(501, "Driver: \"x\" networks are not supported");
         assert_eq!(
-            refused_at(driver, "networks.front").message(),
+            resource_error(driver, "networks.front").message(),
             "networks.front.driver: \"x\" networks are not supported"
         );
-        assert_eq!(refused_at(refuse(400, "too large"), "secrets.s").message(), "secrets.s: too large");
+        assert_eq!(resource_error(rejection(400, "too large"), "secrets.s").message(), "secrets.s: too large");
     }
 
     #[test]
-    fn what_holds_for_every_network_is_said_once() {
+    fn network_notice_is_printed_once() {
         let (mut console, _, err) = console(false);
-        tell_once(&format!("pending: no majority; {NETWORKS_ARE_LOCAL}"), &mut console);
-        let of_service = json!({ "Warnings": [
-            format!("TaskTemplate.Networks: {NETWORKS_ARE_LOCAL}"),
+        print_warning(&format!("pending: no majority; {LOCAL_NETWORKS_WARNING}"), &mut console);
+        let service_response = json!({ "Warnings": [
+            format!("TaskTemplate.Networks: {LOCAL_NETWORKS_WARNING}"),
             "TaskTemplate.Placement.MaxReplicas: has no effect",
         ] });
-        assert!(!tell_warnings(&of_service, "web", &mut console));
-        assert!(tell_warnings(&json!({ "Warnings": ["pending: x"] }), "web", &mut console));
+        assert!(!print_warnings(&service_response, "web", &mut console));
+        assert!(print_warnings(&json!({ "Warnings": ["pending: x"] }), "web", &mut console));
         assert_eq!(
             err.text(),
             format!(
                 "warning: pending: no majority\n\
-                 warning: networks: {NETWORKS_ARE_LOCAL}\n\
+                 warning: networks: {LOCAL_NETWORKS_WARNING}\n\
                  warning: services.web.deploy.placement.max_replicas_per_node: has no effect\n\
                  warning: pending: x\n"
             )

@@ -10,20 +10,20 @@ mod diff;
 mod error_paths;
 mod rollback;
 
-pub use apply::STAMP;
+pub use apply::DEPLOY_STAMP_LABEL;
 
 use super::client::{Client, escaped, no_such, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::units::Nanos;
-use super::json::{items, number, pairs, text};
+use super::json::{items, str_at, string_pairs_at, u64_at};
 use super::list::{self, ListArgs, Row};
-use super::progress::{self, Doing, Limits, Wait};
-use super::service::{self, one_error, path, tell_warnings};
-use super::table::natural;
+use super::progress::{self, Operation, WaitOptions, WaitTarget};
+use super::service::{self, combine_errors, print_warnings, service_path};
+use super::table::natural_cmp;
 use super::tasks;
+use super::units::Nanos;
 use clap::{Args, Subcommand, ValueEnum};
-use compose::{NAMESPACE, Source, Stack};
+use compose::{LoadOptions, NAMESPACE_LABEL, Stack};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ pub enum StackCommand {
         visible_alias = "up",
         after_help = "Examples:\n  peer stack deploy -c compose.yml shop\n  peer stack deploy -c compose.yml -c prod.yml --prune shop\n  TAG=1.3 peer stack deploy --quiet --timeout 10m --rollback-on-failure -c compose.yml shop"
     )]
-    Deploy(Deploy),
+    Deploy(DeployArgs),
     /// Show what a deploy would change
     ///
     /// Prints one line for each object that would be created (+), changed (~) or removed (-). If
@@ -52,16 +52,16 @@ pub enum StackCommand {
         override_usage = "peer stack diff [OPTIONS] [-c FILE]... STACK",
         after_help = "Examples:\n  peer stack diff -c compose.yml shop\n  peer stack diff --exit-code -c compose.yml shop     exit code 1 if anything differs"
     )]
-    Diff(Diff),
+    Diff(DiffArgs),
     /// List stacks
     #[command(visible_alias = "list", after_help = "Examples:\n  peer stack ls\n  peer stack ls --format '{{.Name}}'")]
-    Ls(Ls),
+    Ls(LsArgs),
     /// List the tasks in a stack
     #[command(after_help = "Examples:\n  peer stack ps shop\n  peer stack ps --filter desired-state=running shop")]
-    Ps(Ps),
+    Ps(PsArgs),
     /// List the services in a stack
     #[command(after_help = "Examples:\n  peer stack services shop\n  peer stack services -q shop")]
-    Services(Services),
+    Services(ServicesArgs),
     /// Revert the last deploy that changed a stack
     ///
     /// Each service changed by that deploy returns to its previous revision. Services that it added
@@ -70,16 +70,16 @@ pub enum StackCommand {
     /// instead: if the failed deploy changed nothing, this command would revert the deploy before
     /// it.
     #[command(after_help = "Examples:\n  peer stack rollback shop\n  peer stack rollback -d shop")]
-    Rollback(Rollback),
+    Rollback(RollbackArgs),
     /// Remove one or more stacks with their services, secrets, configs and networks (volumes are
     /// kept)
     #[command(visible_aliases = ["remove", "down"], after_help = "Examples:\n  peer stack rm shop\n  peer stack rm shop test")]
-    Rm(Rm),
+    Rm(RmArgs),
 }
 
 /// Arguments shared by `peer stack deploy` and `peer stack diff`.
 #[derive(Debug, Args)]
-pub struct Files {
+pub struct ComposeArgs {
     /// Path to a Compose file, or - for standard input; later files override earlier ones [default:
     /// compose.yaml, compose.yml or docker-compose.yml]
     #[arg(short = 'c', long = "compose-file", value_name = "FILE")]
@@ -91,17 +91,17 @@ pub struct Files {
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
     /// Query the registry to resolve image digests
-    #[arg(long, value_enum, default_value_t = Resolve::Always, value_name = "WHEN")]
-    resolve_image: Resolve,
+    #[arg(long, value_enum, default_value_t = ResolveImage::Always, value_name = "WHEN")]
+    resolve_image: ResolveImage,
     /// Send registry authentication details to the agents
     #[arg(long)]
     with_registry_auth: bool,
-    #[arg(value_name = "STACK", value_parser = stack_name)]
+    #[arg(value_name = "STACK", value_parser = parse_stack_name)]
     stack: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Resolve {
+enum ResolveImage {
     Always,
     Changed,
     Never,
@@ -109,9 +109,9 @@ enum Resolve {
 
 /// Arguments of `peer stack deploy`.
 #[derive(Debug, Args)]
-pub struct Deploy {
+pub struct DeployArgs {
     #[command(flatten)]
-    files: Files,
+    files: ComposeArgs,
     /// Remove services that are no longer in the Compose files
     #[arg(long)]
     prune: bool,
@@ -131,9 +131,9 @@ pub struct Deploy {
 
 /// Arguments of `peer stack diff`.
 #[derive(Debug, Args)]
-pub struct Diff {
+pub struct DiffArgs {
     #[command(flatten)]
-    files: Files,
+    files: ComposeArgs,
     /// Exit with 1 if anything differs
     #[arg(long)]
     exit_code: bool,
@@ -141,15 +141,15 @@ pub struct Diff {
 
 /// Arguments of `peer stack ls`.
 #[derive(Debug, Args)]
-pub struct Ls {
+pub struct LsArgs {
     #[command(flatten)]
     list: ListArgs,
 }
 
 /// Arguments of `peer stack ps`.
 #[derive(Debug, Args)]
-pub struct Ps {
-    #[arg(value_name = "STACK", value_parser = stack_name)]
+pub struct PsArgs {
+    #[arg(value_name = "STACK", value_parser = parse_stack_name)]
     stack: String,
     #[command(flatten)]
     tasks: tasks::TaskArgs,
@@ -157,8 +157,8 @@ pub struct Ps {
 
 /// Arguments of `peer stack services`.
 #[derive(Debug, Args)]
-pub struct Services {
-    #[arg(value_name = "STACK", value_parser = stack_name)]
+pub struct ServicesArgs {
+    #[arg(value_name = "STACK", value_parser = parse_stack_name)]
     stack: String,
     #[command(flatten)]
     list: ListArgs,
@@ -166,8 +166,8 @@ pub struct Services {
 
 /// Arguments of `peer stack rollback`.
 #[derive(Debug, Args)]
-pub struct Rollback {
-    #[arg(value_name = "STACK", value_parser = stack_name)]
+pub struct RollbackArgs {
+    #[arg(value_name = "STACK", value_parser = parse_stack_name)]
     stack: String,
     /// Exit immediately instead of waiting for the services to converge
     #[arg(short, long)]
@@ -180,25 +180,25 @@ pub struct Rollback {
     timeout: Option<Nanos>,
 }
 
-impl Deploy {
-    fn limits(&self) -> Limits {
-        Limits::new(self.quiet, self.timeout)
+impl DeployArgs {
+    fn limits(&self) -> WaitOptions {
+        WaitOptions::new(self.quiet, self.timeout)
     }
 }
 
 /// Arguments of `peer stack rm`.
 #[derive(Debug, Args)]
-pub struct Rm {
-    #[arg(value_name = "STACK", required = true, value_parser = stack_name)]
+pub struct RmArgs {
+    #[arg(value_name = "STACK", required = true, value_parser = parse_stack_name)]
     stacks: Vec<String>,
     /// Accepted for docker compatibility; tasks always stop in the background
     #[arg(short, long, hide = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value_t = true)]
     detach: bool,
 }
 
-fn stack_name(text: &str) -> Result<String, String> {
-    let fits = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-    if fits && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.len() <= 48 {
+fn parse_stack_name(text: &str) -> Result<String, String> {
+    let valid_chars = text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    if valid_chars && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.len() <= 48 {
         return Ok(text.to_owned());
     }
     Err("expected at most 48 letters, digits, hyphens, underscores and dots, starting with a letter or digit"
@@ -218,20 +218,20 @@ pub async fn run(command: &StackCommand, client: &Client, console: &mut Console)
     }
 }
 
-impl Files {
+impl ComposeArgs {
     fn load(&self, console: &mut Console) -> Result<Stack, CliError> {
-        let usual = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+        let default_names = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
         let mut files = self.files.clone();
         if files.is_empty() {
-            files.extend(usual.iter().map(PathBuf::from).find(|file| file.is_file()));
+            files.extend(default_names.iter().map(PathBuf::from).find(|file| file.is_file()));
         }
         if files.is_empty() {
-            return Err(CliError::misuse(
+            return Err(CliError::usage(
                 "no compose.yaml, compose.yml or docker-compose.yml found in the current directory",
             )
             .hint("specify the file: --compose-file FILE"));
         }
-        let source = Source {
+        let options = LoadOptions {
             files: &files,
             stack: &self.stack,
             profiles: &self.profile,
@@ -240,219 +240,231 @@ impl Files {
                 .collect(),
             env_files: &self.env_file,
         };
-        let stack = compose::load(&source)?;
+        let stack = compose::load(&options)?;
         stack.warnings.iter().for_each(|warning| console.warn(warning));
         Ok(stack)
     }
 }
 
 /// Adds a filter for the objects of one stack to an API path.
-fn labelled(path: &str, stack: &str) -> String {
-    let filters = serde_json::json!({ "label": { format!("{NAMESPACE}={stack}"): true } }).to_string();
+fn with_stack_filter(path: &str, stack: &str) -> String {
+    let filters = serde_json::json!({ "label": { format!("{NAMESPACE_LABEL}={stack}"): true } }).to_string();
     with_query(path, &[("filters", &filters)])
 }
 
 /// Returns the stack's deployed services by name.
-async fn existing(stack: &str, client: &Client) -> Result<BTreeMap<String, Value>, CliError> {
-    let answer = client.get(&labelled("/services", stack)).await?;
-    Ok(items(&answer).iter().map(|service| (text(service, "/Spec/Name").to_owned(), service.clone())).collect())
+async fn deployed_services(stack: &str, client: &Client) -> Result<BTreeMap<String, Value>, CliError> {
+    let response = client.get(&with_stack_filter("/services", stack)).await?;
+    Ok(items(&response).iter().map(|service| (str_at(service, "/Spec/Name").to_owned(), service.clone())).collect())
 }
 
-async fn deploy(args: &Deploy, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn deploy(args: &DeployArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let stack = args.files.load(console)?;
     // The timestamp identifies this deploy. The client's clock is sufficient for that.
     let now = console.now();
     let limits = args.limits();
-    let failure = match carry_out(args, &stack, now, limits, client, console).await {
+    let failure = match apply_stack(args, &stack, now, limits, client, console).await {
         Err(error) if args.rollback_on_failure && !error.is_interrupt() => error,
         result => return result,
     };
     console.note(&format!("the deploy failed: {}", failure.message()));
     // The rollback gets a new deadline, because the deploy's may have expired.
     let limits = args.limits();
-    let taken_back = match existing(&args.files.stack, client).await {
+    let rollback_result = match deployed_services(&args.files.stack, client).await {
         Ok(services) if services.is_empty() => {
-            let rest = format!(
+            let hint = format!(
                 "the stack has no services; remove its other resources with: peer stack rm {}",
                 args.files.stack
             );
-            return Err(failure.hint(rest));
+            return Err(failure.hint(hint));
         }
-        Ok(services) => rollback::take_back(&services, Some(now), Some(limits), client, console).await,
+        Ok(services) => rollback::revert_deploy(&services, Some(now), Some(limits), client, console).await,
         Err(error) => Err(error),
     };
-    match taken_back {
+    match rollback_result {
         Ok(()) => Err(failure.hint(format!(
             "the changes were rolled back; see what failed with: peer stack ps --no-trunc {}",
             args.files.stack
         ))),
-        Err(error) => one_error(vec![failure, error]),
+        Err(error) => combine_errors(vec![failure, error]),
     }
 }
 
-async fn carry_out(
-    args: &Deploy,
+async fn apply_stack(
+    args: &DeployArgs,
     stack: &Stack,
     now: jiff::Timestamp,
-    limits: Limits,
+    limits: WaitOptions,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let before = existing(&args.files.stack, client).await?;
-    let objects = apply::prepare(stack, client, console).await?;
+    let old_services = deployed_services(&args.files.stack, client).await?;
+    let objects = apply::ensure_resources(stack, client, console).await?;
     // Prune last, so that a failed deploy does not remove any service. The exception is a service
     // whose published port is needed by another service: it is removed first.
-    let kept: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
-    let gone = before.iter().filter(|(name, _)| args.prune && !kept.contains(name));
-    let wanted: BTreeSet<(String, u64)> =
-        stack.services.iter().flat_map(|service| ports_of(&Value::Object(service.spec.clone()), "")).collect();
-    let (first, last): (Vec<_>, Vec<_>) =
-        gone.partition(|(_, service)| ports_of(service, "/Spec").iter().any(|port| wanted.contains(port)));
-    prune(&first, client, console).await?;
+    let desired_names: BTreeSet<&String> = stack.services.iter().map(|service| &service.name).collect();
+    let obsolete = old_services.iter().filter(|(name, _)| args.prune && !desired_names.contains(name));
+    let desired_ports: BTreeSet<(String, u64)> =
+        stack.services.iter().flat_map(|service| published_ports(&Value::Object(service.spec.clone()), "")).collect();
+    let (prune_first, prune_last): (Vec<_>, Vec<_>) = obsolete
+        .partition(|(_, service)| published_ports(service, "/Spec").iter().any(|port| desired_ports.contains(port)));
+    prune(&prune_first, client, console).await?;
     let stamp = now.to_string();
-    let mut deployed: Vec<apply::Deployed> = Vec::new();
+    let mut deployed: Vec<apply::DeployedService> = Vec::new();
     let mut converged = 0;
-    for service in in_turn(&stack.services, &before) {
-        let waits_for = deployed[converged..].iter().any(|done| service.depends_on.contains(&done.short));
-        if waits_for && !args.detach {
-            wait(&deployed[converged..], Doing::Deploying, limits, client, console).await?;
+    for service in deploy_order(&stack.services, &old_services) {
+        let has_unconverged_dependency =
+            deployed[converged..].iter().any(|previous| service.depends_on.contains(&previous.short_name));
+        if has_unconverged_dependency && !args.detach {
+            wait(&deployed[converged..], Operation::Deploy, limits, client, console).await?;
             converged = deployed.len();
         }
-        let old = before.get(&service.name);
-        deployed.push(apply::service(service, old, &objects, &stamp, &args.files, client, console).await?);
+        let old = old_services.get(&service.name);
+        deployed.push(apply::deploy_service(service, old, &objects, &stamp, &args.files, client, console).await?);
     }
     if !args.detach {
-        wait(&deployed[converged..], Doing::Deploying, limits, client, console).await?;
+        wait(&deployed[converged..], Operation::Deploy, limits, client, console).await?;
     }
-    prune(&last, client, console).await
+    prune(&prune_last, client, console).await
 }
 
 /// Orders the services so that each comes after its dependencies and after any service that
 /// releases a port that it needs.
-fn in_turn<'a>(services: &'a [compose::Service], before: &BTreeMap<String, Value>) -> Vec<&'a compose::Service> {
-    let mut left: Vec<&compose::Service> = services.iter().collect();
-    let mut turns = Vec::new();
-    while !left.is_empty() {
-        let can_go = |service: &&compose::Service| {
-            let wanted = ports_of(&Value::Object(service.spec.clone()), "");
-            let has_one = |old: &Value| ports_of(old, "/Spec").iter().any(|port| wanted.contains(port));
-            let goes_before = |other: &compose::Service| {
-                service.depends_on.contains(&other.short) || before.get(&other.name).is_some_and(has_one)
+fn deploy_order<'a>(
+    services: &'a [compose::Service],
+    old_services: &BTreeMap<String, Value>,
+) -> Vec<&'a compose::Service> {
+    let mut remaining: Vec<&compose::Service> = services.iter().collect();
+    let mut ordered = Vec::new();
+    while !remaining.is_empty() {
+        let is_unblocked = |service: &&compose::Service| {
+            let desired_ports = published_ports(&Value::Object(service.spec.clone()), "");
+            let holds_desired_port =
+                |old: &Value| published_ports(old, "/Spec").iter().any(|port| desired_ports.contains(port));
+            let must_precede = |other: &compose::Service| {
+                service.depends_on.contains(&other.short_name)
+                    || old_services.get(&other.name).is_some_and(holds_desired_port)
             };
-            !left.iter().any(|other| other.name != service.name && goes_before(other))
+            !remaining.iter().any(|other| other.name != service.name && must_precede(other))
         };
         // Services that swap ports have no valid order. Take the first one; the agent then reports
         // the conflict.
-        turns.push(left.remove(left.iter().position(can_go).unwrap_or(0)));
+        ordered.push(remaining.remove(remaining.iter().position(is_unblocked).unwrap_or(0)));
     }
-    turns
+    ordered
 }
 
 async fn prune(services: &[(&String, &Value)], client: &Client, console: &mut Console) -> Result<(), CliError> {
     for (name, service) in services {
         console.line(&format!("Removing service {name}"))?;
-        let answer = client.delete(&path(text(service, "/ID"))).await?;
-        tell_warnings(&answer, console);
+        let response = client.delete(&service_path(str_at(service, "/ID"))).await?;
+        print_warnings(&response, console);
     }
     Ok(())
 }
 
 /// Returns the protocol and number of each published port. `spec_pointer` is the JSON pointer to
 /// the spec within `service`.
-fn ports_of(of: &Value, spec: &str) -> Vec<(String, u64)> {
-    let ports = of.pointer(&format!("{spec}/EndpointSpec/Ports")).map(items).unwrap_or_default();
-    let port = |port: &Value| (text(port, "/Protocol").to_owned(), number(port, "/PublishedPort"));
+fn published_ports(service: &Value, spec_pointer: &str) -> Vec<(String, u64)> {
+    let ports = service.pointer(&format!("{spec_pointer}/EndpointSpec/Ports")).map(items).unwrap_or_default();
+    let port = |port: &Value| (str_at(port, "/Protocol").to_owned(), u64_at(port, "/PublishedPort"));
     ports.iter().map(port).filter(|(_, number)| *number != 0).collect()
 }
 
 async fn wait(
-    services: &[apply::Deployed],
-    doing: Doing,
-    limits: Limits,
+    services: &[apply::DeployedService],
+    operation: Operation,
+    limits: WaitOptions,
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let named = services.iter().filter(|service| !service.held);
-    let waits: Vec<Wait<'_>> = named
+    let committed = services.iter().filter(|service| !service.pending);
+    let waits: Vec<WaitTarget<'_>> = committed
         .map(|service| {
-            let doing = if service.changed { doing } else { Doing::Nothing };
-            Wait { id: &service.id, shown: &service.name, doing, limits, poll: progress::POLL }
+            let operation = if service.changed { operation } else { Operation::Unchanged };
+            WaitTarget {
+                id: &service.id,
+                display_name: &service.name,
+                operation,
+                options: limits,
+                poll_interval: progress::POLL_INTERVAL,
+            }
         })
         .collect();
-    let waited = progress::wait_all(&waits, client, console).await.err();
-    let pending = services.iter().filter(|service| service.held).map(|service| CliError::pending(&service.name));
-    one_error(waited.into_iter().chain(pending).collect())
+    let wait_error = progress::wait_all(&waits, client, console).await.err();
+    let pending = services.iter().filter(|service| service.pending).map(|service| CliError::pending(&service.name));
+    combine_errors(wait_error.into_iter().chain(pending).collect())
 }
 
-async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
+async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     if let Some((key, _)) = args.list.filter.iter().find(|(key, _)| key != "name") {
-        return Err(CliError::misuse(format!("--filter {key}: stacks can only be filtered by name, such as name=web")));
+        return Err(CliError::usage(format!("--filter {key}: stacks can only be filtered by name, such as name=web")));
     }
     let names: Vec<&String> = args.list.filter.iter().map(|(_, name)| name).collect();
-    let filters = serde_json::json!({ "label": { NAMESPACE: true } }).to_string();
-    let answer = client.get(&with_query("/services", &[("filters", &filters)])).await?;
+    let filters = serde_json::json!({ "label": { NAMESPACE_LABEL: true } }).to_string();
+    let response = client.get(&with_query("/services", &[("filters", &filters)])).await?;
     let mut stacks: BTreeMap<&str, usize> = BTreeMap::new();
-    for service in items(&answer) {
-        let labels = pairs(service, "/Spec/Labels");
-        let stack = labels.iter().find(|(key, _)| *key == NAMESPACE).map_or("", |(_, stack)| stack);
+    for service in items(&response) {
+        let labels = string_pairs_at(service, "/Spec/Labels");
+        let stack = labels.iter().find(|(key, _)| *key == NAMESPACE_LABEL).map_or("", |(_, stack)| stack);
         *stacks.entry(stack).or_default() += 1;
     }
     // Names match by prefix, as in `service ls`.
-    let is_wanted = |stack: &str| names.is_empty() || names.iter().any(|name| stack.starts_with(name.as_str()));
-    let mut stacks: Vec<(&str, usize)> = stacks.into_iter().filter(|(stack, _)| is_wanted(stack)).collect();
-    stacks.sort_by(|(a, _), (b, _)| natural(a, b));
+    let matches_filter = |stack: &str| names.is_empty() || names.iter().any(|name| stack.starts_with(name.as_str()));
+    let mut stacks: Vec<(&str, usize)> = stacks.into_iter().filter(|(stack, _)| matches_filter(stack)).collect();
+    stacks.sort_by(|(a, _), (b, _)| natural_cmp(a, b));
     let row = |(name, count): (&str, usize)| {
         Row::new(name.to_owned(), &["Name", "Services"], vec![name.to_owned(), count.to_string()])
     };
-    list::show(&args.list, &["NAME", "SERVICES"], stacks.into_iter().map(row).collect(), console)
+    list::print_rows(&args.list, &["NAME", "SERVICES"], stacks.into_iter().map(row).collect(), console)
 }
 
-fn nothing(stack: &str) -> CliError {
+fn no_such_stack(stack: &str) -> CliError {
     no_such("stack", stack)
 }
 
-async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let services = existing(&args.stack, client).await?;
+async fn ps(args: &PsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let services = deployed_services(&args.stack, client).await?;
     if services.is_empty() {
-        return Err(nothing(&args.stack));
+        return Err(no_such_stack(&args.stack));
     }
-    let ids: Vec<String> = services.values().map(|service| text(service, "/ID").to_owned()).collect();
-    tasks::show(&args.tasks, "service", &ids, client, console).await
+    let ids: Vec<String> = services.values().map(|service| str_at(service, "/ID").to_owned()).collect();
+    tasks::print_tasks(&args.tasks, "service", &ids, client, console).await
 }
 
-async fn services(args: &Services, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    if existing(&args.stack, client).await?.is_empty() {
-        return Err(nothing(&args.stack));
+async fn services(args: &ServicesArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    if deployed_services(&args.stack, client).await?.is_empty() {
+        return Err(no_such_stack(&args.stack));
     }
-    let of_stack = [("label".to_owned(), format!("{NAMESPACE}={}", args.stack))];
-    service::list::show(&args.list, &of_stack, client, console).await
+    let stack_filter = [("label".to_owned(), format!("{NAMESPACE_LABEL}={}", args.stack))];
+    service::list::print_services(&args.list, &stack_filter, client, console).await
 }
 
-async fn rm(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut failed = Vec::new();
+async fn rm(args: &RmArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let mut errors = Vec::new();
     for stack in &args.stacks {
         let mut found = false;
-        for (what, list) in
+        for (kind, list) in
             [("service", "/services"), ("secret", "/secrets"), ("config", "/configs"), ("network", "/networks")]
         {
-            let answer = client.get(&labelled(list, stack)).await?;
-            for object in items(&answer) {
-                let (id, name) = match what {
-                    "network" => (text(object, "/Id"), text(object, "/Name")),
-                    _ => (text(object, "/ID"), text(object, "/Spec/Name")),
+            let response = client.get(&with_stack_filter(list, stack)).await?;
+            for object in items(&response) {
+                let (id, name) = match kind {
+                    "network" => (str_at(object, "/Id"), str_at(object, "/Name")),
+                    _ => (str_at(object, "/ID"), str_at(object, "/Spec/Name")),
                 };
                 found = true;
-                console.line(&format!("Removing {what} {name}"))?;
+                console.line(&format!("Removing {kind} {name}"))?;
                 if let Err(error) = client.delete(&format!("{list}/{}", escaped(id))).await {
-                    failed.push(CliError::from(error));
+                    errors.push(CliError::from(error));
                 }
             }
         }
         if !found {
-            failed.push(nothing(stack));
+            errors.push(no_such_stack(stack));
         }
     }
-    one_error(failed)
+    combine_errors(errors)
 }
 
 #[cfg(test)]
@@ -461,25 +473,25 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn who_gives_up_a_port_goes_before_who_gets_it() {
-        let service = |name: &str, port: u16, after: &[&str]| compose::Service {
-            short: name.to_owned(),
+    fn service_releasing_port_is_deployed_first() {
+        let service = |name: &str, port: u16, dependencies: &[&str]| compose::Service {
+            short_name: name.to_owned(),
             name: name.to_owned(),
             spec: ports(port).as_object().cloned().unwrap_or_default(),
-            depends_on: after.iter().map(|name| (*name).to_owned()).collect(),
+            depends_on: dependencies.iter().map(|name| (*name).to_owned()).collect(),
         };
-        let before = BTreeMap::from(
+        let old_services = BTreeMap::from(
             [("web", 80), ("zoo", 81)].map(|(name, port)| (name.to_owned(), json!({ "Spec": ports(port) }))),
         );
-        let turns = |services: &[compose::Service]| -> Vec<String> {
-            in_turn(services, &before).into_iter().map(|service| service.name.clone()).collect()
+        let order = |services: &[compose::Service]| -> Vec<String> {
+            deploy_order(services, &old_services).into_iter().map(|service| service.name.clone()).collect()
         };
         let moved = [service("edge", 80, &[]), service("web", 81, &[]), service("zoo", 82, &[])];
-        assert_eq!(turns(&moved), ["zoo", "web", "edge"]);
-        let as_they_are = [service("a", 1, &[]), service("b", 2, &["a"]), service("web", 80, &["b"])];
-        assert_eq!(turns(&as_they_are), ["a", "b", "web"]);
+        assert_eq!(order(&moved), ["zoo", "web", "edge"]);
+        let ports_unchanged = [service("a", 1, &[]), service("b", 2, &["a"]), service("web", 80, &["b"])];
+        assert_eq!(order(&ports_unchanged), ["a", "b", "web"]);
         let swapped = [service("web", 81, &[]), service("zoo", 80, &[])];
-        assert_eq!(turns(&swapped), ["web", "zoo"]);
+        assert_eq!(order(&swapped), ["web", "zoo"]);
     }
 
     fn ports(published: u16) -> Value {

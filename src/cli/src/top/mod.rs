@@ -10,10 +10,10 @@ mod screen;
 use super::client::{Client, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::events::Lines;
+use super::events::JsonLines;
 use clap::Args;
-use model::Picture;
-use screen::{Key, Screen};
+use model::ClusterView;
+use screen::{Input, Screen};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep_until};
@@ -25,15 +25,15 @@ Examples:
   peer -H unix:///tmp/peer.sock top       show another agent's view";
 
 /// Maximum time between refreshes. Some values, such as ages, change without an event.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time between redraws during a burst of events.
-const DRAW_EVERY: Duration = Duration::from_millis(50);
+const DRAW_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay between an event and the refresh, so that a burst of events causes only one refresh.
-const SETTLE: Duration = Duration::from_millis(150);
+const REFRESH_DEBOUNCE: Duration = Duration::from_millis(150);
 /// Delay before retrying a failed refresh.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How many seconds of past events to load at startup.
-const EVENTS_BEFORE: i64 = 15 * 60;
+const EVENT_HISTORY_SECS: i64 = 15 * 60;
 
 /// Display a live view of nodes, services, tasks and rollouts
 ///
@@ -50,83 +50,83 @@ pub struct TopArgs {
 /// Runs `peer top`.
 pub async fn top(args: &TopArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     if args.once {
-        let picture = look(client).await?;
-        return console.print(&picture.plain(console.now()));
+        let view = fetch_view(client).await?;
+        return console.print(&view.to_plain_text(console.now()));
     }
-    if !console.terminal {
+    if !console.is_terminal {
         return Err(CliError::new("standard output is not a terminal").hint("for plain text, use: peer top --once"));
     }
     // Fetch before entering raw mode, so that a connection error is printed normally.
-    let picture = look(client).await?;
-    let mut screen = Screen::take()?;
-    let result = watch(client, console, &mut screen, picture).await;
-    screen.give_back();
+    let view = fetch_view(client).await?;
+    let mut screen = Screen::enter()?;
+    let result = watch(client, console, &mut screen, view).await;
+    screen.restore();
     result
 }
 
-async fn look(client: &Client) -> Result<Picture, CliError> {
+async fn fetch_view(client: &Client) -> Result<ClusterView, CliError> {
     let status = client.get("/peer/status").await?;
     let nodes = client.get("/nodes").await?;
     let services = client.get("/services?status=true").await?;
     let tasks = client.get("/tasks").await?;
-    let current = r#"{"_up-to-date":{"true":true}}"#;
-    let current = client.get(&with_query("/tasks", &[("filters", current)])).await?;
-    Ok(Picture::new(status, &nodes, &services, &tasks, &current))
+    let up_to_date = r#"{"_up-to-date":{"true":true}}"#;
+    let up_to_date = client.get(&with_query("/tasks", &[("filters", up_to_date)])).await?;
+    Ok(ClusterView::new(status, &nodes, &services, &tasks, &up_to_date))
 }
 
-async fn listen(client: &Client, since: i64) -> Result<Lines, CliError> {
+async fn open_event_stream(client: &Client, since: i64) -> Result<JsonLines, CliError> {
     let since = since.to_string();
     let parameters = [("filters", r#"{"scope":{"swarm":true}}"#), ("since", since.as_str())];
-    Lines::open(client, &with_query("/events", &parameters)).await
+    JsonLines::open(client, &with_query("/events", &parameters)).await
 }
 
 /// Fetches the current state. If `since` is set, also tries to open the event stream from that Unix
 /// time.
-async fn look_again(client: &Client, since: Option<i64>) -> Result<(Picture, Option<Lines>), CliError> {
-    let picture = look(client).await?;
+async fn refresh(client: &Client, since: Option<i64>) -> Result<(ClusterView, Option<JsonLines>), CliError> {
+    let view = fetch_view(client).await?;
     let events = match since {
-        Some(since) => listen(client, since).await.ok(),
+        Some(since) => open_event_stream(client, since).await.ok(),
         None => None,
     };
-    Ok((picture, events))
+    Ok((view, events))
 }
 
-async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut picture: Picture) -> Result<(), CliError> {
-    let failed = |error: std::io::Error| CliError::new(format!("can't listen for signals: {error}"));
-    let mut ended = signal(SignalKind::terminate()).map_err(failed)?;
-    let mut hung_up = signal(SignalKind::hangup()).map_err(failed)?;
-    let mut interrupted = signal(SignalKind::interrupt()).map_err(failed)?;
-    let mut events: Option<Lines> = None;
-    let mut since = console.now().as_second() - EVENTS_BEFORE;
+async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut view: ClusterView) -> Result<(), CliError> {
+    let signal_error = |error: std::io::Error| CliError::new(format!("can't listen for signals: {error}"));
+    let mut sigterm = signal(SignalKind::terminate()).map_err(signal_error)?;
+    let mut sighup = signal(SignalKind::hangup()).map_err(signal_error)?;
+    let mut sigint = signal(SignalKind::interrupt()).map_err(signal_error)?;
+    let mut events: Option<JsonLines> = None;
+    let mut since = console.now().as_second() - EVENT_HISTORY_SECS;
     // The refresh is polled in the `select!` below, so that a hung agent does not block keyboard
     // input.
-    let mut looking = None;
-    let mut next_look = Instant::now();
-    let mut state = draw::State::default();
+    let mut pending_refresh = None;
+    let mut next_refresh = Instant::now();
+    let mut state = draw::UiState::default();
     let mut next_draw = Instant::now();
     loop {
         let due = Instant::now() >= next_draw;
         if due {
-            screen.draw(&picture, &mut state, console.now())?;
-            next_draw = Instant::now() + DRAW_EVERY;
+            screen.draw(&view, &mut state, console.now())?;
+            next_draw = Instant::now() + DRAW_INTERVAL;
         }
         tokio::select! {
             () = sleep_until(next_draw), if !due => {}
-            _ = ended.recv() => return Ok(()),
-            _ = hung_up.recv() => return Ok(()),
-            _ = interrupted.recv() => return Ok(()),
-            key = screen.key() => match key {
-                Some(Key::Quit) | None => return Ok(()),
-                Some(Key::Resized) => next_draw = Instant::now(),
-                Some(Key::Pressed(key)) => {
-                    state.press(key);
+            _ = sigterm.recv() => return Ok(()),
+            _ = sighup.recv() => return Ok(()),
+            _ = sigint.recv() => return Ok(()),
+            key = screen.next_input() => match key {
+                Some(Input::Quit) | None => return Ok(()),
+                Some(Input::Resized) => next_draw = Instant::now(),
+                Some(Input::Pressed(key)) => {
+                    state.apply(key);
                     next_draw = Instant::now();
                 }
             },
             event = next_event(&mut events) => match event {
                 Some(event) => {
-                    picture.happened(&event);
-                    next_look = next_look.min(Instant::now() + SETTLE);
+                    view.push_event(&event);
+                    next_refresh = next_refresh.min(Instant::now() + REFRESH_DEBOUNCE);
                 }
                 // The stream ended. The next successful refresh reopens it.
                 None => {
@@ -134,21 +134,21 @@ async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut pict
                     since = console.now().as_second();
                 }
             },
-            () = sleep_until(next_look), if looking.is_none() => {
-                next_look = Instant::now() + LOOK_EVERY;
-                looking = Some(Box::pin(look_again(client, events.is_none().then_some(since))));
+            () = sleep_until(next_refresh), if pending_refresh.is_none() => {
+                next_refresh = Instant::now() + REFRESH_INTERVAL;
+                pending_refresh = Some(Box::pin(refresh(client, events.is_none().then_some(since))));
             }
-            seen = next_look_of(&mut looking) => {
-                looking = None;
-                match seen {
-                    Ok((mut fresh, heard)) => {
-                        events = events.or(heard);
-                        fresh.keep_events(picture);
-                        picture = fresh;
+            result = await_refresh(&mut pending_refresh) => {
+                pending_refresh = None;
+                match result {
+                    Ok((mut new_view, new_events)) => {
+                        events = events.or(new_events);
+                        new_view.take_events_from(view);
+                        view = new_view;
                     }
                     Err(error) => {
-                        picture.lost(error.message());
-                        next_look = Instant::now() + ASK_AGAIN;
+                        view.set_refresh_error(error.message());
+                        next_refresh = Instant::now() + RETRY_INTERVAL;
                     }
                 }
             }
@@ -156,14 +156,14 @@ async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut pict
     }
 }
 
-async fn next_look_of<F: Future + Unpin>(looking: &mut Option<F>) -> F::Output {
-    match looking {
-        Some(looking) => looking.await,
+async fn await_refresh<F: Future + Unpin>(pending_refresh: &mut Option<F>) -> F::Output {
+    match pending_refresh {
+        Some(pending_refresh) => pending_refresh.await,
         None => std::future::pending().await,
     }
 }
 
-async fn next_event(events: &mut Option<Lines>) -> Option<serde_json::Value> {
+async fn next_event(events: &mut Option<JsonLines>) -> Option<serde_json::Value> {
     match events {
         Some(lines) => lines.next().await.ok().flatten(),
         None => std::future::pending().await,

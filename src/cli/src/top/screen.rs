@@ -2,9 +2,9 @@
 //!
 //! The terminal is restored on every exit path: a key, a signal, an error or a panic.
 
-use super::draw::{self, Press, State};
-use super::model::Picture;
-use crate::error::{CliError, wants_colours};
+use super::draw::{self, Action, UiState};
+use super::model::ClusterView;
+use crate::error::{CliError, colours_enabled};
 use jiff::Timestamp;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
@@ -12,50 +12,50 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// How often the input thread checks whether the receiver was dropped.
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Input from the terminal.
-pub enum Key {
+pub enum Input {
     /// The user pressed `q` or Ctrl-C.
     Quit,
     /// The terminal was resized.
     Resized,
     /// The user pressed a navigation key.
-    Pressed(Press),
+    Pressed(Action),
 }
 
 /// The terminal in raw mode with the alternate screen. Dropping this restores it.
 pub struct Screen {
     /// `None` after the terminal has been restored.
     terminal: Option<DefaultTerminal>,
-    keys: mpsc::Receiver<Key>,
+    keys: mpsc::Receiver<Input>,
     colours: bool,
 }
 
 impl Screen {
     /// Enters raw mode and the alternate screen, and starts the input thread.
-    pub fn take() -> Result<Self, CliError> {
+    pub fn enter() -> Result<Self, CliError> {
         // This also installs a panic hook that restores the terminal before the panic is printed.
-        let terminal = ratatui::try_init().map_err(failed)?;
+        let terminal = ratatui::try_init().map_err(draw_error)?;
         let (sender, keys) = mpsc::channel(16);
         std::thread::spawn(move || read_keys(&sender));
-        Ok(Self { terminal: Some(terminal), keys, colours: wants_colours() })
+        Ok(Self { terminal: Some(terminal), keys, colours: colours_enabled() })
     }
 
     /// Waits for the next input. Returns `None` if the terminal was closed.
-    pub async fn key(&mut self) -> Option<Key> {
+    pub async fn next_input(&mut self) -> Option<Input> {
         self.keys.recv().await
     }
 
     /// Draws one frame. Does nothing after [`Screen::restore`].
-    pub fn draw(&mut self, picture: &Picture, state: &mut State, now: Timestamp) -> Result<(), CliError> {
+    pub fn draw(&mut self, view: &ClusterView, state: &mut UiState, now: Timestamp) -> Result<(), CliError> {
         let Some(terminal) = &mut self.terminal else { return Ok(()) };
         *state = std::mem::take(state).with_colours(self.colours);
-        terminal.draw(|frame| draw::draw(frame, picture, state, now)).map(|_| ()).map_err(failed)
+        terminal.draw(|frame| draw::draw(frame, view, state, now)).map(|_| ()).map_err(draw_error)
     }
 
     /// Restores the terminal. Further calls do nothing.
-    pub fn give_back(&mut self) {
+    pub fn restore(&mut self) {
         if self.terminal.take().is_some() {
             ratatui::restore();
         }
@@ -67,22 +67,22 @@ impl Drop for Screen {
         // The panic hook has already restored the terminal. Restoring it again would move the
         // cursor back over the panic message.
         if !std::thread::panicking() {
-            self.give_back();
+            self.restore();
         }
     }
 }
 
-fn failed(error: std::io::Error) -> CliError {
+fn draw_error(error: std::io::Error) -> CliError {
     CliError::new(format!("can't draw on the terminal: {error}"))
 }
 
-fn read_keys(keys: &mpsc::Sender<Key>) {
+fn read_keys(keys: &mpsc::Sender<Input>) {
     while !keys.is_closed() {
-        let read = event::poll(POLL).and_then(|there| there.then(event::read).transpose());
+        let read = event::poll(POLL_INTERVAL).and_then(|available| available.then(event::read).transpose());
         let key = match read {
             Ok(None) => continue,
-            Ok(Some(Event::Key(key))) if key.kind != KeyEventKind::Release => meaning(key),
-            Ok(Some(Event::Resize(_, _))) => Some(Key::Resized),
+            Ok(Some(Event::Key(key))) if key.kind != KeyEventKind::Release => map_key(key),
+            Ok(Some(Event::Resize(_, _))) => Some(Input::Resized),
             Ok(Some(_)) => None,
             // The terminal was closed. Dropping the sender notifies the receiver.
             Err(_) => return,
@@ -95,23 +95,23 @@ fn read_keys(keys: &mpsc::Sender<Key>) {
     }
 }
 
-fn meaning(key: KeyEvent) -> Option<Key> {
-    let press = match key.code {
+fn map_key(key: KeyEvent) -> Option<Input> {
+    let action = match key.code {
         // In raw mode, Ctrl-C arrives as a key press instead of a signal.
-        KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return Some(Key::Quit),
-        KeyCode::Char('q') => return Some(Key::Quit),
-        KeyCode::Tab | KeyCode::Right => Press::Next,
-        KeyCode::BackTab | KeyCode::Left => Press::Previous,
-        KeyCode::Enter | KeyCode::Char(' ') => Press::Whole,
-        KeyCode::Esc => Press::Back,
-        KeyCode::Up | KeyCode::Char('k') => Press::Up,
-        KeyCode::Down | KeyCode::Char('j') => Press::Down,
-        KeyCode::PageUp => Press::PageUp,
-        KeyCode::PageDown => Press::PageDown,
-        KeyCode::Home => Press::Home,
+        KeyCode::Char('c') if key.modifiers.contains(KeyModifiers::CONTROL) => return Some(Input::Quit),
+        KeyCode::Char('q') => return Some(Input::Quit),
+        KeyCode::Tab | KeyCode::Right => Action::Next,
+        KeyCode::BackTab | KeyCode::Left => Action::Previous,
+        KeyCode::Enter | KeyCode::Char(' ') => Action::ToggleFullScreen,
+        KeyCode::Esc => Action::Back,
+        KeyCode::Up | KeyCode::Char('k') => Action::Up,
+        KeyCode::Down | KeyCode::Char('j') => Action::Down,
+        KeyCode::PageUp => Action::PageUp,
+        KeyCode::PageDown => Action::PageDown,
+        KeyCode::Home => Action::Home,
         _ => return None,
     };
-    Some(Key::Pressed(press))
+    Some(Input::Pressed(action))
 }
 
 #[cfg(test)]
@@ -121,16 +121,16 @@ mod tests {
     use std::process::Command;
     use std::time::Instant;
 
-    const INSIDE: &str = "PEER_TEST_PANICS_IN_A_TERMINAL";
+    const CHILD_ENV: &str = "PEER_TEST_PANICS_IN_A_TERMINAL";
 
     /// Runs this test again inside tmux, where it panics while the terminal is in raw mode.
     #[test]
-    fn a_panic_gives_the_terminal_back_and_is_read_on_it() {
-        if std::env::var_os(INSIDE).is_some() {
-            let mut screen = Screen::take().unwrap();
-            let none = json!([]);
-            let picture = Picture::new(json!({}), &none, &none, &none, &none);
-            screen.draw(&picture, &mut State::default(), Timestamp::UNIX_EPOCH).unwrap();
+    fn panic_restores_terminal_and_message_is_visible() {
+        if std::env::var_os(CHILD_ENV).is_some() {
+            let mut screen = Screen::enter().unwrap();
+            let empty = json!([]);
+            let view = ClusterView::new(json!({}), &empty, &empty, &empty, &empty);
+            screen.draw(&view, &mut UiState::default(), Timestamp::UNIX_EPOCH).unwrap();
             panic!("test panic in raw mode");
         }
         if Command::new("tmux").arg("-V").output().is_err() {
@@ -147,10 +147,10 @@ mod tests {
         };
         let start = dir.path().display().to_string();
         tmux(&["-f", "/dev/null", "new-session", "-c", &start, "-d", "-x", "150", "-y", "30", "env PS1='$ ' sh"]);
-        let this = "cli::top::screen::tests::panic_restores_terminal_and_message_is_visible";
+        let test_name = "top::screen::tests::panic_restores_terminal_and_message_is_visible";
         let program = std::env::current_exe().unwrap().display().to_string();
         let line = format!(
-            "stty -a > before; {INSIDE}=1 {program} --exact {this} --nocapture --test-threads 1; stty -a > after; cmp before after && echo sa''me"
+            "stty -a > before; {CHILD_ENV}=1 {program} --exact {test_name} --nocapture --test-threads 1; stty -a > after; cmp before after && echo sa''me"
         );
         tmux(&["send-keys", "-l", &line]);
         tmux(&["send-keys", "Enter"]);

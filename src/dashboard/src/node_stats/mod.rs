@@ -11,11 +11,11 @@
 mod machine;
 mod remote;
 
-pub use remote::KIND;
+pub use remote::STREAM_KIND;
 
-use machine::Machine;
+use machine::UsageSampler;
 use peer_api::agent_handle::AgentHandle;
-use peer_core::view::Sighting;
+use peer_core::view::MemberHealth;
 use peer_model::ids::NodeId;
 use peer_transport::Net;
 use serde::{Deserialize, Serialize};
@@ -28,15 +28,15 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 /// Timeout for a request to another node.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent requests from other nodes.
-const MAX_SERVED: usize = 128;
+const MAX_REMOTE_REQUESTS: usize = 128;
 /// Maximum number of peers in one response.
-const MAX_HEARD: usize = 10_000;
+const MAX_PEERS: usize = 10_000;
 
 /// A request for a node's stats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ask {
+pub enum StatsRequest {
     /// Requests CPU and memory usage.
     Usage,
     /// Requests the reachability of the node's peers.
@@ -45,114 +45,121 @@ pub enum Ask {
 
 /// The response to a [`StatsRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Said {
+pub enum StatsResponse {
     /// CPU and memory usage.
     Usage(Usage),
     /// One entry for each peer.
-    Network(Vec<Heard>),
+    Network(Vec<PeerReachability>),
 }
 
 /// Resource usage of the whole machine, including processes outside the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
     /// CPU usage in millicores, averaged over the last few seconds.
-    pub cpu: Option<Used>,
+    pub cpu: Option<Utilization>,
     /// Memory that is unavailable to new processes, in bytes.
-    pub memory: Option<Used>,
+    pub memory: Option<Utilization>,
 }
 
 /// The used and total amounts of one resource, in the same unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Used {
+pub struct Utilization {
     /// The amount in use.
     pub used: u64,
     /// The machine's capacity.
-    pub of: u64,
+    pub total: u64,
 }
 
 /// The reachability of one peer, as seen by the responding node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Heard {
+pub struct PeerReachability {
     /// The peer's id.
     pub node: NodeId,
     /// Time since the last message from the peer. `None` if there was none since the agent started.
-    pub heard: Option<Duration>,
+    pub last_seen: Option<Duration>,
     /// The peer was probed and has not responded since.
-    pub silent: bool,
+    pub unresponsive: bool,
     /// If the peer is suspected, the time left until it is marked down.
-    pub verdict: Option<Duration>,
+    pub suspicion_timeout: Option<Duration>,
     /// The round-trip time of the connection to the peer, if there is one.
     pub round_trip: Option<Duration>,
 }
 
 /// Reads stats from any node and serves other nodes' requests. Cheap to clone.
 #[derive(Clone)]
-pub struct Vitals {
+pub struct NodeStats {
     node: NodeId,
     agent: AgentHandle,
     net: Net,
-    machine: Arc<Machine>,
-    served: Arc<Semaphore>,
+    sampler: Arc<UsageSampler>,
+    remote_requests: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
-impl Vitals {
+impl NodeStats {
     /// Creates the stats service for the local node `node`.
     pub fn new(node: NodeId, agent: AgentHandle, net: Net, stop: CancellationToken) -> Self {
-        Self { node, agent, net, machine: Arc::default(), served: Arc::new(Semaphore::new(MAX_SERVED)), stop }
+        Self {
+            node,
+            agent,
+            net,
+            sampler: Arc::default(),
+            remote_requests: Arc::new(Semaphore::new(MAX_REMOTE_REQUESTS)),
+            stop,
+        }
     }
 
     /// Returns the resource usage of `node`. Fails if the node does not respond in time.
     pub async fn usage(&self, node: NodeId, addr: SocketAddr) -> io::Result<Usage> {
-        match self.fetch(node, addr, Ask::Usage).await? {
-            Said::Usage(usage) => Ok(usage),
-            Said::Network(_) => Err(io::ErrorKind::InvalidData.into()),
+        match self.fetch(node, addr, StatsRequest::Usage).await? {
+            StatsResponse::Usage(usage) => Ok(usage),
+            StatsResponse::Network(_) => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 
     /// Returns the peer reachability as seen by `node`. Fails if the node does not respond in time.
-    pub async fn network(&self, node: NodeId, addr: SocketAddr) -> io::Result<Vec<Heard>> {
-        match self.fetch(node, addr, Ask::Network).await? {
-            Said::Network(heard) => Ok(heard),
-            Said::Usage(_) => Err(io::ErrorKind::InvalidData.into()),
+    pub async fn network(&self, node: NodeId, addr: SocketAddr) -> io::Result<Vec<PeerReachability>> {
+        match self.fetch(node, addr, StatsRequest::Network).await? {
+            StatsResponse::Network(peers) => Ok(peers),
+            StatsResponse::Usage(_) => Err(io::ErrorKind::InvalidData.into()),
         }
     }
 
-    async fn fetch(&self, node: NodeId, addr: SocketAddr, ask: Ask) -> io::Result<Said> {
+    async fn fetch(&self, node: NodeId, addr: SocketAddr, request: StatsRequest) -> io::Result<StatsResponse> {
         if node == self.node {
-            return self.here(ask).await;
+            return self.local_stats(request).await;
         }
-        let answer = timeout(ANSWER_WITHIN, remote::fetch(&self.net, node, addr, ask));
-        answer.await.map_err(|_| io::Error::other(format!("no response within {} s", ANSWER_WITHIN.as_secs())))?
+        let response = timeout(RESPONSE_TIMEOUT, remote::fetch(&self.net, node, addr, request));
+        response.await.map_err(|_| io::Error::other(format!("no response within {} s", RESPONSE_TIMEOUT.as_secs())))?
     }
 
     /// Serves a request from another node. The caller has already read the first byte,
     /// [`STREAM_KIND`].
     pub async fn serve(&self, send: quinn::SendStream, recv: quinn::RecvStream) {
-        let Ok(_place) = self.served.try_acquire() else { return };
+        let Ok(_permit) = self.remote_requests.try_acquire() else { return };
         self.stop.run_until_cancelled(remote::serve(self, send, recv)).await;
     }
 
-    async fn here(&self, ask: Ask) -> io::Result<Said> {
-        match ask {
-            Ask::Usage => Ok(Said::Usage(self.machine.usage())),
-            Ask::Network => Ok(Said::Network(self.hears().await?)),
+    async fn local_stats(&self, request: StatsRequest) -> io::Result<StatsResponse> {
+        match request {
+            StatsRequest::Usage => Ok(StatsResponse::Usage(self.sampler.usage())),
+            StatsRequest::Network => Ok(StatsResponse::Network(self.local_peers().await?)),
         }
     }
 
     /// Returns the peer reachability as seen by this node.
-    pub async fn hears(&self) -> io::Result<Vec<Heard>> {
-        let seen = self.agent.query(|core| core.neighbours()).await.map_err(io::Error::other)?;
-        Ok(seen.iter().take(MAX_HEARD).map(|seen| self.heard(seen)).collect())
+    pub async fn local_peers(&self) -> io::Result<Vec<PeerReachability>> {
+        let peer = self.agent.query(|core| core.member_health()).await.map_err(io::Error::other)?;
+        Ok(peer.iter().take(MAX_PEERS).map(|peer| self.reachability(peer)).collect())
     }
 
-    fn heard(&self, seen: &Sighting) -> Heard {
-        Heard {
-            node: seen.node,
-            heard: seen.heard,
-            silent: seen.mute,
-            verdict: seen.verdict,
-            round_trip: self.net.rtt(seen.node),
+    fn reachability(&self, peer: &MemberHealth) -> PeerReachability {
+        PeerReachability {
+            node: peer.node,
+            last_seen: peer.last_seen_ago,
+            unresponsive: peer.unresponsive,
+            suspicion_timeout: peer.suspicion_remaining,
+            round_trip: self.net.rtt(peer.node),
         }
     }
 }

@@ -3,7 +3,7 @@
 //! The client sends [`STREAM_KIND`] and the request. The server sends the response and closes the
 //! stream. Both messages have a size limit.
 
-use super::{Ask, MAX_HEARD, Said, Vitals};
+use super::{MAX_PEERS, NodeStats, StatsRequest, StatsResponse};
 use peer_model::ids::NodeId;
 use peer_model::wire::codec;
 use peer_transport::Net;
@@ -14,31 +14,36 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
 /// The first byte of a stats stream. It distinguishes the stream from other stream types.
-pub const KIND: u8 = 4;
-const MAX_ASK_BYTES: usize = 16;
+pub const STREAM_KIND: u8 = 4;
+const MAX_REQUEST_BYTES: usize = 16;
 /// Each peer entry has an id, three durations and a flag, which fit in 64 bytes.
-const MAX_ANSWER_BYTES: usize = 1024 + MAX_HEARD * 64;
+const MAX_RESPONSE_BYTES: usize = 1024 + MAX_PEERS * 64;
 /// Timeout for receiving the request.
-const ASK_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn fetch(net: &Net, node: NodeId, addr: SocketAddr, ask: Ask) -> io::Result<Said> {
+pub(super) async fn fetch(
+    net: &Net,
+    node: NodeId,
+    addr: SocketAddr,
+    request: StatsRequest,
+) -> io::Result<StatsResponse> {
     let (mut send, mut recv) = net.open_tunnel(node, addr).await.map_err(io::Error::other)?;
-    send.write_u8(KIND).await?;
-    send.write_all(&codec::encode(&ask)).await?;
+    send.write_u8(STREAM_KIND).await?;
+    send.write_all(&codec::encode(&request)).await?;
     send.finish()?;
-    let answer = recv.read_to_end(MAX_ANSWER_BYTES).await.map_err(io::Error::other)?;
-    if answer.is_empty() {
+    let response = recv.read_to_end(MAX_RESPONSE_BYTES).await.map_err(io::Error::other)?;
+    if response.is_empty() {
         return Err(io::Error::other("the node sent an empty response: its agent is too old or too busy"));
     }
-    codec::decode(&answer, MAX_ANSWER_BYTES).map_err(io::Error::other)
+    codec::decode(&response, MAX_RESPONSE_BYTES).map_err(io::Error::other)
 }
 
-pub(super) async fn serve(vitals: &Vitals, mut send: quinn::SendStream, mut recv: quinn::RecvStream) {
-    let Ok(Ok(bytes)) = timeout(ASK_TIMEOUT, recv.read_to_end(MAX_ASK_BYTES)).await else { return };
-    let Ok(ask) = codec::decode::<Ask>(&bytes, MAX_ASK_BYTES) else { return };
-    let Ok(said) = vitals.here(ask).await else { return };
+pub(super) async fn serve(node_stats: &NodeStats, mut send: quinn::SendStream, mut recv: quinn::RecvStream) {
+    let Ok(Ok(bytes)) = timeout(REQUEST_TIMEOUT, recv.read_to_end(MAX_REQUEST_BYTES)).await else { return };
+    let Ok(request) = codec::decode::<StatsRequest>(&bytes, MAX_REQUEST_BYTES) else { return };
+    let Ok(response) = node_stats.local_stats(request).await else { return };
     // The client may have disconnected.
-    if send.write_all(&codec::encode(&said)).await.is_ok() {
+    if send.write_all(&codec::encode(&response)).await.is_ok() {
         let _ = send.finish();
     }
 }
@@ -46,17 +51,22 @@ pub(super) async fn serve(vitals: &Vitals, mut send: quinn::SendStream, mut recv
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_stats::Heard;
+    use crate::node_stats::PeerReachability;
 
     #[test]
-    fn the_longest_answer_is_within_the_bound_and_no_question_is_longer_than_its_own() {
+    fn largest_messages_fit_size_limits() {
         let long = Some(Duration::new(u64::MAX, 999_999_999));
-        let heard =
-            Heard { node: NodeId::from_u128(u128::MAX), heard: long, silent: true, verdict: long, round_trip: long };
-        let bytes = codec::encode(&Said::Network(vec![heard; MAX_HEARD]));
-        assert!(bytes.len() <= MAX_ANSWER_BYTES, "{}", bytes.len());
-        for ask in [Ask::Usage, Ask::Network] {
-            assert!(codec::encode(&ask).len() <= MAX_ASK_BYTES);
+        let peer = PeerReachability {
+            node: NodeId::from_u128(u128::MAX),
+            last_seen: long,
+            unresponsive: true,
+            suspicion_timeout: long,
+            round_trip: long,
+        };
+        let bytes = codec::encode(&StatsResponse::Network(vec![peer; MAX_PEERS]));
+        assert!(bytes.len() <= MAX_RESPONSE_BYTES, "{}", bytes.len());
+        for request in [StatsRequest::Usage, StatsRequest::Network] {
+            assert!(codec::encode(&request).len() <= MAX_REQUEST_BYTES);
         }
     }
 }

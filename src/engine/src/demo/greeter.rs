@@ -20,13 +20,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-const LONGEST_SLOW: Duration = Duration::from_secs(60);
-const AFTER_ACCEPT_ERROR: Duration = Duration::from_millis(10);
-pub(super) const KILLED: i64 = 137;
+const MAX_DELAY: Duration = Duration::from_secs(60);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(10);
+pub(super) const SIGKILL_EXIT_CODE: i64 = 137;
 
 /// The most severe signal that a simulated process has received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Order {
+pub enum SignalState {
     /// No signal has been received.
     Run,
     /// SIGTERM: shut down gracefully.
@@ -36,66 +36,67 @@ pub enum Order {
 }
 
 /// Waits for a signal that is at least as severe as `minimum`.
-pub(super) async fn told(orders: &mut watch::Receiver<Order>, grave: Order) {
+pub(super) async fn wait_for_signal(signals: &mut watch::Receiver<SignalState>, minimum: SignalState) {
     // Fails only if the sender was dropped, which also ends the process.
-    let _ = orders.wait_for(|order| *order >= grave).await;
+    let _ = signals.wait_for(|signal| *signal >= minimum).await;
 }
 
 /// Serves until a signal arrives, and returns the exit code.
-pub async fn serve(doors: Vec<TcpListener>, greeting: &str, mut orders: watch::Receiver<Order>) -> i64 {
+pub async fn serve(listeners: Vec<TcpListener>, greeting: &str, mut signals: watch::Receiver<SignalState>) -> i64 {
     let text = Bytes::copy_from_slice(greeting.as_bytes());
-    let all = join_all(doors.into_iter().map(|door| serve_one(door, text.clone(), orders.clone())));
+    let servers =
+        join_all(listeners.into_iter().map(|listener| serve_listener(listener, text.clone(), signals.clone())));
     tokio::select! {
         // Dropping the servers closes their connections immediately.
-        () = told(&mut orders, Order::Kill) => KILLED,
+        () = wait_for_signal(&mut signals, SignalState::Kill) => SIGKILL_EXIT_CODE,
         // Idle servers also finish normally on SIGKILL, but the exit code must still reflect it.
-        _ = all => if *orders.borrow() == Order::Kill { KILLED } else { 0 },
+        _ = servers => if *signals.borrow() == SignalState::Kill { SIGKILL_EXIT_CODE } else { 0 },
     }
 }
 
-async fn serve_one(door: TcpListener, text: Bytes, orders: watch::Receiver<Order>) {
+async fn serve_listener(listener: TcpListener, text: Bytes, signals: watch::Receiver<SignalState>) {
     let mut connections = JoinSet::new();
-    let mut ending = orders.clone();
+    let mut shutdown = signals.clone();
     loop {
         tokio::select! {
-            () = told(&mut ending, Order::Term) => break,
-            accepted = door.accept() => match accepted {
-                Ok((socket, _)) => { connections.spawn(converse(socket, text.clone(), orders.clone())); }
+            () = wait_for_signal(&mut shutdown, SignalState::Term) => break,
+            accepted = listener.accept() => match accepted {
+                Ok((socket, _)) => { connections.spawn(serve_connection(socket, text.clone(), signals.clone())); }
                 // Most likely out of file descriptors, which is temporary.
-                Err(_) => sleep(AFTER_ACCEPT_ERROR).await,
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
             },
             Some(_) = connections.join_next() => {}
         }
     }
-    while let Some(Ok((socket, _))) = door.accept().now_or_never() {
-        connections.spawn(converse(socket, text.clone(), orders.clone()));
+    while let Some(Ok((socket, _))) = listener.accept().now_or_never() {
+        connections.spawn(serve_connection(socket, text.clone(), signals.clone()));
     }
-    drop(door);
+    drop(listener);
     while connections.join_next().await.is_some() {}
 }
 
-async fn converse(socket: TcpStream, text: Bytes, mut orders: watch::Receiver<Order>) {
+async fn serve_connection(socket: TcpStream, text: Bytes, mut signals: watch::Receiver<SignalState>) {
     // A failure only affects latency.
     let _ = socket.set_nodelay(true);
-    let service = service_fn(move |request| answer(request, text.clone()));
+    let service = service_fn(move |request| handle_request(request, text.clone()));
     let connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
     tokio::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => Some(ended),
-        () = told(&mut orders, Order::Term) => None,
+    let result = tokio::select! {
+        result = connection.as_mut() => Some(result),
+        () = wait_for_signal(&mut signals, SignalState::Term) => None,
     };
-    if ended.is_none() {
+    if result.is_none() {
         connection.as_mut().graceful_shutdown();
         // Errors caused by the client are irrelevant during shutdown.
         let _ = connection.await;
     }
 }
 
-async fn answer(request: Request<Incoming>, text: Bytes) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn handle_request(request: Request<Incoming>, text: Bytes) -> Result<Response<Full<Bytes>>, Infallible> {
     let (status, body) = match (request.method(), request.uri().path()) {
         (&Method::GET | &Method::HEAD, "/") => (StatusCode::OK, text),
         (&Method::GET, "/slow") => {
-            sleep(slowness(request.uri().query())).await;
+            sleep(requested_delay(request.uri().query())).await;
             (StatusCode::OK, text)
         }
         _ => (StatusCode::NOT_FOUND, Bytes::from_static(b"only / and /slow?ms=N\n")),
@@ -106,9 +107,9 @@ async fn answer(request: Request<Incoming>, text: Bytes) -> Result<Response<Full
     Ok(response)
 }
 
-fn slowness(query: Option<&str>) -> Duration {
+fn requested_delay(query: Option<&str>) -> Duration {
     let ms = query.unwrap_or_default().split('&').find_map(|pair| pair.strip_prefix("ms=")?.parse().ok());
-    Duration::from_millis(ms.unwrap_or(0)).min(LONGEST_SLOW)
+    Duration::from_millis(ms.unwrap_or(0)).min(MAX_DELAY)
 }
 
 #[cfg(test)]
@@ -116,39 +117,39 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    async fn greeter() -> (std::net::SocketAddr, watch::Sender<Order>, tokio::task::JoinHandle<i64>) {
-        let door = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = door.local_addr().unwrap();
-        let (orders, heard) = watch::channel(Order::Run);
-        (at, orders, tokio::spawn(async move { serve(vec![door], "hi\n", heard).await }))
+    async fn greeter() -> (std::net::SocketAddr, watch::Sender<SignalState>, tokio::task::JoinHandle<i64>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        let (signals, signal_rx) = watch::channel(SignalState::Run);
+        (addr, signals, tokio::spawn(async move { serve(vec![listener], "hi\n", signal_rx).await }))
     }
 
-    async fn ask(at: std::net::SocketAddr, path: &str) -> TcpStream {
-        let mut socket = TcpStream::connect(at).await.unwrap();
+    async fn send_request(addr: std::net::SocketAddr, path: &str) -> TcpStream {
+        let mut socket = TcpStream::connect(addr).await.unwrap();
         socket.write_all(format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n").as_bytes()).await.unwrap();
         socket
     }
 
     #[tokio::test]
-    async fn a_request_in_flight_is_finished_after_sigterm() {
-        let (at, orders, server) = greeter().await;
-        let mut slow = ask(at, "/slow?ms=150").await;
-        let mut idle = ask(at, "/").await;
+    async fn request_in_flight_completes_after_sigterm() {
+        let (addr, signals, server) = greeter().await;
+        let mut slow = send_request(addr, "/slow?ms=150").await;
+        let mut idle = send_request(addr, "/").await;
         let mut first = [0; 64];
         assert!(idle.read(&mut first).await.unwrap() > 0);
-        orders.send_replace(Order::Term);
-        let mut answer = String::new();
-        slow.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("hi\n"), "{answer}");
+        signals.send_replace(SignalState::Term);
+        let mut response = String::new();
+        slow.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("hi\n"), "{response}");
         assert_eq!(server.await.unwrap(), 0);
-        assert!(TcpStream::connect(at).await.is_err());
+        assert!(TcpStream::connect(addr).await.is_err());
     }
 
     #[tokio::test]
-    async fn sigkill_waits_for_nothing() {
-        let (at, orders, server) = greeter().await;
-        let _slow = ask(at, "/slow?ms=60000").await;
-        orders.send_replace(Order::Kill);
-        assert_eq!(server.await.unwrap(), KILLED);
+    async fn sigkill_exits_immediately() {
+        let (addr, signals, server) = greeter().await;
+        let _slow = send_request(addr, "/slow?ms=60000").await;
+        signals.send_replace(SignalState::Kill);
+        assert_eq!(server.await.unwrap(), SIGKILL_EXIT_CODE);
     }
 }

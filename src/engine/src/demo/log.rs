@@ -1,20 +1,20 @@
 //! In-memory log of a demo container. Only the most recent lines are kept.
 
-use crate::logs::{LogAsk, LogItem, LogLine};
+use crate::logs::{LogItem, LogLine, LogRequest};
 use peer_model::ids::TaskId;
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::sync::{mpsc, watch};
 
-const KEPT_LINES: usize = 1_000;
+const MAX_LINES: usize = 1_000;
 
 /// The output of one container.
-pub(super) struct Log {
+pub(super) struct ContainerLog {
     task: TaskId,
     lines: Mutex<Lines>,
     /// The number of lines written. The [`ENDED`] bit is set when the log is closed.
-    told: watch::Sender<u64>,
+    progress: watch::Sender<u64>,
 }
 
 const ENDED: u64 = 1 << 63;
@@ -22,52 +22,53 @@ const ENDED: u64 = 1 << 63;
 #[derive(Default)]
 struct Lines {
     /// The number of old lines that were discarded.
-    gone: u64,
-    kept: VecDeque<LogLine>,
+    discarded: u64,
+    retained: VecDeque<LogLine>,
 }
 
-impl Log {
+impl ContainerLog {
     /// Creates an empty log.
     pub fn new(task: TaskId) -> Self {
-        Self { task, lines: Mutex::default(), told: watch::Sender::new(0) }
+        Self { task, lines: Mutex::default(), progress: watch::Sender::new(0) }
     }
 
     /// Appends a line with the current time.
-    pub fn say(&self, stderr: bool, text: &str) {
+    pub fn append(&self, stderr: bool, text: &str) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let at_ns = u64::try_from(now).unwrap_or(u64::MAX);
         let line = LogLine { task: self.task, stderr, at_ns, text: format!("{text}\n").into_bytes() };
         {
             let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-            lines.kept.push_back(line);
-            if lines.kept.len() > KEPT_LINES {
-                lines.kept.pop_front();
-                lines.gone += 1;
+            lines.retained.push_back(line);
+            if lines.retained.len() > MAX_LINES {
+                lines.retained.pop_front();
+                lines.discarded += 1;
             }
         }
-        self.told.send_modify(|told| *told += 1);
+        self.progress.send_modify(|progress| *progress += 1);
     }
 
     /// Marks the log as complete, which ends readers that follow it.
-    pub fn end(&self) {
-        self.told.send_modify(|told| *told |= ENDED);
+    pub fn close(&self) {
+        self.progress.send_modify(|progress| *progress |= ENDED);
     }
 
     /// Returns the lines from index `from` onwards, and the index of the next line.
     fn since(&self, from: u64) -> (Vec<LogLine>, u64) {
         let lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        let skip = usize::try_from(from.saturating_sub(lines.gone)).unwrap_or(usize::MAX);
-        (lines.kept.iter().skip(skip).cloned().collect(), lines.gone + lines.kept.len() as u64)
+        let skip = usize::try_from(from.saturating_sub(lines.discarded)).unwrap_or(usize::MAX);
+        (lines.retained.iter().skip(skip).cloned().collect(), lines.discarded + lines.retained.len() as u64)
     }
 
     /// Sends the lines that match `query` to `out`. In follow mode, continues until the log is
     /// closed.
-    pub async fn read(&self, ask: &LogAsk, out: &mpsc::Sender<LogItem>) {
-        let mut told = self.told.subscribe();
-        let wanted = |line: &LogLine| ask.takes(line) && if line.stderr { ask.stderr } else { ask.stdout };
+    pub async fn read(&self, query: &LogRequest, out: &mpsc::Sender<LogItem>) {
+        let mut progress = self.progress.subscribe();
+        let is_selected =
+            |line: &LogLine| query.in_time_range(line) && if line.stderr { query.stderr } else { query.stdout };
         let (mut lines, mut next) = self.since(0);
-        lines.retain(wanted);
-        let tail = ask.tail.and_then(|tail| usize::try_from(tail).ok()).unwrap_or(usize::MAX);
+        lines.retain(is_selected);
+        let tail = query.tail.and_then(|tail| usize::try_from(tail).ok()).unwrap_or(usize::MAX);
         lines.drain(..lines.len().saturating_sub(tail));
         loop {
             for line in lines {
@@ -75,18 +76,18 @@ impl Log {
                     return;
                 }
             }
-            let seen = *told.borrow_and_update();
+            let current_progress = *progress.borrow_and_update();
             (lines, next) = self.since(next);
-            lines.retain(wanted);
+            lines.retain(is_selected);
             if !lines.is_empty() {
                 continue;
             }
-            if !ask.follow || seen & ENDED != 0 {
+            if !query.follow || current_progress & ENDED != 0 {
                 return;
             }
             tokio::select! {
                 () = out.closed() => return,
-                changed = told.changed() => if changed.is_err() { return },
+                changed = progress.changed() => if changed.is_err() { return },
             }
         }
     }

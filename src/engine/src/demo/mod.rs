@@ -17,15 +17,16 @@
 //! (north and south). Clones of the engine share its containers, so containers survive an agent
 //! restart.
 
+mod containers;
 pub mod greeter;
 mod log;
-mod containers;
 
-use super::readiness::{Seen, probe};
-use super::{Changes, Engine, refused};
-use crate::logs::{LogAsk, LogItem};
+use super::readiness::{ProbeTarget, probe};
+use super::{ChangeStream, Engine, refused};
+use crate::logs::{LogItem, LogRequest};
+use containers::{ContainerStore, Reachability};
 use futures_util::{StreamExt, stream};
-use peer_model::engine::{ContainerState, EngineInfo, EngineOp, ObservedContainer, OpError, Owner};
+use peer_model::engine::{ContainerOwner, ContainerState, EngineInfo, EngineOp, ObservedContainer, OpError};
 use peer_model::generic_resources;
 use peer_model::ids::TaskId;
 use std::collections::BTreeMap;
@@ -34,19 +35,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
-use containers::{Reach, World};
 
 // Slightly less than the latencies of a local Docker Engine.
-const PULL_TAKES: Duration = Duration::from_millis(60);
-const CREATE_TAKES: Duration = Duration::from_millis(20);
-const START_TAKES: Duration = Duration::from_millis(30);
-const STOP_TAKES: Duration = Duration::from_millis(10);
-const REMOVE_TAKES: Duration = Duration::from_millis(10);
+const PULL_LATENCY: Duration = Duration::from_millis(60);
+const CREATE_LATENCY: Duration = Duration::from_millis(20);
+const START_LATENCY: Duration = Duration::from_millis(30);
+const STOP_LATENCY: Duration = Duration::from_millis(10);
+const REMOVE_LATENCY: Duration = Duration::from_millis(10);
 
 /// The built-in engine. Clones share the same containers.
 #[derive(Clone)]
 pub struct DemoEngine {
-    world: Arc<World>,
+    store: Arc<ContainerStore>,
     host: Host,
 }
 
@@ -69,73 +69,75 @@ impl DemoEngine {
     /// Creates an engine without containers, on the host `localhost`.
     pub fn new() -> Self {
         Self {
-            world: Arc::new(World::new()),
+            store: Arc::new(ContainerStore::new()),
             host: Host { name: "localhost".to_owned(), publish_on: Ipv4Addr::LOCALHOST.into() },
         }
     }
 
     /// Returns a clone that simulates the host with this name.
     pub fn on_host(&self, host: &str) -> Self {
-        Self { world: self.world.clone(), host: Host { name: host.to_owned(), ..self.host.clone() } }
+        Self { store: self.store.clone(), host: Host { name: host.to_owned(), ..self.host.clone() } }
     }
 
     /// Returns a clone that publishes host-mode ports on `ip`. Each simulated host needs its own
     /// address.
     pub fn publishing_on(&self, ip: IpAddr) -> Self {
-        Self { world: self.world.clone(), host: Host { publish_on: ip, ..self.host.clone() } }
+        Self { store: self.store.clone(), host: Host { publish_on: ip, ..self.host.clone() } }
     }
 
     /// Kills the task's running containers, like `kill -9`. Returns `false` if there are none.
     pub fn kill(&self, task: TaskId) -> bool {
-        self.world.kill(task)
+        self.store.kill(task)
     }
 
     /// Returns the containers of `owner`.
-    pub fn containers(&self, owner: Owner) -> Vec<ObservedContainer> {
-        self.world.list(owner)
+    pub fn containers(&self, owner: ContainerOwner) -> Vec<ObservedContainer> {
+        self.store.list(owner)
     }
 
     /// Returns the contents of the secret or config mounted at `target` in the task's container.
     pub fn file(&self, task: TaskId, target: &str) -> Option<Vec<u8>> {
-        self.world.file(task, target)
+        self.store.file(task, target)
     }
 
     /// Sends the container's log lines that match `query` to `out`.
     pub async fn container_logs(
         &self,
-        owner: Owner,
+        owner: ContainerOwner,
         container: &ObservedContainer,
-        ask: &LogAsk,
+        query: &LogRequest,
         out: &mpsc::Sender<LogItem>,
     ) -> Result<(), OpError> {
-        self.world.reached().await?;
+        self.store.check_reachable().await?;
         // A container that was removed in the meantime has no log.
-        if let Some(log) = self.world.log(owner, &container.name)? {
-            log.read(ask, out).await;
+        if let Some(log) = self.store.log(owner, &container.name)? {
+            log.read(query, out).await;
         }
         Ok(())
     }
 
     /// Makes the engine unreachable, or reachable again. Its containers keep running.
     pub fn set_down(&self, down: bool) {
-        self.world.set_reach(if down { Reach::Down } else { Reach::Up });
+        self.store.set_reachability(if down { Reachability::Down } else { Reachability::Up });
     }
 
     /// Makes all calls hang, or lets them complete again.
     pub fn set_hung(&self, hung: bool) {
-        self.world.set_reach(if hung { Reach::Hung } else { Reach::Up });
+        self.store.set_reachability(if hung { Reachability::Hung } else { Reachability::Up });
     }
 
-    async fn probe(&self, owner: Owner, name: &str, port: u16, within: Duration) -> Result<(), OpError> {
-        probe(port, within, || async move {
-            self.world.reached().await?;
-            let Some(container) = self.world.find(owner, name)? else {
-                return Ok(Seen::Never(format!("No such container: {name}")));
+    async fn probe(&self, owner: ContainerOwner, name: &str, port: u16, max_wait: Duration) -> Result<(), OpError> {
+        probe(port, max_wait, || async move {
+            self.store.check_reachable().await?;
+            let Some(container) = self.store.find(owner, name)? else {
+                return Ok(ProbeTarget::Failed(format!("No such container: {name}")));
             };
             Ok(match (container.state, container.address) {
-                (ContainerState::Exited { code, .. }, _) => Seen::Never(format!("the container exited with {code}")),
-                (ContainerState::Running { .. }, Some(ip)) => Seen::At(ip),
-                _ => Seen::NotYet,
+                (ContainerState::Exited { code, .. }, _) => {
+                    ProbeTarget::Failed(format!("the container exited with {code}"))
+                }
+                (ContainerState::Running { .. }, Some(ip)) => ProbeTarget::Running(ip),
+                _ => ProbeTarget::NotStarted,
             })
         })
         .await
@@ -144,11 +146,11 @@ impl DemoEngine {
 
 impl Engine for DemoEngine {
     async fn ping(&self) -> Result<(), OpError> {
-        self.world.reached().await
+        self.store.check_reachable().await
     }
 
     async fn info(&self) -> Result<EngineInfo, OpError> {
-        self.world.reached().await?;
+        self.store.check_reachable().await?;
         let cpus = std::thread::available_parallelism().map_or(1, |n| n.get() as u64);
         Ok(EngineInfo {
             version: format!("demo-{}", env!("CARGO_PKG_VERSION")),
@@ -157,64 +159,64 @@ impl Engine for DemoEngine {
             nano_cpus: cpus.saturating_mul(1_000_000_000),
             memory_bytes: 8 << 30,
             labels: BTreeMap::from([
-                (generic_resources::LABEL.to_owned(), "demo-slot=2,demo-unit=2".to_owned()),
-                (generic_resources::NAMES.to_owned(), "demo-unit=north,demo-unit=south".to_owned()),
+                (generic_resources::RESOURCE_COUNTS_LABEL.to_owned(), "demo-slot=2,demo-unit=2".to_owned()),
+                (generic_resources::RESOURCE_NAMES_LABEL.to_owned(), "demo-unit=north,demo-unit=south".to_owned()),
             ]),
         })
     }
 
-    async fn execute(&self, owner: Owner, op: EngineOp) -> Result<(), OpError> {
-        self.world.reached().await?;
+    async fn execute(&self, owner: ContainerOwner, op: EngineOp) -> Result<(), OpError> {
+        self.store.check_reachable().await?;
         match op {
             EngineOp::Pull { image, .. } => {
-                sleep(PULL_TAKES).await;
+                sleep(PULL_LATENCY).await;
                 Image::find(&image).map(drop).map_err(refused)
             }
             EngineOp::Create(plan) => {
-                sleep(CREATE_TAKES).await;
-                self.world.create(owner, &plan, &self.host)
+                sleep(CREATE_LATENCY).await;
+                self.store.create(owner, &plan, &self.host)
             }
             EngineOp::Start { name } => {
-                sleep(START_TAKES).await;
-                World::start(&self.world, owner, &name).await
+                sleep(START_LATENCY).await;
+                ContainerStore::start(&self.store, owner, &name).await
             }
             EngineOp::Stop { name, signal, grace } => {
-                sleep(STOP_TAKES).await;
-                self.world.stop(owner, &name, signal.as_deref(), grace).await
+                sleep(STOP_LATENCY).await;
+                self.store.stop(owner, &name, signal.as_deref(), grace).await
             }
             EngineOp::Remove { name } => {
-                sleep(REMOVE_TAKES).await;
-                self.world.remove(owner, &name).await
+                sleep(REMOVE_LATENCY).await;
+                self.store.remove(owner, &name).await
             }
-            EngineOp::Probe { name, port, within } => self.probe(owner, &name, port, within).await,
+            EngineOp::Probe { name, port, timeout: max_wait } => self.probe(owner, &name, port, max_wait).await,
             EngineOp::List => Ok(()),
         }?;
         // If the engine went down in the meantime, the operation took effect but the caller gets an
         // error.
-        self.world.reached().await
+        self.store.check_reachable().await
     }
 
-    async fn list(&self, owner: Owner) -> Result<Vec<ObservedContainer>, OpError> {
-        self.world.reached().await?;
-        Ok(self.world.list(owner))
+    async fn list(&self, owner: ContainerOwner) -> Result<Vec<ObservedContainer>, OpError> {
+        self.store.check_reachable().await?;
+        Ok(self.store.list(owner))
     }
 
-    fn changes(&self, _: Owner) -> Changes {
-        let watched = self.world.subscribe();
-        stream::unfold(watched, |mut watched| async {
-            let down = watched.borrow().reach == Reach::Down;
+    fn changes(&self, _: ContainerOwner) -> ChangeStream {
+        let status = self.store.subscribe();
+        stream::unfold(status, |mut status| async {
+            let down = status.borrow().reachability == Reachability::Down;
             if down {
-                return Some((Err(gone()), watched));
+                return Some((Err(engine_down_error()), status));
             }
             // Fails only if the container store was dropped, so no more changes can occur.
-            watched.changed().await.ok()?;
-            Some((Ok(()), watched))
+            status.changed().await.ok()?;
+            Some((Ok(()), status))
         })
         .boxed()
     }
 }
 
-fn gone() -> OpError {
+fn engine_down_error() -> OpError {
     OpError::Unreachable("the demo engine is down".to_owned())
 }
 
@@ -228,7 +230,7 @@ enum Image {
 
 impl Image {
     fn find(reference: &str) -> Result<Self, String> {
-        const HAS: &str = "(the demo engine has only demo/greeter:1, :2, :bad, :sick and demo/job:1)";
+        const AVAILABLE_IMAGES: &str = "(the demo engine has only demo/greeter:1, :2, :bad, :sick and demo/job:1)";
         let name = reference.split('@').next().unwrap_or_default();
         let name = name.strip_prefix("docker.io/").unwrap_or(name);
         let repository = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
@@ -238,9 +240,11 @@ impl Image {
             "demo/greeter:bad" => Ok(Self::Bad),
             "demo/greeter:sick" => Ok(Self::Sick),
             "demo/job:1" => Ok(Self::Job),
-            _ if repository == "demo/greeter" => Err(format!("manifest for {name} not found: manifest unknown {HAS}")),
+            _ if repository == "demo/greeter" => {
+                Err(format!("manifest for {name} not found: manifest unknown {AVAILABLE_IMAGES}"))
+            }
             _ => Err(format!(
-                "pull access denied for {repository}, repository does not exist or may require 'docker login' {HAS}"
+                "pull access denied for {repository}, repository does not exist or may require 'docker login' {AVAILABLE_IMAGES}"
             )),
         }
     }
@@ -251,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_found_or_refused_in_dockers_words() {
+    fn image_lookup_uses_docker_error_messages() {
         assert_eq!(Image::find("demo/greeter:2"), Ok(Image::Greeter(2)));
         assert_eq!(Image::find("docker.io/demo/greeter:1@sha256:ab"), Ok(Image::Greeter(1)));
         assert!(Image::find("nginx:1").unwrap_err().starts_with("pull access denied for nginx, repository"));

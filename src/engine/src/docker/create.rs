@@ -6,7 +6,7 @@ use bollard::models::{
     NetworkingConfig, PortBinding, PortMap, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
 use peer_model::engine::{
-    ContainerPlan, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_SERVICE, LABEL_TASK, OpError, Owner,
+    ContainerOwner, ContainerPlan, LABEL_ATTEMPT, LABEL_CLUSTER, LABEL_NODE, LABEL_SERVICE, LABEL_TASK, OpError,
 };
 use peer_model::object::PlannedNetwork;
 use peer_model::spec::devices::{Device, Gpus};
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// Builds the request body. `files` are the bind mounts of the secrets and configs, which must
 /// already exist.
 pub(super) fn body(
-    owner: Owner,
+    owner: ContainerOwner,
     plan: &ContainerPlan,
     files: Vec<bollard::models::Mount>,
 ) -> Result<ContainerCreateBody, OpError> {
@@ -29,15 +29,15 @@ pub(super) fn body(
         user: spec.user.clone(),
         tty: Some(spec.tty),
         open_stdin: Some(spec.open_stdin),
-        env: some(plan.env.clone()),
-        entrypoint: some(spec.command.clone()),
-        cmd: some(spec.args.clone()),
+        env: non_empty(plan.env.clone()),
+        entrypoint: non_empty(spec.command.clone()),
+        cmd: non_empty(spec.args.clone()),
         working_dir: spec.dir.clone(),
         healthcheck: spec.healthcheck.as_ref().map(health),
         labels: Some(labels(owner, plan)),
         stop_signal: spec.stop_signal.clone(),
         stop_timeout: spec.stop_grace.map(whole_seconds),
-        exposed_ports: some(bound_ports(plan).iter().map(port_key).collect()),
+        exposed_ports: non_empty(bound_ports(plan).iter().map(port_key).collect()),
         host_config: Some(host_config(plan, files)?),
         networking_config: networking(plan),
         ..Default::default()
@@ -54,7 +54,7 @@ fn networking(plan: &ContainerPlan) -> Option<NetworkingConfig> {
 
 /// Returns the settings for connecting a container to `network`.
 pub(super) fn endpoint(network: &PlannedNetwork) -> EndpointSettings {
-    EndpointSettings { aliases: some(network.aliases.clone()), ..Default::default() }
+    EndpointSettings { aliases: non_empty(network.aliases.clone()), ..Default::default() }
 }
 
 fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Result<HostConfig, OpError> {
@@ -64,34 +64,35 @@ fn host_config(plan: &ContainerPlan, files: Vec<bollard::models::Mount>) -> Resu
     let Resources { limit_nano_cpus, limit_memory, limit_pids, .. } = plan.spec.resources;
     let log = plan.spec.log_driver.as_ref();
     Ok(HostConfig {
-        nano_cpus: limit(limit_nano_cpus),
-        memory: limit(limit_memory),
-        pids_limit: limit(limit_pids),
-        log_config: log.map(|log| HostConfigLogConfig { typ: Some(log.name.clone()), config: map(&log.options) }),
+        nano_cpus: non_zero(limit_nano_cpus),
+        memory: non_zero(limit_memory),
+        pids_limit: non_zero(limit_pids),
+        log_config: log
+            .map(|log| HostConfigLogConfig { typ: Some(log.name.clone()), config: non_empty_map(&log.options) }),
         port_bindings: bindings(bound_ports(plan)),
         // The worker handles restarts. An engine restart policy would conflict with it.
         restart_policy: Some(RestartPolicy { name: Some(RestartPolicyNameEnum::NO), maximum_retry_count: None }),
-        mounts: some(mounts),
+        mounts: non_empty(mounts),
         network_mode: match plan.networks.first() {
             Some(network) => Some(network.name.clone()),
             None => spec.host_network.then(|| HOST_NETWORK.to_owned()),
         },
-        devices: some(spec.hardware.devices.iter().map(device).collect()),
+        devices: non_empty(spec.hardware.devices.iter().map(device).collect()),
         device_requests: spec.hardware.gpus.as_ref().map(|gpus| vec![gpu_request(gpus)]),
         privileged: spec.hardware.privileged.then_some(true),
-        shm_size: spec.hardware.shm_bytes.and_then(limit),
-        cap_add: some(spec.cap_add.clone()),
-        cap_drop: some(spec.cap_drop.clone()),
-        dns: some(spec.dns.servers.clone()),
-        dns_search: some(spec.dns.search.clone()),
-        dns_options: some(spec.dns.options.clone()),
-        extra_hosts: some(spec.hosts.iter().flat_map(|line| extra_hosts(line)).collect()),
-        group_add: some(spec.groups.clone()),
+        shm_size: spec.hardware.shm_bytes.and_then(non_zero),
+        cap_add: non_empty(spec.cap_add.clone()),
+        cap_drop: non_empty(spec.cap_drop.clone()),
+        dns: non_empty(spec.dns.servers.clone()),
+        dns_search: non_empty(spec.dns.search.clone()),
+        dns_options: non_empty(spec.dns.options.clone()),
+        extra_hosts: non_empty(spec.hosts.iter().flat_map(|line| extra_hosts(line)).collect()),
+        group_add: non_empty(spec.groups.clone()),
         init: spec.init,
         oom_score_adj: Some(spec.oom_score_adj),
         readonly_rootfs: Some(spec.read_only),
-        sysctls: map(&spec.sysctls),
-        ulimits: some(ulimits(spec)),
+        sysctls: non_empty_map(&spec.sysctls),
+        ulimits: non_empty(ulimits(spec)),
         ..Default::default()
     })
 }
@@ -121,8 +122,8 @@ fn gpu_request(gpus: &Gpus) -> DeviceRequest {
 }
 
 /// Returns the container's labels. The ownership labels override spec labels with the same key.
-fn labels(owner: Owner, plan: &ContainerPlan) -> HashMap<String, String> {
-    let ours = [
+fn labels(owner: ContainerOwner, plan: &ContainerPlan) -> HashMap<String, String> {
+    let ownership = [
         (LABEL_CLUSTER, owner.cluster.to_string()),
         (LABEL_NODE, owner.node.to_string()),
         (LABEL_TASK, plan.task.to_string()),
@@ -130,14 +131,14 @@ fn labels(owner: Owner, plan: &ContainerPlan) -> HashMap<String, String> {
         (LABEL_SERVICE, plan.service.to_string()),
     ];
     let spec = plan.labels.iter().map(|(key, value)| (key.clone(), value.clone()));
-    spec.chain(ours.map(|(key, value)| (key.to_owned(), value))).collect()
+    spec.chain(ownership.map(|(key, value)| (key.to_owned(), value))).collect()
 }
 
 /// Converts "IP host alias" to "host:IP" and "alias:IP".
 fn extra_hosts(line: &str) -> Vec<String> {
-    let mut words = line.split_whitespace();
-    let Some(ip) = words.next() else { return Vec::new() };
-    words.map(|name| format!("{name}:{ip}")).collect()
+    let mut fields = line.split_whitespace();
+    let Some(ip) = fields.next() else { return Vec::new() };
+    fields.map(|name| format!("{name}:{ip}")).collect()
 }
 
 /// Converts a mount through JSON, because the spec stores its options in Docker's JSON format.
@@ -147,11 +148,11 @@ fn mount(mount: &Mount) -> Result<bollard::models::Mount, OpError> {
         MountKind::Volume => "volume",
         MountKind::Tmpfs => "tmpfs",
     };
-    let own = json!({ "Type": kind, "Target": mount.target, "ReadOnly": mount.read_only });
+    let base_fields = json!({ "Type": kind, "Target": mount.target, "ReadOnly": mount.read_only });
     let mut fields: serde_json::Map<String, Value> =
         mount.options.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
-    if let Value::Object(own) = own {
-        fields.extend(own);
+    if let Value::Object(base_fields) = base_fields {
+        fields.extend(base_fields);
     }
     if let Some(source) = &mount.source {
         fields.insert("Source".to_owned(), Value::String(source.clone()));
@@ -162,22 +163,22 @@ fn mount(mount: &Mount) -> Result<bollard::models::Mount, OpError> {
 
 fn health(check: &Healthcheck) -> HealthConfig {
     HealthConfig {
-        test: some(check.test.clone()),
+        test: non_empty(check.test.clone()),
         interval: nanos(check.interval),
         timeout: nanos(check.timeout),
-        retries: limit(u64::from(check.retries)),
+        retries: non_zero(u64::from(check.retries)),
         start_period: nanos(check.start_period),
         start_interval: nanos(check.start_interval),
     }
 }
 
 fn ulimits(spec: &ContainerSpec) -> Vec<ResourcesUlimits> {
-    let one = |u: &peer_model::spec::Ulimit| ResourcesUlimits {
+    let convert = |u: &peer_model::spec::Ulimit| ResourcesUlimits {
         name: Some(u.name.clone()),
         soft: Some(u.soft),
         hard: Some(u.hard),
     };
-    spec.ulimits.iter().map(one).collect()
+    spec.ulimits.iter().map(convert).collect()
 }
 
 fn port_key(port: &PublishedPort) -> String {
@@ -201,19 +202,19 @@ fn whole_seconds(grace: Duration) -> i64 {
 }
 
 /// Converts zero to `None`. Zero means "not set" both in the spec and in Docker.
-fn limit(value: u64) -> Option<i64> {
+fn non_zero(value: u64) -> Option<i64> {
     if value == 0 { None } else { Some(i64::try_from(value).unwrap_or(i64::MAX)) }
 }
 
 fn nanos(d: Duration) -> Option<i64> {
-    limit(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX))
+    non_zero(u64::try_from(d.as_nanos()).unwrap_or(u64::MAX))
 }
 
-fn some<T>(list: Vec<T>) -> Option<Vec<T>> {
+fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     if list.is_empty() { None } else { Some(list) }
 }
 
-fn map(from: &BTreeMap<String, String>) -> Option<HashMap<String, String>> {
+fn non_empty_map(from: &BTreeMap<String, String>) -> Option<HashMap<String, String>> {
     if from.is_empty() { None } else { Some(from.iter().map(|(k, v)| (k.clone(), v.clone())).collect()) }
 }
 
@@ -223,7 +224,8 @@ mod tests {
     use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
     use peer_model::spec::template::TemplateContext;
     use peer_model::spec::{
-        Dns, Hardware, LogDriver, Placement, Protocol, PublishMode, RestartPolicy as SpecRestart, TaskSpec, Ulimit,
+        DnsConfig, HardwareAccess, LogDriver, Placement, Protocol, PublishMode, RestartPolicy as SpecRestart, TaskSpec,
+        Ulimit,
     };
     use peer_model::task::Slot;
     use std::sync::Arc;
@@ -237,7 +239,7 @@ mod tests {
         PlannedNetwork { id, name: name.to_owned(), spec_json: Some("{}".to_owned()), aliases: strings(aliases) }
     }
 
-    fn rich_plan() -> ContainerPlan {
+    fn full_plan() -> ContainerPlan {
         let container = ContainerSpec {
             image: "app:1".into(),
             command: strings(&["/bin/app"]),
@@ -263,7 +265,7 @@ mod tests {
                 ..Default::default()
             }),
             hosts: strings(&["10.0.0.9 db database"]),
-            dns: Dns { servers: strings(&["9.9.9.9"]), ..Default::default() },
+            dns: DnsConfig { servers: strings(&["9.9.9.9"]), ..Default::default() },
             sysctls: BTreeMap::from([("net.core.somaxconn".to_owned(), "1024".to_owned())]),
             cap_add: strings(&["NET_ADMIN"]),
             ulimits: vec![Ulimit { name: "nofile".into(), soft: 10, hard: 20 }],
@@ -316,21 +318,21 @@ mod tests {
     }
 
     #[test]
-    fn every_field_reaches_the_engine() {
-        let owner = Owner { cluster: ClusterId::from_u128(7), node: NodeId::from_u128(8) };
+    fn create_body_includes_every_field() {
+        let owner = ContainerOwner { cluster: ClusterId::from_u128(7), node: NodeId::from_u128(8) };
         let bind = bollard::models::Mount { target: Some("/run/secrets/x".to_owned()), ..Default::default() };
-        let sent = serde_json::to_value(body(owner, &rich_plan(), vec![bind]).unwrap()).unwrap();
-        let want = json!({
+        let sent = serde_json::to_value(body(owner, &full_plan(), vec![bind]).unwrap()).unwrap();
+        let expected = json!({
             "Image": "app:1", "Hostname": "web-1", "User": "1000", "Env": ["A=1"], "Entrypoint": ["/bin/app"],
             "Cmd": ["--serve"], "WorkingDir": "/srv", "StopSignal": "SIGINT", "StopTimeout": 2,
             "ExposedPorts": {"5000/tcp": {}},
             "Healthcheck": {"Test": ["CMD", "true"], "Interval": 2_000_000_000i64, "Retries": 4},
         });
-        for (key, value) in want.as_object().unwrap() {
+        for (key, value) in expected.as_object().unwrap() {
             assert_eq!(&sent[key], value, "{key}");
         }
         let host = &sent["HostConfig"];
-        let want = json!({
+        let expected = json!({
             "NanoCpus": 500_000_000, "Memory": 64 << 20, "ReadonlyRootfs": true, "Init": true, "GroupAdd": ["audio"],
             "Dns": ["9.9.9.9"], "ExtraHosts": ["db:10.0.0.9", "database:10.0.0.9"], "CapAdd": ["NET_ADMIN"],
             "Sysctls": {"net.core.somaxconn": "1024"}, "Ulimits": [{"Name": "nofile", "Soft": 10, "Hard": 20}],
@@ -342,7 +344,7 @@ mod tests {
                        {"Target": "/run/secrets/x"}],
             "NetworkMode": "front",
         });
-        for (key, value) in want.as_object().unwrap() {
+        for (key, value) in expected.as_object().unwrap() {
             assert_eq!(&host[key], value, "{key}");
         }
         let endpoints = json!({"front": {"Aliases": ["web", "tasks.web"]}});
@@ -353,13 +355,13 @@ mod tests {
     }
 
     #[test]
-    fn the_nodes_network_and_hardware_are_as_docker_run_asks_for_them() {
-        let owner = Owner { cluster: ClusterId::from_u128(7), node: NodeId::from_u128(8) };
-        let mut plan = rich_plan();
+    fn host_network_and_devices_match_docker_run() {
+        let owner = ContainerOwner { cluster: ClusterId::from_u128(7), node: NodeId::from_u128(8) };
+        let mut plan = full_plan();
         plan.networks.clear();
         let spec = Arc::make_mut(&mut plan.spec);
         spec.container.host_network = true;
-        spec.container.hardware = Hardware {
+        spec.container.hardware = HardwareAccess {
             devices: vec!["/dev/fuse:rw".parse().unwrap()],
             privileged: true,
             shm_bytes: Some(1 << 20),
@@ -367,12 +369,12 @@ mod tests {
         };
         let sent = serde_json::to_value(body(owner, &plan, Vec::new()).unwrap()).unwrap();
         let host = &sent["HostConfig"];
-        let want = json!({
+        let expected = json!({
             "NetworkMode": "host", "Privileged": true, "ShmSize": 1 << 20,
             "Devices": [{"PathOnHost": "/dev/fuse", "PathInContainer": "/dev/fuse", "CgroupPermissions": "rw"}],
             "DeviceRequests": [{"Count": 2, "Capabilities": [["gpu"]]}],
         });
-        for (key, value) in want.as_object().unwrap() {
+        for (key, value) in expected.as_object().unwrap() {
             assert_eq!(&host[key], value, "{key}");
         }
         assert_eq!(
@@ -384,11 +386,11 @@ mod tests {
     }
 
     #[test]
-    fn mount_options_that_mean_nothing_are_refused_by_name() {
-        let mut plan = rich_plan();
+    fn invalid_mount_options_error_names_the_mount() {
+        let mut plan = full_plan();
         let spec = Arc::make_mut(&mut plan.spec);
         spec.container.mounts[0].options = BTreeMap::from([("VolumeOptions".to_owned(), json!({"NoCopy": "maybe"}))]);
-        let owner = Owner { cluster: ClusterId::from_u128(7), node: NodeId::from_u128(8) };
+        let owner = ContainerOwner { cluster: ClusterId::from_u128(7), node: NodeId::from_u128(8) };
         let error = body(owner, &plan, Vec::new()).unwrap_err().to_string();
         assert!(error.starts_with("invalid mount of /data"), "{error}");
     }

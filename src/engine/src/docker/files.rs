@@ -9,7 +9,7 @@
 
 use super::refused;
 use bollard::models::{Mount, MountType};
-use peer_model::engine::{ContainerPlan, ObservedContainer, OpError, Owner};
+use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
 use peer_model::object::PlannedFile;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
@@ -25,67 +25,68 @@ const RAMFS: u64 = 0x8584_58f6;
 
 /// Manages the secret and config files of one agent's containers.
 #[derive(Default)]
-pub(super) struct Files {
+pub(super) struct MountedFiles {
     base: OnceLock<Result<PathBuf, String>>,
     swept: AtomicBool,
     /// Held while directories are created or removed, because the node's directory is removed with
     /// its last container.
-    changing: Mutex<()>,
+    dir_lock: Mutex<()>,
 }
 
-impl Files {
+impl MountedFiles {
     /// Writes the plan's files and returns their bind mounts. Idempotent.
-    pub fn put(&self, owner: Owner, plan: &ContainerPlan) -> Result<Vec<Mount>, OpError> {
+    pub fn write_files(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<Vec<Mount>, OpError> {
         if plan.files.is_empty() {
             return Ok(Vec::new());
         }
-        let dir = self.dir(owner, &plan.name).map_err(refused)?;
-        let written = plan.files.iter().enumerate().map(|(number, file)| place(&dir, number, file));
+        let dir = self.create_container_dir(owner, &plan.name).map_err(refused)?;
+        let written = plan.files.iter().enumerate().map(|(number, file)| write_planned_file(&dir, number, file));
         let mounts: Result<Vec<Mount>, String> = written.collect();
-        mounts.map_err(|why| {
+        mounts.map_err(|reason| {
             self.remove(owner, &plan.name);
-            refused(why)
+            refused(reason)
         })
     }
 
     /// Creates an empty directory for the container, replacing any existing one.
-    fn dir(&self, owner: Owner, name: &str) -> Result<PathBuf, String> {
-        if !is_one_step(name) {
+    fn create_container_dir(&self, owner: ContainerOwner, name: &str) -> Result<PathBuf, String> {
+        if !is_single_component(name) {
             return Err(format!("cannot store the container's secrets: {name:?} is not a valid container name"));
         }
-        let _alone = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = self.base()?.join(owner.node.to_string()).join(name);
-        let trouble = |error: io::Error| format!("cannot store the container's secrets in {}: {error}", dir.display());
+        let describe_error =
+            |error: io::Error| format!("cannot store the container's secrets in {}: {error}", dir.display());
         match fs::remove_dir_all(&dir) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(trouble(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(describe_error(error)),
             _ => {}
         }
-        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(trouble)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir).map_err(describe_error)?;
         Ok(dir)
     }
 
     /// Removes a container's files. Failures are only logged.
-    pub fn remove(&self, owner: Owner, name: &str) {
-        if !is_one_step(name) {
+    pub fn remove(&self, owner: ContainerOwner, name: &str) {
+        if !is_single_component(name) {
             return;
         }
         // Without a base directory there are no files.
         let Ok(base) = self.base() else { return };
-        let _alone = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
-        let all = base.join(owner.node.to_string());
-        let dir = all.join(name);
+        let _guard = self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let node_dir = base.join(owner.node.to_string());
+        let dir = node_dir.join(name);
         if let Err(error) = fs::remove_dir_all(&dir)
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(dir = %dir.display(), %error, "cannot remove a container's secrets");
         }
         // Fails while other containers have files in it.
-        let _ = fs::remove_dir(&all);
+        let _ = fs::remove_dir(&node_dir);
     }
 
     /// Removes the files of containers that were deleted while the agent was down. Runs once, on
     /// the first list, before the agent creates any container.
-    pub fn sweep(&self, owner: Owner, containers: &[ObservedContainer]) {
+    pub fn remove_orphans(&self, owner: ContainerOwner, containers: &[ObservedContainer]) {
         if self.swept.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -104,38 +105,38 @@ impl Files {
     fn base(&self) -> Result<&Path, String> {
         match self.base.get_or_init(find_base) {
             Ok(base) => Ok(base),
-            Err(why) => Err(why.clone()),
+            Err(reason) => Err(reason.clone()),
         }
     }
 }
 
 /// Returns whether `name` is a single path component. This prevents path traversal, as the name
 /// comes from a record written by another node.
-fn is_one_step(name: &str) -> bool {
-    let mut steps = Path::new(name).components();
-    matches!((steps.next(), steps.next()), (Some(Component::Normal(_)), None)) && !name.contains('/')
+fn is_single_component(name: &str) -> bool {
+    let mut components = Path::new(name).components();
+    matches!((components.next(), components.next()), (Some(Component::Normal(_)), None)) && !name.contains('/')
 }
 
 /// Returns a private directory in the first usable memory-backed location.
 fn find_base() -> Result<PathBuf, String> {
     let user = rustix::process::geteuid().as_raw();
     let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let places = [Some(PathBuf::from("/run")), runtime, Some(PathBuf::from("/dev/shm"))];
-    let mut tried = Vec::new();
-    for place in places.into_iter().flatten() {
-        let base = place.join(format!("peer-files-{user}"));
-        match claim(&place, &base, user) {
+    let candidates = [Some(PathBuf::from("/run")), runtime, Some(PathBuf::from("/dev/shm"))];
+    let mut failures = Vec::new();
+    for parent in candidates.into_iter().flatten() {
+        let base = parent.join(format!("peer-files-{user}"));
+        match ensure_private_dir(&parent, &base, user) {
             Ok(()) => return Ok(base),
-            Err(why) => tried.push(format!("{}: {why}", place.display())),
+            Err(reason) => failures.push(format!("{}: {reason}", parent.display())),
         }
     }
-    Err(format!("secrets and configs need a directory in memory, but none is available ({})", tried.join("; ")))
+    Err(format!("secrets and configs need a directory in memory, but none is available ({})", failures.join("; ")))
 }
 
 /// Creates `base` if needed. Fails unless it is memory-backed, owned by `user` and inaccessible to
 /// others.
-fn claim(place: &Path, base: &Path, user: u32) -> Result<(), String> {
-    let kind = rustix::fs::statfs(place).map_err(|error| error.to_string())?.f_type;
+fn ensure_private_dir(parent: &Path, base: &Path, user: u32) -> Result<(), String> {
+    let kind = rustix::fs::statfs(parent).map_err(|error| error.to_string())?.f_type;
     #[allow(clippy::cast_sign_loss)]
     let in_memory = [TMPFS, RAMFS].contains(&(kind as u64 & 0xffff_ffff));
     if !in_memory {
@@ -145,20 +146,20 @@ fn claim(place: &Path, base: &Path, user: u32) -> Result<(), String> {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.to_string()),
         _ => {}
     }
-    let found = fs::symlink_metadata(base).map_err(|error| error.to_string())?;
-    if !found.is_dir() || found.uid() != user || found.mode() & 0o077 != 0 {
+    let metadata = fs::symlink_metadata(base).map_err(|error| error.to_string())?;
+    if !metadata.is_dir() || metadata.uid() != user || metadata.mode() & 0o077 != 0 {
         return Err(format!("{} is not private to this user", base.display()));
     }
     Ok(())
 }
 
-fn place(dir: &Path, number: usize, planned: &PlannedFile) -> Result<Mount, String> {
+fn write_planned_file(dir: &Path, number: usize, planned: &PlannedFile) -> Result<Mount, String> {
     let file = &planned.file;
-    let (what, name) = (file.kind.as_str(), &file.name);
+    let (kind, name) = (file.kind.as_str(), &file.name);
     let bytes = planned.bytes()?;
     let path = dir.join(number.to_string());
     write(&path, bytes, file.uid, file.gid, file.mode)
-        .map_err(|error| format!("cannot write {what} {name} for user {} and group {}: {error}", file.uid, file.gid))?;
+        .map_err(|error| format!("cannot write {kind} {name} for user {} and group {}: {error}", file.uid, file.gid))?;
     Ok(Mount {
         typ: Some(MountType::BIND),
         source: Some(path.display().to_string()),
@@ -171,14 +172,14 @@ fn place(dir: &Path, number: usize, planned: &PlannedFile) -> Result<Mount, Stri
 fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(bytes)?;
-    let own = file.metadata()?;
-    if (own.uid(), own.gid()) != (uid, gid)
+    let metadata = file.metadata()?;
+    if (metadata.uid(), metadata.gid()) != (uid, gid)
         && let Err(error) = chown(path, Some(uid), Some(gid))
     {
         // A non-root agent cannot change the owner. A world-readable file works anyway, and its
         // parent directory keeps other host users out.
-        let needs_none = mode & 0o004 != 0 && error.kind() == io::ErrorKind::PermissionDenied;
-        if !needs_none {
+        let owner_not_needed = mode & 0o004 != 0 && error.kind() == io::ErrorKind::PermissionDenied;
+        if !owner_not_needed {
             return Err(error);
         }
     }
@@ -190,9 +191,9 @@ fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result
 mod tests {
     use super::*;
     use peer_model::ids::ObjectId;
-    use peer_model::object::{Content, FileRef, ObjectKind};
+    use peer_model::object::{FileContent, FileRef, ObjectKind};
 
-    fn planned(content: Content) -> PlannedFile {
+    fn planned(content: FileContent) -> PlannedFile {
         let user = rustix::process::geteuid().as_raw();
         let group = rustix::process::getegid().as_raw();
         let file = FileRef {
@@ -208,9 +209,9 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_its_owner_and_mode_and_is_bound_read_only() {
+    fn file_has_requested_mode_and_read_only_mount() {
         let dir = tempfile::tempdir().unwrap();
-        let mount = place(dir.path(), 0, &planned(Content::Plain(b"hush".to_vec()))).unwrap();
+        let mount = write_planned_file(dir.path(), 0, &planned(FileContent::Plain(b"hush".to_vec()))).unwrap();
         let path = dir.path().join("0");
         assert_eq!(fs::read(&path).unwrap(), b"hush");
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, 0o440);
@@ -219,38 +220,50 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_leads_elsewhere_gets_no_place() {
+    fn container_name_with_path_traversal_is_rejected() {
         for name in ["..", ".", "", "/etc", "../../etc/cron.d/x.1.id", "a/..", "a/b", "a/"] {
-            assert!(!is_one_step(name), "{name}");
+            assert!(!is_single_component(name), "{name}");
         }
-        assert!(is_one_step("web.1.abc") && is_one_step("..web"));
-        let owner =
-            Owner { cluster: peer_model::ids::ClusterId::from_u128(1), node: peer_model::ids::NodeId::from_u128(2) };
-        assert!(Files::default().dir(owner, "../x").unwrap_err().contains("not a valid container name"));
+        assert!(is_single_component("web.1.abc") && is_single_component("..web"));
+        let owner = ContainerOwner {
+            cluster: peer_model::ids::ClusterId::from_u128(1),
+            node: peer_model::ids::NodeId::from_u128(2),
+        };
+        assert!(
+            MountedFiles::default()
+                .create_container_dir(owner, "../x")
+                .unwrap_err()
+                .contains("not a valid container name")
+        );
     }
 
     #[test]
-    fn what_is_sealed_or_gone_is_never_mounted() {
+    fn sealed_or_removed_secret_is_not_mounted() {
         let dir = tempfile::tempdir().unwrap();
-        let gone = place(dir.path(), 0, &planned(Content::Gone)).unwrap_err();
+        let gone = write_planned_file(dir.path(), 0, &planned(FileContent::Removed)).unwrap_err();
         assert_eq!(gone, "secret token was removed");
-        let unfilled = place(dir.path(), 0, &planned(Content::Unfilled("no secret x".into()))).unwrap_err();
+        let unfilled =
+            write_planned_file(dir.path(), 0, &planned(FileContent::TemplateError("no secret x".into()))).unwrap_err();
         assert_eq!(unfilled, "failed to expand the template in secret token: no secret x");
-        assert!(place(dir.path(), 0, &planned(Content::Sealed(vec![1]))).unwrap_err().contains("decrypted"));
+        assert!(
+            write_planned_file(dir.path(), 0, &planned(FileContent::Encrypted(vec![1])))
+                .unwrap_err()
+                .contains("decrypted")
+        );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_disk_and_a_strangers_directory_are_no_place_for_secrets() {
+    fn base_dir_must_be_private_and_in_memory() {
         let user = rustix::process::geteuid().as_raw();
-        let open = tempfile::tempdir_in("/dev/shm");
-        let Ok(shm) = open else { return println!("skipped: no /dev/shm here") };
+        let temp_dir = tempfile::tempdir_in("/dev/shm");
+        let Ok(shm) = temp_dir else { return println!("skipped: no /dev/shm here") };
         let base = shm.path().join("base");
-        claim(shm.path(), &base, user).unwrap();
-        claim(shm.path(), &base, user).unwrap();
-        assert!(claim(shm.path(), &base, user + 1).unwrap_err().contains("not private to this user"));
+        ensure_private_dir(shm.path(), &base, user).unwrap();
+        ensure_private_dir(shm.path(), &base, user).unwrap();
+        assert!(ensure_private_dir(shm.path(), &base, user + 1).unwrap_err().contains("not private to this user"));
         fs::set_permissions(&base, Permissions::from_mode(0o755)).unwrap();
-        assert!(claim(shm.path(), &base, user).unwrap_err().contains("not private to this user"));
-        assert_eq!(claim(Path::new("/proc"), &base, user).unwrap_err(), "not in memory");
+        assert!(ensure_private_dir(shm.path(), &base, user).unwrap_err().contains("not private to this user"));
+        assert_eq!(ensure_private_dir(Path::new("/proc"), &base, user).unwrap_err(), "not in memory");
     }
 }

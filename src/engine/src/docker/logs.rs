@@ -1,8 +1,8 @@
 //! Container logs from Docker. The engine's timestamps allow lines from several containers to be
 //! merged in order.
 
-use super::{CALL_LIMIT, DockerEngine, failed, status};
-use crate::logs::{LogAsk, LogItem, LogLine};
+use super::{CALL_TIMEOUT, DockerEngine, status, to_op_error};
+use crate::logs::{LogItem, LogLine, LogRequest};
 use bollard::container::LogOutput;
 use bollard::query_parameters::LogsOptionsBuilder;
 use futures_util::StreamExt;
@@ -16,20 +16,20 @@ impl DockerEngine {
     pub async fn container_logs(
         &self,
         container: &ObservedContainer,
-        ask: &LogAsk,
+        query: &LogRequest,
         out: &mpsc::Sender<LogItem>,
     ) -> Result<(), OpError> {
-        let runs = matches!(container.state, ContainerState::Running { .. });
-        let tail = ask.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
+        let is_running = matches!(container.state, ContainerState::Running { .. });
+        let tail = query.tail.map_or_else(|| "all".to_owned(), |lines| lines.to_string());
         let options = LogsOptionsBuilder::default()
-            .follow(ask.follow && runs)
-            .stdout(ask.stdout)
-            .stderr(ask.stderr)
-            .since(i32::try_from(ask.since_ns / 1_000_000_000).unwrap_or(i32::MAX))
+            .follow(query.follow && is_running)
+            .stdout(query.stdout)
+            .stderr(query.stderr)
+            .since(i32::try_from(query.since_ns / 1_000_000_000).unwrap_or(i32::MAX))
             .timestamps(true)
             .tail(&tail)
             .build();
-        let client = self.client(CALL_LIMIT)?;
+        let client = self.client(CALL_TIMEOUT)?;
         let mut stream = Box::pin(client.logs(&container.id, Some(options)));
         loop {
             let output = tokio::select! {
@@ -40,13 +40,13 @@ impl DockerEngine {
                 None => return Ok(()),
                 // The container was removed in the meantime.
                 Some(Err(error)) if status(&error) == Some(404) => return Ok(()),
-                Some(Err(error)) => return Err(failed(&error)),
+                Some(Err(error)) => return Err(to_op_error(&error)),
                 Some(Ok(LogOutput::StdErr { message })) => (true, message),
                 Some(Ok(LogOutput::StdOut { message } | LogOutput::Console { message })) => (false, message),
                 Some(Ok(LogOutput::StdIn { .. })) => continue,
             };
-            let line = line(container.task, stderr, &message);
-            if ask.takes(&line) && out.send(LogItem::Line(line)).await.is_err() {
+            let line = parse_line(container.task, stderr, &message);
+            if query.in_time_range(&line) && out.send(LogItem::Line(line)).await.is_err() {
                 return Ok(());
             }
         }
@@ -55,7 +55,7 @@ impl DockerEngine {
 
 /// Parses "2026-11-22T20:37:27.953532813Z text". A line without a timestamp gets time 0, so it
 /// sorts first and is not delayed.
-fn line(task: TaskId, stderr: bool, message: &[u8]) -> LogLine {
+fn parse_line(task: TaskId, stderr: bool, message: &[u8]) -> LogLine {
     let space = message.iter().position(|byte| *byte == b' ');
     let stamped = space.and_then(|at| {
         let (stamp, text) = (std::str::from_utf8(&message[..at]).ok()?, &message[at + 1..]);
@@ -71,15 +71,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_in_front_is_taken_off() {
+    fn timestamp_prefix_is_parsed_and_removed() {
         let task = TaskId::from_u128(1);
-        let read = line(task, true, b"2026-11-22T20:37:27.953532813Z a b\n");
+        let parsed = parse_line(task, true, b"2026-11-22T20:37:27.953532813Z a b\n");
         assert_eq!(
-            (read.at_ns, read.text.as_slice(), read.stderr),
+            (parsed.at_ns, parsed.text.as_slice(), parsed.stderr),
             (1_795_379_847_953_532_813, b"a b\n".as_slice(), true)
         );
-        let empty = line(task, false, b"2026-11-22T20:37:27Z \n");
+        let empty = parse_line(task, false, b"2026-11-22T20:37:27Z \n");
         assert_eq!(empty.text, b"\n");
-        assert_eq!(line(task, false, b"no time").text, b"no time");
+        assert_eq!(parse_line(task, false, b"no time").text, b"no time");
     }
 }

@@ -15,8 +15,8 @@ mod observe;
 mod ping;
 mod pull;
 
-use super::readiness::{Seen, probe};
-use super::{Changes, Engine, clip, not_ours, ours, refused};
+use super::readiness::{ProbeTarget, probe};
+use super::{ChangeStream, Engine, not_owned_error, owned_task, refused, truncate_message};
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{
@@ -27,8 +27,8 @@ use bollard::query_parameters::{
     StartContainerOptions, StopContainerOptionsBuilder, WaitContainerOptions,
 };
 use futures_util::StreamExt;
-use peer_model::engine::{ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError, Owner};
-use peer_model::generic_resources::{self, Generic, Names};
+use peer_model::engine::{ContainerOwner, ContainerPlan, EngineInfo, EngineOp, ObservedContainer, OpError};
+use peer_model::generic_resources::{self, GenericResources, ResourceNames};
 use peer_model::limits::CREATE_TIMEOUT;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -38,12 +38,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Default timeout for the response headers. The runner also limits the total time of each
 /// operation.
-const CALL_LIMIT: Duration = Duration::from_secs(60);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed beyond the grace period for the engine to stop a container.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Polling interval while a container is stopping or being removed.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
-const LONGEST_LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A Docker Engine client. Cheap to clone. It caches one owner's containers, so agents that share
 /// an engine each need their own.
@@ -55,14 +55,14 @@ pub struct DockerEngine {
 struct Inner {
     socket: PathBuf,
     client: OnceLock<Docker>,
-    seen: observe::SeenContainers,
-    deaths: events::Deaths,
-    pulls: pull::Pulls,
-    files: files::Files,
-    networks: networks::InUse,
+    cache: observe::InspectionCache,
+    exits: events::ExitTracker,
+    pulls: pull::PullCache,
+    files: files::MountedFiles,
+    networks: networks::NetworkReservations,
     /// Ids of the containers that this agent created but has not started, by name. Starting them
     /// needs no ownership check.
-    made: Mutex<BTreeMap<String, String>>,
+    unstarted: Mutex<BTreeMap<String, String>>,
 }
 
 impl DockerEngine {
@@ -71,12 +71,12 @@ impl DockerEngine {
         let inner = Inner {
             socket: socket.as_ref().to_owned(),
             client: OnceLock::new(),
-            seen: observe::SeenContainers::default(),
-            deaths: events::Deaths::default(),
-            pulls: pull::Pulls::default(),
-            files: files::Files::default(),
-            networks: networks::InUse::default(),
-            made: Mutex::default(),
+            cache: observe::InspectionCache::default(),
+            exits: events::ExitTracker::default(),
+            pulls: pull::PullCache::default(),
+            files: files::MountedFiles::default(),
+            networks: networks::NetworkReservations::default(),
+            unstarted: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -89,127 +89,139 @@ impl DockerEngine {
             // restarts.
             None => {
                 let path = self.inner.socket.to_string_lossy();
-                let made = Docker::connect_with_unix(&path, CALL_LIMIT.as_secs(), bollard::API_DEFAULT_VERSION)
-                    .map_err(|error| failed(&error))?;
-                self.inner.client.get_or_init(|| made).clone()
+                let new_client = Docker::connect_with_unix(&path, CALL_TIMEOUT.as_secs(), bollard::API_DEFAULT_VERSION)
+                    .map_err(|error| to_op_error(&error))?;
+                self.inner.client.get_or_init(|| new_client).clone()
             }
         };
         Ok(client.with_timeout(limit))
     }
 
-    fn made(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
-        self.inner.made.lock().unwrap_or_else(PoisonError::into_inner)
+    fn unstarted(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        self.inner.unstarted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn inspect(&self, name_or_id: &str) -> Result<Option<ContainerInspectResponse>, OpError> {
-        let client = self.client(CALL_LIMIT)?;
+        let client = self.client(CALL_TIMEOUT)?;
         match client.inspect_container(name_or_id, None::<InspectContainerOptions>).await {
-            Ok(found) => Ok(Some(found)),
+            Ok(container) => Ok(Some(container)),
             Err(error) if status(&error) == Some(404) => Ok(None),
-            Err(error) => Err(failed(&error)),
+            Err(error) => Err(to_op_error(&error)),
         }
     }
 
     /// Returns the named container, if it exists. Fails if it does not belong to `owner`.
-    async fn find(&self, owner: Owner, name: &str) -> Result<Option<Found>, OpError> {
+    async fn find(&self, owner: ContainerOwner, name: &str) -> Result<Option<OwnedContainer>, OpError> {
         let Some(inspect) = self.inspect(name).await? else { return Ok(None) };
         let labels = inspect.config.as_ref().and_then(|c| c.labels.as_ref());
-        let (task, attempt) = ours(owner, |key| labels?.get(key).map(String::as_str)).ok_or_else(|| not_ours(name))?;
+        let (task, attempt) =
+            owned_task(owner, |key| labels?.get(key).map(String::as_str)).ok_or_else(|| not_owned_error(name))?;
         let id =
             inspect.id.clone().ok_or_else(|| refused(format!("the engine returned no id for container {name:?}")))?;
-        Ok(Some(Found { id, task, attempt, inspect }))
+        Ok(Some(OwnedContainer { id, task, attempt, inspect }))
     }
 
-    async fn create(&self, owner: Owner, plan: &ContainerPlan) -> Result<(), OpError> {
-        let _used = self.use_networks(owner, &plan.networks).await?;
-        let files = self.inner.files.put(owner, plan)?;
-        let created = self.create_as(owner, plan, create::body(owner, plan, files)?).await;
+    async fn create(&self, owner: ContainerOwner, plan: &ContainerPlan) -> Result<(), OpError> {
+        let _network_guard = self.reserve_networks(owner, &plan.networks).await?;
+        let files = self.inner.files.write_files(owner, plan)?;
+        let created = self.create_container(owner, plan, create::body(owner, plan, files)?).await;
         if created.is_err() {
             self.inner.files.remove(owner, &plan.name);
         }
         created?;
-        self.join_networks(plan).await
+        self.connect_networks(plan).await
     }
 
-    async fn create_as(&self, owner: Owner, plan: &ContainerPlan, body: ContainerCreateBody) -> Result<(), OpError> {
+    async fn create_container(
+        &self,
+        owner: ContainerOwner,
+        plan: &ContainerPlan,
+        body: ContainerCreateBody,
+    ) -> Result<(), OpError> {
         let client = self.client(CREATE_TIMEOUT)?;
         let options = CreateContainerOptionsBuilder::default().name(&plan.name).build();
-        let mut pause = LOOK_AGAIN;
+        let mut backoff = POLL_INTERVAL;
         loop {
             let error = match client.create_container(Some(options.clone()), body.clone()).await {
-                Ok(made) => {
-                    self.made().insert(plan.name.clone(), made.id);
+                Ok(response) => {
+                    self.unstarted().insert(plan.name.clone(), response.id);
                     return Ok(());
                 }
                 Err(error) => error,
             };
             if status(&error) == Some(404) {
-                self.inner.pulls.look_again(&plan.spec.container.image);
+                self.inner.pulls.invalidate(&plan.spec.container.image);
             }
-            let is_taken = |text: &str| text.contains("is already in use by container");
-            if status(&error) != Some(409) || !is_taken(&error.to_string()) {
-                return Err(failed(&error));
+            let is_name_conflict = |text: &str| text.contains("is already in use by container");
+            if status(&error) != Some(409) || !is_name_conflict(&error.to_string()) {
+                return Err(to_op_error(&error));
             }
             match self.find(owner, &plan.name).await? {
-                Some(found) if found.task == plan.task && found.attempt == plan.attempt => return Ok(()),
-                Some(_) => return Err(failed(&error)),
+                Some(container) if container.task == plan.task && container.attempt == plan.attempt => return Ok(()),
+                Some(_) => return Err(to_op_error(&error)),
                 // The name is reserved by a container that cannot be inspected. It is being
                 // removed, or an earlier request is still creating it, which lasts until its
                 // volumes are populated.
-                None => sleep(pause).await,
+                None => sleep(backoff).await,
             }
-            pause = (pause * 2).min(LONGEST_LOOK);
+            backoff = (backoff * 2).min(MAX_POLL_INTERVAL);
         }
     }
 
-    async fn start(&self, owner: Owner, name: &str) -> Result<(), OpError> {
-        let made = self.made().remove(name);
-        let id = match made {
+    async fn start(&self, owner: ContainerOwner, name: &str) -> Result<(), OpError> {
+        let cached_id = self.unstarted().remove(name);
+        let id = match cached_id {
             Some(id) => id,
             None => self.find(owner, name).await?.ok_or_else(|| refused(format!("No such container: {name}")))?.id,
         };
-        let client = self.client(CALL_LIMIT)?;
-        let answer = client.start_container(&id, None::<StartContainerOptions>).await;
-        self.inner.seen.touch(&id);
-        match answer {
+        let client = self.client(CALL_TIMEOUT)?;
+        let result = client.start_container(&id, None::<StartContainerOptions>).await;
+        self.inner.cache.invalidate(&id);
+        match result {
             // Already running.
             Err(error) if status(&error) == Some(304) => Ok(()),
-            other => other.map_err(|error| failed(&error)),
+            other => other.map_err(|error| to_op_error(&error)),
         }
     }
 
-    async fn stop(&self, owner: Owner, name: &str, signal: Option<&str>, grace: Duration) -> Result<(), OpError> {
-        let Some(found) = self.find(owner, name).await? else { return Ok(()) };
-        if !found.is_running() {
+    async fn stop(
+        &self,
+        owner: ContainerOwner,
+        name: &str,
+        signal: Option<&str>,
+        grace: Duration,
+    ) -> Result<(), OpError> {
+        let Some(container) = self.find(owner, name).await? else { return Ok(()) };
+        if !container.is_running() {
             return Ok(());
         }
-        let signal = signal.filter(|wanted| !found.stops_with(wanted)).map(str::to_owned);
-        let (engine, id) = (self.clone(), found.id.clone());
-        let end = async move { engine.end(&id, signal.as_deref(), grace).await };
-        let ended = if events::outlive_it(&found.inspect) {
-            end.await
+        let signal = signal.filter(|requested| !container.has_stop_signal(requested)).map(str::to_owned);
+        let (engine, id) = (self.clone(), container.id.clone());
+        let stop = async move { engine.stop_and_wait(&id, signal.as_deref(), grace).await };
+        let result = if events::holds_resources_after_exit(&container.inspect) {
+            stop.await
         } else {
-            let started = observe::started(&found.inspect);
+            let started = observe::started_at(&container.inspect);
             // Spawn the stop request so that the engine's cleanup continues after the `die` event.
-            let mut end = tokio::spawn(end);
+            let mut stop = tokio::spawn(stop);
             tokio::select! {
-                ended = &mut end => ended.unwrap_or_else(|error| Err(refused(error.to_string()))),
-                () = self.inner.deaths.hear_of(&found.id, started) => Ok(()),
+                result = &mut stop => result.unwrap_or_else(|error| Err(refused(error.to_string()))),
+                () = self.inner.exits.wait_for_exit(&container.id, started) => Ok(()),
             }
         };
-        self.inner.seen.touch(&found.id);
-        ended
+        self.inner.cache.invalidate(&container.id);
+        result
     }
 
     /// Stops a container and waits until the engine has finished its cleanup.
-    async fn end(&self, id: &str, signal: Option<&str>, grace: Duration) -> Result<(), OpError> {
+    async fn stop_and_wait(&self, id: &str, signal: Option<&str>, grace: Duration) -> Result<(), OpError> {
         match signal {
-            Some(signal) => self.stop_with(id, signal, grace).await?,
+            Some(signal) => self.stop_with_signal(id, signal, grace).await?,
             None => {
                 let seconds = grace.as_millis().div_ceil(1000).try_into().unwrap_or(i32::MAX);
                 let options = StopContainerOptionsBuilder::default().t(seconds).build();
                 let client = self.client(grace + STOP_MARGIN)?;
-                gone_is_fine(client.stop_container(id, Some(options)).await)?;
+                ignore_already_done(client.stop_container(id, Some(options)).await)?;
             }
         }
         self.await_exit(id).await
@@ -217,7 +229,7 @@ impl DockerEngine {
 
     /// Stops a container with a signal other than its configured one. The stop endpoint supports
     /// this only since API 1.42.
-    async fn stop_with(&self, id: &str, signal: &str, grace: Duration) -> Result<(), OpError> {
+    async fn stop_with_signal(&self, id: &str, signal: &str, grace: Duration) -> Result<(), OpError> {
         self.kill(id, signal).await?;
         let client = self.client(grace + STOP_MARGIN)?;
         // The stream yields an error for a non-zero exit code, so any item means that the container
@@ -231,10 +243,10 @@ impl DockerEngine {
 
     async fn kill(&self, id: &str, signal: &str) -> Result<(), OpError> {
         let options = KillContainerOptionsBuilder::default().signal(signal).build();
-        match self.client(CALL_LIMIT)?.kill_container(id, Some(options)).await {
+        match self.client(CALL_TIMEOUT)?.kill_container(id, Some(options)).await {
             // No longer running.
             Err(error) if status(&error) == Some(409) => Ok(()),
-            other => gone_is_fine(other),
+            other => ignore_already_done(other),
         }
     }
 
@@ -250,44 +262,44 @@ impl DockerEngine {
             if Instant::now() >= deadline {
                 return Err(OpError::TimedOut("the container is still running after SIGKILL".to_owned()));
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn remove(&self, owner: Owner, name: &str) -> Result<(), OpError> {
+    async fn remove(&self, owner: ContainerOwner, name: &str) -> Result<(), OpError> {
         let networks = self.remove_container(owner, name).await?;
         self.inner.files.remove(owner, name);
-        self.tidy_networks(owner, networks).await;
+        self.remove_unused_networks(owner, networks).await;
         Ok(())
     }
 
     /// Removes a container and returns the networks that it was connected to.
-    async fn remove_container(&self, owner: Owner, name: &str) -> Result<Vec<String>, OpError> {
-        self.made().remove(name);
-        let Some(found) = self.find(owner, name).await? else { return Ok(Vec::new()) };
-        let settings = found.inspect.network_settings.as_ref();
+    async fn remove_container(&self, owner: ContainerOwner, name: &str) -> Result<Vec<String>, OpError> {
+        self.unstarted().remove(name);
+        let Some(container) = self.find(owner, name).await? else { return Ok(Vec::new()) };
+        let settings = container.inspect.network_settings.as_ref();
         let networks = settings.and_then(|s| s.networks.as_ref()).map(|n| n.keys().cloned().collect());
         let networks = networks.unwrap_or_default();
         let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
-        match self.client(CALL_LIMIT)?.remove_container(&found.id, Some(options)).await {
+        match self.client(CALL_TIMEOUT)?.remove_container(&container.id, Some(options)).await {
             // Another removal is already in progress.
             Err(error) if status(&error) == Some(409) => {
-                while self.inspect(&found.id).await?.is_some() {
-                    sleep(LOOK_AGAIN).await;
+                while self.inspect(&container.id).await?.is_some() {
+                    sleep(POLL_INTERVAL).await;
                 }
             }
-            other => gone_is_fine(other)?,
+            other => ignore_already_done(other)?,
         }
         Ok(networks)
     }
 
-    async fn probe(&self, owner: Owner, name: &str, port: u16, within: Duration) -> Result<(), OpError> {
-        probe(port, within, || async move {
-            let found = match self.find(owner, name).await? {
-                Some(found) => found,
-                None => return Ok(Seen::Never(format!("No such container: {name}"))),
+    async fn probe(&self, owner: ContainerOwner, name: &str, port: u16, max_wait: Duration) -> Result<(), OpError> {
+        probe(port, max_wait, || async move {
+            let container = match self.find(owner, name).await? {
+                Some(container) => container,
+                None => return Ok(ProbeTarget::Failed(format!("No such container: {name}"))),
             };
-            Ok(observe::seen(&found.inspect))
+            Ok(observe::probe_target(&container.inspect))
         })
         .await
     }
@@ -299,7 +311,7 @@ impl Engine for DockerEngine {
     }
 
     async fn info(&self) -> Result<EngineInfo, OpError> {
-        let info = self.client(CALL_LIMIT)?.info().await.map_err(|error| failed(&error))?;
+        let info = self.client(CALL_TIMEOUT)?.info().await.map_err(|error| to_op_error(&error))?;
         let labels = info.labels.unwrap_or_default();
         let mut labels: BTreeMap<String, String> = labels
             .iter()
@@ -308,13 +320,16 @@ impl Engine for DockerEngine {
             .collect();
         // Resources from the engine's `node-generic-resources` setting override those from labels.
         let resources = info.generic_resources.unwrap_or_default();
-        let generic = counted(&resources);
+        let generic = count_resources(&resources);
         if !generic.is_empty() {
-            labels.insert(generic_resources::LABEL.to_owned(), generic_resources::text(&generic));
+            labels.insert(
+                generic_resources::RESOURCE_COUNTS_LABEL.to_owned(),
+                generic_resources::format_counts(&generic),
+            );
         }
-        let names = named(&resources);
+        let names = named_resources(&resources);
         if !names.is_empty() {
-            labels.insert(generic_resources::NAMES.to_owned(), generic_resources::names_text(&names));
+            labels.insert(generic_resources::RESOURCE_NAMES_LABEL.to_owned(), generic_resources::format_names(&names));
         }
         Ok(EngineInfo {
             version: info.server_version.unwrap_or_default(),
@@ -326,46 +341,46 @@ impl Engine for DockerEngine {
         })
     }
 
-    async fn execute(&self, owner: Owner, op: EngineOp) -> Result<(), OpError> {
+    async fn execute(&self, owner: ContainerOwner, op: EngineOp) -> Result<(), OpError> {
         match op {
             EngineOp::Pull { image, auth } => self.pull(&image, auth).await,
             EngineOp::Create(plan) => self.create(owner, &plan).await,
             EngineOp::Start { name } => self.start(owner, &name).await,
             EngineOp::Stop { name, signal, grace } => self.stop(owner, &name, signal.as_deref(), grace).await,
             EngineOp::Remove { name } => self.remove(owner, &name).await,
-            EngineOp::Probe { name, port, within } => self.probe(owner, &name, port, within).await,
+            EngineOp::Probe { name, port, timeout: max_wait } => self.probe(owner, &name, port, max_wait).await,
             EngineOp::List => self.list(owner).await.map(drop),
         }
     }
 
-    async fn list(&self, owner: Owner) -> Result<Vec<ObservedContainer>, OpError> {
-        let found = self.observe(owner).await?;
-        self.inner.files.sweep(owner, &found);
-        Ok(found)
+    async fn list(&self, owner: ContainerOwner) -> Result<Vec<ObservedContainer>, OpError> {
+        let containers = self.observe(owner).await?;
+        self.inner.files.remove_orphans(owner, &containers);
+        Ok(containers)
     }
 
-    fn changes(&self, owner: Owner) -> Changes {
-        self.follow(owner)
+    fn changes(&self, owner: ContainerOwner) -> ChangeStream {
+        self.subscribe(owner)
     }
 }
 
 /// An inspected container that belongs to the owner.
-struct Found {
+struct OwnedContainer {
     id: String,
     task: peer_model::ids::TaskId,
     attempt: u32,
     inspect: ContainerInspectResponse,
 }
 
-impl Found {
+impl OwnedContainer {
     fn is_running(&self) -> bool {
         observe::is_running(&self.inspect)
     }
 
     /// Returns whether `signal` is the container's configured stop signal.
-    fn stops_with(&self, signal: &str) -> bool {
-        let own = self.inspect.config.as_ref().and_then(|c| c.stop_signal.as_deref()).filter(|s| !s.is_empty());
-        signal_name(own.unwrap_or("SIGTERM")) == signal_name(signal)
+    fn has_stop_signal(&self, signal: &str) -> bool {
+        let configured = self.inspect.config.as_ref().and_then(|c| c.stop_signal.as_deref()).filter(|s| !s.is_empty());
+        signal_name(configured.unwrap_or("SIGTERM")) == signal_name(signal)
     }
 }
 
@@ -388,10 +403,10 @@ fn signal_name(text: &str) -> String {
 }
 
 /// Treats 304 (already in that state) and 404 (already removed) as success.
-fn gone_is_fine(answer: Result<(), Error>) -> Result<(), OpError> {
-    match answer {
+fn ignore_already_done(result: Result<(), Error>) -> Result<(), OpError> {
+    match result {
         Err(error) if matches!(status(&error), Some(304 | 404)) => Ok(()),
-        other => other.map_err(|error| failed(&error)),
+        other => other.map_err(|error| to_op_error(&error)),
     }
 }
 
@@ -404,21 +419,23 @@ fn status(error: &Error) -> Option<u16> {
 
 /// Converts a client error. An error response from the engine is a refusal. Any other failure means
 /// unreachable, with an unknown outcome.
-fn failed(error: &Error) -> OpError {
+fn to_op_error(error: &Error) -> OpError {
     match error {
-        Error::DockerResponseServerError { status_code: 502..=504, message } => OpError::Unreachable(clip(message)),
+        Error::DockerResponseServerError { status_code: 502..=504, message } => {
+            OpError::Unreachable(truncate_message(message))
+        }
         Error::DockerResponseServerError { message, .. } => refused(message),
         Error::DockerStreamError { error } | Error::DockerContainerWaitError { error, .. } => refused(error),
         Error::JsonDataError { message, .. } => refused(format!("cannot parse the engine's response: {message}")),
         Error::RequestTimeoutError => OpError::Unreachable("the request timed out".to_owned()),
         Error::SocketNotFoundError(path) => OpError::Unreachable(format!("no socket at {path}")),
-        other => OpError::Unreachable(clip(&innermost(other))),
+        other => OpError::Unreachable(truncate_message(&root_cause(other))),
     }
 }
 
 /// Returns the innermost error's message. "Connection refused" is more useful than "client error
 /// (Connect)".
-fn innermost(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut deepest = error;
     while let Some(source) = deepest.source() {
         deepest = source;
@@ -427,8 +444,8 @@ fn innermost(error: &dyn std::error::Error) -> String {
 }
 
 /// Counts generic resources by kind. Each named resource (GPU=UUID1) counts as one.
-fn counted(resources: &[GenericResourcesInner]) -> Generic {
-    let mut out = Generic::new();
+fn count_resources(resources: &[GenericResourcesInner]) -> GenericResources {
+    let mut out = GenericResources::new();
     for resource in resources {
         if let Some(GenericResourcesInnerDiscreteResourceSpec { kind: Some(kind), value: Some(value) }) =
             &resource.discrete_resource_spec
@@ -442,8 +459,8 @@ fn counted(resources: &[GenericResourcesInner]) -> Generic {
     out
 }
 
-fn named(resources: &[GenericResourcesInner]) -> Names {
-    let mut out = Names::new();
+fn named_resources(resources: &[GenericResourcesInner]) -> ResourceNames {
+    let mut out = ResourceNames::new();
     for named in resources.iter().filter_map(|resource| resource.named_resource_spec.as_ref()) {
         if let (Some(kind), Some(name)) = (&named.kind, &named.value) {
             out.entry(kind.clone()).or_default().push(name.clone());
@@ -458,7 +475,7 @@ mod tests {
     use bollard::models::GenericResourcesInnerNamedResourceSpec;
 
     #[test]
-    fn an_engines_generic_resources_are_counted() {
+    fn generic_resources_are_counted_by_kind() {
         let discrete = |kind: &str, value| GenericResourcesInner {
             discrete_resource_spec: Some(GenericResourcesInnerDiscreteResourceSpec {
                 kind: Some(kind.to_owned()),
@@ -473,13 +490,13 @@ mod tests {
             }),
             discrete_resource_spec: None,
         };
-        let all = [discrete("ssd", 3), named("gpu", "UUID1"), named("gpu", "UUID2"), discrete("bad", -1)];
-        assert_eq!(generic_resources::text(&counted(&all)), "bad=0,gpu=2,ssd=3");
-        assert_eq!(generic_resources::names_text(&super::named(&all)), "gpu=UUID1,gpu=UUID2");
+        let resources = [discrete("ssd", 3), named("gpu", "UUID1"), named("gpu", "UUID2"), discrete("bad", -1)];
+        assert_eq!(generic_resources::format_counts(&count_resources(&resources)), "bad=0,gpu=2,ssd=3");
+        assert_eq!(generic_resources::format_names(&super::named_resources(&resources)), "gpu=UUID1,gpu=UUID2");
     }
 
     #[test]
-    fn signals_have_several_names() {
+    fn signal_aliases_normalize_to_same_name() {
         assert_eq!(signal_name("SIGTERM"), signal_name("15"));
         assert_eq!(signal_name("sigusr1"), signal_name("USR1"));
         assert_ne!(signal_name("SIGINT"), signal_name("SIGTERM"));
@@ -487,18 +504,18 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_refusals_and_silence_is_not() {
-        let answer = |status_code| Error::DockerResponseServerError { status_code, message: "no".to_owned() };
-        assert_eq!(failed(&answer(404)), OpError::Refused("no".to_owned()));
-        assert_eq!(failed(&answer(500)), OpError::Refused("no".to_owned()));
-        assert_eq!(failed(&answer(503)), OpError::Unreachable("no".to_owned()));
-        assert!(matches!(failed(&Error::RequestTimeoutError), OpError::Unreachable(_)));
-        assert!(gone_is_fine(Err(answer(404))).is_ok());
-        assert!(gone_is_fine(Err(answer(409))).is_err());
+    fn error_response_is_refusal_and_timeout_is_unreachable() {
+        let server_error = |status_code| Error::DockerResponseServerError { status_code, message: "no".to_owned() };
+        assert_eq!(to_op_error(&server_error(404)), OpError::Refused("no".to_owned()));
+        assert_eq!(to_op_error(&server_error(500)), OpError::Refused("no".to_owned()));
+        assert_eq!(to_op_error(&server_error(503)), OpError::Unreachable("no".to_owned()));
+        assert!(matches!(to_op_error(&Error::RequestTimeoutError), OpError::Unreachable(_)));
+        assert!(ignore_already_done(Err(server_error(404))).is_ok());
+        assert!(ignore_already_done(Err(server_error(409))).is_err());
     }
 
     #[tokio::test]
-    async fn a_missing_socket_is_an_unreachable_engine() {
+    async fn missing_socket_reports_unreachable() {
         let engine = DockerEngine::new("/nonexistent/docker.sock");
         assert_eq!(engine.ping().await, Err(OpError::Unreachable("no socket at /nonexistent/docker.sock".to_owned())));
     }

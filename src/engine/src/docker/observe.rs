@@ -8,18 +8,20 @@
 //! only briefly for inspections of running containers. A late result triggers a change
 //! notification.
 
-use super::{DockerEngine, failed, ours};
-use crate::clip;
-use crate::readiness::Seen;
+use super::{DockerEngine, owned_task, to_op_error};
+use crate::readiness::ProbeTarget;
+use crate::truncate_message;
 use bollard::models::{
     ContainerInspectResponse, ContainerState as DockerState, ContainerStateStatusEnum as Status, ContainerSummary,
     ContainerSummaryStateEnum as ListState, EndpointSettings, HealthStatusEnum,
 };
 use bollard::query_parameters::ListContainersOptionsBuilder;
-use peer_model::engine::{ContainerState, Health, LABEL_CLUSTER, LABEL_NODE, ObservedContainer, OpError, Owner};
-use peer_model::generic_resources::NAMES;
+use peer_model::engine::{
+    ContainerOwner, ContainerState, Health, LABEL_CLUSTER, LABEL_NODE, ObservedContainer, OpError,
+};
+use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
 use peer_model::spec::HOST_NETWORK;
-use peer_model::time::Wall;
+use peer_model::time::WallTime;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -29,228 +31,243 @@ use tokio::time::{Instant, timeout_at};
 
 /// Timeout for the response headers of a list or the event stream. They normally arrive
 /// immediately.
-pub(super) const CALL_LIMIT: Duration = Duration::from_secs(5);
+pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent inspections per list.
-const INSPECTIONS: usize = 8;
+const MAX_CONCURRENT_INSPECTIONS: usize = 8;
 /// How long a list waits for inspections of running containers.
-const INSPECTION_LIMIT: Duration = Duration::from_millis(250);
+const INSPECTION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Cache of inspection results, by container id.
 #[derive(Default)]
-pub(super) struct SeenContainers {
-    state: Mutex<SeenState>,
+pub(super) struct InspectionCache {
+    state: Mutex<CacheState>,
     /// Notified when an inspection completes after its list has returned.
-    pub(super) news: Notify,
+    pub(super) late_result: Notify,
 }
 
 #[derive(Default)]
-struct SeenState {
+struct CacheState {
     /// Logical clock, incremented by each invalidation.
     clock: u64,
     entries: BTreeMap<String, Entry>,
     /// The clock value at each container's last invalidation.
-    touched: BTreeMap<String, u64>,
+    invalidated_at: BTreeMap<String, u64>,
 }
 
 struct Entry {
     /// Whether the entry has not been invalidated.
     fresh: bool,
     /// The container's list status when it was inspected.
-    words: Words,
+    list_status: ListStatus,
     observed: ObservedContainer,
 }
 
 /// The fields of a list entry that change only when the container's state does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Words {
+struct ListStatus {
     state: ListState,
     health: Health,
 }
 
-impl SeenContainers {
-    fn with<T>(&self, f: impl FnOnce(&mut SeenState) -> T) -> T {
+impl InspectionCache {
+    fn with_state<T>(&self, f: impl FnOnce(&mut CacheState) -> T) -> T {
         f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Invalidates a container's entry after an event or an operation changed the container.
-    pub(super) fn touch(&self, id: &str) {
-        self.with(|state| {
+    pub(super) fn invalidate(&self, id: &str) {
+        self.with_state(|state| {
             state.clock += 1;
             if let Some(entry) = state.entries.get_mut(id) {
                 entry.fresh = false;
             }
-            state.touched.insert(id.to_owned(), state.clock);
+            state.invalidated_at.insert(id.to_owned(), state.clock);
         });
     }
 
     /// Invalidates all entries, because events may have been missed.
-    pub(super) fn forget_all(&self) {
-        self.with(|state| {
+    pub(super) fn invalidate_all(&self) {
+        self.with_state(|state| {
             state.clock += 1;
             for (id, entry) in &mut state.entries {
                 entry.fresh = false;
-                state.touched.insert(id.clone(), state.clock);
+                state.invalidated_at.insert(id.clone(), state.clock);
             }
         });
     }
 
     fn clock(&self) -> u64 {
-        self.with(|state| state.clock)
+        self.with_state(|state| state.clock)
     }
 
-    fn remembered(&self, id: &str, words: Words) -> Option<ObservedContainer> {
-        self.with(|state| state.entries.get(id).filter(|e| e.fresh && e.words == words).map(|e| e.observed.clone()))
+    fn get(&self, id: &str, list_status: ListStatus) -> Option<ObservedContainer> {
+        self.with_state(|state| {
+            state.entries.get(id).filter(|e| e.fresh && e.list_status == list_status).map(|e| e.observed.clone())
+        })
     }
 
     /// Adds the last known pid to a list entry of a running container.
-    fn best_guess(&self, sketch: ObservedContainer) -> ObservedContainer {
-        let pid = self.with(|state| state.entries.get(&sketch.id).and_then(|e| e.observed.pid));
-        ObservedContainer { pid: pid.filter(|_| running(&sketch.state)), ..sketch }
+    fn with_cached_pid(&self, partial: ObservedContainer) -> ObservedContainer {
+        let pid = self.with_state(|state| state.entries.get(&partial.id).and_then(|e| e.observed.pid));
+        ObservedContainer { pid: pid.filter(|_| running(&partial.state)), ..partial }
     }
 
     /// Caches an inspection, unless the container was invalidated after `requested_at`. In that
     /// case the result may be stale.
-    fn remember(&self, asked: u64, words: Words, observed: ObservedContainer) {
-        self.with(|state| {
-            if state.touched.get(&observed.id).is_none_or(|touched| *touched <= asked) {
-                state.entries.insert(observed.id.clone(), Entry { fresh: true, words, observed });
+    fn insert(&self, requested_at: u64, list_status: ListStatus, observed: ObservedContainer) {
+        self.with_state(|state| {
+            if state.invalidated_at.get(&observed.id).is_none_or(|invalidated_at| *invalidated_at <= requested_at) {
+                state.entries.insert(observed.id.clone(), Entry { fresh: true, list_status, observed });
             }
         });
     }
 
-    fn forget_all_but(&self, listed: &BTreeSet<&str>, asked: u64) {
-        self.with(|state| {
+    fn retain_listed(&self, listed: &BTreeSet<&str>, requested_at: u64) {
+        self.with_state(|state| {
             state.entries.retain(|id, _| listed.contains(id.as_str()));
-            state.touched.retain(|id, touched| listed.contains(id.as_str()) || *touched > asked);
+            state
+                .invalidated_at
+                .retain(|id, invalidated_at| listed.contains(id.as_str()) || *invalidated_at > requested_at);
         });
     }
 }
 
 impl DockerEngine {
     /// Returns the owner's containers, sorted by name.
-    pub(super) async fn observe(&self, owner: Owner) -> Result<Vec<ObservedContainer>, OpError> {
-        let asked = self.inner.seen.clock();
+    pub(super) async fn observe(&self, owner: ContainerOwner) -> Result<Vec<ObservedContainer>, OpError> {
+        let requested_at = self.inner.cache.clock();
         let options = ListContainersOptionsBuilder::default().all(true).filters(&owner_filter(owner)).build();
-        let client = self.client(CALL_LIMIT)?;
-        let listed = client.list_containers(Some(options)).await.map_err(|error| failed(&error))?;
-        let mine: Vec<(Words, ObservedContainer)> = listed.iter().filter_map(|line| sketch(owner, line)).collect();
-        let ids = mine.iter().map(|(_, c)| c.id.as_str()).collect();
-        self.inner.seen.forget_all_but(&ids, asked);
-        self.inner.deaths.forget_all_but(&ids);
+        let client = self.client(LIST_TIMEOUT)?;
+        let listed = client.list_containers(Some(options)).await.map_err(|error| to_op_error(&error))?;
+        let owned: Vec<(ListStatus, ObservedContainer)> =
+            listed.iter().filter_map(|summary| from_list_entry(owner, summary)).collect();
+        let ids = owned.iter().map(|(_, c)| c.id.as_str()).collect();
+        self.inner.cache.retain_listed(&ids, requested_at);
+        self.inner.exits.retain_listed(&ids);
 
-        let mut known: Vec<ObservedContainer> = Vec::with_capacity(mine.len());
-        let mut unknown = BTreeMap::new();
-        for (words, sketch) in mine {
-            match self.inner.seen.remembered(&sketch.id, words) {
-                Some(observed) => known.push(observed),
+        let mut containers: Vec<ObservedContainer> = Vec::with_capacity(owned.len());
+        let mut uncached = BTreeMap::new();
+        for (list_status, partial) in owned {
+            match self.inner.cache.get(&partial.id, list_status) {
+                Some(observed) => containers.push(observed),
                 // A created container has no further details, and inspecting it would block while
                 // it starts.
-                None if words.state == ListState::CREATED => known.push(sketch),
+                None if list_status.state == ListState::CREATED => containers.push(partial),
                 None => {
-                    unknown.insert(sketch.id.clone(), (words, sketch));
+                    uncached.insert(partial.id.clone(), (list_status, partial));
                 }
             }
         }
-        known.extend(self.inspect_all(owner, asked, unknown).await?);
-        known.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(known)
+        containers.extend(self.inspect_all(owner, requested_at, uncached).await?);
+        containers.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(containers)
     }
 
     /// Inspects containers concurrently. Late results are cached and trigger a change notification.
     async fn inspect_all(
         &self,
-        owner: Owner,
-        asked: u64,
-        mut unknown: BTreeMap<String, (Words, ObservedContainer)>,
+        owner: ContainerOwner,
+        requested_at: u64,
+        mut uncached: BTreeMap<String, (ListStatus, ObservedContainer)>,
     ) -> Result<Vec<ObservedContainer>, OpError> {
-        if unknown.is_empty() {
+        if uncached.is_empty() {
             return Ok(Vec::new());
         }
-        let deadline = Instant::now() + INSPECTION_LIMIT;
-        let (answers, mut answered) = mpsc::unbounded_channel();
-        let places = Arc::new(Semaphore::new(INSPECTIONS));
-        for (id, (words, _)) in &unknown {
-            tokio::spawn(inspect_one(self.clone(), owner, asked, id.clone(), *words, answers.clone(), places.clone()));
+        let deadline = Instant::now() + INSPECTION_TIMEOUT;
+        let (result_tx, mut result_rx) = mpsc::unbounded_channel();
+        let semaphore = Arc::new(Semaphore::new(MAX_CONCURRENT_INSPECTIONS));
+        for (id, (list_status, _)) in &uncached {
+            tokio::spawn(inspect_one(
+                self.clone(),
+                owner,
+                requested_at,
+                id.clone(),
+                *list_status,
+                result_tx.clone(),
+                semaphore.clone(),
+            ));
         }
-        drop(answers);
-        let mut observed = Vec::with_capacity(unknown.len());
-        while !unknown.is_empty() {
+        drop(result_tx);
+        let mut observed = Vec::with_capacity(uncached.len());
+        while !uncached.is_empty() {
             // The list entry is a good enough fallback only for running containers. An exited one
             // needs its exit code.
-            let bounded = unknown.values().all(|(_, sketch)| running(&sketch.state));
-            let answer = if bounded { timeout_at(deadline, answered.recv()).await } else { Ok(answered.recv().await) };
-            let Ok(Some((id, answer))) = answer else { break };
-            unknown.remove(&id);
-            observed.extend(answer?);
+            let can_time_out = uncached.values().all(|(_, partial)| running(&partial.state));
+            let result =
+                if can_time_out { timeout_at(deadline, result_rx.recv()).await } else { Ok(result_rx.recv().await) };
+            let Ok(Some((id, result))) = result else { break };
+            uncached.remove(&id);
+            observed.extend(result?);
         }
-        let guess = |(_, sketch)| self.inner.deaths.correct(self.inner.seen.best_guess(sketch));
-        observed.extend(unknown.into_values().map(guess));
+        let fallback = |(_, partial)| self.inner.exits.apply_reported_exit(self.inner.cache.with_cached_pid(partial));
+        observed.extend(uncached.into_values().map(fallback));
         Ok(observed)
     }
 }
 
-type Answer = (String, Result<Option<ObservedContainer>, OpError>);
+type InspectionResult = (String, Result<Option<ObservedContainer>, OpError>);
 
 async fn inspect_one(
     engine: DockerEngine,
-    owner: Owner,
-    asked: u64,
+    owner: ContainerOwner,
+    requested_at: u64,
     id: String,
-    words: Words,
-    answers: mpsc::UnboundedSender<Answer>,
-    places: Arc<Semaphore>,
+    list_status: ListStatus,
+    result_tx: mpsc::UnboundedSender<InspectionResult>,
+    semaphore: Arc<Semaphore>,
 ) {
     // Cannot fail, because the semaphore is never closed.
-    let _place = places.acquire().await;
-    let answer = engine.inspect(&id).await.map(|found| found.and_then(|inspect| observed(owner, &inspect)));
-    if let Ok(Some(observed)) = &answer {
-        engine.inner.seen.remember(asked, words, observed.clone());
+    let _permit = semaphore.acquire().await;
+    let result = engine.inspect(&id).await.map(|found| found.and_then(|inspect| from_inspection(owner, &inspect)));
+    if let Ok(Some(observed)) = &result {
+        engine.inner.cache.insert(requested_at, list_status, observed.clone());
     }
-    if answers.send((id, answer)).is_err() {
-        engine.inner.seen.news.notify_one();
+    if result_tx.send((id, result)).is_err() {
+        engine.inner.cache.late_result.notify_one();
     }
 }
 
 /// Returns a Docker filter that matches the owner's containers.
-pub(super) fn owner_filter(owner: Owner) -> HashMap<String, Vec<String>> {
+pub(super) fn owner_filter(owner: ContainerOwner) -> HashMap<String, Vec<String>> {
     let labels = vec![format!("{LABEL_CLUSTER}={}", owner.cluster), format!("{LABEL_NODE}={}", owner.node)];
     HashMap::from([("label".to_owned(), labels)])
 }
 
 /// Converts a list entry, which lacks the pid and exit details. Returns `None` for other owners'
 /// containers.
-fn sketch(owner: Owner, line: &ContainerSummary) -> Option<(Words, ObservedContainer)> {
-    let labels = line.labels.as_ref();
-    let (task, attempt) = ours(owner, |key| labels?.get(key).map(String::as_str))?;
-    let words = Words { state: line.state?, health: health_in(line.status.as_deref().unwrap_or_default()) };
-    let state = match words.state {
+fn from_list_entry(owner: ContainerOwner, summary: &ContainerSummary) -> Option<(ListStatus, ObservedContainer)> {
+    let labels = summary.labels.as_ref();
+    let (task, attempt) = owned_task(owner, |key| labels?.get(key).map(String::as_str))?;
+    let list_status =
+        ListStatus { state: summary.state?, health: parse_health(summary.status.as_deref().unwrap_or_default()) };
+    let state = match list_status.state {
         ListState::CREATED => ContainerState::Created,
         ListState::RUNNING | ListState::PAUSED | ListState::STOPPING => {
-            ContainerState::Running { health: words.health }
+            ContainerState::Running { health: list_status.health }
         }
-        _ => ContainerState::Exited { code: 0, error: String::new(), at: Wall(0) },
+        _ => ContainerState::Exited { code: 0, error: String::new(), at: WallTime(0) },
     };
-    let networks = line.network_settings.as_ref().and_then(|n| n.networks.as_ref());
+    let networks = summary.network_settings.as_ref().and_then(|n| n.networks.as_ref());
     let observed = ObservedContainer {
-        name: bare_name(line.names.as_ref()?.first()?),
-        id: line.id.clone()?,
+        name: bare_name(summary.names.as_ref()?.first()?),
+        id: summary.id.clone()?,
         task,
         attempt,
         pid: None,
         address: running(&state).then(|| address(networks)).flatten(),
         state,
-        pieces: pieces(labels),
+        named_resources: named_resources(labels),
     };
-    Some((words, observed))
+    Some((list_status, observed))
 }
 
-fn pieces(labels: Option<&HashMap<String, String>>) -> String {
-    labels.and_then(|labels| labels.get(NAMES)).cloned().unwrap_or_default()
+fn named_resources(labels: Option<&HashMap<String, String>>) -> String {
+    labels.and_then(|labels| labels.get(RESOURCE_NAMES_LABEL)).cloned().unwrap_or_default()
 }
 
 /// Parses the health from a status such as "Up 5 seconds (health: starting)" or "Up 2 minutes
 /// (healthy)".
-fn health_in(status: &str) -> Health {
+fn parse_health(status: &str) -> Health {
     if status.ends_with("(healthy)") {
         Health::Healthy
     } else if status.ends_with("(unhealthy)") {
@@ -262,9 +279,9 @@ fn health_in(status: &str) -> Health {
     }
 }
 
-fn observed(owner: Owner, inspect: &ContainerInspectResponse) -> Option<ObservedContainer> {
+fn from_inspection(owner: ContainerOwner, inspect: &ContainerInspectResponse) -> Option<ObservedContainer> {
     let labels = inspect.config.as_ref().and_then(|c| c.labels.as_ref());
-    let (task, attempt) = ours(owner, |key| labels?.get(key).map(String::as_str))?;
+    let (task, attempt) = owned_task(owner, |key| labels?.get(key).map(String::as_str))?;
     let docker = inspect.state.as_ref()?;
     let state = state(docker);
     let is_running = running(&state);
@@ -276,7 +293,7 @@ fn observed(owner: Owner, inspect: &ContainerInspectResponse) -> Option<Observed
         pid: docker.pid.filter(|pid| is_running && *pid > 0),
         address: is_running.then(|| address_of(inspect)).flatten(),
         state,
-        pieces: pieces(labels),
+        named_resources: named_resources(labels),
     })
 }
 
@@ -293,8 +310,8 @@ fn state(docker: &DockerState) -> ContainerState {
                 ("", Some(true)) => "killed: out of memory",
                 (error, _) => error,
             };
-            let at = docker.finished_at.as_deref().map_or(Wall(0), wall);
-            ContainerState::Exited { code: docker.exit_code.unwrap_or(0), error: clip(error), at }
+            let at = docker.finished_at.as_deref().map_or(WallTime(0), parse_time);
+            ContainerState::Exited { code: docker.exit_code.unwrap_or(0), error: truncate_message(error), at }
         }
     }
 }
@@ -318,23 +335,23 @@ pub(super) fn is_running(inspect: &ContainerInspectResponse) -> bool {
 }
 
 /// Returns the container's most recent start time.
-pub(super) fn started(inspect: &ContainerInspectResponse) -> Wall {
-    inspect.state.as_ref().and_then(|docker| docker.started_at.as_deref()).map_or(Wall(0), wall)
+pub(super) fn started_at(inspect: &ContainerInspectResponse) -> WallTime {
+    inspect.state.as_ref().and_then(|docker| docker.started_at.as_deref()).map_or(WallTime(0), parse_time)
 }
 
 /// Returns the container's state for the readiness probe.
-pub(super) fn seen(inspect: &ContainerInspectResponse) -> Seen {
+pub(super) fn probe_target(inspect: &ContainerInspectResponse) -> ProbeTarget {
     match inspect.state.as_ref().map(state) {
-        None | Some(ContainerState::Created) => Seen::NotYet,
+        None | Some(ContainerState::Created) => ProbeTarget::NotStarted,
         Some(ContainerState::Running { .. }) => match address_of(inspect) {
-            Some(ip) => Seen::At(ip),
-            None => Seen::Never("the container has no address on this machine".to_owned()),
+            Some(ip) => ProbeTarget::Running(ip),
+            None => ProbeTarget::Failed("the container has no address on this machine".to_owned()),
         },
         Some(ContainerState::Exited { code, error, .. }) if error.is_empty() => {
-            Seen::Never(format!("the container exited with {code}"))
+            ProbeTarget::Failed(format!("the container exited with {code}"))
         }
         Some(ContainerState::Exited { code, error, .. }) => {
-            Seen::Never(format!("the container exited with {code}: {error}"))
+            ProbeTarget::Failed(format!("the container exited with {code}: {error}"))
         }
     }
 }
@@ -358,9 +375,9 @@ fn address(networks: Option<&HashMap<String, EndpointSettings>>) -> Option<IpAdd
 }
 
 /// Parses a timestamp. Docker's zero time (the year 1) and invalid text become 0.
-fn wall(text: &str) -> Wall {
+fn parse_time(text: &str) -> WallTime {
     let ms = text.parse::<jiff::Timestamp>().map_or(0, |at| at.as_millisecond());
-    Wall(u64::try_from(ms).unwrap_or(0))
+    WallTime(u64::try_from(ms).unwrap_or(0))
 }
 
 fn bare_name(name: &str) -> String {
@@ -373,26 +390,26 @@ mod tests {
     use peer_model::ids::TaskId;
 
     #[test]
-    fn on_the_nodes_network_a_container_is_reached_on_this_machine() {
-        let on = |name: &str, ip: &str| {
+    fn host_network_container_has_loopback_address() {
+        let address_on = |name: &str, ip: &str| {
             let endpoint = EndpointSettings { ip_address: Some(ip.to_owned()), ..Default::default() };
             address(Some(&HashMap::from([(name.to_owned(), endpoint)])))
         };
-        assert_eq!(on("host", ""), Some([127, 0, 0, 1].into()));
-        assert_eq!(on("front", "172.18.0.2"), Some([172, 18, 0, 2].into()));
-        assert_eq!(on("front", ""), None);
+        assert_eq!(address_on("host", ""), Some([127, 0, 0, 1].into()));
+        assert_eq!(address_on("front", "172.18.0.2"), Some([172, 18, 0, 2].into()));
+        assert_eq!(address_on("front", ""), None);
     }
 
     #[test]
-    fn health_is_read_from_the_words_of_a_list() {
-        assert_eq!(health_in("Up 5 seconds (health: starting)"), Health::Starting);
-        assert_eq!(health_in("Up About a minute (healthy)"), Health::Healthy);
-        assert_eq!(health_in("Up 3 days (unhealthy)"), Health::Unhealthy);
-        assert_eq!(health_in("Up 3 days"), Health::None);
+    fn health_is_parsed_from_list_status() {
+        assert_eq!(parse_health("Up 5 seconds (health: starting)"), Health::Starting);
+        assert_eq!(parse_health("Up About a minute (healthy)"), Health::Healthy);
+        assert_eq!(parse_health("Up 3 days (unhealthy)"), Health::Unhealthy);
+        assert_eq!(parse_health("Up 3 days"), Health::None);
     }
 
     #[test]
-    fn states_are_mapped() {
+    fn docker_states_map_to_container_states() {
         let docker = |status, exit_code| DockerState {
             status: Some(status),
             exit_code: Some(exit_code),
@@ -401,7 +418,7 @@ mod tests {
         };
         assert_eq!(state(&docker(Status::CREATED, 0)), ContainerState::Created);
         assert_eq!(state(&docker(Status::PAUSED, 0)), ContainerState::Running { health: Health::None });
-        let at = Wall(1_714_557_600_500);
+        let at = WallTime(1_714_557_600_500);
         for status in [Status::EXITED, Status::DEAD, Status::REMOVING, Status::RESTARTING] {
             assert_eq!(state(&docker(status, 3)), ContainerState::Exited { code: 3, error: String::new(), at });
         }
@@ -411,15 +428,15 @@ mod tests {
     }
 
     #[test]
-    fn dockers_zero_time_is_zero() {
-        assert_eq!(wall("0001-01-01T00:00:00Z"), Wall(0));
-        assert_eq!(wall("nonsense"), Wall(0));
+    fn docker_zero_time_parses_as_zero() {
+        assert_eq!(parse_time("0001-01-01T00:00:00Z"), WallTime(0));
+        assert_eq!(parse_time("nonsense"), WallTime(0));
     }
 
     #[test]
-    fn an_answer_older_than_an_event_is_not_kept() {
-        let seen = SeenContainers::default();
-        let words = Words { state: ListState::RUNNING, health: Health::None };
+    fn inspection_older_than_event_is_not_cached() {
+        let cache = InspectionCache::default();
+        let list_status = ListStatus { state: ListState::RUNNING, health: Health::None };
         let container = ObservedContainer {
             name: "a".into(),
             id: "1".into(),
@@ -428,15 +445,15 @@ mod tests {
             state: ContainerState::Running { health: Health::None },
             pid: Some(1),
             address: None,
-            pieces: String::new(),
+            named_resources: String::new(),
         };
-        let asked = seen.clock();
-        seen.touch("1");
-        seen.remember(asked, words, container.clone());
-        assert_eq!(seen.remembered("1", words), None);
-        seen.remember(seen.clock(), words, container.clone());
-        assert_eq!(seen.remembered("1", words), Some(container));
-        let other = Words { health: Health::Healthy, ..words };
-        assert_eq!(seen.remembered("1", other), None, "a different list status must miss the cache");
+        let requested_at = cache.clock();
+        cache.invalidate("1");
+        cache.insert(requested_at, list_status, container.clone());
+        assert_eq!(cache.get("1", list_status), None);
+        cache.insert(cache.clock(), list_status, container.clone());
+        assert_eq!(cache.get("1", list_status), Some(container));
+        let other = ListStatus { health: Health::Healthy, ..list_status };
+        assert_eq!(cache.get("1", other), None, "a different list status must miss the cache");
     }
 }

@@ -9,14 +9,14 @@ use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-const ASK: &[u8] = b"GET /_ping HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
+const REQUEST: &[u8] = b"GET /_ping HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n";
 /// Length of the status line up to the end of the status code.
-const STATUS: usize = b"HTTP/1.1 200".len();
+const STATUS_LEN: usize = b"HTTP/1.1 200".len();
 
 /// Pings the engine. Opens a new connection each time, which also checks that the socket still
 /// exists.
 pub async fn ping(socket: &Path) -> Result<(), OpError> {
-    let status = ask(socket).await.map_err(|error| {
+    let status = read_status(socket).await.map_err(|error| {
         OpError::Unreachable(match error.kind() {
             ErrorKind::NotFound => format!("no socket at {}", socket.display()),
             _ => error.to_string(),
@@ -28,10 +28,10 @@ pub async fn ping(socket: &Path) -> Result<(), OpError> {
     Err(OpError::Unreachable(format!("unexpected ping response {:?}", String::from_utf8_lossy(&status))))
 }
 
-async fn ask(socket: &Path) -> Result<[u8; STATUS], Error> {
+async fn read_status(socket: &Path) -> Result<[u8; STATUS_LEN], Error> {
     let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(ASK).await?;
-    let mut status = [0; STATUS];
+    stream.write_all(REQUEST).await?;
+    let mut status = [0; STATUS_LEN];
     stream.read_exact(&mut status).await?;
     Ok(status)
 }
@@ -42,21 +42,21 @@ mod tests {
     use tokio::net::UnixListener;
 
     #[tokio::test]
-    async fn only_a_good_answer_is_one() {
+    async fn ping_succeeds_only_on_status_200() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("docker.sock");
-        let unreachable = |why: &str| Err(OpError::Unreachable(why.to_owned()));
+        let unreachable = |reason: &str| Err(OpError::Unreachable(reason.to_owned()));
         assert_eq!(ping(&path).await, unreachable(&format!("no socket at {}", path.display())));
         let listener = UnixListener::bind(&path).unwrap();
-        let answers: [&[u8]; 3] =
+        let responses: [&[u8]; 3] =
             [b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nOK", b"HTTP/1.1 503 Service Unavailable\r\n\r\n", b"HTTP"];
         tokio::spawn(async move {
-            for answer in answers {
+            for response in responses {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                let mut asked = [0; ASK.len()];
-                stream.read_exact(&mut asked).await.unwrap();
-                assert_eq!(asked, ASK);
-                stream.write_all(answer).await.unwrap();
+                let mut request = [0; REQUEST.len()];
+                stream.read_exact(&mut request).await.unwrap();
+                assert_eq!(request, REQUEST);
+                stream.write_all(response).await.unwrap();
             }
         });
         assert_eq!(ping(&path).await, Ok(()));

@@ -4,7 +4,7 @@
 //! registry is queried first. The local image is the fallback if the registry is slow or lacks the
 //! image. Concurrent pulls of one image share a single request.
 
-use super::{DockerEngine, failed, status};
+use super::{DockerEngine, status, to_op_error};
 use bollard::query_parameters::{CreateImageOptions, CreateImageOptionsBuilder};
 use futures_util::StreamExt;
 use hyper::header::{HeaderName, HeaderValue};
@@ -16,96 +16,101 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout};
 
 /// Timeout for the registry's first response, if a local image is available.
-const FIRST_WORD: Duration = Duration::from_secs(5);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout between later progress messages, if a local image is available.
-const SILENCE: Duration = Duration::from_secs(60);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Replaces both timeouts if there is no local image. Processing a large layer can take minutes
 /// without a progress message.
-const STALLED: Duration = Duration::from_secs(5 * 60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of concurrent downloads.
-const FETCHES: usize = 4;
+const MAX_CONCURRENT_FETCHES: usize = 4;
 /// How long the result of a pull is reused for other tasks.
-const FRESH: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 const REGISTRY_AUTH: HeaderName = HeaderName::from_static("x-registry-auth");
 
 /// The time at which each image was last resolved. A pull holds the image's lock while it runs.
-pub(super) struct Pulls {
-    images: StdMutex<BTreeMap<(String, Option<String>), Settled>>,
+pub(super) struct PullCache {
+    images: StdMutex<BTreeMap<(String, Option<String>), ResolvedAt>>,
     fetches: Semaphore,
     /// The time of the last progress message of any pull. The engine limits concurrent layer
     /// downloads and sends no messages for queued ones.
-    progress: StdMutex<Option<Instant>>,
+    last_progress: StdMutex<Option<Instant>>,
 }
 
-impl Default for Pulls {
+impl Default for PullCache {
     fn default() -> Self {
-        Self { images: StdMutex::default(), fetches: Semaphore::new(FETCHES), progress: StdMutex::default() }
+        Self {
+            images: StdMutex::default(),
+            fetches: Semaphore::new(MAX_CONCURRENT_FETCHES),
+            last_progress: StdMutex::default(),
+        }
     }
 }
 
-type Settled = Arc<Mutex<Option<Instant>>>;
+type ResolvedAt = Arc<Mutex<Option<Instant>>>;
 
-impl Pulls {
-    fn progress(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+impl PullCache {
+    fn last_progress(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.last_progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn of(&self, image: &str, auth: Option<&str>) -> Settled {
+    fn entry(&self, image: &str, auth: Option<&str>) -> ResolvedAt {
         let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop entries that are unused and expired.
-        images.retain(|_, settled| {
-            Arc::strong_count(settled) > 1 || settled.try_lock().is_ok_and(|at| at.is_some_and(is_fresh))
+        images.retain(|_, resolved_at| {
+            Arc::strong_count(resolved_at) > 1 || resolved_at.try_lock().is_ok_and(|at| at.is_some_and(is_fresh))
         });
         images.entry((image.to_owned(), auth.map(str::to_owned))).or_default().clone()
     }
 
     /// Discards the cached result, so that the next pull checks again whether the image is present.
-    pub(super) fn look_again(&self, image: &str) {
+    pub(super) fn invalidate(&self, image: &str) {
         let mut images = self.images.lock().unwrap_or_else(PoisonError::into_inner);
-        images.retain(|(of, _), _| of != image);
+        images.retain(|(name, _), _| name != image);
     }
 }
 
 fn is_fresh(at: Instant) -> bool {
-    at.elapsed() < FRESH
+    at.elapsed() < CACHE_TTL
 }
 
 impl DockerEngine {
     /// Ensures that `image` is present. `auth` is the client's `X-Registry-Auth` header.
     pub(super) async fn pull(&self, image: &str, auth: Option<String>) -> Result<(), OpError> {
-        let reference = Reference::of(image);
-        let settled = self.inner.pulls.of(image, auth.as_deref());
-        let mut settled = settled.lock().await;
+        let reference = Reference::parse(image);
+        let resolved_at = self.inner.pulls.entry(image, auth.as_deref());
+        let mut resolved_at = resolved_at.lock().await;
         // If the image was deleted since, creating the container fails and calls `invalidate`.
-        if reference.digest.is_some() && settled.is_some_and(is_fresh) {
+        if reference.digest.is_some() && resolved_at.is_some_and(is_fresh) {
             return Ok(());
         }
-        let present = self.has(&reference.local()).await?;
+        let present = self.has_image(&reference.local_name()).await?;
         if present && reference.digest.is_some() {
-            *settled = Some(Instant::now());
+            *resolved_at = Some(Instant::now());
             return Ok(());
         }
-        if present && settled.is_some_and(is_fresh) {
+        if present && resolved_at.is_some_and(is_fresh) {
             return Ok(());
         }
         // Cannot fail, because the semaphore is never closed.
-        let _place = self.inner.pulls.fetches.acquire().await;
-        let (first_word, silence) = if present { (FIRST_WORD, SILENCE) } else { (STALLED, STALLED) };
-        match self.fetch(&reference, auth, first_word, silence).await {
+        let _permit = self.inner.pulls.fetches.acquire().await;
+        let (first_response_timeout, progress_timeout) =
+            if present { (FIRST_RESPONSE_TIMEOUT, PROGRESS_TIMEOUT) } else { (STALL_TIMEOUT, STALL_TIMEOUT) };
+        match self.fetch(&reference, auth, first_response_timeout, progress_timeout).await {
             Ok(()) => {}
-            Err(why) if present => tracing::warn!(image, %why, "pull failed; using the local image"),
-            Err(why) => return Err(why),
+            Err(error) if present => tracing::warn!(image, %error, "pull failed; using the local image"),
+            Err(error) => return Err(error),
         }
-        *settled = Some(Instant::now());
+        *resolved_at = Some(Instant::now());
         Ok(())
     }
 
-    async fn has(&self, image: &str) -> Result<bool, OpError> {
-        match self.client(super::CALL_LIMIT)?.inspect_image(image).await {
+    async fn has_image(&self, image: &str) -> Result<bool, OpError> {
+        match self.client(super::CALL_TIMEOUT)?.inspect_image(image).await {
             Ok(_) => Ok(true),
             // 400 means an invalid reference. The pull then reports the engine's own error.
             Err(error) if matches!(status(&error), Some(400 | 404)) => Ok(false),
-            Err(error) => Err(failed(&error)),
+            Err(error) => Err(to_op_error(&error)),
         }
     }
 
@@ -115,8 +120,8 @@ impl DockerEngine {
         &self,
         reference: &Reference<'_>,
         auth: Option<String>,
-        first_word: Duration,
-        silence: Duration,
+        first_response_timeout: Duration,
+        progress_timeout: Duration,
     ) -> Result<(), OpError> {
         let mut client = self.client(peer_model::limits::PULL_TIMEOUT)?;
         if let Some(auth) = auth.and_then(|auth| HeaderValue::try_from(auth).ok()) {
@@ -128,22 +133,23 @@ impl DockerEngine {
             });
         }
         let mut progress = client.create_image(Some(reference.options()), None, None).boxed();
-        let mut patience = first_word;
+        let mut current_timeout = first_response_timeout;
         loop {
-            let Ok(line) = timeout(patience, progress.next()).await else {
-                let is_its_turn = self.inner.pulls.progress().is_none_or(|at| at.elapsed() >= patience);
-                if is_its_turn || patience < silence {
-                    let why = format!("no response from the registry within {} s", patience.as_secs());
-                    return Err(OpError::TimedOut(why));
+            let Ok(line) = timeout(current_timeout, progress.next()).await else {
+                let all_pulls_stalled =
+                    self.inner.pulls.last_progress().is_none_or(|at| at.elapsed() >= current_timeout);
+                if all_pulls_stalled || current_timeout < progress_timeout {
+                    let error = format!("no response from the registry within {} s", current_timeout.as_secs());
+                    return Err(OpError::TimedOut(error));
                 }
                 continue;
             };
             match line {
                 Some(Ok(_)) => {
-                    patience = silence;
-                    *self.inner.pulls.progress() = Some(Instant::now());
+                    current_timeout = progress_timeout;
+                    *self.inner.pulls.last_progress() = Some(Instant::now());
                 }
-                Some(Err(error)) => return Err(failed(&error)),
+                Some(Err(error)) => return Err(to_op_error(&error)),
                 None => return Ok(()),
             }
         }
@@ -159,7 +165,7 @@ struct Reference<'a> {
 }
 
 impl<'a> Reference<'a> {
-    fn of(text: &'a str) -> Self {
+    fn parse(text: &'a str) -> Self {
         let (name, digest) = match text.split_once('@') {
             Some((name, digest)) => (name, Some(digest)),
             None => (text, None),
@@ -172,7 +178,7 @@ impl<'a> Reference<'a> {
     }
 
     /// Returns the name for a local lookup. A digest takes precedence over the tag.
-    fn local(&self) -> String {
+    fn local_name(&self) -> String {
         match self.digest {
             Some(digest) => format!("{}@{digest}", self.repository),
             None => format!("{}:{}", self.repository, self.tag_or_latest()),
@@ -197,9 +203,9 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[test]
-    fn references_are_taken_apart() {
+    fn reference_splits_into_repository_tag_and_digest() {
         let parts = |text| {
-            let r = Reference::of(text);
+            let r = Reference::parse(text);
             (r.repository, r.tag, r.digest)
         };
         assert_eq!(parts("nginx"), ("nginx", None, None));
@@ -210,40 +216,40 @@ mod tests {
     }
 
     #[test]
-    fn no_tag_means_latest_and_a_digest_beats_the_tag() {
-        assert_eq!(Reference::of("nginx").local(), "nginx:latest");
-        assert_eq!(Reference::of("app:v2@sha256:ab").local(), "app@sha256:ab");
-        let options = Reference::of("h:1/app:v2@sha256:ab").options();
+    fn tag_defaults_to_latest_and_digest_takes_precedence() {
+        assert_eq!(Reference::parse("nginx").local_name(), "nginx:latest");
+        assert_eq!(Reference::parse("app:v2@sha256:ab").local_name(), "app@sha256:ab");
+        let options = Reference::parse("h:1/app:v2@sha256:ab").options();
         assert_eq!((options.from_image.as_deref(), options.tag.as_deref()), (Some("h:1/app"), Some("sha256:ab")));
-        assert_eq!(Reference::of("app").options().tag.as_deref(), Some("latest"));
+        assert_eq!(Reference::parse("app").options().tag.as_deref(), Some("latest"));
     }
 
-    type Heads = Arc<StdMutex<Vec<String>>>;
+    type RequestHeads = Arc<StdMutex<Vec<String>>>;
 
     /// Starts a fake engine that handles image inspections and pulls, and records the request
     /// heads.
-    fn engine_in(dir: &std::path::Path, present: bool, answer: &'static str) -> (DockerEngine, Heads) {
+    fn fake_engine(dir: &std::path::Path, present: bool, pull_response: &'static str) -> (DockerEngine, RequestHeads) {
         let socket = dir.join("s");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
-        let heads = Heads::default();
-        let got = heads.clone();
+        let heads = RequestHeads::default();
+        let recorded = heads.clone();
         // The task ends with the test's runtime.
         tokio::spawn(async move {
-            while let Ok((mut talk, _)) = listener.accept().await {
+            while let Ok((mut stream, _)) = listener.accept().await {
                 let mut head = vec![0; 4096];
-                let n = talk.read(&mut head).await.unwrap();
+                let n = stream.read(&mut head).await.unwrap();
                 let head = String::from_utf8_lossy(&head[..n]).into_owned();
                 let (status, body) = match (head.starts_with("GET"), present) {
                     (true, true) => (200, "{}"),
                     (true, false) => (404, r#"{"message":"No such image"}"#),
-                    (false, _) => (200, answer),
+                    (false, _) => (200, pull_response),
                 };
-                got.lock().unwrap().push(head);
+                recorded.lock().unwrap().push(head);
                 let length = body.len();
                 let reply = format!(
                     "HTTP/1.1 {status} X\r\nContent-Type: application/json\r\nContent-Length: {length}\r\n\r\n{body}"
                 );
-                talk.write_all(reply.as_bytes()).await.unwrap();
+                stream.write_all(reply.as_bytes()).await.unwrap();
             }
         });
         (DockerEngine::new(&socket), heads)
@@ -253,29 +259,29 @@ mod tests {
         image: &str,
         auth: Option<&str>,
         present: bool,
-        answer: &'static str,
+        pull_response: &'static str,
     ) -> (Result<(), OpError>, Vec<String>) {
         let dir = tempfile::tempdir().unwrap();
-        let (engine, heads) = engine_in(dir.path(), present, answer);
+        let (engine, heads) = fake_engine(dir.path(), present, pull_response);
         let result = engine.pull(image, auth.map(str::to_owned)).await;
         let heads = heads.lock().unwrap().clone();
         (result, heads)
     }
 
     #[tokio::test]
-    async fn what_was_just_found_is_looked_for_again_only_by_its_tag_or_when_something_was_wrong() {
-        for (image, asks_again) in [("app:v1@sha256:ab", false), ("app:v1", true)] {
+    async fn cached_image_is_rechecked_only_for_tag_or_after_invalidation() {
+        for (image, expect_request) in [("app:v1@sha256:ab", false), ("app:v1", true)] {
             let dir = tempfile::tempdir().unwrap();
-            let (engine, heads) = engine_in(dir.path(), true, PULLED);
-            let asked = || heads.lock().unwrap().len();
+            let (engine, heads) = fake_engine(dir.path(), true, PULLED);
+            let request_count = || heads.lock().unwrap().len();
             engine.pull(image, None).await.unwrap();
-            let first = asked();
+            let first = request_count();
             engine.pull(image, None).await.unwrap();
-            let second = asked();
-            assert_eq!(second > first, asks_again, "{image}");
-            engine.inner.pulls.look_again(image);
+            let second = request_count();
+            assert_eq!(second > first, expect_request, "{image}");
+            engine.inner.pulls.invalidate(image);
             engine.pull(image, None).await.unwrap();
-            assert!(asked() > second, "{image}");
+            assert!(request_count() > second, "{image}");
         }
     }
 
@@ -283,7 +289,7 @@ mod tests {
     const UNKNOWN: &str = "{\"errorDetail\":{\"message\":\"manifest unknown\"},\"error\":\"manifest unknown\"}\r\n";
 
     #[tokio::test]
-    async fn credentials_go_to_the_engine_as_they_came() {
+    async fn credentials_are_forwarded_unchanged() {
         let auth = "eyJ1c2VybmFtZSI6Ij8_In0-_=";
         let (result, heads) = pull_from("h:5000/app:v1", Some(auth), false, PULLED).await;
         assert_eq!(result, Ok(()));
@@ -293,14 +299,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_image_that_is_here_by_digest_is_not_asked_for() {
+    async fn local_image_with_digest_is_not_pulled() {
         let (result, heads) = pull_from("app:v1@sha256:ab", None, true, PULLED).await;
         assert_eq!((result, heads.len()), (Ok(()), 1));
         assert!(heads[0].starts_with("GET /images/app@sha256:ab/json"), "{}", heads[0]);
     }
 
     #[tokio::test]
-    async fn what_the_registry_lacks_is_refused_unless_it_is_here() {
+    async fn image_missing_from_registry_fails_unless_present_locally() {
         let (result, _) = pull_from("app:v1", None, false, UNKNOWN).await;
         assert_eq!(result, Err(OpError::Refused("manifest unknown".to_owned())));
         let (result, heads) = pull_from("app:v1", None, true, UNKNOWN).await;
@@ -308,13 +314,13 @@ mod tests {
     }
 
     #[test]
-    fn settled_images_are_forgotten_when_stale() {
-        let pulls = Pulls::default();
-        let held = pulls.of("a:1", None);
-        drop(pulls.of("b:1", None));
-        drop(pulls.of("c:1", None));
+    fn unused_cache_entries_are_evicted() {
+        let pulls = PullCache::default();
+        let in_use = pulls.entry("a:1", None);
+        drop(pulls.entry("b:1", None));
+        drop(pulls.entry("c:1", None));
         let names: Vec<String> = pulls.images.lock().unwrap().keys().map(|(image, _)| image.clone()).collect();
         assert_eq!(names, ["a:1", "c:1"]);
-        drop(held);
+        drop(in_use);
     }
 }

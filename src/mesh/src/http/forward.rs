@@ -9,14 +9,14 @@
 //!
 //! Any other failure is returned to the client as a one-line error response.
 
-use super::body::{Answer, Outgoing, Passed};
-use super::headers::{is_idempotent, towards_client, towards_replica, upgrade};
-use super::pool::{Lease, in_time};
-use super::{Entry, Gate};
+use super::body::{ProxiedBody, RequestBody, ResponseBody};
+use super::headers::{is_idempotent, requested_upgrade, rewrite_request, rewrite_response};
+use super::pool::{PooledConnection, with_handshake_timeout};
+use super::{ClientInfo, ProxyContext};
 use crate::copy::{IDLE_TIMEOUT, copy};
-use crate::userspace::{MAX_TRIES, Tries};
-use crate::routing::{Counted, Pick};
-use crate::tunnel::Kind;
+use crate::routing::{Selection, TrackedConnection};
+use crate::tunnel::TunnelKind;
+use crate::userspace::{Attempts, MAX_ATTEMPTS};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};
@@ -34,35 +34,39 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 /// Maximum size of an idempotent request's body that is buffered for retries.
-const REPLAY_BYTES: u64 = 64 * 1024;
+const MAX_BUFFERED_BODY_BYTES: u64 = 64 * 1024;
 /// Maximum number of bodies that are buffered at once. Further bodies are streamed and cannot be
 /// replayed.
-pub const MAX_REPLAYS: usize = 256;
+pub const MAX_BUFFERED_BODIES: usize = 256;
 /// Time limit for receiving a body that is being buffered.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A failure that is returned to the client as an HTTP error response.
-struct Trouble {
+struct ProxyError {
     status: StatusCode,
-    why: String,
+    reason: String,
 }
 
-impl Trouble {
-    fn new(status: StatusCode, why: impl Into<String>) -> Self {
-        Self { status, why: why.into() }
+impl ProxyError {
+    fn new(status: StatusCode, reason: impl Into<String>) -> Self {
+        Self { status, reason: reason.into() }
     }
 }
 
 /// Forwards `request` and returns the replica's response, or a plain-text error response.
-pub async fn answer(gate: Arc<Gate>, entry: Arc<Entry>, request: Request<Incoming>) -> Response<Answer> {
-    match forward(&gate, &entry, request).await {
+pub async fn handle_request(
+    context: Arc<ProxyContext>,
+    client_info: Arc<ClientInfo>,
+    request: Request<Incoming>,
+) -> Response<ResponseBody> {
+    match forward(&context, &client_info, request).await {
         Ok(response) => response,
-        Err(Trouble { status, why }) => {
-            tracing::debug!(port = entry.port.1, status = status.as_u16(), why, "failed to forward request");
+        Err(ProxyError { status, reason }) => {
+            tracing::debug!(port = client_info.port.1, status = status.as_u16(), reason, "failed to forward request");
             if status.is_server_error() {
-                gate.shared.client_failed(entry.port);
+                context.routing.record_client_failure(client_info.port);
             }
-            let mut response = Response::new(Answer::Ours(Some(Bytes::from(format!("{why}\n")))));
+            let mut response = Response::new(ResponseBody::Generated(Some(Bytes::from(format!("{reason}\n")))));
             *response.status_mut() = status;
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
             response
@@ -70,156 +74,183 @@ pub async fn answer(gate: Arc<Gate>, entry: Arc<Entry>, request: Request<Incomin
     }
 }
 
-async fn forward(gate: &Gate, entry: &Arc<Entry>, mut request: Request<Incoming>) -> Result<Response<Answer>, Trouble> {
-    let port = entry.port.1;
-    let Ok(place) = gate.requests.clone().try_acquire_owned() else {
-        return Err(Trouble::new(StatusCode::SERVICE_UNAVAILABLE, format!("port {port}: too many requests at once")));
+async fn forward(
+    context: &ProxyContext,
+    client_info: &Arc<ClientInfo>,
+    mut request: Request<Incoming>,
+) -> Result<Response<ResponseBody>, ProxyError> {
+    let port = client_info.port.1;
+    let Ok(permit) = context.request_permits.clone().try_acquire_owned() else {
+        return Err(ProxyError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("port {port}: too many requests at once"),
+        ));
     };
     if request.method() == Method::CONNECT {
-        return Err(Trouble::new(
+        return Err(ProxyError::new(
             StatusCode::NOT_IMPLEMENTED,
             format!("port {port}: CONNECT is not supported on published ports"),
         ));
     }
-    let h2 = gate.shared.options(entry.port).protocol == AppProtocol::H2c;
+    let h2 = context.routing.options(client_info.port).protocol == AppProtocol::H2c;
     let on_upgrade = hyper::upgrade::on(&mut request);
     let (mut parts, body) = request.into_parts();
-    let asked = upgrade(&parts).filter(|_| !h2);
-    let upgrades = asked.is_some();
-    towards_replica(&mut parts, entry.from.ip(), entry.to, h2, asked)
-        .map_err(|why| Trouble::new(StatusCode::BAD_REQUEST, format!("port {port}: invalid request: {why}")))?;
-    let mut load = Load::of(gate, &mut parts, body).await?;
+    let requested_protocol = requested_upgrade(&parts).filter(|_| !h2);
+    let is_upgrade = requested_protocol.is_some();
+    rewrite_request(&mut parts, client_info.remote_addr.ip(), client_info.local_addr, h2, requested_protocol).map_err(
+        |reason| ProxyError::new(StatusCode::BAD_REQUEST, format!("port {port}: invalid request: {reason}")),
+    )?;
+    let mut client_body = ClientBody::read(context, &mut parts, body).await?;
 
-    let mut tries = Tries::new();
-    let mut last = Trouble::new(StatusCode::SERVICE_UNAVAILABLE, format!("port {port}: no replica is ready"));
+    let mut attempts = Attempts::new();
+    let mut last_error = ProxyError::new(StatusCode::SERVICE_UNAVAILABLE, format!("port {port}: no replica is ready"));
     // Count the attempts that sent the request, and limit them: the request itself may crash
     // replicas.
-    let (mut unanswered, mut stale) = (0, 0);
-    while unanswered < MAX_TRIES {
-        let picked = tries.next(&gate.shared, entry.port, entry.from.ip()).await;
-        let Some(Pick { backend, counted, picking, .. }) = picked else { break };
-        counted.hold(true);
-        let kept = gate.pool.take(entry.port, &backend, h2).await;
-        let mut lease = match kept {
-            Some(lease) => lease,
-            None => match open(gate, entry, &backend, h2).await {
-                Ok(lease) => lease,
+    let (mut failed_attempts, mut stale_retries) = (0, 0);
+    while failed_attempts < MAX_ATTEMPTS {
+        let selection = attempts.next(&context.routing, client_info.port, client_info.remote_addr.ip()).await;
+        let Some(Selection { backend, connection, connect_guard, .. }) = selection else { break };
+        connection.set_blocks_drain(true);
+        let reused = context.pool.take(client_info.port, &backend, h2).await;
+        let mut pooled = match reused {
+            Some(pooled) => pooled,
+            None => match open_connection(context, client_info, &backend, h2).await {
+                Ok(pooled) => pooled,
                 Err(error) => {
                     let status = match error.kind() {
                         io::ErrorKind::TimedOut => StatusCode::GATEWAY_TIMEOUT,
                         _ => StatusCode::BAD_GATEWAY,
                     };
-                    last = Trouble::new(status, format!("port {port}: no replica could be reached: {error}"));
-                    tries.failed(backend.task);
-                    gate.shared.replica_failed(entry.port, backend.task);
+                    last_error = ProxyError::new(status, format!("port {port}: no replica could be reached: {error}"));
+                    attempts.record_failure(backend.task);
+                    context.routing.record_replica_failure(client_info.port, backend.task);
                     continue;
                 }
             },
         };
         // The replica's node now tracks this request and delays the replica's stop until the
         // response is complete. The route table update no longer needs to wait for it.
-        drop(picking);
-        let request = load.request(&parts, &counted, &lease);
-        let sent = tokio::select! {
-            sent = timeout(IDLE_TIMEOUT, lease.sender.send(request)) => sent,
+        drop(connect_guard);
+        let request = client_body.build_request(&parts, &connection, &pooled);
+        let result = tokio::select! {
+            result = timeout(IDLE_TIMEOUT, pooled.sender.send(request)) => result,
             // A tunnel is slow to detect a dead node, so also watch the membership state.
-            () = gate.shared.node_down(&backend), if load.is_whole() => {
-                gate.pool.forget(entry.port, backend.task);
-                gate.shared.replica_failed(entry.port, backend.task);
-                last = Trouble::new(StatusCode::BAD_GATEWAY, format!("port {port}: the replica's node is down"));
-                unanswered += 1;
-                tries.failed(backend.task);
+            () = context.routing.wait_for_node_down(&backend), if client_body.is_replayable() => {
+                context.pool.evict(client_info.port, backend.task);
+                context.routing.record_replica_failure(client_info.port, backend.task);
+                last_error = ProxyError::new(StatusCode::BAD_GATEWAY, format!("port {port}: the replica's node is down"));
+                failed_attempts += 1;
+                attempts.record_failure(backend.task);
                 continue;
             }
         };
-        let mut error = match sent {
+        let mut error = match result {
             Ok(Ok(response)) => {
-                return Ok(pass(gate, entry, response, (counted, lease, place), upgrades.then_some(on_upgrade)));
+                return Ok(proxy_response(
+                    context,
+                    client_info,
+                    response,
+                    (connection, pooled, permit),
+                    is_upgrade.then_some(on_upgrade),
+                ));
             }
             Ok(Err(error)) => error,
             Err(_) => {
-                let why = format!("port {port}: the replica did not respond within {} s", IDLE_TIMEOUT.as_secs());
-                return Err(Trouble::new(StatusCode::GATEWAY_TIMEOUT, why));
+                let reason = format!("port {port}: the replica did not respond within {} s", IDLE_TIMEOUT.as_secs());
+                return Err(ProxyError::new(StatusCode::GATEWAY_TIMEOUT, reason));
             }
         };
-        let why = error.error().to_string();
-        let (garbage, used) = (error.error().is_parse(), lease.is_used);
-        gate.pool.forget(entry.port, backend.task);
+        let reason = error.error().to_string();
+        let (is_malformed, was_reused) = (error.error().is_parse(), pooled.is_reused);
+        context.pool.evict(client_info.port, backend.task);
         let unsent = error.take_message();
-        let again = unsent.is_some() || (!garbage && load.is_whole());
+        let can_retry = unsent.is_some() || (!is_malformed && client_body.is_replayable());
         if let Some(unsent) = unsent {
-            load.restore(unsent.into_body());
+            client_body.restore(unsent.into_body());
         }
-        if used && again && stale < MAX_TRIES {
+        if was_reused && can_retry && stale_retries < MAX_ATTEMPTS {
             // The pooled connection was already closing when it was reused, so the replica is not
             // at fault. Its other pooled connections were evicted above. The next attempt on it
             // opens a new one.
-            stale += 1;
+            stale_retries += 1;
             continue;
         }
-        gate.shared.replica_failed(entry.port, backend.task);
-        last = Trouble::new(StatusCode::BAD_GATEWAY, format!("port {port}: the replica did not respond: {why}"));
-        if !again {
+        context.routing.record_replica_failure(client_info.port, backend.task);
+        last_error =
+            ProxyError::new(StatusCode::BAD_GATEWAY, format!("port {port}: the replica did not respond: {reason}"));
+        if !can_retry {
             break;
         }
-        unanswered += 1;
-        tries.failed(backend.task);
+        failed_attempts += 1;
+        attempts.record_failure(backend.task);
     }
-    Err(last)
+    Err(last_error)
 }
 
-async fn open(gate: &Gate, entry: &Entry, backend: &peer_routing::Backend, h2: bool) -> io::Result<Lease> {
-    let stream = gate.ways.connect(backend, Kind::Requests, true).await?;
-    let lease = in_time(gate.pool.open(entry.port, backend, h2, stream)).await;
-    lease.ok_or_else(|| io::Error::other("HTTP handshake failed: the replica does not support the port's protocol"))
+async fn open_connection(
+    context: &ProxyContext,
+    client_info: &ClientInfo,
+    backend: &peer_routing::Backend,
+    h2: bool,
+) -> io::Result<PooledConnection> {
+    let stream = context.connector.connect(backend, TunnelKind::Requests, true).await?;
+    let pooled = with_handshake_timeout(context.pool.open(client_info.port, backend, h2, stream)).await;
+    pooled.ok_or_else(|| io::Error::other("HTTP handshake failed: the replica does not support the port's protocol"))
 }
 
 /// The client's request body, either buffered for retries or streamed once.
-enum Load {
+enum ClientBody {
     /// The buffered bytes and their permit from [`ProxyContext::buffered_body_permits`]. `None` for
     /// an empty body.
-    Whole(Option<(Bytes, OwnedSemaphorePermit)>),
+    Buffered(Option<(Bytes, OwnedSemaphorePermit)>),
     Stream(Option<Incoming>),
 }
 
-impl Load {
-    async fn of(gate: &Gate, parts: &mut Parts, body: Incoming) -> Result<Self, Trouble> {
-        let small = body.size_hint().upper().is_some_and(|bytes| bytes <= REPLAY_BYTES);
-        if !small || !is_idempotent(&parts.method) {
+impl ClientBody {
+    async fn read(context: &ProxyContext, parts: &mut Parts, body: Incoming) -> Result<Self, ProxyError> {
+        let is_small = body.size_hint().upper().is_some_and(|bytes| bytes <= MAX_BUFFERED_BODY_BYTES);
+        if !is_small || !is_idempotent(&parts.method) {
             return Ok(Self::Stream(Some(body)));
         }
         if body.is_end_stream() {
-            return Ok(Self::Whole(None));
+            return Ok(Self::Buffered(None));
         }
-        let Ok(place) = gate.replays.clone().try_acquire_owned() else { return Ok(Self::Stream(Some(body))) };
+        let Ok(permit) = context.buffered_body_permits.clone().try_acquire_owned() else {
+            return Ok(Self::Stream(Some(body)));
+        };
         // Reading the body sends "100 Continue" to the client, so the replica must not send it
         // again.
         parts.headers.remove(EXPECT);
         match timeout(BODY_TIMEOUT, body.collect()).await {
-            Ok(Ok(body)) => Ok(Self::Whole(Some((body.to_bytes(), place)).filter(|(bytes, _)| !bytes.is_empty()))),
-            Ok(Err(_)) => Err(Trouble::new(StatusCode::BAD_REQUEST, "the request body is incomplete")),
-            Err(_) => Err(Trouble::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body")),
+            Ok(Ok(body)) => Ok(Self::Buffered(Some((body.to_bytes(), permit)).filter(|(bytes, _)| !bytes.is_empty()))),
+            Ok(Err(_)) => Err(ProxyError::new(StatusCode::BAD_REQUEST, "the request body is incomplete")),
+            Err(_) => Err(ProxyError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body")),
         }
     }
 
-    fn is_whole(&self) -> bool {
-        matches!(self, Self::Whole(_))
+    fn is_replayable(&self) -> bool {
+        matches!(self, Self::Buffered(_))
     }
 
-    fn request(&mut self, parts: &Parts, counted: &Counted, lease: &Lease) -> Request<Outgoing> {
+    fn build_request(
+        &mut self,
+        parts: &Parts,
+        connection: &TrackedConnection,
+        pooled: &PooledConnection,
+    ) -> Request<RequestBody> {
         let body = match self {
-            Self::Whole(held) => {
-                let bytes = held.as_ref().map(|(bytes, _)| bytes.clone());
-                counted.sent(bytes.as_ref().map_or(0, Bytes::len));
-                Outgoing::Whole(bytes)
+            Self::Buffered(buffered) => {
+                let bytes = buffered.as_ref().map(|(bytes, _)| bytes.clone());
+                connection.record_sent(bytes.as_ref().map_or(0, Bytes::len));
+                RequestBody::Buffered(bytes)
             }
             Self::Stream(body) => match body.take() {
                 Some(body) => {
-                    let all_sent = lease.all_sent();
+                    let all_sent = pooled.all_sent();
                     all_sent.store(body.is_end_stream(), Ordering::Relaxed);
-                    Outgoing::Stream { body, meter: counted.meter(), all_sent }
+                    RequestBody::Stream { body, byte_counter: connection.byte_counter(), all_sent }
                 }
-                None => Outgoing::Whole(None),
+                None => RequestBody::Buffered(None),
             },
         };
         let mut request = Request::new(body);
@@ -230,8 +261,8 @@ impl Load {
         request
     }
 
-    fn restore(&mut self, unsent: Outgoing) {
-        if let (Self::Stream(body), Outgoing::Stream { body: unsent, .. }) = (self, unsent) {
+    fn restore(&mut self, unsent: RequestBody) {
+        if let (Self::Stream(body), RequestBody::Stream { body: unsent, .. }) = (self, unsent) {
             *body = Some(unsent);
         }
     }
@@ -239,43 +270,43 @@ impl Load {
 
 /// Converts a replica's response into the response for the client. Streams the body, or starts
 /// copying bytes after a protocol upgrade.
-fn pass(
-    gate: &Gate,
-    entry: &Arc<Entry>,
+fn proxy_response(
+    context: &ProxyContext,
+    client_info: &Arc<ClientInfo>,
     mut response: Response<Incoming>,
-    (counted, lease, place): (Counted, Lease, OwnedSemaphorePermit),
+    (connection, pooled, permit): (TrackedConnection, PooledConnection, OwnedSemaphorePermit),
     client: Option<OnUpgrade>,
-) -> Response<Answer> {
+) -> Response<ResponseBody> {
     let upgraded = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    towards_client(response.headers_mut(), upgraded && client.is_some());
+    rewrite_response(response.headers_mut(), upgraded && client.is_some());
     if !upgraded {
-        return response.map(|body| Answer::Passed(Passed::new(body, counted, lease, place)));
+        return response.map(|body| ResponseBody::Proxied(ProxiedBody::new(body, connection, pooled, permit)));
     }
     let Some(client) = client else {
-        gate.shared.client_failed(entry.port);
-        let mut response = Response::new(Answer::Ours(Some(Bytes::from_static(
+        context.routing.record_client_failure(client_info.port);
+        let mut response = Response::new(ResponseBody::Generated(Some(Bytes::from_static(
             b"the replica switched protocols without an upgrade request\n",
         ))));
         *response.status_mut() = StatusCode::BAD_GATEWAY;
         return response;
     };
     let replica = hyper::upgrade::on(&mut response);
-    let (entry, stop) = (entry.clone(), gate.stop.clone());
+    let (client_info, stop) = (client_info.clone(), context.stop.clone());
     tokio::spawn(async move {
-        let joined = async {
+        let relay = async {
             let (client, replica) = tokio::try_join!(client, replica)?;
             // After the upgrade, drain this connection like any other TCP connection.
-            counted.hold(false);
+            connection.set_blocks_drain(false);
             // hyper cannot reset an upgraded connection, so an error only closes both sides.
-            let _ = copy(counted, TokioIo::new(client), TokioIo::new(replica)).await;
+            let _ = copy(connection, TokioIo::new(client), TokioIo::new(replica)).await;
             Ok::<(), hyper::Error>(())
         };
         tokio::select! {
             // If the upgrade failed, no connection is left on which to report the error.
-            _ = joined => {}
+            _ = relay => {}
             () = stop.cancelled() => {}
         }
-        drop(entry);
+        drop(client_info);
     });
-    response.map(|_| Answer::Ours(None))
+    response.map(|_| ResponseBody::Generated(None))
 }

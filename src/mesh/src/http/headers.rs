@@ -20,56 +20,56 @@ pub fn is_idempotent(method: &Method) -> bool {
 }
 
 fn has_token(headers: &HeaderMap, name: &HeaderName, token: &str) -> bool {
-    let words = headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).flat_map(|v| v.split(','));
-    words.map(str::trim).any(|word| word.eq_ignore_ascii_case(token))
+    let tokens = headers.get_all(name).iter().filter_map(|value| value.to_str().ok()).flat_map(|v| v.split(','));
+    tokens.map(str::trim).any(|item| item.eq_ignore_ascii_case(token))
 }
 
 /// Returns the protocol to which the client wants to upgrade, if any.
-pub fn upgrade(parts: &Parts) -> Option<HeaderValue> {
-    let asked = parts.version == Version::HTTP_11 && has_token(&parts.headers, &CONNECTION, "upgrade");
-    parts.headers.get(UPGRADE).filter(|_| asked).cloned()
+pub fn requested_upgrade(parts: &Parts) -> Option<HeaderValue> {
+    let is_requested = parts.version == Version::HTTP_11 && has_token(&parts.headers, &CONNECTION, "upgrade");
+    parts.headers.get(UPGRADE).filter(|_| is_requested).cloned()
 }
 
 /// Removes the standard hop-by-hop headers and those that `Connection` lists.
-fn strip(headers: &mut HeaderMap) {
-    let named: Vec<HeaderName> = headers
+fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    let listed: Vec<HeaderName> = headers
         .get_all(CONNECTION)
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
-        .filter_map(|word| word.trim().parse().ok())
+        .filter_map(|item| item.trim().parse().ok())
         .collect();
-    for name in named.iter().chain(&[CONNECTION, KEEP_ALIVE, PROXY_CONNECTION, TRANSFER_ENCODING, UPGRADE]) {
+    for name in listed.iter().chain(&[CONNECTION, KEEP_ALIVE, PROXY_CONNECTION, TRANSFER_ENCODING, UPGRADE]) {
         headers.remove(name);
     }
 }
 
-fn become_one(headers: &mut HeaderMap, what: HeaderValue) {
+fn set_upgrade_headers(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
-    headers.insert(UPGRADE, what);
+    headers.insert(UPGRADE, protocol);
 }
 
 /// Rewrites a request head for a replica, as HTTP/2 if `h2` is set and as HTTP/1.1 otherwise. The
 /// error describes why the request is invalid.
-pub fn towards_replica(
+pub fn rewrite_request(
     parts: &mut Parts,
-    from: IpAddr,
-    to: SocketAddr,
+    client_ip: IpAddr,
+    local_addr: SocketAddr,
     h2: bool,
     upgrade: Option<HeaderValue>,
 ) -> Result<(), &'static str> {
     let trailers = has_token(&parts.headers, &TE, "trailers");
-    strip(&mut parts.headers);
+    remove_hop_by_hop(&mut parts.headers);
     parts.headers.remove(TE);
     if trailers {
         parts.headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    if let Some(what) = upgrade.filter(|_| !h2) {
-        become_one(&mut parts.headers, what);
+    if let Some(protocol) = upgrade.filter(|_| !h2) {
+        set_upgrade_headers(&mut parts.headers, protocol);
     }
-    one_cookie(&mut parts.headers);
-    let authority = authority(parts, to)?;
-    forwarded(&mut parts.headers, from, &authority);
+    merge_cookies(&mut parts.headers);
+    let authority = resolve_authority(parts, local_addr)?;
+    add_forwarded_headers(&mut parts.headers, client_ip, &authority);
     let path = parts.uri.path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
     if h2 {
         parts.headers.remove(HOST);
@@ -90,7 +90,7 @@ pub fn towards_replica(
 
 /// Returns the request's authority. Uses the URI's authority, then the `Host` header, then the
 /// address to which the client connected.
-fn authority(parts: &mut Parts, to: SocketAddr) -> Result<Authority, &'static str> {
+fn resolve_authority(parts: &mut Parts, local_addr: SocketAddr) -> Result<Authority, &'static str> {
     if let Some(authority) = parts.uri.authority() {
         let host = HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid authority")?;
         parts.headers.insert(HOST, host);
@@ -98,18 +98,18 @@ fn authority(parts: &mut Parts, to: SocketAddr) -> Result<Authority, &'static st
     }
     match parts.headers.get(HOST).filter(|host| !host.is_empty()) {
         Some(host) => {
-            let read = host.to_str().ok().and_then(|host| host.parse().ok());
-            read.ok_or("invalid Host header")
+            let parsed = host.to_str().ok().and_then(|host| host.parse().ok());
+            parsed.ok_or("invalid Host header")
         }
-        None => to.to_string().parse().map_err(|_| "missing Host header"),
+        None => local_addr.to_string().parse().map_err(|_| "missing Host header"),
     }
 }
 
 /// Joins multiple `Cookie` headers. HTTP/2 allows several, but HTTP/1.1 allows only one.
-fn one_cookie(headers: &mut HeaderMap) {
+fn merge_cookies(headers: &mut HeaderMap) {
     if headers.get_all(COOKIE).iter().nth(1).is_some() {
-        let crumbs: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
-        if let Ok(cookie) = HeaderValue::from_bytes(&crumbs.join(&b"; "[..])) {
+        let cookies: Vec<&[u8]> = headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
+        if let Ok(cookie) = HeaderValue::from_bytes(&cookies.join(&b"; "[..])) {
             headers.insert(COOKIE, cookie);
         }
     }
@@ -117,13 +117,13 @@ fn one_cookie(headers: &mut HeaderMap) {
 
 /// Appends the client's address to `X-Forwarded-For`. Sets `X-Forwarded-Proto` and
 /// `X-Forwarded-Host` unless an earlier proxy, such as a TLS terminator, has set them.
-fn forwarded(headers: &mut HeaderMap, from: IpAddr, authority: &Authority) {
+fn add_forwarded_headers(headers: &mut HeaderMap, client_ip: IpAddr, authority: &Authority) {
     let mut chain: Vec<u8> = Vec::new();
-    for before in headers.get_all(FORWARDED_FOR) {
-        chain.extend(before.as_bytes());
+    for existing in headers.get_all(FORWARDED_FOR) {
+        chain.extend(existing.as_bytes());
         chain.extend(b", ");
     }
-    chain.extend(from.to_canonical().to_string().bytes());
+    chain.extend(client_ip.to_canonical().to_string().bytes());
     if let Ok(chain) = HeaderValue::from_bytes(&chain) {
         headers.insert(FORWARDED_FOR, chain);
     }
@@ -134,11 +134,11 @@ fn forwarded(headers: &mut HeaderMap, from: IpAddr, authority: &Authority) {
 }
 
 /// Rewrites response headers for the client. Keeps the upgrade headers only if `upgraded` is set.
-pub fn towards_client(headers: &mut HeaderMap, upgraded: bool) {
+pub fn rewrite_response(headers: &mut HeaderMap, upgraded: bool) {
     let upgrade = headers.get(UPGRADE).filter(|_| upgraded).cloned();
-    strip(headers);
-    if let Some(what) = upgrade {
-        become_one(headers, what);
+    remove_hop_by_hop(headers);
+    if let Some(protocol) = upgrade {
+        set_upgrade_headers(headers, protocol);
     }
 }
 
@@ -155,16 +155,16 @@ mod tests {
         request.body(()).unwrap().into_parts().0
     }
 
-    const TO: &str = "10.0.0.1:80";
+    const LOCAL_ADDR: &str = "10.0.0.1:80";
 
-    fn sent(mut parts: Parts, h2: bool) -> Parts {
-        let asked = upgrade(&parts);
-        towards_replica(&mut parts, IpAddr::from([1, 2, 3, 4]), TO.parse().unwrap(), h2, asked).unwrap();
+    fn rewrite(mut parts: Parts, h2: bool) -> Parts {
+        let protocol = requested_upgrade(&parts);
+        rewrite_request(&mut parts, IpAddr::from([1, 2, 3, 4]), LOCAL_ADDR.parse().unwrap(), h2, protocol).unwrap();
         parts
     }
 
     #[test]
-    fn what_concerns_the_clients_connection_stays_there() {
+    fn hop_by_hop_headers_are_removed() {
         let headers = [
             ("host", "shop"),
             ("connection", "keep-alive, X-Private"),
@@ -176,46 +176,50 @@ mod tests {
             ("x-forwarded-proto", "https"),
             ("x-kept", "1"),
         ];
-        let sent = sent(parts(Version::HTTP_11, "/a?b", &headers), false);
-        let mut names: Vec<&str> = sent.headers.keys().map(HeaderName::as_str).collect();
+        let rewritten = rewrite(parts(Version::HTTP_11, "/a?b", &headers), false);
+        let mut names: Vec<&str> = rewritten.headers.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         assert_eq!(names, ["host", "te", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-kept"]);
         assert_eq!(
-            (&sent.headers["x-forwarded-for"], &sent.headers["te"]),
+            (&rewritten.headers["x-forwarded-for"], &rewritten.headers["te"]),
             (&"9.9.9.9, 1.2.3.4".parse().unwrap(), &"trailers".parse().unwrap())
         );
         assert_eq!(
-            (&sent.headers["x-forwarded-proto"], sent.uri.to_string().as_str()),
+            (&rewritten.headers["x-forwarded-proto"], rewritten.uri.to_string().as_str()),
             (&"https".parse().unwrap(), "/a?b")
         );
     }
 
     #[test]
-    fn an_upgrade_that_is_asked_for_is_passed_on_and_its_answer_too() {
-        let asked = parts(Version::HTTP_11, "/", &[("host", "a"), ("connection", "Upgrade"), ("upgrade", "websocket")]);
-        let sent = sent(asked, false);
+    fn upgrade_headers_are_kept_when_requested() {
+        let request =
+            parts(Version::HTTP_11, "/", &[("host", "a"), ("connection", "Upgrade"), ("upgrade", "websocket")]);
+        let rewritten = rewrite(request, false);
         assert_eq!(
-            (&sent.headers[CONNECTION], &sent.headers[UPGRADE]),
+            (&rewritten.headers[CONNECTION], &rewritten.headers[UPGRADE]),
             (&"upgrade".parse().unwrap(), &"websocket".parse().unwrap())
         );
-        let mut answer = HeaderMap::from_iter([(UPGRADE, HeaderValue::from_static("websocket"))]);
-        towards_client(&mut answer, true);
-        assert_eq!(answer[CONNECTION], "upgrade");
-        towards_client(&mut answer, false);
-        assert!(answer.is_empty());
+        let mut response_headers = HeaderMap::from_iter([(UPGRADE, HeaderValue::from_static("websocket"))]);
+        rewrite_response(&mut response_headers, true);
+        assert_eq!(response_headers[CONNECTION], "upgrade");
+        rewrite_response(&mut response_headers, false);
+        assert!(response_headers.is_empty());
     }
 
     #[test]
-    fn whom_the_client_means_is_told_in_either_version() {
-        let h1 = sent(parts(Version::HTTP_2, "http://shop/x", &[("cookie", "a=1"), ("cookie", "b=2")]), false);
+    fn authority_is_preserved_across_http_versions() {
+        let h1 = rewrite(parts(Version::HTTP_2, "http://shop/x", &[("cookie", "a=1"), ("cookie", "b=2")]), false);
         assert_eq!((&h1.headers[HOST], &h1.headers[COOKIE]), (&"shop".parse().unwrap(), &"a=1; b=2".parse().unwrap()));
         assert_eq!((h1.version, h1.uri.to_string().as_str()), (Version::HTTP_11, "/x"));
-        let h2 = sent(parts(Version::HTTP_11, "/x", &[("host", "shop")]), true);
+        let h2 = rewrite(parts(Version::HTTP_11, "/x", &[("host", "shop")]), true);
         assert_eq!((h2.version, h2.uri.to_string().as_str()), (Version::HTTP_2, "http://shop/x"));
         assert!(!h2.headers.contains_key(HOST));
-        let old = sent(parts(Version::HTTP_10, "/", &[]), false);
-        assert_eq!(old.headers[HOST], TO);
-        let mut bad = parts(Version::HTTP_11, "/", &[("host", "a b")]);
-        assert!(towards_replica(&mut bad, IpAddr::from([1, 2, 3, 4]), TO.parse().unwrap(), false, None).is_err());
+        let http10 = rewrite(parts(Version::HTTP_10, "/", &[]), false);
+        assert_eq!(http10.headers[HOST], LOCAL_ADDR);
+        let mut invalid = parts(Version::HTTP_11, "/", &[("host", "a b")]);
+        assert!(
+            rewrite_request(&mut invalid, IpAddr::from([1, 2, 3, 4]), LOCAL_ADDR.parse().unwrap(), false, None)
+                .is_err()
+        );
     }
 }

@@ -17,12 +17,12 @@ mod pool;
 #[cfg(test)]
 mod tests;
 
-pub use forward::MAX_REPLAYS;
+pub use forward::MAX_BUFFERED_BODIES;
 pub use pool::Pool;
 
-use super::copy::{IDLE_TIMEOUT, break_off};
-use super::connector::Ways;
-use super::routing::Shared;
+use super::connector::Connector;
+use super::copy::{IDLE_TIMEOUT, reset_on_close};
+use super::routing::RoutingState;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -48,52 +48,52 @@ const MAX_HEADERS: usize = 128;
 /// Maximum number of concurrent requests on one h2c client connection.
 const MAX_STREAMS: u32 = 128;
 /// Idle time after which an h2c client is pinged.
-const PING_EVERY: Duration = Duration::from_secs(60);
+const PING_INTERVAL: Duration = Duration::from_secs(60);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time that requests in progress get to finish when the port is removed or the agent stops.
 const CLOSE_GRACE: Duration = Duration::from_secs(10);
 
 /// Resources shared by all connections and requests of the userspace data plane.
-pub struct Gate {
+pub struct ProxyContext {
     /// The route table and connection tracking.
-    pub shared: Arc<Shared>,
+    pub routing: Arc<RoutingState>,
     /// Opens connections to replicas.
-    pub ways: Ways,
+    pub connector: Connector,
     /// Reusable HTTP connections to replicas.
     pub pool: Arc<Pool>,
     /// Limits concurrent requests across all connections.
-    pub requests: Arc<Semaphore>,
+    pub request_permits: Arc<Semaphore>,
     /// Limits the number of request bodies that are buffered for retries.
-    pub replays: Arc<Semaphore>,
+    pub buffered_body_permits: Arc<Semaphore>,
     /// Cancelled when the agent stops. Aborts all HTTP connections.
     pub stop: CancellationToken,
 }
 
 /// Describes the client connection on which a request arrived.
-pub struct Entry {
+pub struct ClientInfo {
     /// The published port.
     pub port: Port,
     /// The client's address.
-    pub from: SocketAddr,
+    pub remote_addr: SocketAddr,
     /// The local address to which the client connected.
-    pub to: SocketAddr,
+    pub local_addr: SocketAddr,
     /// The connection's per-port and per-node permits. An upgraded connection keeps them.
-    pub _place: Arc<(OwnedSemaphorePermit, OwnedSemaphorePermit)>,
+    pub _permits: Arc<(OwnedSemaphorePermit, OwnedSemaphorePermit)>,
 }
 
 /// Serves one client connection. Cancelling `stop` closes it gracefully between requests.
-pub async fn serve(client: TcpStream, gate: Arc<Gate>, entry: Entry, stop: CancellationToken) {
-    let seen = Arc::new(Seen {
+pub async fn serve(client: TcpStream, context: Arc<ProxyContext>, client_info: ClientInfo, stop: CancellationToken) {
+    let activity = Arc::new(ClientActivity {
         started: Instant::now(),
-        last_ms: AtomicU64::new(0),
-        asked: false.into(),
-        broken: false.into(),
+        last_active_ms: AtomicU64::new(0),
+        received_request: false.into(),
+        truncated: false.into(),
     });
-    let entry = Arc::new(entry);
+    let client_info = Arc::new(client_info);
     let service = service_fn(|request| {
-        seen.asked.store(true, Ordering::Relaxed);
-        let (gate, entry) = (gate.clone(), entry.clone());
-        async move { Ok::<_, Infallible>(forward::answer(gate, entry, request).await) }
+        activity.received_request.store(true, Ordering::Relaxed);
+        let (context, client_info) = (context.clone(), client_info.clone());
+        async move { Ok::<_, Infallible>(forward::handle_request(context, client_info, request).await) }
     });
     let mut server = auto::Builder::new(TokioExecutor::new());
     server
@@ -107,93 +107,93 @@ pub async fn serve(client: TcpStream, gate: Arc<Gate>, entry: Entry, stop: Cance
         .timer(TokioTimer::new())
         .max_concurrent_streams(MAX_STREAMS)
         .max_header_list_size(MAX_HEAD_BYTES as u32)
-        .keep_alive_interval(PING_EVERY)
+        .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT);
-    let io = TokioIo::new(Watched { inner: client, seen: seen.clone() });
+    let io = TokioIo::new(MonitoredStream { inner: client, activity: activity.clone() });
     let mut connection = pin!(server.serve_connection_with_upgrades(io, service));
-    let mut look = pin!(tokio::time::sleep(HEAD_TIMEOUT));
+    let mut timer = pin!(tokio::time::sleep(HEAD_TIMEOUT));
     let mut closing = false;
     loop {
         tokio::select! {
             biased;
             // The agent may stop in the middle of a response, so reset the connection.
-            () = gate.stop.cancelled() => return seen.broken.store(true, Ordering::Relaxed),
+            () = context.stop.cancelled() => return activity.truncated.store(true, Ordering::Relaxed),
             // The client detects errors on its own connection. But if the response body failed,
             // reset the connection: a body that is delimited by end of file would otherwise look
             // complete.
-            ended = connection.as_mut() => {
-                let broke_off = |error: &hyper::Error| error.is_user();
-                let broke_off = ended.err().is_some_and(|e| e.downcast_ref::<hyper::Error>().is_some_and(broke_off));
-                seen.broken.store(broke_off, Ordering::Relaxed);
+            result = connection.as_mut() => {
+                let is_body_error = |error: &hyper::Error| error.is_user();
+                let body_failed = result.err().is_some_and(|e| e.downcast_ref::<hyper::Error>().is_some_and(is_body_error));
+                activity.truncated.store(body_failed, Ordering::Relaxed);
                 return;
             }
             () = stop.cancelled(), if !closing => {
                 closing = true;
                 connection.as_mut().graceful_shutdown();
-                look.as_mut().reset(Instant::now() + CLOSE_GRACE);
+                timer.as_mut().reset(Instant::now() + CLOSE_GRACE);
             }
-            () = look.as_mut() => match seen.idle() {
-                _ if closing => return seen.broken.store(true, Ordering::Relaxed),
-                _ if !seen.asked.load(Ordering::Relaxed) => return,
-                idle if idle >= IDLE_TIMEOUT => return,
-                idle => look.as_mut().reset(Instant::now() + IDLE_TIMEOUT.saturating_sub(idle)),
+            () = timer.as_mut() => match activity.idle_time() {
+                _ if closing => return activity.truncated.store(true, Ordering::Relaxed),
+                _ if !activity.received_request.load(Ordering::Relaxed) => return,
+                idle_time if idle_time >= IDLE_TIMEOUT => return,
+                idle_time => timer.as_mut().reset(Instant::now() + IDLE_TIMEOUT.saturating_sub(idle_time)),
             },
         }
     }
 }
 
 /// Activity on one client connection.
-struct Seen {
+struct ClientActivity {
     started: Instant,
     /// Time of the last read or write, in milliseconds since `started`.
-    last_ms: AtomicU64,
+    last_active_ms: AtomicU64,
     /// At least one complete request head was received.
-    asked: AtomicBool,
+    received_request: AtomicBool,
     /// A response may be truncated, so the connection must be reset when it is dropped.
-    broken: AtomicBool,
+    truncated: AtomicBool,
 }
 
-impl Seen {
+impl ClientActivity {
     fn touch(&self) {
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.last_ms.store(now, Ordering::Relaxed);
+        self.last_active_ms.store(now, Ordering::Relaxed);
     }
 
-    fn idle(&self) -> Duration {
-        self.started.elapsed().saturating_sub(Duration::from_millis(self.last_ms.load(Ordering::Relaxed)))
+    fn idle_time(&self) -> Duration {
+        self.started.elapsed().saturating_sub(Duration::from_millis(self.last_active_ms.load(Ordering::Relaxed)))
     }
 }
 
 /// A client stream that records its activity.
-struct Watched {
+struct MonitoredStream {
     inner: TcpStream,
-    seen: Arc<Seen>,
+    activity: Arc<ClientActivity>,
 }
 
-impl Drop for Watched {
+impl Drop for MonitoredStream {
     fn drop(&mut self) {
-        if self.seen.broken.load(Ordering::Relaxed) {
-            break_off(&self.inner);
+        if self.activity.truncated.load(Ordering::Relaxed) {
+            reset_on_close(&self.inner);
         }
     }
 }
 
-impl AsyncRead for Watched {
+impl AsyncRead for MonitoredStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<std::io::Result<()>> {
         let before = buf.filled().len();
         let polled = Pin::new(&mut self.inner).poll_read(cx, buf);
         if buf.filled().len() > before {
-            self.seen.touch();
+            self.activity.touch();
         }
         polled
     }
 }
 
-impl AsyncWrite for Watched {
+impl AsyncWrite for MonitoredStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<std::io::Result<usize>> {
         let polled = Pin::new(&mut self.inner).poll_write(cx, bytes);
         if matches!(polled, Poll::Ready(Ok(_))) {
-            self.seen.touch();
+            self.activity.touch();
         }
         polled
     }
@@ -204,7 +204,7 @@ impl AsyncWrite for Watched {
     ) -> Poll<std::io::Result<usize>> {
         let polled = Pin::new(&mut self.inner).poll_write_vectored(cx, bytes);
         if matches!(polled, Poll::Ready(Ok(_))) {
-            self.seen.touch();
+            self.activity.touch();
         }
         polled
     }

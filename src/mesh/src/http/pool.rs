@@ -4,9 +4,9 @@
 //! check and the insertion happen under the pool's lock, and the pool is pruned after every route
 //! table change. No connection to a deregistered replica can therefore remain.
 
-use super::body::Outgoing;
-use crate::connector::Replica;
-use crate::routing::Shared;
+use super::body::RequestBody;
+use crate::connector::ReplicaStream;
+use crate::routing::RoutingState;
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::{Request, Response};
@@ -41,53 +41,53 @@ const MAX_STREAMS: usize = 64;
 const STREAM_WINDOW: u32 = 256 * 1024;
 
 /// The published port, the replica and its target port.
-type Way = (Port, TaskId, u16);
+type PoolKey = (Port, TaskId, u16);
 
 /// A shared h2c connection. Each request in progress holds a clone of `in_use`.
-struct Multiplexed {
-    sender: http2::SendRequest<Outgoing>,
-    mark: Arc<()>,
-    last: Instant,
+struct H2Connection {
+    sender: http2::SendRequest<RequestBody>,
+    in_use: Arc<()>,
+    last_used: Instant,
 }
 
-impl Multiplexed {
-    fn requests(&self) -> usize {
-        Arc::strong_count(&self.mark) - 1
+impl H2Connection {
+    fn active_requests(&self) -> usize {
+        Arc::strong_count(&self.in_use) - 1
     }
 }
 
 /// Reusable HTTP/1.1 and h2c connections, by port and replica.
 pub struct Pool {
-    shared: Arc<Shared>,
-    kept: Mutex<Kept>,
-    filled: Notify,
+    routing: Arc<RoutingState>,
+    connections: Mutex<Connections>,
+    inserted: Notify,
 }
 
 #[derive(Default)]
-struct Kept {
-    idle: BTreeMap<Way, Vec<(http1::SendRequest<Outgoing>, Instant)>>,
-    h2: BTreeMap<Way, Vec<Multiplexed>>,
+struct Connections {
+    idle: BTreeMap<PoolKey, Vec<(http1::SendRequest<RequestBody>, Instant)>>,
+    h2: BTreeMap<PoolKey, Vec<H2Connection>>,
 }
 
 /// The handle for sending requests on a connection to a replica.
-pub enum Sender {
+pub enum RequestSender {
     /// An HTTP/1.1 connection, used by one request at a time.
-    H1(http1::SendRequest<Outgoing>),
+    H1(http1::SendRequest<RequestBody>),
     /// An h2c connection, shared with other requests.
     H2 {
         /// Sends requests on the connection.
-        sender: http2::SendRequest<Outgoing>,
+        sender: http2::SendRequest<RequestBody>,
         /// Counts this request as in progress until it is dropped.
-        _mark: Arc<()>,
+        _in_use: Arc<()>,
     },
 }
 
-impl Sender {
+impl RequestSender {
     /// Sends `request`. The error contains the request if no part of it was sent.
     pub async fn send(
         &mut self,
-        request: Request<Outgoing>,
-    ) -> Result<Response<Incoming>, TrySendError<Request<Outgoing>>> {
+        request: Request<RequestBody>,
+    ) -> Result<Response<Incoming>, TrySendError<Request<RequestBody>>> {
         match self {
             Self::H1(sender) => sender.try_send_request(request).await,
             Self::H2 { sender, .. } => sender.try_send_request(request).await,
@@ -97,18 +97,18 @@ impl Sender {
 
 /// A connection that is checked out for one request. An h2c connection is shared with other
 /// requests.
-pub struct Lease {
+pub struct PooledConnection {
     /// Sends the request.
-    pub sender: Sender,
+    pub sender: RequestSender,
     /// True if an earlier request used this connection. The server may already be closing it.
-    pub is_used: bool,
-    way: Way,
+    pub is_reused: bool,
+    key: PoolKey,
     pool: Arc<Pool>,
     /// Set when the whole request body has been sent.
     all_sent: Arc<AtomicBool>,
 }
 
-impl Lease {
+impl PooledConnection {
     /// Returns the flag that marks the request body as completely sent.
     pub fn all_sent(&self) -> Arc<AtomicBool> {
         self.all_sent.clone()
@@ -116,59 +116,62 @@ impl Lease {
 
     /// Returns the connection to the pool if it is reusable. Call this after the whole response was
     /// forwarded.
-    pub fn give_back(self) {
-        if let Sender::H1(sender) = self.sender
+    pub fn release(self) {
+        if let RequestSender::H1(sender) = self.sender
             && self.all_sent.load(Ordering::Relaxed)
             && !sender.is_closed()
         {
-            self.pool.keep(self.way, sender);
+            self.pool.insert_h1(self.key, sender);
         }
     }
 }
 
 impl Pool {
     /// Creates a pool, and spawns a task that closes idle connections until `stop` is cancelled.
-    pub fn start(shared: Arc<Shared>, stop: CancellationToken) -> Arc<Self> {
-        let pool = Arc::new(Self { shared, kept: Mutex::default(), filled: Notify::new() });
-        let swept = pool.clone();
+    pub fn start(routing: Arc<RoutingState>, stop: CancellationToken) -> Arc<Self> {
+        let pool = Arc::new(Self { routing, connections: Mutex::default(), inserted: Notify::new() });
+        let reaper = pool.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = swept.sweep() => {}
+                () = reaper.reap_idle() => {}
                 () = stop.cancelled() => {}
             }
         });
         pool
     }
 
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, Connections> {
+        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Checks out an existing connection to `backend`, if one is available.
-    pub async fn take(self: &Arc<Self>, port: Port, backend: &Backend, h2: bool) -> Option<Lease> {
-        let way = (port, backend.task, backend.target);
-        let lease = |sender| Lease {
+    pub async fn take(self: &Arc<Self>, port: Port, backend: &Backend, h2: bool) -> Option<PooledConnection> {
+        let key = (port, backend.task, backend.target);
+        let check_out = |sender| PooledConnection {
             sender,
-            is_used: true,
-            way,
+            is_reused: true,
+            key,
             pool: self.clone(),
             all_sent: Arc::new(AtomicBool::new(true)),
         };
         if h2 {
-            let mut kept = self.lock();
-            let all = kept.h2.get_mut(&way)?;
-            all.retain(|shared| !shared.sender.is_closed());
+            let mut connections = self.lock();
+            let h2_connections = connections.h2.get_mut(&key)?;
+            h2_connections.retain(|connection| !connection.sender.is_closed());
             // Use the first connection with capacity, so that later ones become idle and are
             // closed.
-            let free = all.iter_mut().find(|shared| shared.requests() < MAX_STREAMS)?;
-            free.last = Instant::now();
-            return Some(lease(Sender::H2 { sender: free.sender.clone(), _mark: free.mark.clone() }));
+            let available = h2_connections.iter_mut().find(|connection| connection.active_requests() < MAX_STREAMS)?;
+            available.last_used = Instant::now();
+            return Some(check_out(RequestSender::H2 {
+                sender: available.sender.clone(),
+                _in_use: available.in_use.clone(),
+            }));
         }
         loop {
-            let next = self.lock().idle.get_mut(&way).and_then(Vec::pop);
+            let next = self.lock().idle.get_mut(&key).and_then(Vec::pop);
             let (mut sender, _) = next?;
             if sender.is_ready() || matches!(timeout(READY_WAIT, sender.ready()).await, Ok(Ok(()))) {
-                return Some(lease(Sender::H1(sender)));
+                return Some(check_out(RequestSender::H1(sender)));
             }
         }
     }
@@ -179,9 +182,9 @@ impl Pool {
         port: Port,
         backend: &Backend,
         h2: bool,
-        stream: Replica,
-    ) -> Result<Lease, hyper::Error> {
-        let way = (port, backend.task, backend.target);
+        stream: ReplicaStream,
+    ) -> Result<PooledConnection, hyper::Error> {
+        let key = (port, backend.task, backend.target);
         let io = TokioIo::new(stream);
         let sender = if h2 {
             let mut client = http2::Builder::new(TokioExecutor::new());
@@ -192,89 +195,97 @@ impl Pool {
                 .initial_connection_window_size(STREAM_WINDOW * MAX_STREAMS as u32);
             let (sender, connection) = client.handshake(io).await?;
             tokio::spawn(connection);
-            let mark = Arc::new(());
-            self.keep_h2(way, sender.clone(), mark.clone());
-            Sender::H2 { sender, _mark: mark }
+            let in_use = Arc::new(());
+            self.insert_h2(key, sender.clone(), in_use.clone());
+            RequestSender::H2 { sender, _in_use: in_use }
         } else {
             let mut client = http1::Builder::new();
             client.max_buf_size(MAX_HEAD_BYTES).max_headers(MAX_HEADERS);
             let (sender, connection) = client.handshake(io).await?;
             tokio::spawn(connection.with_upgrades());
-            Sender::H1(sender)
+            RequestSender::H1(sender)
         };
-        Ok(Lease { sender, is_used: false, way, pool: self.clone(), all_sent: Arc::new(AtomicBool::new(true)) })
+        Ok(PooledConnection {
+            sender,
+            is_reused: false,
+            key,
+            pool: self.clone(),
+            all_sent: Arc::new(AtomicBool::new(true)),
+        })
     }
 
-    fn keep(&self, way: Way, sender: http1::SendRequest<Outgoing>) {
-        let mut kept = self.lock();
-        if !self.shared.keeps(way.0, way.1, way.2) {
+    fn insert_h1(&self, key: PoolKey, sender: http1::SendRequest<RequestBody>) {
+        let mut connections = self.lock();
+        if !self.routing.may_pool(key.0, key.1, key.2) {
             return;
         }
-        let idle = kept.idle.entry(way).or_default();
+        let idle = connections.idle.entry(key).or_default();
         if idle.len() < MAX_IDLE {
             idle.push((sender, Instant::now()));
-            self.filled.notify_one();
+            self.inserted.notify_one();
         }
     }
 
-    fn keep_h2(&self, way: Way, sender: http2::SendRequest<Outgoing>, mark: Arc<()>) {
-        let mut kept = self.lock();
-        if self.shared.keeps(way.0, way.1, way.2) {
-            kept.h2.entry(way).or_default().push(Multiplexed { sender, mark, last: Instant::now() });
-            self.filled.notify_one();
+    fn insert_h2(&self, key: PoolKey, sender: http2::SendRequest<RequestBody>, in_use: Arc<()>) {
+        let mut connections = self.lock();
+        if self.routing.may_pool(key.0, key.1, key.2) {
+            connections.h2.entry(key).or_default().push(H2Connection { sender, in_use, last_used: Instant::now() });
+            self.inserted.notify_one();
         }
     }
 
     /// Removes all connections to `task` for `port`, so that the next request opens a new one.
     /// Called after a connection or protocol error.
-    pub fn forget(&self, port: Port, task: TaskId) {
-        let is_its = |way: &Way| (way.0, way.1) == (port, task);
-        let mut kept = self.lock();
-        kept.idle.retain(|way, _| !is_its(way));
-        kept.h2.retain(|way, _| !is_its(way));
+    pub fn evict(&self, port: Port, task: TaskId) {
+        let matches_task = |key: &PoolKey| (key.0, key.1) == (port, task);
+        let mut connections = self.lock();
+        connections.idle.retain(|key, _| !matches_task(key));
+        connections.h2.retain(|key, _| !matches_task(key));
     }
 
     /// Removes the connections to replicas that are not in `table`. Called after every route table
     /// change.
-    pub fn follow(&self, table: &RouteTable) {
-        let keeps = |(port, task, target): &Way| table.keeps(*port, *task, *target);
-        let mut kept = self.lock();
-        kept.idle.retain(|way, _| keeps(way));
+    pub fn retain_routable(&self, table: &RouteTable) {
+        let is_routable = |(port, task, target): &PoolKey| table.allows_keep_alive(*port, *task, *target);
+        let mut connections = self.lock();
+        connections.idle.retain(|key, _| is_routable(key));
         // Requests in progress still finish, because their clones of the sender keep the connection
         // open.
-        kept.h2.retain(|way, _| keeps(way));
+        connections.h2.retain(|key, _| is_routable(key));
     }
 
     /// Periodically closes idle connections. Does not wake up while the pool is empty.
-    async fn sweep(&self) {
+    async fn reap_idle(&self) {
         loop {
-            let filled = self.filled.notified();
-            if self.drop_old() {
+            let inserted = self.inserted.notified();
+            if self.remove_expired() {
                 tokio::time::sleep(IDLE_TIMEOUT / 2).await;
             } else {
-                filled.await;
+                inserted.await;
             }
         }
     }
 
     /// Removes closed and expired connections. Returns true if any connection remains.
-    fn drop_old(&self) -> bool {
+    fn remove_expired(&self) -> bool {
         let now = Instant::now();
-        let is_fresh = |last: &Instant| now.duration_since(*last) < IDLE_TIMEOUT;
-        let mut kept = self.lock();
-        kept.idle.retain(|_, idle| {
-            idle.retain(|(sender, last)| !sender.is_closed() && is_fresh(last));
+        let is_fresh = |last_used: &Instant| now.duration_since(*last_used) < IDLE_TIMEOUT;
+        let mut connections = self.lock();
+        connections.idle.retain(|_, idle| {
+            idle.retain(|(sender, last_used)| !sender.is_closed() && is_fresh(last_used));
             !idle.is_empty()
         });
-        kept.h2.retain(|_, all| {
-            all.retain(|shared| !shared.sender.is_closed() && (is_fresh(&shared.last) || shared.requests() > 0));
-            !all.is_empty()
+        connections.h2.retain(|_, h2_connections| {
+            h2_connections.retain(|connection| {
+                !connection.sender.is_closed() && (is_fresh(&connection.last_used) || connection.active_requests() > 0)
+            });
+            !h2_connections.is_empty()
         });
-        !kept.idle.is_empty() || !kept.h2.is_empty()
+        !connections.idle.is_empty() || !connections.h2.is_empty()
     }
 }
 
 /// Runs `handshake`. Returns `None` if it fails or exceeds [`HANDSHAKE_TIMEOUT`].
-pub async fn in_time<T>(handshake: impl Future<Output = Result<T, hyper::Error>>) -> Option<T> {
+pub async fn with_handshake_timeout<T>(handshake: impl Future<Output = Result<T, hyper::Error>>) -> Option<T> {
     timeout(HANDSHAKE_TIMEOUT, handshake).await.ok()?.ok()
 }

@@ -1,7 +1,7 @@
 //! Tests of HTTP-aware ports over loopback, with real clients and both healthy and faulty replicas.
 
 use super::super::DataPlane;
-use super::super::tests::{HERE, Mesh, free_port, table, within};
+use super::super::tests::{LOCALHOST, Mesh, free_port, table, within};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-type Text = Full<Bytes>;
+type TextBody = Full<Bytes>;
 
 /// A replica that responds with its name and the request's version, method, path and headers. A
 /// request for `/held` blocks until `release` is cancelled.
@@ -32,55 +32,56 @@ struct Server {
     port: u16,
     /// Number of open connections.
     open: watch::Receiver<usize>,
-    let_go: CancellationToken,
+    release: CancellationToken,
     /// True once a request for `/held` has arrived.
-    holds: watch::Receiver<bool>,
+    is_blocked: watch::Receiver<bool>,
     /// Stops the server and closes all its connections when dropped.
     _alive: DropGuard,
 }
 
 async fn server(name: &'static str) -> Server {
-    let listener = TcpListener::bind((HERE, 0)).await.unwrap();
+    let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let (counter, open) = watch::channel(0);
-    let (holding, holds) = watch::channel(false);
-    let (let_go, alive) = (CancellationToken::new(), CancellationToken::new());
-    let (gate, end) = (let_go.clone(), alive.clone());
+    let (set_blocked, is_blocked) = watch::channel(false);
+    let (release, alive) = (CancellationToken::new(), CancellationToken::new());
+    let (released, stopped) = (release.clone(), alive.clone());
     let serve = async move {
         while let Ok((stream, _)) = listener.accept().await {
-            let (counter, holding, gate, end) = (counter.clone(), holding.clone(), gate.clone(), end.clone());
+            let (counter, set_blocked, released, stopped) =
+                (counter.clone(), set_blocked.clone(), released.clone(), stopped.clone());
             tokio::spawn(async move {
                 counter.send_modify(|open| *open += 1);
                 let service = service_fn(|request: Request<Incoming>| {
-                    let (holding, gate) = (holding.clone(), gate.clone());
+                    let (set_blocked, released) = (set_blocked.clone(), released.clone());
                     async move {
                         if request.uri().path() == "/held" {
-                            holding.send_replace(true);
-                            gate.cancelled().await;
+                            set_blocked.send_replace(true);
+                            released.cancelled().await;
                         }
-                        Ok::<_, Infallible>(told(name, request).await)
+                        Ok::<_, Infallible>(echo_request(name, request).await)
                     }
                 });
                 let server = auto::Builder::new(TokioExecutor::new());
                 tokio::select! {
                     _ = server.serve_connection(TokioIo::new(stream), service) => {}
-                    () = end.cancelled() => {}
+                    () = stopped.cancelled() => {}
                 }
                 counter.send_modify(|open| *open -= 1);
             });
         }
     };
-    let end = alive.clone();
+    let stopped = alive.clone();
     tokio::spawn(async move {
         tokio::select! {
             () = serve => {}
-            () = end.cancelled() => {}
+            () = stopped.cancelled() => {}
         }
     });
-    Server { port, open, let_go, holds, _alive: alive.drop_guard() }
+    Server { port, open, release, is_blocked, _alive: alive.drop_guard() }
 }
 
-async fn told(
+async fn echo_request(
     name: &str,
     request: Request<Incoming>,
 ) -> Response<http_body_util::combinators::BoxBody<Bytes, Infallible>> {
@@ -99,8 +100,8 @@ async fn told(
 
 /// Starts a replica that closes each connection after the first read. Returns its port and a count
 /// of the closed connections.
-async fn rude() -> (u16, Arc<AtomicUsize>) {
-    let listener = TcpListener::bind((HERE, 0)).await.unwrap();
+async fn start_closing_server() -> (u16, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let count = Arc::new(AtomicUsize::new(0));
     let counter = count.clone();
@@ -113,28 +114,28 @@ async fn rude() -> (u16, Arc<AtomicUsize>) {
     (port, count)
 }
 
-fn with(protocol: AppProtocol, published: u16, targets: &[u16]) -> Arc<RouteTable> {
+fn table_with_protocol(protocol: AppProtocol, published: u16, targets: &[u16]) -> Arc<RouteTable> {
     let mut table = (*table(published, targets)).clone();
     let options = PortOptions { protocol, ..PortOptions::default() };
     table.options = BTreeMap::from([((Protocol::Tcp, published), options)]);
     Arc::new(table)
 }
 
-fn http(published: u16, targets: &[u16]) -> Arc<RouteTable> {
-    with(AppProtocol::Http, published, targets)
+fn http_table(published: u16, targets: &[u16]) -> Arc<RouteTable> {
+    table_with_protocol(AppProtocol::Http, published, targets)
 }
 
-struct Client(http1::SendRequest<Text>);
+struct Client(http1::SendRequest<TextBody>);
 
 impl Client {
-    async fn to(port: u16) -> Self {
-        let stream = TcpStream::connect((HERE, port)).await.unwrap();
+    async fn connect(port: u16) -> Self {
+        let stream = TcpStream::connect((LOCALHOST, port)).await.unwrap();
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.unwrap();
         tokio::spawn(connection.with_upgrades());
         Self(sender)
     }
 
-    async fn send(&mut self, request: Request<Text>) -> (StatusCode, HeaderMap, String) {
+    async fn send(&mut self, request: Request<TextBody>) -> (StatusCode, HeaderMap, String) {
         let exchange = async {
             self.0.ready().await.unwrap();
             let (head, body) = self.0.send_request(request).await.unwrap().into_parts();
@@ -151,25 +152,25 @@ impl Client {
     }
 }
 
-fn request(method: &str, path: &str, body: &'static str) -> Request<Text> {
+fn request(method: &str, path: &str, body: &'static str) -> Request<TextBody> {
     Request::builder().method(method).uri(path).header("host", "shop").body(Full::new(Bytes::from(body))).unwrap()
 }
 
-fn name(text: &str) -> &str {
+fn replica_name(text: &str) -> &str {
     text.split(' ').next().unwrap()
 }
 
 #[tokio::test]
-async fn requests_of_one_connection_take_turns_and_a_replica_that_goes_costs_it_nothing() {
+async fn requests_are_balanced_and_client_connection_survives_deregistration() {
     let (a, b) = (server("a").await, server("b").await);
     let port = free_port().await;
     let mut mesh = Mesh::start();
-    mesh.plane.apply(1, http(port, &[a.port, b.port]));
+    mesh.plane.apply(1, http_table(port, &[a.port, b.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    let mut client = Client::to(port).await;
+    let mut client = Client::connect(port).await;
     let mut counts = BTreeMap::<String, usize>::new();
     for _ in 0..6 {
-        *counts.entry(name(&client.get("/").await).to_owned()).or_default() += 1;
+        *counts.entry(replica_name(&client.get("/").await).to_owned()).or_default() += 1;
     }
     assert_eq!(counts, BTreeMap::from([("a".to_owned(), 3), ("b".to_owned(), 3)]));
     assert_eq!((*a.open.borrow(), *b.open.borrow()), (1, 1), "connections must be reused");
@@ -181,7 +182,7 @@ async fn requests_of_one_connection_take_turns_and_a_replica_that_goes_costs_it_
     }
 
     // Deregistering b closes the pooled connection to it, but not the client's connection.
-    mesh.plane.apply(2, http(port, &[a.port]));
+    mesh.plane.apply(2, http_table(port, &[a.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     mesh.plane.await_drained(TaskId::from_u128(2), true);
     assert_eq!(mesh.event().await, MeshEvent::Drained { task: TaskId::from_u128(2) });
@@ -189,20 +190,20 @@ async fn requests_of_one_connection_take_turns_and_a_replica_that_goes_costs_it_
     within("the pooled connection to close", open.wait_for(|open| *open == 0)).await.unwrap();
     drop(b);
     for _ in 0..4 {
-        assert_eq!(name(&client.get("/").await), "a");
+        assert_eq!(replica_name(&client.get("/").await), "a");
     }
 }
 
 #[tokio::test]
-async fn a_replica_that_dies_at_once_costs_no_request_of_kept_or_new_connections() {
+async fn replica_crash_fails_no_request() {
     let (a, b) = (server("a").await, server("b").await);
     let port = free_port().await;
     let mut mesh = Mesh::start();
-    mesh.plane.apply(1, http(port, &[a.port, b.port]));
+    mesh.plane.apply(1, http_table(port, &[a.port, b.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
     let mut clients = Vec::new();
     for _ in 0..8 {
-        let mut client = Client::to(port).await;
+        let mut client = Client::connect(port).await;
         client.get("/").await;
         client.get("/").await;
         clients.push(client);
@@ -211,27 +212,28 @@ async fn a_replica_that_dies_at_once_costs_no_request_of_kept_or_new_connections
     drop(b);
     for client in &mut clients {
         for _ in 0..4 {
-            assert_eq!(name(&client.get("/").await), "a");
+            assert_eq!(replica_name(&client.get("/").await), "a");
         }
     }
-    assert_eq!(name(&Client::to(port).await.get("/").await), "a");
+    assert_eq!(replica_name(&Client::connect(port).await.get("/").await), "a");
 }
 
 #[tokio::test]
-async fn what_was_never_answered_is_asked_of_another_replica_if_it_may_be_done_twice() {
-    let ((rude, asked), good, refuses) = (rude().await, server("good").await, free_port().await);
+async fn request_without_response_is_retried_only_when_safe() {
+    let ((faulty, attempts), good, closed_port) =
+        (start_closing_server().await, server("good").await, free_port().await);
     let port = free_port().await;
     let mut mesh = Mesh::start();
-    mesh.plane.apply(1, http(port, &[rude, good.port]));
+    mesh.plane.apply(1, http_table(port, &[faulty, good.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    let mut client = Client::to(port).await;
+    let mut client = Client::connect(port).await;
     for (method, body) in [("GET", ""), ("PUT", "some"), ("DELETE", ""), ("OPTIONS", "")] {
         for _ in 0..2 {
             let (status, _, text) = client.send(request(method, "/", body)).await;
-            assert_eq!((status, name(&text)), (StatusCode::OK, "good"), "{method}");
+            assert_eq!((status, replica_name(&text)), (StatusCode::OK, "good"), "{method}");
         }
     }
-    assert!(asked.load(Ordering::Relaxed) >= 4, "the faulty replica must have received requests");
+    assert!(attempts.load(Ordering::Relaxed) >= 4, "the faulty replica must have received requests");
     // One of two POSTs reaches the faulty replica. It may have been processed, so it is not
     // retried.
     let mut statuses = Vec::new();
@@ -243,18 +245,18 @@ async fn what_was_never_answered_is_asked_of_another_replica_if_it_may_be_done_t
     statuses.sort_unstable();
     assert_eq!(statuses, [200, 502]);
     // A POST whose connection is refused was never sent, so it is retried on the other replica.
-    mesh.plane.apply(2, http(port, &[refuses, good.port]));
+    mesh.plane.apply(2, http_table(port, &[closed_port, good.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     for _ in 0..4 {
         let (status, _, text) = client.send(request("POST", "/", "some")).await;
-        assert_eq!((status, name(&text)), (StatusCode::OK, "good"));
+        assert_eq!((status, replica_name(&text)), (StatusCode::OK, "good"));
     }
-    mesh.plane.apply(3, http(port, &[refuses]));
+    mesh.plane.apply(3, http_table(port, &[closed_port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 3 });
     let (status, _, text) = client.send(request("GET", "/", "")).await;
     assert_eq!(status, StatusCode::BAD_GATEWAY);
     assert!(text.contains("no replica could be reached") && text.lines().count() == 1, "{text}");
-    mesh.plane.apply(4, http(port, &[]));
+    mesh.plane.apply(4, http_table(port, &[]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 4 });
     let (status, _, text) = client.send(request("GET", "/", "")).await;
     assert_eq!((status, text), (StatusCode::SERVICE_UNAVAILABLE, format!("port {port}: no replica is ready\n")));
@@ -264,32 +266,32 @@ async fn what_was_never_answered_is_asked_of_another_replica_if_it_may_be_done_t
 }
 
 #[tokio::test]
-async fn a_request_holds_up_its_replicas_stop_until_it_has_its_answer() {
+async fn open_request_delays_drain_until_response() {
     let (mut a, b) = (server("a").await, server("b").await);
     let port = free_port().await;
     let mut mesh = Mesh::start();
-    mesh.plane.apply(1, http(port, &[a.port]));
+    mesh.plane.apply(1, http_table(port, &[a.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    let asked = tokio::spawn(async move {
-        let mut client = Client::to(port).await;
+    let client_task = tokio::spawn(async move {
+        let mut client = Client::connect(port).await;
         (client.get("/held").await, client.get("/").await)
     });
-    within("the request to reach its replica", a.holds.wait_for(|holds| *holds)).await.unwrap();
-    let mut without = (*http(port, &[a.port, b.port])).clone();
-    without.ports.values_mut().for_each(|backends| *backends = backends[1..].into());
-    mesh.plane.apply(2, Arc::new(without));
+    within("the request to reach its replica", a.is_blocked.wait_for(|is_blocked| *is_blocked)).await.unwrap();
+    let mut updated = (*http_table(port, &[a.port, b.port])).clone();
+    updated.ports.values_mut().for_each(|backends| *backends = backends[1..].into());
+    mesh.plane.apply(2, Arc::new(updated));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 2 });
     mesh.plane.await_drained(TaskId::from_u128(1), true);
-    assert!(!mesh.plane.is_quiet(TaskId::from_u128(1)));
-    a.let_go.cancel();
+    assert!(!mesh.plane.is_idle(TaskId::from_u128(1)));
+    a.release.cancel();
     assert_eq!(mesh.event().await, MeshEvent::Drained { task: TaskId::from_u128(1) });
-    let (held, next) = within("both responses", asked).await.unwrap();
-    assert_eq!((name(&held), name(&next)), ("a", "b"));
+    let (held, next) = within("both responses", client_task).await.unwrap();
+    assert_eq!((replica_name(&held), replica_name(&next)), ("a", "b"));
 }
 
 #[tokio::test]
-async fn upgrades_pass_as_bytes() {
-    let listener = TcpListener::bind((HERE, 0)).await.unwrap();
+async fn upgraded_connection_forwards_raw_bytes() {
+    let listener = TcpListener::bind((LOCALHOST, 0)).await.unwrap();
     let target = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
@@ -299,59 +301,59 @@ async fn upgrades_pass_as_bytes() {
         }
         let head = String::from_utf8(head).unwrap().to_lowercase();
         assert!(head.contains("connection: upgrade\r\n") && head.contains("upgrade: websocket\r\n"), "{head}");
-        let answer = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-        stream.write_all(answer.as_bytes()).await.unwrap();
-        let mut word = [0; 5];
-        stream.read_exact(&mut word).await.unwrap();
-        stream.write_all(&word.map(|byte| byte.to_ascii_uppercase())).await.unwrap();
+        let response = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
+        stream.write_all(response.as_bytes()).await.unwrap();
+        let mut payload = [0; 5];
+        stream.read_exact(&mut payload).await.unwrap();
+        stream.write_all(&payload.map(|byte| byte.to_ascii_uppercase())).await.unwrap();
     });
     let port = free_port().await;
     let mut mesh = Mesh::start();
-    mesh.plane.apply(1, http(port, &[target]));
+    mesh.plane.apply(1, http_table(port, &[target]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    let talk = async {
-        let mut client = Client::to(port).await;
-        let mut asked = request("GET", "/chat", "");
-        asked.headers_mut().insert("connection", "Upgrade".parse().unwrap());
-        asked.headers_mut().insert("upgrade", "websocket".parse().unwrap());
-        let answer = client.0.send_request(asked).await.unwrap();
+    let exchange = async {
+        let mut client = Client::connect(port).await;
+        let mut upgrade_request = request("GET", "/chat", "");
+        upgrade_request.headers_mut().insert("connection", "Upgrade".parse().unwrap());
+        upgrade_request.headers_mut().insert("upgrade", "websocket".parse().unwrap());
+        let response = client.0.send_request(upgrade_request).await.unwrap();
         assert_eq!(
-            (answer.status(), answer.headers()["upgrade"].as_bytes()),
+            (response.status(), response.headers()["upgrade"].as_bytes()),
             (StatusCode::SWITCHING_PROTOCOLS, &b"websocket"[..])
         );
-        let mut stream = TokioIo::new(hyper::upgrade::on(answer).await.unwrap());
+        let mut stream = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
         stream.write_all(b"hello").await.unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut echoed = String::new();
+        stream.read_to_string(&mut echoed).await.unwrap();
+        echoed
     };
-    assert_eq!(within("the echo", talk).await, "HELLO");
+    assert_eq!(within("the echo", exchange).await, "HELLO");
 }
 
 #[tokio::test]
-async fn h2c_clients_are_served_and_replicas_that_speak_it_are_spoken_to_with_trailers() {
+async fn h2c_works_on_both_sides_and_preserves_trailers() {
     let a = server("a").await;
-    let (plain, grpc) = (free_port().await, free_port().await);
-    let mut both = (*http(plain, &[a.port])).clone();
-    let other = with(AppProtocol::H2c, grpc, &[a.port]);
-    both.ports.extend(other.ports.clone());
-    both.options.extend(other.options.clone());
+    let (http_port, grpc_port) = (free_port().await, free_port().await);
+    let mut routes = (*http_table(http_port, &[a.port])).clone();
+    let other = table_with_protocol(AppProtocol::H2c, grpc_port, &[a.port]);
+    routes.ports.extend(other.ports.clone());
+    routes.options.extend(other.options.clone());
     let mut mesh = Mesh::start();
-    mesh.plane.apply(1, Arc::new(both));
+    mesh.plane.apply(1, Arc::new(routes));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    for (port, version) in [(plain, "HTTP/1.1"), (grpc, "HTTP/2.0")] {
-        let stream = TcpStream::connect((HERE, port)).await.unwrap();
+    for (port, version) in [(http_port, "HTTP/1.1"), (grpc_port, "HTTP/2.0")] {
+        let stream = TcpStream::connect((LOCALHOST, port)).await.unwrap();
         let (sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await.unwrap();
         tokio::spawn(connection);
-        let asked = (0..20).map(|_| {
+        let requests = (0..20).map(|_| {
             let mut sender = sender.clone();
             async move {
-                let request: Request<Text> =
+                let request: Request<TextBody> =
                     Request::builder().uri("http://shop/x").header("te", "trailers").body(Full::default()).unwrap();
                 sender.send_request(request).await.unwrap().into_body().collect().await.unwrap()
             }
         });
-        for body in within("all responses", futures_util::future::join_all(asked)).await {
+        for body in within("all responses", futures_util::future::join_all(requests)).await {
             let trailers = body.trailers().cloned().unwrap_or_default();
             let text = String::from_utf8(body.to_bytes().into()).unwrap();
             assert!(text.starts_with(&format!("a {version} GET /x 0\n")), "{text}");
@@ -359,21 +361,21 @@ async fn h2c_clients_are_served_and_replicas_that_speak_it_are_spoken_to_with_tr
         }
     }
     // An HTTP/1.1 client can use a port whose replicas use h2c.
-    let mut client = Client::to(grpc).await;
+    let mut client = Client::connect(grpc_port).await;
     assert!(client.get("/y").await.starts_with("a HTTP/2.0 GET /y 0\n"));
 }
 
 #[tokio::test]
-async fn at_the_end_answers_are_whole_and_say_that_the_connection_ends() {
+async fn shutdown_completes_responses_and_sends_connection_close() {
     let mut a = server("a").await;
     let port = free_port().await;
     let mut mesh = Mesh::start();
-    mesh.plane.apply(1, http(port, &[a.port]));
+    mesh.plane.apply(1, http_table(port, &[a.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    let mut idle = Client::to(port).await;
+    let mut idle = Client::connect(port).await;
     idle.get("/").await;
-    let asked = tokio::spawn(async move { Client::to(port).await.send(request("GET", "/held", "")).await });
-    within("the request to reach its replica", a.holds.wait_for(|holds| *holds)).await.unwrap();
+    let client_task = tokio::spawn(async move { Client::connect(port).await.send(request("GET", "/held", "")).await });
+    within("the request to reach its replica", a.is_blocked.wait_for(|is_blocked| *is_blocked)).await.unwrap();
     let closing = tokio::spawn(mesh.plane.close());
     // A connection between requests is closed immediately.
     within("the idle connection to close", async {
@@ -382,28 +384,28 @@ async fn at_the_end_answers_are_whole_and_say_that_the_connection_ends() {
         }
     })
     .await;
-    a.let_go.cancel();
-    let (status, headers, text) = within("the response", asked).await.unwrap();
-    assert_eq!((status, name(&text)), (StatusCode::OK, "a"));
+    a.release.cancel();
+    let (status, headers, text) = within("the response", client_task).await.unwrap();
+    assert_eq!((status, replica_name(&text)), (StatusCode::OK, "a"));
     assert_eq!(headers["connection"], "close");
     within("the shutdown", closing).await.unwrap();
-    assert!(TcpStream::connect((HERE, port)).await.is_err(), "the port must be closed");
+    assert!(TcpStream::connect((LOCALHOST, port)).await.is_err(), "the port must be closed");
 }
 
 #[tokio::test]
-async fn heads_are_bounded() {
+async fn oversized_request_head_is_rejected() {
     let a = server("a").await;
     let port = free_port().await;
     let mut mesh = Mesh::start();
-    mesh.plane.apply(1, http(port, &[a.port]));
+    mesh.plane.apply(1, http_table(port, &[a.port]));
     assert_eq!(mesh.event().await, MeshEvent::Applied { version: 1 });
-    let mut stream = TcpStream::connect((HERE, port)).await.unwrap();
-    let talk = async {
+    let mut stream = TcpStream::connect((LOCALHOST, port)).await.unwrap();
+    let exchange = async {
         let _ = stream.write_all(b"GET / HTTP/1.1\r\nHost: shop\r\n").await;
         let line = format!("X-Long: {}\r\n", "x".repeat(1_000));
         // Send headers until the proxy closes the connection.
         while stream.write_all(line.as_bytes()).await.is_ok() {}
     };
-    within("the proxy to close the connection", talk).await;
-    assert_eq!(name(&Client::to(port).await.get("/").await), "a");
+    within("the proxy to close the connection", exchange).await;
+    assert_eq!(replica_name(&Client::connect(port).await.get("/").await), "a");
 }

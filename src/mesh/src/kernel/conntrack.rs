@@ -3,9 +3,9 @@
 //! The mesh's nftables rules set [`MARK`] on every connection that they forward. This module lists
 //! and deletes the entries with that mark.
 
-use super::netlink::{Attributes, Netlink, be16, be32, put};
+use super::netlink::{Attributes, Netlink, be16, be32, put_attribute};
 use super::rules::{MARK, Target};
-use crate::routing::QUIET_AFTER;
+use crate::routing::DRAIN_IDLE_TIME;
 use peer_model::spec::Protocol;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -39,15 +39,15 @@ const UDP: u8 = 17;
 
 /// A conntrack entry for a connection that the mesh's rules forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct ConntrackEntry {
     /// The address after DNAT: a local replica, or a replica's node port on another node.
-    pub at: SocketAddrV4,
+    pub backend_addr: SocketAddrV4,
     /// The protocol state of the connection.
-    pub flow: Flow,
+    pub state: ConnectionState,
     /// True if the kernel has seen a packet in the reply direction.
     pub replied: bool,
     /// Seconds until the kernel expires the entry, unless another packet arrives.
-    left_s: u32,
+    remaining_s: u32,
     /// Netlink attributes that identify the entry for deletion: the reply tuple and the id.
     ///
     /// The original tuple is not safe for this. A client that reuses its source port produces the
@@ -58,7 +58,7 @@ pub struct Entry {
 
 /// The state of a tracked connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Flow {
+pub enum ConnectionState {
     /// A UDP flow, which has no protocol state.
     Udp,
     /// The client sent a SYN, and the replica has not responded.
@@ -72,62 +72,62 @@ pub enum Flow {
     /// The first FIN was acknowledged. The other side may still send.
     CloseWait,
     /// Both sides sent a FIN (`LAST_ACK` or `TIME_WAIT`).
-    Over,
+    Finished,
     /// The connection was reset. A refused connection attempt also ends here if it reused the ports
     /// of an earlier connection.
-    Closed,
+    Reset,
 }
 
-impl Entry {
+impl ConntrackEntry {
     /// Returns the protocol and the address to which the connection is forwarded.
     pub fn target(&self) -> Target {
-        (if self.flow == Flow::Udp { Protocol::Udp } else { Protocol::Tcp }, self.at)
+        (if self.state == ConnectionState::Udp { Protocol::Udp } else { Protocol::Tcp }, self.backend_addr)
     }
 
     /// Returns true if the connection has ended and only its entry remains.
-    pub fn is_over(&self) -> bool {
-        matches!(self.flow, Flow::Over | Flow::Closed)
+    pub fn has_ended(&self) -> bool {
+        matches!(self.state, ConnectionState::Finished | ConnectionState::Reset)
     }
 }
 
 /// Selects entries in a dump. The kernel applies the filter, so only matching entries of a large
 /// table are copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Which {
+pub enum EntryFilter {
     /// All of the mesh's entries.
     All,
     /// Entries without a packet in the reply direction.
-    Unanswered,
+    Unreplied,
     /// Entries that are forwarded to this address.
-    At(Ipv4Addr),
+    BackendIp(Ipv4Addr),
 }
 
 /// Lists the mesh's conntrack entries that match `selector`.
-pub fn ours(netlink: &mut Netlink, which: Which) -> io::Result<Vec<Entry>> {
+pub fn list(netlink: &mut Netlink, selector: EntryFilter) -> io::Result<Vec<ConntrackEntry>> {
     let mut filter = Vec::new();
-    put(&mut filter, CTA_MARK, &MARK.to_be_bytes());
-    put(&mut filter, CTA_MARK_MASK, &MARK.to_be_bytes());
-    match which {
-        Which::All => {}
-        Which::Unanswered => {
-            put(&mut filter, CTA_STATUS, &0u32.to_be_bytes());
-            put(&mut filter, CTA_STATUS_MASK, &SEEN_REPLY.to_be_bytes());
+    put_attribute(&mut filter, CTA_MARK, &MARK.to_be_bytes());
+    put_attribute(&mut filter, CTA_MARK_MASK, &MARK.to_be_bytes());
+    match selector {
+        EntryFilter::All => {}
+        EntryFilter::Unreplied => {
+            put_attribute(&mut filter, CTA_STATUS, &0u32.to_be_bytes());
+            put_attribute(&mut filter, CTA_STATUS_MASK, &SEEN_REPLY.to_be_bytes());
         }
-        Which::At(ip) => {
+        EntryFilter::BackendIp(ip) => {
             let address = nested(CTA_TUPLE_IP, &[(CTA_IP_V4_SRC, &ip.octets())]);
-            put(&mut filter, CTA_TUPLE_REPLY | NESTED, &address);
+            put_attribute(&mut filter, CTA_TUPLE_REPLY | NESTED, &address);
             let by_source = CTA_FILTER_BY_SOURCE.to_ne_bytes();
             filter.extend(nested(CTA_FILTER, &[(CTA_FILTER_REPLY_FLAGS, &by_source)]));
         }
     }
     // Older kernels ignore filters that they do not support, so filter again here.
-    let is_wanted = |entry: &Entry| match which {
-        Which::All => true,
-        Which::Unanswered => !entry.replied,
-        Which::At(ip) => *entry.at.ip() == ip,
+    let is_selected = |entry: &ConntrackEntry| match selector {
+        EntryFilter::All => true,
+        EntryFilter::Unreplied => !entry.replied,
+        EntryFilter::BackendIp(ip) => *entry.backend_addr.ip() == ip,
     };
     let mut entries = Vec::new();
-    netlink.dump(CT_GET, AF_INET, &filter, |attributes| entries.extend(decode(attributes).filter(is_wanted)))?;
+    netlink.dump(CT_GET, AF_INET, &filter, |attributes| entries.extend(decode(attributes).filter(is_selected)))?;
     Ok(entries)
 }
 
@@ -140,76 +140,85 @@ pub fn count() -> usize {
 
 /// Deletes `entry`, so that the kernel treats the connection's next packet as a new connection. A
 /// missing entry is not an error.
-pub fn delete(netlink: &mut Netlink, entry: &Entry) -> io::Result<()> {
-    match netlink.act(CT_DELETE, AF_INET, &entry.key) {
+pub fn delete(netlink: &mut Netlink, entry: &ConntrackEntry) -> io::Result<()> {
+    match netlink.execute(CT_DELETE, AF_INET, &entry.key) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
 }
 
-fn decode(attributes: &[u8]) -> Option<Entry> {
-    let (mut at, mut status, mut left_s, mut state, mut mark) = (None, 0, 0, 0, 0);
+fn decode(attributes: &[u8]) -> Option<ConntrackEntry> {
+    let (mut backend_addr, mut status, mut remaining_s, mut tcp_state, mut mark) = (None, 0, 0, 0, 0);
     let mut key = Vec::new();
     for (kind, value) in Attributes(attributes) {
         match kind {
-            CTA_ID => put(&mut key, CTA_ID, value),
+            CTA_ID => put_attribute(&mut key, CTA_ID, value),
             CTA_TUPLE_REPLY => {
-                at = source(value);
-                put(&mut key, CTA_TUPLE_REPLY | NESTED, value);
+                backend_addr = decode_source(value);
+                put_attribute(&mut key, CTA_TUPLE_REPLY | NESTED, value);
             }
             CTA_STATUS => status = be32(value)?,
-            CTA_TIMEOUT => left_s = be32(value)?,
+            CTA_TIMEOUT => remaining_s = be32(value)?,
             CTA_MARK => mark = be32(value)?,
             CTA_PROTOINFO => {
                 let tcp = Attributes(value).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP);
-                let of = tcp.and_then(|(_, tcp)| Attributes(tcp).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP_STATE));
-                state = of.and_then(|(_, state)| state.first().copied()).unwrap_or(0);
+                let attribute =
+                    tcp.and_then(|(_, tcp)| Attributes(tcp).find(|(kind, _)| *kind == CTA_PROTOINFO_TCP_STATE));
+                tcp_state = attribute.and_then(|(_, state)| state.first().copied()).unwrap_or(0);
             }
             _ => {}
         }
     }
-    let (protocol, at) = at?;
-    let flow = match (protocol, state) {
-        (Protocol::Udp, _) => Flow::Udp,
+    let (protocol, backend_addr) = backend_addr?;
+    let connection_state = match (protocol, tcp_state) {
+        (Protocol::Udp, _) => ConnectionState::Udp,
         // State 9 is a simultaneous open.
-        (_, 1 | 9) => Flow::SynSent,
-        (_, 2) => Flow::SynReceived,
-        (_, 3) => Flow::Established,
-        (_, 4) => Flow::FinWait,
-        (_, 5) => Flow::CloseWait,
-        (_, 8) => Flow::Closed,
-        _ => Flow::Over,
+        (_, 1 | 9) => ConnectionState::SynSent,
+        (_, 2) => ConnectionState::SynReceived,
+        (_, 3) => ConnectionState::Established,
+        (_, 4) => ConnectionState::FinWait,
+        (_, 5) => ConnectionState::CloseWait,
+        (_, 8) => ConnectionState::Reset,
+        _ => ConnectionState::Finished,
     };
     // Check the mark again, because an old kernel may ignore the filter.
-    (mark & MARK == MARK).then_some(Entry { at, flow, replied: status & SEEN_REPLY != 0, left_s, key })
+    (mark & MARK == MARK).then_some(ConntrackEntry {
+        backend_addr,
+        state: connection_state,
+        replied: status & SEEN_REPLY != 0,
+        remaining_s,
+        key,
+    })
 }
 
 /// Encodes a nested attribute from `parts`.
 fn nested(kind: u16, parts: &[(u16, &[u8])]) -> Vec<u8> {
     let mut value = Vec::new();
     for (kind, part) in parts {
-        put(&mut value, *kind, part);
+        put_attribute(&mut value, *kind, part);
     }
-    let mut whole = Vec::new();
-    put(&mut whole, kind | NESTED, &value);
-    whole
+    let mut encoded = Vec::new();
+    put_attribute(&mut encoded, kind | NESTED, &value);
+    encoded
 }
 
-fn source(tuple: &[u8]) -> Option<(Protocol, SocketAddrV4)> {
-    let part = |of: &'_ [u8], wanted: u16| Attributes(of).find(|(kind, _)| *kind == wanted).map(|(_, v)| v.to_vec());
-    let (ip, proto) = (part(tuple, CTA_TUPLE_IP)?, part(tuple, CTA_TUPLE_PROTO)?);
-    let protocol = match *part(&proto, CTA_PROTO_NUM)?.first()? {
+fn decode_source(tuple: &[u8]) -> Option<(Protocol, SocketAddrV4)> {
+    let find_attribute = |attributes: &'_ [u8], wanted_kind: u16| {
+        Attributes(attributes).find(|(kind, _)| *kind == wanted_kind).map(|(_, v)| v.to_vec())
+    };
+    let (ip, proto) = (find_attribute(tuple, CTA_TUPLE_IP)?, find_attribute(tuple, CTA_TUPLE_PROTO)?);
+    let protocol = match *find_attribute(&proto, CTA_PROTO_NUM)?.first()? {
         TCP => Protocol::Tcp,
         UDP => Protocol::Udp,
         _ => return None,
     };
-    let address = Ipv4Addr::from(be32(&part(&ip, CTA_IP_V4_SRC)?)?);
-    Some((protocol, SocketAddrV4::new(address, be16(&part(&proto, CTA_PROTO_SRC_PORT)?)?)))
+    let address = Ipv4Addr::from(be32(&find_attribute(&ip, CTA_IP_V4_SRC)?)?);
+    Some((protocol, SocketAddrV4::new(address, be16(&find_attribute(&proto, CTA_PROTO_SRC_PORT)?)?)))
 }
 
 /// How long a finished connection counts as recent, in seconds. Includes up to one second of kernel
 /// rounding.
-const JUST_ENDED_S: u32 = 2;
+const RECENTLY_FINISHED_S: u32 = 2;
 
 /// The kernel's conntrack timeouts per state, in seconds. An entry's idle time is its timeout minus
 /// its remaining time.
@@ -226,35 +235,36 @@ pub struct Timeouts {
     unacknowledged: u32,
     retransmitted: u32,
     udp: u32,
-    udp_both_ways: u32,
+    udp_stream: u32,
 }
 
 impl Timeouts {
     /// Reads the timeouts of this network namespace. Uses the kernel's default for any that cannot
     /// be read.
     pub fn read() -> Self {
-        let of = |name: &str, usual: u32| {
+        let read_sysctl = |name: &str, default_s: u32| {
             let text = std::fs::read_to_string(format!("/proc/sys/net/netfilter/nf_conntrack_{name}"));
-            text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(usual)
+            text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(default_s)
         };
         Self {
-            syn_sent: of("tcp_timeout_syn_sent", 120),
-            syn_received: of("tcp_timeout_syn_recv", 60),
-            established: of("tcp_timeout_established", 432_000),
-            fin_wait: of("tcp_timeout_fin_wait", 120),
-            close_wait: of("tcp_timeout_close_wait", 60),
-            time_wait: of("tcp_timeout_time_wait", 120),
-            unacknowledged: of("tcp_timeout_unacknowledged", 300),
-            retransmitted: of("tcp_timeout_max_retrans", 300),
-            udp: of("udp_timeout", 30),
-            udp_both_ways: of("udp_timeout_stream", 120),
+            syn_sent: read_sysctl("tcp_timeout_syn_sent", 120),
+            syn_received: read_sysctl("tcp_timeout_syn_recv", 60),
+            established: read_sysctl("tcp_timeout_established", 432_000),
+            fin_wait: read_sysctl("tcp_timeout_fin_wait", 120),
+            close_wait: read_sysctl("tcp_timeout_close_wait", 60),
+            time_wait: read_sysctl("tcp_timeout_time_wait", 120),
+            unacknowledged: read_sysctl("tcp_timeout_unacknowledged", 300),
+            retransmitted: read_sysctl("tcp_timeout_max_retrans", 300),
+            udp: read_sysctl("udp_timeout", 30),
+            udp_stream: read_sysctl("udp_timeout_stream", 120),
         }
     }
 
     /// Returns true if both sides closed the connection at most [`RECENTLY_FINISHED_S`] seconds
     /// ago.
-    pub fn has_just_ended(&self, entry: &Entry) -> bool {
-        entry.flow == Flow::Over && self.time_wait.saturating_sub(entry.left_s) <= JUST_ENDED_S
+    pub fn recently_finished(&self, entry: &ConntrackEntry) -> bool {
+        entry.state == ConnectionState::Finished
+            && self.time_wait.saturating_sub(entry.remaining_s) <= RECENTLY_FINISHED_S
     }
 
     /// Returns true if the connection makes no progress: it never got a reply, or sent data has
@@ -262,41 +272,51 @@ impl Timeouts {
     ///
     /// Unacknowledged data is visible because it shortens the timeout of an established connection.
     /// A UDP entry gives no such signal and always counts as stuck.
-    pub fn is_stuck(&self, entry: &Entry) -> bool {
-        match entry.flow {
-            Flow::Udp | Flow::SynSent | Flow::SynReceived | Flow::Over | Flow::Closed => true,
+    pub fn is_stuck(&self, entry: &ConntrackEntry) -> bool {
+        match entry.state {
+            ConnectionState::Udp
+            | ConnectionState::SynSent
+            | ConnectionState::SynReceived
+            | ConnectionState::Finished
+            | ConnectionState::Reset => true,
             // The kernel rounds the remaining time down.
-            Flow::Established => entry.left_s.saturating_add(2) <= self.unacknowledged.max(self.retransmitted),
-            Flow::FinWait | Flow::CloseWait => !self.is_busy(entry),
+            ConnectionState::Established => {
+                entry.remaining_s.saturating_add(2) <= self.unacknowledged.max(self.retransmitted)
+            }
+            ConnectionState::FinWait | ConnectionState::CloseWait => !self.is_active(entry),
         }
     }
 
     /// Returns true if the connection is open and had traffic within [`DRAIN_IDLE_TIME`]. An
     /// unknown idle time counts as active.
-    pub fn is_busy(&self, entry: &Entry) -> bool {
+    pub fn is_active(&self, entry: &ConntrackEntry) -> bool {
         // The kernel rounds the remaining time down.
-        !entry.is_over() && self.quiet_s(entry).is_none_or(|quiet| u64::from(quiet) <= QUIET_AFTER.as_secs())
+        !entry.has_ended() && self.idle_s(entry).is_none_or(|idle| u64::from(idle) <= DRAIN_IDLE_TIME.as_secs())
     }
 
     /// Returns true if a UDP flow is idle. This becomes true one second before [`Self::is_active`]
     /// becomes false, so the forwarding node reroutes the flow before the replica's node stops the
     /// replica.
-    pub fn rests(&self, flow: &Entry) -> bool {
-        self.quiet_s(flow).is_some_and(|quiet| u64::from(quiet) >= QUIET_AFTER.as_secs())
+    pub fn is_idle(&self, entry: &ConntrackEntry) -> bool {
+        self.idle_s(entry).is_some_and(|idle| u64::from(idle) >= DRAIN_IDLE_TIME.as_secs())
     }
 
     /// Returns the entry's idle time in seconds, rounded up, or `None` if it is unknown.
-    fn quiet_s(&self, entry: &Entry) -> Option<u32> {
-        let (full, others): (u32, &[u32]) = match entry.flow {
-            Flow::Over | Flow::Closed => return None,
-            Flow::Udp => (self.udp_both_ways, &[self.udp]),
-            Flow::SynSent => (self.syn_sent, &[]),
-            Flow::SynReceived => (self.syn_received, &[]),
-            Flow::Established => (self.established, &[self.unacknowledged, self.retransmitted]),
-            Flow::FinWait => (self.fin_wait, &[self.unacknowledged, self.retransmitted]),
-            Flow::CloseWait => (self.close_wait, &[self.unacknowledged, self.retransmitted]),
+    fn idle_s(&self, entry: &ConntrackEntry) -> Option<u32> {
+        let (state_timeout, shorter_timeouts): (u32, &[u32]) = match entry.state {
+            ConnectionState::Finished | ConnectionState::Reset => return None,
+            ConnectionState::Udp => (self.udp_stream, &[self.udp]),
+            ConnectionState::SynSent => (self.syn_sent, &[]),
+            ConnectionState::SynReceived => (self.syn_received, &[]),
+            ConnectionState::Established => (self.established, &[self.unacknowledged, self.retransmitted]),
+            ConnectionState::FinWait => (self.fin_wait, &[self.unacknowledged, self.retransmitted]),
+            ConnectionState::CloseWait => (self.close_wait, &[self.unacknowledged, self.retransmitted]),
         };
-        others.iter().chain([&full]).filter_map(|timeout| timeout.checked_sub(entry.left_s)).min()
+        shorter_timeouts
+            .iter()
+            .chain([&state_timeout])
+            .filter_map(|timeout| timeout.checked_sub(entry.remaining_s))
+            .min()
     }
 }
 
@@ -310,40 +330,43 @@ mod tests {
         let ip = nested(CTA_TUPLE_IP, &[(CTA_IP_V4_SRC, &from), (2, &[10, 0, 0, 9])]);
         let number = [TCP];
         let proto = nested(CTA_TUPLE_PROTO, &[(CTA_PROTO_NUM, &number), (CTA_PROTO_SRC_PORT, &port.to_be_bytes())]);
-        let mut whole = Vec::new();
-        put(&mut whole, kind | NESTED, &[ip, proto].concat());
-        whole
+        let mut encoded = Vec::new();
+        put_attribute(&mut encoded, kind | NESTED, &[ip, proto].concat());
+        encoded
     }
 
-    fn bytes(state: u8, left_s: u32, status: u32, mark: u32) -> Vec<u8> {
+    fn encode_entry(state: u8, remaining_s: u32, status: u32, mark: u32) -> Vec<u8> {
         let mut bytes = tuple(CTA_TUPLE_ORIG, [10, 0, 0, 9], 40_000);
         bytes.extend(tuple(CTA_TUPLE_REPLY, [172, 17, 0, 2], 8080));
-        put(&mut bytes, CTA_STATUS, &status.to_be_bytes());
-        put(&mut bytes, CTA_TIMEOUT, &left_s.to_be_bytes());
-        put(&mut bytes, CTA_MARK, &mark.to_be_bytes());
+        put_attribute(&mut bytes, CTA_STATUS, &status.to_be_bytes());
+        put_attribute(&mut bytes, CTA_TIMEOUT, &remaining_s.to_be_bytes());
+        put_attribute(&mut bytes, CTA_MARK, &mark.to_be_bytes());
         let tcp = nested(CTA_PROTOINFO_TCP, &[(CTA_PROTOINFO_TCP_STATE, &[state])]);
-        put(&mut bytes, CTA_PROTOINFO | NESTED, &tcp);
-        put(&mut bytes, CTA_ID, &[1, 2, 3, 4]);
+        put_attribute(&mut bytes, CTA_PROTOINFO | NESTED, &tcp);
+        put_attribute(&mut bytes, CTA_ID, &[1, 2, 3, 4]);
         bytes
     }
 
     #[test]
-    fn an_entry_is_read_and_one_cut_short_anywhere_is_no_other() {
-        let whole = bytes(3, 431_999, SEEN_REPLY, MARK | 5);
-        let entry = decode(&whole).unwrap();
-        assert_eq!((entry.at, entry.flow), ("172.17.0.2:8080".parse().unwrap(), Flow::Established));
-        assert_eq!((entry.replied, entry.left_s), (true, 431_999));
+    fn entry_decodes_and_truncation_never_changes_its_address() {
+        let encoded = encode_entry(3, 431_999, SEEN_REPLY, MARK | 5);
+        let entry = decode(&encoded).unwrap();
+        assert_eq!(
+            (entry.backend_addr, entry.state),
+            ("172.17.0.2:8080".parse().unwrap(), ConnectionState::Established)
+        );
+        assert_eq!((entry.replied, entry.remaining_s), (true, 431_999));
         assert!(entry.key.starts_with(&tuple(CTA_TUPLE_REPLY, [172, 17, 0, 2], 8080)));
         assert!(entry.key.ends_with(&[1, 2, 3, 4]));
-        for length in 0..whole.len() {
-            assert!(decode(&whole[..length]).is_none_or(|cut| cut.at == entry.at));
+        for length in 0..encoded.len() {
+            assert!(decode(&encoded[..length]).is_none_or(|truncated| truncated.backend_addr == entry.backend_addr));
         }
-        assert!(!decode(&bytes(1, 100, 0, MARK)).unwrap().replied);
-        assert_eq!(decode(&bytes(3, 100, 0, MARK >> 1)), None, "an entry without the mesh's mark is ignored");
+        assert!(!decode(&encode_entry(1, 100, 0, MARK)).unwrap().replied);
+        assert_eq!(decode(&encode_entry(3, 100, 0, MARK >> 1)), None, "an entry without the mesh's mark is ignored");
     }
 
     #[test]
-    fn what_is_left_of_its_time_tells_how_long_a_connection_has_been_quiet() {
+    fn idle_time_is_derived_from_remaining_timeout() {
         let timeouts = Timeouts {
             syn_sent: 120,
             syn_received: 60,
@@ -354,21 +377,33 @@ mod tests {
             unacknowledged: 300,
             retransmitted: 300,
             udp: 30,
-            udp_both_ways: 120,
+            udp_stream: 120,
         };
-        let busy = |state, left_s| timeouts.is_busy(&decode(&bytes(state, left_s, SEEN_REPLY, MARK)).unwrap());
-        assert!(busy(3, 431_999) && busy(3, 431_997) && !busy(3, 431_996));
-        assert!(busy(3, 299) && !busy(3, 296), "unacknowledged data shortens the timeout");
-        assert!(busy(2, 60) && busy(5, 58) && !busy(4, 90));
-        assert!(busy(3, 500_000), "the timeout was lowered after the last packet");
-        assert!(!busy(7, 120) && !busy(8, 10), "closed");
-        let stuck = |state, left_s| timeouts.is_stuck(&decode(&bytes(state, left_s, SEEN_REPLY, MARK)).unwrap());
+        let active = |state, remaining_s| {
+            timeouts.is_active(&decode(&encode_entry(state, remaining_s, SEEN_REPLY, MARK)).unwrap())
+        };
+        assert!(active(3, 431_999) && active(3, 431_997) && !active(3, 431_996));
+        assert!(active(3, 299) && !active(3, 296), "unacknowledged data shortens the timeout");
+        assert!(active(2, 60) && active(5, 58) && !active(4, 90));
+        assert!(active(3, 500_000), "the timeout was lowered after the last packet");
+        assert!(!active(7, 120) && !active(8, 10), "closed");
+        let stuck = |state, remaining_s| {
+            timeouts.is_stuck(&decode(&encode_entry(state, remaining_s, SEEN_REPLY, MARK)).unwrap())
+        };
         assert!(stuck(3, 298) && !stuck(3, 299) && !stuck(3, 431_000), "an idle connection is not stuck");
         assert!(stuck(1, 120) && stuck(5, 40) && !stuck(5, 60));
-        let flow = |left_s| Entry { flow: Flow::Udp, ..decode(&bytes(0, left_s, SEEN_REPLY, MARK)).unwrap() };
-        assert!(!timeouts.rests(&flow(118)) && timeouts.rests(&flow(117)), "an idle flow is rerouted");
-        assert!(timeouts.is_busy(&flow(117)) && !timeouts.is_busy(&flow(116)), "its replica is stopped a second later");
-        let ended = |state, left_s| timeouts.has_just_ended(&decode(&bytes(state, left_s, SEEN_REPLY, MARK)).unwrap());
+        let udp_entry = |remaining_s| ConntrackEntry {
+            state: ConnectionState::Udp,
+            ..decode(&encode_entry(0, remaining_s, SEEN_REPLY, MARK)).unwrap()
+        };
+        assert!(!timeouts.is_idle(&udp_entry(118)) && timeouts.is_idle(&udp_entry(117)), "an idle flow is rerouted");
+        assert!(
+            timeouts.is_active(&udp_entry(117)) && !timeouts.is_active(&udp_entry(116)),
+            "its replica is stopped a second later"
+        );
+        let ended = |state, remaining_s| {
+            timeouts.recently_finished(&decode(&encode_entry(state, remaining_s, SEEN_REPLY, MARK)).unwrap())
+        };
         assert!(ended(7, 119) && !ended(7, 116) && !ended(3, 119));
     }
 }

@@ -3,10 +3,10 @@
 //!
 //! Only one agent per network namespace may own the rules. Every command has a timeout.
 
-use super::conntrack::Which;
+use super::conntrack::EntryFilter;
 use super::netlink::Netlink;
-use super::rules::{MARK, Rules, Style, TABLE};
-use super::{Found, conntrack, rules};
+use super::rules::{MARK, RuleConfig, Rules, TABLE};
+use super::{KernelAccess, conntrack, rules};
 use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
@@ -19,18 +19,18 @@ use tokio::time::timeout;
 const TOOL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Name of the abstract Unix socket that serves as the lock. It is scoped to the network namespace,
 /// and the kernel releases it when the process exits for any reason.
-const LOCK: &[u8] = b"peer-mesh-kernel";
-const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
+const LOCK_NAME: &[u8] = b"peer-mesh-kernel";
+const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
 
 /// Exclusive ownership of the mesh's rules in this network namespace. Released on drop.
-pub struct Lock {
-    _held: UnixListener,
+pub struct RulesLock {
+    _socket: UnixListener,
 }
 
-impl Lock {
+impl RulesLock {
     /// Takes the lock. Fails with `AddrInUse` if another agent holds it.
     pub fn take() -> io::Result<Self> {
-        UnixListener::bind_addr(&SocketAddr::from_abstract_name(LOCK)?).map(|_held| Self { _held })
+        UnixListener::bind_addr(&SocketAddr::from_abstract_name(LOCK_NAME)?).map(|_socket| Self { _socket })
     }
 }
 
@@ -38,8 +38,8 @@ impl Lock {
 ///
 /// # Errors
 /// Returns the reason why the kernel data plane cannot be used.
-pub async fn examine(style: Style) -> Result<Found, String> {
-    let lock = Lock::take().map_err(|error| match error.kind() {
+pub async fn acquire(config: RuleConfig) -> Result<KernelAccess, String> {
+    let lock = RulesLock::take().map_err(|error| match error.kind() {
         io::ErrorKind::AddrInUse => {
             "another agent in this network namespace already uses the kernel data plane".to_owned()
         }
@@ -50,9 +50,9 @@ pub async fn examine(style: Style) -> Result<Found, String> {
         io::ErrorKind::PermissionDenied => "CAP_NET_ADMIN is required".to_owned(),
         _ => format!("nf_tables is unavailable: {error}"),
     })?;
-    conntrack::ours(&mut netlink, Which::Unanswered)
+    conntrack::list(&mut netlink, EntryFilter::Unreplied)
         .map_err(|error| format!("connection tracking is unavailable: {error}"))?;
-    nft(&["-c"], &rules::sample().text(&style))
+    nft(&["-c"], &rules::sample().render(&config))
         .await
         .map_err(|error| format!("nft failed to validate the mesh's rules: {error}"))?;
     run("iptables", &["--version"], "")
@@ -63,18 +63,18 @@ pub async fn examine(style: Style) -> Result<Found, String> {
             "the Docker Engine uses its nftables backend, whose filter cannot be opened for mesh traffic".to_owned()
         );
     }
-    Ok(Found { style, lock })
+    Ok(KernelAccess { config, lock })
 }
 
 /// Returns the `nft` listing of the mesh's table, or `None` if the table does not exist or `nft`
 /// fails.
-pub async fn left() -> Option<String> {
+pub async fn list_rules() -> Option<String> {
     run("nft", &["list", "table", "ip", TABLE], "").await.ok()
 }
 
 /// Atomically replaces the mesh's table with `rules`.
-pub async fn write(rules: &Rules, style: &Style) -> Result<(), String> {
-    nft(&[], &rules.text(style)).await.map(drop)
+pub async fn write_rules(rules: &Rules, config: &RuleConfig) -> Result<(), String> {
+    nft(&[], &rules.render(config)).await.map(drop)
 }
 
 /// Adds a rule to the `DOCKER-USER` chain that accepts mesh traffic. Returns true if the rule is
@@ -82,44 +82,44 @@ pub async fn write(rules: &Rules, style: &Style) -> Result<(), String> {
 ///
 /// Without the rule, the engine drops forwarded traffic that it did not set up itself. The chain
 /// does not exist until the engine has created it.
-pub async fn open_engine_filter() -> bool {
-    let rule = engine_rule();
-    let with = |command: &'static str| {
+pub async fn add_docker_accept_rule() -> bool {
+    let rule = docker_accept_rule();
+    let args_for = |command: &'static str| {
         let mut args = vec!["-w", "5", command, "DOCKER-USER"];
         args.extend(rule.iter().map(String::as_str));
         args
     };
-    if run("iptables", &with("-C"), "").await.is_ok() {
+    if run("iptables", &args_for("-C"), "").await.is_ok() {
         return true;
     }
-    run("iptables", &with("-I"), "").await.is_ok()
+    run("iptables", &args_for("-I"), "").await.is_ok()
 }
 
 /// Removes the mesh's rule from the `DOCKER-USER` chain.
-pub async fn close_engine_filter() {
-    let rule = engine_rule();
+pub async fn remove_docker_accept_rule() {
+    let rule = docker_accept_rule();
     let mut args = vec!["-w", "5", "-D", "DOCKER-USER"];
     args.extend(rule.iter().map(String::as_str));
     // The command fails if the rule is already gone, which is the desired state.
     let _ = run("iptables", &args, "").await;
 }
 
-fn engine_rule() -> [String; 10] {
+fn docker_accept_rule() -> [String; 10] {
     let mark = format!("{MARK:#x}/{MARK:#x}");
     ["-m", "connmark", "--mark", &mark, "-m", "comment", "--comment", "peer mesh", "-j", "ACCEPT"].map(str::to_owned)
 }
 
 /// Enables IPv4 forwarding between the host's networks, as the engine also does.
-pub fn forward() -> io::Result<()> {
-    if std::fs::read_to_string(FORWARDING)?.trim() == "0" {
+pub fn enable_ip_forwarding() -> io::Result<()> {
+    if std::fs::read_to_string(IP_FORWARD_PATH)?.trim() == "0" {
         tracing::info!("enabling net.ipv4.ip_forward so that this machine can forward connections to replicas");
-        std::fs::write(FORWARDING, "1")?;
+        std::fs::write(IP_FORWARD_PATH, "1")?;
     }
     Ok(())
 }
 
-async fn nft(more: &[&str], text: &str) -> Result<String, String> {
-    let args: Vec<&str> = more.iter().copied().chain(["-f", "-"]).collect();
+async fn nft(extra_args: &[&str], text: &str) -> Result<String, String> {
+    let args: Vec<&str> = extra_args.iter().copied().chain(["-f", "-"]).collect();
     run("nft", &args, text).await
 }
 
@@ -141,11 +141,11 @@ async fn run(tool: &str, args: &[&str], input: &str) -> Result<String, String> {
         Ok(Ok(Output { status, stdout, .. })) if status.success() => Ok(String::from_utf8_lossy(&stdout).into_owned()),
         Ok(Ok(output)) => {
             let text = String::from_utf8_lossy(&output.stderr);
-            let first = text
+            let first_line = text
                 .lines()
                 .find(|line| !line.trim().is_empty())
                 .unwrap_or("the command failed without an error message");
-            Err(first.chars().take(300).collect())
+            Err(first_line.chars().take(300).collect())
         }
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Err(format!("{tool} is not installed")),
         Ok(Err(error)) => Err(error.to_string()),

@@ -21,20 +21,20 @@ mod rules;
 mod tests;
 mod view;
 
-use super::routing::Shared;
-use super::{DataPlane, Events, TunnelKind, Tunnels, Userspace, View};
-use conntrack::{Entry, Flow, Timeouts, Which};
+use super::routing::RoutingState;
+use super::{DataPlane, MeshEventSender, MeshView, TunnelKind, TunnelOpener, UserspaceDataPlane};
+use conntrack::{ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
 use futures_util::future::BoxFuture;
-use host::Lock;
-pub use host::examine;
+use host::RulesLock;
+pub use host::acquire;
 use netlink::Netlink;
 use peer_model::ids::{NodeId, TaskId};
 use peer_model::limits::DRAIN_GRACE;
 use peer_model::spec::Protocol;
 use peer_routing::MeshEvent;
 use peer_routing::{Backend, Port, RouteTable};
-use peer_runtime::clock::beat;
-pub use rules::Style;
+use peer_runtime::clock::aligned_interval;
+pub use rules::RuleConfig;
 use rules::{Rules, Target};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -47,305 +47,311 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum time for which pending connection attempts to a removed replica delay
 /// [`MeshEvent::Applied`].
-const TRYING_TIMEOUT: Duration = Duration::from_secs(2);
+const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this time, the entries of such attempts are deleted. The client's retransmitted SYN then
 /// goes to another replica.
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const REROUTE_PENDING_AFTER: Duration = Duration::from_millis(500);
 /// Lower bound of the conntrack poll interval. During a drain, the interval is one eighth of the
 /// time waited so far, up to [`SLOW_POLL_INTERVAL`].
-const LOOK: Duration = Duration::from_millis(50);
-const LATER_LOOK: Duration = Duration::from_millis(250);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Upper bound of the poll interval, even if polls are slow. The worker stops the replica when its
 /// drain timeout expires, so polls must not be too rare.
-const MAX_LOOK: Duration = Duration::from_secs(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before the first poll after a rule change. By then, connections that matched the old rules
 /// have conntrack entries.
-const FIRST_LOOK: Duration = Duration::from_millis(2);
+const FIRST_POLL_DELAY: Duration = Duration::from_millis(2);
 /// Number of consecutive polls that must find a replica idle. A dump that the kernel returns in
 /// several batches can miss an entry.
-const QUIET_LOOKS: u32 = 3;
+const REQUIRED_IDLE_POLLS: u32 = 3;
 /// Interval between checks that the installed rules are unchanged.
-const GUARD: Duration = Duration::from_secs(2);
+const RULE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The `DOCKER-USER` rule is checked at least once per this many rule checks.
-const FILTER_TICKS: u32 = 5;
+const DOCKER_RULE_CHECK_TICKS: u32 = 5;
 /// All entries are scanned for stale targets once per this many rule checks. The other checks scan
 /// only recently removed targets and nodes that are down.
-const ASTRAY_TICKS: u32 = 15;
+const FULL_SCAN_TICKS: u32 = 15;
 /// Maximum time for which a removed target is scanned on every check. Scanning ends earlier if it
 /// has no entries left.
-const ASTRAY_FOR: Duration = Duration::from_secs(130);
+const REMOVED_TARGET_MAX_AGE: Duration = Duration::from_secs(130);
 /// Minimum time for which a removed target is scanned. By then, connections that matched the old
 /// rules have entries.
-const ASTRAY_AFTER: Duration = Duration::from_secs(1);
+const REMOVED_TARGET_MIN_AGE: Duration = Duration::from_secs(1);
 /// Cost of one filtered dump, expressed as a number of returned entries. The kernel walks its whole
 /// table for each address.
-const ENTRIES_A_WALK: usize = 5_000;
+const FILTERED_DUMP_COST: usize = 5_000;
 /// Maximum time for which the previous agent process's rules are kept while waiting for a complete
 /// route table. See [`Reconciler::can_replace_adopted`].
-const ADOPTED_FOR: Duration = Duration::from_secs(2);
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Capacity of the queue of events from the userspace data plane.
 const MAX_EVENTS: usize = 64;
 
 /// The nftables data plane, with a userspace data plane as its fallback.
-pub struct Kernel {
-    user: Userspace,
+pub struct KernelDataPlane {
+    userspace: UserspaceDataPlane,
     tables: mpsc::UnboundedSender<(u64, Arc<RouteTable>)>,
     drains: mpsc::UnboundedSender<(TaskId, bool)>,
-    writer: Arc<Writer>,
-    led: Arc<std::sync::Mutex<Led>>,
+    writer: Arc<RuleWriter>,
+    backends_by_port: Arc<std::sync::Mutex<BackendsByPort>>,
 }
 
 /// Current and recent backends of the rules, per port. Used to map addresses in rules and conntrack
 /// entries back to tasks.
-type Led = BTreeMap<Port, BTreeMap<TaskId, Backend>>;
+type BackendsByPort = BTreeMap<Port, BTreeMap<TaskId, Backend>>;
 /// Maximum number of deregistered replicas that are remembered per port while they still have
 /// connections.
-const MAX_WITHDRAWN: usize = 64;
+const MAX_DEREGISTERED_PER_PORT: usize = 64;
 
 /// Serializes rule updates, and rejects them after the rules were uninstalled.
-struct Writer {
-    style: Style,
+struct RuleWriter {
+    config: RuleConfig,
     /// `None` after the rules were uninstalled.
-    lock: Mutex<Option<Lock>>,
+    lock: Mutex<Option<RulesLock>>,
 }
 
 /// Proof that this host supports the kernel data plane and that this agent holds the rules lock.
 /// Returned by [`acquire`].
-pub struct Found {
-    style: Style,
-    lock: Lock,
+pub struct KernelAccess {
+    config: RuleConfig,
+    lock: RulesLock,
 }
 
-impl Kernel {
+impl KernelDataPlane {
     /// Starts the kernel data plane and its userspace fallback. Both run until `stop` is cancelled.
     /// See [`UserspaceDataPlane::start`] for the other parameters.
     ///
     /// # Errors
     /// Fails if the netlink socket cannot be opened.
     pub async fn start(
-        found: Found,
+        access: KernelAccess,
         bind: IpAddr,
-        plain: Option<SocketAddr>,
-        tunnels: Arc<dyn Tunnels>,
-        events: Events,
+        plaintext_addr: Option<SocketAddr>,
+        tunnels: Arc<dyn TunnelOpener>,
+        events: MeshEventSender,
         stop: CancellationToken,
     ) -> io::Result<Self> {
-        let Found { style, lock } = found;
+        let KernelAccess { config, lock } = access;
         let netlink = Netlink::open()?;
-        let left = host::left().await;
+        let existing_rules = host::list_rules().await;
         // The targets of the previous agent process's rules may no longer exist.
-        let led_before = rules::ports_in(left.as_deref().unwrap_or_default()).into_iter();
-        let led_before = led_before.flat_map(|(port, at)| at.into_iter().map(move |addr| (port.0, addr)));
-        let abandoned = led_before.map(|target| (target, Instant::now())).collect();
-        let (sink, user_events) = mpsc::channel(MAX_EVENTS);
-        let user = Userspace::start(bind, plain, tunnels, sink, stop.clone());
+        let previous_targets = rules::parse_port_targets(existing_rules.as_deref().unwrap_or_default()).into_iter();
+        let previous_targets =
+            previous_targets.flat_map(|(port, addrs)| addrs.into_iter().map(move |addr| (port.0, addr)));
+        let removed_targets = previous_targets.map(|target| (target, Instant::now())).collect();
+        let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);
+        let userspace = UserspaceDataPlane::start(bind, plaintext_addr, tunnels, event_sender, stop.clone());
         let (tables, table_queue) = mpsc::unbounded_channel();
         let (drains, drain_queue) = mpsc::unbounded_channel();
-        let writer = Arc::new(Writer { style, lock: Mutex::new(Some(lock)) });
-        let led: Arc<std::sync::Mutex<Led>> = Arc::default();
-        let follower = Follower {
-            led: led.clone(),
-            user: user.shared().clone(),
-            user_drains: user.drains(),
+        let writer = Arc::new(RuleWriter { config, lock: Mutex::new(Some(lock)) });
+        let backends_by_port: Arc<std::sync::Mutex<BackendsByPort>> = Arc::default();
+        let reconciler = Reconciler {
+            backends_by_port: backends_by_port.clone(),
+            userspace: userspace.routing().clone(),
+            userspace_drains: userspace.drains(),
             writer: writer.clone(),
             netlink,
             timeouts: Timeouts::read(),
             events,
             version: 0,
             table: Arc::default(),
-            user_version: 0,
-            user_ports: BTreeSet::new(),
-            in_force: Rules::default(),
-            abandoned,
-            may_try_abandoned: true,
-            flows_linger: false,
-            stale: left.is_some(),
-            adopted: left
-                .map(|left| Adopted { until: Instant::now() + ADOPTED_FOR, deliveries: rules::deliveries_in(&left) }),
+            userspace_version: 0,
+            userspace_ports: BTreeSet::new(),
+            installed: Rules::default(),
+            removed_targets,
+            may_have_stale_connects: true,
+            has_stale_udp_flows: false,
+            needs_rewrite: existing_rules.is_some(),
+            adopted: existing_rules.map(|existing_rules| AdoptedRules {
+                until: Instant::now() + ADOPTION_TIMEOUT,
+                node_ports: rules::parse_node_ports(&existing_rules),
+            }),
             generation: None,
-            filter_is_open: false,
-            complaint: String::new(),
-            settling: Vec::new(),
+            docker_rule_present: false,
+            last_error: String::new(),
+            pending_tables: Vec::new(),
             draining: BTreeMap::new(),
         };
-        tokio::spawn(follower.run(table_queue, drain_queue, user_events, stop));
-        Ok(Self { user, tables, drains, writer, led })
+        tokio::spawn(reconciler.run(table_queue, drain_queue, userspace_events, stop));
+        Ok(Self { userspace, tables, drains, writer, backends_by_port })
     }
 }
 
-impl DataPlane for Kernel {
+impl DataPlane for KernelDataPlane {
     fn apply(&self, version: u64, table: Arc<RouteTable>) {
-        self.user.apply(version, table.clone());
+        self.userspace.apply(version, table.clone());
         // Sending fails only after shutdown, when no caller waits for the result.
         let _ = self.tables.send((version, table));
     }
 
-    fn await_drained(&self, task: TaskId, everywhere: bool) {
-        let _ = self.drains.send((task, everywhere));
+    fn await_drained(&self, task: TaskId, deregistered_everywhere: bool) {
+        let _ = self.drains.send((task, deregistered_everywhere));
     }
 
-    fn accept(&self, kind: TunnelKind, from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream) {
-        self.user.accept(kind, from, send, recv);
+    fn accept_tunnel(&self, kind: TunnelKind, from: NodeId, send: quinn::SendStream, recv: quinn::RecvStream) {
+        self.userspace.accept_tunnel(kind, from, send, recv);
     }
 
     /// Reads the rules and the connections back from the kernel.
-    fn view(&self) -> View {
+    fn view(&self) -> MeshView {
         let read = || {
-            let rules = tokio::runtime::Handle::current().block_on(host::left()).unwrap_or_default();
+            let rules = tokio::runtime::Handle::current().block_on(host::list_rules()).unwrap_or_default();
             // If conntrack cannot be read, report no open connections.
-            let entries = Netlink::open().and_then(|mut netlink| conntrack::ours(&mut netlink, Which::All));
-            (rules::ports_in(&rules), entries.unwrap_or_default())
+            let entries = Netlink::open().and_then(|mut netlink| conntrack::list(&mut netlink, EntryFilter::All));
+            (rules::parse_port_targets(&rules), entries.unwrap_or_default())
         };
         let (rules, entries) = tokio::task::block_in_place(read);
-        let mut led = self.led.lock().unwrap_or_else(PoisonError::into_inner);
-        view::of(self.user.view(), &mut led, &rules, &entries, self.writer.style.plain)
+        let mut backends_by_port = self.backends_by_port.lock().unwrap_or_else(PoisonError::into_inner);
+        view::merge(self.userspace.view(), &mut backends_by_port, &rules, &entries, self.writer.config.allow_plaintext)
     }
 
     fn close(&self) -> BoxFuture<'static, ()> {
-        self.user.close()
+        self.userspace.close()
     }
 
-    fn retire(&self) -> BoxFuture<'static, ()> {
+    fn uninstall(&self) -> BoxFuture<'static, ()> {
         let writer = self.writer.clone();
-        Box::pin(async move { writer.give_up().await })
+        Box::pin(async move { writer.uninstall().await })
     }
 }
 
-impl Writer {
+impl RuleWriter {
     async fn write(&self, rules: &Rules) -> Result<(), String> {
         let lock = self.lock.lock().await;
         if lock.is_none() {
             return Err("this node has left the cluster".to_owned());
         }
         if !rules.is_empty() {
-            host::forward().map_err(|error| format!("net.ipv4.ip_forward: {error}"))?;
+            host::enable_ip_forwarding().map_err(|error| format!("net.ipv4.ip_forward: {error}"))?;
         }
-        host::write(rules, &self.style).await
+        host::write_rules(rules, &self.config).await
     }
 
-    async fn open_engine_filter(&self) -> bool {
+    async fn add_docker_accept_rule(&self) -> bool {
         let lock = self.lock.lock().await;
-        lock.is_some() && host::open_engine_filter().await
+        lock.is_some() && host::add_docker_accept_rule().await
     }
 
-    async fn give_up(&self) {
+    async fn uninstall(&self) {
         let mut lock = self.lock.lock().await;
         if lock.take().is_some() {
-            remove().await;
+            remove_rules().await;
         }
     }
 }
 
-async fn remove() {
-    if let Err(error) = host::write(&Rules::default(), &Style { publish_on: None, own: None, plain: false }).await {
+async fn remove_rules() {
+    if let Err(error) =
+        host::write_rules(&Rules::default(), &RuleConfig { publish_on: None, node_ip: None, allow_plaintext: false })
+            .await
+    {
         tracing::warn!(error, "failed to remove the mesh's rules; run `nft delete table ip {}`", rules::TABLE);
     }
-    host::close_engine_filter().await;
+    host::remove_docker_accept_rule().await;
 }
 
 /// Removes rules left by an agent that is no longer running. Called by an agent that uses the
 /// userspace data plane.
-pub async fn sweep() {
-    let Ok(_lock) = Lock::take() else { return };
-    if host::left().await.is_some() {
+pub async fn remove_stale_rules() {
+    let Ok(_lock) = RulesLock::take() else { return };
+    if host::list_rules().await.is_some() {
         tracing::info!("removing mesh rules left by a previous agent");
-        return remove().await;
+        return remove_rules().await;
     }
     // The previous agent may have left its `DOCKER-USER` rule without a table.
-    host::close_engine_filter().await;
+    host::remove_docker_accept_rule().await;
 }
 
 /// Rules left by the previous agent process. They stay installed until the route table is complete
 /// or `until` passes.
-struct Adopted {
+struct AdoptedRules {
     until: Instant,
     /// The node ports in those rules. Other nodes send to them, but this agent may not have
     /// discovered its containers yet.
-    deliveries: BTreeSet<Port>,
+    node_ports: BTreeSet<Port>,
 }
 
 /// A route table whose rules are installed, but for which [`MeshEvent::Applied`] has not been sent
 /// yet.
-struct Settling {
+struct PendingTable {
     version: u64,
     since: Instant,
 }
 
 /// Progress of draining one task.
-struct Draining {
+struct DrainState {
     since: Instant,
     /// No node routes new connections to the task.
-    everywhere: bool,
+    deregistered_everywhere: bool,
     /// The userspace data plane has reported the task as drained.
-    user: bool,
+    userspace_drained: bool,
     /// Number of consecutive polls that found no active connection.
-    quiet_looks: u32,
+    idle_polls: u32,
 }
 
 /// The result of a conntrack dump. If `is_atomic` is false, the dump came in several batches and
 /// may have missed entries.
-struct Tracked {
-    entries: Vec<Entry>,
-    at_once: bool,
+struct ConntrackDump {
+    entries: Vec<ConntrackEntry>,
+    is_atomic: bool,
 }
 
 /// The background task that keeps the rules and the conntrack table in line with the route table.
-struct Follower {
-    led: Arc<std::sync::Mutex<Led>>,
+struct Reconciler {
+    backends_by_port: Arc<std::sync::Mutex<BackendsByPort>>,
     /// The routing state of the userspace data plane.
-    user: Arc<Shared>,
+    userspace: Arc<RoutingState>,
     /// Drain requests to the userspace data plane. A task must be in `draining` before its request
     /// is sent, or the response could be lost.
-    user_drains: mpsc::UnboundedSender<TaskId>,
-    writer: Arc<Writer>,
+    userspace_drains: mpsc::UnboundedSender<TaskId>,
+    writer: Arc<RuleWriter>,
     netlink: Netlink,
     timeouts: Timeouts,
-    events: Events,
+    events: MeshEventSender,
     /// Version of `table`, the latest route table.
     version: u64,
     table: Arc<RouteTable>,
     /// The table version that the userspace data plane has applied.
-    user_version: u64,
+    userspace_version: u64,
     /// The ports that the userspace data plane has bound. Only these get rules, so the mesh never
     /// takes traffic from a port that another program owns.
-    user_ports: BTreeSet<Port>,
-    in_force: Rules,
+    userspace_ports: BTreeSet<Port>,
+    installed: Rules,
     /// Targets that were removed from the rules, with the time of removal. Each is kept while it
     /// has conntrack entries.
-    abandoned: BTreeMap<Target, Instant>,
+    removed_targets: BTreeMap<Target, Instant>,
     /// True from the removal of a target until a poll finds no pending connection attempt to a
     /// removed target.
-    may_try_abandoned: bool,
+    may_have_stale_connects: bool,
     /// UDP flows to removed targets still exist. Each must be deleted as soon as it is idle, before
     /// its replica is stopped for being idle. Otherwise, the next client with the same source port
     /// would be sent to the stopped replica.
-    flows_linger: bool,
-    adopted: Option<Adopted>,
+    has_stale_udp_flows: bool,
+    adopted: Option<AdoptedRules>,
     /// The nftables generation after this agent's last write. `None` if another program changed the
     /// rules at the same time.
     generation: Option<u32>,
     /// The mesh's rule is present in the `DOCKER-USER` chain.
-    filter_is_open: bool,
+    docker_rule_present: bool,
     /// The rules in the kernel may differ from `installed`.
-    stale: bool,
+    needs_rewrite: bool,
     /// The last logged error, used to suppress duplicates.
-    complaint: String,
-    settling: Vec<Settling>,
-    draining: BTreeMap<TaskId, Draining>,
+    last_error: String,
+    pending_tables: Vec<PendingTable>,
+    draining: BTreeMap<TaskId, DrainState>,
 }
 
-impl Follower {
+impl Reconciler {
     async fn run(
         mut self,
         mut tables: mpsc::UnboundedReceiver<(u64, Arc<RouteTable>)>,
         mut drains: mpsc::UnboundedReceiver<(TaskId, bool)>,
-        mut user_events: mpsc::Receiver<MeshEvent>,
+        mut userspace_events: mpsc::Receiver<MeshEvent>,
         stop: CancellationToken,
     ) {
-        let mut guard = beat(GUARD);
-        let (mut look, mut tick) = (Instant::now(), 0u32);
+        let mut rule_check = aligned_interval(RULE_CHECK_INTERVAL);
+        let (mut next_poll, mut tick) = (Instant::now(), 0u32);
         loop {
-            let waits = !self.settling.is_empty() || !self.draining.is_empty() || self.flows_linger;
+            let needs_poll = !self.pending_tables.is_empty() || !self.draining.is_empty() || self.has_stale_udp_flows;
             tokio::select! {
                 () = stop.cancelled() => return,
                 next = tables.recv() => {
@@ -353,75 +359,75 @@ impl Follower {
                     while let Ok(newer) = tables.try_recv() {
                         next = newer;
                     }
-                    self.follow(next.0, next.1).await;
-                    look = Instant::now() + FIRST_LOOK;
+                    self.apply_table(next.0, next.1).await;
+                    next_poll = Instant::now() + FIRST_POLL_DELAY;
                 }
                 task = drains.recv() => {
-                    let Some((task, everywhere)) = task else { return };
+                    let Some((task, deregistered_everywhere)) = task else { return };
                     let since = Instant::now();
-                    let new = Draining { since, everywhere, user: false, quiet_looks: 0 };
-                    self.draining.entry(task).or_insert(new).everywhere = everywhere;
-                    let _ = self.user_drains.send(task);
+                    let state = DrainState { since, deregistered_everywhere, userspace_drained: false, idle_polls: 0 };
+                    self.draining.entry(task).or_insert(state).deregistered_everywhere = deregistered_everywhere;
+                    let _ = self.userspace_drains.send(task);
                     self.timeouts = Timeouts::read();
-                    look = Instant::now();
+                    next_poll = Instant::now();
                 }
-                event = user_events.recv() => {
+                event = userspace_events.recv() => {
                     let Some(event) = event else { return };
                     if let MeshEvent::Drained { .. } = event {
-                        look = Instant::now();
+                        next_poll = Instant::now();
                     }
-                    self.on_user(event).await;
+                    self.on_userspace_event(event).await;
                 }
-                () = sleep_until(look), if waits => {
-                    let began = Instant::now();
-                    self.look().await;
+                () = sleep_until(next_poll), if needs_poll => {
+                    let started = Instant::now();
+                    self.poll_conntrack().await;
                     // Polling a large table is slow, so scale the interval with the time that this
                     // poll took.
-                    look = Instant::now() + (began.elapsed() * 4).clamp(self.patience(), MAX_LOOK);
+                    next_poll = Instant::now() + (started.elapsed() * 4).clamp(self.poll_interval(), MAX_POLL_INTERVAL);
                 }
-                _ = guard.tick() => {
+                _ = rule_check.tick() => {
                     tick = tick.wrapping_add(1);
-                    self.guard(tick).await;
+                    self.check_rules(tick).await;
                 }
             }
         }
     }
 
     /// Returns the minimum delay before the next conntrack poll.
-    fn patience(&self) -> Duration {
-        if !self.settling.is_empty() {
-            return LOOK;
+    fn poll_interval(&self) -> Duration {
+        if !self.pending_tables.is_empty() {
+            return FAST_POLL_INTERVAL;
         }
         let waited = self.draining.values().map(|draining| draining.since.elapsed()).min();
-        waited.map_or(LATER_LOOK, |waited| (waited / 8).clamp(LOOK, LATER_LOOK))
+        waited.map_or(SLOW_POLL_INTERVAL, |waited| (waited / 8).clamp(FAST_POLL_INTERVAL, SLOW_POLL_INTERVAL))
     }
 
-    async fn follow(&mut self, version: u64, table: Arc<RouteTable>) {
-        let before = std::mem::replace(&mut self.table, table);
+    async fn apply_table(&mut self, version: u64, table: Arc<RouteTable>) {
+        let previous = std::mem::replace(&mut self.table, table);
         self.version = version;
-        self.note_user_ports();
-        self.write().await;
-        self.forget_the_gone(&before);
+        self.refresh_userspace_ports();
+        self.install_rules().await;
+        self.delete_dead_entries(&previous);
         if self.table.ports.keys().any(|(protocol, _)| *protocol == Protocol::Udp) {
-            self.forget_astray(false);
+            self.delete_stale_entries(false);
         }
     }
 
-    async fn on_user(&mut self, event: MeshEvent) {
+    async fn on_userspace_event(&mut self, event: MeshEvent) {
         match event {
             MeshEvent::Applied { version } => {
-                self.user_version = version;
-                self.note_user_ports();
-                self.write().await;
+                self.userspace_version = version;
+                self.refresh_userspace_ports();
+                self.install_rules().await;
             }
-            MeshEvent::Blocked(_) => {
-                self.note_user_ports();
+            MeshEvent::PortsBlocked(_) => {
+                self.refresh_userspace_ports();
                 let _ = self.events.send(event).await;
-                self.write().await;
+                self.install_rules().await;
             }
             MeshEvent::Drained { task } => {
                 if let Some(draining) = self.draining.get_mut(&task) {
-                    draining.user = true;
+                    draining.userspace_drained = true;
                 }
             }
         }
@@ -429,103 +435,112 @@ impl Follower {
 
     /// Refreshes `userspace_ports` if both data planes have the same table version. Called after
     /// either version changes, because they can change in any order.
-    fn note_user_ports(&mut self) {
-        if self.user_version == self.version {
-            self.user_ports = self.user.open_ports();
+    fn refresh_userspace_ports(&mut self) {
+        if self.userspace_version == self.version {
+            self.userspace_ports = self.userspace.open_ports();
         }
     }
 
     /// Installs the rules for the current route table, unless adopted rules must still be kept.
-    async fn write(&mut self) {
-        if self.adopted.as_ref().is_some_and(|adopted| Instant::now() < adopted.until && !self.knows_better(adopted)) {
+    async fn install_rules(&mut self) {
+        if self
+            .adopted
+            .as_ref()
+            .is_some_and(|adopted| Instant::now() < adopted.until && !self.can_replace_adopted(adopted))
+        {
             return;
         }
         self.adopted = None;
         let routes = std::fs::read_to_string("/proc/thread-self/net/route").unwrap_or_default();
-        let rules = Rules::of(&self.table, &self.writer.style, &self.user_ports, &routes);
-        if self.stale || rules != self.in_force {
-            if !self.filter_is_open && !rules.is_empty() {
-                self.filter_is_open = self.writer.open_engine_filter().await;
+        let rules = Rules::from_table(&self.table, &self.writer.config, &self.userspace_ports, &routes);
+        if self.needs_rewrite || rules != self.installed {
+            if !self.docker_rule_present && !rules.is_empty() {
+                self.docker_rule_present = self.writer.add_docker_accept_rule().await;
             }
             let before = self.netlink.generation().ok();
             if let Err(error) = self.writer.write(&rules).await {
                 // The periodic rule check retries. `Applied` is not sent until a write succeeds.
-                self.stale = true;
-                return self.complain(error);
+                self.needs_rewrite = true;
+                return self.log_error_once(error);
             }
             // If the generation rose by more than one, another program made a change, possibly to
             // the mesh's table.
             let after = self.netlink.generation().ok();
             self.generation = after.filter(|after| before.is_some_and(|before| before.wrapping_add(1) == *after));
-            self.note_led(&rules);
-            let led = rules.targets().collect::<BTreeSet<Target>>();
-            for target in self.in_force.targets().filter(|target| !led.contains(target)) {
-                self.abandoned.insert(target, Instant::now());
-                self.may_try_abandoned = true;
+            self.record_backends(&rules);
+            let targets = rules.targets().collect::<BTreeSet<Target>>();
+            for target in self.installed.targets().filter(|target| !targets.contains(target)) {
+                self.removed_targets.insert(target, Instant::now());
+                self.may_have_stale_connects = true;
             }
-            self.in_force = rules;
-            self.stale = false;
-            self.complaint.clear();
+            self.installed = rules;
+            self.needs_rewrite = false;
+            self.last_error.clear();
         }
-        if self.settling.last().is_none_or(|last| last.version < self.version) {
-            self.settling.push(Settling { version: self.version, since: Instant::now() });
+        if self.pending_tables.last().is_none_or(|last| last.version < self.version) {
+            self.pending_tables.push(PendingTable { version: self.version, since: Instant::now() });
         }
     }
 
     /// Returns true if the route table is complete: every port has a replica, every adopted node
     /// port is present, and the userspace data plane has applied it.
-    fn knows_better(&self, adopted: &Adopted) -> bool {
+    fn can_replace_adopted(&self, adopted: &AdoptedRules) -> bool {
         let ports = &self.table.ports;
-        let all_served = !ports.is_empty() && ports.values().all(|backends| !backends.is_empty());
-        let all_delivered = adopted.deliveries.iter().all(|port| self.table.deliveries.contains_key(port));
-        all_served && all_delivered && self.user_version == self.version
+        let all_ports_have_backends = !ports.is_empty() && ports.values().all(|backends| !backends.is_empty());
+        let all_node_ports_present = adopted.node_ports.iter().all(|port| self.table.node_ports.contains_key(port));
+        all_ports_have_backends && all_node_ports_present && self.userspace_version == self.version
     }
 
-    fn note_led(&self, rules: &Rules) {
-        let mut led = self.led.lock().unwrap_or_else(PoisonError::into_inner);
-        led.retain(|port, _| self.table.ports.contains_key(port));
+    fn record_backends(&self, rules: &Rules) {
+        let mut backends_by_port = self.backends_by_port.lock().unwrap_or_else(PoisonError::into_inner);
+        backends_by_port.retain(|port, _| self.table.ports.contains_key(port));
         for port in rules.ports.keys() {
-            let of = led.entry(*port).or_default();
+            let recorded = backends_by_port.entry(*port).or_default();
             let backends = self.table.ports.get(port).into_iter().flat_map(|backends| backends.iter());
-            let now: BTreeMap<TaskId, Backend> = backends.map(|backend| (backend.task, backend.clone())).collect();
+            let current: BTreeMap<TaskId, Backend> = backends.map(|backend| (backend.task, backend.clone())).collect();
             // Forget a removed backend whose address now belongs to another task.
-            let at: Vec<_> = now.values().map(|backend| (&backend.reach, backend.target)).collect();
-            of.retain(|task, backend| now.contains_key(task) || !at.contains(&(&backend.reach, backend.target)));
-            while of.keys().filter(|task| !now.contains_key(task)).count() > MAX_WITHDRAWN {
-                of.pop_first();
+            let current_addrs: Vec<_> = current.values().map(|backend| (&backend.address, backend.target)).collect();
+            recorded.retain(|task, backend| {
+                current.contains_key(task) || !current_addrs.contains(&(&backend.address, backend.target))
+            });
+            while recorded.keys().filter(|task| !current.contains_key(task)).count() > MAX_DEREGISTERED_PER_PORT {
+                recorded.pop_first();
             }
-            of.extend(now);
+            recorded.extend(current);
         }
     }
 
-    fn complain(&mut self, error: String) {
-        if self.complaint != error {
+    fn log_error_once(&mut self, error: String) {
+        if self.last_error != error {
             tracing::warn!(error, "failed to synchronize the mesh with the kernel; retrying");
-            self.complaint = error;
+            self.last_error = error;
         }
     }
 
     /// Restores the rules and the `DOCKER-USER` rule if another program changed or flushed them.
     /// Also deletes stale conntrack entries.
-    async fn guard(&mut self, tick: u32) {
-        let due = self.adopted.as_ref().is_some_and(|adopted| adopted.until <= Instant::now());
+    async fn check_rules(&mut self, tick: u32) {
+        let adoption_expired = self.adopted.as_ref().is_some_and(|adopted| adopted.until <= Instant::now());
         let rules_changed = match self.netlink.generation() {
             Ok(generation) => self.generation != Some(generation),
             Err(_) => true,
         };
-        let held = self.adopted.is_some() && !due;
+        let keep_adopted = self.adopted.is_some() && !adoption_expired;
         // The engine recreates its chains when it starts. With iptables-legacy, that does not
         // change the nftables generation, so also check periodically.
-        self.filter_is_open &= !rules_changed && !tick.is_multiple_of(FILTER_TICKS);
-        if !self.filter_is_open && !self.in_force.is_empty() && (rules_changed || tick.is_multiple_of(FILTER_TICKS)) {
-            self.filter_is_open = self.writer.open_engine_filter().await;
+        self.docker_rule_present &= !rules_changed && !tick.is_multiple_of(DOCKER_RULE_CHECK_TICKS);
+        if !self.docker_rule_present
+            && !self.installed.is_empty()
+            && (rules_changed || tick.is_multiple_of(DOCKER_RULE_CHECK_TICKS))
+        {
+            self.docker_rule_present = self.writer.add_docker_accept_rule().await;
         }
-        if !held && (due || self.stale || rules_changed && !self.in_force.is_empty()) {
-            self.stale = true;
-            self.write().await;
+        if !keep_adopted && (adoption_expired || self.needs_rewrite || rules_changed && !self.installed.is_empty()) {
+            self.needs_rewrite = true;
+            self.install_rules().await;
         }
-        if !self.in_force.is_empty() {
-            self.forget_astray(tick.is_multiple_of(ASTRAY_TICKS));
+        if !self.installed.is_empty() {
+            self.delete_stale_entries(tick.is_multiple_of(FULL_SCAN_TICKS));
         }
     }
 
@@ -536,66 +551,72 @@ impl Follower {
     /// A client that reuses its source port matches the old entry and goes to the old target, even
     /// if that replica is gone. The kernel drops the entry of a refused attempt only if the entry
     /// never saw a reply. Deleting the entry lets the client's next attempt reach another replica.
-    fn forget_astray(&mut self, all: bool) {
+    fn delete_stale_entries(&mut self, full_scan: bool) {
         if self.adopted.is_some() {
             return; // The adopted rules are still active, and their targets are not in `installed`.
         }
-        self.flows_linger = false;
+        self.has_stale_udp_flows = false;
         let table = self.table.clone();
-        let is_down = |at: &SocketAddrV4| is_down(&table, *at);
-        self.abandoned.retain(|(_, at), since| since.elapsed() < ASTRAY_FOR || is_down(at));
-        let led: BTreeSet<Target> = self.in_force.targets().collect();
-        let in_doubt = led.iter().filter(|(_, at)| is_down(at)).chain(self.abandoned.keys());
-        let in_doubt: BTreeSet<Ipv4Addr> = in_doubt.map(|(_, at)| *at.ip()).collect();
-        let Some(tracked) = (if all { self.tracked(Which::All) } else { self.tracked_at(&in_doubt) }) else { return };
-        let is_over = |e: &Entry| match e.flow {
-            Flow::SynSent | Flow::Closed => true,
-            Flow::Over => !self.timeouts.has_just_ended(e),
+        let is_down = |addr: &SocketAddrV4| is_down(&table, *addr);
+        self.removed_targets.retain(|(_, addr), since| since.elapsed() < REMOVED_TARGET_MAX_AGE || is_down(addr));
+        let targets: BTreeSet<Target> = self.installed.targets().collect();
+        let to_scan = targets.iter().filter(|(_, addr)| is_down(addr)).chain(self.removed_targets.keys());
+        let to_scan: BTreeSet<Ipv4Addr> = to_scan.map(|(_, addr)| *addr.ip()).collect();
+        let Some(dump) =
+            (if full_scan { self.dump_entries(EntryFilter::All) } else { self.dump_entries_for(&to_scan) })
+        else {
+            return;
+        };
+        let has_ended = |e: &ConntrackEntry| match e.state {
+            ConnectionState::SynSent | ConnectionState::Reset => true,
+            ConnectionState::Finished => !self.timeouts.recently_finished(e),
             // Delete an idle flow, because a new client may reuse its source port. Delete a busy
             // flow after the drain grace period, because it would otherwise keep sending to the
             // stopped replica forever.
-            Flow::Udp => {
-                let gone = self.abandoned.get(&e.target()).is_none_or(|since| since.elapsed() >= DRAIN_GRACE);
-                gone || self.timeouts.rests(e)
+            ConnectionState::Udp => {
+                let grace_expired =
+                    self.removed_targets.get(&e.target()).is_none_or(|since| since.elapsed() >= DRAIN_GRACE);
+                grace_expired || self.timeouts.is_idle(e)
             }
             _ => false,
         };
-        let mut found = BTreeSet::new();
-        for entry in &tracked.entries {
-            let astray = !led.contains(&entry.target());
-            if astray && is_over(entry) || is_down(&entry.at) && self.timeouts.is_stuck(entry) {
+        let mut targets_with_entries = BTreeSet::new();
+        for entry in &dump.entries {
+            let is_stale = !targets.contains(&entry.target());
+            if is_stale && has_ended(entry) || is_down(&entry.backend_addr) && self.timeouts.is_stuck(entry) {
                 let _ = conntrack::delete(&mut self.netlink, entry);
-            } else if astray && entry.flow == Flow::Udp {
-                self.flows_linger = true;
+            } else if is_stale && entry.state == ConnectionState::Udp {
+                self.has_stale_udp_flows = true;
             }
-            found.insert(entry.target());
+            targets_with_entries.insert(entry.target());
         }
-        self.abandoned.retain(|target, since| found.contains(target) || since.elapsed() < ASTRAY_AFTER);
+        self.removed_targets
+            .retain(|target, since| targets_with_entries.contains(target) || since.elapsed() < REMOVED_TARGET_MIN_AGE);
     }
 
-    async fn look(&mut self) {
-        if !self.settling.is_empty() {
-            let tries = if self.may_try_abandoned {
-                self.tracked(Which::Unanswered).map(|tracked| tracked.entries)
+    async fn poll_conntrack(&mut self) {
+        if !self.pending_tables.is_empty() {
+            let pending_connects = if self.may_have_stale_connects {
+                self.dump_entries(EntryFilter::Unreplied).map(|dump| dump.entries)
             } else {
                 Some(Vec::new())
             };
-            self.settle(tries.as_deref()).await;
+            self.report_applied(pending_connects.as_deref()).await;
         }
         if !self.draining.is_empty() {
-            self.drain().await;
+            self.report_drained().await;
         }
-        if self.flows_linger {
-            self.forget_astray(false);
+        if self.has_stale_udp_flows {
+            self.delete_stale_entries(false);
         }
     }
 
     /// Dumps the matching conntrack entries. Logs the error and returns `None` on failure.
-    fn tracked(&mut self, which: Which) -> Option<Tracked> {
-        match tokio::task::block_in_place(|| conntrack::ours(&mut self.netlink, which)) {
-            Ok(entries) => Some(Tracked { entries, at_once: self.netlink.came_at_once() }),
+    fn dump_entries(&mut self, selector: EntryFilter) -> Option<ConntrackDump> {
+        match tokio::task::block_in_place(|| conntrack::list(&mut self.netlink, selector)) {
+            Ok(entries) => Some(ConntrackDump { entries, is_atomic: self.netlink.last_dump_was_atomic() }),
             Err(error) => {
-                self.complain(format!("connection tracking: {error}"));
+                self.log_error_once(format!("connection tracking: {error}"));
                 None
             }
         }
@@ -603,39 +624,43 @@ impl Follower {
 
     /// Dumps the entries that are forwarded to any of `ips`. Uses one full dump if that is cheaper
     /// than one filtered dump per address.
-    fn tracked_at(&mut self, at: &BTreeSet<Ipv4Addr>) -> Option<Tracked> {
-        let mut found = Tracked { entries: Vec::new(), at_once: true };
-        if at.len() > 1 + conntrack::count() / ENTRIES_A_WALK {
-            found = self.tracked(Which::All)?;
-            found.entries.retain(|entry| at.contains(entry.at.ip()));
-            return Some(found);
+    fn dump_entries_for(&mut self, ips: &BTreeSet<Ipv4Addr>) -> Option<ConntrackDump> {
+        let mut dump = ConntrackDump { entries: Vec::new(), is_atomic: true };
+        if ips.len() > 1 + conntrack::count() / FILTERED_DUMP_COST {
+            dump = self.dump_entries(EntryFilter::All)?;
+            dump.entries.retain(|entry| ips.contains(entry.backend_addr.ip()));
+            return Some(dump);
         }
-        for ip in at {
-            let there = self.tracked(Which::At(*ip))?;
-            found.entries.extend(there.entries);
-            found.at_once &= there.at_once;
+        for ip in ips {
+            let partial = self.dump_entries(EntryFilter::BackendIp(*ip))?;
+            dump.entries.extend(partial.entries);
+            dump.is_atomic &= partial.is_atomic;
         }
-        Some(found)
+        Some(dump)
     }
 
     /// Sends [`MeshEvent::Applied`] for the newest table that is fully active. `entries` contains
     /// the unreplied conntrack entries, or is `None` if the dump failed.
-    async fn settle(&mut self, entries: Option<&[Entry]>) {
-        let known = entries.is_some();
-        let astray = |entry: &&Entry| entry.flow == Flow::SynSent && !self.in_force.leads_to(entry.target());
-        let astray: Vec<&Entry> = entries.unwrap_or_default().iter().filter(astray).collect();
-        self.may_try_abandoned &= !known || !astray.is_empty();
-        if let Some(oldest) = self.settling.first()
-            && oldest.since.elapsed() >= TRY_AGAIN_AFTER
+    async fn report_applied(&mut self, entries: Option<&[ConntrackEntry]>) {
+        let dump_succeeded = entries.is_some();
+        let is_stale = |entry: &&ConntrackEntry| {
+            entry.state == ConnectionState::SynSent && !self.installed.has_target(entry.target())
+        };
+        let stale_connects: Vec<&ConntrackEntry> = entries.unwrap_or_default().iter().filter(is_stale).collect();
+        self.may_have_stale_connects &= !dump_succeeded || !stale_connects.is_empty();
+        if let Some(oldest) = self.pending_tables.first()
+            && oldest.since.elapsed() >= REROUTE_PENDING_AFTER
         {
-            for entry in &astray {
+            for entry in &stale_connects {
                 let _ = conntrack::delete(&mut self.netlink, entry);
             }
         }
-        let is_settled = |s: &Settling| known && astray.is_empty() || s.since.elapsed() >= TRYING_TIMEOUT;
-        let user_version = self.user_version;
-        let done = self.settling.iter().take_while(|s| is_settled(s) && s.version <= user_version).count();
-        if let Some(newest) = self.settling.drain(..done).next_back() {
+        let is_applied = |s: &PendingTable| {
+            dump_succeeded && stale_connects.is_empty() || s.since.elapsed() >= PENDING_CONNECT_TIMEOUT
+        };
+        let userspace_version = self.userspace_version;
+        let done = self.pending_tables.iter().take_while(|s| is_applied(s) && s.version <= userspace_version).count();
+        if let Some(newest) = self.pending_tables.drain(..done).next_back() {
             let _ = self.events.send(MeshEvent::Applied { version: newest.version }).await;
         }
     }
@@ -646,40 +671,43 @@ impl Follower {
     /// stops. When a container stops, dockerd lists its entries and then deletes them by their
     /// original tuple. If a client reuses its source port in between, dockerd deletes the entry of
     /// a different connection, which then breaks or hangs. So dockerd must find no entries.
-    async fn drain(&mut self) {
-        let local = self.table.local.iter().chain(&self.table.leaving);
+    async fn report_drained(&mut self) {
+        let local = self.table.local_targets.iter().chain(&self.table.draining_targets);
         let local = local.filter(|((task, _), _)| self.draining.contains_key(task));
-        let leads_to: BTreeMap<SocketAddrV4, TaskId> =
-            local.filter_map(|((task, _), at)| Some((rules::v4(at)?, *task))).collect();
+        let tasks_by_addr: BTreeMap<SocketAddrV4, TaskId> =
+            local.filter_map(|((task, _), addr)| Some((rules::as_ipv4(addr)?, *task))).collect();
         // If the dump fails, do not report any task as drained. The worker's drain timeout ends the
         // wait.
-        let Some(tracked) = self.tracked_at(&leads_to.keys().map(|at| *at.ip()).collect()) else { return };
-        let just_ended = tracked.entries.iter().filter(|entry| self.timeouts.has_just_ended(entry));
-        let just_ended: BTreeSet<Ipv4Addr> = just_ended.map(|entry| *entry.at.ip()).collect();
-        let mut held_up = BTreeSet::new();
-        for entry in &tracked.entries {
-            let Some(task) = leads_to.get(&entry.at) else { continue };
+        let Some(dump) = self.dump_entries_for(&tasks_by_addr.keys().map(|ip_addr| *ip_addr.ip()).collect()) else {
+            return;
+        };
+        let recently_finished = dump.entries.iter().filter(|entry| self.timeouts.recently_finished(entry));
+        let recently_finished: BTreeSet<Ipv4Addr> = recently_finished.map(|entry| *entry.backend_addr.ip()).collect();
+        let mut busy_tasks = BTreeSet::new();
+        for entry in &dump.entries {
+            let Some(task) = tasks_by_addr.get(&entry.backend_addr) else { continue };
             // While another node still routes to this replica, a new connection may already have
             // replaced an ended entry.
-            let everywhere = self.draining.get(task).is_some_and(|draining| draining.everywhere);
+            let deregistered_everywhere =
+                self.draining.get(task).is_some_and(|draining| draining.deregistered_everywhere);
             // A UDP flow never closes, so treat an idle one as ended. The client's next datagram
             // then goes to a routable replica.
-            let is_over = entry.is_over() || entry.flow == Flow::Udp && !self.timeouts.is_busy(entry);
-            if is_over && (everywhere || !just_ended.contains(entry.at.ip())) {
+            let has_ended = entry.has_ended() || entry.state == ConnectionState::Udp && !self.timeouts.is_active(entry);
+            if has_ended && (deregistered_everywhere || !recently_finished.contains(entry.backend_addr.ip())) {
                 let _ = conntrack::delete(&mut self.netlink, entry);
             }
-            if entry.is_over() || self.timeouts.is_busy(entry) {
-                held_up.insert(*task);
+            if entry.has_ended() || self.timeouts.is_active(entry) {
+                busy_tasks.insert(*task);
             }
         }
         for (task, draining) in &mut self.draining {
-            let is_quiet = draining.user && !held_up.contains(task);
-            let looks = if tracked.at_once { QUIET_LOOKS } else { 1 };
-            draining.quiet_looks = if is_quiet { draining.quiet_looks + looks } else { 0 };
+            let is_idle = draining.userspace_drained && !busy_tasks.contains(task);
+            let polls = if dump.is_atomic { REQUIRED_IDLE_POLLS } else { 1 };
+            draining.idle_polls = if is_idle { draining.idle_polls + polls } else { 0 };
         }
-        let is_done = |draining: &Draining| draining.quiet_looks >= QUIET_LOOKS;
-        let quiet: Vec<TaskId> = self.draining.iter().filter(|(_, d)| is_done(d)).map(|(task, _)| *task).collect();
-        for task in quiet {
+        let is_done = |draining: &DrainState| draining.idle_polls >= REQUIRED_IDLE_POLLS;
+        let drained: Vec<TaskId> = self.draining.iter().filter(|(_, d)| is_done(d)).map(|(task, _)| *task).collect();
+        for task in drained {
             self.draining.remove(&task);
             let _ = self.events.send(MeshEvent::Drained { task }).await;
         }
@@ -691,29 +719,30 @@ impl Follower {
     /// For a node that is down, only stuck entries are deleted, because its containers may still
     /// run while only its agent is down. Active and idle connections are kept, and
     /// [`Self::delete_stale_entries`] checks them again later.
-    fn forget_the_gone(&mut self, before: &RouteTable) {
+    fn delete_dead_entries(&mut self, previous: &RouteTable) {
         let local = |table: &RouteTable| -> BTreeSet<SocketAddrV4> {
-            table.local.values().chain(table.leaving.values()).filter_map(rules::v4).collect()
+            table.local_targets.values().chain(table.draining_targets.values()).filter_map(rules::as_ipv4).collect()
         };
-        let ended = &local(before) - &local(&self.table);
-        let up = |table: &RouteTable, ip: &IpAddr| table.members.get(ip).copied().unwrap_or(false);
-        let down: BTreeSet<Ipv4Addr> = before
+        let stopped = &local(previous) - &local(&self.table);
+        let is_up = |table: &RouteTable, ip: &IpAddr| table.members.get(ip).copied().unwrap_or(false);
+        let down: BTreeSet<Ipv4Addr> = previous
             .members
             .keys()
-            .filter(|ip| up(before, ip) && !up(&self.table, ip))
+            .filter(|ip| is_up(previous, ip) && !is_up(&self.table, ip))
             .filter_map(|ip| if let IpAddr::V4(ip) = ip { Some(*ip) } else { None })
             .collect();
         let timeouts = self.timeouts.clone();
-        let is_gone =
-            |entry: &Entry| ended.contains(&entry.at) || down.contains(entry.at.ip()) && timeouts.is_stuck(entry);
-        let ips = ended.iter().map(|at| *at.ip()).chain(down.iter().copied()).collect();
-        for entry in self.tracked_at(&ips).iter().flat_map(|tracked| &tracked.entries).filter(|entry| is_gone(entry)) {
+        let is_dead = |entry: &ConntrackEntry| {
+            stopped.contains(&entry.backend_addr) || down.contains(entry.backend_addr.ip()) && timeouts.is_stuck(entry)
+        };
+        let ips = stopped.iter().map(|addr| *addr.ip()).chain(down.iter().copied()).collect();
+        for entry in self.dump_entries_for(&ips).iter().flat_map(|dump| &dump.entries).filter(|entry| is_dead(entry)) {
             let _ = conntrack::delete(&mut self.netlink, entry);
         }
     }
 }
 
 /// Returns true if every member at the IP address of `addr` is considered down.
-fn is_down(table: &RouteTable, at: SocketAddrV4) -> bool {
-    table.members.get(&IpAddr::V4(*at.ip())) == Some(&false)
+fn is_down(table: &RouteTable, addr: SocketAddrV4) -> bool {
+    table.members.get(&IpAddr::V4(*addr.ip())) == Some(&false)
 }

@@ -16,7 +16,7 @@ const NLM_F_REQUEST: u16 = 1;
 const NLM_F_ACK: u16 = 4;
 const NLM_F_DUMP: u16 = 0x300;
 /// Only a safeguard: the kernel responds immediately or not at all.
-const PATIENCE: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const BUFFER_BYTES: usize = 64 * 1024;
 
 const NFNL_SUBSYS_NFTABLES: u16 = 10;
@@ -28,7 +28,7 @@ pub struct Netlink {
     socket: socket2::Socket,
     seq: u32,
     buffer: Vec<u8>,
-    pieces: u32,
+    batches: u32,
 }
 
 impl Netlink {
@@ -36,25 +36,25 @@ impl Netlink {
     pub fn open() -> io::Result<Self> {
         use socket2::{Domain, Protocol, Socket, Type};
         let socket = Socket::new(Domain::from(AF_NETLINK), Type::RAW, Some(Protocol::from(NETLINK_NETFILTER)))?;
-        socket.set_read_timeout(Some(PATIENCE))?;
-        Ok(Self { socket, seq: 0, buffer: vec![0; BUFFER_BYTES], pieces: 0 })
+        socket.set_read_timeout(Some(READ_TIMEOUT))?;
+        Ok(Self { socket, seq: 0, buffer: vec![0; BUFFER_BYTES], batches: 0 })
     }
 
     /// Sends a dump request, and calls `on_message` with the attributes of each response message.
-    pub fn dump(&mut self, kind: u16, family: u8, attributes: &[u8], each: impl FnMut(&[u8])) -> io::Result<()> {
-        self.ask(kind, NLM_F_DUMP, family, attributes, each)
+    pub fn dump(&mut self, kind: u16, family: u8, attributes: &[u8], on_message: impl FnMut(&[u8])) -> io::Result<()> {
+        self.request(kind, NLM_F_DUMP, family, attributes, on_message)
     }
 
     /// Returns true if the last dump arrived in one batch. It then contains every entry that
     /// existed throughout the dump. Between batches, the kernel unlocks its tables and can skip
     /// entries.
-    pub fn came_at_once(&self) -> bool {
-        self.pieces <= 1
+    pub fn last_dump_was_atomic(&self) -> bool {
+        self.batches <= 1
     }
 
     /// Sends a request and waits for the kernel's acknowledgement.
-    pub fn act(&mut self, kind: u16, family: u8, attributes: &[u8]) -> io::Result<()> {
-        self.ask(kind, NLM_F_ACK, family, attributes, |_| ())
+    pub fn execute(&mut self, kind: u16, family: u8, attributes: &[u8]) -> io::Result<()> {
+        self.request(kind, NLM_F_ACK, family, attributes, |_| ())
     }
 
     /// Returns the nftables generation, which increases with every rule change by any program in
@@ -62,19 +62,19 @@ impl Netlink {
     pub fn generation(&mut self) -> io::Result<u32> {
         let mut generation = None;
         let kind = NFNL_SUBSYS_NFTABLES << 8 | NFT_MSG_GETGEN;
-        self.ask(kind, NLM_F_ACK, 0, &[], |attributes| {
+        self.request(kind, NLM_F_ACK, 0, &[], |attributes| {
             generation = Attributes(attributes).find(|(kind, _)| *kind == NFTA_GEN_ID).and_then(|(_, v)| be32(v));
         })?;
         generation.ok_or_else(|| io::Error::other("the kernel's response contains no nftables generation"))
     }
 
-    fn ask(
+    fn request(
         &mut self,
         kind: u16,
         flags: u16,
         family: u8,
         attributes: &[u8],
-        mut each: impl FnMut(&[u8]),
+        mut on_message: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         self.seq = self.seq.wrapping_add(1);
         let length = (HEADER_BYTES + NF_HEADER_BYTES + attributes.len()) as u32;
@@ -87,11 +87,11 @@ impl Netlink {
         request.extend([family, 0, 0, 0]);
         request.extend(attributes);
         self.socket.send(&request)?;
-        self.pieces = 0;
+        self.batches = 0;
         loop {
-            let got = (&self.socket).read(&mut self.buffer)?;
-            let mut tells = false;
-            for message in Messages(&self.buffer[..got]) {
+            let received = (&self.socket).read(&mut self.buffer)?;
+            let mut has_data = false;
+            for message in Messages(&self.buffer[..received]) {
                 if message.seq != self.seq {
                     continue;
                 }
@@ -101,11 +101,11 @@ impl Netlink {
                         let code = message.body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
                         return if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(-code)) };
                     }
-                    _ => each(message.body.get(NF_HEADER_BYTES..).unwrap_or_default()),
+                    _ => on_message(message.body.get(NF_HEADER_BYTES..).unwrap_or_default()),
                 }
-                tells = true;
+                has_data = true;
             }
-            self.pieces += u32::from(tells);
+            self.batches += u32::from(has_data);
         }
     }
 }
@@ -148,11 +148,11 @@ impl<'a> Iterator for Attributes<'a> {
 }
 
 /// Appends one attribute to `buffer`, padded to four bytes.
-pub fn put(into: &mut Vec<u8>, kind: u16, value: &[u8]) {
-    into.extend((4 + value.len() as u16).to_ne_bytes());
-    into.extend(kind.to_ne_bytes());
-    into.extend(value);
-    into.resize(aligned(into.len()), 0);
+pub fn put_attribute(buffer: &mut Vec<u8>, kind: u16, value: &[u8]) {
+    buffer.extend((4 + value.len() as u16).to_ne_bytes());
+    buffer.extend(kind.to_ne_bytes());
+    buffer.extend(value);
+    buffer.resize(aligned(buffer.len()), 0);
 }
 
 /// Decodes a big-endian `u32`. Returns `None` if `value` is too short.

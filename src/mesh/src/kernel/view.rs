@@ -1,75 +1,76 @@
 //! Status of the kernel data plane, built from the installed rules and the conntrack entries.
 
-use super::conntrack::{Entry, Flow};
-use super::rules::led_to;
-use super::{Led, View};
+use super::conntrack::{ConnectionState, ConntrackEntry};
+use super::rules::dnat_target;
+use super::{BackendsByPort, MeshView};
 use crate::{PortView, ReplicaState, ReplicaView};
-use peer_routing::{Backend, Port, Reach};
+use peer_routing::{Backend, BackendAddress, Port};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 
 /// Connection counts for one backend address.
 #[derive(Default, Clone, Copy)]
-struct Tracked {
+struct ConnectionCounts {
     open: u64,
     /// Number of open TCP connections that have not received a reply.
-    unanswered: u64,
+    unreplied: u64,
 }
 
 /// Adds the kernel's state to `view`, which comes from the userspace data plane. Removes
 /// deregistered replicas without connections from `backends_by_port`.
-pub fn of(
-    mut user: View,
-    led: &mut Led,
+pub fn merge(
+    mut view: MeshView,
+    backends_by_port: &mut BackendsByPort,
     rules: &BTreeMap<Port, BTreeSet<SocketAddrV4>>,
-    entries: &[Entry],
-    plain: bool,
-) -> View {
-    user.plane = "kernel";
-    let mut tracked: BTreeMap<SocketAddrV4, Tracked> = BTreeMap::new();
-    for entry in entries.iter().filter(|entry| !entry.is_over()) {
-        let at = tracked.entry(entry.at).or_default();
-        at.open += 1;
-        at.unanswered += u64::from(!entry.replied && entry.flow != Flow::Udp);
+    entries: &[ConntrackEntry],
+    allow_plaintext: bool,
+) -> MeshView {
+    view.plane = "kernel";
+    let mut counts_by_addr: BTreeMap<SocketAddrV4, ConnectionCounts> = BTreeMap::new();
+    for entry in entries.iter().filter(|entry| !entry.has_ended()) {
+        let counts = counts_by_addr.entry(entry.backend_addr).or_default();
+        counts.open += 1;
+        counts.unreplied += u64::from(!entry.replied && entry.state != ConnectionState::Udp);
     }
-    for port in &mut user.ports {
-        let number = (port.protocol, port.port);
-        let Some(targets) = rules.get(&number) else { continue };
+    for port in &mut view.ports {
+        let key = (port.protocol, port.port);
+        let Some(targets) = rules.get(&key) else { continue };
         port.path = "kernel";
-        let Some(led) = led.get_mut(&number) else { continue };
-        led.retain(|task, backend| {
-            let Some(at) = led_to(backend, plain) else { return false };
-            let (is_led, here) = (targets.contains(&at), tracked.get(&at).copied().unwrap_or_default());
-            let known = port.replicas.iter().any(|replica| replica.task == *task);
-            if !known && !is_led && here.open == 0 {
+        let Some(backends) = backends_by_port.get_mut(&key) else { continue };
+        backends.retain(|task, backend| {
+            let Some(addr) = dnat_target(backend, allow_plaintext) else { return false };
+            let (is_routable, counts) =
+                (targets.contains(&addr), counts_by_addr.get(&addr).copied().unwrap_or_default());
+            let is_listed = port.replicas.iter().any(|replica| replica.task == *task);
+            if !is_listed && !is_routable && counts.open == 0 {
                 return false;
             }
-            if !known {
-                port.replicas.push(shown(backend));
+            if !is_listed {
+                port.replicas.push(draining_replica(backend));
             }
-            add(port, backend, is_led, here);
+            add_counts(port, backend, is_routable, counts);
             true
         });
     }
-    user
+    view
 }
 
-fn add(port: &mut PortView, backend: &Backend, is_led: bool, here: Tracked) {
-    port.totals.open += here.open;
-    port.totals.failures += here.unanswered;
+fn add_counts(port: &mut PortView, backend: &Backend, is_routable: bool, counts: ConnectionCounts) {
+    port.totals.open += counts.open;
+    port.totals.failures += counts.unreplied;
     for replica in port.replicas.iter_mut().filter(|replica| replica.task == backend.task) {
-        replica.state = if is_led { ReplicaState::Routable } else { ReplicaState::Draining };
-        replica.open += here.open;
-        replica.failures += here.unanswered;
+        replica.state = if is_routable { ReplicaState::Routable } else { ReplicaState::Draining };
+        replica.open += counts.open;
+        replica.failures += counts.unreplied;
     }
 }
 
-fn shown(backend: &Backend) -> ReplicaView {
+fn draining_replica(backend: &Backend) -> ReplicaView {
     ReplicaView {
         task: backend.task,
         node: backend.node,
         target: backend.target,
-        local: matches!(backend.reach, Reach::Local(_)),
+        local: matches!(backend.address, BackendAddress::Local(_)),
         state: ReplicaState::Draining,
         open: 0,
         total: 0,

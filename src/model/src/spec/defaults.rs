@@ -9,18 +9,18 @@ use crate::object::ObjectKind;
 use serde_json::{Map, Value, json};
 use std::collections::BTreeSet;
 
-type Object = Map<String, Value>;
+type JsonObject = Map<String, Value>;
 
 /// Inserts the fields that Docker always returns, such as the mode and the replica count. Clients
 /// assume that they are present.
-pub fn resolve_minimum(spec_json: &str) -> String {
-    edit(spec_json, fill_minimum)
+pub fn with_required_defaults(spec_json: &str) -> String {
+    edit(spec_json, fill_required_defaults)
 }
 
 /// Inserts all of Swarm's defaults, as `insertDefaults=true` requests.
-pub fn resolve_defaults(spec_json: &str) -> String {
+pub fn with_all_defaults(spec_json: &str) -> String {
     edit(spec_json, |spec| {
-        fill_minimum(spec);
+        fill_required_defaults(spec);
         fill_defaults(spec);
     })
 }
@@ -34,12 +34,17 @@ pub fn with_name(spec_json: &str, name: &str) -> String {
 
 /// Replaces every reference to one of the secrets or configs in `old` with a reference to `new`,
 /// given as id and name. The path, owner and permissions of each file do not change.
-pub fn with_files_of(spec_json: &str, kind: ObjectKind, old: &BTreeSet<ObjectId>, new: (ObjectId, &str)) -> String {
+pub fn with_replaced_file_refs(
+    spec_json: &str,
+    kind: ObjectKind,
+    old: &BTreeSet<ObjectId>,
+    new: (ObjectId, &str),
+) -> String {
     let (list, id_key, name_key) = match kind {
         ObjectKind::Config => ("Configs", "ConfigID", "ConfigName"),
         _ => ("Secrets", "SecretID", "SecretName"),
     };
-    let refers = |entry: &Object| {
+    let refers_to_old = |entry: &JsonObject| {
         let id = find_key(entry, id_key).and_then(|key| entry.get(key)?.as_str()?.parse().ok());
         id.is_some_and(|id: ObjectId| old.contains(&id))
     };
@@ -50,7 +55,7 @@ pub fn with_files_of(spec_json: &str, kind: ObjectKind, old: &BTreeSet<ObjectId>
                 for entry in
                     entries.and_then(Value::as_array_mut).into_iter().flatten().filter_map(Value::as_object_mut)
                 {
-                    if refers(entry) {
+                    if refers_to_old(entry) {
                         *member(entry, id_key) = json!(new.0.to_string());
                         *member(entry, name_key) = json!(new.1);
                     }
@@ -66,7 +71,7 @@ pub fn is_unnamed(spec_json: &str) -> bool {
     find_key(&spec, "Name").and_then(|key| spec.get(key)).is_none_or(|name| name.is_null() || name == "")
 }
 
-fn edit(spec_json: &str, change: impl FnOnce(&mut Object)) -> String {
+fn edit(spec_json: &str, change: impl FnOnce(&mut JsonObject)) -> String {
     match serde_json::from_str(spec_json) {
         Ok(Value::Object(mut spec)) => {
             change(&mut spec);
@@ -76,7 +81,7 @@ fn edit(spec_json: &str, change: impl FnOnce(&mut Object)) -> String {
     }
 }
 
-fn fill_minimum(spec: &mut Object) {
+fn fill_required_defaults(spec: &mut JsonObject) {
     set_if_unset(spec, "Labels", json!({}));
     with_object(spec, "Mode", |mode| {
         let others = ["Global", "ReplicatedJob", "GlobalJob"];
@@ -92,7 +97,7 @@ fn fill_minimum(spec: &mut Object) {
     });
 }
 
-fn fill_defaults(spec: &mut Object) {
+fn fill_defaults(spec: &mut JsonObject) {
     with_object(spec, "TaskTemplate", |task| {
         with_object(task, "ContainerSpec", |container| {
             set_if_unset(container, "StopGracePeriod", json!(10_000_000_000u64));
@@ -111,7 +116,7 @@ fn fill_defaults(spec: &mut Object) {
 
 /// Inserts the defaults of an update or rollback config. As in `parse`, the parallelism is 1 if the
 /// config is absent, and 0 (all at once) if the config omits only that field.
-fn fill_update(spec: &mut Object, key: &str) {
+fn fill_update(spec: &mut JsonObject, key: &str) {
     let parallelism = if member(spec, key).is_null() { 1 } else { 0 };
     with_object(spec, key, |config| {
         set_if_unset(config, "Parallelism", json!(parallelism));
@@ -123,20 +128,20 @@ fn fill_update(spec: &mut Object, key: &str) {
 }
 
 /// Returns the member `key`, ignoring case. Inserts null if the member is absent.
-fn member<'o>(object: &'o mut Object, key: &str) -> &'o mut Value {
+fn member<'o>(object: &'o mut JsonObject, key: &str) -> &'o mut Value {
     let key = find_key(object, key).unwrap_or(key).to_owned();
     object.entry(key).or_insert(Value::Null)
 }
 
 /// Sets the member `key` to `default` if it is absent, null or an empty string.
-fn set_if_unset(object: &mut Object, key: &str, default: Value) {
+fn set_if_unset(object: &mut JsonObject, key: &str, default: Value) {
     let value = member(object, key);
     if value.is_null() || *value == "" {
         *value = default;
     }
 }
 
-fn with_object(object: &mut Object, key: &str, change: impl FnOnce(&mut Object)) {
+fn with_object(object: &mut JsonObject, key: &str, change: impl FnOnce(&mut JsonObject)) {
     let value = member(object, key);
     if value.is_null() {
         *value = json!({});
@@ -161,23 +166,23 @@ mod tests {
     /// The expected value is dockerd's response to `insertDefaults=true` for this spec, without
     /// `Isolation`, which dockerd always adds.
     #[test]
-    fn writes_out_what_docker_writes_out() {
-        let mut want = value(CREATE);
-        want["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"] = json!(10_000_000_000u64);
-        want["TaskTemplate"]["RestartPolicy"] =
+    fn inserted_defaults_match_docker() {
+        let mut expected = value(CREATE);
+        expected["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"] = json!(10_000_000_000u64);
+        expected["TaskTemplate"]["RestartPolicy"] =
             json!({"Condition": "any", "Delay": 5_000_000_000u64, "MaxAttempts": 0});
-        want["TaskTemplate"]["Runtime"] = json!("container");
-        want["Mode"]["Replicated"]["Replicas"] = json!(1);
+        expected["TaskTemplate"]["Runtime"] = json!("container");
+        expected["Mode"]["Replicated"]["Replicas"] = json!(1);
         for key in ["UpdateConfig", "RollbackConfig"] {
-            want[key] = json!({
+            expected[key] = json!({
                 "Parallelism": 1, "FailureAction": "pause", "Monitor": 5_000_000_000u64, "MaxFailureRatio": 0, "Order": "stop-first"
             });
         }
-        assert_eq!(value(&resolve_defaults(CREATE)), want);
+        assert_eq!(value(&with_all_defaults(CREATE)), expected);
     }
 
     #[test]
-    fn writing_them_out_changes_no_meaning() {
+    fn inserting_defaults_preserves_meaning() {
         for text in [
             CREATE,
             include_str!("testdata/update-options.json"),
@@ -186,14 +191,14 @@ mod tests {
             r#"{"Name":"a","TaskTemplate":{"ContainerSpec":{"Image":"x"},"RestartPolicy":{"MaxAttempts":3}},"EndpointSpec":null}"#,
         ] {
             let before = parse(text).unwrap();
-            let full = resolve_defaults(text);
-            let written =
+            let full = with_all_defaults(text);
+            let with_explicit_order =
                 |config: UpdateConfig| UpdateConfig { order: config.order.or(Some(Order::StopFirst)), ..config };
             assert_eq!(
                 parse(&full).unwrap(),
                 crate::spec::ServiceSpec {
-                    update: written(before.update),
-                    rollback: written(before.rollback),
+                    update: with_explicit_order(before.update),
+                    rollback: with_explicit_order(before.rollback),
                     task: crate::spec::TaskSpec {
                         container: crate::spec::ContainerSpec {
                             stop_grace: Some(before.task.container.stop_grace()),
@@ -204,26 +209,26 @@ mod tests {
                     ..before.clone()
                 }
             );
-            assert_eq!(parse(&resolve_minimum(text)).unwrap(), before);
-            assert_eq!(resolve_defaults(&full), full, "inserting defaults is idempotent");
+            assert_eq!(parse(&with_required_defaults(text)).unwrap(), before);
+            assert_eq!(with_all_defaults(&full), full, "inserting defaults is idempotent");
         }
     }
 
     #[test]
-    fn leaves_alone_what_is_said_and_what_it_does_not_know() {
+    fn inserting_defaults_keeps_explicit_and_unknown_fields() {
         let mut rich = value(RICH);
         rich["TaskTemplate"]["ContainerSpec"]["FromTheFuture"] = json!({"a": [1, null, 0.5]});
-        let full = value(&resolve_defaults(&rich.to_string()));
+        let full = value(&with_all_defaults(&rich.to_string()));
         assert_eq!(full["TaskTemplate"]["ContainerSpec"], rich["TaskTemplate"]["ContainerSpec"]);
         assert_eq!(full["UpdateConfig"], rich["UpdateConfig"]);
         assert_eq!(full["RollbackConfig"], rich["RollbackConfig"]);
         assert_eq!(full["EndpointSpec"], rich["EndpointSpec"]);
-        assert_eq!(value(&resolve_minimum(r#"{"Mode":{"Global":{}}}"#))["Mode"], json!({"Global": {}}));
-        assert_eq!(resolve_defaults("nonsense"), "nonsense");
+        assert_eq!(value(&with_required_defaults(r#"{"Mode":{"Global":{}}}"#))["Mode"], json!({"Global": {}}));
+        assert_eq!(with_all_defaults("nonsense"), "nonsense");
     }
 
     #[test]
-    fn names_the_unnamed() {
+    fn with_name_names_an_unnamed_spec() {
         for text in ["{}", r#"{"Name":""}"#, r#"{"name":null}"#] {
             assert!(is_unnamed(text));
             assert!(!is_unnamed(&with_name(text, "a")));

@@ -12,20 +12,20 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// Service label with a comma-separated list of [`Device`] mappings.
-pub const DEVICES: &str = "peer.devices";
+pub const DEVICES_LABEL: &str = "peer.devices";
 /// Service label that enables privileged mode: `true` or `false`.
-pub const PRIVILEGED: &str = "peer.privileged";
+pub const PRIVILEGED_LABEL: &str = "peer.privileged";
 /// Service label with the size of `/dev/shm`, such as `256m`.
-pub const SHM_SIZE: &str = "peer.shm-size";
+pub const SHM_SIZE_LABEL: &str = "peer.shm-size";
 /// Service label that requests GPUs: `all`, a number, or `device=ID[,ID...]`.
-pub const GPUS: &str = "peer.gpus";
+pub const GPUS_LABEL: &str = "peer.gpus";
 
 /// Maximum number of devices or GPU ids in one label.
 const MAX_DEVICES: usize = 100;
 
 /// The devices and privileges that a container receives.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Hardware {
+pub struct HardwareAccess {
     /// Host devices to map into the container.
     pub devices: Vec<Device>,
     /// True to run the container in privileged mode.
@@ -59,29 +59,29 @@ pub enum Gpus {
     Named(Vec<String>),
 }
 
-impl Hardware {
+impl HardwareAccess {
     /// Parses the settings from a service's labels.
-    pub(super) fn of(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
-        fn read<T: std::str::FromStr<Err = String>>(
+    pub(super) fn from_labels(labels: &BTreeMap<String, String>) -> Result<Self, SpecError> {
+        fn parse_label<T: std::str::FromStr<Err = String>>(
             labels: &BTreeMap<String, String>,
             key: &str,
         ) -> Result<Option<T>, SpecError> {
-            let bad = |why| SpecError { field: format!("Labels.{key}"), why };
-            labels.get(key).map(|text| text.parse::<T>()).transpose().map_err(bad)
+            let invalid = |reason| SpecError { field: format!("Labels.{key}"), reason };
+            labels.get(key).map(|text| text.parse::<T>()).transpose().map_err(invalid)
         }
         Ok(Self {
-            devices: read::<Devices>(labels, DEVICES)?.unwrap_or_default().0,
-            privileged: read::<Truth>(labels, PRIVILEGED)?.is_some_and(|truth| truth.0),
-            shm_bytes: read::<Size>(labels, SHM_SIZE)?.map(|size| size.0).filter(|bytes| *bytes > 0),
-            gpus: read(labels, GPUS)?,
+            devices: parse_label::<DeviceList>(labels, DEVICES_LABEL)?.unwrap_or_default().0,
+            privileged: parse_label::<BoolLabel>(labels, PRIVILEGED_LABEL)?.is_some_and(|flag| flag.0),
+            shm_bytes: parse_label::<ByteSize>(labels, SHM_SIZE_LABEL)?.map(|size| size.0).filter(|bytes| *bytes > 0),
+            gpus: parse_label(labels, GPUS_LABEL)?,
         })
     }
 }
 
 #[derive(Default)]
-struct Devices(Vec<Device>);
+struct DeviceList(Vec<Device>);
 
-impl std::str::FromStr for Devices {
+impl std::str::FromStr for DeviceList {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -103,30 +103,30 @@ impl std::str::FromStr for Device {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_mode = |word: &str| {
-            (1..=3).contains(&word.len())
-                && word.chars().all(|c| "rwm".contains(c))
-                && word.chars().enumerate().all(|(n, c)| !word.chars().take(n).any(|before| before == c))
+        let is_mode = |mode: &str| {
+            (1..=3).contains(&mode.len())
+                && mode.chars().all(|c| "rwm".contains(c))
+                && mode.chars().enumerate().all(|(n, c)| !mode.chars().take(n).any(|before| before == c))
         };
-        let bad = |why: &str| Err(format!("device {}: {why}", quoted(text)));
+        let invalid = |reason: &str| Err(format!("device {}: {reason}", quoted(text)));
         let parts: Vec<&str> = text.split(':').collect();
         let (host, container, permissions) = match parts.as_slice() {
             [host] => (*host, *host, "rwm"),
             [host, mode] if is_mode(mode) => (*host, *host, *mode),
             [host, container] => (*host, *container, "rwm"),
             [host, container, mode] if is_mode(mode) => (*host, *container, *mode),
-            [_, _, _] => return bad("the permissions must be a combination of r, w and m, for example rw"),
-            _ => return bad("expected HOST[:CONTAINER[:PERMISSIONS]], for example /dev/ttyUSB0:/dev/modem:rw"),
+            [_, _, _] => return invalid("the permissions must be a combination of r, w and m, for example rw"),
+            _ => return invalid("expected HOST[:CONTAINER[:PERMISSIONS]], for example /dev/ttyUSB0:/dev/modem:rw"),
         };
         if !host.starts_with('/') || !container.starts_with('/') || text.contains(',') {
-            return bad("expected absolute paths, for example /dev/ttyUSB0:/dev/modem");
+            return invalid("expected absolute paths, for example /dev/ttyUSB0:/dev/modem");
         }
         Ok(Self { host: host.to_owned(), container: container.to_owned(), permissions: permissions.to_owned() })
     }
 }
 
 /// Formats devices as the value of [`DEVICES_LABEL`].
-pub fn list(devices: &[Device]) -> String {
+pub fn format_devices(devices: &[Device]) -> String {
     devices.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
@@ -140,22 +140,22 @@ impl std::str::FromStr for Gpus {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || format!("GPUs {}: expected all, a number, or device=ID[,ID...]", quoted(text));
+        let invalid = || format!("GPUs {}: expected all, a number, or device=ID[,ID...]", quoted(text));
         if text == "all" {
             return Ok(Self::All);
         }
         if let Some(ids) = text.strip_prefix("device=") {
             let ids: Vec<String> = ids.split(',').map(|id| id.trim().to_owned()).collect();
-            let all_there = ids.len() <= MAX_DEVICES && ids.iter().all(|id| !id.is_empty());
-            return if all_there { Ok(Self::Named(ids)) } else { Err(bad()) };
+            let is_valid = ids.len() <= MAX_DEVICES && ids.iter().all(|id| !id.is_empty());
+            return if is_valid { Ok(Self::Named(ids)) } else { Err(invalid()) };
         }
-        text.parse().ok().filter(|count| *count > 0).map(Self::Count).ok_or_else(bad)
+        text.parse().ok().filter(|count| *count > 0).map(Self::Count).ok_or_else(invalid)
     }
 }
 
-struct Truth(bool);
+struct BoolLabel(bool);
 
-impl std::str::FromStr for Truth {
+impl std::str::FromStr for BoolLabel {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -167,13 +167,13 @@ impl std::str::FromStr for Truth {
     }
 }
 
-struct Size(u64);
+struct ByteSize(u64);
 
-impl std::str::FromStr for Size {
+impl std::str::FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bad = || {
+        let invalid = || {
             format!(
                 "{} is not a size: expected a whole number with an optional suffix b, k, m or g, for example 256m",
                 quoted(text)
@@ -187,7 +187,7 @@ impl std::str::FromStr for Size {
             _ => (text, 0),
         };
         let bytes = number.parse::<u64>().ok().and_then(|n| n.checked_mul(1 << shift));
-        bytes.filter(|bytes| i64::try_from(*bytes).is_ok()).map(Self).ok_or_else(bad)
+        bytes.filter(|bytes| i64::try_from(*bytes).is_ok()).map(Self).ok_or_else(invalid)
     }
 }
 
@@ -195,47 +195,54 @@ impl std::str::FromStr for Size {
 mod tests {
     use super::*;
 
-    fn read(key: &str, value: &str) -> Result<Hardware, String> {
-        Hardware::of(&BTreeMap::from([(key.to_owned(), value.to_owned())])).map_err(|error| error.to_string())
+    fn parse_label(key: &str, value: &str) -> Result<HardwareAccess, String> {
+        HardwareAccess::from_labels(&BTreeMap::from([(key.to_owned(), value.to_owned())]))
+            .map_err(|error| error.to_string())
     }
 
     #[test]
-    fn labels_become_what_a_container_is_given() {
+    fn valid_labels_parse_into_hardware_access() {
         let devices = |text: &str| -> Vec<String> {
-            read(DEVICES, text).unwrap().devices.iter().map(ToString::to_string).collect()
+            parse_label(DEVICES_LABEL, text).unwrap().devices.iter().map(ToString::to_string).collect()
         };
         assert_eq!(devices("/dev/fuse, /dev/a:/dev/b"), ["/dev/fuse:/dev/fuse:rwm", "/dev/a:/dev/b:rwm"]);
         assert_eq!(devices("/dev/a:r,/dev/c:/dev/d:mw"), ["/dev/a:/dev/a:r", "/dev/c:/dev/d:mw"]);
-        assert!(read(PRIVILEGED, "true").unwrap().privileged && !read(PRIVILEGED, "false").unwrap().privileged);
-        let shm = |text: &str| read(SHM_SIZE, text).unwrap().shm_bytes;
+        assert!(
+            parse_label(PRIVILEGED_LABEL, "true").unwrap().privileged
+                && !parse_label(PRIVILEGED_LABEL, "false").unwrap().privileged
+        );
+        let shm = |text: &str| parse_label(SHM_SIZE_LABEL, text).unwrap().shm_bytes;
         assert_eq!(
             [shm("64m"), shm("1G"), shm("100"), shm("8kb".trim_end_matches('b')), shm("0")],
             [Some(64 << 20), Some(1 << 30), Some(100), Some(8 << 10), None]
         );
-        assert_eq!(read(GPUS, "all").unwrap().gpus, Some(Gpus::All));
-        assert_eq!(read(GPUS, "2").unwrap().gpus, Some(Gpus::Count(2)));
-        assert_eq!(read(GPUS, "device=0,GPU-1").unwrap().gpus, Some(Gpus::Named(vec!["0".into(), "GPU-1".into()])));
-        assert_eq!(Hardware::of(&BTreeMap::new()).unwrap(), Hardware::default());
+        assert_eq!(parse_label(GPUS_LABEL, "all").unwrap().gpus, Some(Gpus::All));
+        assert_eq!(parse_label(GPUS_LABEL, "2").unwrap().gpus, Some(Gpus::Count(2)));
+        assert_eq!(
+            parse_label(GPUS_LABEL, "device=0,GPU-1").unwrap().gpus,
+            Some(Gpus::Named(vec!["0".into(), "GPU-1".into()]))
+        );
+        assert_eq!(HardwareAccess::from_labels(&BTreeMap::new()).unwrap(), HardwareAccess::default());
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused_by_its_label() {
-        for (key, value, why) in [
-            (DEVICES, "fuse", "absolute paths"),
-            (DEVICES, "/dev/a:/dev/b:x", "of r, w and m"),
-            (DEVICES, "/dev/a:/dev/b:rr", "of r, w and m"),
-            (DEVICES, "/a:/b:r:w", "expected HOST"),
-            (DEVICES, "/dev/a,/dev/b:/dev/a", "two devices are mapped to /dev/a"),
-            (PRIVILEGED, "yes", "expected true or false"),
-            (SHM_SIZE, "much", "is not a size"),
-            (SHM_SIZE, "99999999999g", "is not a size"),
-            (SHM_SIZE, "é", "is not a size"),
-            (GPUS, "0", "expected all"),
-            (GPUS, "", "expected all"),
-            (GPUS, "device=", "expected all"),
+    fn invalid_value_is_rejected_with_label_name() {
+        for (key, value, reason) in [
+            (DEVICES_LABEL, "fuse", "absolute paths"),
+            (DEVICES_LABEL, "/dev/a:/dev/b:x", "of r, w and m"),
+            (DEVICES_LABEL, "/dev/a:/dev/b:rr", "of r, w and m"),
+            (DEVICES_LABEL, "/a:/b:r:w", "expected HOST"),
+            (DEVICES_LABEL, "/dev/a,/dev/b:/dev/a", "two devices are mapped to /dev/a"),
+            (PRIVILEGED_LABEL, "yes", "expected true or false"),
+            (SHM_SIZE_LABEL, "much", "is not a size"),
+            (SHM_SIZE_LABEL, "99999999999g", "is not a size"),
+            (SHM_SIZE_LABEL, "é", "is not a size"),
+            (GPUS_LABEL, "0", "expected all"),
+            (GPUS_LABEL, "", "expected all"),
+            (GPUS_LABEL, "device=", "expected all"),
         ] {
-            let error = read(key, value).unwrap_err();
-            assert!(error.starts_with(&format!("Labels.{key}: ")) && error.contains(why), "{key}={value}: {error}");
+            let error = parse_label(key, value).unwrap_err();
+            assert!(error.starts_with(&format!("Labels.{key}: ")) && error.contains(reason), "{key}={value}: {error}");
         }
     }
 }

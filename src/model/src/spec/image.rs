@@ -3,11 +3,11 @@
 //! It follows the grammar of distribution/reference. It only rejects clearly invalid references
 //! early. The engine makes the final decision.
 
-const MAX_NAME: usize = 255;
-const MAX_TAG: usize = 128;
+const MAX_NAME_CHARS: usize = 255;
+const MAX_TAG_CHARS: usize = 128;
 
 /// Returns the reason why `text` is not a valid image reference, or `None` if it is valid.
-pub(super) fn problem(text: &str) -> Option<&'static str> {
+pub(super) fn syntax_error(text: &str) -> Option<&'static str> {
     let (name_and_tag, digest) = match text.split_once('@') {
         Some((before, digest)) => (before, Some(digest)),
         None => (text, None),
@@ -24,7 +24,7 @@ pub(super) fn problem(text: &str) -> Option<&'static str> {
     if tag.is_some_and(|t| !is_tag(t)) {
         return Some("expected a tag of letters, digits, _ . - after the colon, at most 128");
     }
-    if name.len() > MAX_NAME {
+    if name.len() > MAX_NAME_CHARS {
         return Some("the name is longer than 255 characters");
     }
     let path = match name.split_once('/') {
@@ -63,26 +63,30 @@ fn is_host(text: &str) -> bool {
             None => (Some(text), None),
         },
     };
-    let label = |l: &str| {
+    let is_dns_label = |l: &str| {
         !l.is_empty()
             && l.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
             && !l.starts_with('-')
             && !l.ends_with('-')
     };
-    host.is_none_or(|h| h.split('.').all(label)) && port.is_none_or(|p| p.parse::<u16>().is_ok())
+    host.is_none_or(|h| h.split('.').all(is_dns_label)) && port.is_none_or(|p| p.parse::<u16>().is_ok())
 }
 
 /// Returns true if `text` consists of lowercase letters and digits, separated by `.`, `_`, `__` or
 /// dashes.
 fn is_component(text: &str) -> bool {
-    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let joined = |run: &str| run.is_empty() || matches!(run, "." | "_" | "__") || run.chars().all(|c| c == '-');
-    text.starts_with(plain) && text.ends_with(plain) && text.split(plain).all(joined)
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_separator = |run: &str| run.is_empty() || matches!(run, "." | "_" | "__") || run.chars().all(|c| c == '-');
+    text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text.split(is_alphanumeric).all(is_separator)
 }
 
 fn is_tag(text: &str) -> bool {
-    let word = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    text.len() <= MAX_TAG && text.starts_with(word) && text.chars().all(|c| word(c) || c == '.' || c == '-')
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    text.len() <= MAX_TAG_CHARS
+        && text.starts_with(is_word_char)
+        && text.chars().all(|c| is_word_char(c) || c == '.' || c == '-')
 }
 
 fn is_digest(text: &str) -> bool {
@@ -96,10 +100,10 @@ fn is_digest(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::problem;
+    use super::syntax_error;
 
     #[test]
-    fn takes_what_docker_takes() {
+    fn valid_references_are_accepted() {
         let digest = "sha256:89bf70a62683777aabfb609f05f83103e0ec999a04dd4c6d596a1e8e77070ec8";
         for image in [
             "nginx",
@@ -112,13 +116,13 @@ mod tests {
             "[::1]/x",
             "HOST/x",
         ] {
-            assert_eq!(problem(image), None, "{image}");
-            assert_eq!(problem(&format!("{image}@{digest}")), None, "{image}");
+            assert_eq!(syntax_error(image), None, "{image}");
+            assert_eq!(syntax_error(&format!("{image}@{digest}")), None, "{image}");
         }
     }
 
     #[test]
-    fn refuses_what_is_none() {
+    fn invalid_references_are_rejected() {
         for image in [
             "",
             " nginx",
@@ -141,9 +145,9 @@ mod tests {
             "https://host.example/x",
             "ünïx",
         ] {
-            assert!(problem(image).is_some(), "{image}");
+            assert!(syntax_error(image).is_some(), "{image}");
         }
-        assert!(problem(&"a".repeat(256)).is_some());
-        assert!(problem(&format!("a:{}", "t".repeat(129))).is_some());
+        assert!(syntax_error(&"a".repeat(256)).is_some());
+        assert!(syntax_error(&format!("a:{}", "t".repeat(129))).is_some());
     }
 }

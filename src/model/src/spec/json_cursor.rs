@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// A position in a JSON document: its path, and its value if there is one. The accessors return an
 /// error if the value has the wrong type.
-pub(super) struct Field<'j> {
+pub(super) struct JsonCursor<'j> {
     path: String,
     value: Option<&'j Value>,
 }
@@ -27,14 +27,14 @@ pub(super) fn find_key<'m>(map: &'m Map<String, Value>, key: &str) -> Option<&'m
 
 /// Quotes user input for an error message and truncates it to 80 characters.
 pub(super) fn quoted(text: &str) -> String {
-    const SHOWN: usize = 80;
-    match text.char_indices().nth(SHOWN) {
+    const MAX_CHARS: usize = 80;
+    match text.char_indices().nth(MAX_CHARS) {
         Some((cut, _)) => format!("{:?}...", &text[..cut]),
         None => format!("{text:?}"),
     }
 }
 
-fn kind(value: &Value) -> &'static str {
+fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "a boolean",
@@ -45,7 +45,7 @@ fn kind(value: &Value) -> &'static str {
     }
 }
 
-impl<'j> Field<'j> {
+impl<'j> JsonCursor<'j> {
     /// Returns a cursor at the root of a document.
     pub fn root(value: &'j Value) -> Self {
         Self::new(String::new(), Some(value))
@@ -56,17 +56,17 @@ impl<'j> Field<'j> {
     }
 
     /// Returns an error for this field.
-    pub fn bad(&self, why: impl Into<String>) -> SpecError {
+    pub fn error(&self, reason: impl Into<String>) -> SpecError {
         let field = if self.path.is_empty() { "ServiceSpec".to_owned() } else { self.path.clone() };
-        SpecError { field, why: why.into() }
+        SpecError { field, reason: reason.into() }
     }
 
-    fn wrong_kind(&self, want: &str) -> SpecError {
-        self.bad(format!("expected {want}, found {}", self.value.map_or("nothing", kind)))
+    fn type_error(&self, expected: &str) -> SpecError {
+        self.error(format!("expected {expected}, found {}", self.value.map_or("nothing", type_name)))
     }
 
     /// Returns a warning for this field, in the form "path: text".
-    pub fn note(&self, text: &str) -> String {
+    pub fn warning(&self, text: &str) -> String {
         format!("{}: {text}", self.path)
     }
 
@@ -82,7 +82,7 @@ impl<'j> Field<'j> {
     }
 
     /// Returns true if the value differs from the zero value of its type.
-    pub fn says_something(&self) -> bool {
+    pub fn is_set(&self) -> bool {
         match self.value {
             None | Some(Value::Null) => false,
             Some(Value::Bool(b)) => *b,
@@ -95,35 +95,35 @@ impl<'j> Field<'j> {
 
     /// Returns a "not supported yet" error if the field is set. `feature` must end with "is" or
     /// "are".
-    pub fn refuse_if_set(&self, what: &str) -> Result<(), SpecError> {
-        if self.says_something() { Err(self.bad(format!("{what} not supported yet"))) } else { Ok(()) }
+    pub fn reject_if_set(&self, feature: &str) -> Result<(), SpecError> {
+        if self.is_set() { Err(self.error(format!("{feature} not supported yet"))) } else { Ok(()) }
     }
 
     fn object(&self) -> Result<Option<&'j Map<String, Value>>, SpecError> {
         match self.value {
             None => Ok(None),
             Some(Value::Object(map)) => Ok(Some(map)),
-            Some(_) => Err(self.wrong_kind("an object")),
+            Some(_) => Err(self.type_error("an object")),
         }
     }
 
     /// Returns a cursor at the member `key`. The member is absent if this object is absent.
-    pub fn at(&self, key: &str) -> Result<Field<'j>, SpecError> {
+    pub fn field(&self, key: &str) -> Result<JsonCursor<'j>, SpecError> {
         let value = self.object()?.and_then(|map| map.get(find_key(map, key)?));
         let path = if self.path.is_empty() { key.to_owned() } else { [self.path.as_str(), ".", key].concat() };
-        Ok(Field::new(path, value))
+        Ok(JsonCursor::new(path, value))
     }
 
     /// Returns a cursor for each element of an array. An absent array is empty.
-    pub fn items(&self) -> Result<Vec<Field<'j>>, SpecError> {
+    pub fn items(&self) -> Result<Vec<JsonCursor<'j>>, SpecError> {
         match self.value {
             None => Ok(Vec::new()),
             Some(Value::Array(list)) => Ok(list
                 .iter()
                 .enumerate()
-                .map(|(i, value)| Field::new(format!("{}[{i}]", self.path), Some(value)))
+                .map(|(i, value)| JsonCursor::new(format!("{}[{i}]", self.path), Some(value)))
                 .collect()),
-            Some(_) => Err(self.wrong_kind("a list")),
+            Some(_) => Err(self.type_error("a list")),
         }
     }
 
@@ -132,14 +132,14 @@ impl<'j> Field<'j> {
     pub fn text(&self) -> Result<&'j str, SpecError> {
         match self.value {
             None => Ok(""),
-            Some(Value::String(text)) if text.contains('\0') => Err(self.bad("must not contain a NUL character")),
+            Some(Value::String(text)) if text.contains('\0') => Err(self.error("must not contain a NUL character")),
             Some(Value::String(text)) => Ok(text),
-            Some(_) => Err(self.wrong_kind("a string")),
+            Some(_) => Err(self.type_error("a string")),
         }
     }
 
     /// Returns the string, or `None` if it is absent or empty.
-    pub fn some_text(&self) -> Result<Option<String>, SpecError> {
+    pub fn optional_text(&self) -> Result<Option<String>, SpecError> {
         Ok(Some(self.text()?).filter(|t| !t.is_empty()).map(str::to_owned))
     }
 
@@ -149,10 +149,10 @@ impl<'j> Field<'j> {
     }
 
     /// Returns an array of strings, and rejects empty strings.
-    pub fn words(&self) -> Result<Vec<String>, SpecError> {
+    pub fn non_empty_texts(&self) -> Result<Vec<String>, SpecError> {
         for item in self.items()? {
             if item.text()?.is_empty() {
-                return Err(item.bad("must not be empty"));
+                return Err(item.error("must not be empty"));
             }
         }
         self.texts()
@@ -162,12 +162,12 @@ impl<'j> Field<'j> {
     pub fn text_map(&self) -> Result<BTreeMap<String, String>, SpecError> {
         let mut out = BTreeMap::new();
         for (key, value) in self.object()?.into_iter().flatten() {
-            let entry = Field::new(format!("{}[{key:?}]", self.path), Some(value));
+            let entry = JsonCursor::new(format!("{}[{key:?}]", self.path), Some(value));
             if key.is_empty() {
-                return Err(self.bad("a key must not be empty"));
+                return Err(self.error("a key must not be empty"));
             }
             if key.contains('\0') {
-                return Err(entry.bad("a key must not contain a NUL character"));
+                return Err(entry.error("a key must not contain a NUL character"));
             }
             out.insert(key.clone(), entry.text()?.to_owned());
         }
@@ -176,45 +176,45 @@ impl<'j> Field<'j> {
 
     /// Returns the boolean, or false if it is absent.
     pub fn flag(&self) -> Result<bool, SpecError> {
-        Ok(self.some_flag()?.unwrap_or(false))
+        Ok(self.optional_flag()?.unwrap_or(false))
     }
 
     /// Returns the boolean, or `None` if it is absent.
-    pub fn some_flag(&self) -> Result<Option<bool>, SpecError> {
+    pub fn optional_flag(&self) -> Result<Option<bool>, SpecError> {
         match self.value {
             None => Ok(None),
             Some(Value::Bool(b)) => Ok(Some(*b)),
-            Some(_) => Err(self.wrong_kind("true or false")),
+            Some(_) => Err(self.type_error("true or false")),
         }
     }
 
     /// Returns the signed integer, or `None` if it is absent.
-    pub fn some_integer(&self) -> Result<Option<i64>, SpecError> {
+    pub fn optional_integer(&self) -> Result<Option<i64>, SpecError> {
         match self.value {
             None => Ok(None),
             Some(Value::Number(n)) => match n.as_i64() {
                 Some(i) => Ok(Some(i)),
-                None if n.is_u64() => Err(self.bad(format!("{n} is too large: the maximum is {}", i64::MAX))),
-                None => Err(self.bad(format!("expected a whole number, found {n}"))),
+                None if n.is_u64() => Err(self.error(format!("{n} is too large: the maximum is {}", i64::MAX))),
+                None => Err(self.error(format!("expected a whole number, found {n}"))),
             },
-            Some(_) => Err(self.wrong_kind("a whole number")),
+            Some(_) => Err(self.type_error("a whole number")),
         }
     }
 
     /// Returns an integer from 0 to `max`, or `None` if it is absent.
-    pub fn some_count(&self, max: u64) -> Result<Option<u64>, SpecError> {
-        let Some(Value::Number(number)) = self.value else { return self.some_integer().map(|_| None) };
+    pub fn optional_count(&self, max: u64) -> Result<Option<u64>, SpecError> {
+        let Some(Value::Number(number)) = self.value else { return self.optional_integer().map(|_| None) };
         match number.as_u64() {
             Some(n) if n <= max => Ok(Some(n)),
-            Some(n) => Err(self.bad(format!("{n} is too many: expected at most {max}"))),
-            None if number.as_i64().is_some() => Err(self.bad(format!("{number} is negative: expected 0 or more"))),
-            None => Err(self.bad(format!("expected a whole number, found {number}"))),
+            Some(n) => Err(self.error(format!("{n} is too many: expected at most {max}"))),
+            None if number.as_i64().is_some() => Err(self.error(format!("{number} is negative: expected 0 or more"))),
+            None => Err(self.error(format!("expected a whole number, found {number}"))),
         }
     }
 
     /// Returns an integer from 0 to `max`, or 0 if it is absent.
     pub fn count(&self, max: u64) -> Result<u64, SpecError> {
-        Ok(self.some_count(max)?.unwrap_or(0))
+        Ok(self.optional_count(max)?.unwrap_or(0))
     }
 
     /// Returns an integer that fits in a `u32`, or 0 if it is absent.
@@ -226,37 +226,38 @@ impl<'j> Field<'j> {
     /// Returns a number from 0 to 1, or 0 if it is absent.
     pub fn ratio(&self) -> Result<f64, SpecError> {
         let Some(value) = self.value else { return Ok(0.0) };
-        let ratio = value.as_f64().ok_or_else(|| self.wrong_kind("a number"))?;
+        let ratio = value.as_f64().ok_or_else(|| self.type_error("a number"))?;
         if (0.0..=1.0).contains(&ratio) {
             Ok(ratio)
         } else {
-            Err(self.bad(format!("{ratio} is out of range: expected 0 to 1")))
+            Err(self.error(format!("{ratio} is out of range: expected 0 to 1")))
         }
     }
 
     /// Returns a duration given in nanoseconds, as Go encodes it, or `None` if it is absent.
-    pub fn some_duration(&self) -> Result<Option<Duration>, SpecError> {
+    pub fn optional_duration(&self) -> Result<Option<Duration>, SpecError> {
         if let Some(Value::String(text)) = self.value {
-            return Err(self.bad(format!("expected nanoseconds as a number, found {}", quoted(text))));
+            return Err(self.error(format!("expected nanoseconds as a number, found {}", quoted(text))));
         }
-        match self.some_integer()? {
+        match self.optional_integer()? {
             None => Ok(None),
             Some(ns) => match u64::try_from(ns) {
                 Ok(ns) => Ok(Some(Duration::from_nanos(ns))),
-                Err(_) => Err(self.bad(format!("{ns} ns is negative: expected 0 or more"))),
+                Err(_) => Err(self.error(format!("{ns} ns is negative: expected 0 or more"))),
             },
         }
     }
 
     /// Returns the value for one of the keywords in `choices`. An absent or empty string selects
     /// the first. As in Docker, case is ignored and `_` matches `-`.
-    pub fn keyword<T: Copy>(&self, words: &[(&str, T)]) -> Result<T, SpecError> {
+    pub fn keyword<T: Copy>(&self, choices: &[(&str, T)]) -> Result<T, SpecError> {
         let text = self.text()?;
-        let plain = text.to_ascii_lowercase().replace('_', "-");
-        let found = words.iter().find(|(word, _)| plain == *word).or(words.first().filter(|_| text.is_empty()));
+        let normalized = text.to_ascii_lowercase().replace('_', "-");
+        let found =
+            choices.iter().find(|(keyword, _)| normalized == *keyword).or(choices.first().filter(|_| text.is_empty()));
         found.map(|(_, value)| *value).ok_or_else(|| {
-            let known: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-            self.bad(format!("unknown value {}: expected {}", quoted(text), known.join(" or ")))
+            let known: Vec<&str> = choices.iter().map(|(keyword, _)| *keyword).collect();
+            self.error(format!("unknown value {}: expected {}", quoted(text), known.join(" or ")))
         })
     }
 

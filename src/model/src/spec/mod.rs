@@ -4,26 +4,26 @@
 //! types is always valid and within its limits. Swarm's defaults (moby/swarmkit,
 //! `api/defaults/service.go`) are already applied.
 
+mod at_most_once;
 mod container;
 mod defaults;
-mod references;
 pub mod devices;
 mod image;
-mod at_most_once;
+mod json_cursor;
 mod parse;
 mod placement;
 mod port_options;
-mod json_cursor;
+mod references;
 pub mod template;
-pub use defaults::{is_unnamed, resolve_defaults, resolve_minimum, with_files_of, with_name};
-pub use references::{HOST_NETWORK, NETWORKS_ARE_LOCAL, target_path};
-pub use devices::Hardware;
-pub use at_most_once::{STOP_AFTER_DISCONNECT, parse_disconnect};
+pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, parse_stop_after_disconnect};
+pub use defaults::{is_unnamed, with_all_defaults, with_name, with_replaced_file_refs, with_required_defaults};
+pub use devices::HardwareAccess;
 pub use parse::{SpecError, parse, parse_with_warnings, warnings};
-pub use placement::is_within;
+pub use placement::is_in_network;
 pub use port_options::{AppProtocol, PortOptions, ProxyProtocol};
+pub use references::{HOST_NETWORK, LOCAL_NETWORKS_WARNING, target_path};
 
-use crate::generic_resources::Generic;
+use crate::generic_resources::GenericResources;
 use crate::object::{FileRef, NetworkRef};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -142,7 +142,7 @@ pub struct ContainerSpec {
     /// Extra lines for `/etc/hosts`, in the form "IP host [alias...]".
     pub hosts: Vec<String>,
     /// DNS resolver settings.
-    pub dns: Dns,
+    pub dns: DnsConfig,
     /// Kernel parameters.
     pub sysctls: BTreeMap<String, String>,
     /// Linux capabilities to add.
@@ -162,7 +162,7 @@ pub struct ContainerSpec {
     /// directly on the node's ports.
     pub host_network: bool,
     /// Devices and privileges, from the service's labels.
-    pub hardware: Hardware,
+    pub hardware: HardwareAccess,
     /// If set, at most one task runs in each slot. The task stops itself after this long without
     /// contact with the leader. It comes from a service label.
     pub stop_after_disconnect: Option<Duration>,
@@ -180,7 +180,7 @@ impl ContainerSpec {
 
 /// Settings for a container's `/etc/resolv.conf`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Dns {
+pub struct DnsConfig {
     /// IP addresses of the name servers.
     pub servers: Vec<String>,
     /// Search domains.
@@ -254,11 +254,11 @@ pub struct Healthcheck {
 }
 
 // Docker's defaults for health checks.
-const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
-const HEALTH_RETRIES: u32 = 3;
+const DEFAULT_HEALTH_INTERVAL: Duration = Duration::from_secs(30);
+const DEFAULT_HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_HEALTH_RETRIES: u32 = 3;
 /// Minimum wait for a health check that the image defines, whose timing is unknown here.
-const IMAGES_HEALTH_WAIT: Duration = Duration::from_secs(10 * 60);
+const IMAGE_HEALTHCHECK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Resource limits and reservations. The engine enforces limits. Reservations only affect
 /// scheduling. Zero means none.
@@ -275,7 +275,7 @@ pub struct Resources {
     /// Reserved memory in bytes.
     pub reserve_memory: u64,
     /// Reserved generic resources.
-    pub reserve_generic: Generic,
+    pub reserve_generic: GenericResources,
 }
 
 /// Policy for restarting a container that has exited.
@@ -472,13 +472,14 @@ impl PublishMode {
 impl ServiceSpec {
     /// Returns how long a task may take to become healthy: the time that the engine needs to
     /// declare the container unhealthy, plus one more check.
-    pub fn health_wait(&self) -> Duration {
+    pub fn health_timeout(&self) -> Duration {
         let check = self.task.container.healthcheck.clone().unwrap_or_default();
-        let or = |set: Duration, default: Duration| if set.is_zero() { default } else { set };
-        let retries = if check.retries == 0 { HEALTH_RETRIES } else { check.retries };
-        let each = or(check.interval, HEALTH_INTERVAL).saturating_add(or(check.timeout, HEALTH_TIMEOUT));
-        let wait = check.start_period.saturating_add(each.saturating_mul(retries.saturating_add(1)));
-        if check.test.is_empty() { wait.max(IMAGES_HEALTH_WAIT) } else { wait }
+        let or_default = |set: Duration, default: Duration| if set.is_zero() { default } else { set };
+        let retries = if check.retries == 0 { DEFAULT_HEALTH_RETRIES } else { check.retries };
+        let per_check = or_default(check.interval, DEFAULT_HEALTH_INTERVAL)
+            .saturating_add(or_default(check.timeout, DEFAULT_HEALTH_TIMEOUT));
+        let wait = check.start_period.saturating_add(per_check.saturating_mul(retries.saturating_add(1)));
+        if check.test.is_empty() { wait.max(IMAGE_HEALTHCHECK_TIMEOUT) } else { wait }
     }
 
     /// Returns true if tasks created from `old` must be replaced to run `self`.
@@ -506,22 +507,22 @@ impl ServiceSpec {
     /// - The operator set no update or rollback policy, which might have been chosen for its order.
     ///
     /// The caller must check separately for templates in the service's secrets and configs.
-    pub fn bears_one_more(&self) -> bool {
+    pub fn tolerates_extra_replica(&self) -> bool {
         let container = &self.task.container;
-        let keeps = |mount: &Mount| mount.kind != MountKind::Tmpfs && !mount.read_only;
-        let names_its_task = |text: &String| text.contains("{{") && text.contains(".Task");
+        let is_writable_storage = |mount: &Mount| mount.kind != MountKind::Tmpfs && !mount.read_only;
+        let uses_task_template = |text: &String| text.contains("{{") && text.contains(".Task");
         matches!(self.mode, Mode::Replicated(2..))
             && self.update.order.or(self.rollback.order).is_none()
             && container.stop_after_disconnect.is_none()
             && self.task.restart.condition == RestartCondition::Any
             && self.task.restart.max_attempts == 0
-            && !container.mounts.iter().any(keeps)
-            && !container.env.iter().chain(&container.hostname).any(names_its_task)
+            && !container.mounts.iter().any(is_writable_storage)
+            && !container.env.iter().chain(&container.hostname).any(uses_task_template)
     }
 
     /// Returns the mesh options of `port`, whether or not its number has been assigned.
-    pub fn options(&self, port: &PublishedPort) -> PortOptions {
-        PortOptions::of(&self.labels, port)
+    pub fn port_options(&self, port: &PublishedPort) -> PortOptions {
+        PortOptions::from_labels(&self.labels, port)
     }
 
     /// Iterates over the host-mode ports, which the container binds itself. Ingress ports can

@@ -6,27 +6,27 @@
 //! Unknown fields are ignored. They are not lost, because the original JSON text is what is stored
 //! and returned.
 
-use super::container::container;
-use super::references::networks;
 use super::at_most_once::stop_after_disconnect;
-use super::placement::placement;
-use super::json_cursor::{Field, quoted};
+use super::container::parse_container;
+use super::json_cursor::{JsonCursor, quoted};
+use super::placement::parse_placement;
+use super::references::parse_network_refs;
 use super::{
-    FailureAction, Hardware, LogDriver, Mode, Order, PortOptions, Protocol, PublishMode, PublishedPort, Resources,
-    RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
+    FailureAction, HardwareAccess, LogDriver, Mode, Order, PortOptions, Protocol, PublishMode, PublishedPort,
+    Resources, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
 };
-use crate::generic_resources::{self, Generic};
+use crate::generic_resources::{self, GenericResources};
 use crate::limits::{MAX_REPLICAS, MAX_SPEC_BYTES};
 use std::collections::BTreeSet;
 
 /// An invalid field in a service spec.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{field}: {why}")]
+#[error("{field}: {reason}")]
 pub struct SpecError {
     /// JSON path of the field, such as `TaskTemplate.ContainerSpec.Image`.
     pub field: String,
     /// Why the field is invalid.
-    pub why: String,
+    pub reason: String,
 }
 
 /// Maximum length of a service name, which must fit in one DNS label.
@@ -51,49 +51,49 @@ pub fn warnings(json: &str) -> Vec<String> {
 
 /// Combines [`parse()`] and [`warnings`] in one pass.
 pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<String>), SpecError> {
-    let whole = |why: String| SpecError { field: "ServiceSpec".to_owned(), why };
+    let spec_error = |reason: String| SpecError { field: "ServiceSpec".to_owned(), reason };
     if json.len() > MAX_SPEC_BYTES {
-        return Err(whole(format!("{} bytes, more than the {MAX_SPEC_BYTES} allowed", json.len())));
+        return Err(spec_error(format!("{} bytes, more than the {MAX_SPEC_BYTES} allowed", json.len())));
     }
     // serde_json's message ends with the line and column.
-    let value: serde_json::Value = serde_json::from_str(json).map_err(|e| whole(format!("not JSON: {e}")))?;
+    let value: serde_json::Value = serde_json::from_str(json).map_err(|e| spec_error(format!("not JSON: {e}")))?;
     if !value.is_object() {
-        return Err(whole("expected an object".to_owned()));
+        return Err(spec_error("expected an object".to_owned()));
     }
     let mut warnings = Vec::new();
-    let spec = service(&Field::root(&value), &mut warnings)?;
+    let spec = parse_service(&JsonCursor::root(&value), &mut warnings)?;
     Ok((spec, warnings))
 }
 
-fn service(root: &Field<'_>, warnings: &mut Vec<String>) -> Result<ServiceSpec, SpecError> {
-    root.at("Networks")?.refuse_if_set("networks outside of TaskTemplate are")?;
+fn parse_service(root: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<ServiceSpec, SpecError> {
+    root.field("Networks")?.reject_if_set("networks outside of TaskTemplate are")?;
     let mut spec = ServiceSpec {
-        name: name(&root.at("Name")?)?,
-        labels: root.at("Labels")?.text_map()?,
-        mode: mode(&root.at("Mode")?)?,
-        task: task(&root.at("TaskTemplate")?, warnings)?,
-        update: update(&root.at("UpdateConfig")?)?,
-        rollback: rollback(&root.at("RollbackConfig")?, warnings)?,
-        ports: endpoint(&root.at("EndpointSpec")?, warnings)?,
+        name: parse_name(&root.field("Name")?)?,
+        labels: root.field("Labels")?.text_map()?,
+        mode: parse_mode(&root.field("Mode")?)?,
+        task: parse_task(&root.field("TaskTemplate")?, warnings)?,
+        update: parse_update_config(&root.field("UpdateConfig")?)?,
+        rollback: parse_rollback_config(&root.field("RollbackConfig")?, warnings)?,
+        ports: parse_endpoint(&root.field("EndpointSpec")?, warnings)?,
     };
-    spec.task.container.hardware = Hardware::of(&spec.labels)?;
+    spec.task.container.hardware = HardwareAccess::from_labels(&spec.labels)?;
     spec.task.container.stop_after_disconnect = stop_after_disconnect(root, &spec)?;
     if spec.task.container.host_network {
-        on_host_network(&root.at("EndpointSpec")?, &spec.ports)?;
+        check_host_network_ports(&root.field("EndpointSpec")?, &spec.ports)?;
     }
     for (key, value) in &spec.labels {
         let field = || format!("Labels.{key}");
-        match PortOptions::check(key, value, &spec.ports) {
+        match PortOptions::check_label(key, value, &spec.ports) {
             Ok(None) => {}
-            Ok(Some(note)) => warnings.push(format!("{}: {note}", field())),
-            Err(why) => return Err(SpecError { field: field(), why }),
+            Ok(Some(warning)) => warnings.push(format!("{}: {warning}", field())),
+            Err(reason) => return Err(SpecError { field: field(), reason }),
         }
     }
     if matches!(spec.mode, Mode::Global | Mode::GlobalJob) && spec.task.placement.max_replicas > 0 {
         warnings.push("TaskTemplate.Placement.MaxReplicas: has no effect on a global service".to_owned());
     }
     if spec.mode.is_job() {
-        return job(root, spec, warnings);
+        return apply_job_rules(root, spec, warnings);
     }
     Ok(spec)
 }
@@ -101,15 +101,15 @@ fn service(root: &Field<'_>, warnings: &mut Vec<String>) -> Result<ServiceSpec, 
 /// Validates the ports of a service on the host network. Its container listens directly on the
 /// node's ports, so the mesh cannot route to it and the engine binds nothing. A host-mode port
 /// declares which port it uses, so that the scheduler does not place two such tasks on one node.
-fn on_host_network(endpoint: &Field<'_>, ports: &[PublishedPort]) -> Result<(), SpecError> {
-    for (port, item) in ports.iter().zip(endpoint.at("Ports")?.items()?) {
+fn check_host_network_ports(endpoint: &JsonCursor<'_>, ports: &[PublishedPort]) -> Result<(), SpecError> {
+    for (port, item) in ports.iter().zip(endpoint.field("Ports")?.items()?) {
         if port.mode == PublishMode::Ingress {
-            return Err(item.at("PublishMode")?.bad(
+            return Err(item.field("PublishMode")?.error(
                 "a container on the host network can't be reached through the mesh: publish the port with mode=host, or use another network",
             ));
         }
         if port.published != port.target {
-            return Err(item.at("PublishedPort")?.bad(format!(
+            return Err(item.field("PublishedPort")?.error(format!(
                 "a container on the host network must publish its target port: expected {}, found {}",
                 port.target, port.published
             )));
@@ -119,18 +119,18 @@ fn on_host_network(endpoint: &Field<'_>, ports: &[PublishedPort]) -> Result<(), 
 }
 
 /// Parses a service name, which must match `[a-zA-Z0-9]+([a-zA-Z0-9-_.]*[a-zA-Z0-9])?`.
-fn name(field: &Field<'_>) -> Result<String, SpecError> {
+fn parse_name(field: &JsonCursor<'_>) -> Result<String, SpecError> {
     let text = field.text()?;
     if text.is_empty() {
-        return Err(field.bad("missing: expected a name for the service"));
+        return Err(field.error("missing: expected a name for the service"));
     }
     if text.len() > MAX_NAME_CHARS {
-        return Err(field.bad(format!("{} is longer than {MAX_NAME_CHARS} characters", quoted(text))));
+        return Err(field.error(format!("{} is longer than {MAX_NAME_CHARS} characters", quoted(text))));
     }
-    let edge = |c: char| c.is_ascii_alphanumeric();
-    let inner = |c: char| edge(c) || "-_.".contains(c);
-    if !text.starts_with(edge) || !text.ends_with(edge) || !text.chars().all(inner) {
-        return Err(field.bad(format!(
+    let is_edge_char = |c: char| c.is_ascii_alphanumeric();
+    let is_inner_char = |c: char| is_edge_char(c) || "-_.".contains(c);
+    if !text.starts_with(is_edge_char) || !text.ends_with(is_edge_char) || !text.chars().all(is_inner_char) {
+        return Err(field.error(format!(
             "{} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends",
             quoted(text)
         )));
@@ -140,171 +140,176 @@ fn name(field: &Field<'_>) -> Result<String, SpecError> {
 
 /// Applies the rules for jobs. As in Swarm, the restart condition `any` is treated as `on-failure`.
 /// Update and rollback configs produce a warning.
-fn job(root: &Field<'_>, mut spec: ServiceSpec, warnings: &mut Vec<String>) -> Result<ServiceSpec, SpecError> {
+fn apply_job_rules(
+    root: &JsonCursor<'_>,
+    mut spec: ServiceSpec,
+    warnings: &mut Vec<String>,
+) -> Result<ServiceSpec, SpecError> {
     if spec.task.restart.condition == RestartCondition::Any {
         spec.task.restart.condition = RestartCondition::OnFailure;
     }
     for config in ["UpdateConfig", "RollbackConfig"] {
-        if root.at(config)?.is_object()? {
+        if root.field(config)?.is_object()? {
             warnings.push(format!("{config}: has no effect on a job: an update runs it again"));
         }
     }
     Ok(spec)
 }
 
-fn mode(field: &Field<'_>) -> Result<Mode, SpecError> {
+fn parse_mode(field: &JsonCursor<'_>) -> Result<Mode, SpecError> {
     const MODES: [&str; 4] = ["Replicated", "Global", "ReplicatedJob", "GlobalJob"];
     let mut given = Vec::new();
     for name in MODES {
-        let mode = field.at(name)?;
+        let mode = field.field(name)?;
         if mode.is_object()? {
             given.push((name, mode));
         }
     }
     if let [(first, _), (second, _), ..] = &given[..] {
-        return Err(field.bad(format!("both {first} and {second}: expected one of them")));
+        return Err(field.error(format!("both {first} and {second}: expected one of them")));
     }
     // MAX_REPLICAS fits in a u32.
-    let count = |field: Field<'_>| -> Result<Option<u32>, SpecError> {
-        Ok(field.some_count(MAX_REPLICAS)?.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))
+    let count = |field: JsonCursor<'_>| -> Result<Option<u32>, SpecError> {
+        Ok(field.optional_count(MAX_REPLICAS)?.map(|count| u32::try_from(count).unwrap_or(u32::MAX)))
     };
     Ok(match given.pop() {
         Some(("Global", _)) => Mode::Global,
         Some(("GlobalJob", _)) => Mode::GlobalJob,
         Some(("ReplicatedJob", job)) => {
-            let concurrent = count(job.at("MaxConcurrent")?)?.unwrap_or(1);
-            Mode::ReplicatedJob { concurrent, total: count(job.at("TotalCompletions")?)?.unwrap_or(concurrent) }
+            let concurrent = count(job.field("MaxConcurrent")?)?.unwrap_or(1);
+            Mode::ReplicatedJob { concurrent, total: count(job.field("TotalCompletions")?)?.unwrap_or(concurrent) }
         }
-        Some((_, replicated)) => Mode::Replicated(count(replicated.at("Replicas")?)?.unwrap_or(1)),
+        Some((_, replicated)) => Mode::Replicated(count(replicated.field("Replicas")?)?.unwrap_or(1)),
         None => Mode::Replicated(1),
     })
 }
 
-fn task(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<TaskSpec, SpecError> {
-    field.at("PluginSpec")?.refuse_if_set("plugin services are")?;
-    field.at("NetworkAttachmentSpec")?.refuse_if_set("network attachments are")?;
-    let runtime = field.at("Runtime")?;
+fn parse_task(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<TaskSpec, SpecError> {
+    field.field("PluginSpec")?.reject_if_set("plugin services are")?;
+    field.field("NetworkAttachmentSpec")?.reject_if_set("network attachments are")?;
+    let runtime = field.field("Runtime")?;
     if runtime.text()? != "container" {
-        runtime.refuse_if_set("runtimes other than \"container\" are")?;
+        runtime.reject_if_set("runtimes other than \"container\" are")?;
     }
-    let mut container = container(&field.at("ContainerSpec")?, warnings)?;
-    match networks(&field.at("Networks")?, warnings)? {
+    let mut container = parse_container(&field.field("ContainerSpec")?, warnings)?;
+    match parse_network_refs(&field.field("Networks")?, warnings)? {
         Some(networks) => container.networks = networks,
         None => container.host_network = true,
     }
     Ok(TaskSpec {
         container,
-        resources: resources(&field.at("Resources")?, warnings)?,
-        restart: restart(&field.at("RestartPolicy")?)?,
-        placement: placement(&field.at("Placement")?)?,
-        log_driver: log_driver(&field.at("LogDriver")?)?,
-        force_update: field.at("ForceUpdate")?.count(u64::MAX)?,
+        resources: parse_resources(&field.field("Resources")?, warnings)?,
+        restart: parse_restart_policy(&field.field("RestartPolicy")?)?,
+        placement: parse_placement(&field.field("Placement")?)?,
+        log_driver: log_driver(&field.field("LogDriver")?)?,
+        force_update: field.field("ForceUpdate")?.count(u64::MAX)?,
     })
 }
 
-fn resources(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<Resources, SpecError> {
-    let (limits, reservations) = (field.at("Limits")?, field.at("Reservations")?);
+fn parse_resources(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<Resources, SpecError> {
+    let (limits, reservations) = (field.field("Limits")?, field.field("Reservations")?);
     for key in ["SwapBytes", "MemorySwappiness"] {
-        let swap = field.at(key)?;
+        let swap = field.field(key)?;
         if swap.is_present() {
-            warnings.push(swap.note("has no effect yet"));
+            warnings.push(swap.warning("has no effect yet"));
         }
     }
     Ok(Resources {
-        limit_nano_cpus: nano_cpus(&limits.at("NanoCPUs")?)?,
-        limit_memory: memory(&limits.at("MemoryBytes")?)?,
-        limit_pids: limits.at("Pids")?.count(MAX_SIGNED)?,
-        reserve_nano_cpus: nano_cpus(&reservations.at("NanoCPUs")?)?,
-        reserve_memory: memory(&reservations.at("MemoryBytes")?)?,
-        reserve_generic: generic(&reservations.at("GenericResources")?)?,
+        limit_nano_cpus: nano_cpus(&limits.field("NanoCPUs")?)?,
+        limit_memory: memory(&limits.field("MemoryBytes")?)?,
+        limit_pids: limits.field("Pids")?.count(MAX_SIGNED)?,
+        reserve_nano_cpus: nano_cpus(&reservations.field("NanoCPUs")?)?,
+        reserve_memory: memory(&reservations.field("MemoryBytes")?)?,
+        reserve_generic: parse_generic_resources(&reservations.field("GenericResources")?)?,
     })
 }
 
 /// Parses reservations of generic resources. As in Swarm, a service reserves a number of units and
 /// cannot request a unit by name.
-fn generic(field: &Field<'_>) -> Result<Generic, SpecError> {
-    let mut generic = Generic::new();
+fn parse_generic_resources(field: &JsonCursor<'_>) -> Result<GenericResources, SpecError> {
+    let mut resources = GenericResources::new();
     for item in field.items()? {
-        let named = item.at("NamedResourceSpec")?;
-        if named.says_something() {
+        let named = item.field("NamedResourceSpec")?;
+        if named.is_set() {
             return Err(
-                named.bad("a service reserves a number of units, not a named unit: expected DiscreteResourceSpec")
+                named.error("a service reserves a number of units, not a named unit: expected DiscreteResourceSpec")
             );
         }
-        let discrete = item.at("DiscreteResourceSpec")?;
-        let value = discrete.at("Value")?.count(MAX_SIGNED)?;
-        generic_resources::add(&mut generic, discrete.at("Kind")?.text()?, value).map_err(|why| discrete.bad(why))?;
+        let discrete = item.field("DiscreteResourceSpec")?;
+        let value = discrete.field("Value")?.count(MAX_SIGNED)?;
+        generic_resources::add(&mut resources, discrete.field("Kind")?.text()?, value)
+            .map_err(|reason| discrete.error(reason))?;
     }
-    Ok(generic)
+    Ok(resources)
 }
 
-fn nano_cpus(field: &Field<'_>) -> Result<u64, SpecError> {
+fn nano_cpus(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
     match field.count(MAX_SIGNED)? {
         n if n == 0 || n >= MIN_NANO_CPUS => Ok(n),
-        n => Err(field.bad(format!("{n} is too little: expected 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"))),
+        n => Err(field.error(format!("{n} is too little: expected 0 or at least {MIN_NANO_CPUS} (0.001 CPUs)"))),
     }
 }
 
-fn memory(field: &Field<'_>) -> Result<u64, SpecError> {
+fn memory(field: &JsonCursor<'_>) -> Result<u64, SpecError> {
     match field.count(MAX_SIGNED)? {
         n if n == 0 || n >= MIN_MEMORY_BYTES => Ok(n),
-        n => Err(field.bad(format!("{n} is too little: expected 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"))),
+        n => Err(field.error(format!("{n} is too little: expected 0 or at least {MIN_MEMORY_BYTES} (4 MiB)"))),
     }
 }
 
-fn restart(field: &Field<'_>) -> Result<RestartPolicy, SpecError> {
+fn parse_restart_policy(field: &JsonCursor<'_>) -> Result<RestartPolicy, SpecError> {
     let default = RestartPolicy::default();
     Ok(RestartPolicy {
-        condition: field.at("Condition")?.keyword(&[
+        condition: field.field("Condition")?.keyword(&[
             ("any", RestartCondition::Any),
             ("on-failure", RestartCondition::OnFailure),
             ("none", RestartCondition::None),
         ])?,
-        delay: field.at("Delay")?.some_duration()?.unwrap_or(default.delay),
-        max_attempts: field.at("MaxAttempts")?.count(u64::MAX)?,
-        window: field.at("Window")?.some_duration()?.unwrap_or(default.window),
+        delay: field.field("Delay")?.optional_duration()?.unwrap_or(default.delay),
+        max_attempts: field.field("MaxAttempts")?.count(u64::MAX)?,
+        window: field.field("Window")?.optional_duration()?.unwrap_or(default.window),
     })
 }
 
-fn log_driver(field: &Field<'_>) -> Result<Option<LogDriver>, SpecError> {
-    let name = field.at("Name")?;
-    let options = field.at("Options")?.text_map()?;
+fn log_driver(field: &JsonCursor<'_>) -> Result<Option<LogDriver>, SpecError> {
+    let name = field.field("Name")?;
+    let options = field.field("Options")?.text_map()?;
     // Options without a driver name apply to the engine's default driver.
-    let name = name.some_text()?.unwrap_or_default();
+    let name = name.optional_text()?.unwrap_or_default();
     Ok((!name.is_empty() || !options.is_empty()).then_some(LogDriver { name, options }))
 }
 
 /// Parses an update or rollback config. As in Docker, `Parallelism` is 1 if the whole config is
 /// absent, and 0 (all at once) if only that field is absent. Docker's clients omit `Monitor` to get
 /// the default, so an explicit 0 means zero.
-fn update(field: &Field<'_>) -> Result<UpdateConfig, SpecError> {
+fn parse_update_config(field: &JsonCursor<'_>) -> Result<UpdateConfig, SpecError> {
     let default = UpdateConfig::default();
     if !field.is_present() {
         return Ok(default);
     }
     Ok(UpdateConfig {
-        parallelism: field.at("Parallelism")?.count_u32()?,
-        delay: field.at("Delay")?.some_duration()?.unwrap_or(default.delay),
-        failure_action: field.at("FailureAction")?.keyword(&[
+        parallelism: field.field("Parallelism")?.count_u32()?,
+        delay: field.field("Delay")?.optional_duration()?.unwrap_or(default.delay),
+        failure_action: field.field("FailureAction")?.keyword(&[
             ("pause", FailureAction::Pause),
             ("continue", FailureAction::Continue),
             ("rollback", FailureAction::Rollback),
         ])?,
-        monitor: field.at("Monitor")?.some_duration()?.unwrap_or(default.monitor),
-        max_failure_ratio: field.at("MaxFailureRatio")?.ratio()?,
+        monitor: field.field("Monitor")?.optional_duration()?.unwrap_or(default.monitor),
+        max_failure_ratio: field.field("MaxFailureRatio")?.ratio()?,
         order: Some(
-            field.at("Order")?.keyword(&[("stop-first", Order::StopFirst), ("start-first", Order::StartFirst)])?,
+            field.field("Order")?.keyword(&[("stop-first", Order::StopFirst), ("start-first", Order::StartFirst)])?,
         ),
     })
 }
 
 /// Parses a rollback config. A rollback cannot be rolled back. Like Swarm, this accepts the failure
 /// action `rollback` and pauses instead. It also adds a warning.
-fn rollback(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<UpdateConfig, SpecError> {
-    let mut config = update(field)?;
+fn parse_rollback_config(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<UpdateConfig, SpecError> {
+    let mut config = parse_update_config(field)?;
     if config.failure_action == FailureAction::Rollback {
         config.failure_action = FailureAction::Pause;
-        warnings.push(field.at("FailureAction")?.note("a failing rollback is paused, not rolled back"));
+        warnings.push(field.field("FailureAction")?.warning("a failing rollback is paused, not rolled back"));
     }
     Ok(config)
 }
@@ -315,51 +320,54 @@ enum EndpointMode {
     DnsRr,
 }
 
-fn endpoint(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<Vec<PublishedPort>, SpecError> {
-    let mode_field = field.at("Mode")?;
+fn parse_endpoint(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<Vec<PublishedPort>, SpecError> {
+    let mode_field = field.field("Mode")?;
     let mode = mode_field.keyword(&[("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::DnsRr)])?;
     let mut taken = BTreeSet::new();
     let mut out = Vec::new();
-    for item in field.at("Ports")?.items()? {
+    for item in field.field("Ports")?.items()? {
         let port = published_port(&item)?;
         if mode == EndpointMode::DnsRr && port.mode == PublishMode::Ingress {
-            return Err(item.at("PublishMode")?.bad("a port in ingress mode can't be used with endpoint mode dnsrr"));
+            return Err(item
+                .field("PublishMode")?
+                .error("a port in ingress mode can't be used with endpoint mode dnsrr"));
         }
         if port.published != 0 && !taken.insert((port.protocol, port.published)) {
             let (number, protocol) = (port.published, port.protocol.as_str());
-            return Err(item.at("PublishedPort")?.bad(format!("{number}/{protocol} is published twice")));
+            return Err(item.field("PublishedPort")?.error(format!("{number}/{protocol} is published twice")));
         }
         out.push(port);
     }
     if mode == EndpointMode::DnsRr {
         warnings.push(
-            mode_field
-                .note("dnsrr changes nothing: a name always resolves to the addresses of its tasks on the same node"),
+            mode_field.warning(
+                "dnsrr changes nothing: a name always resolves to the addresses of its tasks on the same node",
+            ),
         );
     }
     Ok(out)
 }
 
-fn published_port(field: &Field<'_>) -> Result<PublishedPort, SpecError> {
+fn published_port(field: &JsonCursor<'_>) -> Result<PublishedPort, SpecError> {
     Ok(PublishedPort {
-        name: field.at("Name")?.text()?.to_owned(),
-        protocol: field.at("Protocol")?.keyword(&[
+        name: field.field("Name")?.text()?.to_owned(),
+        protocol: field.field("Protocol")?.keyword(&[
             ("tcp", Protocol::Tcp),
             ("udp", Protocol::Udp),
             ("sctp", Protocol::Sctp),
         ])?,
-        target: port_number(&field.at("TargetPort")?, 1)?,
-        published: port_number(&field.at("PublishedPort")?, 0)?,
-        mode: field.at("PublishMode")?.keyword(&[("ingress", PublishMode::Ingress), ("host", PublishMode::Host)])?,
+        target: port_number(&field.field("TargetPort")?, 1)?,
+        published: port_number(&field.field("PublishedPort")?, 0)?,
+        mode: field.field("PublishMode")?.keyword(&[("ingress", PublishMode::Ingress), ("host", PublishMode::Host)])?,
     })
 }
 
-fn port_number(field: &Field<'_>, least: u16) -> Result<u16, SpecError> {
-    let number = field.some_integer()?.unwrap_or(0);
+fn port_number(field: &JsonCursor<'_>, min: u16) -> Result<u16, SpecError> {
+    let number = field.optional_integer()?.unwrap_or(0);
     u16::try_from(number)
         .ok()
-        .filter(|n| *n >= least)
-        .ok_or_else(|| field.bad(format!("{number} is out of range: expected {least} to 65535")))
+        .filter(|n| *n >= min)
+        .ok_or_else(|| field.error(format!("{number} is out of range: expected {min} to 65535")))
 }
 
 #[cfg(test)]

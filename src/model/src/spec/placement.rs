@@ -3,30 +3,30 @@
 //! The grammar is that of moby/swarmkit (`manager/constraint`). A constraint that can never match
 //! in Swarm is rejected here.
 
-use super::json_cursor::{Field, quoted};
+use super::json_cursor::{JsonCursor, quoted};
 use super::{Constraint, NodeAttribute, Placement, SpecError};
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
 /// Parses `TaskTemplate.Placement`.
-pub(super) fn placement(field: &Field<'_>) -> Result<Placement, SpecError> {
-    let mut out = Placement { max_replicas: field.at("MaxReplicas")?.count(u64::MAX)?, ..Placement::default() };
-    for item in field.at("Constraints")?.items()? {
-        out.constraints.push(item.text()?.parse().map_err(|why: String| item.bad(why))?);
+pub(super) fn parse_placement(field: &JsonCursor<'_>) -> Result<Placement, SpecError> {
+    let mut out = Placement { max_replicas: field.field("MaxReplicas")?.count(u64::MAX)?, ..Placement::default() };
+    for item in field.field("Constraints")?.items()? {
+        out.constraints.push(item.text()?.parse().map_err(|reason: String| item.error(reason))?);
     }
-    for item in field.at("Preferences")?.items()? {
-        let spread = item.at("Spread")?;
-        let descriptor = spread.at("SpreadDescriptor")?;
+    for item in field.field("Preferences")?.items()? {
+        let spread = item.field("Spread")?;
+        let descriptor = spread.field("SpreadDescriptor")?;
         if descriptor.text()?.is_empty() {
             return Err(
-                descriptor.bad("missing: expected a node attribute to spread over, for example node.labels.zone")
+                descriptor.error("missing: expected a node attribute to spread over, for example node.labels.zone")
             );
         }
-        out.spread.push(descriptor.text()?.parse().map_err(|why: String| descriptor.bad(why))?);
+        out.spread.push(descriptor.text()?.parse().map_err(|reason: String| descriptor.error(reason))?);
     }
-    for item in field.at("Platforms")?.items()? {
-        out.platforms.push((item.at("OS")?.text()?.to_owned(), item.at("Architecture")?.text()?.to_owned()));
+    for item in field.field("Platforms")?.items()? {
+        out.platforms.push((item.field("OS")?.text()?.to_owned(), item.field("Architecture")?.text()?.to_owned()));
     }
     Ok(out)
 }
@@ -38,13 +38,13 @@ impl FromStr for Constraint {
         let operator = [("==", true), ("!=", false)]
             .into_iter()
             .filter_map(|(sign, equal)| Some((text.find(sign)?, equal)))
-            .min_by_key(|(at, _)| *at);
-        let Some((at, equal)) = operator else {
+            .min_by_key(|(offset, _)| *offset);
+        let Some((offset, equal)) = operator else {
             return Err(format!("constraint {} has no operator: expected == or !=", quoted(text)));
         };
-        let attribute = text[..at].trim().parse()?;
-        let value = text[at + 2..].trim();
-        check_value(&attribute, value).map_err(|why| format!("constraint {}: {why}", quoted(text)))?;
+        let attribute = text[..offset].trim().parse()?;
+        let value = text[offset + 2..].trim();
+        check_value(&attribute, value).map_err(|reason| format!("constraint {}: {reason}", quoted(text)))?;
         Ok(Constraint { attribute, equal, value: value.to_owned() })
     }
 }
@@ -81,7 +81,7 @@ fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
 
 /// Returns true if `address` is in `network`, which is an IP address or a CIDR block. Returns false
 /// if `network` is invalid.
-pub fn is_within(address: IpAddr, network: &str) -> bool {
+pub fn is_in_network(address: IpAddr, network: &str) -> bool {
     let Some((base, bits)) = parse_network(network) else { return false };
     match (address.to_canonical(), base) {
         (IpAddr::V4(a), IpAddr::V4(b)) => {
@@ -104,8 +104,8 @@ const ATTRIBUTES: [(&str, NodeAttribute); 6] = [
     ("node.platform.os", NodeAttribute::Os),
     ("node.platform.arch", NodeAttribute::Arch),
 ];
-const NODE_LABELS: &str = "node.labels.";
-const ENGINE_LABELS: &str = "engine.labels.";
+const NODE_LABEL_PREFIX: &str = "node.labels.";
+const ENGINE_LABEL_PREFIX: &str = "engine.labels.";
 
 impl FromStr for NodeAttribute {
     type Err = String;
@@ -119,15 +119,15 @@ impl FromStr for NodeAttribute {
             let (head, key) = text.split_at_checked(prefix.len())?;
             (head.eq_ignore_ascii_case(prefix) && is_label_key(key)).then(|| key.to_owned())
         };
-        if let Some(key) = key_after(NODE_LABELS) {
+        if let Some(key) = key_after(NODE_LABEL_PREFIX) {
             return Ok(NodeAttribute::Label(key));
         }
-        if let Some(key) = key_after(ENGINE_LABELS) {
+        if let Some(key) = key_after(ENGINE_LABEL_PREFIX) {
             return Ok(NodeAttribute::EngineLabel(key));
         }
         let known: Vec<&str> = ATTRIBUTES.iter().map(|(name, _)| *name).collect();
         Err(format!(
-            "unknown node attribute {}: expected {}, {NODE_LABELS}KEY or {ENGINE_LABELS}KEY",
+            "unknown node attribute {}: expected {}, {NODE_LABEL_PREFIX}KEY or {ENGINE_LABEL_PREFIX}KEY",
             quoted(text),
             known.join(", ")
         ))
@@ -141,10 +141,10 @@ fn is_label_key(key: &str) -> bool {
 impl fmt::Display for NodeAttribute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            NodeAttribute::Label(key) => write!(f, "{NODE_LABELS}{key}"),
-            NodeAttribute::EngineLabel(key) => write!(f, "{ENGINE_LABELS}{key}"),
-            plain => {
-                f.write_str(ATTRIBUTES.iter().find(|(_, attribute)| attribute == plain).map_or("", |(name, _)| name))
+            NodeAttribute::Label(key) => write!(f, "{NODE_LABEL_PREFIX}{key}"),
+            NodeAttribute::EngineLabel(key) => write!(f, "{ENGINE_LABEL_PREFIX}{key}"),
+            builtin => {
+                f.write_str(ATTRIBUTES.iter().find(|(_, attribute)| attribute == builtin).map_or("", |(name, _)| name))
             }
         }
     }
@@ -161,8 +161,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_swarm_reads() {
-        for (text, shown) in [
+    fn swarm_constraints_parse_and_round_trip() {
+        for (text, expected) in [
             ("node.role==worker", "node.role==worker"),
             (" node.labels.zone  !=  east coast ", "node.labels.zone!=east coast"),
             ("Node.Labels.Zone==e", "node.labels.Zone==e"),
@@ -172,14 +172,14 @@ mod tests {
             ("NODE.PLATFORM.ARCH==x86_64", "node.platform.arch==x86_64"),
         ] {
             let constraint: Constraint = text.parse().unwrap();
-            assert_eq!(constraint.to_string(), shown);
-            assert_eq!(shown.parse::<Constraint>().unwrap(), constraint);
+            assert_eq!(constraint.to_string(), expected);
+            assert_eq!(expected.parse::<Constraint>().unwrap(), constraint);
         }
     }
 
     #[test]
-    fn refuses_the_rest() {
-        for (text, why) in [
+    fn invalid_constraints_are_rejected() {
+        for (text, reason) in [
             ("", "has no operator"),
             ("node.role=worker", "has no operator"),
             ("node.labels.a>=3", "has no operator"),
@@ -193,8 +193,8 @@ mod tests {
             ("node.labels.a==b==c", "is not a valid value"),
             ("é==x", "unknown node attribute"),
         ] {
-            let found = text.parse::<Constraint>().unwrap_err();
-            assert!(found.contains(why), "{text}: {found}");
+            let error = text.parse::<Constraint>().unwrap_err();
+            assert!(error.contains(reason), "{text}: {error}");
         }
     }
 }

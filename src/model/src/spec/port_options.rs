@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// Prefix of the labels that hold port options.
-pub const LABEL: &str = "peer.port.";
-const BY_TARGET: &str = "target.";
+pub const LABEL_PREFIX: &str = "peer.port.";
+const TARGET_PREFIX: &str = "target.";
 /// Maximum length of a label value. Every valid combination of options is shorter.
 const MAX_TEXT_BYTES: usize = 256;
 
@@ -69,22 +69,22 @@ impl PortOptions {
                 return Err(format!("{key} is given twice"));
             }
             seen.push(key);
-            let bad = |want: &str| Err(format!("invalid {key} {value:?}: expected {want}"));
+            let invalid = |expected: &str| Err(format!("invalid {key} {value:?}: expected {expected}"));
             match (key, value) {
                 ("protocol", "tcp") => options.protocol = AppProtocol::Tcp,
                 ("protocol", "http") => options.protocol = AppProtocol::Http,
                 ("protocol", "h2c") => options.protocol = AppProtocol::H2c,
-                ("protocol", _) => return bad("tcp, http or h2c"),
+                ("protocol", _) => return invalid("tcp, http or h2c"),
                 ("sticky", "source") => options.sticky_source = true,
                 ("sticky", "none") => options.sticky_source = false,
-                ("sticky", _) => return bad("source or none"),
+                ("sticky", _) => return invalid("source or none"),
                 ("prefer", "local") => options.prefer_local = true,
                 ("prefer", "none") => options.prefer_local = false,
-                ("prefer", _) => return bad("local or none"),
+                ("prefer", _) => return invalid("local or none"),
                 ("proxy-protocol", "v1") => options.proxy_protocol = Some(ProxyProtocol::V1),
                 ("proxy-protocol", "v2") => options.proxy_protocol = Some(ProxyProtocol::V2),
                 ("proxy-protocol", "none") => options.proxy_protocol = None,
-                ("proxy-protocol", _) => return bad("v1, v2 or none"),
+                ("proxy-protocol", _) => return invalid("v1, v2 or none"),
                 _ => {
                     return Err(format!("unknown option {key:?}: expected protocol, sticky, prefer or proxy-protocol"));
                 }
@@ -103,38 +103,42 @@ impl PortOptions {
     }
 
     /// Returns the label key for a port's options. The key uses `target` if `published` is 0.
-    pub fn label(published: u16, target: u16) -> String {
-        if published == 0 { format!("{LABEL}{BY_TARGET}{target}") } else { format!("{LABEL}{published}") }
+    pub fn label_key(published: u16, target: u16) -> String {
+        if published == 0 {
+            format!("{LABEL_PREFIX}{TARGET_PREFIX}{target}")
+        } else {
+            format!("{LABEL_PREFIX}{published}")
+        }
     }
 
     /// Returns the options of `port` from a service's labels. An invalid label gives the defaults,
     /// but the spec parser rejects such labels.
-    pub fn of(labels: &BTreeMap<String, String>, port: &PublishedPort) -> Self {
-        if !labels.keys().any(|label| label.starts_with(LABEL)) {
+    pub fn from_labels(labels: &BTreeMap<String, String>, port: &PublishedPort) -> Self {
+        if !labels.keys().any(|label| label.starts_with(LABEL_PREFIX)) {
             return Self::default();
         }
-        let by_number = labels.get(&Self::label(port.published, port.target));
-        let label = by_number.or_else(|| labels.get(&Self::label(0, port.target)));
+        let by_number = labels.get(&Self::label_key(port.published, port.target));
+        let label = by_number.or_else(|| labels.get(&Self::label_key(0, port.target)));
         label.and_then(|text| Self::parse(text).ok()).unwrap_or_default()
     }
 
     /// Validates one service label against the published ports. Returns an error if it is an
     /// invalid port label, and a warning if it has no effect.
-    pub(super) fn check(key: &str, value: &str, ports: &[PublishedPort]) -> Result<Option<String>, String> {
-        let Some(name) = key.strip_prefix(LABEL) else { return Ok(None) };
-        let (number, by_target) = match name.strip_prefix(BY_TARGET) {
+    pub(super) fn check_label(key: &str, value: &str, ports: &[PublishedPort]) -> Result<Option<String>, String> {
+        let Some(name) = key.strip_prefix(LABEL_PREFIX) else { return Ok(None) };
+        let (number, by_target) = match name.strip_prefix(TARGET_PREFIX) {
             Some(number) => (number, true),
             None => (name, false),
         };
         // Require the canonical spelling of the number, so that two labels cannot name the same
         // port.
         let number = number.parse::<u16>().ok().filter(|n| *n > 0 && n.to_string() == number).ok_or_else(|| {
-            format!("expected {LABEL}80 for the published port 80, or {LABEL}{BY_TARGET}80 for ports with that target")
+            format!("expected {LABEL_PREFIX}80 for the published port 80, or {LABEL_PREFIX}{TARGET_PREFIX}80 for ports with that target")
         })?;
         let options = Self::parse(value)?;
-        let named = |p: &&PublishedPort| if by_target { p.target == number } else { p.published == number };
+        let matches_label = |p: &&PublishedPort| if by_target { p.target == number } else { p.published == number };
         let routed: Vec<&PublishedPort> =
-            ports.iter().filter(named).filter(|p| p.mode == PublishMode::Ingress).collect();
+            ports.iter().filter(matches_label).filter(|p| p.mode == PublishMode::Ingress).collect();
         if routed.is_empty() {
             return Ok(Some("has no effect: no such port is published in ingress mode".to_owned()));
         }
@@ -160,8 +164,8 @@ impl fmt::Display for PortOptions {
         });
         let sticky = self.sticky_source.then_some("sticky=source");
         let prefer = self.prefer_local.then_some("prefer=local");
-        let words: Vec<&str> = [protocol, sticky, prefer, proxy].into_iter().flatten().collect();
-        f.write_str(&words.join(","))
+        let pairs: Vec<&str> = [protocol, sticky, prefer, proxy].into_iter().flatten().collect();
+        f.write_str(&pairs.join(","))
     }
 }
 
@@ -172,12 +176,12 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn every_option_is_read_and_what_is_wrong_is_named() {
+    fn options_parse_and_invalid_ones_report_specific_error() {
         let all = PortOptions::parse("protocol=tcp, sticky=source,prefer=local,proxy-protocol=v2").unwrap();
         assert!(all.sticky_source && all.prefer_local && all.proxy_protocol == Some(ProxyProtocol::V2));
         assert_eq!(all.to_string(), "sticky=source,prefer=local,proxy-protocol=v2");
         assert_eq!(PortOptions::parse("").unwrap(), PortOptions::default());
-        for (text, word) in [
+        for (text, expected) in [
             ("protocol=smtp", "expected tcp, http or h2c"),
             ("colour=red", "unknown option \"colour\""),
             ("sticky=cookie", "expected source or none"),
@@ -187,7 +191,7 @@ mod tests {
             (&"x".repeat(257), "more than the 256"),
         ] {
             let error = PortOptions::parse(text).unwrap_err();
-            assert!(error.contains(word), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 
@@ -196,19 +200,19 @@ mod tests {
     }
 
     #[test]
-    fn the_numbers_label_goes_before_the_targets() {
+    fn published_port_label_overrides_target_label() {
         let label = |(k, v): (&str, &str)| (k.to_owned(), v.to_owned());
         let labels = [("peer.port.80", "protocol=http"), ("peer.port.target.8080", "prefer=local")].map(label).into();
-        assert!(PortOptions::of(&labels, &port(80, 8080)).is_http());
-        assert!(!PortOptions::of(&labels, &port(80, 8080)).prefer_local);
-        assert!(PortOptions::of(&labels, &port(30_001, 8080)).prefer_local);
-        assert_eq!(PortOptions::of(&labels, &port(81, 81)), PortOptions::default());
+        assert!(PortOptions::from_labels(&labels, &port(80, 8080)).is_http());
+        assert!(!PortOptions::from_labels(&labels, &port(80, 8080)).prefer_local);
+        assert!(PortOptions::from_labels(&labels, &port(30_001, 8080)).prefer_local);
+        assert_eq!(PortOptions::from_labels(&labels, &port(81, 81)), PortOptions::default());
     }
 
     #[test]
-    fn a_label_must_name_a_port_and_better_one_that_is_published() {
+    fn label_must_name_a_port_and_warns_if_unpublished() {
         let ports = [port(80, 8080), PublishedPort { protocol: Protocol::Udp, ..port(53, 53) }];
-        let check = |key: &str, value: &str| PortOptions::check(key, value, &ports);
+        let check = |key: &str, value: &str| PortOptions::check_label(key, value, &ports);
         assert_eq!(check("tier", "nonsense"), Ok(None));
         assert_eq!(check("peer.port.80", "protocol=http"), Ok(None));
         assert_eq!(check("peer.port.target.8080", "protocol=http"), Ok(None));
@@ -223,12 +227,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(text in ".{0,300}") {
+        fn arbitrary_text_never_panics(text in ".{0,300}") {
             let _ = PortOptions::parse(&text);
         }
 
         #[test]
-        fn what_is_shown_reads_back(
+        fn formatted_options_round_trip(
             protocol in 0..3usize, sticky: bool, local: bool, proxy in 0..3usize
         ) {
             let options = PortOptions {
@@ -237,14 +241,14 @@ mod tests {
                 prefer_local: local,
                 proxy_protocol: [None, Some(ProxyProtocol::V1), Some(ProxyProtocol::V2)][proxy],
             };
-            let read = PortOptions::parse(&options.to_string());
-            prop_assert_eq!(read.is_ok(), !(options.is_http() && options.proxy_protocol.is_some()));
-            prop_assert!(read.is_err() || read == Ok(options));
+            let parsed = PortOptions::parse(&options.to_string());
+            prop_assert_eq!(parsed.is_ok(), !(options.is_http() && options.proxy_protocol.is_some()));
+            prop_assert!(parsed.is_err() || parsed == Ok(options));
         }
 
         /// The generated keys and values include near misses.
         #[test]
-        fn only_known_words_are_taken(
+        fn only_known_keys_and_values_are_accepted(
             key in "protocol|sticky|prefer|proxy-protocol|proxy|Protocol", value in "http|h2c|tcp|source|local|v1|v2|none|HTTP|"
         ) {
             let known = matches!(

@@ -1,7 +1,7 @@
 //! Parser for a task's references to secrets, configs and networks.
 
 use super::SpecError;
-use super::json_cursor::{Field, quoted};
+use super::json_cursor::{JsonCursor, quoted};
 use crate::object::{FileRef, NetworkRef, ObjectKind};
 use std::collections::BTreeSet;
 
@@ -16,60 +16,60 @@ const MAX_NETWORKS: usize = 50;
 /// Docker's name for the host network. It is also used as that network's id.
 pub const HOST_NETWORK: &str = "host";
 /// Warning for an operator who creates a network or attaches a service to one.
-pub const NETWORKS_ARE_LOCAL: &str =
+pub const LOCAL_NETWORKS_WARNING: &str =
     "names resolve only between containers of one node for now: reach other nodes by a published port";
 
 /// Parses the `Secrets` and `Configs` of a `ContainerSpec`. Each must have a different target path.
-pub(super) fn files(container: &Field<'_>) -> Result<Vec<FileRef>, SpecError> {
+pub(super) fn parse_file_refs(container: &JsonCursor<'_>) -> Result<Vec<FileRef>, SpecError> {
     let mut files = Vec::new();
     let mut targets = BTreeSet::new();
     for (key, kind) in [("Secrets", ObjectKind::Secret), ("Configs", ObjectKind::Config)] {
-        let list = container.at(key)?;
+        let list = container.field(key)?;
         for item in list.items()? {
-            let file = file(&item, kind)?;
+            let file = parse_file_ref(&item, kind)?;
             if !targets.insert(file.target.clone()) {
-                return Err(item.bad(format!("{} is the target of two secrets or configs", quoted(&file.target))));
+                return Err(item.error(format!("{} is the target of two secrets or configs", quoted(&file.target))));
             }
             files.push(file);
         }
         if files.len() > MAX_FILES {
-            return Err(list.bad(format!("more than the {MAX_FILES} secrets and configs allowed")));
+            return Err(list.error(format!("more than the {MAX_FILES} secrets and configs allowed")));
         }
     }
     Ok(files)
 }
 
-fn file(item: &Field<'_>, kind: ObjectKind) -> Result<FileRef, SpecError> {
+fn parse_file_ref(item: &JsonCursor<'_>, kind: ObjectKind) -> Result<FileRef, SpecError> {
     let (id_key, name_key) = match kind {
         ObjectKind::Config => ("ConfigID", "ConfigName"),
         _ => ("SecretID", "SecretName"),
     };
-    item.at("Runtime")?.refuse_if_set("configs for the runtime (credential specs) are")?;
-    let (id, file) = (item.at(id_key)?, item.at("File")?);
+    item.field("Runtime")?.reject_if_set("configs for the runtime (credential specs) are")?;
+    let (id, file) = (item.field(id_key)?, item.field("File")?);
     let object = id
         .text()?
         .parse()
-        .map_err(|_| id.bad(format!("{} is not the id of a {}", quoted(id.text().unwrap_or("")), kind.as_str())))?;
-    let name = item.at(name_key)?.text()?.to_owned();
+        .map_err(|_| id.error(format!("{} is not the id of a {}", quoted(id.text().unwrap_or("")), kind.as_str())))?;
+    let name = item.field(name_key)?.text()?.to_owned();
     if !file.is_present() {
-        return Err(file.bad(format!("missing: expected the target file for the {}", kind.as_str())));
+        return Err(file.error(format!("missing: expected the target file for the {}", kind.as_str())));
     }
-    let mode_field = file.at("Mode")?;
-    let mode = mode_field.some_count(u64::from(u32::MAX))?.unwrap_or(DEFAULT_MODE);
+    let mode_field = file.field("Mode")?;
+    let mode = mode_field.optional_count(u64::from(u32::MAX))?.unwrap_or(DEFAULT_MODE);
     if mode > 0o7777 {
-        return Err(mode_field.bad(format!("{mode:o} is not a valid file mode: expected at most 7777 (octal)")));
+        return Err(mode_field.error(format!("{mode:o} is not a valid file mode: expected at most 7777 (octal)")));
     }
     let owner = |key: &str| {
-        let field = file.at(key)?;
+        let field = file.field(key)?;
         match field.text()? {
             "" => Ok(0),
-            text => text.parse().map_err(|_| field.bad(format!("{} is not a number", quoted(text)))),
+            text => text.parse().map_err(|_| field.error(format!("{} is not a number", quoted(text)))),
         }
     };
     Ok(FileRef {
         kind,
         object,
-        target: target(&file.at("Name")?, kind, &name)?,
+        target: parse_target(&file.field("Name")?, kind, &name)?,
         name,
         uid: owner("UID")?,
         gid: owner("GID")?,
@@ -78,15 +78,15 @@ fn file(item: &Field<'_>, kind: ObjectKind) -> Result<FileRef, SpecError> {
     })
 }
 
-fn target(field: &Field<'_>, kind: ObjectKind, name: &str) -> Result<String, SpecError> {
+fn parse_target(field: &JsonCursor<'_>, kind: ObjectKind, name: &str) -> Result<String, SpecError> {
     let text = match field.text()? {
         "" => name,
         text => text,
     };
-    let plain = text.split('/').all(|part| part != "..") && !text.ends_with('/') && !text.is_empty();
-    if !plain {
+    let is_valid = text.split('/').all(|part| part != "..") && !text.ends_with('/') && !text.is_empty();
+    if !is_valid {
         return Err(
-            field.bad(format!("{} is not a valid file path: it must not contain .. or end with /", quoted(text)))
+            field.error(format!("{} is not a valid file path: it must not contain .. or end with /", quoted(text)))
         );
     }
     Ok(target_path(kind, text))
@@ -104,37 +104,41 @@ pub fn target_path(kind: ObjectKind, text: &str) -> String {
 
 /// Parses `TaskTemplate.Networks`. Returns `None` for the host network, which cannot be combined
 /// with other networks.
-pub(super) fn networks(field: &Field<'_>, warnings: &mut Vec<String>) -> Result<Option<Vec<NetworkRef>>, SpecError> {
+pub(super) fn parse_network_refs(
+    field: &JsonCursor<'_>,
+    warnings: &mut Vec<String>,
+) -> Result<Option<Vec<NetworkRef>>, SpecError> {
     let mut networks: Vec<NetworkRef> = Vec::new();
     let items = field.items()?;
     let mut on_host = false;
     for item in &items {
-        let target = item.at("Target")?;
+        let target = item.field("Target")?;
         let text = target.text()?;
         if text.is_empty() {
-            return Err(target.bad("missing: expected a network's name or id"));
+            return Err(target.error("missing: expected a network's name or id"));
         }
-        item.at("DriverOpts")?.refuse_if_set("a network's driver options for one service are")?;
+        item.field("DriverOpts")?.reject_if_set("a network's driver options for one service are")?;
         if text == HOST_NETWORK {
             // Aliases have no effect on the host network, but `docker stack deploy` may send some.
             on_host = true;
         } else if networks.iter().all(|known| known.target != text) {
-            networks.push(NetworkRef { target: text.to_owned(), aliases: item.at("Aliases")?.words()? });
+            networks.push(NetworkRef { target: text.to_owned(), aliases: item.field("Aliases")?.non_empty_texts()? });
         }
     }
     if networks.len() > MAX_NETWORKS {
-        return Err(field.bad(format!("more than the {MAX_NETWORKS} allowed")));
+        return Err(field.error(format!("more than the {MAX_NETWORKS} allowed")));
     }
     if on_host {
         return match networks.first() {
             None => Ok(None),
             Some(other) => {
-                Err(field.bad(format!("a container on the host network can't be on {} as well", quoted(&other.target))))
+                Err(field
+                    .error(format!("a container on the host network can't be on {} as well", quoted(&other.target))))
             }
         };
     }
     if !networks.is_empty() {
-        warnings.push(field.note(NETWORKS_ARE_LOCAL));
+        warnings.push(field.warning(LOCAL_NETWORKS_WARNING));
     }
     Ok(Some(networks))
 }

@@ -10,7 +10,7 @@
 use super::json_cursor::quoted;
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::task::Slot;
-use go_template::{Data, Template};
+use go_template::{RenderContext, Template};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ pub struct TemplateContext {
     pub slot: Slot,
 }
 
-const FIELDS: [&str; 9] = [
+const STRING_FIELDS: [&str; 9] = [
     ".Service.ID",
     ".Service.Name",
     ".Node.ID",
@@ -51,14 +51,14 @@ const FIELDS: [&str; 9] = [
     ".Task.Slot",
 ];
 /// Field paths whose value is a map and not a string.
-const PARTS: [&str; 5] = [".Service", ".Service.Labels", ".Node", ".Node.Platform", ".Task"];
-const LABELS: &str = ".Service.Labels.";
+const MAP_FIELDS: [&str; 5] = [".Service", ".Service.Labels", ".Node", ".Node.Platform", ".Task"];
+const LABEL_PREFIX: &str = ".Service.Labels.";
 
 /// Functions available in spec fields: Swarm's `join SEPARATOR TEXT...`.
-const JOIN: &[&str] = &["join"];
+const SPEC_FUNCTIONS: &[&str] = &["join"];
 /// Functions available in the content of secrets and configs. `secret` and `config` read another
 /// file of the same task by its target. `env` reads an environment variable.
-const IN_CONTENT: &[&str] = &["join", "secret", "config", "env"];
+const CONTENT_FUNCTIONS: &[&str] = &["join", "secret", "config", "env"];
 
 /// Implements `secret`, `config` and `env` for one task. It receives the function name and its
 /// argument.
@@ -69,7 +69,12 @@ pub fn expand(text: &str, context: &TemplateContext) -> Result<String, String> {
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
-    parsed(text, JOIN)?.render(&Data { top: &context.value(), nothing: "", strict: false, call: &join_alone })
+    parse_and_check_fields(text, SPEC_FUNCTIONS)?.render(&RenderContext {
+        root: &context.to_json(),
+        missing_text: "",
+        strict: false,
+        call: &call_spec_function,
+    })
 }
 
 /// Checks that [`expand`] can expand `text`. The result is the same for every task.
@@ -77,62 +82,77 @@ pub fn check(text: &str) -> Result<(), String> {
     if !text.contains("{{") {
         return Ok(());
     }
-    parsed(text, JOIN)?.try_all(&Data { top: &sample(), nothing: "", strict: false, call: &join_alone })
+    parse_and_check_fields(text, SPEC_FUNCTIONS)?.check_all_branches(&RenderContext {
+        root: &sample_data(),
+        missing_text: "",
+        strict: false,
+        call: &call_spec_function,
+    })
 }
 
 /// Expands the templates in the content of a secret or config.
 pub fn expand_content(text: &str, context: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
-    let call = |name: &str, args: &[Value]| call(name, args, lookup);
-    parsed(text, IN_CONTENT)?.render(&Data { top: &context.value(), nothing: "", strict: false, call: &call })
+    let call = |name: &str, args: &[Value]| call_function(name, args, lookup);
+    parse_and_check_fields(text, CONTENT_FUNCTIONS)?.render(&RenderContext {
+        root: &context.to_json(),
+        missing_text: "",
+        strict: false,
+        call: &call,
+    })
 }
 
 /// Checks that [`expand_content`] can expand `text`, assuming that all lookups succeed.
 pub fn check_content(text: &str) -> Result<(), String> {
-    let call = |name: &str, args: &[Value]| call(name, args, &|_, _| Ok("sample".to_owned()));
-    parsed(text, IN_CONTENT)?.try_all(&Data { top: &sample(), nothing: "", strict: false, call: &call })
+    let call = |name: &str, args: &[Value]| call_function(name, args, &|_, _| Ok("sample".to_owned()));
+    parse_and_check_fields(text, CONTENT_FUNCTIONS)?.check_all_branches(&RenderContext {
+        root: &sample_data(),
+        missing_text: "",
+        strict: false,
+        call: &call,
+    })
 }
 
-fn parsed(text: &str, functions: &[&str]) -> Result<Template, String> {
+fn parse_and_check_fields(text: &str, functions: &[&str]) -> Result<Template, String> {
     let template = Template::parse(text, functions)?;
-    match template.unknown_field(&is_known) {
+    match template.unknown_field(&is_known_field) {
         Some(field) => Err(format!(
             "unknown template {}: expected {} or index .Service.Labels \"key\"",
             quoted(&format!("{{{{{field}}}}}")),
-            FIELDS.join(", ")
+            STRING_FIELDS.join(", ")
         )),
         None => Ok(template),
     }
 }
 
-fn is_known(names: &[String]) -> bool {
+fn is_known_field(names: &[String]) -> bool {
     let field = format!(".{}", names.join("."));
-    let is_label = field.strip_prefix(LABELS).is_some_and(|label| !label.contains('.'));
-    is_label || FIELDS.contains(&field.as_str()) || PARTS.contains(&field.as_str())
+    let is_label = field.strip_prefix(LABEL_PREFIX).is_some_and(|label| !label.contains('.'));
+    is_label || STRING_FIELDS.contains(&field.as_str()) || MAP_FIELDS.contains(&field.as_str())
 }
 
-fn join_alone(name: &str, args: &[Value]) -> Option<Result<Value, String>> {
-    call(name, args, &|_, _| Ok(String::new()))
+fn call_spec_function(name: &str, args: &[Value]) -> Option<Result<Value, String>> {
+    call_function(name, args, &|_, _| Ok(String::new()))
 }
 
-fn call(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Result<Value, String>> {
+fn call_function(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Result<Value, String>> {
     match (name, args) {
-        ("join", [Value::String(by), parts @ ..]) => {
+        ("join", [Value::String(separator), parts @ ..]) => {
             let parts: Option<Vec<&str>> = parts.iter().map(Value::as_str).collect();
             Some(
                 parts
-                    .map(|parts| parts.join(by).into())
+                    .map(|parts| parts.join(separator).into())
                     .ok_or_else(|| "expected strings, for example: join \",\" .A .B".to_owned()),
             )
         }
         ("join", _) => Some(Err("expected strings, for example: join \",\" .A .B".to_owned())),
-        ("secret" | "config" | "env", [Value::String(of)]) => Some(lookup(name, of).map(Value::String)),
+        ("secret" | "config" | "env", [Value::String(argument)]) => Some(lookup(name, argument).map(Value::String)),
         ("secret" | "config" | "env", _) => Some(Err(format!("expected one name: {name} \"name\""))),
         _ => None,
     }
 }
 
 /// Returns sample data with the same types as a real context.
-fn sample() -> Value {
+fn sample_data() -> Value {
     json!({
         "Service": { "ID": "x", "Name": "x", "Labels": { "x": "x" } },
         "Node": { "ID": "x", "Hostname": "x", "Platform": { "OS": "x", "Architecture": "x" } },
@@ -141,7 +161,7 @@ fn sample() -> Value {
 }
 
 impl TemplateContext {
-    fn value(&self) -> Value {
+    fn to_json(&self) -> Value {
         let slot = match self.slot {
             Slot::Replica(number) => number.to_string(),
             Slot::Node(node) => node.to_string(),
@@ -177,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn fills_in_every_placeholder() {
+    fn expand_replaces_every_placeholder() {
         let id = |n: u128| TaskId::from_u128(n).to_string();
         let table: &[(&str, String)] = &[
             ("", String::new()),
@@ -199,20 +219,20 @@ mod tests {
                 "n1,dotted,front".into(),
             ),
         ];
-        for (text, want) in table {
+        for (text, expected) in table {
             assert_eq!(check(text), Ok(()), "{text}");
-            assert_eq!(expand(text, &context()).as_ref(), Ok(want), "{text}");
+            assert_eq!(expand(text, &context()).as_ref(), Ok(expected), "{text}");
         }
     }
 
     #[test]
-    fn the_slot_of_a_global_task_is_its_node() {
+    fn global_task_slot_expands_to_node_id() {
         let global = TemplateContext { slot: Slot::Node(NodeId::from_u128(2)), ..context() };
         assert_eq!(expand("{{.Task.Slot}}", &global), Ok(NodeId::from_u128(2).to_string()));
     }
 
     #[test]
-    fn says_what_it_does_not_know() {
+    fn check_rejects_invalid_templates() {
         for text in [
             "{{",
             "{{}}",
@@ -235,12 +255,12 @@ mod tests {
         ] {
             assert!(check(text).is_err(), "{text}");
         }
-        let why = check("{{.Task.Foo}}").unwrap_err();
-        assert!(why.starts_with(r#"unknown template "{{.Task.Foo}}": expected .Service.ID, "#), "{why}");
+        let error = check("{{.Task.Foo}}").unwrap_err();
+        assert!(error.starts_with(r#"unknown template "{{.Task.Foo}}": expected .Service.ID, "#), "{error}");
     }
 
     #[test]
-    fn content_looks_up_secrets_configs_and_variables() {
+    fn content_template_reads_secrets_configs_and_env() {
         let lookup = |kind: &str, name: &str| match (kind, name) {
             ("secret", "token") => Ok("hush".to_owned()),
             ("env", name) => Ok(name.to_lowercase()),
@@ -261,7 +281,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_text_panics(text in "[{}\"\\\\`.a-zA-Zé ]{0,60}") {
+        fn arbitrary_text_never_panics(text in "[{}\"\\\\`.a-zA-Zé ]{0,60}") {
             let _ = expand(&text, &context());
         }
     }

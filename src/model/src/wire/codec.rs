@@ -10,7 +10,7 @@ const FORMAT_BINCODE2: u8 = 0xb2;
 /// Version of the encoded types. Increase it when older nodes could misread the new encoding.
 pub const VERSION: u8 = 1;
 /// Initial buffer size. Most encoded values fit in it.
-const USUAL_BYTES: usize = 192;
+const INITIAL_BUFFER_BYTES: usize = 192;
 
 /// The reason why bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -39,18 +39,18 @@ const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
 /// Encodes `value` with the format and version header.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    append([FORMAT_BINCODE2, VERSION], value)
+    encode_with_header([FORMAT_BINCODE2, VERSION], value)
 }
 
 /// Encodes `value` like [`encode`], after a prefix byte. Disk keys use the prefix to identify their
 /// type.
-pub fn encode_behind<T: Serialize>(letter: u8, value: &T) -> Vec<u8> {
-    append([letter, FORMAT_BINCODE2, VERSION], value)
+pub fn encode_with_prefix<T: Serialize>(prefix: u8, value: &T) -> Vec<u8> {
+    encode_with_header([prefix, FORMAT_BINCODE2, VERSION], value)
 }
 
-fn append<const N: usize, T: Serialize>(head: [u8; N], value: &T) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(USUAL_BYTES);
-    bytes.extend(head);
+fn encode_with_header<const N: usize, T: Serialize>(header: [u8; N], value: &T) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(INITIAL_BUFFER_BYTES);
+    bytes.extend(header);
     // This cannot fail: writing to a Vec always succeeds, and our types use nothing that bincode
     // rejects (maps of unknown length, `flatten`).
     bincode::serde::encode_into_std_write(value, &mut bytes, CONFIG).expect("encoding into memory cannot fail");
@@ -70,7 +70,7 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], max: usize) -> Result<T, CodecE
     if *version != VERSION {
         return Err(CodecError::Version(*version));
     }
-    let (value, rest) = read_bare(body)?;
+    let (value, rest) = decode_headerless(body)?;
     if !rest.is_empty() {
         return Err(CodecError::Trailing(rest.len()));
     }
@@ -79,12 +79,12 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8], max: usize) -> Result<T, CodecE
 
 /// Encodes `value` without the header, for data nested in a message that has one. Returns the
 /// number of bytes written, or `None` if `buffer` is too small.
-pub fn write_bare<T: Serialize>(value: &T, into: &mut [u8]) -> Option<usize> {
-    bincode::serde::encode_into_slice(value, into, CONFIG).ok()
+pub fn encode_headerless<T: Serialize>(value: &T, buffer: &mut [u8]) -> Option<usize> {
+    bincode::serde::encode_into_slice(value, buffer, CONFIG).ok()
 }
 
 /// Decodes a value without the header. Returns the value and the remaining bytes.
-pub fn read_bare<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
+pub fn decode_headerless<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecError> {
     // With the limit, bincode rejects a malicious length before it allocates.
     let config = CONFIG.with_limit::<{ 2 * crate::limits::MAX_MESSAGE_BYTES }>();
     let (value, used) =
@@ -98,7 +98,7 @@ pub fn read_bare<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), CodecE
 /// It reads the same encoding as [`decode_headerless`], but bypasses serde, which is several times
 /// slower for such small values. A `Copy` type does not allocate, so no limit is needed.
 #[inline(always)]
-pub fn take_plain<T: bincode::Decode<()> + Copy>(bytes: &mut &[u8]) -> Option<T> {
+pub fn take_primitive<T: bincode::Decode<()> + Copy>(bytes: &mut &[u8]) -> Option<T> {
     let (value, used) = bincode::decode_from_slice(bytes, CONFIG).ok()?;
     *bytes = bytes.get(used..)?;
     Some(value)
@@ -111,7 +111,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn refuses_what_it_does_not_know_by_name() {
+    fn decode_reports_specific_error_for_invalid_input() {
         let good = encode(&7u32);
         assert_eq!(decode::<u32>(&good, 100), Ok(7));
         assert_eq!(decode::<u32>(&good, 1), Err(CodecError::TooLarge(good.len(), 1)));
@@ -124,17 +124,17 @@ mod tests {
 
     /// The encoding must stay identical to what earlier builds wrote with bincode 2.
     #[test]
-    fn the_form_is_that_of_the_first_versions() {
+    fn encoding_matches_earlier_builds() {
         let id = |n: u128| crate::ids::NodeId::from_u128(n);
-        let asks = Message::SeenAsk { author: id(0x0102), seq: 300 };
-        assert_eq!(encode(&asks), [&[0xb2, 1, 7][..], &[0; 14], &[1, 2, 251, 0x2c, 1]].concat());
-        let compares = Message::Compare { hash: 0x0102_0304_0506_0708 };
-        assert_eq!(encode(&compares), [0xb2, 1, 10, 253, 8, 7, 6, 5, 4, 3, 2, 1]);
-        let buckets = Message::MembersHash { buckets: vec![1, 250, 251, 65_536] };
+        let request = Message::RoutesAppliedRequest { author: id(0x0102), seq: 300 };
+        assert_eq!(encode(&request), [&[0xb2, 1, 7][..], &[0; 14], &[1, 2, 251, 0x2c, 1]].concat());
+        let compare = Message::CompareHash { hash: 0x0102_0304_0506_0708 };
+        assert_eq!(encode(&compare), [0xb2, 1, 10, 253, 8, 7, 6, 5, 4, 3, 2, 1]);
+        let buckets = Message::MemberHashes { buckets: vec![1, 250, 251, 65_536] };
         assert_eq!(encode(&buckets), [0xb2, 1, 16, 4, 1, 250, 251, 251, 0, 252, 0, 0, 1, 0]);
-        let odds = (Some("é"), -3i64, true, None::<u8>, i64::MIN);
+        let mixed = (Some("é"), -3i64, true, None::<u8>, i64::MIN);
         let min = [253, 255, 255, 255, 255, 255, 255, 255, 255];
-        assert_eq!(encode(&odds), [&[0xb2, 1, 1, 2, 0xc3, 0xa9, 5, 1, 0][..], &min].concat());
+        assert_eq!(encode(&mixed), [&[0xb2, 1, 1, 2, 0xc3, 0xa9, 5, 1, 0][..], &min].concat());
         let addr: std::net::SocketAddr = ([10, 0, 0, 7], 7373).into();
         assert_eq!(encode(&addr), [0xb2, 1, 0, 10, 0, 0, 7, 251, 0xcd, 0x1c]);
         assert_eq!(decode(&encode(&addr), 100), Ok(addr));
@@ -142,26 +142,26 @@ mod tests {
     }
 
     #[test]
-    fn no_length_is_believed_that_is_beyond_all_bounds() {
-        let claims = [0xb2, 1, 5, 253, 0, 0, 0, 0, 1, 0, 0, 0];
-        assert!(matches!(decode::<Message>(&claims, 100), Err(CodecError::Malformed(_))));
+    fn decode_rejects_huge_declared_length() {
+        let huge_length = [0xb2, 1, 5, 253, 0, 0, 0, 0, 1, 0, 0, 0];
+        assert!(matches!(decode::<Message>(&huge_length, 100), Err(CodecError::Malformed(_))));
         let text = [0xb2, 1, 252, 0, 0, 0, 1];
         assert!(matches!(decode::<String>(&text, 100), Err(CodecError::Malformed(_))));
     }
 
     #[test]
-    fn bytes_in_one_piece_look_like_any_list_of_bytes() {
+    fn byte_buffer_encodes_like_vec_of_bytes() {
         for length in [0usize, 1, 250, 251, 1_000, 70_000] {
             let bytes: Vec<u8> = (0..length).map(|n| n as u8).collect();
-            let whole = encode(&Message::Gossip(bytes.clone()));
-            assert_eq!(whole.get(3..), encode(&bytes).get(2..), "payload of {length} bytes");
-            assert_eq!(decode::<Message>(&whole, whole.len()), Ok(Message::Gossip(bytes)));
+            let encoded = encode(&Message::Gossip(bytes.clone()));
+            assert_eq!(encoded.get(3..), encode(&bytes).get(2..), "payload of {length} bytes");
+            assert_eq!(decode::<Message>(&encoded, encoded.len()), Ok(Message::Gossip(bytes)));
         }
     }
 
     proptest! {
         #[test]
-        fn random_bytes_never_panic(body in proptest::collection::vec(any::<u8>(), 0..2000)) {
+        fn decode_never_panics_on_random_bytes(body in proptest::collection::vec(any::<u8>(), 0..2000)) {
             let bytes = [&[FORMAT_BINCODE2, VERSION], body.as_slice()].concat();
             let _ = decode::<Message>(&bytes, crate::limits::MAX_MESSAGE_BYTES);
             let _ = decode::<crate::record::Record>(&bytes, crate::limits::MAX_RECORD_BYTES);

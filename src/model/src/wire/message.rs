@@ -4,19 +4,19 @@
 //! message.
 
 use crate::ids::{NodeId, TaskId};
-use crate::voter_set::Electorate;
-use crate::record::{Log, Record, Term};
+use crate::record::{LogId, Record, Term};
+use crate::voter_set::VoterSet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// A version vector. It maps each log to the highest record number up to which no record is
 /// missing.
-pub type Digest = BTreeMap<Log, u32>;
+pub type VersionVector = BTreeMap<LogId, u32>;
 
 /// The version vector of early agent versions, which had one log for each author and no
 /// generations.
-pub type OldDigest = BTreeMap<NodeId, u64>;
+pub type LegacyVersionVector = BTreeMap<NodeId, u64>;
 
 /// The logs that an anti-entropy request or response covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,9 +30,9 @@ pub enum Scope {
     /// The logs that hash into the given buckets.
     Buckets {
         /// Total number of buckets.
-        of: u16,
+        bucket_count: u16,
         /// Indexes of the selected buckets.
-        which: Vec<u16>,
+        indexes: Vec<u16>,
     },
 }
 
@@ -53,37 +53,37 @@ pub enum Message {
         /// The entries.
         members: Vec<MemberEntry>,
         /// True if the receiver should respond.
-        reply: bool,
+        reply_requested: bool,
     },
     /// The sender is shutting down gracefully.
     Leaving {
         /// True if the sender leaves the cluster. False if it expects to be back within the restart
         /// grace period.
-        for_good: bool,
+        permanent: bool,
     },
 
     /// Delta request of early agent versions. It is ignored, and exists only to keep the positions
     /// of the other variants.
-    OldAsk {
+    LegacyDeltaRequest {
         /// Request id.
         nonce: u64,
         /// The sender's version vector.
-        digest: OldDigest,
+        versions: LegacyVersionVector,
         /// True if a request from the receiver triggered this request.
-        in_return: bool,
+        is_reverse: bool,
     },
     /// Delta of early agent versions. It is ignored.
-    OldDelta {
+    LegacyDelta {
         /// Id of the request.
         nonce: u64,
         /// Versions at which the delta starts.
-        base: OldDigest,
+        base: LegacyVersionVector,
         /// The records.
         records: Vec<Record>,
         /// Versions at which the delta ends.
-        upto: OldDigest,
+        up_to: LegacyVersionVector,
         /// True if more pages follow.
-        more: bool,
+        has_more: bool,
     },
     /// New records, sent as soon as they are written.
     Push {
@@ -91,20 +91,20 @@ pub enum Message {
         records: Vec<Record>,
     },
     /// Push acknowledgement of early agent versions. It is ignored.
-    OldPushAck {
+    LegacyPushAck {
         /// The sender's version vector.
-        held: OldDigest,
+        versions: LegacyVersionVector,
     },
     /// Requests a `RoutesApplied` response once the receiver has all of `author`'s writes up to
     /// `seq` and has updated its routes accordingly.
-    SeenAsk {
+    RoutesAppliedRequest {
         /// The node that wrote the records.
         author: NodeId,
         /// Sequence number of the last required record.
         seq: u64,
     },
     /// Confirms that the sender's routes reflect all of `author`'s writes up to `seq`.
-    Seen {
+    RoutesApplied {
         /// The node that wrote the records.
         author: NodeId,
         /// Sequence number of the last confirmed record.
@@ -116,31 +116,31 @@ pub enum Message {
 
     /// Starts anti-entropy. The receiver responds with `HashMatch`, `HashMismatch` or
     /// `DeltaRequest`.
-    Compare {
+    CompareHash {
         /// Hash of the sender's durable version vector.
         hash: u64,
     },
     /// Response to `CompareHash`: both nodes have the same version vector.
-    Same {
+    HashMatch {
         /// Hash of the sender's version vector.
         hash: u64,
     },
     /// Response to `CompareHash`: the version vectors differ.
-    Differs {
+    HashMismatch {
         /// Hash of each bucket of the sender's version vector.
         buckets: Vec<u64>,
     },
     /// Requests the records that the sender lacks. The receiver responds with a `Delta`. If the
     /// receiver also lacks records, it sends a reverse request.
-    Ask {
+    DeltaRequest {
         /// Request id, which the `Delta` repeats.
         nonce: u64,
         /// The logs that the request covers.
         scope: Scope,
         /// The sender's durable version vector within `scope`.
-        digest: Digest,
+        versions: VersionVector,
         /// True for a reverse request, which never triggers another reverse request.
-        in_return: bool,
+        is_reverse: bool,
     },
     /// Response to `DeltaRequest` or `NextPageRequest`: one page of the records that the requester
     /// lacks. The requester buffers the pages and merges all of them at once.
@@ -151,73 +151,73 @@ pub enum Message {
         scope: Scope,
         /// The part of the requester's version vector that these records extend. On a later page it
         /// lists everything that the requester has received so far.
-        base: Digest,
+        base: VersionVector,
         /// Current records with numbers above `base`.
         records: Vec<Record>,
         /// The versions that the requester has after merging. On the last page this is everything
         /// that the sender has within `scope`.
-        upto: Digest,
+        up_to: VersionVector,
         /// True if more pages follow. The requester then sends a `NextPageRequest`.
-        more: bool,
+        has_more: bool,
     },
     /// Acknowledges a `Push` or a `Delta`.
     PushAck {
         /// The sender has all records of these logs up to these numbers on disk.
-        held: Digest,
+        versions: VersionVector,
     },
 
     /// Summary of the sender's member table. For the buckets that differ, the receiver sends its
     /// own entries and requests the sender's.
-    MembersHash {
+    MemberHashes {
         /// Hash of each bucket of the table.
         buckets: Vec<u32>,
     },
     /// All entries of the sender's member table in the given buckets.
-    MembersPart {
+    MemberBuckets {
         /// Total number of buckets.
-        of: u8,
+        bucket_count: u8,
         /// Indexes of the included buckets.
         buckets: BTreeSet<u8>,
         /// The entries.
         members: Vec<MemberEntry>,
         /// True if the receiver should respond with its own entries in these buckets.
-        reply: bool,
+        reply_requested: bool,
     },
 
     /// Response to a `Delta`: the sender has already collected these tombstones, or the tombstones
     /// that superseded them.
-    Collected {
+    TombstonesCollected {
         /// Log and record number of each tombstone.
-        places: Vec<(Log, u32)>,
+        positions: Vec<(LogId, u32)>,
     },
     /// Requests the next page after a `Delta` with `has_more`.
-    AskOn {
+    NextPageRequest {
         /// Id of the original request.
         nonce: u64,
         /// Scope of the original request.
         scope: Scope,
         /// The versions that the sender has received so far. It has not stored them yet.
-        read: Digest,
+        received: VersionVector,
     },
 
     /// Sent to the leader by a node with at-most-once tasks. It lists the tasks that may be running
     /// on that node and the tasks that are waiting to start.
-    PermitAsk {
+    RequestPermits {
         /// Request number. It increases with each request.
         number: u64,
         /// The id that the leader chose for its current period of leadership. The leader only acts
         /// on a request with this id, which proves that the request was sent during that period. 0
         /// requests the id.
-        office: u64,
+        leadership_id: u64,
         /// One entry for each task.
-        wishes: Vec<Wish>,
+        requests: Vec<PermitRequest>,
     },
     /// The leader's response to `RequestPermits`.
-    Permit {
+    GrantPermits {
         /// Number of the request.
         number: u64,
         /// The id of the leader's current period of leadership.
-        office: u64,
+        leadership_id: u64,
         /// The tasks that are permitted to run.
         tasks: Vec<TaskId>,
     },
@@ -226,17 +226,17 @@ pub enum Message {
 /// Request for a permit to run one task. The task is an at-most-once task, or a running task whose
 /// record the node does not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wish {
+pub struct PermitRequest {
     /// The task.
     pub task: TaskId,
     /// True if the task may be running now, or may start without another message from the leader.
-    pub holds: bool,
+    pub may_be_running: bool,
     /// True if `may_be_running` is set and the task's permit has not expired.
-    pub valid: bool,
+    pub permit_valid: bool,
 }
 
 /// Returns the traffic category of an encoded message, for metrics. It reads only the variant tag.
-pub fn family(bytes: &[u8]) -> &'static str {
+pub fn traffic_category(bytes: &[u8]) -> &'static str {
     match bytes.get(2) {
         Some(0..=2 | 16 | 17) => "membership",
         Some(3..=6 | 10..=15 | 18 | 19) => "records",
@@ -254,7 +254,7 @@ pub struct MemberEntry {
     /// UDP address of the member's agent.
     pub addr: SocketAddr,
     /// Identifies the run of the member's agent process. It only increases.
-    pub bump: u64,
+    pub generation: u64,
     /// SWIM incarnation number within the generation, maintained by foca.
     pub incarnation: u16,
     /// The member's state.
@@ -281,7 +281,7 @@ pub enum LeaseMessage {
         /// The candidate's ballot.
         ballot: Term,
         /// The candidate's voter set.
-        electorate: Electorate,
+        voter_set: VoterSet,
     },
     /// Phase 1 response: the voter will not accept a lower ballot.
     Promise {
@@ -289,12 +289,12 @@ pub enum LeaseMessage {
         ballot: Term,
     },
     /// Rejection: the voter has a newer voter set than the candidate.
-    Newer {
+    StaleVoterSet {
         /// The newer voter set.
-        electorate: Electorate,
+        voter_set: VoterSet,
     },
     /// Rejection: the voter has granted the lease to another node, or has promised a higher ballot.
-    Held {
+    Rejected {
         /// The highest ballot that the voter has promised.
         promised: Term,
         /// The node that has the voter's unexpired grant, if any.
@@ -309,7 +309,7 @@ pub enum LeaseMessage {
         /// Proposal number, which the response repeats.
         seq: u64,
         /// The proposed voter set.
-        electorate: Electorate,
+        voter_set: VoterSet,
     },
     /// Phase 2 response: the voter has granted the lease.
     Accepted {
@@ -324,20 +324,20 @@ pub enum LeaseMessage {
         ballot: Term,
     },
     /// Sent by a recovering voter to learn which ballots have been promised so far.
-    Recall {
+    RecoveryRequest {
         /// Request id, which the response repeats.
         nonce: u64,
     },
     /// Response to `RecoveryRequest`.
-    Recalled {
+    RecoveryResponse {
         /// Id of the request.
         nonce: u64,
         /// The highest ballot that the sender has promised or is using itself.
         promised: Term,
         /// The sender's voter set.
-        electorate: Electorate,
+        voter_set: VoterSet,
         /// True if the sender is not recovering itself.
-        sure: bool,
+        recovered: bool,
     },
     /// Compact form of `Propose`, for a voter that already has the voter set. The ballot and the
     /// voter set's term both consist of `round` and the sender's id. A voter with a different voter
@@ -367,26 +367,26 @@ mod tests {
     use crate::wire::codec::encode;
 
     #[test]
-    fn families_are_read_off_the_tags() {
+    fn traffic_category_matches_variant_tag() {
         let author = NodeId::from_u128(1);
-        for (message, wanted) in [
+        for (message, expected) in [
             (Message::Gossip(Vec::new()), "membership"),
-            (Message::Leaving { for_good: true }, "membership"),
-            (Message::MembersHash { buckets: Vec::new() }, "membership"),
+            (Message::Leaving { permanent: true }, "membership"),
+            (Message::MemberHashes { buckets: Vec::new() }, "membership"),
             (Message::Push { records: Vec::new() }, "records"),
-            (Message::Compare { hash: 1 }, "records"),
-            (Message::Differs { buckets: Vec::new() }, "records"),
-            (Message::PushAck { held: Digest::new() }, "records"),
-            (Message::Collected { places: Vec::new() }, "records"),
-            (Message::AskOn { nonce: 1, scope: Scope::All, read: Digest::new() }, "records"),
-            (Message::SeenAsk { author, seq: 1 }, "withdrawal"),
-            (Message::Seen { author, seq: 1 }, "withdrawal"),
-            (Message::PermitAsk { number: 1, office: 0, wishes: Vec::new() }, "lease"),
-            (Message::Permit { number: 1, office: 0, tasks: Vec::new() }, "lease"),
+            (Message::CompareHash { hash: 1 }, "records"),
+            (Message::HashMismatch { buckets: Vec::new() }, "records"),
+            (Message::PushAck { versions: VersionVector::new() }, "records"),
+            (Message::TombstonesCollected { positions: Vec::new() }, "records"),
+            (Message::NextPageRequest { nonce: 1, scope: Scope::All, received: VersionVector::new() }, "records"),
+            (Message::RoutesAppliedRequest { author, seq: 1 }, "withdrawal"),
+            (Message::RoutesApplied { author, seq: 1 }, "withdrawal"),
+            (Message::RequestPermits { number: 1, leadership_id: 0, requests: Vec::new() }, "lease"),
+            (Message::GrantPermits { number: 1, leadership_id: 0, tasks: Vec::new() }, "lease"),
             (Message::Lease(LeaseMessage::Release { ballot: Term { round: 0, node: author } }), "lease"),
         ] {
-            assert_eq!(family(&encode(&message)), wanted, "{message:?}");
+            assert_eq!(traffic_category(&encode(&message)), expected, "{message:?}");
         }
-        assert_eq!(family(&[]), "other");
+        assert_eq!(traffic_category(&[]), "other");
     }
 }

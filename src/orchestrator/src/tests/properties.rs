@@ -4,7 +4,7 @@ use super::*;
 use proptest::prelude::*;
 
 #[derive(Debug, Clone)]
-enum Happening {
+enum TestEvent {
     Deploy { tag: usize, replicas: u32 },
     RollBack,
     NodeDown(u128),
@@ -12,71 +12,72 @@ enum Happening {
     Drain(u128),
     Activate(u128),
     TaskFails(usize),
-    AnotherHolder,
-    Time(u32),
+    LeaderChange,
+    AdvanceTicks(u32),
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn event_strategy() -> impl Strategy<Value = TestEvent> {
     prop_oneof![
-        2 => (0..3usize, 0..6u32).prop_map(|(tag, replicas)| Happening::Deploy { tag, replicas }),
-        1 => Just(Happening::RollBack),
-        1 => (1..=3u128).prop_map(Happening::NodeDown),
-        2 => (1..=3u128).prop_map(Happening::NodeUp),
-        1 => (1..=3u128).prop_map(Happening::Drain),
-        2 => (1..=3u128).prop_map(Happening::Activate),
-        2 => any::<usize>().prop_map(Happening::TaskFails),
-        1 => Just(Happening::AnotherHolder),
-        6 => (1..30u32).prop_map(Happening::Time),
+        2 => (0..3usize, 0..6u32).prop_map(|(tag, replicas)| TestEvent::Deploy { tag, replicas }),
+        1 => Just(TestEvent::RollBack),
+        1 => (1..=3u128).prop_map(TestEvent::NodeDown),
+        2 => (1..=3u128).prop_map(TestEvent::NodeUp),
+        1 => (1..=3u128).prop_map(TestEvent::Drain),
+        2 => (1..=3u128).prop_map(TestEvent::Activate),
+        2 => any::<usize>().prop_map(TestEvent::TaskFails),
+        1 => Just(TestEvent::LeaderChange),
+        6 => (1..30u32).prop_map(TestEvent::AdvanceTicks),
     ]
 }
 
 const TAGS: [&str; 3] = ["1", "2", "bad"];
 
-fn happen(stage: &mut Stage, happening: &Happening, policy: &Deploy) {
-    let node = |stage: &mut Stage, n: u128, change: fn(&mut NodeInfo)| change(stage.nodes.get_mut(&id(n)).unwrap());
-    match happening {
-        Happening::Deploy { tag, replicas } => {
-            let deploy = Deploy { tag: TAGS[*tag], replicas: *replicas, ..*policy };
-            stage.deploy(&deploy);
+fn apply_event(harness: &mut Harness, event: &TestEvent, policy: &Deployment) {
+    let update_node =
+        |harness: &mut Harness, n: u128, change: fn(&mut NodeInfo)| change(harness.nodes.get_mut(&id(n)).unwrap());
+    match event {
+        TestEvent::Deploy { tag, replicas } => {
+            let deploy = Deployment { tag: TAGS[*tag], replicas: *replicas, ..*policy };
+            harness.deploy(&deploy);
         }
-        Happening::RollBack => {
-            if let Some(previous) = stage.service.previous {
-                stage.service.previous = Some(stage.service.current);
-                let revision = RevisionId { hlc: Hlc(stage.service.current.hlc.0 + 1), author: id(1) };
-                stage.specs.insert(revision, stage.specs[&previous].clone());
-                stage.service.current = revision;
-                stage.service.rolled_back = true;
+        TestEvent::RollBack => {
+            if let Some(previous) = harness.service.previous {
+                harness.service.previous = Some(harness.service.current);
+                let revision = RevisionId { hlc: Hlc(harness.service.current.hlc.0 + 1), author: id(1) };
+                harness.specs.insert(revision, harness.specs[&previous].clone());
+                harness.service.current = revision;
+                harness.service.rolled_back = true;
             }
         }
-        Happening::NodeDown(n) => node(stage, *n, |n| n.liveness = Liveness::Down),
-        Happening::NodeUp(n) => node(stage, *n, |n| n.liveness = Liveness::Alive),
-        Happening::Drain(n) => node(stage, *n, |n| n.policy.availability = Availability::Drain),
-        Happening::Activate(n) => node(stage, *n, |n| n.policy.availability = Availability::Active),
-        Happening::TaskFails(which) => {
-            let running: Vec<TaskId> = stage.serving().iter().map(|t| t.id).collect();
+        TestEvent::NodeDown(n) => update_node(harness, *n, |n| n.liveness = Liveness::Down),
+        TestEvent::NodeUp(n) => update_node(harness, *n, |n| n.liveness = Liveness::Alive),
+        TestEvent::Drain(n) => update_node(harness, *n, |n| n.spec.availability = Availability::Drain),
+        TestEvent::Activate(n) => update_node(harness, *n, |n| n.spec.availability = Availability::Active),
+        TestEvent::TaskFails(index) => {
+            let running: Vec<TaskId> = harness.serving().iter().map(|t| t.id).collect();
             if !running.is_empty() {
-                stage.fail(running[which % running.len()]);
+                harness.fail_task(running[index % running.len()]);
             }
         }
-        Happening::AnotherHolder => stage.another_holder(),
-        Happening::Time(ticks) => stage.play(*ticks),
+        TestEvent::LeaderChange => harness.change_leader(),
+        TestEvent::AdvanceTicks(ticks) => harness.run_ticks(*ticks),
     }
-    stage.settle();
+    harness.reconcile_and_apply();
 }
 
-fn policy() -> impl Strategy<Value = Deploy> {
+fn policy_strategy() -> impl Strategy<Value = Deployment> {
     (
         prop_oneof![Just("stop-first"), Just("start-first"), Just("")],
         0..3u32,
         prop_oneof![Just("pause"), Just("continue"), Just("rollback")],
         0..3u32,
     )
-        .prop_map(|(order, parallelism, action, ratio)| Deploy {
+        .prop_map(|(order, parallelism, action, ratio)| Deployment {
             order,
             parallelism,
-            action,
-            ratio: f64::from(ratio) / 4.0,
-            ..Deploy::default()
+            failure_action: action,
+            max_failure_ratio: f64::from(ratio) / 4.0,
+            ..Deployment::default()
         })
 }
 
@@ -96,42 +97,42 @@ proptest! {
     /// Every plan satisfies [`Harness::check_invariants`] and is idempotent. The service converges
     /// once all nodes have recovered.
     #[test]
-    fn no_plan_breaks_a_law(policy in policy(), happenings in prop::collection::vec(happening(), 1..40)) {
-        let mut stage = Stage::bare(3, &policy);
-        stage.fate = |tag| if tag == "bad" { Fate::Crashes } else { Fate::Serves };
-        for happening in &happenings {
-            happen(&mut stage, happening, &policy);
+    fn random_events_preserve_invariants_and_converge(policy in policy_strategy(), events in prop::collection::vec(event_strategy(), 1..40)) {
+        let mut harness = Harness::new(3, &policy);
+        harness.behavior = |tag| if tag == "bad" { Behavior::Crashes } else { Behavior::Serves };
+        for event in &events {
+            apply_event(&mut harness, event, &policy);
         }
         for n in 1..=3 {
-            happen(&mut stage, &Happening::NodeUp(n), &policy);
-            happen(&mut stage, &Happening::Activate(n), &policy);
+            apply_event(&mut harness, &TestEvent::NodeUp(n), &policy);
+            apply_event(&mut harness, &TestEvent::Activate(n), &policy);
         }
-        let last = Deploy { tag: "3", replicas: 3, ..policy };
-        let revision = stage.deploy(&last);
-        stage.play_until("the last deployment is serving", |s| s.serving_of(revision) == 3 && s.serving().len() == 3);
+        let last = Deployment { tag: "3", replicas: 3, ..policy };
+        let revision = harness.deploy(&last);
+        harness.run_until("the last deployment is serving", |s| s.serving_count(revision) == 3 && s.serving().len() == 3);
     }
 
     /// An update or drain without failures never exceeds the disruption budget.
     #[test]
-    fn a_planned_change_keeps_to_the_budget(policy in policy(), drain in any::<bool>(), replicas in 1..7u32) {
-        let deploy = |tag| Deploy { tag, replicas, ..policy };
-        let mut stage = Stage::set(3, &deploy("1"));
+    fn planned_change_respects_disruption_budget(policy in policy_strategy(), drain in any::<bool>(), replicas in 1..7u32) {
+        let deploy = |tag| Deployment { tag, replicas, ..policy };
+        let mut harness = Harness::running(3, &deploy("1"));
         if drain {
-            happen(&mut stage, &Happening::Drain(1), &policy);
+            apply_event(&mut harness, &TestEvent::Drain(1), &policy);
         } else {
-            stage.deploy(&deploy("2"));
+            harness.deploy(&deploy("2"));
         }
         let allowed = match (policy.order, policy.parallelism) {
             ("start-first", _) => 0,
             ("", _) => u32::from(!drain || replicas == 1),
             (_, 0) => replicas,
-            (_, at_once) => at_once.min(replicas),
+            (_, parallelism) => parallelism.min(replicas),
         };
         for _ in 0..100 {
-            stage.play(1);
-            let serve = stage.tasks.values().filter(|t| stage.serves(t)).map(|t| t.slot).collect::<BTreeSet<_>>().len();
-            prop_assert!(serve + allowed as usize >= replicas as usize, "{serve} of {replicas} are serving, but the budget is {allowed}");
+            harness.run_ticks(1);
+            let serving = harness.tasks.values().filter(|t| harness.is_serving(t)).map(|t| t.slot).collect::<BTreeSet<_>>().len();
+            prop_assert!(serving + allowed as usize >= replicas as usize, "{serving} of {replicas} are serving, but the budget is {allowed}");
         }
-        prop_assert_eq!(stage.serving().len(), replicas as usize);
+        prop_assert_eq!(harness.serving().len(), replicas as usize);
     }
 }

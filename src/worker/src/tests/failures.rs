@@ -4,391 +4,398 @@
 
 use super::*;
 use TaskPhase::*;
-use peer_model::task::ENDED_AWAY;
+use peer_model::task::ERROR_STOPPED_WHILE_OFFLINE;
 
 /// Times in milliseconds that fall within the pull, create, start, probe and running steps.
 const STEPS_MS: [u64; 6] = [10, 25, 35, 45, 60, 1_000];
 
 #[test]
-fn nothing_is_asked_of_an_engine_that_was_not_reached_yet() {
-    let mut rig = Rig::cold();
-    rig.assign(order(1, Desired::Running, spec()));
-    rig.run(secs(100));
-    assert!(rig.ops.is_empty());
-    assert_eq!(rig.phase(1), Accepted);
-    rig.engine.connect(rig.mono);
-    rig.run(secs(1));
-    assert_eq!(rig.phase(1), Running);
-    assert_eq!(rig.states, [EngineState::Ready]);
+fn no_operation_is_sent_before_engine_is_reached() {
+    let mut harness = Harness::disconnected();
+    harness.assign(assignment(1, DesiredState::Running, spec()));
+    harness.run(secs(100));
+    assert!(harness.ops.is_empty());
+    assert_eq!(harness.phase(1), Accepted);
+    harness.engine.connect(harness.mono);
+    harness.run(secs(1));
+    assert_eq!(harness.phase(1), Running);
+    assert_eq!(harness.engine_states, [EngineState::Ready]);
 }
 
 #[test]
-fn the_engines_state_is_told_once_per_change() {
-    let mut rig = Rig::new();
+fn engine_state_is_reported_once_per_change() {
+    let mut harness = Harness::new();
     for _ in 0..2 {
-        rig.engine.disconnect(rig.mono, false, false);
-        rig.run(secs(1));
+        harness.engine.disconnect(harness.mono, false, false);
+        harness.run(secs(1));
     }
-    rig.engine.connect(rig.mono);
-    rig.run(secs(1));
+    harness.engine.connect(harness.mono);
+    harness.run(secs(1));
     assert_eq!(
-        rig.states,
+        harness.engine_states,
         [EngineState::Ready, EngineState::Unreachable("connection refused".into()), EngineState::Ready]
     );
 }
 
 #[test]
-fn an_outage_in_any_step_fails_nothing() {
-    for at in STEPS_MS {
-        for (effects, answers) in [(false, false), (false, true), (true, false), (true, true)] {
-            let mut rig = Rig::new();
-            rig.assign(order(1, Desired::Running, publishing(80)));
-            rig.run(Duration::from_millis(at));
-            rig.engine.disconnect(rig.mono, effects, answers);
-            rig.run(Duration::from_millis(1));
-            let before = rig.phase(1);
-            rig.run(secs(300));
-            assert_eq!(rig.phase(1), before, "the status does not change during an engine outage");
-            rig.engine.connect(rig.mono);
-            rig.run(secs(5));
-            let status = rig.status(1);
-            assert_eq!((status.attempt, status.phase), (0, Running), "at {at} ms {effects} {answers}");
-            assert_eq!(rig.engine.containers.len(), 1);
+fn outage_in_any_step_does_not_fail_task() {
+    for elapsed_ms in STEPS_MS {
+        for (apply_effects, send_errors) in [(false, false), (false, true), (true, false), (true, true)] {
+            let mut harness = Harness::new();
+            harness.assign(assignment(1, DesiredState::Running, publishing(80)));
+            harness.run(Duration::from_millis(elapsed_ms));
+            harness.engine.disconnect(harness.mono, apply_effects, send_errors);
+            harness.run(Duration::from_millis(1));
+            let before = harness.phase(1);
+            harness.run(secs(300));
+            assert_eq!(harness.phase(1), before, "the status does not change during an engine outage");
+            harness.engine.connect(harness.mono);
+            harness.run(secs(5));
+            let status = harness.status(1);
+            assert_eq!(
+                (status.attempt, status.phase),
+                (0, Running),
+                "at {elapsed_ms} ms {apply_effects} {send_errors}"
+            );
+            assert_eq!(harness.engine.containers.len(), 1);
         }
     }
 }
 
 /// The orchestrator must be able to distinguish an outage from a failure of the image.
 #[test]
-fn what_ended_with_the_engine_says_so() {
-    let mut rig = Rig::running(spec());
-    rig.engine.disconnect(rig.mono, false, false);
-    rig.engine.exit(&rig.name(1, 0), 255, rig.mono);
-    rig.run(secs(1));
-    rig.engine.connect(rig.mono);
-    rig.run(secs(5));
-    let status = rig.status(1);
+fn exit_during_outage_is_reported_as_outage() {
+    let mut harness = Harness::running(spec());
+    harness.engine.disconnect(harness.mono, false, false);
+    harness.engine.exit(&harness.container_name(1, 0), 255, harness.mono);
+    harness.run(secs(1));
+    harness.engine.connect(harness.mono);
+    harness.run(secs(5));
+    let status = harness.status(1);
     assert_eq!((status.attempt, status.phase), (1, Running));
-    assert_eq!(status.past[0].error, format!("{ENDED_AWAY} (exit code 255)"));
-    assert_eq!(status.own_failures(), 0);
-    rig.engine.exit(&rig.name(1, 1), 255, rig.mono);
-    rig.run(secs(1));
-    assert_eq!(rig.status(1).own_failures(), 1);
+    assert_eq!(status.past_attempts[0].error, format!("{ERROR_STOPPED_WHILE_OFFLINE} (exit code 255)"));
+    assert_eq!(status.crash_count(), 0);
+    harness.engine.exit(&harness.container_name(1, 1), 255, harness.mono);
+    harness.run(secs(1));
+    assert_eq!(harness.status(1).crash_count(), 1);
 }
 
 #[test]
-fn an_outage_while_stopping_ends_in_a_stop_all_the_same() {
-    for (effects, answers) in [(false, false), (true, true)] {
-        let mut rig = Rig::running(publishing(80));
-        rig.want(1, Desired::Remove);
-        rig.run(Duration::from_millis(1));
-        rig.engine.disconnect(rig.mono, effects, answers);
-        rig.run(secs(50));
-        rig.engine.connect(rig.mono);
-        rig.run(secs(5));
-        assert_eq!(rig.phase(1), Shutdown);
-        assert!(rig.engine.containers.is_empty());
+fn stop_completes_after_outage() {
+    for (apply_effects, send_errors) in [(false, false), (true, true)] {
+        let mut harness = Harness::running(publishing(80));
+        harness.set_desired(1, DesiredState::Remove);
+        harness.run(Duration::from_millis(1));
+        harness.engine.disconnect(harness.mono, apply_effects, send_errors);
+        harness.run(secs(50));
+        harness.engine.connect(harness.mono);
+        harness.run(secs(5));
+        assert_eq!(harness.phase(1), Shutdown);
+        assert!(harness.engine.containers.is_empty());
     }
 }
 
 #[test]
-fn a_withdrawal_goes_on_while_the_engine_is_away() {
-    let mut rig = Rig::running(publishing(80));
-    rig.engine.disconnect(rig.mono, false, false);
-    rig.run(secs(1));
-    rig.want(1, Desired::Shutdown);
-    rig.run(secs(20));
-    assert_eq!((rig.withdraws.len(), rig.drains.len(), rig.asked_at("stop")), (1, 1, None));
-    rig.engine.connect(rig.mono);
-    rig.run(secs(1));
-    assert_eq!(rig.phase(1), Shutdown);
+fn deregistration_proceeds_during_outage() {
+    let mut harness = Harness::running(publishing(80));
+    harness.engine.disconnect(harness.mono, false, false);
+    harness.run(secs(1));
+    harness.set_desired(1, DesiredState::Shutdown);
+    harness.run(secs(20));
+    assert_eq!((harness.deregistrations.len(), harness.drains.len(), harness.first_op_time("stop")), (1, 1, None));
+    harness.engine.connect(harness.mono);
+    harness.run(secs(1));
+    assert_eq!(harness.phase(1), Shutdown);
 }
 
 #[test]
-fn replies_lost_without_an_outage_are_settled_by_a_listing() {
-    for at in STEPS_MS {
-        let mut rig = Rig::new();
-        rig.engine.quiet = true;
-        rig.assign(order(1, Desired::Running, publishing(80)));
-        rig.run(Duration::from_millis(at));
-        rig.engine.behaviour.mute = true;
-        rig.run(secs(30));
-        rig.engine.behaviour.mute = false;
-        rig.run(secs(150));
-        let (attempt, phase) = (rig.status(1).attempt, rig.phase(1));
+fn lost_responses_are_resolved_by_listing() {
+    for elapsed_ms in STEPS_MS {
+        let mut harness = Harness::new();
+        harness.engine.suppress_listings = true;
+        harness.assign(assignment(1, DesiredState::Running, publishing(80)));
+        harness.run(Duration::from_millis(elapsed_ms));
+        harness.engine.behaviour.drop_responses = true;
+        harness.run(secs(30));
+        harness.engine.behaviour.drop_responses = false;
+        harness.run(secs(150));
+        let (attempt, phase) = (harness.status(1).attempt, harness.phase(1));
         // A pull has a longer timeout, so it is still pending.
-        let pulling = at == 10;
-        assert_eq!((attempt, phase), (0, if pulling { Preparing } else { Running }), "at {at} ms");
-        assert!(rig.listings() > 0 || pulling);
+        let pulling = elapsed_ms == 10;
+        assert_eq!((attempt, phase), (0, if pulling { Preparing } else { Running }), "at {elapsed_ms} ms");
+        assert!(harness.listings() > 0 || pulling);
     }
 }
 
 #[test]
-fn an_engine_that_breaks_off_every_create_is_not_asked_for_ever() {
-    let mut rig = Rig::new();
-    rig.engine.behaviour.create = Err(OpError::Unreachable("broken pipe".into()));
-    rig.assign(order(1, Desired::Running, spec()));
-    rig.run(secs(60));
-    let first = rig.statuses.iter().find(|s| s.phase == Rejected).expect("the task is eventually rejected");
+fn task_is_rejected_when_every_create_is_interrupted() {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.create = Err(OpError::Unreachable("broken pipe".into()));
+    harness.assign(assignment(1, DesiredState::Running, spec()));
+    harness.run(secs(60));
+    let first = harness.statuses.iter().find(|s| s.phase == Rejected).expect("the task is eventually rejected");
     assert_eq!(first.error, "gave up after 5 tries: engine unreachable: broken pipe");
-    assert!(rig.listings() >= 5);
+    assert!(harness.listings() >= 5);
 }
 
 #[test]
-fn a_pull_that_takes_too_long_is_rejected() {
-    let mut rig = Rig::new();
-    rig.engine.behaviour.pull = Ok(secs(100_000));
-    rig.assign(order(1, Desired::Running, spec()));
-    rig.run(peer_model::limits::PULL_TIMEOUT + secs(1));
-    assert_eq!((rig.phase(1), rig.status(1).error.as_str()), (Rejected, "pull timed out: no response from the engine"));
+fn task_is_rejected_when_pull_times_out() {
+    let mut harness = Harness::new();
+    harness.engine.behaviour.pull = Ok(secs(100_000));
+    harness.assign(assignment(1, DesiredState::Running, spec()));
+    harness.run(peer_model::limits::PULL_TIMEOUT + secs(1));
+    assert_eq!(
+        (harness.phase(1), harness.status(1).error.as_str()),
+        (Rejected, "pull timed out: no response from the engine")
+    );
 }
 
 #[test]
-fn a_late_answer_to_an_operation_that_nobody_awaits_is_ignored() {
-    let mut rig = Rig::running(spec());
+fn late_response_is_ignored() {
+    let mut harness = Harness::running(spec());
     for op in 0..100 {
         let result = Err(OpError::Refused("late".into()));
-        rig.worker.handle_engine(EngineEvent::Done { op: OpId(op), result }, rig.now());
+        harness.worker.handle_engine(EngineEvent::Done { op: OpId(op), result }, harness.now());
     }
-    rig.run(secs(10));
-    assert_eq!((rig.phase(1), rig.ops.len()), (Running, 3));
+    harness.run(secs(10));
+    assert_eq!((harness.phase(1), harness.ops.len()), (Running, 3));
 }
 
 #[test]
-fn a_restarted_agent_adopts_what_runs_and_says_nothing() {
-    let mut rig = Rig::running(publishing(80));
-    let (said, asked) = (rig.statuses.len(), rig.ops.len());
-    rig.restart_agent();
-    rig.run(secs(100));
-    assert_eq!((rig.statuses.len(), rig.ops.len()), (said, asked));
-    assert_eq!(rig.phase(1), Running);
-    assert!(rig.worker.observed(task_id(1)).is_some());
+fn restarted_agent_adopts_container_without_new_status() {
+    let mut harness = Harness::running(publishing(80));
+    let (status_count, op_count) = (harness.statuses.len(), harness.ops.len());
+    harness.restart_agent();
+    harness.run(secs(100));
+    assert_eq!((harness.statuses.len(), harness.ops.len()), (status_count, op_count));
+    assert_eq!(harness.phase(1), Running);
+    assert!(harness.worker.current_container(task_id(1)).is_some());
 }
 
 #[test]
-fn a_restarted_agent_goes_on_from_any_step() {
-    for at in STEPS_MS {
+fn restarted_agent_resumes_from_any_step() {
+    for elapsed_ms in STEPS_MS {
         for downtime in [0, 5, 500] {
-            let mut rig = Rig::new();
-            rig.assign(order(1, Desired::Running, publishing(80)));
-            rig.run(Duration::from_millis(at));
-            rig.restart_agent();
-            rig.run(Duration::from_millis(downtime));
-            rig.restart_agent();
-            rig.run(secs(5));
-            let status = rig.status(1);
-            assert_eq!((status.attempt, status.phase), (0, Running), "at {at} ms");
-            assert_eq!(rig.engine.containers.len(), 1);
+            let mut harness = Harness::new();
+            harness.assign(assignment(1, DesiredState::Running, publishing(80)));
+            harness.run(Duration::from_millis(elapsed_ms));
+            harness.restart_agent();
+            harness.run(Duration::from_millis(downtime));
+            harness.restart_agent();
+            harness.run(secs(5));
+            let status = harness.status(1);
+            assert_eq!((status.attempt, status.phase), (0, Running), "at {elapsed_ms} ms");
+            assert_eq!(harness.engine.containers.len(), 1);
         }
     }
 }
 
 #[test]
-fn a_restarted_agent_goes_on_stopping() {
-    for answers in [false, true] {
-        let mut rig = Rig::running(publishing(80));
-        rig.routing_answers = answers;
-        rig.want(1, Desired::Shutdown);
-        rig.run(Duration::from_millis(5));
-        rig.restart_agent();
-        rig.run(secs(20));
-        assert_eq!(rig.phase(1), Shutdown);
-        assert!(!rig.engine.is_running(&rig.name(1, 0)));
+fn restarted_agent_resumes_shutdown() {
+    for auto_confirm in [false, true] {
+        let mut harness = Harness::running(publishing(80));
+        harness.auto_confirm_routing = auto_confirm;
+        harness.set_desired(1, DesiredState::Shutdown);
+        harness.run(Duration::from_millis(5));
+        harness.restart_agent();
+        harness.run(secs(20));
+        assert_eq!(harness.phase(1), Shutdown);
+        assert!(!harness.engine.is_running(&harness.container_name(1, 0)));
     }
 }
 
 #[test]
-fn a_lost_record_of_a_later_attempt_is_made_good_from_its_container() {
-    let mut rig = Rig::running(spec());
-    let old = rig.recorded.clone();
-    rig.engine.exit(&rig.name(1, 0), 1, rig.mono);
-    rig.run(secs(10));
-    rig.recorded = old;
-    rig.restart_agent();
-    rig.run(secs(5));
-    let status = rig.status(1);
-    assert_eq!((status.attempt, status.phase, status.past.len()), (1, Running, 1));
-    assert_eq!(rig.asked().iter().filter(|w| **w == "start").count(), 2, "nothing is started again");
+fn lost_status_is_rebuilt_from_container() {
+    let mut harness = Harness::running(spec());
+    let old = harness.stored_statuses.clone();
+    harness.engine.exit(&harness.container_name(1, 0), 1, harness.mono);
+    harness.run(secs(10));
+    harness.stored_statuses = old;
+    harness.restart_agent();
+    harness.run(secs(5));
+    let status = harness.status(1);
+    assert_eq!((status.attempt, status.phase, status.past_attempts.len()), (1, Running, 1));
+    assert_eq!(harness.op_names().iter().filter(|op| **op == "start").count(), 2, "nothing is started again");
 }
 
 #[test]
-fn a_delay_before_the_next_attempt_survives_the_agent() {
-    let mut rig = Rig::running(spec());
-    rig.engine.exit(&rig.name(1, 0), 1, rig.mono);
-    rig.run(secs(1));
-    rig.restart_agent();
-    rig.run(secs(3));
-    assert_eq!(rig.status(1).attempt, 0);
-    rig.run(secs(2));
-    assert_eq!((rig.status(1).attempt, rig.phase(1)), (1, Running));
+fn restart_delay_survives_agent_restart() {
+    let mut harness = Harness::running(spec());
+    harness.engine.exit(&harness.container_name(1, 0), 1, harness.mono);
+    harness.run(secs(1));
+    harness.restart_agent();
+    harness.run(secs(3));
+    assert_eq!(harness.status(1).attempt, 0);
+    harness.run(secs(2));
+    assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running));
 }
 
 #[test]
-fn containers_that_died_with_their_engine_return_at_once() {
+fn container_stopped_by_outage_restarts_immediately() {
     for code in [0, 137] {
-        let mut stubborn = spec();
-        stubborn.task.restart.condition = RestartCondition::OnFailure;
-        let mut rig = Rig::running(stubborn);
-        rig.run(secs(60));
-        rig.engine.disconnect(rig.mono, false, false);
-        rig.engine.exit(&rig.name(1, 0), code, rig.mono);
-        rig.run(secs(20));
-        rig.engine.connect(rig.mono);
-        rig.run(Duration::from_millis(100));
-        assert!(rig.phases(1).contains(&(0, Failed)), "the failure is published");
-        assert_eq!((rig.status(1).attempt, rig.phase(1)), (1, Running), "exit code {code}");
+        let mut on_failure = spec();
+        on_failure.task.restart.condition = RestartCondition::OnFailure;
+        let mut harness = Harness::running(on_failure);
+        harness.run(secs(60));
+        harness.engine.disconnect(harness.mono, false, false);
+        harness.engine.exit(&harness.container_name(1, 0), code, harness.mono);
+        harness.run(secs(20));
+        harness.engine.connect(harness.mono);
+        harness.run(Duration::from_millis(100));
+        assert!(harness.phases(1).contains(&(0, Failed)), "the failure is published");
+        assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running), "exit code {code}");
     }
 }
 
 #[test]
-fn what_ran_before_a_reboot_runs_again_at_once() {
-    let mut rig = Rig::running(spec());
-    rig.engine.disconnect(rig.mono, false, false);
-    rig.engine.exit(&rig.name(1, 0), 0, rig.mono);
-    rig.restart_agent();
-    rig.run(secs(5));
-    rig.engine.connect(rig.mono);
-    rig.run(Duration::from_millis(100));
-    assert_eq!((rig.status(1).attempt, rig.phase(1)), (1, Running));
+fn task_restarts_immediately_after_reboot() {
+    let mut harness = Harness::running(spec());
+    harness.engine.disconnect(harness.mono, false, false);
+    harness.engine.exit(&harness.container_name(1, 0), 0, harness.mono);
+    harness.restart_agent();
+    harness.run(secs(5));
+    harness.engine.connect(harness.mono);
+    harness.run(Duration::from_millis(100));
+    assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running));
 }
 
 #[test]
-fn reboots_use_up_no_restarts() {
+fn reboots_do_not_count_toward_max_attempts() {
     let mut flaky = spec();
     flaky.task.restart.max_attempts = 2;
-    let mut rig = Rig::running(flaky);
+    let mut harness = Harness::running(flaky);
     for attempt in 0..3 {
-        rig.engine.disconnect(rig.mono, false, false);
-        rig.engine.exit(&rig.name(1, attempt), 255, rig.mono);
-        rig.restart_agent();
-        rig.engine.connect(rig.mono);
-        rig.run(secs(20));
-        assert_eq!((rig.status(1).attempt, rig.phase(1)), (attempt + 1, Running));
+        harness.engine.disconnect(harness.mono, false, false);
+        harness.engine.exit(&harness.container_name(1, attempt), 255, harness.mono);
+        harness.restart_agent();
+        harness.engine.connect(harness.mono);
+        harness.run(secs(20));
+        assert_eq!((harness.status(1).attempt, harness.phase(1)), (attempt + 1, Running));
     }
     for attempt in 3..6 {
-        assert_eq!((rig.status(1).attempt, rig.phase(1)), (attempt, Running));
-        rig.engine.exit(&rig.name(1, attempt), 1, rig.mono);
-        rig.run(secs(20));
+        assert_eq!((harness.status(1).attempt, harness.phase(1)), (attempt, Running));
+        harness.engine.exit(&harness.container_name(1, attempt), 1, harness.mono);
+        harness.run(secs(20));
     }
-    assert!(rig.status(1).is_given_up(), "two restarts after real failures exhaust the limit");
+    assert!(harness.status(1).will_not_restart(), "two restarts after real failures exhaust the limit");
 }
 
 #[test]
-fn a_container_that_was_removed_behind_our_back_is_replaced() {
-    let mut rig = Rig::running(spec());
-    rig.run(secs(60));
-    rig.engine.vanish(&rig.name(1, 0), rig.mono);
-    rig.run(secs(1));
-    assert_eq!((rig.phase(1), rig.status(1).error.as_str()), (Failed, "container is gone"));
-    rig.run(secs(6));
-    assert_eq!((rig.status(1).attempt, rig.phase(1)), (1, Running));
+fn externally_removed_container_is_replaced() {
+    let mut harness = Harness::running(spec());
+    harness.run(secs(60));
+    harness.engine.remove_externally(&harness.container_name(1, 0), harness.mono);
+    harness.run(secs(1));
+    assert_eq!((harness.phase(1), harness.status(1).error.as_str()), (Failed, "container is gone"));
+    harness.run(secs(6));
+    assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running));
 
-    let mut rig = Rig::running(spec());
-    rig.restart_agent();
-    rig.engine.containers.clear();
-    rig.engine.agent_died();
-    rig.engine.connect(rig.mono);
-    rig.run(secs(1));
+    let mut harness = Harness::running(spec());
+    harness.restart_agent();
+    harness.engine.containers.clear();
+    harness.engine.agent_died();
+    harness.engine.connect(harness.mono);
+    harness.run(secs(1));
     assert_eq!(
-        (rig.status(1).attempt, rig.phase(1)),
+        (harness.status(1).attempt, harness.phase(1)),
         (1, Running),
         "a container lost during agent downtime restarts immediately"
     );
 }
 
 #[test]
-fn one_old_observation_does_not_make_a_fresh_container_gone() {
-    let mut rig = Rig::running(spec());
-    rig.worker.handle_engine(EngineEvent::Observed(Vec::new()), rig.now());
-    rig.run(secs(5));
-    assert_eq!((rig.status(1).attempt, rig.phase(1)), (0, Running));
-    assert_eq!(rig.listings(), 1);
+fn one_stale_listing_does_not_fail_new_container() {
+    let mut harness = Harness::running(spec());
+    harness.worker.handle_engine(EngineEvent::Observed(Vec::new()), harness.now());
+    harness.run(secs(5));
+    assert_eq!((harness.status(1).attempt, harness.phase(1)), (0, Running));
+    assert_eq!(harness.listings(), 1);
 }
 
 #[test]
-fn observations_repeated_change_nothing() {
-    let mut rig = Rig::running(publishing(80));
-    let (said, asked) = (rig.statuses.len(), rig.ops.len());
+fn repeated_listings_change_nothing() {
+    let mut harness = Harness::running(publishing(80));
+    let (status_count, op_count) = (harness.statuses.len(), harness.ops.len());
     for _ in 0..10 {
-        rig.engine.report(rig.mono);
-        rig.run(secs(1));
+        harness.engine.send_listing(harness.mono);
+        harness.run(secs(1));
     }
-    assert_eq!((rig.statuses.len(), rig.ops.len()), (said, asked));
+    assert_eq!((harness.statuses.len(), harness.ops.len()), (status_count, op_count));
 }
 
 #[test]
-fn a_lower_attempt_that_still_runs_is_removed() {
-    let mut rig = Rig::running(spec());
-    rig.engine.exit(&rig.name(1, 0), 1, rig.mono);
-    rig.run(secs(10));
-    let mut ghost = rig.engine.containers[&rig.name(1, 1)].clone();
-    (ghost.name, ghost.attempt) = (rig.name(1, 0), 0);
-    rig.engine.containers.insert(ghost.name.clone(), ghost);
-    rig.engine.report(rig.mono);
-    rig.run(secs(1));
-    assert_eq!(rig.engine.containers.keys().collect::<Vec<_>>(), [&rig.name(1, 1)]);
-    assert_eq!((rig.status(1).attempt, rig.phase(1)), (1, Running));
+fn running_container_of_earlier_attempt_is_removed() {
+    let mut harness = Harness::running(spec());
+    harness.engine.exit(&harness.container_name(1, 0), 1, harness.mono);
+    harness.run(secs(10));
+    let mut stale = harness.engine.containers[&harness.container_name(1, 1)].clone();
+    (stale.name, stale.attempt) = (harness.container_name(1, 0), 0);
+    harness.engine.containers.insert(stale.name.clone(), stale);
+    harness.engine.send_listing(harness.mono);
+    harness.run(secs(1));
+    assert_eq!(harness.engine.containers.keys().collect::<Vec<_>>(), [&harness.container_name(1, 1)]);
+    assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running));
 }
 
 #[test]
 fn containers_of_unknown_tasks_are_counted_and_left_alone() {
-    let mut rig = Rig::running(spec());
-    let mut other = rig.engine.containers[&rig.name(1, 0)].clone();
+    let mut harness = Harness::running(spec());
+    let mut other = harness.engine.containers[&harness.container_name(1, 0)].clone();
     (other.name, other.task) = ("web.9.other".into(), task_id(99));
-    rig.engine.containers.insert(other.name.clone(), other);
-    rig.engine.report(rig.mono);
-    rig.run(secs(1_000));
-    assert_eq!((rig.worker.strays().len(), rig.engine.containers.len()), (1, 2));
+    harness.engine.containers.insert(other.name.clone(), other);
+    harness.engine.send_listing(harness.mono);
+    harness.run(secs(1_000));
+    assert_eq!((harness.worker.orphaned_tasks().len(), harness.engine.containers.len()), (1, 2));
 }
 
 #[test]
-fn an_engine_that_forgets_to_report_is_asked() {
-    let mut rig = Rig::new();
-    rig.engine.quiet = true;
-    rig.assign(order(1, Desired::Running, spec()));
-    rig.run(secs(5));
-    assert_eq!(rig.phase(1), Running);
+fn worker_requests_listing_when_engine_sends_none() {
+    let mut harness = Harness::new();
+    harness.engine.suppress_listings = true;
+    harness.assign(assignment(1, DesiredState::Running, spec()));
+    harness.run(secs(5));
+    assert_eq!(harness.phase(1), Running);
 
-    let mut rig = Rig::cold();
-    rig.engine.up = true;
-    rig.worker.handle_engine(EngineEvent::Reachable(EngineInfo::default()), rig.now());
-    rig.assign(order(1, Desired::Running, spec()));
-    rig.run(secs(7));
-    assert_eq!(rig.phase(1), Running);
+    let mut harness = Harness::disconnected();
+    harness.engine.up = true;
+    harness.worker.handle_engine(EngineEvent::Reachable(EngineInfo::default()), harness.now());
+    harness.assign(assignment(1, DesiredState::Running, spec()));
+    harness.run(secs(7));
+    assert_eq!(harness.phase(1), Running);
 }
 
 /// Regression: the successor started while the old container still held its port, volume and GPU.
 #[test]
-fn a_successor_starts_when_what_failed_before_it_has_stopped() {
-    let mut rig = Rig::running(spec());
-    rig.engine.behaviour.stop = Err(OpError::Unreachable("busy".into()));
-    let mut next = order(2, Desired::Ready, spec());
+fn successor_starts_after_failed_predecessor_stops() {
+    let mut harness = Harness::running(spec());
+    harness.engine.behaviour.stop = Err(OpError::Unreachable("busy".into()));
+    let mut next = assignment(2, DesiredState::Ready, spec());
     next.task.replaces = Some(task_id(1));
-    rig.assign(next);
-    rig.engine.turns(&rig.name(1, 0), Health::Unhealthy, rig.mono);
-    rig.run(secs(2));
-    assert_eq!((rig.phase(1), rig.phase(2)), (Failed, Ready));
+    harness.assign(next);
+    harness.engine.set_health(&harness.container_name(1, 0), Health::Unhealthy, harness.mono);
+    harness.run(secs(2));
+    assert_eq!((harness.phase(1), harness.phase(2)), (Failed, Ready));
     // The leader considers the old task ended and starts the successor.
-    rig.want(2, Desired::Running);
-    rig.want(1, Desired::Shutdown);
-    rig.run(secs(2));
-    assert!(rig.engine.is_running(&rig.name(1, 0)) && rig.phase(2) == Ready);
-    rig.engine.behaviour.stop = Ok(());
-    rig.run(secs(60));
-    assert_eq!(rig.phase(2), Running);
+    harness.set_desired(2, DesiredState::Running);
+    harness.set_desired(1, DesiredState::Shutdown);
+    harness.run(secs(2));
+    assert!(harness.engine.is_running(&harness.container_name(1, 0)) && harness.phase(2) == Ready);
+    harness.engine.behaviour.stop = Ok(());
+    harness.run(secs(60));
+    assert_eq!(harness.phase(2), Running);
 }
 
 #[test]
-fn a_successor_doesnt_wait_for_ever_for_what_cant_be_stopped() {
-    let mut rig = Rig::running(spec());
-    rig.engine.behaviour.stop = Err(OpError::Refused("permission denied".into()));
-    let mut next = order(2, Desired::Running, spec());
+fn successor_starts_after_timeout_when_predecessor_cannot_stop() {
+    let mut harness = Harness::running(spec());
+    harness.engine.behaviour.stop = Err(OpError::Refused("permission denied".into()));
+    let mut next = assignment(2, DesiredState::Running, spec());
     next.task.replaces = Some(task_id(1));
-    rig.want(1, Desired::Shutdown);
-    rig.run(secs(1));
-    rig.assign(next);
-    rig.run(secs(60));
-    assert_eq!(rig.phase(2), Ready);
-    rig.run(secs(60));
-    assert_eq!(rig.phase(2), Running);
+    harness.set_desired(1, DesiredState::Shutdown);
+    harness.run(secs(1));
+    harness.assign(next);
+    harness.run(secs(60));
+    assert_eq!(harness.phase(2), Ready);
+    harness.run(secs(60));
+    assert_eq!(harness.phase(2), Running);
 }

@@ -1,7 +1,7 @@
 //! Fake Docker Engine on virtual time, with configurable delays, errors and lost responses.
 
 use super::*;
-use peer_model::generic_resources::NAMES;
+use peer_model::generic_resources::RESOURCE_NAMES_LABEL;
 use std::net::IpAddr;
 
 #[derive(Debug, Clone)]
@@ -14,11 +14,11 @@ pub(super) struct Behaviour {
     /// The health that a container reports right after it starts.
     pub health: Health,
     /// Whether container ports accept connections.
-    pub accepts: bool,
+    pub accepts_connections: bool,
     /// If set, containers exit with this code immediately after they start.
-    pub exits: Option<i64>,
+    pub exit_code: Option<i64>,
     /// If set, operations take effect but their responses are lost.
-    pub mute: bool,
+    pub drop_responses: bool,
 }
 
 impl Default for Behaviour {
@@ -30,20 +30,20 @@ impl Default for Behaviour {
             stop: Ok(()),
             remove: Ok(()),
             health: Health::None,
-            accepts: true,
-            exits: None,
-            mute: false,
+            accepts_connections: true,
+            exit_code: None,
+            drop_responses: false,
         }
     }
 }
 
-struct Pending {
+struct PendingOperation {
     op: OpId,
-    what: EngineOp,
-    done: Mono,
-    within: Mono,
+    operation: EngineOp,
+    finishes_at: MonoTime,
+    probe_deadline: MonoTime,
     /// Whether the agent that sent the operation is still running to receive the response.
-    heard: bool,
+    agent_alive: bool,
 }
 
 #[derive(Default)]
@@ -51,131 +51,145 @@ pub(super) struct FakeEngine {
     pub up: bool,
     pub behaviour: Behaviour,
     pub containers: BTreeMap<String, ObservedContainer>,
-    pending: Vec<Pending>,
-    events: VecDeque<(Mono, EngineEvent)>,
+    pending: Vec<PendingOperation>,
+    events: VecDeque<(MonoTime, EngineEvent)>,
     /// The age of a container listing when it is delivered.
     pub observation_delay: Duration,
     /// If set, operations do not trigger a listing. The worker must request one.
-    pub quiet: bool,
-    born: u64,
+    pub suppress_listings: bool,
+    created_count: u64,
 }
 
 const OP_TIME: Duration = Duration::from_millis(10);
 
 impl FakeEngine {
-    pub fn connect(&mut self, now: Mono) {
+    pub fn connect(&mut self, now: MonoTime) {
         self.up = true;
         let info = EngineInfo {
             version: "28.2".into(),
             os: "linux".into(),
             arch: "x86_64".into(),
-            labels: BTreeMap::from([(NAMES.to_owned(), "tpu=UUID1,tpu=UUID2,tpu=UUID3".to_owned())]),
+            labels: BTreeMap::from([(RESOURCE_NAMES_LABEL.to_owned(), "tpu=UUID1,tpu=UUID2,tpu=UUID3".to_owned())]),
             ..EngineInfo::default()
         };
-        self.tell(now, EngineEvent::Reachable(info));
-        let seen = self.snapshot();
-        self.tell(now, seen);
+        self.enqueue(now, EngineEvent::Reachable(info));
+        let listing = self.snapshot();
+        self.enqueue(now, listing);
     }
 
     /// Disconnects the engine. Pending operations take effect if `apply_effects` is set, and return
     /// an error if `send_errors` is set.
-    pub fn disconnect(&mut self, now: Mono, effects: bool, answers: bool) {
+    pub fn disconnect(&mut self, now: MonoTime, apply_effects: bool, send_errors: bool) {
         self.up = false;
         let pending = std::mem::take(&mut self.pending);
         for p in pending {
-            if effects {
-                let _ = self.act(&p.what, now);
+            if apply_effects {
+                let _ = self.execute(&p.operation, now);
             }
-            if answers && p.heard {
+            if send_errors && p.agent_alive {
                 let lost = Err(OpError::Unreachable("broken pipe".into()));
-                self.tell(now, EngineEvent::Done { op: p.op, result: lost });
+                self.enqueue(now, EngineEvent::Done { op: p.op, result: lost });
             }
         }
-        self.tell(now, EngineEvent::Unreachable("connection refused".into()));
+        self.enqueue(now, EngineEvent::Unreachable("connection refused".into()));
     }
 
     pub fn agent_died(&mut self) {
         self.events.clear();
-        self.pending.iter_mut().for_each(|p| p.heard = false);
+        self.pending.iter_mut().for_each(|p| p.agent_alive = false);
     }
 
-    pub fn ask(&mut self, op: OpId, what: EngineOp, now: Mono) {
+    pub fn submit(&mut self, op: OpId, operation: EngineOp, now: MonoTime) {
         if !self.up {
             assert!(
                 self.events.iter().any(|(_, e)| matches!(e, EngineEvent::Unreachable(_))),
-                "operation sent while the engine is unreachable: {what:?}"
+                "operation sent while the engine is unreachable: {operation:?}"
             );
             return;
         }
-        if let Some(task) = task_of(&what) {
-            let harmless = |what: &EngineOp| matches!(what, EngineOp::Probe { .. } | EngineOp::Pull { .. });
-            let busy = self.pending.iter().find(|p| p.heard && task_of(&p.what) == Some(task) && !harmless(&p.what));
-            assert!(busy.is_none() || self.behaviour.mute, "{what:?} while {:?} is in flight", busy.map(|p| &p.what));
+        if let Some(task) = task_of(&operation) {
+            let harmless = |operation: &EngineOp| matches!(operation, EngineOp::Probe { .. } | EngineOp::Pull { .. });
+            let busy = self
+                .pending
+                .iter()
+                .find(|p| p.agent_alive && task_of(&p.operation) == Some(task) && !harmless(&p.operation));
+            assert!(
+                busy.is_none() || self.behaviour.drop_responses,
+                "{operation:?} while {:?} is in flight",
+                busy.map(|p| &p.operation)
+            );
         }
-        let (took, within) = match &what {
+        let (duration, probe_timeout) = match &operation {
             EngineOp::Pull { .. } => (*self.behaviour.pull.as_ref().unwrap_or(&OP_TIME), Duration::ZERO),
-            EngineOp::Probe { within, .. } => (OP_TIME, *within),
+            EngineOp::Probe { timeout: within, .. } => (OP_TIME, *within),
             EngineOp::List => (Duration::from_millis(1), Duration::ZERO),
             _ => (OP_TIME, Duration::ZERO),
         };
-        self.pending.push(Pending { op, what, done: now + took, within: now + within, heard: true });
+        self.pending.push(PendingOperation {
+            op,
+            operation,
+            finishes_at: now + duration,
+            probe_deadline: now + probe_timeout,
+            agent_alive: true,
+        });
     }
 
     /// Returns the time of the next operation result or event.
-    pub fn next(&self) -> Option<Mono> {
-        self.pending.iter().map(|p| p.done).chain(self.events.front().map(|(at, _)| *at)).min()
+    pub fn next_event_time(&self) -> Option<MonoTime> {
+        self.pending.iter().map(|p| p.finishes_at).chain(self.events.front().map(|(at, _)| *at)).min()
     }
 
-    pub fn take(&mut self, now: Mono) -> Option<EngineEvent> {
-        self.work(now);
+    pub fn poll_event(&mut self, now: MonoTime) -> Option<EngineEvent> {
+        self.complete_due_operations(now);
         let due = self.events.front().is_some_and(|(at, _)| *at <= now);
         if due { self.events.pop_front().map(|(_, event)| event) } else { None }
     }
 
-    fn work(&mut self, now: Mono) {
-        let (due, rest): (Vec<_>, Vec<_>) = std::mem::take(&mut self.pending).into_iter().partition(|p| p.done <= now);
+    fn complete_due_operations(&mut self, now: MonoTime) {
+        let (due, rest): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.pending).into_iter().partition(|p| p.finishes_at <= now);
         self.pending = rest;
         for mut p in due {
-            if let EngineOp::Probe { name, .. } = &p.what {
+            if let EngineOp::Probe { name, .. } = &p.operation {
                 let running = self.is_running(name);
-                if running && !self.behaviour.accepts && now < p.within {
-                    p.done = (now + Duration::from_millis(500)).min(p.within);
+                if running && !self.behaviour.accepts_connections && now < p.probe_deadline {
+                    p.finishes_at = (now + Duration::from_millis(500)).min(p.probe_deadline);
                     self.pending.push(p);
                     continue;
                 }
             }
-            let result = self.act(&p.what, now);
-            if p.heard && !self.behaviour.mute {
-                self.tell(now, EngineEvent::Done { op: p.op, result });
+            let result = self.execute(&p.operation, now);
+            if p.agent_alive && !self.behaviour.drop_responses {
+                self.enqueue(now, EngineEvent::Done { op: p.op, result });
             }
         }
     }
 
-    fn act(&mut self, what: &EngineOp, now: Mono) -> Result<(), OpError> {
-        let b = self.behaviour.clone();
-        match what {
-            EngineOp::Pull { .. } => return b.pull.map(|_| ()),
+    fn execute(&mut self, operation: &EngineOp, now: MonoTime) -> Result<(), OpError> {
+        let behaviour = self.behaviour.clone();
+        match operation {
+            EngineOp::Pull { .. } => return behaviour.pull.map(|_| ()),
             EngineOp::Create(plan) => {
-                b.create?;
+                behaviour.create?;
                 self.create(plan);
             }
             EngineOp::Start { name } => {
-                b.start?;
+                behaviour.start?;
                 self.start(name, now)?;
             }
             EngineOp::Stop { name, .. } => {
-                b.stop?;
-                let container = self.containers.get_mut(name).ok_or_else(|| gone(name))?;
+                behaviour.stop?;
+                let container = self.containers.get_mut(name).ok_or_else(|| no_such_container(name))?;
                 if matches!(container.state, ContainerState::Running { .. }) {
-                    container.state = ContainerState::Exited { code: 143, error: String::new(), at: Wall(0) };
+                    container.state = ContainerState::Exited { code: 143, error: String::new(), at: WallTime(0) };
                 }
             }
             EngineOp::Remove { name } => {
-                b.remove?;
+                behaviour.remove?;
                 self.containers.remove(name);
             }
             EngineOp::Probe { name, .. } => {
-                return match (self.is_running(name), b.accepts) {
+                return match (self.is_running(name), behaviour.accepts_connections) {
                     (true, true) => Ok(()),
                     (true, false) => Err(OpError::Refused("connection refused".into())),
                     (false, _) => Err(OpError::Refused("container is not running".into())),
@@ -183,8 +197,8 @@ impl FakeEngine {
             }
             EngineOp::List => {}
         }
-        if !self.quiet || *what == EngineOp::List {
-            self.report(now);
+        if !self.suppress_listings || *operation == EngineOp::List {
+            self.send_listing(now);
         }
         Ok(())
     }
@@ -193,28 +207,28 @@ impl FakeEngine {
         if self.containers.contains_key(&plan.name) {
             return;
         }
-        self.born += 1;
+        self.created_count += 1;
         let container = ObservedContainer {
             name: plan.name.clone(),
-            id: format!("c{}", self.born),
+            id: format!("c{}", self.created_count),
             task: plan.task,
             attempt: plan.attempt,
             state: ContainerState::Created,
             pid: None,
             address: None,
-            pieces: plan.labels.get(NAMES).cloned().unwrap_or_default(),
+            named_resources: plan.labels.get(RESOURCE_NAMES_LABEL).cloned().unwrap_or_default(),
         };
         self.containers.insert(plan.name.clone(), container);
     }
 
-    fn start(&mut self, name: &str, _: Mono) -> Result<(), OpError> {
-        let (health, exits) = (self.behaviour.health, self.behaviour.exits);
-        let container = self.containers.get_mut(name).ok_or_else(|| gone(name))?;
+    fn start(&mut self, name: &str, _: MonoTime) -> Result<(), OpError> {
+        let (health, exit_code) = (self.behaviour.health, self.behaviour.exit_code);
+        let container = self.containers.get_mut(name).ok_or_else(|| no_such_container(name))?;
         assert!(!matches!(container.state, ContainerState::Exited { .. }), "starts {name} a second time");
         container.pid = Some(4_711);
         container.address = Some(IpAddr::from([172, 17, 0, 9]));
-        container.state = match exits {
-            Some(code) => ContainerState::Exited { code, error: String::new(), at: Wall(0) },
+        container.state = match exit_code {
+            Some(code) => ContainerState::Exited { code, error: String::new(), at: WallTime(0) },
             None => ContainerState::Running { health },
         };
         Ok(())
@@ -222,39 +236,39 @@ impl FakeEngine {
 
     // ---- Container changes that the worker did not request
 
-    pub fn exit(&mut self, name: &str, code: i64, now: Mono) {
+    pub fn exit(&mut self, name: &str, code: i64, now: MonoTime) {
         if let Some(container) = self.containers.get_mut(name) {
-            container.state = ContainerState::Exited { code, error: String::new(), at: Wall(0) };
+            container.state = ContainerState::Exited { code, error: String::new(), at: WallTime(0) };
         }
-        self.report(now);
+        self.send_listing(now);
     }
 
-    pub fn turns(&mut self, name: &str, health: Health, now: Mono) {
+    pub fn set_health(&mut self, name: &str, health: Health, now: MonoTime) {
         if let Some(container) = self.containers.get_mut(name) {
             container.state = ContainerState::Running { health };
         }
-        self.report(now);
+        self.send_listing(now);
     }
 
-    pub fn vanish(&mut self, name: &str, now: Mono) {
+    pub fn remove_externally(&mut self, name: &str, now: MonoTime) {
         self.containers.remove(name);
-        self.report(now);
+        self.send_listing(now);
     }
 
     pub fn is_running(&self, name: &str) -> bool {
         self.containers.get(name).is_some_and(|c| matches!(c.state, ContainerState::Running { .. }))
     }
 
-    pub fn report(&mut self, now: Mono) {
+    pub fn send_listing(&mut self, now: MonoTime) {
         if self.up {
-            let seen = self.snapshot();
-            self.tell(now + self.observation_delay, seen);
+            let listing = self.snapshot();
+            self.enqueue(now + self.observation_delay, listing);
         }
     }
 
-    fn tell(&mut self, at: Mono, event: EngineEvent) {
-        let place = self.events.partition_point(|(other, _)| *other <= at);
-        self.events.insert(place, (at, event));
+    fn enqueue(&mut self, at: MonoTime, event: EngineEvent) {
+        let index = self.events.partition_point(|(other, _)| *other <= at);
+        self.events.insert(index, (at, event));
     }
 
     fn snapshot(&self) -> EngineEvent {
@@ -262,14 +276,14 @@ impl FakeEngine {
     }
 }
 
-fn gone(name: &str) -> OpError {
+fn no_such_container(name: &str) -> OpError {
     OpError::Refused(format!("no such container: {name}"))
 }
 
 /// Returns the task of an operation. Container names contain the task id, and so do image tags in
 /// the chaos test.
-pub(super) fn task_of(what: &EngineOp) -> Option<TaskId> {
-    let text = match what {
+pub(super) fn task_of(operation: &EngineOp) -> Option<TaskId> {
+    let text = match operation {
         EngineOp::Create(plan) => return Some(plan.task),
         EngineOp::Pull { image, .. } => image.split(':').nth(1)?,
         EngineOp::Start { name } | EngineOp::Stop { name, .. } | EngineOp::Remove { name } => name.split('.').nth(2)?,

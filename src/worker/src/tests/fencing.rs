@@ -2,86 +2,89 @@
 
 use super::*;
 use peer_model::task::TaskPhase::{Ready, Running, Shutdown};
-use peer_model::wire::message::Wish;
+use peer_model::wire::message::PermitRequest;
 
-fn once() -> ServiceSpec {
-    let mut once = spec();
-    once.task.container.stop_after_disconnect = Some(secs(30));
-    once
+fn at_most_once_spec() -> ServiceSpec {
+    let mut service_spec = spec();
+    service_spec.task.container.stop_after_disconnect = Some(secs(30));
+    service_spec
 }
 
-impl Rig {
+impl Harness {
     /// Grants a permit for a request that was sent `ago` before now.
-    fn permit(&mut self, id: u128, ago: Duration) {
-        self.worker.permit(task_id(id), self.mono - ago, self.now());
-        self.pump();
+    fn grant_permit(&mut self, id: u128, ago: Duration) {
+        self.worker.handle_permit(task_id(id), self.mono - ago, self.now());
+        self.process_outputs();
     }
 
-    fn wish(&mut self) -> Option<(bool, bool)> {
-        let wishes: Vec<Wish> = self.worker.wishes(self.mono);
-        wishes.first().map(|wish| (wish.holds, wish.valid))
+    fn permit_request(&mut self) -> Option<(bool, bool)> {
+        let requests: Vec<PermitRequest> = self.worker.permit_requests(self.mono);
+        requests.first().map(|request| (request.may_be_running, request.permit_valid))
     }
 }
 
 #[test]
-fn it_starts_with_leave_and_stops_itself_when_that_runs_out() {
-    let mut rig = Rig::new();
-    rig.assign(order(1, Desired::Running, once()));
-    rig.run(secs(100));
-    assert_eq!((rig.asked(), rig.phase(1), rig.wish()), (vec!["pull", "create"], Ready, Some((false, false))));
-    assert!(rig.status(1).message.contains("waiting for a permit"));
-    rig.permit(1, secs(16));
-    rig.run(secs(1));
-    assert_eq!(rig.phase(1), Ready, "a permit with less than half of its lifetime left starts nothing");
-    rig.permit(1, secs(0));
-    let given = rig.mono;
-    rig.run(secs(20));
-    assert_eq!((rig.phase(1), rig.wish()), (Running, Some((true, true))));
+fn task_starts_with_permit_and_stops_when_it_expires() {
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, at_most_once_spec()));
+    harness.run(secs(100));
+    assert_eq!(
+        (harness.op_names(), harness.phase(1), harness.permit_request()),
+        (vec!["pull", "create"], Ready, Some((false, false)))
+    );
+    assert!(harness.status(1).message.contains("waiting for a permit"));
+    harness.grant_permit(1, secs(16));
+    harness.run(secs(1));
+    assert_eq!(harness.phase(1), Ready, "a permit with less than half of its lifetime left starts nothing");
+    harness.grant_permit(1, secs(0));
+    let granted_at = harness.mono;
+    harness.run(secs(20));
+    assert_eq!((harness.phase(1), harness.permit_request()), (Running, Some((true, true))));
     // The request was sent 5 s ago, so the permit is valid for another 25 s.
-    rig.permit(1, secs(5));
-    rig.run(secs(24));
-    assert_eq!(rig.phase(1), Running);
-    rig.run(secs(10));
-    assert_eq!(rig.asked_at("stop"), Some(given + secs(45)));
-    let status = rig.status(1).clone();
+    harness.grant_permit(1, secs(5));
+    harness.run(secs(24));
+    assert_eq!(harness.phase(1), Running);
+    harness.run(secs(10));
+    assert_eq!(harness.first_op_time("stop"), Some(granted_at + secs(45)));
+    let status = harness.status(1).clone();
     assert_eq!((status.attempt, status.phase), (1, Ready), "the next attempt is prepared");
-    assert_eq!(status.past[0].error, "stopped itself: no contact with the leader for 30 s");
-    assert_eq!(rig.wish(), Some((false, false)));
-    rig.permit(1, secs(0));
-    rig.run(secs(1));
-    assert_eq!((rig.status(1).attempt, rig.phase(1)), (1, Running));
+    assert_eq!(status.past_attempts[0].error, "stopped itself: no contact with the leader for 30 s");
+    assert_eq!(harness.permit_request(), Some((false, false)));
+    harness.grant_permit(1, secs(0));
+    harness.run(secs(1));
+    assert_eq!((harness.status(1).attempt, harness.phase(1)), (1, Running));
 }
 
 #[test]
-fn one_that_is_told_to_stop_gives_its_leave_back() {
-    let mut rig = Rig::new();
-    rig.assign(order(1, Desired::Running, once()));
-    rig.run(secs(1));
-    rig.permit(1, secs(0));
-    rig.run(secs(1));
-    rig.want(1, Desired::Shutdown);
-    assert_eq!(rig.wish(), Some((true, true)), "the permit is held until the task has stopped");
-    rig.run(secs(15));
-    assert_eq!((rig.phase(1), rig.wish()), (Shutdown, None));
-    assert!(rig.worker.permits().is_empty());
+fn stopped_task_releases_permit() {
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, at_most_once_spec()));
+    harness.run(secs(1));
+    harness.grant_permit(1, secs(0));
+    harness.run(secs(1));
+    harness.set_desired(1, DesiredState::Shutdown);
+    assert_eq!(harness.permit_request(), Some((true, true)), "the permit is held until the task has stopped");
+    harness.run(secs(15));
+    assert_eq!((harness.phase(1), harness.permit_request()), (Shutdown, None));
+    assert!(harness.worker.permit_expiries().is_empty());
 }
 
 #[test]
-fn a_container_that_outlives_its_agent_goes_on_with_what_was_left() {
-    let start = |remembered: bool| {
-        let mut rig = Rig::new();
-        rig.assign(order(1, Desired::Running, once()));
-        rig.run(secs(1));
-        rig.permit(1, secs(0));
-        let until = rig.mono + secs(30);
-        rig.run(secs(10));
-        rig.restart_agent();
-        if remembered {
-            rig.worker.remember_permit(task_id(1), until, rig.now());
+fn adopted_container_runs_until_stored_permit_expires() {
+    let start = |restored: bool| {
+        let mut harness = Harness::new();
+        harness.assign(assignment(1, DesiredState::Running, at_most_once_spec()));
+        harness.run(secs(1));
+        harness.grant_permit(1, secs(0));
+        let until = harness.mono + secs(30);
+        harness.run(secs(10));
+        harness.restart_agent();
+        if restored {
+            harness.worker.restore_permit(task_id(1), until, harness.now());
         }
-        assert_eq!(rig.wish(), Some((true, remembered)), "the containers have not been listed yet");
-        rig.run(secs(60));
-        (rig.asked_at("stop").unwrap(), until)
+        assert_eq!(harness.permit_request(), Some((true, restored)), "the containers have not been listed yet");
+        harness.run(secs(60));
+        (harness.first_op_time("stop").unwrap(), until)
     };
     let (stopped, until) = start(true);
     assert_eq!(stopped, until);
@@ -90,12 +93,12 @@ fn a_container_that_outlives_its_agent_goes_on_with_what_was_left() {
 }
 
 #[test]
-fn what_an_earlier_life_was_given_starts_nothing() {
-    let mut rig = Rig::new();
-    rig.assign(order(1, Desired::Running, once()));
-    rig.run(secs(1));
-    rig.restart_agent();
-    rig.worker.remember_permit(task_id(1), rig.mono + secs(30), rig.now());
-    rig.run(secs(20));
-    assert_eq!((rig.phase(1), rig.asked_at("start")), (Ready, None));
+fn stored_permit_does_not_start_container() {
+    let mut harness = Harness::new();
+    harness.assign(assignment(1, DesiredState::Running, at_most_once_spec()));
+    harness.run(secs(1));
+    harness.restart_agent();
+    harness.worker.restore_permit(task_id(1), harness.mono + secs(30), harness.now());
+    harness.run(secs(20));
+    assert_eq!((harness.phase(1), harness.first_op_time("start")), (Ready, None));
 }

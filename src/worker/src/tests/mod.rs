@@ -1,11 +1,11 @@
 //! Test harness for the worker, with a fake engine on virtual time.
 
 mod chaos;
+mod failures;
 mod fake_engine;
 mod fencing;
-mod shutdown;
 mod lifecycle;
-mod failures;
+mod shutdown;
 
 use super::*;
 use fake_engine::FakeEngine;
@@ -14,12 +14,12 @@ use peer_model::invariants;
 use peer_model::limits::DRAIN_GRACE;
 use peer_model::record::{Hlc, RevisionId};
 use peer_model::spec::*;
-use peer_model::task::{Desired, Slot, TaskPhase};
-use peer_model::time::Wall;
+use peer_model::task::{DesiredState, Slot, TaskPhase};
+use peer_model::time::WallTime;
 use std::collections::BTreeSet;
 
-pub(super) const ME: NodeId = NodeId::from_u128(7);
-pub(super) const OWNER: Owner = Owner { cluster: ClusterId::from_u128(1), node: ME };
+pub(super) const LOCAL_NODE: NodeId = NodeId::from_u128(7);
+pub(super) const OWNER: ContainerOwner = ContainerOwner { cluster: ClusterId::from_u128(1), node: LOCAL_NODE };
 /// The wall-clock time at which the monotonic clock is zero.
 const EPOCH_MS: u64 = 1_700_000_000_000;
 
@@ -61,17 +61,17 @@ pub(super) fn publishing(port: u16) -> ServiceSpec {
     ServiceSpec { ports: vec![ingress], ..spec() }
 }
 
-pub(super) fn order(id: u128, desired: Desired, spec: ServiceSpec) -> Assignment {
+pub(super) fn assignment(id: u128, desired: DesiredState, spec: ServiceSpec) -> Assignment {
     Assignment {
         task: Task {
             id: task_id(id),
             service: ServiceId::from_u128(5),
             slot: Slot::Replica(3),
-            node: Some(ME),
-            revision: RevisionId { hlc: Hlc(1), author: ME },
+            node: Some(LOCAL_NODE),
+            revision: RevisionId { hlc: Hlc(1), author: LOCAL_NODE },
             desired,
-            created: Wall(EPOCH_MS),
-            updated: Wall(EPOCH_MS),
+            created: WallTime(EPOCH_MS),
+            updated: WallTime(EPOCH_MS),
             replaces: None,
             in_rollout: false,
             message: String::new(),
@@ -82,133 +82,133 @@ pub(super) fn order(id: u128, desired: Desired, spec: ServiceSpec) -> Assignment
         auth: None,
         files: Vec::new(),
         networks: Vec::new(),
-        recorded: None,
+        stored_status: None,
     }
 }
 
 /// A worker with a fake engine and a virtual clock. Checks every output against the invariants.
-struct Rig {
+struct Harness {
     pub worker: Worker,
     pub engine: FakeEngine,
-    pub mono: Mono,
-    pub orders: BTreeMap<TaskId, Assignment>,
+    pub mono: MonoTime,
+    pub assignments: BTreeMap<TaskId, Assignment>,
     /// The stored statuses. They survive an agent restart.
-    pub recorded: BTreeMap<TaskId, TaskStatus>,
-    pub forgotten: BTreeSet<TaskId>,
+    pub stored_statuses: BTreeMap<TaskId, TaskStatus>,
+    pub removed_tasks: BTreeSet<TaskId>,
     pub statuses: Vec<TaskStatus>,
-    pub ops: Vec<(Mono, EngineOp)>,
-    pub withdraws: Vec<(Mono, TaskId)>,
-    pub drains: Vec<(Mono, TaskId)>,
-    pub states: Vec<EngineState>,
+    pub ops: Vec<(MonoTime, EngineOp)>,
+    pub deregistrations: Vec<(MonoTime, TaskId)>,
+    pub drains: Vec<(MonoTime, TaskId)>,
+    pub engine_states: Vec<EngineState>,
     /// The start of the current generation of the agent.
-    born: Mono,
+    agent_started_at: MonoTime,
     /// The previous value of each stored status, used to simulate a lost write.
-    before: BTreeMap<TaskId, Option<TaskStatus>>,
+    previous_statuses: BTreeMap<TaskId, Option<TaskStatus>>,
     /// Whether deregistration and draining are confirmed immediately.
-    pub routing_answers: bool,
-    next_base: u64,
+    pub auto_confirm_routing: bool,
+    next_first_op_id: u64,
 }
 
-impl Rig {
+impl Harness {
     /// Creates a harness with a reachable engine and no containers.
     pub fn new() -> Self {
-        let mut rig = Self::cold();
-        rig.engine.connect(rig.mono);
-        rig.run(Duration::from_millis(1));
-        rig
+        let mut harness = Self::disconnected();
+        harness.engine.connect(harness.mono);
+        harness.run(Duration::from_millis(1));
+        harness
     }
 
     /// Creates a harness whose engine has not been reached yet.
-    pub fn cold() -> Self {
-        let mono = Mono(1_000_000);
+    pub fn disconnected() -> Self {
+        let mono = MonoTime(1_000_000);
         Self {
             worker: Worker::new(OWNER, "host7".to_owned(), 0, mono),
             engine: FakeEngine::default(),
             mono,
-            orders: BTreeMap::new(),
-            recorded: BTreeMap::new(),
-            forgotten: BTreeSet::new(),
+            assignments: BTreeMap::new(),
+            stored_statuses: BTreeMap::new(),
+            removed_tasks: BTreeSet::new(),
             statuses: Vec::new(),
             ops: Vec::new(),
-            withdraws: Vec::new(),
+            deregistrations: Vec::new(),
             drains: Vec::new(),
-            states: Vec::new(),
-            born: mono,
-            before: BTreeMap::new(),
-            routing_answers: true,
-            next_base: 1 << 32,
+            engine_states: Vec::new(),
+            agent_started_at: mono,
+            previous_statuses: BTreeMap::new(),
+            auto_confirm_routing: true,
+            next_first_op_id: 1 << 32,
         }
     }
 
     pub fn now(&self) -> Now {
-        Now { mono: self.mono, wall: Wall(EPOCH_MS + self.mono.0 / 1_000) }
+        Now { mono: self.mono, wall: WallTime(EPOCH_MS + self.mono.0 / 1_000) }
     }
 
-    pub fn assign(&mut self, order: Assignment) {
-        self.orders.insert(order.task.id, order.clone());
-        self.worker.assign(order, self.now());
-        self.pump();
+    pub fn assign(&mut self, assignment: Assignment) {
+        self.assignments.insert(assignment.task.id, assignment.clone());
+        self.worker.assign(assignment, self.now());
+        self.process_outputs();
     }
 
-    pub fn want(&mut self, id: u128, desired: Desired) {
-        let mut order = self.orders[&task_id(id)].clone();
-        order.task.desired = desired;
-        self.assign(order);
+    pub fn set_desired(&mut self, id: u128, desired: DesiredState) {
+        let mut assignment = self.assignments[&task_id(id)].clone();
+        assignment.task.desired = desired;
+        self.assign(assignment);
     }
 
-    pub fn forget(&mut self, id: u128) {
-        self.forgotten.insert(task_id(id));
-        self.orders.remove(&task_id(id));
-        self.recorded.remove(&task_id(id));
-        self.worker.forget(task_id(id), self.now());
-        self.pump();
+    pub fn remove_task(&mut self, id: u128) {
+        self.removed_tasks.insert(task_id(id));
+        self.assignments.remove(&task_id(id));
+        self.stored_statuses.remove(&task_id(id));
+        self.worker.remove_task(task_id(id), self.now());
+        self.process_outputs();
     }
 
-    pub fn withdrawn(&mut self, id: u128) {
-        self.worker.handle_withdrawn(task_id(id), DRAIN_GRACE, self.now());
-        self.pump();
+    pub fn confirm_deregistered(&mut self, id: u128) {
+        self.worker.handle_deregistered(task_id(id), DRAIN_GRACE, self.now());
+        self.process_outputs();
     }
 
-    pub fn drained(&mut self, id: u128) {
+    pub fn confirm_drained(&mut self, id: u128) {
         self.worker.handle_drained(task_id(id), self.now());
-        self.pump();
+        self.process_outputs();
     }
 
     /// Restarts the agent. Responses to the previous agent's operations are lost.
     pub fn restart_agent(&mut self) {
-        self.worker = Worker::new(OWNER, "host7".to_owned(), self.next_base, self.mono);
-        self.next_base += 1 << 32;
-        self.born = self.mono;
+        self.worker = Worker::new(OWNER, "host7".to_owned(), self.next_first_op_id, self.mono);
+        self.next_first_op_id += 1 << 32;
+        self.agent_started_at = self.mono;
         self.engine.agent_died();
-        for (task, order) in self.orders.clone() {
-            let recorded = self.recorded.get(&task).cloned();
-            self.worker.assign(Assignment { recorded, ..order }, self.now());
+        for (task, assignment) in self.assignments.clone() {
+            let stored_status = self.stored_statuses.get(&task).cloned();
+            self.worker.assign(Assignment { stored_status, ..assignment }, self.now());
         }
         if self.engine.up {
             self.engine.connect(self.mono);
         }
-        self.pump();
+        self.process_outputs();
     }
 
     /// Reverts the task's last stored status, as if the agent had died before the write was
     /// durable.
-    pub fn lose_record(&mut self, id: u128) {
-        match self.before.remove(&task_id(id)) {
-            Some(Some(old)) => _ = self.recorded.insert(task_id(id), old),
-            Some(None) => _ = self.recorded.remove(&task_id(id)),
+    pub fn lose_last_status(&mut self, id: u128) {
+        match self.previous_statuses.remove(&task_id(id)) {
+            Some(Some(old)) => _ = self.stored_statuses.insert(task_id(id), old),
+            Some(None) => _ = self.stored_statuses.remove(&task_id(id)),
             None => {}
         }
     }
 
     pub fn run(&mut self, time: Duration) {
         let end = self.mono + time;
-        self.pump();
+        self.process_outputs();
         loop {
-            let next = [self.worker.deadline(), self.engine.next()].into_iter().flatten().min();
+            let next = [self.worker.deadline(), self.engine.next_event_time()].into_iter().flatten().min();
             let Some(next) = next.filter(|at| *at <= end) else { break };
             self.mono = self.mono.max(next);
-            if self.engine.next().is_some_and(|at| at <= self.mono) {
-                let Some(event) = self.engine.take(self.mono) else { continue };
+            if self.engine.next_event_time().is_some_and(|at| at <= self.mono) {
+                let Some(event) = self.engine.poll_event(self.mono) else { continue };
                 self.worker.handle_engine(event, self.now());
             } else {
                 self.worker.handle_deadline(self.now());
@@ -217,57 +217,66 @@ impl Rig {
                     "the deadline is still due after it was handled"
                 );
             }
-            self.pump();
+            self.process_outputs();
         }
         self.mono = end;
     }
 
-    fn pump(&mut self) {
+    fn process_outputs(&mut self) {
         while let Some(output) = self.worker.poll_output() {
             match output {
                 Output::Status(status) => self.record(status),
-                Output::Engine { op, what } => {
-                    self.check_stop(&what);
-                    self.ops.push((self.mono, what.clone()));
-                    self.engine.ask(op, what, self.mono);
+                Output::Engine { op, operation } => {
+                    self.check_stop(&operation);
+                    self.ops.push((self.mono, operation.clone()));
+                    self.engine.submit(op, operation, self.mono);
                 }
-                Output::Withdraw(task) => {
-                    self.withdraws.push((self.mono, task));
-                    if self.routing_answers {
-                        self.worker.handle_withdrawn(task, DRAIN_GRACE, self.now());
+                Output::Deregister(task) => {
+                    self.deregistrations.push((self.mono, task));
+                    if self.auto_confirm_routing {
+                        self.worker.handle_deregistered(task, DRAIN_GRACE, self.now());
                     }
                 }
                 Output::AwaitDrained { task, .. } => {
                     self.drains.push((self.mono, task));
-                    if self.routing_answers {
+                    if self.auto_confirm_routing {
                         self.worker.handle_drained(task, self.now());
                     }
                 }
-                Output::EngineState { state, .. } => self.states.push(state),
+                Output::EngineState { state, .. } => self.engine_states.push(state),
             }
         }
     }
 
     /// Asserts that a serving task with a published port is deregistered and drained before it is
     /// stopped.
-    fn check_stop(&self, what: &EngineOp) {
-        let EngineOp::Stop { .. } = what else { return };
-        let Some((task, order)) = fake_engine::task_of(what).and_then(|task| self.orders.get_key_value(&task)) else { return };
-        if order.ingress && self.recorded[task].phase == TaskPhase::Running {
-            let told = |list: &[(Mono, TaskId)]| list.iter().any(|(at, of)| of == task && *at >= self.born);
-            assert!(order.task.desired >= Desired::Shutdown, "stopped although its desired state is live");
-            assert!(told(&self.withdraws) && told(&self.drains), "stopped while other nodes may still route to it");
+    fn check_stop(&self, operation: &EngineOp) {
+        let EngineOp::Stop { .. } = operation else { return };
+        let Some((task, assignment)) =
+            fake_engine::task_of(operation).and_then(|task| self.assignments.get_key_value(&task))
+        else {
+            return;
+        };
+        if assignment.ingress && self.stored_statuses[task].phase == TaskPhase::Running {
+            let was_requested = |list: &[(MonoTime, TaskId)]| {
+                list.iter().any(|(at, requested_task)| requested_task == task && *at >= self.agent_started_at)
+            };
+            assert!(assignment.task.desired >= DesiredState::Shutdown, "stopped although its desired state is live");
+            assert!(
+                was_requested(&self.deregistrations) && was_requested(&self.drains),
+                "stopped while other nodes may still route to it"
+            );
         }
     }
 
     fn record(&mut self, status: TaskStatus) {
-        assert!(self.orders.contains_key(&status.task), "published a status for a removed task");
-        if let Some(old) = self.recorded.get(&status.task) {
+        assert!(self.assignments.contains_key(&status.task), "published a status for a removed task");
+        if let Some(old) = self.stored_statuses.get(&status.task) {
             assert!(invariants::status_moves_forward(old, &status), "{old:?} to {status:?}");
             assert_ne!(old, &status, "published the same status twice");
         }
-        let before = self.recorded.insert(status.task, status.clone());
-        self.before.insert(status.task, before);
+        let previous = self.stored_statuses.insert(status.task, status.clone());
+        self.previous_statuses.insert(status.task, previous);
         self.statuses.push(status);
     }
 
@@ -286,33 +295,33 @@ impl Rig {
     }
 
     /// Returns the names of all operations sent so far, except listings.
-    pub fn asked(&self) -> Vec<&'static str> {
-        self.ops.iter().filter_map(|(_, op)| word(op)).collect()
+    pub fn op_names(&self) -> Vec<&'static str> {
+        self.ops.iter().filter_map(|(_, op)| op_name(op)).collect()
     }
 
-    pub fn asked_at(&self, what: &str) -> Option<Mono> {
-        self.ops.iter().find(|(_, op)| word(op) == Some(what)).map(|(at, _)| *at)
+    pub fn first_op_time(&self, operation: &str) -> Option<MonoTime> {
+        self.ops.iter().find(|(_, op)| op_name(op) == Some(operation)).map(|(at, _)| *at)
     }
 
     pub fn listings(&self) -> usize {
         self.ops.iter().filter(|(_, op)| *op == EngineOp::List).count()
     }
 
-    pub fn name(&self, id: u128, attempt: u32) -> String {
-        container_config::container_name("web", &order(id, Desired::Running, spec()).task, attempt)
+    pub fn container_name(&self, id: u128, attempt: u32) -> String {
+        container_config::container_name("web", &assignment(id, DesiredState::Running, spec()).task, attempt)
     }
 
     /// Creates a harness in which task 1 is running.
     pub fn running(spec: ServiceSpec) -> Self {
-        let mut rig = Self::new();
-        rig.assign(order(1, Desired::Running, spec));
-        rig.run(secs(1));
-        assert_eq!(rig.phase(1), TaskPhase::Running);
-        rig
+        let mut harness = Self::new();
+        harness.assign(assignment(1, DesiredState::Running, spec));
+        harness.run(secs(1));
+        assert_eq!(harness.phase(1), TaskPhase::Running);
+        harness
     }
 }
 
-fn word(op: &EngineOp) -> Option<&'static str> {
+fn op_name(op: &EngineOp) -> Option<&'static str> {
     Some(match op {
         EngineOp::Pull { .. } => "pull",
         EngineOp::Create(_) => "create",

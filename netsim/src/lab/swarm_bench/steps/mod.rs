@@ -1,12 +1,12 @@
 //! The steps of the benchmark. Each step is one function that runs on both orchestrators.
 
-mod overhead;
 mod create;
 mod faults;
+mod overhead;
 mod update;
 
-use super::cluster::{Cluster, PATIENCE};
-use super::metrics::Figure;
+use super::cluster::{Cluster, TIMEOUT};
+use super::metrics::Sample;
 use anyhow::Result;
 use std::time::Duration;
 
@@ -17,17 +17,17 @@ pub struct Step {
     /// Required cluster size.
     pub nodes: usize,
     /// True if the cluster cannot be reused after this step.
-    pub spoils: bool,
+    pub destructive: bool,
     /// Runs the step.
-    pub take: fn(&Cluster) -> Result<Vec<Figure>>,
+    pub measure: fn(&Cluster) -> Result<Vec<Sample>>,
 }
 
-const fn step(name: &'static str, take: fn(&Cluster) -> Result<Vec<Figure>>) -> Step {
-    Step { name, nodes: 5, spoils: false, take }
+const fn step(name: &'static str, measure: fn(&Cluster) -> Result<Vec<Sample>>) -> Step {
+    Step { name, nodes: 5, destructive: false, measure }
 }
 
-const fn spoiling(name: &'static str, nodes: usize, take: fn(&Cluster) -> Result<Vec<Figure>>) -> Step {
-    Step { name, nodes, spoils: true, take }
+const fn destructive_step(name: &'static str, nodes: usize, measure: fn(&Cluster) -> Result<Vec<Sample>>) -> Step {
+    Step { name, nodes, destructive: true, measure }
 }
 
 /// All steps, in execution order.
@@ -39,17 +39,17 @@ pub const ALL: &[Step] = &[
     step("commands", update::commands),
     step("drain", faults::drain),
     step("requests", overhead::requests),
-    spoiling("worker-power", 5, faults::worker_power),
-    spoiling("worker-engine", 5, faults::worker_engine),
-    spoiling("worker-crash", 5, faults::worker_crash),
-    spoiling("leader-power", 5, faults::leader_power),
-    spoiling("leader-crash", 5, faults::leader_crash),
-    spoiling("restart", 5, faults::restart),
-    spoiling("partition", 5, faults::partition),
-    spoiling("two-lost", 3, faults::two_lost),
-    spoiling("idle", 5, overhead::idle),
+    destructive_step("worker-power", 5, faults::worker_power),
+    destructive_step("worker-engine", 5, faults::worker_engine),
+    destructive_step("worker-crash", 5, faults::worker_crash),
+    destructive_step("leader-power", 5, faults::leader_power),
+    destructive_step("leader-crash", 5, faults::leader_crash),
+    destructive_step("restart", 5, faults::restart),
+    destructive_step("partition", 5, faults::partition),
+    destructive_step("two-lost", 3, faults::two_managers_lost),
+    destructive_step("idle", 5, overhead::idle),
 ];
 
-fn seconds(took: Duration) -> Option<f64> {
-    Some(took.as_secs_f64())
+fn seconds(elapsed: Duration) -> Option<f64> {
+    Some(elapsed.as_secs_f64())
 }

@@ -1,14 +1,14 @@
 //! Conversion of a service's `deploy` section and the equivalent legacy keys (`scale`, `restart`,
 //! `mem_limit` and others).
 
-use super::Report;
+use super::LoadReport;
 use super::field::Field;
 use crate::error::CliError;
+use crate::json::{Object, child_object, put};
 use crate::units::{Bytes, NanoCpus, Nanos};
-use crate::json::{Object, child, put};
 use serde_json::{Value, json};
 
-const KNOWN: [&str; 9] = [
+const KNOWN_KEYS: [&str; 9] = [
     "mode",
     "replicas",
     "labels",
@@ -22,27 +22,27 @@ const KNOWN: [&str; 9] = [
 
 /// Writes the mode, resources, placement, endpoint mode and the restart, update and rollback
 /// policies to `spec`.
-pub fn deploy(service: &Field<'_>, spec: &mut Object, report: &mut Report) -> Result<(), CliError> {
-    let none = Value::Object(Object::new());
-    let deploy = service.get("deploy").unwrap_or(Field::of(format!("{}.deploy", service.at), &none));
-    deploy.check(&KNOWN, &[], report)?;
-    mode(service, &deploy, spec)?;
-    let task = child(spec, "TaskTemplate");
-    resources(service, &deploy, task, report)?;
-    restart(service, &deploy, task, report)?;
-    placement(&deploy, task, report)?;
+pub fn convert_deploy(service: &Field<'_>, spec: &mut Object, report: &mut LoadReport) -> Result<(), CliError> {
+    let empty = Value::Object(Object::new());
+    let deploy = service.get("deploy").unwrap_or(Field::new(format!("{}.deploy", service.path), &empty));
+    deploy.check_keys(&KNOWN_KEYS, &[], report)?;
+    convert_mode(service, &deploy, spec)?;
+    let task = child_object(spec, "TaskTemplate");
+    convert_resources(service, &deploy, task, report)?;
+    convert_restart_policy(service, &deploy, task, report)?;
+    convert_placement(&deploy, task, report)?;
     put(task, "ForceUpdate", 0);
     for (key, name) in [("update_config", "UpdateConfig"), ("rollback_config", "RollbackConfig")] {
         if let Some(config) = deploy.get(key) {
-            put(spec, name, update(&config, report)?);
+            put(spec, name, update_config(&config, report)?);
         }
     }
     let endpoint = deploy.get("endpoint_mode").map(|mode| mode.text()).transpose()?;
-    put(child(spec, "EndpointSpec"), "Mode", endpoint.unwrap_or_else(|| "vip".to_owned()));
+    put(child_object(spec, "EndpointSpec"), "Mode", endpoint.unwrap_or_else(|| "vip".to_owned()));
     Ok(())
 }
 
-fn mode(service: &Field<'_>, deploy: &Field<'_>, spec: &mut Object) -> Result<(), CliError> {
+fn convert_mode(service: &Field<'_>, deploy: &Field<'_>, spec: &mut Object) -> Result<(), CliError> {
     let replicas = match deploy.get("replicas").or_else(|| service.get("scale")) {
         Some(replicas) => Some(replicas.number()?),
         None => None,
@@ -55,45 +55,56 @@ fn mode(service: &Field<'_>, deploy: &Field<'_>, spec: &mut Object) -> Result<()
             json!({ "ReplicatedJob": { "MaxConcurrent": number, "TotalCompletions": number } })
         }
         name @ ("global" | "global-job") if replicas.is_some() => {
-            return Err(deploy.bad(format!("replicas cannot be used with mode {name}")));
+            return Err(deploy.error(format!("replicas cannot be used with mode {name}")));
         }
         "global" => json!({ "Global": {} }),
         "global-job" => json!({ "GlobalJob": {} }),
         other => {
             return Err(deploy
-                .bad(format!("unknown mode {other:?}: expected replicated, global, replicated-job or global-job")));
+                .error(format!("unknown mode {other:?}: expected replicated, global, replicated-job or global-job")));
         }
     };
     put(spec, "Mode", mode);
     Ok(())
 }
 
-fn resources(service: &Field<'_>, deploy: &Field<'_>, task: &mut Object, report: &mut Report) -> Result<(), CliError> {
+fn convert_resources(
+    service: &Field<'_>,
+    deploy: &Field<'_>,
+    task: &mut Object,
+    report: &mut LoadReport,
+) -> Result<(), CliError> {
     let section = deploy.get("resources");
     if let Some(section) = &section {
-        section.check(&["limits", "reservations"], &[], report)?;
+        section.check_keys(&["limits", "reservations"], &[], report)?;
     }
-    for (key, name, older) in [
+    for (key, name, legacy_keys) in [
         ("limits", "Limits", [("cpus", "cpus"), ("memory", "mem_limit"), ("pids", "pids_limit")].as_slice()),
         ("reservations", "Reservations", &[("memory", "mem_reservation"), ("cpus", "")]),
     ] {
-        let said = section.as_ref().and_then(|section| section.get(key));
-        if let Some(said) = &said {
-            let own: &[&str] = if key == "limits" { &[] } else { &["devices", "generic_resources"] };
-            said.check(&[&["cpus", "memory", "pids"], own].concat(), &[], report)?;
+        let values = section.as_ref().and_then(|section| section.get(key));
+        if let Some(values) = &values {
+            let extra_keys: &[&str] = if key == "limits" { &[] } else { &["devices", "generic_resources"] };
+            values.check_keys(&[&["cpus", "memory", "pids"], extra_keys].concat(), &[], report)?;
         }
-        if let Some(list) = said.as_ref().and_then(|said| said.get("generic_resources")) {
-            put(child(child(task, "Resources"), name), "GenericResources", generic(&list, report)?);
+        if let Some(list) = values.as_ref().and_then(|values| values.get("generic_resources")) {
+            put(
+                child_object(child_object(task, "Resources"), name),
+                "GenericResources",
+                generic_resources(&list, report)?,
+            );
         }
-        for (part, older) in older {
-            let Some(value) = said.as_ref().and_then(|said| said.get(part)).or_else(|| service.get(older)) else {
+        for (resource_key, legacy_key) in legacy_keys {
+            let Some(value) =
+                values.as_ref().and_then(|values| values.get(resource_key)).or_else(|| service.get(legacy_key))
+            else {
                 continue;
             };
-            let to = child(child(task, "Resources"), name);
-            match *part {
-                "cpus" => put(to, "NanoCPUs", value.parsed::<NanoCpus>()?.0),
-                "memory" => put(to, "MemoryBytes", value.parsed::<Bytes>()?.0),
-                _ => put(to, "Pids", value.number()?),
+            let target = child_object(child_object(task, "Resources"), name);
+            match *resource_key {
+                "cpus" => put(target, "NanoCPUs", value.parsed::<NanoCpus>()?.0),
+                "memory" => put(target, "MemoryBytes", value.parsed::<Bytes>()?.0),
+                _ => put(target, "Pids", value.number()?),
             }
         }
     }
@@ -102,36 +113,41 @@ fn resources(service: &Field<'_>, deploy: &Field<'_>, task: &mut Object, report:
 
 /// Converts `generic_resources`, whose entries look like `discrete_resource_spec: {kind: gpu,
 /// value: 2}`.
-fn generic(list: &Field<'_>, report: &mut Report) -> Result<Vec<Value>, CliError> {
+fn generic_resources(list: &Field<'_>, report: &mut LoadReport) -> Result<Vec<Value>, CliError> {
     let mut out = Vec::new();
     for entry in list.items()? {
-        entry.check(&["discrete_resource_spec"], &[], report)?;
+        entry.check_keys(&["discrete_resource_spec"], &[], report)?;
         let Some(spec) = entry.get("discrete_resource_spec") else {
-            return Err(entry.bad("expected discrete_resource_spec: {kind: gpu, value: 2}"));
+            return Err(entry.error("expected discrete_resource_spec: {kind: gpu, value: 2}"));
         };
-        spec.check(&["kind", "value"], &[], report)?;
-        let part = |key: &str| spec.get(key).ok_or_else(|| spec.bad(format!("{key} is missing")));
+        spec.check_keys(&["kind", "value"], &[], report)?;
+        let required = |key: &str| spec.get(key).ok_or_else(|| spec.error(format!("{key} is missing")));
         out.push(
-            json!({ "DiscreteResourceSpec": { "Kind": part("kind")?.text()?, "Value": part("value")?.number()? } }),
+            json!({ "DiscreteResourceSpec": { "Kind": required("kind")?.text()?, "Value": required("value")?.number()? } }),
         );
     }
     Ok(out)
 }
 
-fn restart(service: &Field<'_>, deploy: &Field<'_>, task: &mut Object, report: &mut Report) -> Result<(), CliError> {
+fn convert_restart_policy(
+    service: &Field<'_>,
+    deploy: &Field<'_>,
+    task: &mut Object,
+    report: &mut LoadReport,
+) -> Result<(), CliError> {
     if let Some(policy) = deploy.get("restart_policy") {
-        policy.check(&["condition", "delay", "max_attempts", "window"], &[], report)?;
-        let to = child(task, "RestartPolicy");
+        policy.check_keys(&["condition", "delay", "max_attempts", "window"], &[], report)?;
+        let target = child_object(task, "RestartPolicy");
         if let Some(condition) = policy.get("condition") {
-            put(to, "Condition", condition.text()?);
+            put(target, "Condition", condition.text()?);
         }
         for (key, name) in [("delay", "Delay"), ("window", "Window")] {
             if let Some(time) = policy.get(key) {
-                put(to, name, time.parsed::<Nanos>()?.0);
+                put(target, name, time.parsed::<Nanos>()?.0);
             }
         }
         if let Some(attempts) = policy.get("max_attempts") {
-            put(to, "MaxAttempts", attempts.number()?);
+            put(target, "MaxAttempts", attempts.number()?);
         }
         return Ok(());
     }
@@ -144,57 +160,57 @@ fn restart(service: &Field<'_>, deploy: &Field<'_>, task: &mut Object, report: &
         ("on-failure", "") => ("on-failure", None),
         ("on-failure", attempts) => {
             let attempts = attempts.parse::<u64>();
-            ("on-failure", Some(attempts.map_err(|_| restart.bad(format!("{text:?}: expected on-failure:NUMBER")))?))
+            ("on-failure", Some(attempts.map_err(|_| restart.error(format!("{text:?}: expected on-failure:NUMBER")))?))
         }
-        _ => return Err(restart.bad(format!("{text:?}: expected no, always, unless-stopped or on-failure[:NUMBER]"))),
+        _ => return Err(restart.error(format!("{text:?}: expected no, always, unless-stopped or on-failure[:NUMBER]"))),
     };
-    put(child(task, "RestartPolicy"), "Condition", condition);
+    put(child_object(task, "RestartPolicy"), "Condition", condition);
     if let Some(attempts) = attempts {
-        put(child(task, "RestartPolicy"), "MaxAttempts", attempts);
+        put(child_object(task, "RestartPolicy"), "MaxAttempts", attempts);
     }
     Ok(())
 }
 
-fn placement(deploy: &Field<'_>, task: &mut Object, report: &mut Report) -> Result<(), CliError> {
-    let to = child(task, "Placement");
+fn convert_placement(deploy: &Field<'_>, task: &mut Object, report: &mut LoadReport) -> Result<(), CliError> {
+    let target = child_object(task, "Placement");
     let Some(placement) = deploy.get("placement") else { return Ok(()) };
-    placement.check(&["constraints", "preferences", "max_replicas_per_node"], &[], report)?;
+    placement.check_keys(&["constraints", "preferences", "max_replicas_per_node"], &[], report)?;
     if let Some(constraints) = placement.get("constraints") {
-        put(to, "Constraints", constraints.texts()?);
+        put(target, "Constraints", constraints.texts()?);
     }
     let mut preferences = Vec::new();
     for preference in placement.get("preferences").map(|list| list.items()).transpose()?.unwrap_or_default() {
-        preference.check(&["spread"], &[], report)?;
+        preference.check_keys(&["spread"], &[], report)?;
         if let Some(spread) = preference.get("spread") {
             preferences.push(json!({ "Spread": { "SpreadDescriptor": spread.text()? } }));
         }
     }
     if !preferences.is_empty() {
-        put(to, "Preferences", preferences);
+        put(target, "Preferences", preferences);
     }
-    if let Some(most) = placement.get("max_replicas_per_node") {
-        put(to, "MaxReplicas", most.number()?);
+    if let Some(max_replicas) = placement.get("max_replicas_per_node") {
+        put(target, "MaxReplicas", max_replicas.number()?);
     }
     Ok(())
 }
 
-fn update(config: &Field<'_>, report: &mut Report) -> Result<Value, CliError> {
+fn update_config(config: &Field<'_>, report: &mut LoadReport) -> Result<Value, CliError> {
     let known = ["parallelism", "delay", "failure_action", "monitor", "max_failure_ratio", "order"];
-    config.check(&known, &[], report)?;
-    let mut to = Object::new();
-    put(&mut to, "Parallelism", config.get("parallelism").map(|n| n.number()).transpose()?.unwrap_or(1));
+    config.check_keys(&known, &[], report)?;
+    let mut target = Object::new();
+    put(&mut target, "Parallelism", config.get("parallelism").map(|n| n.number()).transpose()?.unwrap_or(1));
     for (key, name) in [("delay", "Delay"), ("monitor", "Monitor")] {
         if let Some(time) = config.get(key) {
-            put(&mut to, name, time.parsed::<Nanos>()?.0);
+            put(&mut target, name, time.parsed::<Nanos>()?.0);
         }
     }
     // Set the defaults explicitly. The cluster returns them, so omitting them would look like a
     // change on the next deploy.
-    for (key, name, usual) in [("failure_action", "FailureAction", "pause"), ("order", "Order", "stop-first")] {
-        put(&mut to, name, config.get(key).map_or(Ok(usual.to_owned()), |text| text.text())?);
+    for (key, name, default_value) in [("failure_action", "FailureAction", "pause"), ("order", "Order", "stop-first")] {
+        put(&mut target, name, config.get(key).map_or(Ok(default_value.to_owned()), |text| text.text())?);
     }
     if let Some(ratio) = config.get("max_failure_ratio") {
-        put(&mut to, "MaxFailureRatio", ratio.ratio()?);
+        put(&mut target, "MaxFailureRatio", ratio.ratio()?);
     }
-    Ok(Value::Object(to))
+    Ok(Value::Object(target))
 }

@@ -1,7 +1,7 @@
 //! The `extends` key, with which a service inherits from another service in the same or another
 //! file.
 
-use super::{Report, Variables, fill, merge, read};
+use super::{LoadReport, Variables, interpolate_all, merge, read_compose_file};
 use crate::error::CliError;
 use serde_json::Value;
 use std::path::Path;
@@ -9,65 +9,67 @@ use std::path::Path;
 /// Maximum length of an `extends` chain. This also stops cycles.
 const MAX_DEPTH: usize = 8;
 /// Keys that are not inherited, as in Docker Compose.
-const OWN: [&str; 1] = ["depends_on"];
+const NOT_INHERITED: [&str; 1] = ["depends_on"];
 
 /// Replaces each service that has `extends` with the merged definition. `path` is the location of
 /// `file`.
-pub fn resolve(file: &mut Value, path: &Path, variables: &Variables, report: &mut Report) -> Result<(), CliError> {
+pub fn resolve(file: &mut Value, path: &Path, variables: &Variables, report: &mut LoadReport) -> Result<(), CliError> {
     let Some(services) = file.get("services").and_then(Value::as_object) else { return Ok(()) };
     let names: Vec<String> =
         services.iter().filter(|(_, s)| s.get("extends").is_some()).map(|(name, _)| name.clone()).collect();
     for name in names {
-        let whole = extended(file, &name, path, variables, report, 0)?;
-        file["services"][&name] = whole;
+        let merged = resolve_service(file, &name, path, variables, report, 0)?;
+        file["services"][&name] = merged;
     }
     Ok(())
 }
 
-fn extended(
+fn resolve_service(
     file: &Value,
     name: &str,
     path: &Path,
     variables: &Variables,
-    report: &mut Report,
+    report: &mut LoadReport,
     depth: usize,
 ) -> Result<Value, CliError> {
-    let at = format!("{}: services.{name}.extends", path.display());
-    let Some(mut own) = file.get("services").and_then(|services| services.get(name)).cloned() else {
-        return Err(CliError::new(format!("{at}: undefined service {name}")));
+    let location = format!("{}: services.{name}.extends", path.display());
+    let Some(mut service) = file.get("services").and_then(|services| services.get(name)).cloned() else {
+        return Err(CliError::new(format!("{location}: undefined service {name}")));
     };
-    let Some(extends) = own.as_object_mut().and_then(|own| own.remove("extends")) else { return Ok(own) };
+    let Some(extends) = service.as_object_mut().and_then(|service| service.remove("extends")) else {
+        return Ok(service);
+    };
     if depth >= MAX_DEPTH {
-        return Err(CliError::new(format!("{at}: nested more than {MAX_DEPTH} deep; check for a cycle")));
+        return Err(CliError::new(format!("{location}: nested more than {MAX_DEPTH} deep; check for a cycle")));
     }
-    let word = |key: &str| extends.get(key).and_then(Value::as_str);
-    let Some(of) = word("service").or(extends.as_str()) else {
-        return Err(CliError::new(format!("{at}: expected the name of a service")));
+    let string_value = |key: &str| extends.get(key).and_then(Value::as_str);
+    let Some(base_name) = string_value("service").or(extends.as_str()) else {
+        return Err(CliError::new(format!("{location}: expected the name of a service")));
     };
-    let mut base = match word("file") {
-        None => extended(file, of, path, variables, report, depth + 1)?,
-        Some(other) => {
-            let other = path.parent().unwrap_or(Path::new(".")).join(other);
-            let mut value = read(&other)?;
-            fill(&mut value, variables, report, &mut String::new())
-                .map_err(|why| CliError::new(format!("{}: {why}", other.display())))?;
-            let mut base = extended(&value, of, &other, variables, report, depth + 1)?;
-            if other.parent() != path.parent() {
-                anchor(&mut base, other.parent().unwrap_or(Path::new(".")));
+    let mut base = match string_value("file") {
+        None => resolve_service(file, base_name, path, variables, report, depth + 1)?,
+        Some(base_path) => {
+            let base_path = path.parent().unwrap_or(Path::new(".")).join(base_path);
+            let mut value = read_compose_file(&base_path)?;
+            interpolate_all(&mut value, variables, report, &mut String::new())
+                .map_err(|reason| CliError::new(format!("{}: {reason}", base_path.display())))?;
+            let mut base = resolve_service(&value, base_name, &base_path, variables, report, depth + 1)?;
+            if base_path.parent() != path.parent() {
+                make_paths_absolute(&mut base, base_path.parent().unwrap_or(Path::new(".")));
             }
             base
         }
     };
     if let Some(base) = base.as_object_mut() {
-        OWN.iter().for_each(|key| drop(base.remove(*key)));
+        NOT_INHERITED.iter().for_each(|key| drop(base.remove(*key)));
     }
-    merge(&mut base, own, "");
+    merge(&mut base, service, "");
     Ok(base)
 }
 
 /// Makes the service's relative paths absolute. They are relative to `dir`, the directory of the
 /// file that defines the service.
-fn anchor(service: &mut Value, dir: &Path) {
+fn make_paths_absolute(service: &mut Value, dir: &Path) {
     let absolute = |path: &mut Value| {
         if let Some(text) = path.as_str().filter(|text| !text.starts_with(['/', '~']))
             && let Ok(absolute) = std::path::absolute(dir.join(text))

@@ -11,13 +11,13 @@ pub type Variables = BTreeMap<String, String>;
 /// `${VAR:+replacement}` and `${VAR+replacement}`. Defaults and replacements may contain variables.
 /// `$$` is a literal dollar sign.
 pub fn interpolate(text: &str, variables: &Variables, unset: &mut Vec<String>) -> Result<String, String> {
-    fill(text, variables, unset, 0)
+    expand(text, variables, unset, 0)
 }
 
 /// Maximum nesting of variables inside defaults and replacements.
 const MAX_DEPTH: usize = 16;
 
-fn fill(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize) -> Result<String, String> {
+fn expand(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize) -> Result<String, String> {
     if depth > MAX_DEPTH {
         return Err(format!("{text:?} has variables nested more than {MAX_DEPTH} deep"));
     }
@@ -29,8 +29,8 @@ fn fill(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize
             out.push('$');
             rest = tail;
         } else if let Some(braced) = after.strip_prefix('{') {
-            let end = closing(braced).ok_or_else(|| format!("{text:?} has a ${{ without a closing }}"))?;
-            out.push_str(&braced_value(&braced[..end], variables, unset, depth)?);
+            let end = find_closing_brace(braced).ok_or_else(|| format!("{text:?} has a ${{ without a closing }}"))?;
+            out.push_str(&expand_braced(&braced[..end], variables, unset, depth)?);
             rest = &braced[end + 1..];
         } else {
             let end = after.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(after.len());
@@ -40,7 +40,7 @@ fn fill(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize
                     "{text:?} has a $ that does not start a variable: write $$ for a literal dollar sign"
                 ));
             }
-            out.push_str(&value(name, variables, unset));
+            out.push_str(&lookup(name, variables, unset));
             rest = &after[end..];
         }
     }
@@ -49,50 +49,55 @@ fn fill(text: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize
 }
 
 /// Returns the offset of the `}` that matches a `{` just before `text`.
-fn closing(text: &str) -> Option<usize> {
+fn find_closing_brace(text: &str) -> Option<usize> {
     let mut open = 1;
-    for (at, c) in text.char_indices() {
+    for (offset, c) in text.char_indices() {
         match c {
             '{' => open += 1,
             '}' => open -= 1,
             _ => {}
         }
         if open == 0 {
-            return Some(at);
+            return Some(offset);
         }
     }
     None
 }
 
-fn braced_value(inside: &str, variables: &Variables, unset: &mut Vec<String>, depth: usize) -> Result<String, String> {
-    let end = inside.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(inside.len());
-    let (name, rest) = inside.split_at(end);
+fn expand_braced(
+    expression: &str,
+    variables: &Variables,
+    unset: &mut Vec<String>,
+    depth: usize,
+) -> Result<String, String> {
+    let end = expression.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_')).unwrap_or(expression.len());
+    let (name, rest) = expression.split_at(end);
     if !is_name(name) {
-        return Err(format!("${{{inside}}}: {name:?} is not a valid variable name"));
+        return Err(format!("${{{expression}}}: {name:?} is not a valid variable name"));
     }
     let (colon, rest) = rest.strip_prefix(':').map_or((false, rest), |rest| (true, rest));
-    let set = variables.get(name).filter(|value| !(colon && value.is_empty()));
-    let (operator, word) = match rest.chars().next() {
-        None if !colon => return Ok(value(name, variables, unset)),
+    let current = variables.get(name).filter(|value| !(colon && value.is_empty()));
+    let (operator, operand) = match rest.chars().next() {
+        None if !colon => return Ok(lookup(name, variables, unset)),
         Some(operator @ ('-' | '?' | '+')) => (operator, &rest[1..]),
         _ => {
             return Err(format!(
-                "invalid syntax in ${{{inside}}}: expected ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or ${{VAR:+replacement}}"
+                "invalid syntax in ${{{expression}}}: expected ${{VAR}}, ${{VAR:-default}}, ${{VAR:?error}} or ${{VAR:+replacement}}"
             ));
         }
     };
-    match (operator, set) {
+    match (operator, current) {
         ('-', Some(value)) | ('?', Some(value)) => Ok(value.clone()),
-        ('-', None) | ('+', Some(_)) => fill(word, variables, unset, depth + 1),
+        ('-', None) | ('+', Some(_)) => expand(operand, variables, unset, depth + 1),
         ('+', None) => Ok(String::new()),
         (_, _) => {
-            let why = if word.is_empty() { "it is required" } else { word };
-            Err(format!("the variable {name} is missing: {why}"))
+            let reason = if operand.is_empty() { "it is required" } else { operand };
+            Err(format!("the variable {name} is missing: {reason}"))
         }
     }
 }
 
-fn value(name: &str, variables: &Variables, unset: &mut Vec<String>) -> String {
+fn lookup(name: &str, variables: &Variables, unset: &mut Vec<String>) -> String {
     variables.get(name).cloned().unwrap_or_else(|| {
         unset.push(name.to_owned());
         String::new()
@@ -111,34 +116,34 @@ fn is_name(name: &str) -> bool {
 /// Unquoted and double-quoted values are interpolated with `environment` and the earlier lines. A
 /// value that refers to an unset variable is kept unchanged, because passwords can contain dollar
 /// signs.
-pub fn dotenv(text: &str, around: &Variables) -> Result<Vec<(String, String)>, String> {
-    let mut found: Vec<(String, String)> = Vec::new();
-    let mut known = around.clone();
+pub fn parse_env_file(text: &str, environment: &Variables) -> Result<Vec<(String, String)>, String> {
+    let mut entries: Vec<(String, String)> = Vec::new();
+    let mut variables = environment.clone();
     for (number, line) in text.lines().enumerate() {
         let line = line.trim();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
         let line = line.strip_prefix("export ").unwrap_or(line).trim_start();
-        let bad = |why: String| format!("line {}: {why}", number + 1);
+        let line_error = |reason: String| format!("line {}: {reason}", number + 1);
         let Some((name, raw)) = line.split_once('=') else {
-            if let Some(value) = around.get(line) {
-                found.push((line.to_owned(), value.clone()));
+            if let Some(value) = environment.get(line) {
+                entries.push((line.to_owned(), value.clone()));
             }
             continue;
         };
         let name = name.trim();
         if name.is_empty() || name.contains(char::is_whitespace) {
-            return Err(bad(format!("{name:?} is not a valid variable name")));
+            return Err(line_error(format!("{name:?} is not a valid variable name")));
         }
-        let value = unquoted(raw.trim(), &known).map_err(bad)?;
-        known.insert(name.to_owned(), value.clone());
-        found.push((name.to_owned(), value));
+        let value = parse_env_value(raw.trim(), &variables).map_err(line_error)?;
+        variables.insert(name.to_owned(), value.clone());
+        entries.push((name.to_owned(), value));
     }
-    Ok(found)
+    Ok(entries)
 }
 
-fn unquoted(raw: &str, known: &Variables) -> Result<String, String> {
+fn parse_env_value(raw: &str, variables: &Variables) -> Result<String, String> {
     if let Some(rest) = raw.strip_prefix('\'') {
         let end = rest.find('\'').ok_or("a quote is not closed")?;
         return Ok(rest[..end].to_owned());
@@ -157,17 +162,17 @@ fn unquoted(raw: &str, known: &Variables) -> Result<String, String> {
                 other => text.push(other),
             }
         }
-        return filled(&text, known);
+        return expand_if_all_set(&text, variables);
     }
     // A `#` starts a trailing comment only after a space.
     let end = raw.find(" #").unwrap_or(raw.len());
-    filled(raw[..end].trim_end(), known)
+    expand_if_all_set(raw[..end].trim_end(), variables)
 }
 
-fn filled(text: &str, known: &Variables) -> Result<String, String> {
+fn expand_if_all_set(text: &str, variables: &Variables) -> Result<String, String> {
     let mut unset = Vec::new();
-    let filled = interpolate(text, known, &mut unset)?;
-    Ok(if unset.is_empty() { filled } else { text.to_owned() })
+    let expanded = interpolate(text, variables, &mut unset)?;
+    Ok(if unset.is_empty() { expanded } else { text.to_owned() })
 }
 
 #[cfg(test)]
@@ -178,13 +183,13 @@ mod tests {
         [("A", "1"), ("E", ""), ("NAME", "web")].map(|(k, v)| (k.to_owned(), v.to_owned())).into()
     }
 
-    fn filled(text: &str) -> Result<String, String> {
+    fn interpolated(text: &str) -> Result<String, String> {
         interpolate(text, &variables(), &mut Vec::new())
     }
 
     #[test]
-    fn every_form_that_compose_knows() {
-        for (text, want) in [
+    fn all_compose_variable_forms_are_expanded() {
+        for (text, expected) in [
             ("plain", "plain"),
             ("$A-${A}", "1-1"),
             ("$$A", "$A"),
@@ -196,7 +201,7 @@ mod tests {
             ("img:${TAG:-1.2}@${NAME}", "img:1.2@web"),
             ("{{.Task.Slot}}", "{{.Task.Slot}}"),
         ] {
-            assert_eq!(filled(text).unwrap(), want, "{text}");
+            assert_eq!(interpolated(text).unwrap(), expected, "{text}");
         }
         let mut unset = Vec::new();
         assert_eq!(interpolate("$U${V}", &variables(), &mut unset).unwrap(), "");
@@ -204,26 +209,29 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_or_broken_is_named() {
-        assert_eq!(filled("${U:?set it}").unwrap_err(), "the variable U is missing: set it");
-        assert!(filled("${E:?}").unwrap_err().contains("E is missing"));
+    fn missing_variable_and_invalid_syntax_are_errors() {
+        assert_eq!(interpolated("${U:?set it}").unwrap_err(), "the variable U is missing: set it");
+        assert!(interpolated("${E:?}").unwrap_err().contains("E is missing"));
         for broken in ["${A", "${A:x}", "$", "a$ b", "${1}", "${A!}"] {
-            assert!(filled(broken).is_err(), "{broken}");
+            assert!(interpolated(broken).is_err(), "{broken}");
         }
         let deep = format!("{}x{}", "${U:-".repeat(20), "}".repeat(20));
-        assert!(filled(&deep).unwrap_err().contains("nested"));
+        assert!(interpolated(&deep).unwrap_err().contains("nested"));
     }
 
     #[test]
-    fn lines_of_an_env_file() {
+    fn env_file_supports_quotes_comments_and_export() {
         let text = "# a comment\n\nexport B=2\nC = \"x ${B}\\n\" \nD='$B'\nE=a b # why\nA\nUNKNOWN\nF=\nG=abc$def\n";
-        let found = dotenv(text, &variables()).unwrap();
-        let found: Vec<_> = found.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
+        let entries = parse_env_file(text, &variables()).unwrap();
+        let entries: Vec<_> = entries.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
         assert_eq!(
-            found,
+            entries,
             [("B", "2"), ("C", "x 2\n"), ("D", "$B"), ("E", "a b"), ("A", "1"), ("F", ""), ("G", "abc$def")]
         );
-        assert_eq!(dotenv("x\n=1", &Variables::new()).unwrap_err(), "line 2: \"\" is not a valid variable name");
-        assert!(dotenv("A=\"x", &Variables::new()).unwrap_err().starts_with("line 1"));
+        assert_eq!(
+            parse_env_file("x\n=1", &Variables::new()).unwrap_err(),
+            "line 2: \"\" is not a valid variable name"
+        );
+        assert!(parse_env_file("A=\"x", &Variables::new()).unwrap_err().starts_with("line 1"));
     }
 }

@@ -4,12 +4,12 @@
 //! other causes an error.
 
 mod deploy;
+mod devices;
 mod extends;
 mod field;
-mod devices;
 mod interpolate;
-mod service;
 mod resources;
+mod service;
 mod volumes;
 
 pub use interpolate::Variables;
@@ -17,7 +17,7 @@ pub use resources::{FileObject, Network};
 
 use crate::error::CliError;
 use crate::json::Object;
-use crate::service::one_error;
+use crate::service::combine_errors;
 use field::Field;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,13 +29,13 @@ const MAX_FILE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Problems collected during loading, which become warnings and errors at the end.
 #[derive(Debug, Default)]
-pub struct Report {
+pub struct LoadReport {
     /// Paths of keys that are valid but have no effect in a cluster.
     pub ignored: Vec<String>,
     /// Paths of unknown keys, each with a suggested correction if there is one.
     pub unknown: Vec<(String, Option<String>)>,
     /// Paths of services whose `build` section is ignored.
-    pub built: Vec<String>,
+    pub ignored_builds: Vec<String>,
     /// Names of variables that were used but not set.
     pub unset: Vec<String>,
 }
@@ -59,7 +59,7 @@ pub struct Stack {
 #[derive(Debug)]
 pub struct Service {
     /// Name in the Compose file.
-    pub short: String,
+    pub short_name: String,
     /// Name in the cluster, which includes the stack prefix.
     pub name: String,
     /// Docker's `ServiceSpec`. It refers to secrets and configs by name only; the deploy adds their
@@ -70,7 +70,7 @@ pub struct Service {
 }
 
 /// Inputs of [`load`].
-pub struct Source<'a> {
+pub struct LoadOptions<'a> {
     /// Compose files, or `-` for stdin. Later files override earlier ones.
     pub files: &'a [PathBuf],
     /// Stack name.
@@ -109,33 +109,33 @@ impl Context<'_> {
 }
 
 /// Label with the name of the stack that owns an object.
-pub const NAMESPACE: &str = "com.docker.stack.namespace";
+pub const NAMESPACE_LABEL: &str = "com.docker.stack.namespace";
 /// Service label with the image as written in the Compose file, before it is pinned to a digest.
-pub const IMAGE: &str = "com.docker.stack.image";
+pub const IMAGE_LABEL: &str = "com.docker.stack.image";
 
 /// Loads a stack. Fails if a file is unreadable, has unknown keys or has invalid values.
-pub fn load(source: &Source<'_>) -> Result<Stack, CliError> {
-    let mut report = Report::default();
-    let first = source.files.first().ok_or_else(|| CliError::misuse("no Compose file"))?;
-    let here = std::env::current_dir().unwrap_or_default();
-    let dir = if first == Path::new("-") { here } else { parent(first) };
-    let variables = variables(source, &dir)?;
-    let mut whole = Value::Object(Object::new());
-    for file in source.files {
-        let mut value = read(file)?;
-        fill(&mut value, &variables, &mut report, &mut String::new())
-            .map_err(|why| CliError::new(format!("{}: {why}", file.display())))?;
+pub fn load(options: &LoadOptions<'_>) -> Result<Stack, CliError> {
+    let mut report = LoadReport::default();
+    let first = options.files.first().ok_or_else(|| CliError::usage("no Compose file"))?;
+    let current_dir = std::env::current_dir().unwrap_or_default();
+    let dir = if first == Path::new("-") { current_dir } else { parent_dir(first) };
+    let variables = load_variables(options, &dir)?;
+    let mut merged = Value::Object(Object::new());
+    for file in options.files {
+        let mut value = read_compose_file(file)?;
+        interpolate_all(&mut value, &variables, &mut report, &mut String::new())
+            .map_err(|reason| CliError::new(format!("{}: {reason}", file.display())))?;
         extends::resolve(&mut value, file, &variables, &mut report)?;
-        merge(&mut whole, value, "");
+        merge(&mut merged, value, "");
     }
-    let context = Context { stack: source.stack, dir: &dir, variables: &variables };
-    let stack = convert(&whole, source.profiles, &context, &mut report);
+    let context = Context { stack: options.stack, dir: &dir, variables: &variables };
+    let stack = convert(&merged, options.profiles, &context, &mut report);
     // Report unknown keys first, because a misspelled key often causes the other errors.
-    unknown(&report.unknown)?;
-    Ok(finish(stack?, report))
+    reject_unknown_keys(&report.unknown)?;
+    Ok(add_warnings(stack?, report))
 }
 
-fn parent(file: &Path) -> PathBuf {
+fn parent_dir(file: &Path) -> PathBuf {
     let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned())
 }
@@ -153,26 +153,26 @@ const NOT_SUPPORTED: [&str; 8] = [
 ];
 
 /// Returns one error that lists all unknown keys, if there are any.
-fn unknown(keys: &[(String, Option<String>)]) -> Result<(), CliError> {
+fn reject_unknown_keys(keys: &[(String, Option<String>)]) -> Result<(), CliError> {
     if keys.is_empty() {
         return Ok(());
     }
-    let line = |(place, meant): &(String, Option<String>)| match meant {
-        Some(meant) => CliError::new(format!("{place}: unknown key; did you mean {meant}?")),
-        None if NOT_SUPPORTED.iter().any(|key| place.rsplit('.').next() == Some(key)) => {
-            CliError::new(format!("{place}: not supported"))
+    let line = |(path, suggestion): &(String, Option<String>)| match suggestion {
+        Some(suggestion) => CliError::new(format!("{path}: unknown key; did you mean {suggestion}?")),
+        None if NOT_SUPPORTED.iter().any(|key| path.rsplit('.').next() == Some(key)) => {
+            CliError::new(format!("{path}: not supported"))
         }
-        None => CliError::new(format!("{place}: unknown key")),
+        None => CliError::new(format!("{path}: unknown key")),
     };
-    let them = if keys.len() == 1 { "it" } else { "them" };
-    one_error(keys.iter().map(line).collect())
-        .map_err(|error| error.hint(format!("correct {them}, remove {them}, or prefix {them} with x-")))
+    let pronoun = if keys.len() == 1 { "it" } else { "them" };
+    combine_errors(keys.iter().map(line).collect())
+        .map_err(|error| error.hint(format!("correct {pronoun}, remove {pronoun}, or prefix {pronoun} with x-")))
 }
 
-fn finish(mut stack: Stack, mut report: Report) -> Stack {
-    for place in &report.built {
+fn add_warnings(mut stack: Stack, mut report: LoadReport) -> Stack {
+    for path in &report.ignored_builds {
         stack.warnings.push(format!(
-            "{place}.build: not supported: nothing is built, and the nodes pull {place}.image from the registry"
+            "{path}.build: not supported: nothing is built, and the nodes pull {path}.image from the registry"
         ));
     }
     if !report.ignored.is_empty() {
@@ -189,39 +189,39 @@ fn finish(mut stack: Stack, mut report: Report) -> Stack {
 }
 
 /// Loads the variables for interpolation. The process environment overrides the environment files.
-fn variables(source: &Source<'_>, dir: &Path) -> Result<Variables, CliError> {
-    let mut files: Vec<PathBuf> = source.env_files.to_vec();
+fn load_variables(options: &LoadOptions<'_>, dir: &Path) -> Result<Variables, CliError> {
+    let mut files: Vec<PathBuf> = options.env_files.to_vec();
     if files.is_empty() && dir.join(".env").is_file() {
         files.push(dir.join(".env"));
     }
     let mut variables = Variables::new();
     for file in files {
-        let text = text_of(&file)?;
-        let found = interpolate::dotenv(&text, &source.environment)
-            .map_err(|why| CliError::new(format!("{}: {why}", file.display())))?;
-        variables.extend(found);
+        let text = read_text(&file)?;
+        let entries = interpolate::parse_env_file(&text, &options.environment)
+            .map_err(|reason| CliError::new(format!("{}: {reason}", file.display())))?;
+        variables.extend(entries);
     }
-    variables.extend(source.environment.clone());
+    variables.extend(options.environment.clone());
     Ok(variables)
 }
 
 /// Reads a text file, or stdin for `-`. Fails if it is larger than [`MAX_FILE_BYTES`].
-pub fn text_of(file: &Path) -> Result<String, CliError> {
+pub fn read_text(file: &Path) -> Result<String, CliError> {
     let mut text = String::new();
-    let read = if file == Path::new("-") {
+    let result = if file == Path::new("-") {
         std::io::stdin().lock().take(MAX_FILE_BYTES + 1).read_to_string(&mut text)
     } else {
         std::fs::File::open(file).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text))
     };
-    read.map_err(|error| CliError::new(format!("{}: {error}", file.display())))?;
+    result.map_err(|error| CliError::new(format!("{}: {error}", file.display())))?;
     if text.len() as u64 > MAX_FILE_BYTES {
         return Err(CliError::new(format!("{}: exceeds the size limit of {MAX_FILE_BYTES} bytes", file.display())));
     }
     Ok(text)
 }
 
-fn read(file: &Path) -> Result<Value, CliError> {
-    let text = text_of(file).map_err(|error| {
+fn read_compose_file(file: &Path) -> Result<Value, CliError> {
+    let text = read_text(file).map_err(|error| {
         CliError::new(format!("--compose-file {error}"))
             .hint("specify a Compose file: --compose-file FILE (-c), or - for standard input")
     })?;
@@ -246,36 +246,41 @@ pub fn parse(text: &str, file: &Path) -> Result<Value, CliError> {
     };
     let message = error.render_with_formatter(&serde_saphyr::UserMessageFormatter);
     Err(CliError::new(match error.location() {
-        Some(at) => {
-            let place = format!(" at line {}, column {}", at.line(), at.column());
-            let why = message.strip_suffix(&place).unwrap_or(&message);
-            format!("{}:{}:{}: {why}", file.display(), at.line(), at.column())
+        Some(location) => {
+            let position_suffix = format!(" at line {}, column {}", location.line(), location.column());
+            let reason = message.strip_suffix(&position_suffix).unwrap_or(&message);
+            format!("{}:{}:{}: {reason}", file.display(), location.line(), location.column())
         }
         None => format!("{}: {message}", file.display()),
     }))
 }
 
 /// Interpolates all strings in `value` recursively. `path` tracks the location for errors.
-fn fill(value: &mut Value, variables: &Variables, report: &mut Report, at: &mut String) -> Result<(), String> {
+fn interpolate_all(
+    value: &mut Value,
+    variables: &Variables,
+    report: &mut LoadReport,
+    path: &mut String,
+) -> Result<(), String> {
     match value {
         Value::String(text) if text.contains('$') => {
-            *text =
-                interpolate::interpolate(text, variables, &mut report.unset).map_err(|why| format!("{at}: {why}"))?;
+            *text = interpolate::interpolate(text, variables, &mut report.unset)
+                .map_err(|reason| format!("{path}: {reason}"))?;
         }
         Value::Array(list) => {
             for item in list {
-                fill(item, variables, report, at)?;
+                interpolate_all(item, variables, report, path)?;
             }
         }
         Value::Object(map) => {
             for (key, value) in map {
-                let length = at.len();
+                let length = path.len();
                 if length > 0 {
-                    at.push('.');
+                    path.push('.');
                 }
-                at.push_str(key);
-                fill(value, variables, report, at)?;
-                at.truncate(length);
+                path.push_str(key);
+                interpolate_all(value, variables, report, path)?;
+                path.truncate(length);
             }
         }
         _ => {}
@@ -284,18 +289,18 @@ fn fill(value: &mut Value, variables: &Variables, report: &mut Report, at: &mut 
 }
 
 /// Keys that accept either a mapping or the equivalent list: `{A: 1, B: null}` or `[A=1, B]`.
-const PAIRS: [&str; 5] = ["environment", "labels", "sysctls", "networks", "depends_on"];
+const LIST_OR_MAP_KEYS: [&str; 5] = ["environment", "labels", "sysctls", "networks", "depends_on"];
 
 /// The subset of [`LIST_OR_MAP_KEYS`] whose values are strings or null.
-const TEXTS: [&str; 3] = ["environment", "labels", "sysctls"];
+const STRING_MAP_KEYS: [&str; 3] = ["environment", "labels", "sysctls"];
 
 /// Merges an overriding value into `into`. `key` is the key that both values are stored under.
 ///
 /// Mappings are merged by key, and lists are concatenated without duplicates. Commands and all
 /// other values are replaced.
 pub fn merge(into: &mut Value, mut from: Value, key: &str) {
-    if into.is_object() != from.is_object() && PAIRS.contains(&key) {
-        [&mut *into, &mut from].into_iter().for_each(pair_up);
+    if into.is_object() != from.is_object() && LIST_OR_MAP_KEYS.contains(&key) {
+        [&mut *into, &mut from].into_iter().for_each(list_to_mapping);
     }
     match (into, from) {
         (Value::Object(into), Value::Object(from)) => {
@@ -303,15 +308,15 @@ pub fn merge(into: &mut Value, mut from: Value, key: &str) {
                 match into.get_mut(&name) {
                     // A null value changes nothing, except in string maps, where it means a name
                     // without a value.
-                    Some(_) if value.is_null() && !TEXTS.contains(&key) => {}
-                    Some(known) => merge(known, value, &name),
+                    Some(_) if value.is_null() && !STRING_MAP_KEYS.contains(&key) => {}
+                    Some(existing) => merge(existing, value, &name),
                     None => drop(into.insert(name, value)),
                 }
             }
         }
         // A volume replaces an earlier one with the same target path.
         (Value::Array(into), Value::Array(from)) if key == "volumes" => {
-            into.retain(|old| !from.iter().any(|new| mounted_at(new) == mounted_at(old)));
+            into.retain(|old| !from.iter().any(|new| mount_target(new) == mount_target(old)));
             into.extend(from);
         }
         (Value::Array(into), Value::Array(from)) if !["command", "entrypoint", "test"].contains(&key) => {
@@ -321,7 +326,7 @@ pub fn merge(into: &mut Value, mut from: Value, key: &str) {
     }
 }
 
-fn mounted_at(volume: &Value) -> Option<&str> {
+fn mount_target(volume: &Value) -> Option<&str> {
     match volume.as_str() {
         Some(text) => text.split(':').nth(1).or(Some(text)),
         None => volume.get("target")?.as_str(),
@@ -329,7 +334,7 @@ fn mounted_at(volume: &Value) -> Option<&str> {
 }
 
 /// Converts a list of `KEY=VALUE` strings to the equivalent mapping.
-fn pair_up(value: &mut Value) {
+fn list_to_mapping(value: &mut Value) {
     let Value::Array(list) = value else { return };
     let pair = |item: &Value| match item.as_str()?.split_once('=') {
         Some((key, value)) => Some((key.to_owned(), Value::from(value))),
@@ -341,64 +346,74 @@ fn pair_up(value: &mut Value) {
     }
 }
 
-fn convert(whole: &Value, profiles: &[String], context: &Context<'_>, report: &mut Report) -> Result<Stack, CliError> {
-    let none = Value::Object(Object::new());
-    let top = Field::of("", whole);
-    for key in top.map()?.keys() {
+fn convert(
+    merged: &Value,
+    profiles: &[String],
+    context: &Context<'_>,
+    report: &mut LoadReport,
+) -> Result<Stack, CliError> {
+    let empty = Value::Object(Object::new());
+    let root = Field::new("", merged);
+    for key in root.map()?.keys() {
         let known = ["version", "name", "services", "networks", "volumes", "secrets", "configs"];
         if !known.contains(&key.as_str()) && !key.starts_with("x-") {
-            report.unknown.push((key.clone(), field::meant(key, &known)));
+            report.unknown.push((key.clone(), field::suggest_key(key, &known)));
         }
     }
-    let section = |key: &'static str| Field::of(key, whole.get(key).filter(|v| !v.is_null()).unwrap_or(&none));
+    let section = |key: &'static str| Field::new(key, merged.get(key).filter(|v| !v.is_null()).unwrap_or(&empty));
     let volumes = volumes::volumes(&section("volumes"), context, report)?;
-    let mut secrets = resources::files(&section("secrets"), resources::Kind::Secret, context, report)?;
-    let mut configs = resources::files(&section("configs"), resources::Kind::Config, context, report)?;
+    let mut secrets = resources::file_objects(&section("secrets"), resources::FileKind::Secret, context, report)?;
+    let mut configs = resources::file_objects(&section("configs"), resources::FileKind::Config, context, report)?;
     let mut networks = resources::networks(&section("networks"), context, report)?;
-    let given = service::Given { volumes: &volumes, secrets: &secrets, configs: &configs, networks: &networks };
-    let (mut services, mut failed) = (Vec::new(), Vec::new());
-    let mut used = service::Used::default();
+    let declared =
+        service::DeclaredResources { volumes: &volumes, secrets: &secrets, configs: &configs, networks: &networks };
+    let (mut services, mut errors) = (Vec::new(), Vec::new());
+    let mut used = service::UsedResources::default();
     for (name, field) in section("services").entries()? {
-        let of = field.get("profiles").map(|field| field.texts()).transpose()?.unwrap_or_default();
-        if of.is_empty() || of.iter().any(|profile| profiles.contains(profile)) {
-            match service::service(name, &field, &given, &mut used, context, report) {
+        let service_profiles = field.get("profiles").map(|field| field.texts()).transpose()?.unwrap_or_default();
+        if service_profiles.is_empty() || service_profiles.iter().any(|profile| profiles.contains(profile)) {
+            match service::convert_service(name, &field, &declared, &mut used, context, report) {
                 Ok(service) => services.push(service),
-                Err(error) => failed.push(error),
+                Err(error) => errors.push(error),
             }
         }
     }
-    one_error(failed)?;
+    combine_errors(errors)?;
     if services.is_empty() {
         return Err(CliError::new("no services to deploy")
             .hint("if all services belong to profiles, enable one with --profile NAME"));
     }
     // Unused resources are not created.
-    networks.retain(|network| used.networks.contains(&network.short));
-    secrets.retain(|file| used.secrets.contains(&file.short));
-    configs.retain(|file| used.configs.contains(&file.short));
+    networks.retain(|network| used.networks.contains(&network.short_name));
+    secrets.retain(|file| used.secrets.contains(&file.short_name));
+    configs.retain(|file| used.configs.contains(&file.short_name));
     let known: BTreeMap<String, BTreeSet<String>> =
-        services.iter().map(|s| (s.short.clone(), s.depends_on.clone())).collect();
+        services.iter().map(|s| (s.short_name.clone(), s.depends_on.clone())).collect();
     for service in &services {
         if let Some(missing) = service.depends_on.iter().find(|name| !known.contains_key(*name)) {
-            return Err(CliError::new(format!("services.{}.depends_on: undefined service {missing}", service.short)));
+            return Err(CliError::new(format!(
+                "services.{}.depends_on: undefined service {missing}",
+                service.short_name
+            )));
         }
     }
-    Ok(Stack { networks, secrets, configs, services: in_order(services)?, warnings: Vec::new() })
+    Ok(Stack { networks, secrets, configs, services: sort_by_dependencies(services)?, warnings: Vec::new() })
 }
 
 /// Sorts the services by name, except that each comes after its dependencies. Fails on a cycle.
-fn in_order(mut left: Vec<Service>) -> Result<Vec<Service>, CliError> {
-    left.sort_by(|a, b| a.short.cmp(&b.short));
-    let mut done: Vec<Service> = Vec::new();
-    while !left.is_empty() {
-        let ready = left.iter().position(|s| s.depends_on.iter().all(|name| done.iter().any(|d| d.short == *name)));
-        let Some(at) = ready else {
-            let names: Vec<&str> = left.iter().map(|service| service.short.as_str()).collect();
+fn sort_by_dependencies(mut remaining: Vec<Service>) -> Result<Vec<Service>, CliError> {
+    remaining.sort_by(|a, b| a.short_name.cmp(&b.short_name));
+    let mut sorted: Vec<Service> = Vec::new();
+    while !remaining.is_empty() {
+        let ready =
+            remaining.iter().position(|s| s.depends_on.iter().all(|name| sorted.iter().any(|d| d.short_name == *name)));
+        let Some(index) = ready else {
+            let names: Vec<&str> = remaining.iter().map(|service| service.short_name.as_str()).collect();
             return Err(CliError::new(format!("depends_on contains a cycle: {}", names.join(", "))));
         };
-        done.push(left.remove(at));
+        sorted.push(remaining.remove(index));
     }
-    Ok(done)
+    Ok(sorted)
 }
 
 #[cfg(test)]

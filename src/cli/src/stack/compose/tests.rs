@@ -1,11 +1,11 @@
 //! Tests of the Compose file loader.
 use super::*;
-use crate::json::text;
+use crate::json::str_at;
 use serde_json::json;
 
-struct Files(tempfile::TempDir);
+struct TestFiles(tempfile::TempDir);
 
-impl Files {
+impl TestFiles {
     fn new(files: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         files.iter().for_each(|(name, content)| std::fs::write(dir.path().join(name), content).unwrap());
@@ -20,15 +20,15 @@ impl Files {
         let files: Vec<PathBuf> = names.iter().map(|name| self.0.path().join(name)).collect();
         let profiles: Vec<String> = profiles.iter().map(|p| (*p).to_owned()).collect();
         let environment = Variables::from([("HOME".to_owned(), "/home/ann".to_owned())]);
-        load(&Source { files: &files, stack: "st", profiles: &profiles, environment, env_files: &[] })
+        load(&LoadOptions { files: &files, stack: "st", profiles: &profiles, environment, env_files: &[] })
     }
 }
 
-fn spec(stack: &Stack, short: &str) -> Value {
-    Value::Object(stack.services.iter().find(|service| service.short == short).unwrap().spec.clone())
+fn spec(stack: &Stack, short_name: &str) -> Value {
+    Value::Object(stack.services.iter().find(|service| service.short_name == short_name).unwrap().spec.clone())
 }
 
-const FULL: &str = r#"
+const FULL_COMPOSE_FILE: &str = r#"
 version: "3.8"
 x-common: &common
   logging: {driver: json-file, options: {max-size: 10m}}
@@ -70,9 +70,9 @@ configs: {motd: {content: "hi $$you"}}
 "#;
 
 #[test]
-fn a_whole_file_becomes_what_docker_stack_makes_of_it() {
-    let files = Files::new(&[
-        ("compose.yml", FULL),
+fn full_file_converts_like_docker_stack() {
+    let files = TestFiles::new(&[
+        ("compose.yml", FULL_COMPOSE_FILE),
         (".env", "TAG=2\nFROM_FILE=x y\n"),
         ("web.env", "C=from-file\nD=4\n"),
         ("token", "hunter2"),
@@ -104,7 +104,7 @@ fn a_whole_file_becomes_what_docker_stack_makes_of_it() {
     let site = files.0.path().join("./site").display().to_string();
     assert_eq!(container["Mounts"][0]["Source"], "st_data");
     assert_eq!(container["Mounts"][0]["VolumeOptions"]["DriverConfig"]["Name"], "local");
-    assert_eq!(Path::new(text(&container["Mounts"][1], "/Source")), std::path::absolute(site).unwrap());
+    assert_eq!(Path::new(str_at(&container["Mounts"][1], "/Source")), std::path::absolute(site).unwrap());
     assert_eq!(container["Mounts"][2]["TmpfsOptions"]["SizeBytes"], 64 << 20);
     assert_eq!(web["TaskTemplate"]["LogDriver"], json!({ "Name": "json-file", "Options": { "max-size": "10m" } }));
     assert_eq!(web["TaskTemplate"]["Networks"], json!([{ "Target": "st_front", "Aliases": ["www", "web"] }]));
@@ -127,8 +127,8 @@ fn a_whole_file_becomes_what_docker_stack_makes_of_it() {
 }
 
 #[test]
-fn every_key_that_is_not_known_is_named_in_one_error() {
-    let files = Files::new(&[(
+fn all_unknown_keys_are_reported_in_one_error() {
+    let files = TestFiles::new(&[(
         "c.yml",
         "services: {a: {image: x, imagge: y, colour: red, deploy: {replcas: 2}, healthcheck: {tset: z}}}\nservics: {}\nx-mine: 1\n",
     )]);
@@ -146,8 +146,8 @@ fn every_key_that_is_not_known_is_named_in_one_error() {
 
 /// Regression test: both `imag:` and `build:` were reported as a missing image.
 #[test]
-fn a_key_is_named_and_not_what_is_missing_because_of_it() {
-    let load = |file: &str| Files::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
+fn misspelled_key_is_reported_instead_of_missing_value() {
+    let load = |file: &str| TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
     let error = load("services: {web: {imag: nginx}}");
     assert_eq!(error.message(), "services.web.imag: unknown key; did you mean image?");
     assert_eq!(error.hint_text(), Some("correct it, remove it, or prefix it with x-"));
@@ -161,14 +161,14 @@ fn a_key_is_named_and_not_what_is_missing_because_of_it() {
 }
 
 #[test]
-fn an_error_in_yaml_has_the_file_the_line_and_the_column_and_no_more() {
+fn yaml_error_shows_file_line_and_column() {
     for (file, line) in
         [("services:\n  web:\n    image: x\n   ports: [1]\n", "4"), ("a: 1\na: 2\n", "2"), ("services: [", "1")]
     {
-        let files = Files::new(&[("c.yml", file)]);
+        let files = TestFiles::new(&[("c.yml", file)]);
         let error = files.load(&["c.yml"]).unwrap_err().message().to_owned();
-        let place = format!("{}:{line}:", files.0.path().join("c.yml").display());
-        let rest = error.strip_prefix(&place).unwrap_or_else(|| panic!("{error}"));
+        let expected = format!("{}:{line}:", files.0.path().join("c.yml").display());
+        let rest = error.strip_prefix(&expected).unwrap_or_else(|| panic!("{error}"));
         assert!(rest.starts_with(|c: char| c.is_ascii_digit()) && rest.len() > 10, "{error}");
         for noise in ["<input>", "error:", "\n", "column", "Options"] {
             assert!(!error.contains(noise), "{noise:?} in {error}");
@@ -177,8 +177,8 @@ fn an_error_in_yaml_has_the_file_the_line_and_the_column_and_no_more() {
 }
 
 #[test]
-fn later_files_lie_over_earlier_ones_and_services_extend_others() {
-    let files = Files::new(&[
+fn override_files_and_extends_are_merged() {
+    let files = TestFiles::new(&[
         (
             "a.yml",
             "services: {web: {image: x:1, command: [a], environment: {A: 1}, ports: ['80:80'], deploy: {replicas: 2}}}",
@@ -203,8 +203,8 @@ fn later_files_lie_over_earlier_ones_and_services_extend_others() {
 }
 
 #[test]
-fn a_key_with_nothing_under_it_changes_nothing_and_a_mode_is_octal() {
-    let files = Files::new(&[
+fn null_override_is_ignored_and_file_mode_is_octal() {
+    let files = TestFiles::new(&[
         (
             "a.yml",
             "{services: {web: {image: x, environment: {A: 1, B: 2}, volumes: ['data:/d'], secrets: [{source: key, mode: \"0400\"}, {source: key, target: k2, mode: 0440}]}}, volumes: {data: {external: true}}, secrets: {key: {external: true}}}",
@@ -220,8 +220,8 @@ fn a_key_with_nothing_under_it_changes_nothing_and_a_mode_is_octal() {
 }
 
 #[test]
-fn what_an_extended_service_names_lies_beside_its_own_file() {
-    let files = Files::new(&[("a.yml", "services: {web: {extends: {file: common/base.yml, service: web}}}")]);
+fn extended_service_paths_are_relative_to_its_file() {
+    let files = TestFiles::new(&[("a.yml", "services: {web: {extends: {file: common/base.yml, service: web}}}")]);
     let common = files.0.path().join("common");
     std::fs::create_dir(&common).unwrap();
     let base = "services: {web: {image: x, env_file: web.env, volumes: ['./conf:/etc/conf:ro']}}";
@@ -234,8 +234,8 @@ fn what_an_extended_service_names_lies_beside_its_own_file() {
 }
 
 #[test]
-fn what_a_port_asks_of_the_mesh_stands_among_the_labels() {
-    let files = Files::new(&[(
+fn port_options_become_service_labels() {
+    let files = TestFiles::new(&[(
         "c.yml",
         "services: {web: {image: x, ports: [{target: 80, published: 8080, protocol: http}, 'published=81,target=82,sticky=source'], deploy: {labels: {a: b}}}}",
     )]);
@@ -247,17 +247,17 @@ fn what_a_port_asks_of_the_mesh_stands_among_the_labels() {
 }
 
 #[test]
-fn profiles_choose_services() {
-    let files = Files::new(&[("c.yml", "services: {a: {image: x}, b: {image: y, profiles: [debug]}}")]);
+fn profiles_select_services() {
+    let files = TestFiles::new(&[("c.yml", "services: {a: {image: x}, b: {image: y, profiles: [debug]}}")]);
     assert_eq!(files.load(&["c.yml"]).unwrap().services.len(), 1);
     assert_eq!(files.load_with(&["c.yml"], &["debug"]).unwrap().services.len(), 2);
-    let files = Files::new(&[("c.yml", "services: {b: {image: y, profiles: [debug]}}")]);
+    let files = TestFiles::new(&[("c.yml", "services: {b: {image: y, profiles: [debug]}}")]);
     assert!(files.load(&["c.yml"]).unwrap_err().message().contains("no service"));
 }
 
 #[test]
-fn what_makes_no_sense_is_told_with_its_place() {
-    for (file, place) in [
+fn invalid_value_error_includes_key_path() {
+    for (file, expected) in [
         ("services: {a: {}}", "services.a: image is missing"),
         ("services: {a: {image: x, deploy: {replicas: many}}}", "services.a.deploy.replicas: \"many\""),
         ("services: {a: {image: x, volumes: ['data:/d']}}", "services.a.volumes[0]: undefined volume data"),
@@ -277,21 +277,21 @@ fn what_makes_no_sense_is_told_with_its_place() {
         ("- a\n- b\n", "not a Compose file"),
         ("services: [", "c.yml"),
     ] {
-        let error = Files::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
-        assert!(error.message().contains(place), "{file}: {error}");
+        let error = TestFiles::new(&[("c.yml", file)]).load(&["c.yml"]).unwrap_err();
+        assert!(error.message().contains(expected), "{file}: {error}");
     }
     // The parser must reject exponentially nested aliases ("billion laughs").
     let mut bomb = "a0: &a0 [x,x,x,x,x,x,x,x,x]\n".to_owned();
     for n in 1..20 {
-        let before = format!("*a{},", n - 1).repeat(9);
-        bomb.push_str(&format!("a{n}: &a{n} [{before}]\n"));
+        let aliases = format!("*a{},", n - 1).repeat(9);
+        bomb.push_str(&format!("a{n}: &a{n} [{aliases}]\n"));
     }
     assert!(parse(&bomb, Path::new("bomb.yml")).is_err());
 }
 
 #[test]
-fn hardware_the_nodes_network_and_templates_are_taken_though_dockers_stacks_pass_over_them() {
-    let files = Files::new(&[(
+fn devices_host_network_and_templates_are_supported() {
+    let files = TestFiles::new(&[(
         "compose.yml",
         r#"
 services:
@@ -320,7 +320,7 @@ configs: {app: {content: "{{.Service.Name}}", template_driver: golang}}
     assert_eq!(model["Labels"]["peer.gpus"], "2");
     assert_eq!(model["TaskTemplate"]["Networks"], json!([{ "Target": "host", "Aliases": [] }]));
     assert_eq!(stack.configs[0].content.as_ref().unwrap().templating(), json!({ "Name": "golang" }));
-    for (service, why) in [
+    for (service, expected) in [
         ("devices: [fuse]", "devices[0]: device \"fuse\": expected absolute paths"),
         ("gpus: some", "gpus: GPUs \"some\": expected all"),
         ("gpus: [{count: 1}, {count: 2}]", "more than one request"),
@@ -328,7 +328,7 @@ configs: {app: {content: "{{.Service.Name}}", template_driver: golang}}
         ("deploy: {resources: {reservations: {devices: [{capabilities: [tpu]}]}}}", "only [gpu]"),
     ] {
         let file = format!("services: {{ a: {{ image: x, {service} }} }}");
-        let error = Files::new(&[("c.yml", &file)]).load(&["c.yml"]).unwrap_err();
-        assert!(error.message().contains(why), "{service}: {}", error.message());
+        let error = TestFiles::new(&[("c.yml", &file)]).load(&["c.yml"]).unwrap_err();
+        assert!(error.message().contains(expected), "{service}: {}", error.message());
     }
 }

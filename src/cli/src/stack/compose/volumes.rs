@@ -1,11 +1,11 @@
 //! Conversion of top-level volumes and of a service's volume, bind and tmpfs mounts.
 
 use super::field::Field;
-use super::resources::{labelled, name_of};
-use super::{Context, Report};
+use super::resources::{labels_with_namespace, resolve_name};
+use super::{Context, LoadReport};
 use crate::error::CliError;
+use crate::json::{Object, child_object, put, put_if_true};
 use crate::units::Bytes;
-use crate::json::{Object, child, put, put_true};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -20,25 +20,25 @@ pub struct Volume {
 pub fn volumes(
     section: &Field<'_>,
     context: &Context<'_>,
-    report: &mut Report,
+    report: &mut LoadReport,
 ) -> Result<BTreeMap<String, Volume>, CliError> {
-    let none = Value::Object(Object::new());
+    let empty = Value::Object(Object::new());
     let mut volumes = BTreeMap::new();
-    for (short, field) in section.entries()? {
-        let field = if field.value.is_null() { Field::of(field.at, &none) } else { field };
-        field.check(&["name", "external", "driver", "driver_opts", "labels"], &[], report)?;
-        let (name, external) = name_of(short, &field, context)?;
+    for (short_name, field) in section.entries()? {
+        let field = if field.value.is_null() { Field::new(field.path, &empty) } else { field };
+        field.check_keys(&["name", "external", "driver", "driver_opts", "labels"], &[], report)?;
+        let (name, external) = resolve_name(short_name, &field, context)?;
         let mut options = Object::new();
         if !external {
-            put(&mut options, "Labels", json!(labelled(&field, context)?));
+            put(&mut options, "Labels", json!(labels_with_namespace(&field, context)?));
             if let Some(driver) = field.get("driver") {
-                put(child(&mut options, "DriverConfig"), "Name", driver.text()?);
+                put(child_object(&mut options, "DriverConfig"), "Name", driver.text()?);
             }
             if let Some(driver_opts) = field.get("driver_opts") {
-                put(child(&mut options, "DriverConfig"), "Options", json!(driver_opts.labels()?));
+                put(child_object(&mut options, "DriverConfig"), "Options", json!(driver_opts.labels()?));
             }
         }
-        volumes.insert(short.to_owned(), Volume { name, options });
+        volumes.insert(short_name.to_owned(), Volume { name, options });
     }
     Ok(volumes)
 }
@@ -48,102 +48,111 @@ pub fn mount(
     field: &Field<'_>,
     volumes: &BTreeMap<String, Volume>,
     context: &Context<'_>,
-    report: &mut Report,
+    report: &mut LoadReport,
 ) -> Result<Value, CliError> {
     let mut mount = Object::new();
-    let (kind, source) =
-        if field.value.is_object() { long(field, &mut mount, report)? } else { short(field, &mut mount)? };
+    let (kind, source) = if field.value.is_object() {
+        parse_long_syntax(field, &mut mount, report)?
+    } else {
+        parse_short_syntax(field, &mut mount)?
+    };
     put(&mut mount, "Type", kind.as_str());
     match (kind.as_str(), source.as_str()) {
-        ("bind", "") => return Err(field.bad("source is missing: a bind mount requires a path on the node")),
+        ("bind", "") => return Err(field.error("source is missing: a bind mount requires a path on the node")),
         ("bind", path) => put(&mut mount, "Source", context.path(path).display().to_string()),
         ("tmpfs", "") => {}
-        ("tmpfs", _) => return Err(field.bad("a tmpfs mount cannot have a source")),
+        ("tmpfs", _) => return Err(field.error("a tmpfs mount cannot have a source")),
         ("volume", "") => {}
         ("volume", name) => {
-            let known = volumes.get(name).ok_or_else(|| {
+            let volume = volumes.get(name).ok_or_else(|| {
                 field
-                    .bad(format!("undefined volume {name}"))
+                    .error(format!("undefined volume {name}"))
                     .hint(format!("define it at the top level: volumes: {{{name}: {{}}}}"))
             })?;
-            put(&mut mount, "Source", known.name.as_str());
-            let options = child(&mut mount, "VolumeOptions");
-            options.extend(known.options.clone());
+            put(&mut mount, "Source", volume.name.as_str());
+            let options = child_object(&mut mount, "VolumeOptions");
+            options.extend(volume.options.clone());
             if options.is_empty() {
                 mount.remove("VolumeOptions");
             }
         }
-        (other, _) => return Err(field.bad(format!("type {other:?} is not supported: expected bind, volume or tmpfs"))),
+        (other, _) => {
+            return Err(field.error(format!("type {other:?} is not supported: expected bind, volume or tmpfs")));
+        }
     }
     Ok(Value::Object(mount))
 }
 
-fn short(field: &Field<'_>, mount: &mut Object) -> Result<(String, String), CliError> {
+fn parse_short_syntax(field: &Field<'_>, mount: &mut Object) -> Result<(String, String), CliError> {
     let text = field.text()?;
     let parts: Vec<&str> = text.split(':').collect();
     let (source, target, options) = match parts[..] {
         [target] => ("", target, ""),
         [source, target] => (source, target, ""),
         [source, target, options] => (source, target, options),
-        _ => return Err(field.bad(format!("{text:?}: expected SOURCE:TARGET[:OPTIONS]"))),
+        _ => return Err(field.error(format!("{text:?}: expected SOURCE:TARGET[:OPTIONS]"))),
     };
     if !target.starts_with('/') {
-        return Err(field.bad(format!("{target:?}: expected an absolute path in the container")));
+        return Err(field.error(format!("{target:?}: expected an absolute path in the container")));
     }
     put(mount, "Target", target);
     let is_path = source.starts_with(['.', '/', '~']);
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option {
-            "ro" => put_true(mount, "ReadOnly", true),
+            "ro" => put_if_true(mount, "ReadOnly", true),
             // Read-write is the default. SELinux labelling is left to the engine.
             "rw" | "z" | "Z" => {}
-            "nocopy" => put_true(child(mount, "VolumeOptions"), "NoCopy", true),
+            "nocopy" => put_if_true(child_object(mount, "VolumeOptions"), "NoCopy", true),
             "rprivate" | "private" | "rshared" | "shared" | "rslave" | "slave" if is_path => {
-                put(child(mount, "BindOptions"), "Propagation", option);
+                put(child_object(mount, "BindOptions"), "Propagation", option);
             }
-            _ => return Err(field.bad(format!("unknown option {option:?}"))),
+            _ => return Err(field.error(format!("unknown option {option:?}"))),
         }
     }
     Ok((if is_path { "bind" } else { "volume" }.to_owned(), source.to_owned()))
 }
 
-fn long(field: &Field<'_>, mount: &mut Object, report: &mut Report) -> Result<(String, String), CliError> {
+fn parse_long_syntax(
+    field: &Field<'_>,
+    mount: &mut Object,
+    report: &mut LoadReport,
+) -> Result<(String, String), CliError> {
     let known = ["type", "source", "target", "read_only", "consistency", "bind", "volume", "tmpfs"];
-    field.check(&known, &[], report)?;
+    field.check_keys(&known, &[], report)?;
     let text = |key: &str| field.get(key).map(|value| value.text()).transpose();
-    let kind = text("type")?.ok_or_else(|| field.bad("type is missing: expected bind, volume or tmpfs"))?;
-    put(mount, "Target", text("target")?.ok_or_else(|| field.bad("target is missing"))?);
+    let kind = text("type")?.ok_or_else(|| field.error("type is missing: expected bind, volume or tmpfs"))?;
+    put(mount, "Target", text("target")?.ok_or_else(|| field.error("target is missing"))?);
     if let Some(read_only) = field.get("read_only") {
-        put_true(mount, "ReadOnly", read_only.truth()?);
+        put_if_true(mount, "ReadOnly", read_only.boolean()?);
     }
     if let Some(consistency) = text("consistency")? {
         put(mount, "Consistency", consistency);
     }
     if let Some(bind) = field.get("bind") {
-        bind.check(&["propagation", "create_host_path"], &["selinux"], report)?;
+        bind.check_keys(&["propagation", "create_host_path"], &["selinux"], report)?;
         if let Some(propagation) = bind.get("propagation") {
-            put(child(mount, "BindOptions"), "Propagation", propagation.text()?);
+            put(child_object(mount, "BindOptions"), "Propagation", propagation.text()?);
         }
         if let Some(create) = bind.get("create_host_path") {
-            put_true(child(mount, "BindOptions"), "CreateMountpoint", create.truth()?);
+            put_if_true(child_object(mount, "BindOptions"), "CreateMountpoint", create.boolean()?);
         }
     }
     if let Some(volume) = field.get("volume") {
-        volume.check(&["nocopy", "subpath"], &[], report)?;
+        volume.check_keys(&["nocopy", "subpath"], &[], report)?;
         if let Some(nocopy) = volume.get("nocopy") {
-            put_true(child(mount, "VolumeOptions"), "NoCopy", nocopy.truth()?);
+            put_if_true(child_object(mount, "VolumeOptions"), "NoCopy", nocopy.boolean()?);
         }
         if let Some(subpath) = volume.get("subpath") {
-            put(child(mount, "VolumeOptions"), "Subpath", subpath.text()?);
+            put(child_object(mount, "VolumeOptions"), "Subpath", subpath.text()?);
         }
     }
     if let Some(tmpfs) = field.get("tmpfs") {
-        tmpfs.check(&["size", "mode"], &[], report)?;
+        tmpfs.check_keys(&["size", "mode"], &[], report)?;
         if let Some(size) = tmpfs.get("size") {
-            put(child(mount, "TmpfsOptions"), "SizeBytes", size.parsed::<Bytes>()?.0);
+            put(child_object(mount, "TmpfsOptions"), "SizeBytes", size.parsed::<Bytes>()?.0);
         }
         if let Some(mode) = tmpfs.get("mode") {
-            put(child(mount, "TmpfsOptions"), "Mode", mode.mode()?);
+            put(child_object(mount, "TmpfsOptions"), "Mode", mode.mode()?);
         }
     }
     Ok((kind, text("source")?.unwrap_or_default()))
@@ -159,15 +168,15 @@ pub fn tmpfs(field: &Field<'_>) -> Result<Value, CliError> {
     for option in options.split(',').filter(|option| !option.is_empty()) {
         match option.split_once('=') {
             Some(("size", size)) => {
-                let size: Bytes = size.parse().map_err(|why| field.bad(why))?;
-                put(child(&mut mount, "TmpfsOptions"), "SizeBytes", size.0);
+                let size: Bytes = size.parse().map_err(|reason| field.error(reason))?;
+                put(child_object(&mut mount, "TmpfsOptions"), "SizeBytes", size.0);
             }
             Some(("mode", mode)) => {
-                let mode =
-                    u32::from_str_radix(mode, 8).map_err(|_| field.bad("mode: expected an octal mode such as 1777"))?;
-                put(child(&mut mount, "TmpfsOptions"), "Mode", mode);
+                let mode = u32::from_str_radix(mode, 8)
+                    .map_err(|_| field.error("mode: expected an octal mode such as 1777"))?;
+                put(child_object(&mut mount, "TmpfsOptions"), "Mode", mode);
             }
-            _ => return Err(field.bad(format!("unknown option {option:?}: expected size or mode"))),
+            _ => return Err(field.error(format!("unknown option {option:?}: expected size or mode"))),
         }
     }
     Ok(Value::Object(mount))

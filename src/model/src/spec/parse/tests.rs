@@ -17,7 +17,7 @@ fn minimal() -> Value {
 
 /// Replaces the first digit of each secret and config id with 0. The recorded Swarm ids can exceed
 /// 128 bits.
-fn ours(text: &str) -> String {
+fn with_valid_ids(text: &str) -> String {
     let mut spec: Value = serde_json::from_str(text).unwrap();
     let container = &mut spec["TaskTemplate"]["ContainerSpec"];
     for (list, key) in [("Secrets", "SecretID"), ("Configs", "ConfigID")] {
@@ -30,23 +30,23 @@ fn ours(text: &str) -> String {
 }
 
 /// Returns the minimal spec with `value` set at the dotted `path`.
-fn with(path: &str, value: Value) -> String {
+fn spec_with(path: &str, value: Value) -> String {
     let mut spec = minimal();
-    let mut at = &mut spec;
+    let mut current = &mut spec;
     for key in path.split('.') {
-        at = &mut at[key];
+        current = &mut current[key];
     }
-    *at = value;
+    *current = value;
     spec.to_string()
 }
 
-fn accepted(path: &str, value: Value) -> ServiceSpec {
-    let text = with(path, value);
+fn parse_valid(path: &str, value: Value) -> ServiceSpec {
+    let text = spec_with(path, value);
     parse(&text).unwrap_or_else(|e| panic!("{text}: {e}"))
 }
 
 #[test]
-fn the_smallest_spec_gets_swarms_defaults() {
+fn minimal_spec_gets_swarm_defaults() {
     let spec = parse(&minimal().to_string()).unwrap();
     assert_eq!(spec.name, "web");
     assert_eq!(spec.mode, Mode::Replicated(1));
@@ -59,7 +59,7 @@ fn the_smallest_spec_gets_swarms_defaults() {
 }
 
 #[test]
-fn nulls_and_empty_words_are_the_same_as_nothing() {
+fn null_and_empty_values_count_as_absent() {
     let mut spec = minimal();
     for key in ["Labels", "Mode", "UpdateConfig", "RollbackConfig", "EndpointSpec", "Networks"] {
         spec[key] = Value::Null;
@@ -85,7 +85,7 @@ fn nulls_and_empty_words_are_the_same_as_nothing() {
 }
 
 #[test]
-fn recorded_create() {
+fn recorded_create_request_parses() {
     let spec = parse(CREATE).unwrap();
     assert_eq!(spec.mode, Mode::Replicated(1));
     assert_eq!(spec.task.placement.platforms, [("linux".to_owned(), "amd64".to_owned())]);
@@ -102,7 +102,7 @@ fn recorded_create() {
 }
 
 #[test]
-fn recorded_update() {
+fn recorded_update_request_parses() {
     let spec = parse(UPDATE).unwrap();
     assert_eq!(spec.mode, Mode::Replicated(5));
     assert_eq!(spec.update.parallelism, 2);
@@ -114,8 +114,8 @@ fn recorded_update() {
 }
 
 #[test]
-fn recorded_wide_spec() {
-    let spec = parse(&ours(RICH)).unwrap();
+fn recorded_spec_with_many_options_parses() {
+    let spec = parse(&with_valid_ids(RICH)).unwrap();
     let container = &spec.task.container;
     let files: Vec<_> =
         container.files.iter().map(|f| (f.kind, f.name.as_str(), f.target.as_str(), f.uid, f.mode)).collect();
@@ -145,21 +145,21 @@ fn recorded_wide_spec() {
 }
 
 #[test]
-fn recorded_stack_service() {
-    let spec = parse(&ours(STACK)).unwrap();
+fn recorded_stack_service_parses() {
+    let spec = parse(&with_valid_ids(STACK)).unwrap();
     let files: Vec<_> = spec.task.container.files.iter().map(|f| (f.target.as_str(), f.mode)).collect();
     assert_eq!(files, [("/run/secrets/token", 0o444), ("/etc/motd", 0o444)]);
     assert_eq!(spec.task.container.networks[0].aliases, ["web"]);
     assert_eq!(spec.update.monitor, Duration::from_secs(5), "the stack omits this field");
     assert_eq!(spec.task.restart.delay, Duration::from_secs(5));
     assert_eq!(spec.ports[0].protocol, Protocol::Tcp, "the stack omits this field");
-    let warnings = warnings(&ours(STACK));
+    let warnings = warnings(&with_valid_ids(STACK));
     assert!(warnings[0].starts_with("TaskTemplate.Networks: names resolve only"), "{warnings:?}");
     assert!(warnings[1].starts_with("EndpointSpec.Mode: dnsrr"), "{warnings:?}");
 }
 
 #[test]
-fn what_is_not_supported_yet_is_named() {
+fn unsupported_setting_is_rejected_with_its_path() {
     for (path, value) in [
         ("Networks", json!([{"Target": "net1"}])),
         ("TaskTemplate.ContainerSpec.Isolation", json!("hyperv")),
@@ -171,48 +171,48 @@ fn what_is_not_supported_yet_is_named() {
         ("TaskTemplate.Runtime", json!("plugin")),
         ("TaskTemplate.PluginSpec", json!({"Name": "x"})),
     ] {
-        let error = parse(&with(path, value)).unwrap_err();
+        let error = parse(&spec_with(path, value)).unwrap_err();
         assert_eq!(error.field, path);
-        assert!(error.why.ends_with("not supported yet"), "{error}");
+        assert!(error.reason.ends_with("not supported yet"), "{error}");
     }
 }
 
 #[test]
-fn a_job_runs_as_many_as_it_says_and_is_never_restarted_after_a_success() {
-    let mode = |value| parse(&with("Mode", value)).unwrap().mode;
+fn job_parses_counts_and_restarts_only_on_failure() {
+    let mode = |value| parse(&spec_with("Mode", value)).unwrap().mode;
     let replicated = |concurrent, total| Mode::ReplicatedJob { concurrent, total };
     assert_eq!(mode(json!({"ReplicatedJob": {}})), replicated(1, 1));
     assert_eq!(mode(json!({"ReplicatedJob": {"MaxConcurrent": 3}})), replicated(3, 3));
     assert_eq!(mode(json!({"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 7}})), replicated(2, 7));
     assert_eq!(mode(json!({"GlobalJob": {}})), Mode::GlobalJob);
-    let job = parse(&with("Mode", json!({"GlobalJob": {}}))).unwrap();
+    let job = parse(&spec_with("Mode", json!({"GlobalJob": {}}))).unwrap();
     assert_eq!(job.task.restart.condition, RestartCondition::OnFailure, "Swarm treats `any` as `on-failure` for jobs");
-    for (bad, says) in [
+    for (bad, expected) in [
         (json!({"ReplicatedJob": {}, "GlobalJob": {}}), "both ReplicatedJob and GlobalJob"),
         (json!({"Replicated": {}, "ReplicatedJob": {}}), "both Replicated and ReplicatedJob"),
         (json!({"ReplicatedJob": {"TotalCompletions": -1}}), "is negative"),
         (json!({"ReplicatedJob": {"MaxConcurrent": 1_000_000}}), "is too many"),
     ] {
-        let error = parse(&with("Mode", bad)).unwrap_err();
-        assert!(error.field.starts_with("Mode") && error.why.contains(says), "{error}");
+        let error = parse(&spec_with("Mode", bad)).unwrap_err();
+        assert!(error.field.starts_with("Mode") && error.reason.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn files_land_where_docker_puts_them_and_bad_ones_are_named() {
+fn file_targets_match_docker_and_invalid_ones_are_rejected() {
     const ID: &str = "0dc70b6my1rq90l953qsl6ipg";
     let secret = |file: serde_json::Value| json!([{ "SecretID": ID, "SecretName": "token", "File": file }]);
     let path = "TaskTemplate.ContainerSpec.Secrets";
     let target = |kind: &str, file: serde_json::Value| {
         let list = json!([{ format!("{kind}ID"): ID, format!("{kind}Name"): "token", "File": file }]);
-        let spec = parse(&with(&format!("TaskTemplate.ContainerSpec.{kind}s"), list)).unwrap();
+        let spec = parse(&spec_with(&format!("TaskTemplate.ContainerSpec.{kind}s"), list)).unwrap();
         let file = spec.task.container.files[0].clone();
         (file.target, file.uid, file.gid, file.mode)
     };
-    let at = |text: &str| text.to_owned();
-    assert_eq!(target("Secret", json!({ "Name": "x" })), (at("/run/secrets/x"), 0, 0, 0o444));
+    let owned_string = |text: &str| text.to_owned();
+    assert_eq!(target("Secret", json!({ "Name": "x" })), (owned_string("/run/secrets/x"), 0, 0, 0o444));
     let owned = json!({ "Name": "/etc/x", "UID": "5", "GID": "6", "Mode": 0o400 });
-    assert_eq!(target("Secret", owned), (at("/etc/x"), 5, 6, 0o400));
+    assert_eq!(target("Secret", owned), (owned_string("/etc/x"), 5, 6, 0o400));
     assert_eq!(target("Config", json!({ "Name": "x" })).0, "/x");
     for (file, field) in [
         (json!({ "Name": "../x" }), "[0].File.Name"),
@@ -221,21 +221,21 @@ fn files_land_where_docker_puts_them_and_bad_ones_are_named() {
         (json!({ "Name": "x", "Mode": 0o17777 }), "[0].File.Mode"),
         (json!(null), "[0].File"),
     ] {
-        assert_eq!(parse(&with(path, secret(file))).unwrap_err().field, format!("{path}{field}"));
+        assert_eq!(parse(&spec_with(path, secret(file))).unwrap_err().field, format!("{path}{field}"));
     }
     let twice = json!([
         { "SecretID": ID, "SecretName": "a", "File": { "Name": "x" } },
         { "SecretID": ID, "SecretName": "b", "File": { "Name": "/run/secrets/x" } }]);
-    assert!(parse(&with(path, twice)).unwrap_err().why.contains("target of two"));
+    assert!(parse(&spec_with(path, twice)).unwrap_err().reason.contains("target of two"));
     let bad_id = json!([{ "SecretID": "x", "SecretName": "a", "File": { "Name": "x" } }]);
-    assert_eq!(parse(&with(path, bad_id)).unwrap_err().field, format!("{path}[0].SecretID"));
+    assert_eq!(parse(&spec_with(path, bad_id)).unwrap_err().field, format!("{path}[0].SecretID"));
 }
 
 #[test]
-fn every_bad_value_names_its_field() {
-    const C: &str = "TaskTemplate.ContainerSpec";
-    const P: &str = "TaskTemplate.Placement";
-    const R: &str = "TaskTemplate.Resources";
+fn invalid_value_error_names_its_field() {
+    const CONTAINER: &str = "TaskTemplate.ContainerSpec";
+    const PLACEMENT: &str = "TaskTemplate.Placement";
+    const RESOURCES: &str = "TaskTemplate.Resources";
     let port = |change: Value| {
         let mut port = json!({"TargetPort": 80, "PublishedPort": 8080});
         port.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
@@ -282,62 +282,62 @@ fn every_bad_value_names_its_field() {
         ("EndpointSpec.Mode", json!("dns"), "", "expected vip or dnsrr"),
     ]
     .into_iter()
-    .map(|(path, value, rest, why)| (path.to_owned(), value, rest.to_owned(), why))
+    .map(|(path, value, path_suffix, expected)| (path.to_owned(), value, path_suffix.to_owned(), expected))
     .chain(
         [
-            (C, "Image", json!(""), "", "missing: expected an image"),
-            (C, "Image", json!("a b"), "", "\"a b\" is not an image reference"),
-            (C, "Image", json!("Nginx"), "", "lower case"),
-            (C, "Env", json!(["A=1", "=x"]), "[1]", "has no name: expected KEY=VALUE"),
-            (C, "Env", json!([""]), "[0]", "has no name"),
-            (C, "Env", json!(["A=\u{0}"]), "[0]", "NUL"),
-            (C, "Env", json!(["A={{.Task.Nope}}"]), "[0]", "unknown template"),
-            (C, "Hostname", json!("{{.Task"), "", "unclosed template action"),
-            (C, "Dir", json!("srv"), "", "not absolute"),
-            (C, "StopSignal", json!("SIGNOPE"), "", "is not a signal"),
-            (C, "StopGracePeriod", json!(-1), "", "negative"),
-            (C, "Hosts", json!(["db 10.0.0.9"]), "[0]", "expected IP_ADDRESS HOSTNAME"),
-            (C, "DNSConfig", json!({"Nameservers": ["dns.example"]}), ".Nameservers[0]", "not an IP address"),
-            (C, "Ulimits", json!([{"Name": "nofile", "Soft": 9, "Hard": 8}]), "[0].Soft", "more than the hard limit"),
-            (C, "Ulimits", json!([{"Soft": 9}]), "[0].Name", "missing"),
-            (C, "OomScoreAdj", json!(1001), "", "out of range"),
-            (C, "CapabilityAdd", json!([""]), "[0]", "empty"),
-            (C, "Healthcheck", json!({"Test": ["RUN", "x"]}), ".Test", "expected NONE, CMD or CMD-SHELL"),
-            (C, "Healthcheck", json!({"Test": ["CMD"]}), ".Test", "expected a command"),
-            (C, "Healthcheck", json!({"Interval": 10}), ".Interval", "10 ns is too short"),
-            (C, "Healthcheck", json!({"Timeout": -1}), ".Timeout", "negative"),
-            (C, "Healthcheck", json!({"Retries": -1}), ".Retries", "negative"),
-            (C, "Mounts", mount(json!({"Target": "data"})), "[0].Target", "not absolute"),
-            (C, "Mounts", mount(json!({"Target": ""})), "[0].Target", "not absolute"),
-            (C, "Mounts", mount(json!({"Target": "/./"})), "[0].Target", "root"),
-            (C, "Mounts", mount(json!({"Source": "/srv"})), "[0].Source", "a mount of type bind for a path"),
-            (C, "Mounts", mount(json!({"Source": "v-{{.Task.Slto}}"})), "[0].Source", "unknown template"),
-            (C, "Mounts", mount(json!({"Target": "/data/{{.Task"})), "[0].Target", "unclosed template action"),
-            (C, "Mounts", mount(json!({"Type": "bind", "Source": "srv"})), "[0].Source", "a bind mount needs an absolute path"),
-            (C, "Mounts", mount(json!({"Type": "bind", "Source": null})), "[0].Source", "a bind mount needs an absolute path"),
-            (C, "Mounts", mount(json!({"Type": "tmpfs"})), "[0].Source", "must not have a source"),
-            (C, "Mounts", mount(json!({"Type": "npipe"})), "[0].Type", "npipe are not supported yet"),
-            (C, "Mounts", mount(json!({"Type": "cluster"})), "[0].Type", "cluster are not supported yet"),
-            (C, "Mounts", mount(json!({"Type": "nfs"})), "[0].Type", "unknown value \"nfs\""),
-            (C, "Mounts", mount(json!({"VolumeOptions": 1})), "[0].VolumeOptions", "expected an object"),
+            (CONTAINER, "Image", json!(""), "", "missing: expected an image"),
+            (CONTAINER, "Image", json!("a b"), "", "\"a b\" is not an image reference"),
+            (CONTAINER, "Image", json!("Nginx"), "", "lower case"),
+            (CONTAINER, "Env", json!(["A=1", "=x"]), "[1]", "has no name: expected KEY=VALUE"),
+            (CONTAINER, "Env", json!([""]), "[0]", "has no name"),
+            (CONTAINER, "Env", json!(["A=\u{0}"]), "[0]", "NUL"),
+            (CONTAINER, "Env", json!(["A={{.Task.Nope}}"]), "[0]", "unknown template"),
+            (CONTAINER, "Hostname", json!("{{.Task"), "", "unclosed template action"),
+            (CONTAINER, "Dir", json!("srv"), "", "not absolute"),
+            (CONTAINER, "StopSignal", json!("SIGNOPE"), "", "is not a signal"),
+            (CONTAINER, "StopGracePeriod", json!(-1), "", "negative"),
+            (CONTAINER, "Hosts", json!(["db 10.0.0.9"]), "[0]", "expected IP_ADDRESS HOSTNAME"),
+            (CONTAINER, "DNSConfig", json!({"Nameservers": ["dns.example"]}), ".Nameservers[0]", "not an IP address"),
+            (CONTAINER, "Ulimits", json!([{"Name": "nofile", "Soft": 9, "Hard": 8}]), "[0].Soft", "more than the hard limit"),
+            (CONTAINER, "Ulimits", json!([{"Soft": 9}]), "[0].Name", "missing"),
+            (CONTAINER, "OomScoreAdj", json!(1001), "", "out of range"),
+            (CONTAINER, "CapabilityAdd", json!([""]), "[0]", "empty"),
+            (CONTAINER, "Healthcheck", json!({"Test": ["RUN", "x"]}), ".Test", "expected NONE, CMD or CMD-SHELL"),
+            (CONTAINER, "Healthcheck", json!({"Test": ["CMD"]}), ".Test", "expected a command"),
+            (CONTAINER, "Healthcheck", json!({"Interval": 10}), ".Interval", "10 ns is too short"),
+            (CONTAINER, "Healthcheck", json!({"Timeout": -1}), ".Timeout", "negative"),
+            (CONTAINER, "Healthcheck", json!({"Retries": -1}), ".Retries", "negative"),
+            (CONTAINER, "Mounts", mount(json!({"Target": "data"})), "[0].Target", "not absolute"),
+            (CONTAINER, "Mounts", mount(json!({"Target": ""})), "[0].Target", "not absolute"),
+            (CONTAINER, "Mounts", mount(json!({"Target": "/./"})), "[0].Target", "root"),
+            (CONTAINER, "Mounts", mount(json!({"Source": "/srv"})), "[0].Source", "a mount of type bind for a path"),
+            (CONTAINER, "Mounts", mount(json!({"Source": "v-{{.Task.Slto}}"})), "[0].Source", "unknown template"),
+            (CONTAINER, "Mounts", mount(json!({"Target": "/data/{{.Task"})), "[0].Target", "unclosed template action"),
+            (CONTAINER, "Mounts", mount(json!({"Type": "bind", "Source": "srv"})), "[0].Source", "a bind mount needs an absolute path"),
+            (CONTAINER, "Mounts", mount(json!({"Type": "bind", "Source": null})), "[0].Source", "a bind mount needs an absolute path"),
+            (CONTAINER, "Mounts", mount(json!({"Type": "tmpfs"})), "[0].Source", "must not have a source"),
+            (CONTAINER, "Mounts", mount(json!({"Type": "npipe"})), "[0].Type", "npipe are not supported yet"),
+            (CONTAINER, "Mounts", mount(json!({"Type": "cluster"})), "[0].Type", "cluster are not supported yet"),
+            (CONTAINER, "Mounts", mount(json!({"Type": "nfs"})), "[0].Type", "unknown value \"nfs\""),
+            (CONTAINER, "Mounts", mount(json!({"VolumeOptions": 1})), "[0].VolumeOptions", "expected an object"),
             (
-                C,
+                CONTAINER,
                 "Mounts",
                 json!([{"Type": "tmpfs", "Target": "/a/b"}, {"Type": "tmpfs", "Target": "/a//b/"}]),
                 "[1].Target",
                 "mounted twice",
             ),
-            (P, "Constraints", json!(["node.role==worker", "node.role=worker"]), "[1]", "expected == or !="),
-            (P, "Constraints", json!(["node.color==red"]), "[0]", "unknown node attribute"),
-            (P, "Preferences", json!([{}]), "[0].Spread.SpreadDescriptor", "missing"),
-            (P, "Preferences", json!([{"Spread": {"SpreadDescriptor": "zone"}}]), "[0].Spread.SpreadDescriptor", "unknown"),
-            (P, "MaxReplicas", json!(-1), "", "negative"),
-            (R, "Limits", json!({"NanoCPUs": -1}), ".NanoCPUs", "negative"),
-            (R, "Limits", json!({"NanoCPUs": 999_999}), ".NanoCPUs", "at least 1000000"),
-            (R, "Limits", json!({"MemoryBytes": 1024}), ".MemoryBytes", "at least 4194304 (4 MiB)"),
-            (R, "Limits", json!({"Pids": -1}), ".Pids", "negative"),
-            (R, "Reservations", json!({"NanoCPUs": 10}), ".NanoCPUs", "at least 1000000"),
-            (R, "Reservations", json!({"MemoryBytes": 10}), ".MemoryBytes", "at least 4194304"),
+            (PLACEMENT, "Constraints", json!(["node.role==worker", "node.role=worker"]), "[1]", "expected == or !="),
+            (PLACEMENT, "Constraints", json!(["node.color==red"]), "[0]", "unknown node attribute"),
+            (PLACEMENT, "Preferences", json!([{}]), "[0].Spread.SpreadDescriptor", "missing"),
+            (PLACEMENT, "Preferences", json!([{"Spread": {"SpreadDescriptor": "zone"}}]), "[0].Spread.SpreadDescriptor", "unknown"),
+            (PLACEMENT, "MaxReplicas", json!(-1), "", "negative"),
+            (RESOURCES, "Limits", json!({"NanoCPUs": -1}), ".NanoCPUs", "negative"),
+            (RESOURCES, "Limits", json!({"NanoCPUs": 999_999}), ".NanoCPUs", "at least 1000000"),
+            (RESOURCES, "Limits", json!({"MemoryBytes": 1024}), ".MemoryBytes", "at least 4194304 (4 MiB)"),
+            (RESOURCES, "Limits", json!({"Pids": -1}), ".Pids", "negative"),
+            (RESOURCES, "Reservations", json!({"NanoCPUs": 10}), ".NanoCPUs", "at least 1000000"),
+            (RESOURCES, "Reservations", json!({"MemoryBytes": 10}), ".MemoryBytes", "at least 4194304"),
             ("EndpointSpec", "Ports", json!({}), "", "expected a list"),
             ("EndpointSpec", "Ports", port(json!({"TargetPort": 0})), "[0].TargetPort", "expected 1 to 65535"),
             ("EndpointSpec", "Ports", port(json!({"TargetPort": null})), "[0].TargetPort", "expected 1 to 65535"),
@@ -354,26 +354,26 @@ fn every_bad_value_names_its_field() {
             ),
         ]
         .into_iter()
-        .map(|(parent, key, value, rest, why)| (format!("{parent}.{key}"), value, rest.to_owned(), why)),
+        .map(|(parent, key, value, path_suffix, expected)| (format!("{parent}.{key}"), value, path_suffix.to_owned(), expected)),
     )
     .collect();
-    for (path, value, rest, why) in table {
-        let error = parse(&with(&path, value)).expect_err(&path);
-        assert_eq!(error.field, format!("{path}{rest}"), "{error}");
-        assert!(error.why.contains(why), "{error} (expected: {why})");
+    for (path, value, path_suffix, expected) in table {
+        let error = parse(&spec_with(&path, value)).expect_err(&path);
+        assert_eq!(error.field, format!("{path}{path_suffix}"), "{error}");
+        assert!(error.reason.contains(expected), "{error} (expected: {expected})");
     }
 }
 
 #[test]
-fn the_round_robin_endpoint_takes_no_ingress_port() {
-    let text = with("EndpointSpec", json!({"Mode": "dnsrr", "Ports": [{"TargetPort": 80}]}));
+fn dnsrr_endpoint_rejects_ingress_port() {
+    let text = spec_with("EndpointSpec", json!({"Mode": "dnsrr", "Ports": [{"TargetPort": 80}]}));
     assert_eq!(parse(&text).unwrap_err().field, "EndpointSpec.Ports[0].PublishMode");
-    accepted("EndpointSpec", json!({"Mode": "DNSRR", "Ports": [{"TargetPort": 80, "PublishMode": "host"}]}));
+    parse_valid("EndpointSpec", json!({"Mode": "DNSRR", "Ports": [{"TargetPort": 80, "PublishMode": "host"}]}));
 }
 
 #[test]
-fn ports_that_do_not_collide() {
-    let spec = accepted(
+fn ports_with_different_protocol_or_no_number_do_not_collide() {
+    let spec = parse_valid(
         "EndpointSpec.Ports",
         json!([{"TargetPort": 1, "PublishedPort": 9}, {"TargetPort": 2, "PublishedPort": 9, "Protocol": "UDP"},
                {"TargetPort": 3}, {"TargetPort": 4}]),
@@ -383,33 +383,33 @@ fn ports_that_do_not_collide() {
 }
 
 #[test]
-fn a_monitor_left_out_is_five_seconds_and_a_written_zero_is_zero() {
-    assert_eq!(accepted("UpdateConfig", json!({"Parallelism": 1})).update.monitor, Duration::from_secs(5));
-    assert_eq!(accepted("UpdateConfig.Monitor", json!(0)).update.monitor, Duration::ZERO);
-    assert_eq!(accepted("TaskTemplate.RestartPolicy.Delay", json!(0)).task.restart.delay, Duration::ZERO);
-    assert_eq!(accepted("UpdateConfig", json!({})).update.parallelism, 0, "as in Docker");
+fn omitted_monitor_is_five_seconds_and_explicit_zero_is_zero() {
+    assert_eq!(parse_valid("UpdateConfig", json!({"Parallelism": 1})).update.monitor, Duration::from_secs(5));
+    assert_eq!(parse_valid("UpdateConfig.Monitor", json!(0)).update.monitor, Duration::ZERO);
+    assert_eq!(parse_valid("TaskTemplate.RestartPolicy.Delay", json!(0)).task.restart.delay, Duration::ZERO);
+    assert_eq!(parse_valid("UpdateConfig", json!({})).update.parallelism, 0, "as in Docker");
 }
 
 #[test]
-fn both_spellings_of_the_health_check() {
+fn healthcheck_key_accepts_both_spellings() {
     let check =
         json!({"Test": ["CMD-SHELL", "true"], "Interval": 1_000_000_000, "StartInterval": 5_000_000, "Retries": 2});
-    let spec = accepted("TaskTemplate.ContainerSpec.Healthcheck", check.clone());
+    let spec = parse_valid("TaskTemplate.ContainerSpec.Healthcheck", check.clone());
     let found = spec.task.container.healthcheck.as_ref().unwrap();
     assert_eq!((found.interval, found.retries), (Duration::from_secs(1), 2));
-    assert_eq!(accepted("TaskTemplate.ContainerSpec.HealthCheck", check), spec);
+    assert_eq!(parse_valid("TaskTemplate.ContainerSpec.HealthCheck", check), spec);
 }
 
 #[test]
-fn a_rollback_is_never_rolled_back() {
-    let text = with("RollbackConfig.FailureAction", json!("rollback"));
+fn rollback_failure_action_rollback_becomes_pause() {
+    let text = spec_with("RollbackConfig.FailureAction", json!("rollback"));
     assert_eq!(parse(&text).unwrap().rollback.failure_action, FailureAction::Pause);
     assert_eq!(warnings(&text), ["RollbackConfig.FailureAction: a failing rollback is paused, not rolled back"]);
 }
 
 #[test]
-fn options_of_another_mount_type_are_left_out_aloud() {
-    let text = with(
+fn options_of_other_mount_type_are_dropped_with_warning() {
+    let text = spec_with(
         "TaskTemplate.ContainerSpec.Mounts",
         json!([{"Type": "bind", "Source": "/srv", "Target": "/data", "Consistency": "default",
                 "BindOptions": {"Propagation": "rprivate"}, "VolumeOptions": {"NoCopy": true}, "TmpfsOptions": null}]),
@@ -423,22 +423,22 @@ fn options_of_another_mount_type_are_left_out_aloud() {
 }
 
 #[test]
-fn unknown_fields_are_somebody_elses_business() {
-    accepted("TaskTemplate.ContainerSpec.FromTheFuture", json!({"a": [1]}));
+fn unknown_fields_are_ignored() {
+    parse_valid("TaskTemplate.ContainerSpec.FromTheFuture", json!({"a": [1]}));
 }
 
 #[test]
-fn broken_text_says_where() {
+fn malformed_json_error_includes_position() {
     let error = parse("{\n \"Name\": \"web\",\n}").unwrap_err();
     assert_eq!(error.field, "ServiceSpec");
-    assert!(error.why.contains("line 3 column 1"), "{error}");
+    assert!(error.reason.contains("line 3 column 1"), "{error}");
     assert_eq!(parse("[]").unwrap_err().to_string(), "ServiceSpec: expected an object");
     let deep = "[".repeat(100_000);
-    assert!(parse(&deep).unwrap_err().why.contains("recursion limit"));
+    assert!(parse(&deep).unwrap_err().reason.contains("recursion limit"));
 }
 
 #[test]
-fn a_text_that_is_too_large_is_not_even_read() {
+fn oversized_spec_is_rejected_before_parsing() {
     let error = parse(&"x".repeat(MAX_SPEC_BYTES + 1)).unwrap_err();
     assert_eq!(error.to_string(), "ServiceSpec: 1048577 bytes, more than the 1048576 allowed");
 }
@@ -446,7 +446,7 @@ fn a_text_that_is_too_large_is_not_even_read() {
 proptest::proptest! {
     /// The parser does not panic for any value at any position in the spec.
     #[test]
-    fn no_value_panics(at in 0usize..40, number in proptest::prelude::any::<i64>(), text in ".{0,12}", kind in 0u8..6) {
+    fn arbitrary_value_never_panics(position in 0usize..40, number in proptest::prelude::any::<i64>(), text in ".{0,12}", kind in 0u8..6) {
         let mut spec: Value = serde_json::from_str(RICH).unwrap();
         let value = match kind {
             0 => json!(number),
@@ -456,29 +456,29 @@ proptest::proptest! {
             4 => json!(true),
             _ => json!(number as f64 / 3.0),
         };
-        let mut left = at;
-        replace_nth(&mut spec, &mut left, &value);
+        let mut remaining = position;
+        replace_nth(&mut spec, &mut remaining, &value);
         let _ = parse(&spec.to_string());
-        let _ = super::super::resolve_defaults(&spec.to_string());
+        let _ = super::super::with_all_defaults(&spec.to_string());
     }
 }
 
-fn replace_nth(at: &mut Value, left: &mut usize, value: &Value) {
-    if *left == 0 {
-        *at = value.clone();
-        *left = usize::MAX;
+fn replace_nth(current: &mut Value, remaining: &mut usize, value: &Value) {
+    if *remaining == 0 {
+        *current = value.clone();
+        *remaining = usize::MAX;
         return;
     }
-    *left -= 1;
-    match at {
+    *remaining -= 1;
+    match current {
         Value::Object(map) => map.values_mut().for_each(|v| {
-            if *left < usize::MAX {
-                replace_nth(v, left, value)
+            if *remaining < usize::MAX {
+                replace_nth(v, remaining, value)
             }
         }),
         Value::Array(list) => list.iter_mut().for_each(|v| {
-            if *left < usize::MAX {
-                replace_nth(v, left, value)
+            if *remaining < usize::MAX {
+                replace_nth(v, remaining, value)
             }
         }),
         _ => {}
@@ -486,7 +486,7 @@ fn replace_nth(at: &mut Value, left: &mut usize, value: &Value) {
 }
 
 #[test]
-fn options_of_ports_are_checked_with_the_rest() {
+fn port_option_labels_are_validated_with_spec() {
     let spec = |labels: Value| {
         let mut spec = minimal();
         spec["Labels"] = labels;
@@ -494,7 +494,7 @@ fn options_of_ports_are_checked_with_the_rest() {
         parse_with_warnings(&spec.to_string())
     };
     let (good, warnings) = spec(json!({"peer.port.80": "protocol=http,prefer=local"})).unwrap();
-    assert!(good.options(&good.ports[0]).is_http() && warnings.is_empty());
+    assert!(good.port_options(&good.ports[0]).is_http() && warnings.is_empty());
     let error = spec(json!({"peer.port.80": "protocol=smtp"})).unwrap_err();
     assert_eq!(error.to_string(), "Labels.peer.port.80: invalid protocol \"smtp\": expected tcp, http or h2c");
     let (_, warnings) = spec(json!({"peer.port.81": "protocol=http"})).unwrap();
@@ -502,23 +502,23 @@ fn options_of_ports_are_checked_with_the_rest() {
 }
 
 #[test]
-fn templates_in_mounts_are_taken_and_what_they_yield_is_the_engines_to_judge() {
+fn mount_templates_are_validated_without_expansion() {
     let mounts = json!([
         {"Type": "volume", "Source": "data-{{.Task.Slot}}", "Target": "/data/{{.Node.Hostname}}"},
         {"Type": "bind", "Source": "{{index .Service.Labels \"dir\"}}", "Target": "{{.Service.Name}}"},
     ]);
-    let spec = accepted("TaskTemplate.ContainerSpec.Mounts", mounts);
+    let spec = parse_valid("TaskTemplate.ContainerSpec.Mounts", mounts);
     assert_eq!(spec.task.container.mounts[0].source.as_deref(), Some("data-{{.Task.Slot}}"));
     let options =
         json!([{"Type": "volume", "Target": "/x", "VolumeOptions": {"DriverConfig": {"Options": {"o": "{{.Nope}}"}}}}]);
-    let error = parse(&with("TaskTemplate.ContainerSpec.Mounts", options)).unwrap_err();
+    let error = parse(&spec_with("TaskTemplate.ContainerSpec.Mounts", options)).unwrap_err();
     assert_eq!(error.field, "TaskTemplate.ContainerSpec.Mounts[0].VolumeOptions.DriverConfig.Options");
 }
 
 #[test]
-fn on_the_nodes_network_there_is_no_other_and_no_mesh() {
-    let on = |networks: Value, ports: Value| {
-        let text = with("TaskTemplate.Networks", networks);
+fn host_network_excludes_other_networks_and_ingress_ports() {
+    let parse_with = |networks: Value, ports: Value| {
+        let text = spec_with("TaskTemplate.Networks", networks);
         let mut spec: Value = serde_json::from_str(&text).unwrap();
         spec["EndpointSpec"] = json!({"Ports": ports});
         parse(&spec.to_string())
@@ -526,80 +526,80 @@ fn on_the_nodes_network_there_is_no_other_and_no_mesh() {
     let host = || json!([{"Target": "host", "Aliases": ["web"]}]);
     let port =
         |published: u16, mode: &str| json!([{"TargetPort": 80, "PublishedPort": published, "PublishMode": mode}]);
-    let spec = on(host(), port(80, "host")).unwrap();
+    let spec = parse_with(host(), port(80, "host")).unwrap();
     assert!(spec.task.container.host_network && spec.task.container.networks.is_empty());
     assert_eq!(spec.host_ports().count(), 1, "the scheduler needs the host port");
-    for (networks, ports, field, why) in [
+    for (networks, ports, field, expected) in [
         (host(), port(80, "ingress"), "EndpointSpec.Ports[0].PublishMode", "can't be reached through the mesh"),
         (host(), port(8080, "host"), "EndpointSpec.Ports[0].PublishedPort", "expected 80, found 8080"),
         (host(), port(0, "host"), "EndpointSpec.Ports[0].PublishedPort", "expected 80, found 0"),
         (json!([{"Target": "front"}, {"Target": "host"}]), json!([]), "TaskTemplate.Networks", "can't be on \"front\""),
     ] {
-        let error = on(networks, ports).unwrap_err();
-        assert!(error.field == field && error.why.contains(why), "{error}");
+        let error = parse_with(networks, ports).unwrap_err();
+        assert!(error.field == field && error.reason.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn hardware_in_labels_is_part_of_the_container() {
-    let plain = accepted("Labels", json!({}));
-    let given = accepted("Labels", json!({"peer.privileged": "true", "peer.devices": "/dev/fuse"}));
-    assert!(given.task.container.hardware.privileged);
-    assert!(given.needs_replacement(&plain), "unlike other labels, these change the container");
-    let error = parse(&with("Labels", json!({"peer.gpus": "many"}))).unwrap_err();
+fn hardware_labels_change_container_spec() {
+    let plain = parse_valid("Labels", json!({}));
+    let labelled = parse_valid("Labels", json!({"peer.privileged": "true", "peer.devices": "/dev/fuse"}));
+    assert!(labelled.task.container.hardware.privileged);
+    assert!(labelled.needs_replacement(&plain), "unlike other labels, these change the container");
+    let error = parse(&spec_with("Labels", json!({"peer.gpus": "many"}))).unwrap_err();
     assert_eq!(error.field, "Labels.peer.gpus");
 }
 
 #[test]
-fn what_runs_at_most_once_says_after_how_long_it_stops() {
-    let plain = accepted("Labels", json!({}));
-    let once = json!({"peer.stop-after-disconnect": "1m30s"});
-    let given = accepted("Labels", once.clone());
-    assert_eq!(given.task.container.stop_after_disconnect, Some(std::time::Duration::from_secs(90)));
+fn stop_after_disconnect_label_is_parsed_and_requires_stop_first() {
+    let plain = parse_valid("Labels", json!({}));
+    let labels = json!({"peer.stop-after-disconnect": "1m30s"});
+    let labelled = parse_valid("Labels", labels.clone());
+    assert_eq!(labelled.task.container.stop_after_disconnect, Some(std::time::Duration::from_secs(90)));
     assert!(
-        given.needs_replacement(&plain) && plain.needs_replacement(&given),
+        labelled.needs_replacement(&plain) && plain.needs_replacement(&labelled),
         "adding or removing the label replaces the tasks"
     );
-    let error = parse(&with("Labels", json!({"peer.stop-after-disconnect": "1s"}))).unwrap_err();
+    let error = parse(&spec_with("Labels", json!({"peer.stop-after-disconnect": "1s"}))).unwrap_err();
     assert_eq!(error.to_string(), "Labels.peer.stop-after-disconnect: \"1s\" is out of range: expected 10s to 1h");
     for config in ["UpdateConfig", "RollbackConfig"] {
-        let mut spec: serde_json::Value = serde_json::from_str(&with("Labels", once.clone())).unwrap();
+        let mut spec: serde_json::Value = serde_json::from_str(&spec_with("Labels", labels.clone())).unwrap();
         spec[config] = json!({"Order": "start-first"});
         let error = parse(&spec.to_string()).unwrap_err();
-        assert!(error.field == format!("{config}.Order") && error.why.contains("expected stop-first"), "{error}");
+        assert!(error.field == format!("{config}.Order") && error.reason.contains("expected stop-first"), "{error}");
     }
 }
 
 #[test]
 fn generic_resources_are_reserved_by_number() {
-    const AT: &str = "TaskTemplate.Resources.Reservations.GenericResources";
+    const PATH: &str = "TaskTemplate.Resources.Reservations.GenericResources";
     let gpu = |count: i64| json!({"DiscreteResourceSpec": {"Kind": "gpu", "Value": count}});
-    let spec = accepted(AT, json!([gpu(2), {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 0}}]));
+    let spec = parse_valid(PATH, json!([gpu(2), {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 0}}]));
     assert_eq!(spec.task.resources.reserve_generic, [("gpu".to_owned(), 2)].into());
-    for (value, field, why) in [
+    for (value, field, expected) in [
         (json!([gpu(1), gpu(2)]), "[1].DiscreteResourceSpec", "given twice"),
         (json!([gpu(-1)]), "[0].DiscreteResourceSpec.Value", "negative"),
         (json!([{}]), "[0].DiscreteResourceSpec", "not a valid resource kind"),
         (json!([{"NamedResourceSpec": {"Kind": "gpu", "Value": "a"}}]), "[0].NamedResourceSpec", "reserves a number"),
     ] {
-        let error = parse(&with(AT, value)).unwrap_err();
-        assert!(error.field == format!("{AT}{field}") && error.why.contains(why), "{error}");
+        let error = parse(&spec_with(PATH, value)).unwrap_err();
+        assert!(error.field == format!("{PATH}{field}") && error.reason.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn who_bears_one_replica_more_for_a_moment() {
+fn extra_replica_is_tolerated_only_by_stateless_services() {
     let with_replicas = |replicas: u64| {
         let mut spec = minimal();
         spec["Mode"] = json!({"Replicated": {"Replicas": replicas}});
         spec
     };
-    let bears = |spec: &Value| parse(&spec.to_string()).unwrap().bears_one_more();
-    assert!(bears(&with_replicas(2)));
-    assert!(!bears(&with_replicas(1)), "a single replica may require exclusivity");
+    let tolerates = |spec: &Value| parse(&spec.to_string()).unwrap().tolerates_extra_replica();
+    assert!(tolerates(&with_replicas(2)));
+    assert!(!tolerates(&with_replicas(1)), "a single replica may require exclusivity");
     let container = "/TaskTemplate/ContainerSpec";
     let volume = |kind: &str, read_only: bool| json!([{"Type": kind, "Source": "/data", "Target": "/data", "ReadOnly": read_only}]);
-    for (at, key, value, wanted) in [
+    for (pointer, key, value, expected) in [
         ("", "UpdateConfig", json!({"Parallelism": 2}), false),
         ("", "RollbackConfig", json!({"Order": "stop-first"}), false),
         ("", "Labels", json!({"peer.stop-after-disconnect": "30s"}), false),
@@ -614,7 +614,7 @@ fn who_bears_one_replica_more_for_a_moment() {
         (container, "Hostname", json!("kafka-{{.Task.Slot}}"), false),
     ] {
         let mut spec = with_replicas(2);
-        spec.pointer_mut(at).unwrap()[key] = value;
-        assert_eq!(bears(&spec), wanted, "{spec}");
+        spec.pointer_mut(pointer).unwrap()[key] = value;
+        assert_eq!(tolerates(&spec), expected, "{spec}");
     }
 }

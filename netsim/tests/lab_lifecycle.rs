@@ -9,16 +9,16 @@ use common::{Cluster, start_load};
 use netsim::lab::{address, image};
 
 #[test]
-fn the_story_on_real_engines_by_the_kernel() {
-    story("kernel");
+fn service_lifecycle_works_with_kernel_mesh() {
+    run_service_lifecycle("kernel");
 }
 
 #[test]
-fn the_story_on_real_engines_in_userspace() {
-    story("userspace");
+fn service_lifecycle_works_with_userspace_mesh() {
+    run_service_lifecycle("userspace");
 }
 
-fn story(mesh: &str) {
+fn run_service_lifecycle(mesh: &str) {
     let Some(cluster) = Cluster::up_with_mesh(4, mesh) else { return };
     cluster.create(2, "greeters", 9000, &[]);
     for node in 1..=4 {
@@ -26,29 +26,29 @@ fn story(mesh: &str) {
     }
     cluster.peer(3, &["service", "scale", "greeters=5"]);
     cluster.wait_running(1, "greeters", "1", 5);
-    answers_evenly(&cluster, 9000, 5);
+    assert_balanced(&cluster, 9000, 5);
 
     // Under load on two nodes, the update serves both versions and fails no request. Afterwards
     // only the new version responds.
     let loads = [start_load(1, 9000), start_load(3, 9000)];
     cluster.peer(2, &["service", "update", "--image", &image("2"), "greeters"]);
     cluster.wait_running(1, "greeters", "2", 5);
-    let mut seen = std::collections::BTreeSet::new();
+    let mut versions = std::collections::BTreeSet::new();
     for load in loads {
-        seen.extend(load.stop());
+        versions.extend(load.stop());
     }
-    assert_eq!(seen, ["1", "2"].map(str::to_owned).into());
+    assert_eq!(versions, ["1", "2"].map(str::to_owned).into());
     for node in 1..=4 {
         assert!(cluster.wait_response(node, 9000).starts_with("Hello from greeter 2 "), "node {node}");
     }
 
     // An image that crashes or never becomes healthy pauses the update, and `ps` shows the reason.
-    for (bad, why) in [("crash", "non-zero exit (1)"), ("sick", "unhealthy")] {
-        let paused = cluster.try_peer(1, &["service", "update", "--image", &image(bad), "greeters"]);
+    for (bad_tag, reason) in [("crash", "non-zero exit (1)"), ("sick", "unhealthy")] {
+        let paused = cluster.try_peer(1, &["service", "update", "--image", &image(bad_tag), "greeters"]);
         assert_eq!(paused.status.code(), Some(1), "{paused:?}");
         assert!(String::from_utf8_lossy(&paused.stderr).contains("paused"), "{paused:?}");
         let rows = cluster.tasks(4, "greeters");
-        assert!(rows.iter().any(|row| row.tag == bad && row.error.contains(why)), "{why}: {rows:?}");
+        assert!(rows.iter().any(|row| row.tag == bad_tag && row.error.contains(reason)), "{reason}: {rows:?}");
         let pretty = cluster.peer(2, &["service", "inspect", "--pretty", "greeters"]);
         for line in ["State:\t\tpaused", "Name:\t\tgreeters", "Replicas:\t5", "PublishedPort = 9000"] {
             assert!(pretty.contains(line), "{line:?} is missing in\n{pretty}");
@@ -94,27 +94,27 @@ fn story(mesh: &str) {
 
 /// Checks round-robin balancing for clients on the node itself (by loopback and by address), on
 /// another node, and in a container.
-fn answers_evenly(cluster: &Cluster, port: u16, replicas: usize) {
-    let from = |node: usize, tool: &str, at: &str| {
-        let script = format!("for n in $(seq {}); do {tool} http://{at}:{port}/ || exit 1; echo; done", 2 * replicas);
+fn assert_balanced(cluster: &Cluster, port: u16, replicas: usize) {
+    let check_from = |node: usize, tool: &str, host: &str| {
+        let script = format!("for n in $(seq {}); do {tool} http://{host}:{port}/ || exit 1; echo; done", 2 * replicas);
         let output = cluster.lab.exec(node, &["bash", "-c", &script].map(str::to_owned)).unwrap();
-        assert!(output.status.success(), "node {node} by {tool} to {at}: {output:?}");
-        let mut times = std::collections::BTreeMap::<String, usize>::new();
+        assert!(output.status.success(), "node {node} by {tool} to {host}: {output:?}");
+        let mut counts = std::collections::BTreeMap::<String, usize>::new();
         for line in String::from_utf8_lossy(&output.stdout).lines().filter(|line| !line.trim().is_empty()) {
-            *times.entry(line.to_owned()).or_default() += 1;
+            *counts.entry(line.to_owned()).or_default() += 1;
         }
-        assert_eq!(times.len(), replicas, "node {node} by {tool} to {at}: {times:?}");
-        assert!(times.values().all(|n| *n == 2), "node {node} by {tool} to {at}: {times:?}");
+        assert_eq!(counts.len(), replicas, "node {node} by {tool} to {host}: {counts:?}");
+        assert!(counts.values().all(|n| *n == 2), "node {node} by {tool} to {host}: {counts:?}");
     };
     let curl = "curl -sS -m 5";
-    from(1, curl, "localhost");
-    from(1, curl, &address(1));
-    from(2, curl, &address(1));
+    check_from(1, curl, "localhost");
+    check_from(1, curl, &address(1));
+    check_from(2, curl, &address(1));
     // Use the network of a container that is not a replica. Its pid is valid only in the engine's
     // pid namespace.
     let client = cluster.docker(1, &["run", "-d", "--name", "asks", "--entrypoint", "/greeter", &image("1"), "1"]);
     let pid = cluster.docker(1, &["inspect", "--format", "{{.State.Pid}}", client.trim()]);
     let engine = cluster.lab.engine_pid(1).unwrap();
-    from(1, &format!("nsenter -t {engine} -m -p nsenter -t {} -n {curl}", pid.trim()), &address(1));
+    check_from(1, &format!("nsenter -t {engine} -m -p nsenter -t {} -n {curl}", pid.trim()), &address(1));
     cluster.docker(1, &["rm", "-f", "asks"]);
 }
