@@ -1,12 +1,71 @@
-//! Definitions shared by the HTTP API's server and its clients.
+//! Request and response types of the HTTP API, shared by the server and its clients.
+//!
+//! The API is the Docker Engine API plus the `/peer` endpoints. Types have Docker's names, and
+//! peer's additions to Docker's objects have JSON keys that start with `Peer`. Every type is also
+//! exported from the crate root.
+//!
+//! - **Specs survive a read-modify-write cycle.** Every field is an `Option`, so an absent field
+//!   stays distinct from `0`, `false`, `[]` and `{}`. The field `extra` keeps everything else.
+//! - **Responses tolerate missing fields**, which get their default value.
+//! - **Enums preserve unknown strings** in their `Other` variant.
+//! - **Programs match on [`ErrorCode`] and [`WarningCode`]**, never on the text of a message.
+//!
+//! These types do not validate a spec. The server does that in `peer-model`.
+
+#![warn(missing_docs)]
+
+pub mod cert;
+pub mod common;
+pub mod container;
+pub mod error;
+pub mod event;
+pub mod history;
+pub mod mesh;
+pub mod network;
+pub mod node;
+pub mod object;
+pub mod service;
+pub mod spec;
+pub mod status;
+pub mod swarm;
+pub mod system;
+pub mod task;
+pub mod token;
+
+mod serde_support;
+#[cfg(test)]
+mod tests;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
+pub use cert::*;
+pub use common::*;
+pub use container::*;
+pub use error::*;
+pub use event::*;
+pub use history::*;
+pub use mesh::*;
+pub use network::*;
+pub use node::*;
+pub use object::*;
+pub use service::*;
+pub use spec::*;
+pub use status::*;
+pub use swarm::*;
+pub use system::*;
+pub use task::*;
+pub use token::*;
+
+/// Temporary alias of [`percent_encode`].
+pub use self::percent_encode as escaped;
+
 /// The prefix of the error message that `/peer` endpoints return on a standby node.
+///
+/// Temporary: clients should match on [`ErrorCode::Standby`].
 pub const ON_STANDBY: &str = "this node is on standby";
 
 /// Percent-encodes `text` for use as one path segment or one query value.
-pub fn escaped(text: &str) -> String {
+pub fn percent_encode(text: &str) -> String {
     /// Everything except the unreserved characters of RFC 3986.
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
     utf8_percent_encode(text, RESERVED).to_string()

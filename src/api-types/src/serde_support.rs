@@ -1,0 +1,148 @@
+//! Macros and helpers that implement the JSON conventions of this crate.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
+use serde_json::{Map, Value};
+
+/// Defines an enum that is a string in JSON. Unknown strings are preserved in `Other`.
+macro_rules! string_enum {
+    (
+        $(#[$meta:meta])*
+        pub enum $name:ident { $($(#[$variant_meta:meta])* $variant:ident = $text:literal,)* }
+    ) => {
+        $(#[$meta])*
+        #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+        pub enum $name {
+            $($(#[$variant_meta])* $variant,)*
+            /// Any other value or spelling. The default is `Other("")`, which means "not set".
+            Other(String),
+        }
+
+        impl $name {
+            /// All variants except `Other`, in declaration order.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// Returns the value as it appears in JSON.
+            pub fn as_str(&self) -> &str {
+                match self {
+                    $(Self::$variant => $text,)*
+                    Self::Other(text) => text,
+                }
+            }
+        }
+
+        impl Default for $name {
+            fn default() -> Self {
+                Self::Other(String::new())
+            }
+        }
+
+        impl From<&str> for $name {
+            fn from(text: &str) -> Self {
+                match text {
+                    $($text => Self::$variant,)*
+                    _ => Self::Other(text.to_owned()),
+                }
+            }
+        }
+
+        impl std::fmt::Display for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.pad(self.as_str())
+            }
+        }
+
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.serialize_str(self.as_str())
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                let text: String = $crate::serde_support::null_as_default(deserializer)?;
+                Ok(Self::from(text.as_str()))
+            }
+        }
+    };
+}
+
+/// Defines a struct of optional fields that survives a read-modify-write cycle without loss.
+///
+/// Each field is followed by its JSON key. `None` is omitted. The added field `extra` keeps
+/// unknown keys, explicit `null`s and values of an unexpected type. A field that is set takes
+/// precedence over the same key in `extra`.
+///
+/// `#[serde(flatten)]` is not enough here. It would drop explicit `null`s, and one unexpected value
+/// in one stored spec would make a whole list of services unreadable.
+macro_rules! lossless_struct {
+    (
+        $(#[$meta:meta])*
+        pub struct $name:ident {
+            $($(#[$field_meta:meta])* pub $field:ident: Option<$type:ty> = $key:literal,)*
+        }
+    ) => {
+        $(#[$meta])*
+        #[derive(Debug, Clone, Default, PartialEq)]
+        pub struct $name {
+            $($(#[$field_meta])* pub $field: Option<$type>,)*
+            /// Unknown keys, explicit `null`s and values of an unexpected type.
+            pub extra: serde_json::Map<String, serde_json::Value>,
+        }
+
+        impl serde::Serialize for $name {
+            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                use serde::ser::SerializeMap;
+
+                let mut map = serializer.serialize_map(None)?;
+                $(if let Some(value) = &self.$field {
+                    map.serialize_entry($key, value)?;
+                })*
+                for (key, value) in &self.extra {
+                    match key.as_str() {
+                        $($key if self.$field.is_some() => {})*
+                        _ => map.serialize_entry(key, value)?,
+                    }
+                }
+                map.end()
+            }
+        }
+
+        impl<'de> serde::Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                #[allow(unused_mut, reason = "some structs declare no fields")]
+                let mut extra = $crate::serde_support::null_as_default(deserializer)?;
+                Ok(Self { $($field: $crate::serde_support::take_field(&mut extra, $key),)* extra })
+            }
+        }
+    };
+}
+
+pub(crate) use {lossless_struct, string_enum};
+
+/// Deserializes `null` as the default value. Docker writes empty lists and maps as `null`.
+pub(crate) fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
+}
+
+/// Removes and returns the value of `key`, unless it is `null` or is not a `T`.
+pub(crate) fn take_field<T: DeserializeOwned>(object: &mut Map<String, Value>, key: &str) -> Option<T> {
+    let value = object.get(key).filter(|value| !value.is_null())?;
+    let field = T::deserialize(value).or_else(|_| T::deserialize(&with_empty_strings(value))).ok()?;
+    object.remove(key);
+    Some(field)
+}
+
+/// Replaces the `null` entries of a list or map with `""`, which is how the server reads them.
+fn with_empty_strings(collection: &Value) -> Value {
+    let replace = |entry: &Value| if entry.is_null() { Value::from("") } else { entry.clone() };
+    match collection {
+        Value::Array(list) => list.iter().map(replace).collect(),
+        Value::Object(map) => map.iter().map(|(key, entry)| (key.clone(), replace(entry))).collect(),
+        other => other.clone(),
+    }
+}

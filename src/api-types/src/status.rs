@@ -1,0 +1,130 @@
+//! The cluster status and the dashboard link: `/peer/status` and `/peer/dashboard`.
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::serde_support::null_as_default;
+use crate::{Liveness, NodeState};
+
+/// The response of `GET /peer/status`: the cluster from the perspective of one node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ClusterStatus {
+    /// The ID of the cluster.
+    #[serde(rename = "ClusterID")]
+    pub cluster_id: String,
+    /// The creation time of the cluster, in RFC 3339 format.
+    pub created_at: String,
+    /// The version of this node's agent.
+    pub agent_version: String,
+    /// A description of the data plane that serves published ports.
+    pub mesh: String,
+    /// This node.
+    pub node: NodeSummary,
+    /// Whether a majority of the voters is alive.
+    pub quorum: bool,
+    /// The leader, if there is one.
+    pub leader: Option<LeaderSummary>,
+    /// A counter that increases whenever the voter set changes.
+    pub voter_set_epoch: u32,
+    /// The voters.
+    #[serde(deserialize_with = "null_as_default")]
+    pub voters: Vec<NodeSummary>,
+    /// The number of nodes in each state.
+    pub nodes: NodeCounts,
+    /// The number of services.
+    pub services: usize,
+    /// The number of stored tasks, including those that have ended.
+    pub tasks: usize,
+    /// The number of tasks on this node.
+    pub tasks_here: usize,
+    /// The number of running tasks.
+    pub tasks_running: usize,
+    /// The number of running tasks on this node.
+    pub tasks_running_here: usize,
+    /// The number of tasks that have ended.
+    pub tasks_ended: usize,
+    /// The number of tasks on nodes that are down, excluding tasks known to have ended.
+    pub tasks_on_down_nodes: usize,
+    /// The writes that a majority of the voters has not stored yet.
+    #[serde(deserialize_with = "null_as_default")]
+    pub pending: Vec<PendingWrite>,
+    /// The number of records in this node's store.
+    pub records: usize,
+    /// The number of replicated records that this node rejected.
+    pub refused_records: u64,
+    /// Problems that need an operator's attention.
+    #[serde(deserialize_with = "null_as_default")]
+    pub warnings: Vec<String>,
+    /// Fields that this type does not declare.
+    #[serde(flatten)]
+    pub extra: Map<String, Value>,
+}
+
+/// The identity and state of a node.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeSummary {
+    /// The ID of the node.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The hostname, or `""` if it is not known.
+    pub hostname: String,
+    /// The address for cluster traffic, as `IP:PORT`, or `""` if it is not known.
+    pub addr: String,
+    /// The state in Docker's terms.
+    pub state: NodeState,
+    /// The state according to the failure detector.
+    pub liveness: Liveness,
+}
+
+/// The leader and its term.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct LeaderSummary {
+    /// The leader's term.
+    pub term: u64,
+    /// The leader's node.
+    #[serde(flatten)]
+    pub node: NodeSummary,
+}
+
+/// The number of nodes in each state. Nodes whose engine does not respond count only toward
+/// `total`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct NodeCounts {
+    /// All nodes.
+    pub total: usize,
+    /// Nodes that are ready.
+    pub ready: usize,
+    /// Nodes that were stopped deliberately and are expected to return.
+    pub away: usize,
+    /// Nodes that do not respond.
+    pub down: usize,
+}
+
+/// A write that a majority of the voters has not stored yet.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct PendingWrite {
+    /// The name of the service, if the write changes a service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// A description of any other write, such as `secret key`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub change: Option<String>,
+    /// A message that reports how many nodes have stored the write.
+    pub reason: String,
+    /// `reason` without its `pending: ` prefix.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub detail: String,
+}
+
+/// The response of `GET /peer/dashboard`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct DashboardResponse {
+    /// The URL of this node's dashboard.
+    pub link: String,
+}
