@@ -1,0 +1,425 @@
+//! Load and latency tests of the API.
+//!
+//! The load test runs 200 concurrent clients: readers, writers with stale versions, log followers,
+//! and clients that abort their connections. Every response must be correct, and no file
+//! descriptors, runtime tasks or memory may leak. It runs for 10 seconds, or for
+//! `PEER_LOAD_SECONDS` (use 120 for a soak test).
+//!
+//! The latency test measures `GET /services` with many services. If `PEER_DOCKER_SOCKET` is set, it
+//! also measures how long that Docker Engine takes to list as many containers, created from
+//! `PEER_DOCKER_IMAGE`. Use a release build: `cargo test --release --test api_load -- --nocapture`.
+
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Bytes, Incoming};
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use peer_demo::DemoCluster;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+use tokio::runtime::Handle;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep, timeout};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const SERVICES: usize = 20;
+/// The number of clients of each kind, 200 in total.
+const READERS: usize = 120;
+const WRITERS: usize = 40;
+const FOLLOWERS: usize = 20;
+const ABORTERS: usize = 20;
+/// Tolerance for descriptor and task counts, which also fluctuate in idle agents.
+const LEAK_TOLERANCE: usize = 12;
+/// Allows for the records that the updates write and for memory that the allocator retains.
+const MAX_GROWTH_BYTES: usize = 384 * 1024 * 1024;
+
+fn env_var(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn env_number(name: &str, default: usize) -> usize {
+    env_var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
+}
+
+/// Aborts the connection's task on drop, which simulates a client process that exits.
+struct ConnectionGuard(AbortHandle);
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// Sends a request on a new connection, as the Docker CLI does.
+async fn send_request(
+    socket: &Path,
+    method: Method,
+    path: &str,
+    body: Option<Value>,
+) -> (Response<Incoming>, ConnectionGuard) {
+    let stream = UnixStream::connect(socket).await.unwrap();
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
+    let guard = ConnectionGuard(tokio::spawn(connection).abort_handle());
+    let request = Request::builder().method(method).uri(path).header("host", "docker");
+    let request = request.header("content-type", "application/json");
+    let bytes = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
+    (sender.send_request(request.body(Full::new(bytes)).unwrap()).await.unwrap(), guard)
+}
+
+async fn call(socket: &Path, method: Method, path: &str, body: Option<Value>) -> (u16, Value) {
+    let round_trip = async {
+        let (response, _guard) = send_request(socket, method.clone(), path, body).await;
+        let status = response.status().as_u16();
+        let bytes = response.into_body().collect().await.unwrap().to_bytes();
+        let value = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).unwrap() };
+        (status, value)
+    };
+    timeout(TIMEOUT, round_trip).await.unwrap_or_else(|_| panic!("{method} {path} timed out"))
+}
+
+async fn get(socket: &Path, path: &str) -> Value {
+    let (status, value) = call(socket, Method::GET, path, None).await;
+    assert_eq!(status, 200, "GET {path}: {value}");
+    value
+}
+
+fn spec(name: &str, replicas: usize) -> Value {
+    json!({
+        "Name": name, "Labels": { "tier": "load" }, "Mode": { "Replicated": { "Replicas": replicas } },
+        "TaskTemplate": { "ContainerSpec": { "Image": "demo/greeter:1", "Env": ["GREETING=hello"] } },
+    })
+}
+
+async fn create(socket: &Path, name: &str, replicas: usize) -> String {
+    let (status, response) = call(socket, Method::POST, "/services/create", Some(spec(name, replicas))).await;
+    assert_eq!(status, 201, "{response}");
+    response["ID"].as_str().unwrap().to_owned()
+}
+
+#[derive(Default)]
+struct Counts {
+    reads: AtomicU64,
+    accepted: AtomicU64,
+    stale: AtomicU64,
+    followed: AtomicU64,
+    aborted: AtomicU64,
+}
+
+struct Load {
+    sockets: Vec<PathBuf>,
+    ids: Vec<String>,
+    deadline: Instant,
+    counts: Counts,
+    /// The (service index, version) pairs for which an update was accepted.
+    accepted: Mutex<BTreeSet<(usize, u64)>>,
+}
+
+impl Load {
+    fn is_running(&self) -> bool {
+        Instant::now() < self.deadline
+    }
+
+    /// Returns the socket that receives all updates of `service`. Concurrent updates on different
+    /// nodes are outside the scope of this test.
+    fn socket_for_updates(&self, service: usize) -> &Path {
+        &self.sockets[service % self.sockets.len()]
+    }
+
+    async fn read(&self, n: usize) {
+        let socket = &self.sockets[n % self.sockets.len()];
+        let mut versions: BTreeMap<String, u64> = BTreeMap::new();
+        let mut round = n;
+        while self.is_running() {
+            round += 1;
+            match round % 5 {
+                0 => {
+                    let listed = get(socket, "/v1.47/services?status=true").await;
+                    let services = listed.as_array().unwrap();
+                    let names: BTreeSet<&str> = services.iter().map(|s| s["Spec"]["Name"].as_str().unwrap()).collect();
+                    assert_eq!(
+                        (names.len(), services.len()),
+                        (SERVICES, SERVICES),
+                        "each service must be listed once: {names:?}"
+                    );
+                    for service in services {
+                        let version = service["Version"]["Index"].as_u64().unwrap();
+                        let id = service["ID"].as_str().unwrap().to_owned();
+                        let before = versions.insert(id, version).unwrap_or_default();
+                        assert!(version >= before, "the version decreased from {before} to {version}");
+                    }
+                }
+                1 => {
+                    let service = round % SERVICES;
+                    let service_json = get(socket, &format!("/services/{}", self.ids[service])).await;
+                    assert_eq!(service_json["Spec"]["Name"], format!("s{service}"));
+                }
+                2 => {
+                    let service = round % SERVICES;
+                    let filters = format!("/tasks?filters=%7B%22service%22%3A%5B%22s{service}%22%5D%7D");
+                    for task in get(socket, &filters).await.as_array().unwrap() {
+                        assert_eq!(task["ServiceID"], self.ids[service]);
+                    }
+                }
+                3 => assert_eq!(get(socket, "/nodes").await.as_array().unwrap().len(), self.sockets.len()),
+                _ => {
+                    let (status, response) = call(socket, Method::GET, "/services/none", None).await;
+                    assert_eq!((status, &response["message"]), (404, &json!("service none not found")));
+                }
+            }
+            self.counts.reads.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Updates a service in a loop. At most one update per version may succeed. All others must
+    /// fail with "out of sequence".
+    async fn write(&self, n: usize) {
+        let service = n % SERVICES;
+        let (socket, id) = (self.socket_for_updates(service), &self.ids[service]);
+        let mut round = 0;
+        while self.is_running() {
+            round += 1;
+            let service_json = get(socket, &format!("/services/{id}")).await;
+            let version = service_json["Version"]["Index"].as_u64().unwrap();
+            let mut spec = service_json["Spec"].clone();
+            spec["Labels"]["written"] = json!(format!("{n}.{round}"));
+            let path = format!("/services/{id}/update?version={version}");
+            // The second attempt reuses the version, so it is always stale.
+            for (attempt, may_succeed) in [(spec.clone(), true), (spec, false)] {
+                let (status, response) = call(socket, Method::POST, &path, Some(attempt)).await;
+                if status == 200 {
+                    assert!(may_succeed, "{id}: an update with a stale version was accepted");
+                    let is_first = self.accepted.lock().unwrap().insert((service, version));
+                    assert!(is_first, "{id}: two updates of version {version} were accepted");
+                    self.counts.accepted.fetch_add(1, Ordering::Relaxed);
+                    let new_version =
+                        get(socket, &format!("/services/{id}")).await["Version"]["Index"].as_u64().unwrap();
+                    assert!(new_version > version, "a read after an accepted update must return a newer version");
+                } else {
+                    let message = response["message"].as_str().unwrap_or_default();
+                    assert!(message.contains("out of sequence"), "{status}: {response}");
+                    self.counts.stale.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+        }
+    }
+
+    async fn follow(&self, n: usize) {
+        while self.is_running() {
+            let path = format!("/services/s{}/logs?follow=1&stdout=1&stderr=1&tail=5", n % SERVICES);
+            let (response, _guard) =
+                send_request(&self.sockets[n % self.sockets.len()], Method::GET, &path, None).await;
+            assert_eq!(response.status(), 200);
+            let mut body = response.into_body();
+            let first_frame = timeout(TIMEOUT, body.frame()).await.expect("timed out waiting for a log line");
+            let bytes = first_frame.unwrap().unwrap().into_data().unwrap();
+            assert!(bytes[0] <= 3 && bytes[1..4] == [0, 0, 0], "expected a Docker stream frame: {bytes:?}");
+            // Follow briefly, then drop the connection without a clean shutdown, as real clients
+            // do.
+            let _ = timeout(Duration::from_millis(200), body.frame()).await;
+            self.counts.followed.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    async fn abort_connections(&self, n: usize) {
+        let payloads: [&[u8]; 6] = [
+            b"GET /serv",
+            b"POST /services/create HTTP/1.1\r\nHost: docker\r\nContent-Length: 1000\r\n\r\n{\"Name\":",
+            b"\x16\x03\x01\x00garbage\r\n\r\n",
+            b"GET /services HTTP/1.1\r\nHost: docker\r\n\r\n",
+            b"GET /events HTTP/1.1\r\nHost: docker\r\n\r\n",
+            b"",
+        ];
+        let mut round = n;
+        while self.is_running() {
+            round += 1;
+            let mut stream = UnixStream::connect(&self.sockets[round % self.sockets.len()]).await.unwrap();
+            let _ = stream.write_all(payloads[round % payloads.len()]).await;
+            // Some clients wait briefly for a response. The others disconnect immediately.
+            if round.is_multiple_of(3) {
+                let _ = timeout(Duration::from_millis(50), stream.read_u8()).await;
+            }
+            drop(stream);
+            self.counts.aborted.fetch_add(1, Ordering::Relaxed);
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Usage {
+    descriptors: usize,
+    tasks: usize,
+    bytes: usize,
+}
+
+fn usage() -> Usage {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap();
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
+    let kib: usize = line.trim().trim_end_matches(" kB").trim().parse().unwrap();
+    Usage {
+        descriptors: std::fs::read_dir("/proc/self/fd").unwrap().count(),
+        tasks: Handle::current().metrics().num_alive_tasks(),
+        bytes: kib * 1024,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
+    let demo = DemoCluster::start(2).await.unwrap();
+    demo.wait_formed(2).await.unwrap();
+    let sockets: Vec<PathBuf> = (0..2).map(|n| demo.socket(n)).collect();
+    let mut ids = Vec::new();
+    for n in 0..SERVICES {
+        ids.push(create(&sockets[0], &format!("s{n}"), 1).await);
+    }
+    let deadline = Instant::now() + TIMEOUT;
+    for socket in &sockets {
+        while !get(socket, "/services?status=true").await.as_array().is_some_and(|all| {
+            all.len() == SERVICES && all.iter().all(|service| service["ServiceStatus"]["RunningTasks"] == 1)
+        }) {
+            assert!(Instant::now() < deadline, "timed out waiting for both nodes to report all services as running");
+            sleep(Duration::from_millis(20)).await;
+        }
+    }
+    let before = usage();
+    let duration = Duration::from_secs(env_number("PEER_LOAD_SECONDS", 10) as u64);
+    let load = Arc::new(Load {
+        sockets,
+        ids,
+        deadline: Instant::now() + duration,
+        counts: Counts::default(),
+        accepted: Mutex::default(),
+    });
+    let mut clients = JoinSet::new();
+    for n in 0..READERS + WRITERS + FOLLOWERS + ABORTERS {
+        let load = load.clone();
+        clients.spawn(async move {
+            match n {
+                n if n < READERS => load.read(n).await,
+                n if n < READERS + WRITERS => load.write(n).await,
+                n if n < READERS + WRITERS + FOLLOWERS => load.follow(n).await,
+                n => load.abort_connections(n).await,
+            }
+        });
+    }
+    let mut peak_bytes = before.bytes;
+    while let Some(result) = clients.join_next().await {
+        result.unwrap();
+        peak_bytes = peak_bytes.max(usage().bytes);
+    }
+    let Counts { reads, accepted, stale, followed, aborted } = &load.counts;
+    let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    println!(
+        "in {duration:?}: {} reads, {} updates accepted and {} rejected as stale, {} logs followed, {} connections aborted",
+        count(reads),
+        count(accepted),
+        count(stale),
+        count(followed),
+        count(aborted)
+    );
+    for (kind, counter) in [("reads", reads), ("updates", accepted), ("rejections", stale), ("logs", followed)] {
+        assert!(count(counter) > 0, "the run produced no {kind}");
+    }
+
+    // Aborted requests end when their timeouts expire, so poll until the resources are released.
+    let deadline = Instant::now() + TIMEOUT;
+    let after = loop {
+        let current = usage();
+        if current.descriptors <= before.descriptors + LEAK_TOLERANCE && current.tasks <= before.tasks + LEAK_TOLERANCE
+        {
+            break current;
+        }
+        assert!(Instant::now() < deadline, "resources leaked: {before:?} before the load, {current:?} after it");
+        sleep(Duration::from_millis(50)).await;
+    };
+    println!("before {before:?}, peak {} MiB, after {after:?}", peak_bytes >> 20);
+    let growth = peak_bytes.max(after.bytes).saturating_sub(before.bytes);
+    assert!(growth < MAX_GROWTH_BYTES, "memory grew by {} MiB", growth >> 20);
+    demo.shutdown().await;
+}
+
+/// Sends the same request repeatedly, each time on a new connection, and returns the sorted
+/// latencies.
+async fn measure_latencies(socket: &Path, path: &str, entries: usize) -> Vec<Duration> {
+    const REQUESTS: usize = 300;
+    let mut latencies = Vec::new();
+    for _ in 0..REQUESTS {
+        let started_at = Instant::now();
+        let (response, _guard) = send_request(socket, Method::GET, path, None).await;
+        assert_eq!(response.status(), 200);
+        let bytes = response.into_body().collect().await.unwrap().to_bytes();
+        latencies.push(started_at.elapsed());
+        if latencies.len() == 1 {
+            let list: Vec<Value> = serde_json::from_slice(&bytes).unwrap();
+            assert_eq!(list.len(), entries, "GET {path}");
+        }
+    }
+    latencies.sort();
+    latencies
+}
+
+fn percentile(latencies: &[Duration], percent: usize) -> Duration {
+    latencies[(latencies.len() * percent / 100).min(latencies.len() - 1)]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn service_list_is_fast_with_many_services() {
+    let count = env_number("PEER_LOAD_SERVICES", if cfg!(debug_assertions) { 100 } else { 1_000 });
+    let demo = DemoCluster::start(1).await.unwrap();
+    demo.wait_formed(1).await.unwrap();
+    let socket = demo.socket(0);
+    let mut creations = JoinSet::new();
+    for n in 0..count {
+        let socket = socket.clone();
+        creations.spawn(async move { create(&socket, &format!("s{n}"), 0).await });
+        if creations.len() >= 16 {
+            creations.join_next().await.unwrap().unwrap();
+        }
+    }
+    while let Some(result) = creations.join_next().await {
+        result.unwrap();
+    }
+    let peer_latencies = measure_latencies(&socket, "/services", count).await;
+    println!(
+        "GET /services with {count}: p50 {:?}, p99 {:?}",
+        percentile(&peer_latencies, 50),
+        percentile(&peer_latencies, 99)
+    );
+    // The limit is generous because the test machine may be busy. The target on an idle machine is
+    // 50 ms.
+    assert!(percentile(&peer_latencies, 50) < Duration::from_secs(1), "{peer_latencies:?}");
+    if let Some(docker) = env_var("PEER_DOCKER_SOCKET").map(PathBuf::from) {
+        let docker_latencies = measure_docker_latencies(&docker, count).await;
+        let (peer_p99, docker_p99) = (percentile(&peer_latencies, 99), percentile(&docker_latencies, 99));
+        println!(
+            "GET /containers/json of dockerd with {count}: p50 {:?}, p99 {docker_p99:?}",
+            percentile(&docker_latencies, 50)
+        );
+        println!("p99 ratio of peer to dockerd: {:.2}", peer_p99.as_secs_f64() / docker_p99.as_secs_f64());
+    }
+    demo.shutdown().await;
+}
+
+/// Creates `count` containers without starting them, measures how long the engine takes to list
+/// them, and removes them.
+async fn measure_docker_latencies(socket: &Path, count: usize) -> Vec<Duration> {
+    let image = env_var("PEER_DOCKER_IMAGE").expect("set PEER_DOCKER_IMAGE to an image that exists on the engine");
+    let spec = json!({ "Image": image, "Cmd": ["/x"], "Labels": { "peer.load": "1" } });
+    let mut container_ids = Vec::new();
+    for _ in 0..count {
+        let (status, response) = call(socket, Method::POST, "/containers/create", Some(spec.clone())).await;
+        assert_eq!(status, 201, "{response}");
+        container_ids.push(response["Id"].as_str().unwrap().to_owned());
+    }
+    let path = "/containers/json?all=1&filters=%7B%22label%22%3A%5B%22peer.load%3D1%22%5D%7D";
+    let latencies = measure_latencies(socket, path, count).await;
+    for id in container_ids {
+        call(socket, Method::DELETE, &format!("/containers/{id}"), None).await;
+    }
+    latencies
+}

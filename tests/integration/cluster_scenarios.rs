@@ -1,0 +1,633 @@
+//! Cluster scenarios with real agents that run in the test process.
+//!
+//! The agents use QUIC on loopback, real files, the routing mesh and the API. Only the engine is
+//! fake. Scenarios that need killed processes or a real Docker Engine run in the `netsim` lab.
+
+use peer_core::Core;
+use peer_core::io::{Request, RequestError, WriteReceipt};
+use peer_demo::DemoCluster;
+use peer_model::engine::ContainerOwner;
+use peer_model::ids::{ServiceId, TaskId};
+use peer_model::node::{Availability, Liveness};
+use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::task::TaskPhase;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Returns a port that is currently free on the addresses of all demo nodes.
+fn free_port() -> u16 {
+    std::net::TcpListener::bind("0.0.0.0:0").unwrap().local_addr().unwrap().port()
+}
+
+/// A demo cluster and the port that its test service publishes.
+struct TestCluster {
+    demo: DemoCluster,
+    port: u16,
+}
+
+impl TestCluster {
+    async fn start(nodes: usize) -> Self {
+        let demo = DemoCluster::start(nodes).await.unwrap();
+        demo.wait_formed(nodes).await.unwrap();
+        Self { demo, port: free_port() }
+    }
+
+    fn spec(&self, image: &str, replicas: u32, overrides: serde_json::Value) -> String {
+        let mut spec = serde_json::json!({
+            "Name": "greeters",
+            "TaskTemplate": {"ContainerSpec": {"Image": image}, "RestartPolicy": {"Delay": 100_000_000u64}},
+            "Mode": {"Replicated": {"Replicas": replicas}},
+            "UpdateConfig": {"Parallelism": 1, "Monitor": 300_000_000u64, "FailureAction": "pause"},
+            "EndpointSpec": {"Ports": [{"Protocol": "tcp", "TargetPort": 5000, "PublishedPort": self.port, "PublishMode": "ingress"}]},
+        });
+        for (key, value) in overrides.as_object().into_iter().flatten() {
+            spec[key] = value.clone();
+        }
+        spec.to_string()
+    }
+
+    async fn request(&self, node: usize, request: Request) -> Result<WriteReceipt, RequestError> {
+        self.demo.agent(node).unwrap().handle.request(request).await
+    }
+
+    async fn create(&self, image: &str, replicas: u32) -> ServiceId {
+        let spec_json = self.spec(image, replicas, serde_json::Value::Null);
+        let accepted = self.request(0, Request::CreateService { spec_json, auth: None }).await.unwrap();
+        accepted.id.parse().unwrap()
+    }
+
+    async fn update(&self, node: usize, id: ServiceId, image: &str, replicas: u32) -> WriteReceipt {
+        let spec_json = self.spec(image, replicas, serde_json::Value::Null);
+        self.request(node, Request::UpdateService { id, version: None, spec_json, auth: None }).await.unwrap()
+    }
+
+    async fn query<T: Send + 'static>(&self, node: usize, query_fn: impl FnOnce(&Core) -> T + Send + 'static) -> T {
+        self.demo.agent(node).unwrap().handle.query(query_fn).await.unwrap()
+    }
+
+    /// Polls the node's core until the predicate holds. Panics after `WAIT_TIMEOUT`.
+    async fn wait_until(
+        &self,
+        node: usize,
+        description: &str,
+        predicate: impl Fn(&Core) -> bool + Send + Sync + Clone + 'static,
+    ) {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        loop {
+            let predicate = predicate.clone();
+            if self.query(node, move |core| predicate(core)).await {
+                return;
+            }
+            assert!(
+                Instant::now() < deadline,
+                "timed out after {WAIT_TIMEOUT:?} waiting for: {description}\n{}",
+                self.dump_state(node).await
+            );
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+
+    /// Formats the node's view of all nodes and tasks, for failure messages.
+    async fn dump_state(&self, node: usize) -> String {
+        self.query(node, |core| {
+            let names: BTreeMap<_, _> =
+                core.nodes().iter().map(|n| (n.id, n.description.as_ref().map(|f| f.hostname.clone()))).collect();
+            let tasks = core.tasks().into_iter().map(|t| {
+                let status = t.status.map(|s| format!("{} attempt {} {}", s.phase.as_str(), s.attempt, s.error));
+                format!(
+                    "{:?} on {:?}: desired {} actual {status:?} {}",
+                    t.task.slot,
+                    t.task.node.map(|n| &names[&n]),
+                    t.task.desired.as_str(),
+                    t.task.message
+                )
+            });
+            let nodes = core
+                .nodes()
+                .into_iter()
+                .map(|n| format!("{:?} {:?} leader {} voter {}", names[&n.id], n.liveness, n.is_leader, n.is_voter));
+            nodes.chain(tasks).collect::<Vec<_>>().join("\n")
+        })
+        .await
+    }
+
+    async fn wait_until_serving(&self, node: usize, image: &'static str, replicas: usize) {
+        self.wait_until(node, &format!("exactly {replicas} tasks run, all with {image}"), move |core| {
+            let live: Vec<_> = core.tasks().into_iter().filter(|t| t.task.desired.is_live()).collect();
+            live.len() == replicas
+                && live.iter().all(|t| {
+                    t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running)
+                        && t.spec.as_ref().is_some_and(|s| s.task.container.image == image)
+                })
+        })
+        .await;
+    }
+
+    /// Returns the live tasks assigned to `node`, as reported by the node `observer`.
+    async fn tasks_on(&self, observer: usize, node: usize) -> BTreeSet<TaskId> {
+        let hostname = self.demo.configs[node].hostname.clone();
+        self.query(observer, move |core| {
+            let node = core
+                .nodes()
+                .into_iter()
+                .find(|n| n.description.as_ref().is_some_and(|f| f.hostname == hostname))
+                .unwrap()
+                .id;
+            core.tasks()
+                .into_iter()
+                .filter(|t| t.task.node == Some(node) && t.task.desired.is_live())
+                .map(|t| t.task.id)
+                .collect()
+        })
+        .await
+    }
+
+    async fn leader(&self) -> usize {
+        let hostname = self
+            .query(self.any_running_node(), |core| {
+                core.nodes().into_iter().find(|n| n.is_leader).and_then(|n| n.description).map(|f| f.hostname)
+            })
+            .await
+            .expect("the cluster should have a leader");
+        self.demo.configs.iter().position(|c| c.hostname == hostname).unwrap()
+    }
+
+    fn any_running_node(&self) -> usize {
+        self.demo.agents.iter().position(Option::is_some).unwrap()
+    }
+
+    async fn set_availability(&self, via_node: usize, node: usize, availability: Availability) {
+        let id = self.demo.agent(node).unwrap().node;
+        let request = Request::UpdateNode { id, version: None, availability: Some(availability), labels: None };
+        self.request(via_node, request).await.unwrap();
+    }
+
+    /// Starts one client per node. Each sends requests in a loop until the load is stopped.
+    fn start_load(&self, nodes: &[usize]) -> Load {
+        let stop = Arc::new(AtomicBool::new(false));
+        let clients = nodes.iter().map(|node| {
+            let (ip, port, stop) = (self.demo.configs[*node].publish_on, self.port, stop.clone());
+            tokio::spawn(async move {
+                let mut response_counts: BTreeMap<String, u32> = BTreeMap::new();
+                while !stop.load(Ordering::Relaxed) {
+                    let response = get(ip, port).await.unwrap_or_else(|error| format!("FAILED: {error}"));
+                    *response_counts.entry(response).or_default() += 1;
+                }
+                response_counts
+            })
+        });
+        Load { clients: clients.collect(), stop }
+    }
+}
+
+struct Load {
+    clients: Vec<tokio::task::JoinHandle<BTreeMap<String, u32>>>,
+    stop: Arc<AtomicBool>,
+}
+
+impl Load {
+    /// Stops the clients and returns how often each response or error occurred.
+    async fn finish(self) -> BTreeMap<String, u32> {
+        self.stop.store(true, Ordering::Relaxed);
+        let mut totals = BTreeMap::new();
+        for client in self.clients {
+            for (response, count) in client.await.unwrap() {
+                *totals.entry(response).or_default() += count;
+            }
+        }
+        totals
+    }
+}
+
+/// Sends one request on a new connection. Returns "greeter 1" or "greeter 2".
+async fn get(ip: IpAddr, port: u16) -> Result<String, String> {
+    let exchange = async {
+        let mut stream = TcpStream::connect((ip, port)).await?;
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: greeters\r\nConnection: close\r\n\r\n").await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        Ok::<_, std::io::Error>(response)
+    };
+    let response = timeout(Duration::from_secs(10), exchange)
+        .await
+        .map_err(|_| "no response in 10 s")?
+        .map_err(|e| e.to_string())?;
+    let body = response.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
+    let words: Vec<&str> = body.split_whitespace().skip(2).take(2).collect();
+    if words.len() == 2 && response.starts_with("HTTP/1.1 200") {
+        Ok(words.join(" "))
+    } else {
+        Err(format!("unexpected response {response:?}"))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn service_survives_scale_update_rollback_and_drain() {
+    let cluster = TestCluster::start(4).await;
+    let id = cluster.create("demo/greeter:1", 1).await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 1).await;
+    for node in 0..4 {
+        cluster.wait_until_serving(node, "demo/greeter:1", 1).await;
+        assert_eq!(
+            get(cluster.demo.configs[node].publish_on, cluster.port).await.as_deref(),
+            Ok("greeter 1"),
+            "at node {node}"
+        );
+    }
+    cluster.update(1, id, "demo/greeter:1", 5).await;
+    cluster.wait_until_serving(3, "demo/greeter:1", 5).await;
+
+    let load = cluster.start_load(&[0, 2]);
+    cluster.update(2, id, "demo/greeter:2", 5).await;
+    cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
+    let response_counts = load.finish().await;
+    assert_eq!(
+        response_counts.keys().map(String::as_str).collect::<Vec<_>>(),
+        ["greeter 1", "greeter 2"],
+        "{response_counts:?}"
+    );
+
+    cluster.update(0, id, "demo/greeter:bad", 5).await;
+    cluster
+        .wait_until(1, "the update is paused", move |core| {
+            core.service(id).and_then(|s| s.rollout).is_some_and(|r| r.state == RolloutState::Paused)
+        })
+        .await;
+    cluster
+        .wait_until(1, "the task status reports the failure", |core| {
+            core.tasks().iter().any(|t| t.status.as_ref().is_some_and(|s| s.error.contains("non-zero exit (1)")))
+        })
+        .await;
+    cluster.request(3, Request::RollbackService { id, version: None, to: None }).await.unwrap();
+    cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
+
+    let load = cluster.start_load(&[1]);
+    cluster.set_availability(0, 0, Availability::Drain).await;
+    cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
+    cluster
+        .wait_until(0, "node 1 is empty", |core| {
+            core.tasks().iter().all(|t| !t.task.desired.is_live() || Some(core.cluster().node) != t.task.node)
+        })
+        .await;
+    cluster.set_availability(0, 1, Availability::Drain).await;
+    cluster.set_availability(0, 2, Availability::Drain).await;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while cluster.tasks_on(0, 3).await.len() < 5 {
+        assert!(Instant::now() < deadline, "all tasks should move to the last node\n{}", cluster.dump_state(0).await);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
+    let response_counts = load.finish().await;
+    assert_eq!(response_counts.keys().map(String::as_str).collect::<Vec<_>>(), ["greeter 2"], "{response_counts:?}");
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unschedulable_update_reports_reason_and_stops_no_task() {
+    let cluster = TestCluster::start(2).await;
+    let id = cluster.create("demo/greeter:1", 2).await;
+    cluster.wait_until_serving(1, "demo/greeter:1", 2).await;
+    let task = serde_json::json!({"ContainerSpec": {"Image": "demo/greeter:1"}, "Placement": {"Constraints": ["node.labels.zone==mars"]}});
+    let spec_json = cluster.spec("demo/greeter:1", 2, serde_json::json!({"TaskTemplate": task}));
+    cluster.request(1, Request::UpdateService { id, version: None, spec_json, auth: None }).await.unwrap();
+    cluster
+        .wait_until(0, "the rollout reports why it is waiting", move |core| {
+            let is_waiting = |m: &str| m.starts_with("update in progress; waiting: ") && m.contains("zone==mars");
+            core.service(id).and_then(|s| s.rollout).is_some_and(|r| is_waiting(&r.message))
+        })
+        .await;
+    let (running, updated) = cluster
+        .query(0, move |core| {
+            let updated = core.tasks().iter().filter(|t| t.up_to_date && t.task.node.is_some()).count();
+            (core.service(id).unwrap().running, updated)
+        })
+        .await;
+    assert_eq!((running, updated), (2, 0));
+    cluster.request(0, Request::RollbackService { id, version: None, to: None }).await.unwrap();
+    cluster
+        .wait_until(1, "the rollback is complete and no longer waiting", move |core| {
+            let done = |r: &Rollout| !r.state.is_active() && !r.message.contains("waiting");
+            core.service(id).is_some_and(|s| s.running == 2 && s.rollout.as_ref().is_some_and(done))
+        })
+        .await;
+    cluster.demo.shutdown().await;
+}
+
+/// Sends requests on one connection until `stop` is set. Returns the number of responses.
+async fn run_keep_alive_client(ip: IpAddr, port: u16, stop: Arc<AtomicBool>) -> Result<usize, String> {
+    let to_message = |error: std::io::Error| error.to_string();
+    let mut stream = TcpStream::connect((ip, port)).await.map_err(to_message)?;
+    let mut response_count = 0;
+    while !stop.load(Ordering::Relaxed) {
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: greeters\r\n\r\n").await.map_err(to_message)?;
+        let mut response = Vec::new();
+        // The body is a single line, so its newline ends the response.
+        while !response.windows(4).any(|window| window == b"\r\n\r\n")
+            || !response.ends_with(b"\n")
+            || response.ends_with(b"\r\n")
+        {
+            let read = timeout(Duration::from_secs(10), stream.read_buf(&mut response)).await;
+            if read.map_err(|_| "no response in 10 s")?.map_err(to_message)? == 0 {
+                return Err(format!(
+                    "connection closed after {response_count} responses: {:?}",
+                    String::from_utf8_lossy(&response)
+                ));
+            }
+        }
+        if !response.starts_with(b"HTTP/1.1 200") {
+            return Err(format!("unexpected response {:?}", String::from_utf8_lossy(&response)));
+        }
+        response_count += 1;
+    }
+    Ok(response_count)
+}
+
+/// Also covers tunnels: for each client, two of the three replicas are on other nodes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
+    let cluster = TestCluster::start(3).await;
+    let labels = serde_json::json!({"Labels": {format!("peer.port.{}", cluster.port): "protocol=http"}});
+    let spec = |image| cluster.spec(image, 3, labels.clone());
+    let request = Request::CreateService { spec_json: spec("demo/greeter:1"), auth: None };
+    let id: ServiceId = cluster.request(0, request).await.unwrap().id.parse().unwrap();
+    for node in 0..3 {
+        cluster.wait_until_serving(node, "demo/greeter:1", 3).await;
+    }
+    let stop = Arc::new(AtomicBool::new(false));
+    let clients = [0, 1, 2].map(|node| {
+        tokio::spawn(run_keep_alive_client(cluster.demo.configs[node].publish_on, cluster.port, stop.clone()))
+    });
+    // This container is killed without being deregistered first.
+    let task = *cluster.tasks_on(0, 1).await.first().unwrap();
+    let attempt = move |core: &Core| {
+        let tasks = core.tasks();
+        tasks.iter().find(|t| t.task.id == task).and_then(|t| t.status.as_ref()).map(|status| status.attempt)
+    };
+    let first_attempt = cluster.query(0, attempt).await;
+    assert!(cluster.demo.engine.kill(task));
+    cluster.wait_until(0, "the container is restarted", move |core| attempt(core) > first_attempt).await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
+    let spec_json = spec("demo/greeter:2");
+    cluster.request(1, Request::UpdateService { id, version: None, spec_json, auth: None }).await.unwrap();
+    cluster.wait_until_serving(0, "demo/greeter:2", 3).await;
+    stop.store(true, Ordering::Relaxed);
+    for client in clients {
+        let response_count = client.await.unwrap().unwrap();
+        assert!(response_count > 10, "only {response_count} responses");
+    }
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn update_completes_when_leader_crashes() {
+    let mut cluster = TestCluster::start(4).await;
+    let id = cluster.create("demo/greeter:1", 4).await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 4).await;
+    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    let leader = cluster.leader().await;
+    let other = (leader + 1) % 4;
+    cluster.update(other, id, "demo/greeter:2", 4).await;
+    cluster
+        .wait_until(other, "the update has begun", move |core| core.service(id).and_then(|s| s.rollout).is_some())
+        .await;
+    cluster.demo.kill(leader).await;
+    cluster.demo.restart(leader).await.unwrap();
+    cluster.wait_until_serving(other, "demo/greeter:2", 4).await;
+    cluster
+        .wait_until(other, "the update is completed", move |core| {
+            core.service(id).and_then(|s| s.rollout).is_some_and(|r| r.state == RolloutState::Completed)
+        })
+        .await;
+    cluster.demo.shutdown().await;
+}
+
+/// A clean close would make a truncated response look complete. The client must not have to wait
+/// for the tunnel's idle timeout either.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn connection_is_reset_when_backend_node_crashes() {
+    let mut cluster = TestCluster::start(3).await;
+    cluster.create("demo/greeter:1", 1).await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 1).await;
+    let mut victim = 0;
+    while cluster.tasks_on(0, victim).await.is_empty() {
+        victim += 1;
+    }
+    let other = (victim + 1) % 3;
+    cluster.wait_until_serving(other, "demo/greeter:1", 1).await;
+    let ip = cluster.demo.configs[other].publish_on;
+    let mut client = TcpStream::connect((ip, cluster.port)).await.unwrap();
+    // The response to the first request proves that the connection is established. The second
+    // request is left incomplete.
+    client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+    let mut buffer = [0; 1024];
+    assert!(timeout(WAIT_TIMEOUT, client.read(&mut buffer)).await.unwrap().unwrap() > 0);
+    client.write_all(b"GET / HT").await.unwrap();
+    cluster.demo.kill(victim).await;
+    let read_to_end = timeout(WAIT_TIMEOUT, async {
+        while client.read(&mut buffer).await? > 0 {}
+        Ok::<_, std::io::Error>(())
+    });
+    assert_eq!(read_to_end.await.unwrap().unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
+    let mut cluster = TestCluster::start(3).await;
+    cluster.create("demo/greeter:1", 6).await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+    let tasks_before: Vec<BTreeSet<TaskId>> = vec![cluster.tasks_on(0, 0).await, cluster.tasks_on(0, 1).await];
+    cluster.demo.kill(2).await;
+    cluster
+        .wait_until(0, "the third node is down", |core| core.nodes().iter().any(|n| n.liveness == Liveness::Down))
+        .await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+    cluster.demo.restart(2).await.unwrap();
+    cluster
+        .wait_until(0, "the third node is back", |core| core.nodes().iter().all(|n| n.liveness == Liveness::Alive))
+        .await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+    assert!(
+        cluster.tasks_on(0, 2).await.is_empty(),
+        "the old tasks of the node should be abandoned\n{}",
+        cluster.dump_state(0).await
+    );
+    for (node, before) in tasks_before.iter().enumerate() {
+        assert!(cluster.tasks_on(0, node).await.is_superset(before), "node {node} should keep its tasks");
+    }
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn write_without_quorum_is_pending_and_applied_later() {
+    let mut cluster = TestCluster::start(3).await;
+    let id = cluster.create("demo/greeter:1", 3).await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
+    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    let local_tasks = cluster.tasks_on(0, 0).await;
+    cluster.demo.kill(1).await;
+    cluster.demo.kill(2).await;
+    cluster
+        .wait_until(0, "both are down", |core| {
+            core.nodes().iter().filter(|n| n.liveness == Liveness::Down).count() == 2
+        })
+        .await;
+    // The leader can still make and apply decisions until its lease expires.
+    cluster.wait_until(0, "the cluster has no leader", |core| core.nodes().iter().all(|n| !n.is_leader)).await;
+    let accepted = cluster.update(0, id, "demo/greeter:2", 3).await;
+    assert!(accepted.warnings.iter().any(|w| w.contains("pending: held by 1 of 3 nodes")), "{accepted:?}");
+    cluster
+        .wait_until(0, "the write is shown as pending", move |core| {
+            core.service(id).is_some_and(|s| s.pending.is_some())
+        })
+        .await;
+    // The node restarts a crashed container without a leader, and the port still responds.
+    let task = *local_tasks.first().unwrap();
+    assert!(cluster.demo.engine.kill(task));
+    cluster
+        .wait_until(0, "the container is restarted", move |core| {
+            let view = core.tasks().into_iter().find(|t| t.task.id == task);
+            view.and_then(|t| t.status).is_some_and(|s| s.attempt == 1 && s.phase == TaskPhase::Running)
+        })
+        .await;
+    assert_eq!(get(cluster.demo.configs[0].publish_on, cluster.port).await.as_deref(), Ok("greeter 1"));
+    cluster.demo.restart(1).await.unwrap();
+    cluster.demo.restart(2).await.unwrap();
+    cluster.wait_until_serving(1, "demo/greeter:2", 3).await;
+    cluster
+        .wait_until(0, "nothing is pending", move |core| core.service(id).is_some_and(|s| s.pending.is_none()))
+        .await;
+    // After a restart, the node has no record yet of which peers store its write. The write was
+    // applied, so it must not be reported as pending.
+    cluster.demo.kill(0).await;
+    cluster.demo.restart(0).await.unwrap();
+    assert_eq!(cluster.query(0, move |core| core.service(id).map(|s| s.pending)).await, Some(None));
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn at_most_once_task_stops_when_node_is_isolated() {
+    let mut cluster = TestCluster::start(3).await;
+    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    let at_most_once = serde_json::json!({"Labels": {"peer.stop-after-disconnect": "10s"}});
+    let spec_json = cluster.spec("demo/greeter:1", 1, at_most_once);
+    cluster.request(0, Request::CreateService { spec_json, auth: None }).await.unwrap();
+    cluster.wait_until_serving(0, "demo/greeter:1", 1).await;
+    let mut task_node = 0;
+    while cluster.tasks_on(0, task_node).await.is_empty() {
+        task_node += 1;
+    }
+    let others: Vec<usize> = (0..3).filter(|node| *node != task_node).collect();
+    for node in &others {
+        cluster.demo.kill(*node).await;
+    }
+    let isolated_at = Instant::now();
+    cluster
+        .wait_until(task_node, "the task is stopped and ready to restart", |core| {
+            let status = core.tasks().into_iter().find_map(|t| t.status);
+            status.is_some_and(|s| {
+                s.phase == TaskPhase::Ready
+                    && s.past_attempts.iter().any(|p| p.error.contains("no contact with the leader"))
+            })
+        })
+        .await;
+    // The last permit request was sent at most a quarter of the 10 s before the disconnect.
+    assert!(isolated_at.elapsed() > Duration::from_secs(5), "{:?}", isolated_at.elapsed());
+    assert!(get(cluster.demo.configs[task_node].publish_on, cluster.port).await.is_err());
+    for node in &others {
+        cluster.demo.restart(*node).await.unwrap();
+    }
+    cluster.wait_until_serving(task_node, "demo/greeter:1", 1).await;
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn graceful_restart_moves_no_task() {
+    let mut cluster = TestCluster::start(3).await;
+    cluster.create("demo/greeter:1", 6).await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    for node in 0..3 {
+        let observer = (node + 1) % 3;
+        let before = cluster.tasks_on(observer, node).await;
+        cluster.demo.stop(node).await;
+        cluster.demo.restart(node).await.unwrap();
+        cluster
+            .wait_until(observer, "all alive", |core| core.nodes().iter().all(|n| n.liveness == Liveness::Alive))
+            .await;
+        cluster.wait_until_serving(observer, "demo/greeter:1", 6).await;
+        assert_eq!(
+            cluster.tasks_on(observer, node).await,
+            before,
+            "node {node}\n{}",
+            cluster.dump_state(observer).await
+        );
+        let restarted = cluster
+            .query(observer, |core| core.tasks().iter().any(|t| t.status.as_ref().is_some_and(|s| s.attempt > 0)))
+            .await;
+        assert!(!restarted, "no container should be restarted");
+    }
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_node_stops_and_cannot_rejoin() {
+    let mut cluster = TestCluster::start(3).await;
+    cluster.create("demo/greeter:1", 6).await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+    // With only two voters, a quorum needs both.
+    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    let removed = cluster.demo.agent(2).unwrap().node;
+    let owner = ContainerOwner { cluster: cluster.demo.agent(2).unwrap().identity.cluster(), node: removed };
+    assert!(!cluster.demo.engine.containers(owner).is_empty());
+    let result = cluster.request(0, Request::RemoveNode { id: removed, force: false }).await;
+    assert!(matches!(result, Err(RequestError::Invalid(ref reason)) if reason.contains("is not down")), "{result:?}");
+    cluster.request(0, Request::RemoveNode { id: removed, force: true }).await.unwrap();
+    let mut removed_agent = cluster.demo.agents[2].take().unwrap();
+    let exit_reason =
+        timeout(WAIT_TIMEOUT, removed_agent.wait_for_exit()).await.expect("the removed agent should exit");
+    assert_eq!(exit_reason, peer_agent::ExitReason::Removed);
+    assert_eq!(cluster.demo.engine.containers(owner), [], "a removed node should remove its containers");
+    cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
+    cluster
+        .wait_until(0, "no task of the removed node is listed", move |core| {
+            core.tasks().iter().all(|t| t.task.node != Some(removed))
+        })
+        .await;
+    cluster.wait_until(1, "two nodes are left", |core| core.nodes().len() == 2).await;
+    // The old certificate no longer gives access to the cluster.
+    if cluster.demo.restart(2).await.is_ok() {
+        let mut restarted_agent = cluster.demo.agents[2].take().unwrap();
+        let exit_reason =
+            timeout(WAIT_TIMEOUT, restarted_agent.wait_for_exit()).await.expect("the rejected agent should exit");
+        assert_eq!(exit_reason, peer_agent::ExitReason::Removed);
+    }
+    assert_eq!(cluster.query(1, |core| core.nodes().len()).await, 2);
+    cluster.demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_node_cluster_survives_removal_of_only_voter() {
+    let mut cluster = TestCluster::start(2).await;
+    let id = cluster.create("demo/greeter:1", 2).await;
+    cluster.wait_until_serving(0, "demo/greeter:1", 2).await;
+    let voter = cluster.leader().await;
+    let survivor = 1 - voter;
+    let removed = cluster.demo.agent(voter).unwrap().node;
+    cluster.request(survivor, Request::RemoveNode { id: removed, force: true }).await.unwrap();
+    let mut removed_agent = cluster.demo.agents[voter].take().unwrap();
+    timeout(WAIT_TIMEOUT, removed_agent.wait_for_exit()).await.expect("the removed agent should exit");
+    // The remaining node becomes the leader, runs the service and accepts new writes.
+    cluster.wait_until_serving(survivor, "demo/greeter:1", 2).await;
+    cluster.update(survivor, id, "demo/greeter:2", 2).await;
+    cluster.wait_until_serving(survivor, "demo/greeter:2", 2).await;
+    cluster.demo.shutdown().await;
+}

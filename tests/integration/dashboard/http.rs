@@ -1,0 +1,369 @@
+//! HTTP tests of the dashboard on real agents: update stream, actions, authorization and metrics.
+//!
+//! Rendering is tested separately in a real browser.
+
+use crate::support::dashboard::{DashboardStream, dashboard_link, deploy, http};
+use peer_demo::DemoCluster;
+use serde_json::{Value, json};
+
+/// Reads the stream until its state satisfies the predicate.
+async fn wait_until(stream: &mut DashboardStream, description: &str, predicate: impl Fn(&DashboardStream) -> bool) {
+    while !predicate(stream) {
+        assert!(stream.next().await, "the stream ended before: {description}");
+    }
+}
+
+fn running_tasks(stream: &DashboardStream, tag: &str) -> usize {
+    let is_running = |t: &&Value| {
+        t["phase"] == "running" && t["desired"] == "running" && t["image"] == format!("demo/greeter:{tag}")
+    };
+    stream.entries_with_prefix("task/").filter(is_running).count()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dashboard_shows_cluster_state_and_applies_actions() {
+    let demo = DemoCluster::start(3).await.unwrap();
+    demo.wait_formed(3).await.unwrap();
+    let (addr, token) = dashboard_link(&demo, 1);
+    let mut stream = DashboardStream::open(addr, None).await;
+    wait_until(&mut stream, "three nodes", |s| {
+        s.entries_with_prefix("node/").filter(|n| n["status"] == "ready").count() == 3
+    })
+    .await;
+    assert_eq!(stream.entries_with_prefix("node/").filter(|n| n["leader"] == true).count(), 1);
+
+    let id = deploy(&demo, 2).await;
+    wait_until(&mut stream, "two replicas", |s| running_tasks(s, "1") == 2).await;
+    assert!(!stream.text.contains("SECRET"), "the stream must not expose environment variables");
+
+    // Actions on another node's dashboard are visible on this one.
+    let (other, other_token) = dashboard_link(&demo, 2);
+    let post_action = |body: Value| http(other, "POST", "/actions", Some(&other_token), Some(body));
+    assert_eq!(post_action(json!({"action": "scale", "service": id, "replicas": 4})).await.0, 200);
+    wait_until(&mut stream, "four replicas", |s| running_tasks(s, "1") == 4).await;
+    assert_eq!(post_action(json!({"action": "update-image", "service": id, "image": "demo/greeter:2"})).await.0, 200);
+    wait_until(&mut stream, "the new version", |s| running_tasks(s, "2") == 4).await;
+    assert_eq!(post_action(json!({"action": "rollback", "service": id})).await.0, 200);
+    wait_until(&mut stream, "the old version again", |s| running_tasks(s, "1") == 4).await;
+    let node =
+        stream.entries_with_prefix("node/").find(|n| n["name"] == "node3").unwrap()["id"].as_str().unwrap().to_owned();
+    assert_eq!(post_action(json!({"action": "availability", "node": node, "availability": "drain"})).await.0, 200);
+    wait_until(&mut stream, "node3 is empty", |s| {
+        running_tasks(s, "1") == 4
+            && s.entries_with_prefix("task/").filter(|t| t["desired"] == "running").all(|t| t["node"] != node.as_str())
+    })
+    .await;
+
+    // The stream also carries cluster events.
+    let is_event =
+        |e: &Value, kind: &str, action: &str| e["Type"] == kind && e["Action"].as_str().unwrap().ends_with(action);
+    wait_until(&mut stream, "the cluster events", |s| {
+        let has_event =
+            |kind: &str, action: &str| s.events.iter().any(|e| is_event(e, kind, action) && e["scope"] == "swarm");
+        // The rollback may have started before the update completed.
+        has_event("service", "create") && has_event("rollout", "completed") && has_event("task", "update")
+    })
+    .await;
+
+    // One dashboard shows each node's own report of its peers and their round-trip times.
+    let ids: Vec<String> = stream.entries_with_prefix("node/").map(|n| n["id"].as_str().unwrap().to_owned()).collect();
+    let local_id = stream.state["cluster"]["self"].clone();
+    for id in &ids {
+        let (status, network) = http(addr, "GET", &format!("/network/{id}"), None, None).await;
+        let network: Value = serde_json::from_str(&network).unwrap();
+        assert_eq!((status, &network["error"]), (200, &Value::Null), "{network}");
+        let rows = network["peers"].as_array().unwrap();
+        let peer_ids: std::collections::BTreeSet<&str> = rows.iter().map(|row| row["node"].as_str().unwrap()).collect();
+        let others = ids.iter().filter(|other| *other != id).map(String::as_str).collect();
+        assert_eq!(peer_ids, others, "a node should list all nodes except itself");
+        for row in rows.iter().chain(network["localView"].as_object().map(|_| &network["localView"])) {
+            assert!(row["lastSeen"].as_u64().is_some_and(|ms| ms < 60_000), "{row}");
+            assert!(row["rtt"].as_f64().is_some_and(|ms| ms > 0.0 && ms < 5_000.0), "{row}");
+            assert_eq!((&row["suspicionTimeout"], &row["unresponsive"]), (&Value::Null, &json!(false)), "{row}");
+        }
+        // The last contact between the dashboard's node and the requested node.
+        assert_eq!(network["localView"]["node"], if *id == local_id { Value::Null } else { json!(id) });
+    }
+    let response = http(addr, "GET", "/network/1111111111111111111111111", None, None).await;
+    assert_eq!(response.0, 404, "{}", response.1);
+
+    // CPU and memory usage, where the platform reports it. All nodes share this machine.
+    if cfg!(target_os = "linux") {
+        let has_stats = |stats: &&Value| ["cpu", "memory"].iter().all(|resource| stats[resource].is_array());
+        wait_until(&mut stream, "the node stats", |s| s.entries_with_prefix("usage/").filter(has_stats).count() == 3)
+            .await;
+        for stats in stream.entries_with_prefix("usage/") {
+            let number = |pointer: &str| stats.pointer(pointer).unwrap().as_u64().unwrap();
+            assert!(number("/cpu/0") <= number("/cpu/1") && number("/cpu/1") >= 1_000, "{stats}");
+            assert!(number("/memory/0") > 0 && number("/memory/0") < number("/memory/1"), "{stats}");
+        }
+    }
+    // The lease cannot be older than the cluster.
+    let (since, created) = (
+        stream.state["cluster"]["leaderSince"].as_u64().unwrap(),
+        stream.state["cluster"]["created"].as_u64().unwrap(),
+    );
+    assert!(since / 1_000 >= created / 1_000 && since < created + 600_000, "{since} {created}");
+
+    // Logs require the token because they may contain secrets.
+    let path = format!("/logs/{id}");
+    assert_eq!(http(addr, "GET", &path, None, None).await.0, 401);
+    let (status, logs) = http(addr, "GET", &path, Some(&token), None).await;
+    let logs: Value = serde_json::from_str(&logs).unwrap();
+    assert_eq!((status, &logs["complete"]), (200, &json!(true)));
+    assert!(!logs["lines"].as_array().unwrap().is_empty(), "{logs}");
+    let response = http(addr, "GET", "/logs/1111111111111111111111111", Some(&token), None).await;
+    assert_eq!(response.0, 404, "{}", response.1);
+
+    // The accumulated changes equal the snapshot that a new client receives.
+    let fresh = DashboardStream::open(addr, None).await;
+    wait_until(&mut stream, "the stream matches a new snapshot", |s| s.state == fresh.state).await;
+
+    // The revision history requires the token.
+    let (status, revisions) = http(addr, "GET", &format!("/history/{id}"), Some(&token), None).await;
+    let revisions: Value = serde_json::from_str(&revisions).unwrap();
+    assert_eq!(status, 200);
+    assert_eq!(revisions.as_array().unwrap().iter().filter(|r| r["current"] == true).count(), 1);
+    demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn action_without_token_or_with_bad_input_is_rejected() {
+    let demo = DemoCluster::start(1).await.unwrap();
+    demo.wait_formed(1).await.unwrap();
+    let (addr, token) = dashboard_link(&demo, 0);
+    let id = deploy(&demo, 1).await;
+    let scale = json!({"action": "scale", "service": id, "replicas": 2});
+    for wrong_token in [None, Some("guess"), Some("")] {
+        let (status, response) = http(addr, "POST", "/actions", wrong_token, Some(scale.clone())).await;
+        assert_eq!(status, 401, "{response}");
+        assert!(response.contains("peer dashboard"), "{response}");
+        assert_eq!(http(addr, "GET", &format!("/history/{id}"), wrong_token, None).await.0, 401);
+    }
+    let post_action = |body: Value| http(addr, "POST", "/actions", Some(&token), Some(body));
+    let unknown_id = "1111111111111111111111111";
+    for (body, expected) in [
+        (json!({"action": "explode"}), "explode"),
+        (json!({"action": "scale", "service": id}), "replicas"),
+        (json!({"action": "scale", "service": id, "replicas": -1}), "expected u32"),
+        (json!({"action": "scale", "service": unknown_id, "replicas": 1}), "not found"),
+        (json!({"action": "update-image", "service": id, "image": "Not An Image"}), "Image"),
+        (json!({"action": "resume", "service": id}), "isn't paused"),
+        (json!({"action": "availability", "node": unknown_id, "availability": "asleep"}), "asleep"),
+        (json!("scale"), "expected"),
+    ] {
+        let (status, response) = post_action(body.clone()).await;
+        assert!((400..500).contains(&status) && response.contains(expected), "{body}: {status} {response}");
+    }
+    let replicas = demo.agent(0).unwrap().handle.query(|core| core.services()[0].desired).await.unwrap();
+    assert_eq!(replicas, 1, "rejected actions must change nothing");
+    demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn down_node_is_shown_with_last_seen_time() {
+    let mut demo = DemoCluster::start(3).await.unwrap();
+    demo.wait_formed(3).await.unwrap();
+    let (addr, _) = dashboard_link(&demo, 0);
+    let mut stream = DashboardStream::open(addr, None).await;
+    wait_until(&mut stream, "three nodes", |s| {
+        s.entries_with_prefix("node/").filter(|n| n["status"] == "ready").count() == 3
+    })
+    .await;
+    assert!(
+        stream.entries_with_prefix("node/").all(|n| n["lastSeen"].is_null()),
+        "a ready node should have no last-seen time"
+    );
+    let killed_id = demo.agent(2).unwrap().node.to_string();
+    let now = || u64::try_from(jiff::Timestamp::now().as_millisecond()).unwrap();
+    let before = now();
+    demo.kill(2).await;
+    let killed_node = |s: &DashboardStream| s.state[&format!("node/{killed_id}")].clone();
+    wait_until(&mut stream, "the node is down", |s| killed_node(s)["status"] == "down").await;
+    let last_seen = killed_node(&stream)["lastSeen"].as_u64().expect("a time");
+    assert!(last_seen + 10_000 > before && last_seen <= now(), "{last_seen}, killed at {before}");
+    wait_until(&mut stream, "the stats of the down node are removed", |s| {
+        !s.state.contains_key(&format!("usage/{killed_id}"))
+    })
+    .await;
+    // The peers of a down node are unavailable, and the response gives the reason. The last contact
+    // with the local node is still reported.
+    let (status, network) = http(addr, "GET", &format!("/network/{killed_id}"), None, None).await;
+    let network: Value = serde_json::from_str(&network).unwrap();
+    assert_eq!((status, &network["peers"]), (200, &Value::Null), "{network}");
+    assert!(network["error"].as_str().is_some_and(|reason| !reason.is_empty()), "{network}");
+    assert_eq!(network["localView"]["node"], killed_id.as_str());
+    demo.restart(2).await.unwrap();
+    wait_until(&mut stream, "the node is ready again", |s| {
+        killed_node(s)["status"] == "ready" && killed_node(s)["lastSeen"].is_null()
+    })
+    .await;
+    demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resume_action_retries_paused_update() {
+    let demo = DemoCluster::start(1).await.unwrap();
+    demo.wait_formed(1).await.unwrap();
+    let (addr, token) = dashboard_link(&demo, 0);
+    let id = deploy(&demo, 2).await;
+    let mut stream = DashboardStream::open(addr, None).await;
+    wait_until(&mut stream, "two replicas", |s| running_tasks(s, "1") == 2).await;
+    let post_action = |body: Value| http(addr, "POST", "/actions", Some(&token), Some(body));
+    assert_eq!(post_action(json!({"action": "update-image", "service": id, "image": "demo/greeter:bad"})).await.0, 200);
+    let rollout = |s: &DashboardStream| s.state[&format!("service/{id}")]["rollout"].clone();
+    wait_until(&mut stream, "a pause", |s| rollout(s)["state"] == "paused" && running_tasks(s, "1") == 2).await;
+    let is_bad_task = |t: &&Value| t["image"] == "demo/greeter:bad" && t["desired"] == "running";
+    wait_until(&mut stream, "the failed tasks are replaced", |s| {
+        s.entries_with_prefix("task/").filter(is_bad_task).count() == 0
+    })
+    .await;
+    // The metric includes the failure that paused the rollout.
+    let (_, text) = http(addr, "GET", "/metrics", None, None).await;
+    let failures = text.lines().find_map(|line| line.strip_prefix("peer_rollout_task_failures_total ")).unwrap();
+    assert!(failures.parse::<u64>().unwrap() >= 1, "{failures}");
+    let first_started = rollout(&stream)["started"].clone();
+    assert_eq!(post_action(json!({"action": "resume", "service": id})).await.0, 200);
+    // The image is still broken, so the rollout pauses again.
+    wait_until(&mut stream, "the second attempt pauses", |s| {
+        rollout(s)["state"] == "paused" && rollout(s)["started"] != first_started
+    })
+    .await;
+    // The rollback skips both failed attempts.
+    assert_eq!(post_action(json!({"action": "rollback", "service": id})).await.0, 200);
+    wait_until(&mut stream, "the original image runs again", |s| {
+        rollout(s)["state"] == "rollback_completed"
+            && running_tasks(s, "1") == 2
+            && s.state[&format!("service/{id}")]["image"] == "demo/greeter:1"
+    })
+    .await;
+    demo.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_are_valid_prometheus_text_with_correct_values() {
+    let demo = DemoCluster::start(2).await.unwrap();
+    demo.wait_formed(2).await.unwrap();
+    let id = deploy(&demo, 3).await;
+    let (addr, _) = dashboard_link(&demo, 0);
+    let mut stream = DashboardStream::open(addr, None).await;
+    wait_until(&mut stream, "three replicas", |s| running_tasks(s, "1") == 3).await;
+    let (status, text) = http(addr, "GET", "/metrics", None, None).await;
+    assert_eq!(status, 200);
+    let mut kinds = std::collections::BTreeMap::new();
+    for line in text.lines() {
+        if let Some(comment) = line.strip_prefix("# TYPE ") {
+            let (name, kind) = comment.split_once(' ').unwrap();
+            assert!(kinds.insert(name, kind).is_none(), "{name} is declared twice");
+            continue;
+        }
+        if line.starts_with("# HELP ") {
+            continue;
+        }
+        let (series, value) = line.rsplit_once(' ').unwrap();
+        let series = series.split('{').next().unwrap();
+        let base_name = ["_bucket", "_sum", "_count"].iter().find_map(|suffix| series.strip_suffix(suffix));
+        let name = base_name.filter(|name| kinds.get(name) == Some(&"histogram")).unwrap_or(series);
+        assert!(name.starts_with("peer_"), "{line}");
+        let kind = kinds.get(name).unwrap_or_else(|| panic!("{line} has no type"));
+        assert_eq!(*kind == "counter", name.ends_with("_total"), "{line}");
+        assert!(value.parse::<f64>().is_ok(), "{line}");
+    }
+    for line in [
+        "peer_members{state=\"alive\"} 2",
+        "peer_service_replicas_running{service=\"greeters\"} 3",
+        "peer_service_replicas_desired{service=\"greeters\"} 3",
+        "peer_quorum 1",
+        "peer_request_seconds_count{result=\"acknowledged\"} 1",
+        "peer_engine_call_errors_total{call=\"create\"} 0",
+        "# TYPE peer_mesh_connections_total counter",
+        "# TYPE peer_mesh_failures_total counter",
+        "# TYPE peer_mesh_connections_open gauge",
+    ] {
+        assert!(text.lines().any(|l| l == line), "{line} is missing in\n{text}");
+    }
+    let value = |name: &str| {
+        let line = text.lines().find_map(|l| l.strip_prefix(&format!("{name} ")));
+        line.unwrap_or_else(|| panic!("no {name} in\n{text}")).parse::<f64>().unwrap()
+    };
+    assert!(value("peer_leader_age_seconds") > 0.0);
+    assert!(value("peer_leader_changes_total") >= 1.0 && value("peer_local_health_multiplier") >= 1.0);
+    assert!(value("peer_suspicions_total") >= value("peer_suspicions_refuted_total"));
+    assert!(value("peer_engine_call_seconds_sum{call=\"create\"}") > 0.0);
+    for family in ["membership", "records"] {
+        for direction in ["sent", "received"] {
+            let labels = format!("{{direction=\"{direction}\",family=\"{family}\"}}");
+            assert!(value(&format!("peer_messages_total{labels}")) > 0.0);
+            assert!(value(&format!("peer_message_bytes_total{labels}")) > 10.0);
+        }
+    }
+    value("peer_replication_lag_records{node=\"node2\"}");
+    let memory = text.lines().find_map(|l| l.strip_prefix("peer_process_resident_memory_bytes ")).unwrap();
+    assert!(memory.parse::<u64>().unwrap() > 1 << 20);
+    assert!(!text.contains(&id), "series should be labelled by name, not by id");
+    demo.shutdown().await;
+}
+
+/// Returns the metric names in `text`, without the `peer_` prefix and histogram suffixes.
+fn metric_names_in(text: &str) -> std::collections::BTreeSet<String> {
+    let names = text.split("peer_").skip(1).map(|rest| {
+        let name: String =
+            rest.chars().take_while(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || *c == '_').collect();
+        let base_name = ["_bucket", "_sum", "_count"].iter().find_map(|suffix| name.strip_suffix(suffix));
+        base_name.map_or_else(|| name.clone(), str::to_owned)
+    });
+    names.collect()
+}
+
+/// The Grafana dashboard and alert rules in `deploy/` may only query metrics that exist.
+#[tokio::test(flavor = "multi_thread")]
+async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
+    let demo = DemoCluster::start(1).await.unwrap();
+    demo.wait_formed(1).await.unwrap();
+    let (addr, _) = dashboard_link(&demo, 0);
+    let (_, text) = http(addr, "GET", "/metrics", None, None).await;
+    let exported: std::collections::BTreeSet<&str> =
+        text.lines().filter_map(|line| line.strip_prefix("# TYPE peer_")?.split(' ').next()).collect();
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
+    for (file, min_count) in [("grafana/peer.json", 25), ("prometheus/peer.rules.yml", 12)] {
+        let text = std::fs::read_to_string(root.join(file)).unwrap();
+        let queried = metric_names_in(&text);
+        assert!(queried.len() >= min_count, "{file}: {queried:?}");
+        let missing: Vec<_> = queried.iter().filter(|name| !exported.contains(name.as_str())).collect();
+        assert!(missing.is_empty(), "{file} queries unknown metrics {missing:?}");
+    }
+    let dashboard = std::fs::read_to_string(root.join("grafana/peer.json")).unwrap();
+    let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
+    assert!(dashboard["panels"].as_array().unwrap().len() > 20);
+
+    // Validate with promtool if it is installed. Set `PROMTOOL` if it is not in `PATH`.
+    let promtool = std::env::var("PROMTOOL").unwrap_or_else(|_| "promtool".to_owned());
+    let rules = std::process::Command::new(&promtool)
+        .arg("check")
+        .arg("rules")
+        .arg(root.join("prometheus/peer.rules.yml"))
+        .output();
+    match rules {
+        Ok(output) => assert!(
+            output.status.success(),
+            "{}{}",
+            String::from_utf8_lossy(&output.stdout),
+            String::from_utf8_lossy(&output.stderr)
+        ),
+        Err(_) => {
+            eprintln!("SKIPPED: alert rule validation: promtool is missing (apt-get install prometheus)")
+        }
+    }
+    let mut check = std::process::Command::new(&promtool);
+    let check = check
+        .args(["check", "metrics"])
+        .stdin(std::process::Stdio::piped())
+        .stdout(std::process::Stdio::piped())
+        .spawn();
+    if let Ok(mut check) = check {
+        std::io::Write::write_all(&mut check.stdin.take().unwrap(), text.as_bytes()).unwrap();
+        let output = check.wait_with_output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    }
+    demo.shutdown().await;
+}

@@ -1,0 +1,6 @@
+//! Tests of the dashboard.
+
+mod browser;
+mod cost;
+mod http;
+mod webdriver;

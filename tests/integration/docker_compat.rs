@@ -1,0 +1,130 @@
+//! Checks the Docker compatibility document against the Docker CLI in `PATH`.
+//!
+//! The document must list every flag of every swarm-mode command, and each example command in it
+//! must have the documented result. Without a Docker CLI, each test reports that it was skipped.
+
+use peer_demo::DemoCluster;
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Output;
+use std::time::Duration;
+use tokio::process::Command;
+
+const COMPAT_DOC: &str = include_str!("../../docs/compat.md");
+const TIMEOUT: Duration = Duration::from_secs(60);
+const STACK: &str = "services: {web: {image: 'demo/greeter:1', deploy: {update_config: {monitor: 100ms}}}}\n";
+
+async fn has_docker() -> bool {
+    let found = Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success());
+    if !found {
+        println!("SKIPPED: the compatibility tests need the docker CLI in PATH");
+    }
+    found
+}
+
+/// Returns the documented flags, keyed by command (for example "service create").
+fn documented_flags() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
+    let mut commands: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for section in COMPAT_DOC.split("\n### docker ").skip(1) {
+        let (command, text) = section.split_once('\n').unwrap();
+        let text = text.split("\n## ").next().unwrap();
+        let flags = text.split('`').skip(1).step_by(2).filter(|word| word.starts_with("--"));
+        commands.insert(command, flags.collect());
+    }
+    commands
+}
+
+/// Returns the long options in a help text.
+fn parse_flags(help: &str) -> BTreeSet<&str> {
+    // Lines with deeper indentation continue the description of an option.
+    let options = help.lines().filter(|line| line.find('-').is_some_and(|at| at <= 6 && line[..at].trim().is_empty()));
+    options.filter_map(|line| line.split([' ', ',']).find(|word| word.starts_with("--"))).collect()
+}
+
+#[tokio::test]
+async fn every_swarm_command_flag_is_documented() {
+    if !has_docker().await {
+        return;
+    }
+    let documented = documented_flags();
+    let mut missing = Vec::new();
+    let mut flag_count = 0;
+    for noun in ["swarm", "node", "service", "stack", "secret", "config"] {
+        let help = help(noun).await;
+        let listed = help.split("Commands:").nth(1).unwrap_or_else(|| panic!("no commands in {help}"));
+        let verbs = listed
+            .lines()
+            .skip(1)
+            .take_while(|line| line.starts_with("  "))
+            .filter_map(|l| l.split_whitespace().next());
+        for verb in verbs {
+            let command = format!("{noun} {verb}");
+            let Some(known) = documented.get(command.as_str()) else {
+                missing.push(command);
+                continue;
+            };
+            let help = self::help(&command).await;
+            let flags = parse_flags(&help);
+            flag_count += flags.len();
+            missing.extend(flags.iter().filter(|flag| !known.contains(*flag)).map(|flag| format!("{command} {flag}")));
+        }
+    }
+    assert!(flag_count > 200, "failed to parse the CLI's help: found only {flag_count} flags");
+    assert!(missing.is_empty(), "missing from the compatibility document: {missing:#?}");
+}
+
+async fn help(command: &str) -> String {
+    let output = Command::new("docker").args(command.split(' ')).arg("--help").output().await.unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Parses the table of example commands. Each row has the arguments, whether the command succeeds,
+/// and a fragment of its output.
+fn documented_examples() -> Vec<(&'static str, bool, &'static str)> {
+    let table = COMPAT_DOC.split("\n## Tried\n").nth(1).unwrap();
+    let rows = table.lines().filter_map(|line| line.strip_prefix("| `"));
+    let parse_row = |row: &'static str| {
+        let (args, rest) = row.split_once("` | ").unwrap();
+        let (outcome, expected_output) = rest.split_once(" |").unwrap();
+        let should_succeed = match outcome {
+            "works" => true,
+            "refused" => false,
+            other => panic!("unknown outcome {other:?} in row: {row}"),
+        };
+        (args, should_succeed, expected_output.trim_end_matches('|').trim())
+    };
+    rows.map(parse_row).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn documented_examples_have_the_documented_result() {
+    if !has_docker().await {
+        return;
+    }
+    let rows = documented_examples();
+    assert!(rows.len() > 50, "failed to parse the table: found only {} rows", rows.len());
+    let demo = DemoCluster::start(2).await.unwrap();
+    demo.wait_formed(2).await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("token"), "content").unwrap();
+    std::fs::write(dir.path().join("bad-template"), "{{.Service.Nmae}}").unwrap();
+    std::fs::write(dir.path().join("compose.yml"), STACK).unwrap();
+    let mut failures = Vec::new();
+    for (args, should_succeed, expected_output) in rows {
+        let mut command = Command::new("docker");
+        command.env("DOCKER_CONFIG", dir.path()).env_remove("DOCKER_CONTEXT").env_remove("DOCKER_HOST");
+        command.current_dir(dir.path()).kill_on_drop(true);
+        command.arg("--host").arg(format!("unix://{}", demo.socket(0).display())).args(args.split(' '));
+        let result = tokio::time::timeout(TIMEOUT, command.output()).await;
+        let Output { status, stdout, stderr } = result.unwrap_or_else(|_| panic!("docker {args} timed out")).unwrap();
+        let text = format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+        println!("$ docker {args}\n{text}");
+        if status.success() != should_succeed || !text.contains(expected_output) {
+            failures.push(format!(
+                "docker {args}: expected {}, {expected_output:?}; got {status}: {text}",
+                if should_succeed { "success" } else { "failure" }
+            ));
+        }
+    }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    demo.shutdown().await;
+}

@@ -1,0 +1,25 @@
+//! Integration tests of `peer`: real agents, sockets and files, and the real binary.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests use real clocks and I/O")]
+
+#[path = "../conformance/mod.rs"]
+mod conformance;
+mod support;
+
+mod api_load;
+mod cluster_scenarios;
+mod command_line;
+mod dashboard;
+mod demo_command;
+mod docker_cli;
+mod docker_compat;
+mod docker_replay;
+mod engine_conformance;
+mod events;
+mod logging;
+mod peer_cli;
+mod remote_api;
+mod security;
+mod snapshots;
+mod standby;
+mod top;
+mod transport;

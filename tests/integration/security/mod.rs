@@ -1,0 +1,15 @@
+//! Security tests for the threat model.
+//!
+//! Each test attacks real agents over QUIC, over sockets or through their processes. It checks the
+//! outcome of the attack, and that legitimate clients are still served.
+#![cfg(target_os = "linux")]
+
+mod floods;
+mod forgery;
+mod harness;
+mod joining;
+mod path_traversal;
+mod process;
+mod removed;
+mod replay;
+mod request_limits;

@@ -1,0 +1,115 @@
+//! Tests with oversized, slow or endless requests on the API socket and in tunnels.
+//!
+//! `net_links.rs` and `net_join.rs` cover messages between members and before a handshake.
+//! `floods.rs` covers connection floods.
+
+use super::harness::{AgentProcess, command, spawn, start, start_transport_only};
+use crate::support::net::{DEADLINE, RogueClient, until};
+use peer_model::wire::codec;
+use peer_model::wire::message::Message;
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::timeout;
+
+async fn start_agent(dir: &Path) -> AgentProcess {
+    spawn(command(dir, 1, &["--dashboard", "none"]), dir.join("1.sock")).await
+}
+
+fn connect(agent: &AgentProcess) -> UnixStream {
+    let stream = UnixStream::connect(&agent.socket).unwrap();
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    stream.set_write_timeout(Some(DEADLINE)).unwrap();
+    stream
+}
+
+/// Sends `head`, then repeats `chunk` until the agent closes the connection. Returns the number of
+/// chunk bytes written and the response.
+fn send_endless_request(agent: &AgentProcess, head: &str, chunk: &[u8]) -> (usize, String) {
+    const MAX_BYTES: usize = 256 * 1024 * 1024;
+    let mut stream = connect(agent);
+    stream.write_all(head.as_bytes()).unwrap();
+    let mut bytes_sent = 0;
+    while !chunk.is_empty() && bytes_sent < MAX_BYTES && stream.write_all(chunk).is_ok() {
+        bytes_sent += chunk.len();
+    }
+    let mut response = Vec::new();
+    // The read may fail, because the agent can close the connection with unread data.
+    let _ = stream.read_to_end(&mut response);
+    (bytes_sent, String::from_utf8_lossy(&response).into_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn endless_requests_are_aborted_and_other_clients_are_served() {
+    const MIB: usize = 1024 * 1024;
+    let dir = tempfile::tempdir().unwrap();
+    let agent = start_agent(dir.path()).await;
+    let before = agent.resident_kib();
+    let _silent: Vec<UnixStream> = (0..500).map(|_| connect(&agent)).collect();
+    let filler = vec![b'a'; 64 * 1024];
+
+    let (bytes_sent, response) = send_endless_request(&agent, "GET /", &filler);
+    assert!(bytes_sent < 8 * MIB, "the agent accepted a request line of {bytes_sent} bytes");
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{response}");
+
+    let header: Vec<u8> = b"X-More: and more\r\n".repeat(1_000);
+    let (bytes_sent, response) = send_endless_request(&agent, "GET /_ping HTTP/1.1\r\nHost: peer\r\n", &header);
+    assert!(bytes_sent < 8 * MIB, "the agent accepted {bytes_sent} bytes of headers");
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 431"), "{response}");
+
+    let chunk = [b"10000\r\n", filler.as_slice(), b"\r\n"].concat();
+    let (bytes_sent, response) = send_endless_request(
+        &agent,
+        "POST /services/create HTTP/1.1\r\nHost: peer\r\nTransfer-Encoding: chunked\r\n\r\n",
+        &chunk,
+    );
+    assert!(bytes_sent < 16 * MIB, "the agent accepted a body of {bytes_sent} bytes");
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 413"), "{response}");
+
+    let head = format!("POST /services/create HTTP/1.1\r\nHost: peer\r\nContent-Length: {}\r\n\r\n", usize::MAX / 2);
+    let (bytes_sent, response) = send_endless_request(&agent, &head, &filler);
+    assert!(bytes_sent < 16 * MIB, "the agent accepted a body of {bytes_sent} bytes");
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 413"), "{response}");
+
+    let (_, response) = send_endless_request(&agent, "\u{16}\u{3}\u{1}\u{2}\u{0} not HTTP at all\r\n\r\n", b"");
+    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
+
+    assert!(agent.peer(&["node", "ls"]).0);
+    let growth = agent.resident_kib().saturating_sub(before);
+    assert!(growth < 64 * 1024, "memory grew by {growth} KiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_tunnels_are_closed_and_block_no_messages() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path(), 1, None).await;
+    let identity = node.try_join(&node.token().await).await.unwrap().identity;
+    let conn = RogueClient::new(Some(&identity), b"peer/1").dial_as_member(node.id(), node.agent.addr).await;
+    let mut streams = Vec::new();
+    for kind in 0..=255u8 {
+        // This stream never sends a header. QUIC opens it on the agent as soon as a later stream
+        // sends data.
+        let (send, recv) = conn.open_bi().await.unwrap();
+        streams.push((kind, send, recv));
+        for rest in [&b""[..], &[0xff; 3], &[0xff; 4_000]] {
+            let (mut send, recv) = conn.open_bi().await.unwrap();
+            send.write_all(&[&[kind], rest].concat()).await.unwrap();
+            // Keep the stream open, because the agent must close it.
+            streams.push((kind, send, recv));
+        }
+    }
+    // The open streams must not block messages from other members.
+    let other = start_transport_only(node.try_join(&node.token().await).await.unwrap().identity);
+    let rejected_before = node.query(|core| core.cluster().rejected_records).await;
+    other.net.send(node.id(), node.agent.addr, codec::encode(&Message::CompareHash { hash: 1 }), false);
+    until("the other member is connected", || other.net.is_connected(node.id())).await;
+    assert_eq!(node.query(|core| core.cluster().rejected_records).await, rejected_before);
+    for (kind, _send, mut recv) in streams {
+        let read = timeout(DEADLINE, recv.read_to_end(1_000));
+        let result = read.await.unwrap_or_else(|_| panic!("the agent never closed a stream of kind {kind}"));
+        // Some streams get a short error response, such as "no such replica" or "no such task".
+        assert!(result.is_err() || result.is_ok_and(|bytes| bytes.len() < 200), "kind {kind}");
+    }
+    assert!(timeout(Duration::from_millis(1), conn.closed()).await.is_err(), "the connection must stay open");
+}

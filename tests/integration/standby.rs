@@ -1,0 +1,158 @@
+//! Tests of `peer start --standby` with the Docker CLI.
+//!
+//! A standby agent belongs to no cluster. It joins and leaves clusters through requests on its
+//! socket. Without a Docker CLI in `PATH`, the test reports that it was skipped.
+
+use peer_agent::{AgentConfig, ExitReason};
+use peer_demo::config;
+use std::path::Path;
+use std::time::Duration;
+use tokio::process::Command;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+struct Node {
+    config: AgentConfig,
+    stop: CancellationToken,
+    task: JoinHandle<anyhow::Result<ExitReason>>,
+}
+
+fn standby_config(dir: &Path, number: usize) -> AgentConfig {
+    let mut config = AgentConfig { standby: true, ..config(dir, number).unwrap() };
+    // The agent releases this port and binds it again during the test. Use a port below the
+    // ephemeral range, so that the kernel does not assign it to another process in between.
+    let port_offset = u16::try_from(std::process::id() % 6_000).unwrap() * 2 + u16::try_from(number).unwrap();
+    config.listen.set_port(20_000 + port_offset);
+    config
+}
+
+impl Node {
+    async fn start(config: AgentConfig) -> Self {
+        let stop = CancellationToken::new();
+        let task = tokio::spawn(peer_agent::run(config.clone(), stop.clone().cancelled_owned()));
+        let node = Self { config, stop, task };
+        let deadline = Instant::now() + TIMEOUT;
+        while !node.docker("info").await.0 {
+            assert!(!node.task.is_finished(), "the agent exited: {:?}", node.task.await);
+            assert!(Instant::now() < deadline, "the agent does not respond");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        node
+    }
+
+    async fn stop(self) -> AgentConfig {
+        self.stop.cancel();
+        let result = tokio::time::timeout(TIMEOUT, self.task).await.expect("timed out waiting for the agent to stop");
+        assert_eq!(result.unwrap().unwrap(), ExitReason::Stopped);
+        assert!(!self.config.socket.exists(), "the agent must remove its socket when it stops");
+        self.config
+    }
+
+    async fn docker(&self, args: &str) -> (bool, String) {
+        let mut command = Command::new("docker");
+        command.env("DOCKER_CONFIG", self.config.data_dir.join("cli")).env_remove("DOCKER_CONTEXT");
+        command.env_remove("DOCKER_HOST").kill_on_drop(true);
+        command.arg("--host").arg(format!("unix://{}", self.config.socket.display())).args(args.split(' '));
+        let result = tokio::time::timeout(TIMEOUT, command.output()).await;
+        let output = result.unwrap_or_else(|_| panic!("docker {args} timed out")).unwrap();
+        let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        println!("{}$ docker {args}\n{text}", self.config.hostname);
+        (output.status.success(), text)
+    }
+
+    async fn expect_success(&self, args: &str) -> String {
+        let (success, text) = self.docker(args).await;
+        assert!(success, "docker {args}: {text}");
+        text
+    }
+
+    async fn expect_failure(&self, args: &str, expected_error: &str) {
+        let (success, text) = self.docker(args).await;
+        assert!(!success && text.contains(expected_error), "docker {args} should fail with {expected_error:?}: {text}");
+    }
+
+    async fn wait_for_output(&self, args: &str, predicate: impl Fn(&str) -> bool) -> String {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let (success, text) = self.docker(args).await;
+            if success && predicate(&text) {
+                return text;
+            }
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for the expected output of docker {args}; last output: {text}"
+            );
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+/// Extracts the token and the address from the join command that `docker swarm init` prints.
+fn parse_join_command(text: &str) -> (String, String) {
+    let mut words = text.split_whitespace().skip_while(|word| *word != "--token").skip(1);
+    (words.next().unwrap().to_owned(), words.next().unwrap().to_owned())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_node_joins_and_leaves_through_docker_cli() {
+    if !Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success()) {
+        println!("SKIPPED: the standby test needs the docker CLI in PATH");
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let node1 = Node::start(standby_config(dir.path(), 1)).await;
+    let node2 = Node::start(standby_config(dir.path(), 2)).await;
+    assert!(node1.expect_success("info").await.contains("Swarm: inactive"));
+    assert!(node1.expect_success("version").await.contains("peer"));
+    node1.expect_failure("node ls", "This node is not a swarm manager. Use \"docker swarm init\"").await;
+    node1.expect_failure("service create demo/greeter:1", "This node is not a swarm manager").await;
+    node1.expect_failure("swarm leave", "This node is not part of a swarm").await;
+    node1.expect_failure("swarm init --autolock", "has no lock").await;
+    node1.expect_failure("swarm init --cert-expiry 24h", "--cert-expiry: not supported").await;
+    node1.expect_failure("swarm init --force-new-cluster", "peer cluster recover").await;
+    node1.expect_failure("swarm init --advertise-addr nosuch0", "invalid advertise address").await;
+    node1.expect_failure("swarm join --token SWMTKN-1-a-b 127.0.0.1", "a token of Docker Swarm").await;
+    node1.expect_failure("swarm join --token nonsense 127.0.0.1", "token").await;
+    // The address does not belong to this machine. The failed attempt must leave no state behind.
+    node1.expect_failure("swarm init --listen-addr 192.0.2.7:7373", "192.0.2.7").await;
+    assert!(node1.expect_success("info").await.contains("Swarm: inactive"));
+    assert!(
+        !node1.config.data_dir.join("member.json").exists() && !node1.config.data_dir.join("identity.json").exists()
+    );
+
+    let output = node1.expect_success(&format!("swarm init --advertise-addr {}", node1.config.listen.ip())).await;
+    assert!(output.contains("is now a manager"), "{output}");
+    let (token, addr) = parse_join_command(&output);
+    assert_eq!(addr, node1.config.listen.to_string());
+    node1.expect_failure("swarm init", "already part of").await;
+    node2.expect_failure(&format!("swarm join --token {token}x {addr}"), "token").await;
+    let output = node2.expect_success(&format!("swarm join --availability drain --token {token} {addr}")).await;
+    assert!(output.contains("This node joined a swarm as a manager"), "{output}");
+    node1.wait_for_output("node ls", |text| text.contains("node2") && text.contains("Drain")).await;
+
+    // A cluster that was created through the API survives a restart of its agents.
+    let (node1, node2) = (node1.stop().await, node2.stop().await);
+    let (node1, node2) = (Node::start(node1).await, Node::start(node2).await);
+    node1.wait_for_output("node ls", |text| text.matches("Ready").count() == 2 && text.contains("Leader")).await;
+
+    // A node that leaves returns to standby immediately and can join again.
+    node2.expect_success("swarm leave --force").await;
+    assert!(node2.expect_success("info").await.contains("Swarm: inactive"));
+    node1.wait_for_output("node ls", |text| !text.contains("node2")).await;
+    node2.expect_success(&format!("swarm join --token {token} {addr}")).await;
+    node1.wait_for_output("node ls", |text| text.contains("node2") && !text.contains("Drain")).await;
+
+    // A node that is removed also returns to standby. When the last node leaves, the cluster no
+    // longer exists.
+    node1.expect_success("node rm --force node2").await;
+    node2.wait_for_output("info", |text| text.contains("Swarm: inactive")).await;
+    node1.expect_success("swarm leave --force").await;
+    let (new_token, _) = parse_join_command(&node1.expect_success("swarm init").await);
+    assert_ne!(new_token, token, "the new cluster must have a different token");
+    assert!(!node1.expect_success("node ls").await.contains("node2"));
+    node1.stop().await;
+    node2.stop().await;
+}

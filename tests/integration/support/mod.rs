@@ -1,0 +1,5 @@
+//! Helpers that the tests share.
+
+pub mod cli;
+pub mod dashboard;
+pub mod net;

@@ -1,0 +1,196 @@
+//! Tests of joining a cluster: admission, rejection, and the errors that the joining node reports.
+
+use crate::support::net::*;
+use peer_identity::token::{generate_secret, same_secret};
+use peer_identity::{DataDir, Identity, Token, TokenError};
+use peer_model::ids::NodeId;
+use peer_model::wire::message::{MemberEntry, MemberState};
+use peer_runtime::clock::wall;
+use peer_transport::{JoinAttempt, JoinError, JoinOutcome, JoinRejection, JoinService, join};
+use quinn::ConnectionError;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex};
+use tokio::time::timeout;
+
+const ALPN_JOIN: &[u8] = b"peer-join/1";
+
+/// A founding node that admits any client with the correct secret and records all join attempts.
+struct JoinServer {
+    node: Node,
+    token: Token,
+    attempts: Arc<Mutex<Vec<JoinAttempt>>>,
+}
+
+fn start_join_server() -> JoinServer {
+    let identity = founder();
+    let secret = generate_secret().unwrap();
+    let token = identity.token(&secret).unwrap();
+    let attempts = Arc::new(Mutex::new(Vec::new()));
+    let (recorded, local_id) = (attempts.clone(), identity.node());
+    let service: JoinService = Arc::new(move |attempt: JoinAttempt| {
+        let secret_matches = same_secret(&attempt.secret, &secret);
+        let is_duplicate = attempt.hostname == "twin";
+        recorded.lock().unwrap().push(attempt);
+        let member = MemberEntry {
+            node: local_id,
+            addr: SocketAddr::from(([10, 0, 0, 1], 7373)),
+            generation: 3,
+            incarnation: 0,
+            state: MemberState::Alive,
+        };
+        Box::pin(async move {
+            match (secret_matches, is_duplicate) {
+                (false, _) => Err(JoinRejection::WrongToken),
+                (true, true) => Err(JoinRejection::Other("there is a twin already".to_owned())),
+                (true, false) => Ok(vec![member]),
+            }
+        })
+    });
+    JoinServer { node: start_with(&identity, |_| {}, service), token, attempts }
+}
+
+async fn join_as(hostname: &str, addr: SocketAddr, token: &Token) -> Result<JoinOutcome, JoinError> {
+    let listen = SocketAddr::from(([0, 0, 0, 0], 7373));
+    timeout(DEADLINE, join(&[addr], token, hostname, listen, wall())).await.expect("the join timed out")
+}
+
+#[tokio::test]
+async fn valid_token_admits_node() {
+    let mut server = start_join_server();
+    let joined = join_as("box", server.node.addr, &server.token).await.unwrap();
+    assert_eq!(joined.identity.cluster(), server.node.identity.cluster());
+    assert_eq!(joined.members.len(), 1);
+    assert_eq!(joined.members[0].node, server.node.id());
+    assert_eq!(joined.observed_ip, server.node.addr.ip());
+    {
+        let attempts = server.attempts.lock().unwrap();
+        assert_eq!(attempts[0].node, joined.identity.node());
+        assert_eq!(attempts[0].hostname, "box");
+        // The client sent an unspecified address, so the server used the source address.
+        assert_eq!(attempts[0].addr, SocketAddr::new(server.node.addr.ip(), 7373));
+    }
+    // The identity can be saved and loaded, can create tokens, and can connect as a member.
+    let root = tempfile::tempdir().unwrap();
+    let dir = DataDir::open(root.path().join("data")).unwrap();
+    dir.save(&joined.identity).unwrap();
+    let loaded = Arc::new(dir.load().unwrap().expect("saved"));
+    assert_eq!(loaded.token(server.token.secret()), Ok(server.token.clone()));
+    let member = start(&loaded);
+    server.node.assert_receives_only_from(&member).await;
+}
+
+#[tokio::test]
+async fn wrong_secret_is_rejected_with_reason() {
+    let server = start_join_server();
+    let token = server.node.identity.token(&generate_secret().unwrap()).unwrap();
+    match join_as("box", server.node.addr, &token).await.unwrap_err() {
+        JoinError::Refused { addr, reason } => {
+            assert_eq!(addr, server.node.addr);
+            assert!(reason.starts_with("wrong token"), "{reason}");
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn token_of_other_cluster_fails_without_sending_secret() {
+    let server = start_join_server();
+    let token = Identity::new_cluster(wall()).unwrap().token(&generate_secret().unwrap()).unwrap();
+    let error = join_as("box", server.node.addr, &token).await.unwrap_err();
+    assert_eq!(error, JoinError::OtherCluster { addr: server.node.addr });
+    assert!(error.to_string().contains("this token belongs to another cluster"), "{error}");
+    assert!(server.attempts.lock().unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn truncated_token_is_rejected_locally() {
+    let text = start_join_server().token.to_string();
+    assert!(matches!(Token::parse(&text[..text.len() - 3]), Err(TokenError::Truncated { part: "secret", .. })));
+    assert!(matches!(Token::parse(&text[..30]), Err(TokenError::Truncated { part: "CA digest", .. })));
+}
+
+#[tokio::test]
+async fn rejection_reason_reaches_joining_node() {
+    let server = start_join_server();
+    let error = join_as("twin", server.node.addr, &server.token).await.unwrap_err();
+    assert_eq!(error.to_string(), format!("refused by {}: there is a twin already", server.node.addr));
+}
+
+#[tokio::test]
+async fn repeated_wrong_tokens_block_even_correct_token() {
+    let server = start_join_server();
+    let wrong_token = server.node.identity.token(&generate_secret().unwrap()).unwrap();
+    for _ in 0..5 {
+        let error = join_as("box", server.node.addr, &wrong_token).await.unwrap_err();
+        assert!(error.to_string().contains("wrong token"), "{error}");
+    }
+    let error = join_as("box", server.node.addr, &server.token).await.unwrap_err();
+    assert!(error.to_string().contains("too many wrong tokens"), "{error}");
+    assert_eq!(server.attempts.lock().unwrap().len(), 5);
+}
+
+#[tokio::test]
+async fn unreachable_address_is_skipped_unless_it_is_the_last() {
+    let server = start_join_server();
+    let silent_socket = UdpSocket::bind(loopback()).unwrap();
+    let silent_addr = silent_socket.local_addr().unwrap();
+    let listen = SocketAddr::from(([127, 0, 0, 1], 7373));
+    let addrs = [silent_addr, server.node.addr];
+    let (with_fallback, without_fallback) = tokio::join!(
+        join(&addrs, &server.token, "box", listen, wall()),
+        join(&addrs[..1], &server.token, "box", listen, wall()),
+    );
+    with_fallback.unwrap();
+    let error = without_fallback.unwrap_err();
+    assert!(matches!(&error, JoinError::Unreachable { addr, .. } if *addr == silent_addr), "{error}");
+    drop(silent_socket);
+    let closed_port_error = join(&addrs[..1], &server.token, "box", listen, wall()).await.unwrap_err();
+    assert!(closed_port_error.to_string().contains("nothing listens"), "{closed_port_error}");
+    let no_address_error = join(&[], &server.token, "box", listen, wall()).await.unwrap_err();
+    assert_eq!(no_address_error, JoinError::NoAddress);
+}
+
+#[tokio::test]
+async fn concurrent_joins_get_distinct_node_ids() {
+    let server = start_join_server();
+    let joins: Vec<_> = (0..20)
+        .map(|n| {
+            let (addr, token) = (server.node.addr, server.token.clone());
+            tokio::spawn(async move { join_as(&format!("box-{n}"), addr, &token).await })
+        })
+        .collect();
+    let mut nodes: Vec<NodeId> = Vec::new();
+    for join in joins {
+        nodes.push(join.await.unwrap().unwrap().identity.node());
+    }
+    nodes.sort();
+    nodes.dedup();
+    assert_eq!(nodes.len(), 20);
+}
+
+#[tokio::test]
+async fn join_server_rejects_messages_and_malformed_or_oversized_requests() {
+    let mut server = start_join_server();
+    let rogue = RogueClient::new(None, ALPN_JOIN);
+    // Messages and datagrams are ignored on a join connection.
+    let conn = rogue.connect(&server.node).await.unwrap();
+    let mut stream = conn.open_uni().await.unwrap();
+    let _ = stream.write_all(b"a message").await;
+    let _ = conn.send_datagram("a datagram".into());
+    // A malformed request is rejected with a reason.
+    let (mut send, mut recv) = conn.open_bi().await.unwrap();
+    send.write_all(b"garbage").await.unwrap();
+    send.finish().unwrap();
+    let response =
+        timeout(DEADLINE, recv.read_to_end(10_000)).await.expect("timed out waiting for a response").unwrap();
+    assert!(String::from_utf8_lossy(&response).contains("can't read the request"), "{response:?}");
+    conn.close(0u32.into(), b"");
+    // An oversized request is not read completely.
+    let conn = rogue.connect(&server.node).await.unwrap();
+    let (mut send, _recv) = conn.open_bi().await.unwrap();
+    let _ = timeout(DEADLINE, send.write_all(&[0; 200_000])).await.expect("the write timed out");
+    assert!(matches!(closed(&conn).await, ConnectionError::ApplicationClosed(_)));
+    assert!(server.attempts.lock().unwrap().is_empty());
+    let member = start(&member_of(&server.node.identity));
+    server.node.assert_receives_only_from(&member).await;
+}

@@ -1,0 +1,474 @@
+//! Tests of links between members: delivery, authentication, and peers that stop, crash or change
+//! their address.
+
+use crate::support::net::*;
+use peer_identity::{Identity, NodeName, PemBundle, certs};
+use peer_model::limits::MAX_MESSAGE_BYTES;
+use peer_model::time::WallTime;
+use peer_model::wire::codec;
+use peer_runtime::clock::wall;
+use peer_transport::{NetConfig, NetEvent};
+use quinn::{ConnectionError, VarInt};
+use std::collections::BTreeSet;
+use std::net::UdpSocket;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+const ALPN_MEMBER: &[u8] = b"peer/1";
+
+fn pair() -> (Node, Node) {
+    let founder = founder();
+    (start(&founder), start(&member_of(&founder)))
+}
+
+#[tokio::test]
+async fn messages_of_all_sizes_are_delivered_in_both_directions() {
+    let (mut a, mut b) = pair();
+    a.send(&b, "hello", false);
+    assert_eq!(b.text_from(&a).await, "hello");
+    b.send(&a, "hello yourself", true);
+    assert_eq!(a.text_from(&b).await, "hello yourself");
+    // The first round uses a new link, and the second a link whose path MTU is known.
+    for _ in 0..2 {
+        let large = "x".repeat(MAX_MESSAGE_BYTES);
+        a.send(&b, &large, false);
+        assert!(b.text_from(&a).await == large);
+        // This is too large for a datagram, so it is sent on a stream.
+        let medium = "y".repeat(20_000);
+        b.send(&a, &medium, true);
+        assert!(a.text_from(&b).await == medium);
+    }
+    assert!(a.net.rtt(b.id()).is_some() && b.net.is_connected(a.id()));
+    assert_eq!(a.net.remote_addr(b.id()), Some(b.addr));
+}
+
+#[tokio::test]
+async fn oversized_message_is_not_sent() {
+    let (a, mut b) = pair();
+    a.net.send(b.id(), b.addr, vec![0; MAX_MESSAGE_BYTES + 1], false);
+    b.assert_receives_only_from(&a).await;
+}
+
+#[tokio::test]
+async fn simultaneous_dial_loses_no_message_and_keeps_one_connection() {
+    for _ in 0..5 {
+        let (mut a, mut b) = pair();
+        for n in 0..20 {
+            a.send(&b, &n.to_string(), n % 2 == 0);
+            b.send(&a, &n.to_string(), n % 2 == 0);
+        }
+        let all: BTreeSet<String> = (0..20).map(|n: i32| n.to_string()).collect();
+        let (a_id, b_id) = (a.id(), b.id());
+        for (to, from) in [(&mut a, b_id), (&mut b, a_id)] {
+            let mut received = BTreeSet::new();
+            while received.len() < all.len() {
+                match to.next("all messages").await {
+                    NetEvent::Message { from: node, bytes } => {
+                        assert_eq!(node, from);
+                        received.insert(String::from_utf8(bytes).unwrap());
+                    }
+                    NetEvent::LinkUp { node } => assert_eq!(node, from),
+                    other => panic!("{other:?}"),
+                }
+            }
+            assert_eq!(received, all);
+        }
+        until("one connection is left", || a.net.connection_count(b.id()) == 1 && b.net.connection_count(a.id()) == 1)
+            .await;
+        // The remaining link works, and closing the duplicate did not emit `LinkLost`.
+        b.assert_receives_only_from(&a).await;
+        a.assert_receives_only_from(&b).await;
+    }
+}
+
+#[tokio::test]
+async fn graceful_close_flushes_messages_and_reports_link_lost() {
+    let (a, mut b) = pair();
+    a.send(&b, "first", false);
+    assert_eq!(b.text_from(&a).await, "first");
+    for n in 0..50 {
+        a.send(&b, &n.to_string(), false);
+    }
+    a.net.close().await;
+    let mut received = BTreeSet::new();
+    while received.len() < 50 {
+        received.insert(b.text_from(&a).await);
+    }
+    b.link_lost(a.id()).await;
+    assert!(!b.net.is_connected(a.id()));
+}
+
+#[tokio::test]
+async fn restart_after_crash_is_detected_before_idle_timeout() {
+    let founder = founder();
+    let identity = member_of(&founder);
+    let mut a = start(&founder);
+    let (runtime, mut b) = start_killable(&identity, loopback());
+    a.send(&b, "before", false);
+    assert_eq!(b.text_from(&a).await, "before");
+    let addr = b.addr;
+    drop((runtime, b));
+    let (_runtime, mut b) = start_killable(&identity, addr);
+    // Any packet on the old connection makes the restarted agent send a stateless reset.
+    a.send(&b, "lost in the old connection", true);
+    a.link_lost(b.id()).await;
+    a.send(&b, "after", false);
+    assert_eq!(b.text_from(&a).await, "after");
+    b.send(&a, "back", false);
+    assert_eq!(a.text_from(&b).await, "back");
+}
+
+#[tokio::test]
+async fn dial_from_restarted_node_replaces_old_connection() {
+    let founder = founder();
+    let identity = member_of(&founder);
+    let mut a = start(&founder);
+    let (runtime, mut b) = start_killable(&identity, loopback());
+    a.send(&b, "before", false);
+    assert_eq!(b.text_from(&a).await, "before");
+    drop((runtime, b));
+    // Restart on another port, so that the old address sends no stateless reset.
+    let (_runtime, mut b) = start_killable(&identity, loopback());
+    b.send(&a, "here I am", false);
+    assert_eq!(a.text_from(&b).await, "here I am");
+    assert_eq!(a.net.remote_addr(b.id()), Some(b.addr));
+    a.send(&b, "welcome back", false);
+    assert_eq!(b.text_from(&a).await, "welcome back");
+}
+
+#[tokio::test]
+async fn new_address_is_dialed_while_old_link_looks_alive() {
+    let founder = founder();
+    let identity = member_of(&founder);
+    let a = start(&founder);
+    let (runtime, mut b) = start_killable(&identity, loopback());
+    a.send(&b, "before", false);
+    assert_eq!(b.text_from(&a).await, "before");
+    drop((runtime, b));
+    let (_runtime, mut b) = start_killable(&identity, loopback());
+    until("a found b", || {
+        a.send(&b, "are you there", true);
+        a.net.remote_addr(b.id()) == Some(b.addr)
+    })
+    .await;
+    assert_eq!(b.text_from(&a).await, "are you there");
+}
+
+#[tokio::test]
+async fn killed_agent_on_running_host_is_detected_before_idle_timeout() {
+    let founder = founder();
+    let mut a = start(&founder);
+    let (runtime, mut b) = start_killable(&member_of(&founder), loopback());
+    a.send(&b, "before", false);
+    assert_eq!(b.text_from(&a).await, "before");
+    let (id, addr) = (b.id(), b.addr);
+    drop((runtime, b));
+    a.net.send(id, addr, b"ping".to_vec(), true);
+    a.link_lost(id).await;
+    // A new dial also fails before the handshake timeout, because the host reports the closed port.
+    let error = a.net.open_tunnel(id, addr).await.unwrap_err();
+    assert!(error.reason.contains("nothing listens"), "{error}");
+}
+
+#[tokio::test]
+async fn silent_peer_is_detected_by_idle_timeout() {
+    let founder = founder();
+    let short_timeouts = |config: &mut NetConfig| {
+        config.timing.keep_alive = Duration::from_millis(200);
+        config.timing.idle = Duration::from_millis(800);
+    };
+    let mut a = start_with(&founder, short_timeouts, reject_all_joins());
+    let (runtime, mut b) = start_killable(&member_of(&founder), loopback());
+    a.send(&b, "before", false);
+    assert_eq!(b.text_from(&a).await, "before");
+    let (id, addr) = (b.id(), b.addr);
+    drop((runtime, b));
+    // Keep the port open, so that the host sends no ICMP error.
+    let mut silent_socket = Err(std::io::ErrorKind::NotFound.into());
+    until("the dead node's port can be bound", || {
+        silent_socket = UdpSocket::bind(addr);
+        silent_socket.is_ok()
+    })
+    .await;
+    a.link_lost(id).await;
+}
+
+#[tokio::test]
+async fn node_of_other_cluster_is_rejected_by_both_sides() {
+    let (mut a, member) = pair();
+    let mut outsider = start(&founder());
+    outsider.send(&a, "let me in", false);
+    let (by, removed, reason) = outsider.refused().await;
+    assert_eq!((by, removed), (a.id(), false));
+    assert!(reason.contains("another cluster"), "{reason}");
+    // The server also rejects a client that does not verify the server's certificate.
+    let rogue = RogueClient::new(Some(&outsider.identity), ALPN_MEMBER);
+    let error = match rogue.connect(&a).await {
+        Ok(conn) => closed(&conn).await,
+        Err(error) => error,
+    };
+    assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
+    a.assert_receives_only_from(&member).await;
+}
+
+#[tokio::test]
+async fn certificate_from_forged_ca_is_rejected() {
+    let (mut a, member) = pair();
+    // The node id and the cluster id are correct, but the CA is different.
+    let name = member.identity.name();
+    let ca = certs::new_ca(name.cluster, &certs::new_key().unwrap(), wall()).unwrap();
+    let forger = Identity::new_cluster(wall()).unwrap();
+    let pem = PemBundle { ca: ca.cert_pem, ca_key: ca.key_pem, ..forger.pem().clone() };
+    let key = certs::new_key().unwrap();
+    let issuer = rcgen::Issuer::from_ca_cert_pem(&pem.ca, rcgen::KeyPair::from_pem(&pem.ca_key).unwrap()).unwrap();
+    let cert = certs::issue(name, &key, &issuer, wall()).unwrap();
+    let forged = Identity::from_parts(name, wall(), PemBundle { cert, key: key.serialize_pem(), ..pem }).unwrap();
+    let rogue = RogueClient::new(Some(&forged), ALPN_MEMBER);
+    let error = match rogue.connect(&a).await {
+        Ok(conn) => closed(&conn).await,
+        Err(error) => error,
+    };
+    assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
+    a.assert_receives_only_from(&member).await;
+}
+
+#[tokio::test]
+async fn client_without_certificate_is_rejected_with_reason() {
+    let (mut a, member) = pair();
+    let conn = RogueClient::new(None, ALPN_MEMBER).connect(&a).await.unwrap();
+    // Data that is sent before the rejection must not be delivered.
+    let early_write = async {
+        let mut stream = conn.open_uni().await.ok()?;
+        stream.write_all(&codec::encode(&(7u64,))).await.ok()?;
+        stream.finish().ok()
+    };
+    let _ = timeout(DEADLINE, early_write).await.expect("the write timed out");
+    let _ = conn.send_datagram("psst".into());
+    match closed(&conn).await {
+        ConnectionError::ApplicationClosed(close) => {
+            assert_eq!(close.error_code, VarInt::from_u32(2));
+            assert!(String::from_utf8_lossy(&close.reason).contains("certificate"), "{close:?}");
+        }
+        other => panic!("{other:?}"),
+    }
+    a.assert_receives_only_from(&member).await;
+}
+
+#[tokio::test]
+async fn unknown_alpn_is_rejected_in_handshake() {
+    let (mut a, member) = pair();
+    let error = RogueClient::new(Some(&member.identity), b"peer/2").connect(&a).await.unwrap_err();
+    assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
+    a.assert_receives_only_from(&member).await;
+}
+
+#[tokio::test]
+async fn banned_node_is_disconnected_and_cannot_reconnect() {
+    let founder = founder();
+    let (mut a, mut b, member) = (start(&founder), start(&member_of(&founder)), start(&member_of(&founder)));
+    b.send(&a, "hello", false);
+    assert_eq!(a.text_from(&b).await, "hello");
+    let rogue = RogueClient::new(Some(&b.identity), ALPN_MEMBER);
+    let rogue_conn = rogue.connect_as_member(&a).await;
+    a.net.ban(&node_set(b.id()));
+    a.link_lost(b.id()).await;
+    b.link_lost(a.id()).await;
+    assert!(matches!(closed(&rogue_conn).await, ConnectionError::ApplicationClosed(_)));
+    // The banned node receives the reason when it reconnects.
+    b.send(&a, "hello?", false);
+    let (by, removed, reason) = b.refused().await;
+    assert_eq!((by, removed), (a.id(), true));
+    assert!(reason.contains("removed"), "{reason}");
+    // Reuse the client configuration that succeeded before. Session resumption must not bypass the
+    // ban.
+    let error = match rogue.connect(&a).await {
+        Ok(conn) => closed(&conn).await,
+        Err(error) => error,
+    };
+    assert!(matches!(error, ConnectionError::ConnectionClosed(_)), "{error:?}");
+    // The banning node does not dial the banned node either.
+    a.send(&b, "gone", false);
+    a.send(&b, "gone", true);
+    assert!(a.net.open_tunnel(b.id(), b.addr).await.unwrap_err().reason.contains("removed"));
+    assert_eq!(a.net.connection_count(b.id()), 0);
+    a.assert_receives_only_from(&member).await;
+}
+
+/// A removed node must stop its containers, so it needs the reason even if it does not reconnect.
+#[tokio::test]
+async fn banned_node_receives_reason_in_close_code() {
+    let founder = founder();
+    let (mut a, mut b) = (start(&founder), start(&member_of(&founder)));
+    b.send(&a, "hello", false);
+    assert_eq!(a.text_from(&b).await, "hello");
+    a.net.ban(&node_set(b.id()));
+    b.link_lost(a.id()).await;
+    let (by, removed, _) = b.refused().await;
+    assert_eq!((by, removed), (a.id(), true));
+}
+
+#[tokio::test]
+async fn node_banned_at_startup_cannot_connect() {
+    let founder = founder();
+    let mut b = start(&member_of(&founder));
+    let id = b.id();
+    let a = start_with(&founder, |config| config.banned = node_set(id), reject_all_joins());
+    b.send(&a, "hello", false);
+    assert!(b.refused().await.1);
+    assert!(!a.net.is_connected(id));
+}
+
+#[tokio::test]
+async fn unexpected_node_at_address_is_rejected() {
+    let founder = founder();
+    let (mut a, mut b) = (start(&founder), start(&member_of(&founder)));
+    let expected_node = member_of(&founder);
+    a.net.send(expected_node.node(), b.addr, b"for you alone".to_vec(), false);
+    let (by, _, reason) = a.refused().await;
+    assert_eq!(by, expected_node.node());
+    assert!(reason.contains("different node") && reason.contains(&b.id().to_string()), "{reason}");
+    let error = a.net.open_tunnel(expected_node.node(), b.addr).await.unwrap_err();
+    assert!(error.reason.contains("different node"), "{error}");
+    b.assert_receives_only_from(&a).await;
+}
+
+#[tokio::test]
+async fn expired_certificate_is_rejected_until_renewed() {
+    let founder = founder();
+    let b = start(&member_of(&founder));
+    let long_ago = WallTime(wall().0 - 400 * 24 * 60 * 60 * 1_000);
+    let key = certs::new_key().unwrap();
+    let node = certs::node_id_from_key(&rcgen::PublicKeyData::subject_public_key_info(&key));
+    let name = NodeName { node, cluster: founder.cluster() };
+    let cert = founder.admit(name.node, &certs::signing_request(name, &key).unwrap(), long_ago).unwrap();
+    let pem = PemBundle { cert, key: key.serialize_pem(), ..founder.pem().clone() };
+    let old = Arc::new(Identity::from_parts(name, long_ago, pem).unwrap());
+    let mut a = start(&old);
+    a.send(&b, "hello", false);
+    let (_, _, reason) = a.refused().await;
+    assert!(reason.contains("not valid"), "{reason}");
+    let renewed = Arc::new(old.renewed(wall(), false).unwrap().expect("due"));
+    a.net.replace_identity(renewed).unwrap();
+    until("the renewed certificate is accepted", || {
+        a.send(&b, "hello", false);
+        a.net.is_connected(b.id())
+    })
+    .await;
+    // The renewed certificate is also used for incoming connections from a new node.
+    let mut c = start(&member_of(&founder));
+    c.send(&a, "hello", false);
+    assert_eq!(a.text_from(&c).await, "hello");
+    c.assert_receives_only_from(&a).await;
+}
+
+#[tokio::test]
+async fn oversized_stream_is_stopped_and_link_stays_open() {
+    let (mut a, member) = pair();
+    let conn = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER).connect_as_member(&a).await;
+    let mut stream = conn.open_uni().await.unwrap();
+    let flood = vec![0; 4 * MAX_MESSAGE_BYTES];
+    let error = timeout(DEADLINE, stream.write_all(&flood))
+        .await
+        .expect("timed out waiting for the stream to be stopped")
+        .unwrap_err();
+    assert_eq!(error, quinn::WriteError::Stopped(VarInt::from_u32(1)));
+    // A message that is one byte too large may arrive completely before it is stopped. It must
+    // still be dropped.
+    send_uni(&conn, &flood[..=MAX_MESSAGE_BYTES]).await;
+    send_uni(&conn, b"shorter").await;
+    assert_eq!(a.message().await.1, b"shorter");
+}
+
+#[tokio::test]
+async fn slow_stream_is_stopped_without_blocking_other_messages() {
+    let founder = founder();
+    let short_timeouts = |config: &mut NetConfig| config.timing.message = Duration::from_millis(400);
+    let mut a = start_with(&founder, short_timeouts, reject_all_joins());
+    let conn = RogueClient::new(Some(&member_of(&founder)), ALPN_MEMBER).connect_as_member(&a).await;
+    let mut slow = conn.open_uni().await.unwrap();
+    slow.write_all(b"and then").await.unwrap();
+    send_uni(&conn, b"quick").await;
+    assert_eq!(a.message().await.1, b"quick");
+    let code =
+        timeout(DEADLINE, slow.stopped()).await.expect("timed out waiting for the stream to be stopped").unwrap();
+    assert_eq!(code, Some(VarInt::from_u32(2)));
+    send_uni(&conn, b"again").await;
+    assert_eq!(a.message().await.1, b"again");
+}
+
+#[tokio::test]
+async fn malformed_packets_and_hellos_do_not_affect_other_links() {
+    let (mut a, member) = pair();
+    let socket = UdpSocket::bind(loopback()).unwrap();
+    for len in [0, 1, 20, 1_199, 1_200, 1_400, 9_000] {
+        let bytes: Vec<u8> = (0..len).map(|n: u32| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
+        socket.send_to(&bytes, a.addr).unwrap();
+        let initial = [&[0xc3, 0, 0, 0, 1, 8], bytes.as_slice()].concat();
+        socket.send_to(&initial, a.addr).unwrap();
+    }
+    let rogue = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER);
+    for hello in [&b""[..], b"garbage", &[0xb2, 1], &[0xb2, 9, 7], &[0; 5_000]] {
+        let conn = rogue.connect(&a).await.unwrap();
+        let mut stream = conn.open_uni().await.unwrap();
+        let _ = stream.write_all(hello).await;
+        let _ = stream.finish();
+        let error = closed(&conn).await;
+        assert!(
+            matches!(&error, ConnectionError::ApplicationClosed(c) if c.error_code == VarInt::from_u32(6)),
+            "{error:?}"
+        );
+    }
+    a.assert_receives_only_from(&member).await;
+}
+
+#[tokio::test]
+async fn member_without_hello_is_disconnected() {
+    let founder = founder();
+    let short_timeouts = |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(300);
+    let a = start_with(&founder, short_timeouts, reject_all_joins());
+    let rogue = RogueClient::new(Some(&member_of(&founder)), ALPN_MEMBER);
+    let conn = rogue.connect(&a).await.unwrap();
+    assert!(matches!(closed(&conn).await, ConnectionError::ApplicationClosed(_)));
+}
+
+#[tokio::test]
+async fn tunnel_is_bidirectional_and_identifies_its_opener() {
+    let (a, mut b) = pair();
+    let (to, addr) = (b.id(), b.addr);
+    let net = a.net.clone();
+    let opened = tokio::spawn(async move {
+        let (mut send, mut recv) = net.open_tunnel(to, addr).await.unwrap();
+        send.write_all(b"ping").await.unwrap();
+        send.finish().unwrap();
+        recv.read_to_end(100).await.unwrap()
+    });
+    let (from, mut send, mut recv) = b
+        .wait("a tunnel", |event| match event {
+            NetEvent::Tunnel { from, send, recv } => Some((from, send, recv)),
+            _ => None,
+        })
+        .await;
+    assert_eq!(from, a.id());
+    assert_eq!(recv.read_to_end(100).await.unwrap(), b"ping");
+    send.write_all(b"pong").await.unwrap();
+    send.finish().unwrap();
+    assert_eq!(timeout(DEADLINE, opened).await.expect("timed out waiting for the response").unwrap(), b"pong");
+}
+
+#[tokio::test]
+async fn unreachable_node_fails_tunnel_and_drops_messages_silently() {
+    let founder = founder();
+    let short_timeouts = |config: &mut NetConfig| config.timing.handshake = Duration::from_millis(500);
+    let mut a = start_with(&founder, short_timeouts, reject_all_joins());
+    let absent = member_of(&founder).node();
+    let silent = UdpSocket::bind(loopback()).unwrap();
+    let addr = silent.local_addr().unwrap();
+    for _ in 0..10_000 {
+        a.net.send(absent, addr, vec![0; 10_000], false);
+    }
+    let error = a.net.open_tunnel(absent, addr).await.unwrap_err();
+    assert!(error.to_string().contains("no response"), "{error}");
+    let member = start(&member_of(&founder));
+    a.assert_receives_only_from(&member).await;
+}
