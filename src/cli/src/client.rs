@@ -460,6 +460,11 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
+/// Returns the API path of a service, given its name or id.
+pub fn service_path(service: &str) -> String {
+    format!("/services/{}", escaped(service))
+}
+
 /// Appends URL-encoded query parameters: `with_query("/services", &[("status", "true")])`.
 pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     let mut out = path.to_owned();

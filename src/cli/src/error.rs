@@ -109,6 +109,23 @@ impl CliError {
     }
 }
 
+/// Combines errors into one that has all the messages and the first error's hint. Returns `Ok` if
+/// there are no errors.
+pub fn combine_errors(errors: Vec<CliError>) -> Result<(), CliError> {
+    let mut errors = errors.into_iter();
+    let Some(first) = errors.next() else { return Ok(()) };
+    let rest: Vec<CliError> = errors.collect();
+    if rest.is_empty() {
+        return Err(first);
+    }
+    let messages: Vec<&str> =
+        std::iter::once(&first).chain(&rest).map(CliError::message).filter(|m| !m.is_empty()).collect();
+    let combined = CliError::new(messages.join("\nerror: "));
+    let combined =
+        if rest.iter().all(|error| error.code() == first.code()) { combined.with_code_of(&first) } else { combined };
+    Err(first.hint_text().into_iter().fold(combined, |combined, hint| combined.hint(hint)))
+}
+
 /// Returns false if `NO_COLOR` is set to a non-empty value. See <https://no-color.org>.
 pub fn colours_enabled() -> bool {
     std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())

@@ -23,6 +23,7 @@ mod error;
 mod events;
 #[cfg(test)]
 mod fixtures;
+mod image;
 pub mod json;
 mod leave;
 mod list;

@@ -5,11 +5,11 @@
 
 use super::client::{Client, escaped, no_such, with_query};
 use super::console::Console;
-use super::error::CliError;
+use super::error::{CliError, combine_errors};
 use super::json::{bool_at, items, str_at, string_pairs_at};
 use super::list::{self, ListArgs, Row};
 use super::progress::{self, Operation, WaitOptions};
-use super::service::{InspectFormat, combine_errors, parse_pair, print_objects, print_warnings};
+use super::service::{InspectFormat, parse_pair, print_objects, print_warnings};
 use super::table::natural_cmp;
 use super::units::{format_ago, format_timestamp};
 use base64::Engine;

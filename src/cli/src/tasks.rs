@@ -4,9 +4,9 @@
 use super::client::{Client, with_query};
 use super::console::Console;
 use super::error::CliError;
+use super::image::familiar_name;
 use super::json::{array_at, items, str_at, u64_at};
 use super::list::{self as listing, ListArgs, Row, short_id};
-use super::service::image::familiar_name;
 use super::table::natural_cmp;
 use super::task_error;
 use super::units::{capitalize, format_ago};

@@ -3,9 +3,9 @@
 use super::{no_such_node, node_path};
 use crate::client::Client;
 use crate::console::Console;
-use crate::error::CliError;
+use crate::error::{CliError, combine_errors};
 use crate::json::{array_at, bool_at, is_present, str_at, string_pairs_at, u64_at};
-use crate::service::{InspectFormat, combine_errors, print_objects};
+use crate::service::{InspectFormat, print_objects};
 use crate::units::{capitalize, format_size, format_timestamp};
 use clap::Args;
 use jiff::Timestamp;

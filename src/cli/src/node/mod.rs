@@ -4,10 +4,10 @@ mod inspect;
 
 use super::client::{ApiResult, Client, escaped, no_such, with_query};
 use super::console::Console;
-use super::error::CliError;
+use super::error::{CliError, combine_errors};
 use super::json::{bool_at, child_object, is_present, items, put, str_at, version_index};
 use super::list::{self, ListArgs, Row};
-use super::service::{combine_errors, print_warnings};
+use super::service::print_warnings;
 use super::table::natural_cmp;
 use super::tasks;
 use super::units::capitalize;

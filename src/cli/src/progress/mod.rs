@@ -10,11 +10,10 @@
 mod counts;
 mod display;
 
-use super::client::{ApiError, Client, escaped, with_query};
+use super::client::{ApiError, Client, escaped, service_path, with_query};
 use super::console::Console;
-use super::error::CliError;
+use super::error::{CliError, combine_errors};
 use super::json::{bool_at, items, str_at, u64_at};
-use super::service::{combine_errors, service_path};
 use super::task_error;
 use super::units::{self, Nanos};
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};

@@ -1,11 +1,10 @@
 //! `peer service history`: lists the revisions that a service can be rolled back to.
 
-use super::image::familiar_name;
 use super::revision_summary;
-use super::service_path;
-use crate::client::{Client, escaped};
+use crate::client::{Client, escaped, service_path};
 use crate::console::Console;
 use crate::error::CliError;
+use crate::image::familiar_name;
 use crate::json::{bool_at, is_present, items, pending_reason, str_at, u64_at};
 use crate::list::{self, ListArgs, Row};
 use crate::task_error;

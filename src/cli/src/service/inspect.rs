@@ -1,10 +1,9 @@
 //! `peer service inspect`: prints the agent's JSON unchanged, or in Docker's `--pretty` layout.
 
 use super::ports::mesh_options;
-use super::service_path;
-use crate::client::{Client, no_such, with_query};
+use crate::client::{Client, no_such, service_path, with_query};
 use crate::console::Console;
-use crate::error::CliError;
+use crate::error::{CliError, combine_errors};
 use crate::json::{
     array_at, bool_at, indented, is_present, pending_reason, str_at, string_pairs_at, strings_at, u64_at,
 };
@@ -56,7 +55,7 @@ pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> 
         InspectFormat::from_flag(args.format.as_deref())
     };
     print_objects(&bodies, output_format, console)?;
-    super::combine_errors(errors)
+    combine_errors(errors)
 }
 
 /// Output format of the `inspect` commands.

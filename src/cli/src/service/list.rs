@@ -1,10 +1,10 @@
 //! `peer service ls`: lists services in the docker CLI's table format.
 
-use super::image::familiar_name;
 use super::ports::mesh_options;
 use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::CliError;
+use crate::image::familiar_name;
 use crate::json::{array_at, is_present, items, pending_reason, str_at, strings_at, u64_at};
 use crate::list::{self as listing, ListArgs, Row, short_id};
 use crate::table::natural_cmp;

@@ -1,8 +1,7 @@
 //! `peer service logs`: prints the logs of a service or task from all nodes, in the docker CLI's
 //! format.
 
-use super::service_path;
-use crate::client::{Client, escaped, with_query};
+use crate::client::{Client, escaped, service_path, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::json::{items, str_at, u64_at};

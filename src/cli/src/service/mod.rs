@@ -6,7 +6,6 @@ pub mod csv;
 mod error_paths;
 mod flags;
 mod history;
-pub mod image;
 mod inspect;
 pub mod list;
 mod logs;
@@ -25,9 +24,10 @@ pub use error_paths::{last_field_name, lookup_field};
 pub use inspect::{InspectFormat, print_objects};
 pub use values::parse_pair;
 
-use super::client::{ApiResult, Client, escaped, no_such, with_query};
+use super::client::{ApiResult, Client, escaped, no_such, service_path, with_query};
 use super::console::Console;
-use super::error::CliError;
+use super::error::{CliError, combine_errors};
+use super::image;
 use super::json::{Object, child_object, into_object, put, str_at, strings_at, version_index};
 use super::progress::{self, Operation, WaitOptions};
 use super::tasks;
@@ -159,11 +159,6 @@ pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console
         ServiceCommand::Logs(args) => logs::logs(&args, client, console).await,
         ServiceCommand::Rm(args) => remove(&args, client, console).await,
     }
-}
-
-/// Returns the API path of a service, given its name or id.
-pub fn service_path(service: &str) -> String {
-    format!("/services/{}", escaped(service))
 }
 
 async fn create(args: &create::Create, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -464,23 +459,6 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
         }
     }
     combine_errors(errors)
-}
-
-/// Combines errors into one that has all the messages and the first error's hint. Returns `Ok` if
-/// there are no errors.
-pub fn combine_errors(errors: Vec<CliError>) -> Result<(), CliError> {
-    let mut errors = errors.into_iter();
-    let Some(first) = errors.next() else { return Ok(()) };
-    let rest: Vec<CliError> = errors.collect();
-    if rest.is_empty() {
-        return Err(first);
-    }
-    let messages: Vec<&str> =
-        std::iter::once(&first).chain(&rest).map(CliError::message).filter(|m| !m.is_empty()).collect();
-    let combined = CliError::new(messages.join("\nerror: "));
-    let combined =
-        if rest.iter().all(|error| error.code() == first.code()) { combined.with_code_of(&first) } else { combined };
-    Err(first.hint_text().into_iter().fold(combined, |combined, hint| combined.hint(hint)))
 }
 
 /// Prints the warnings of a response. Returns true if the write is pending until a quorum is

@@ -2,7 +2,7 @@
 //! its flag. Replica counts and constraints also show their values.
 
 use super::error_paths::short_name;
-use super::image::familiar_name;
+use crate::image::familiar_name;
 use crate::json::{str_at, strings_at};
 use crate::spec_diff::{Difference, differences};
 use serde_json::Value;

@@ -6,11 +6,12 @@
 use super::compose::{self, FileObject, IMAGE_LABEL, Stack};
 use super::error_paths::{self, print_warning, resource_error, service_error};
 use super::{ComposeArgs, ResolveImage, diff};
-use crate::client::{ApiError, Client, escaped, with_query};
+use crate::client::{ApiError, Client, escaped, service_path, with_query};
 use crate::console::Console;
 use crate::error::CliError;
+use crate::image;
 use crate::json::{Object, child_object, items, put, str_at, string_pairs_at, version_index};
-use crate::service::{image, print_warnings, service_path};
+use crate::service::print_warnings;
 use crate::table::natural_cmp;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -6,8 +6,8 @@ use super::{DiffArgs, apply, compose, deployed_services};
 use crate::client::{ApiError, Client, escaped, no_such};
 use crate::console::Console;
 use crate::error::CliError;
+use crate::image::familiar_name;
 use crate::json::{items, str_at};
-use crate::service::image::familiar_name;
 use crate::spec_diff::{Difference, differences};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -137,7 +137,7 @@ fn ignore_digest(mut new: Value, old: &Value) -> Value {
     const IMAGE_POINTER: &str = "/TaskTemplate/ContainerSpec/Image";
     let old_image = str_at(old, IMAGE_POINTER).to_owned();
     if let Some(image) = new.pointer_mut(IMAGE_POINTER)
-        && familiar_name(&crate::service::image::with_default_tag(image.as_str().unwrap_or_default()))
+        && familiar_name(&crate::image::with_default_tag(image.as_str().unwrap_or_default()))
             == familiar_name(&old_image)
     {
         *image = json!(old_image);

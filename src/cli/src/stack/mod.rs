@@ -12,13 +12,13 @@ mod rollback;
 
 pub use apply::DEPLOY_STAMP_LABEL;
 
-use super::client::{Client, escaped, no_such, with_query};
+use super::client::{Client, escaped, no_such, service_path, with_query};
 use super::console::Console;
-use super::error::CliError;
+use super::error::{CliError, combine_errors};
 use super::json::{items, str_at, string_pairs_at, u64_at};
 use super::list::{self, ListArgs, Row};
 use super::progress::{self, Operation, WaitOptions, WaitTarget};
-use super::service::{self, combine_errors, print_warnings, service_path};
+use super::service::{self, print_warnings};
 use super::table::natural_cmp;
 use super::tasks;
 use super::units::Nanos;

@@ -2,9 +2,9 @@
 //!
 //! Converts API responses into rows of text, for both the interactive view and `--once`.
 
+use crate::image::familiar_name;
 use crate::json::{bool_at, is_present, items, str_at, strings_at, u64_at};
 use crate::list::short_id;
-use crate::service::image::familiar_name;
 use crate::table::{format_table, natural_cmp};
 use crate::units::{age, capitalize, format_age, format_ago};
 use jiff::Timestamp;

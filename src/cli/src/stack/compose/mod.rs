@@ -15,9 +15,8 @@ mod volumes;
 pub use interpolate::Variables;
 pub use resources::{FileObject, Network};
 
-use crate::error::CliError;
+use crate::error::{CliError, combine_errors};
 use crate::json::Object;
-use crate::service::combine_errors;
 use field::Field;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
