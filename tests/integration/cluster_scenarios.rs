@@ -98,9 +98,13 @@ impl TestCluster {
     /// Formats the node's view of all nodes and tasks, for failure messages.
     async fn dump_state(&self, node: usize) -> String {
         self.query(node, |core| {
-            let names: BTreeMap<_, _> =
-                core.nodes().iter().map(|n| (n.id, n.description.as_ref().map(|f| f.hostname.clone()))).collect();
-            let tasks = core.tasks().into_iter().map(|t| {
+            let names: BTreeMap<_, _> = core
+                .query()
+                .nodes()
+                .iter()
+                .map(|n| (n.id, n.description.as_ref().map(|f| f.hostname.clone())))
+                .collect();
+            let tasks = core.query().tasks().into_iter().map(|t| {
                 let status = t.status.map(|s| format!("{} attempt {} {}", s.phase.as_str(), s.attempt, s.error));
                 format!(
                     "{:?} on {:?}: desired {} actual {status:?} {}",
@@ -110,10 +114,10 @@ impl TestCluster {
                     t.task.message
                 )
             });
-            let nodes = core
-                .nodes()
-                .into_iter()
-                .map(|n| format!("{:?} {:?} leader {} voter {}", names[&n.id], n.liveness, n.is_leader, n.is_voter));
+            let nodes =
+                core.query().nodes().into_iter().map(|n| {
+                    format!("{:?} {:?} leader {} voter {}", names[&n.id], n.liveness, n.is_leader, n.is_voter)
+                });
             nodes.chain(tasks).collect::<Vec<_>>().join("\n")
         })
         .await
@@ -121,7 +125,7 @@ impl TestCluster {
 
     async fn wait_until_serving(&self, node: usize, image: &'static str, replicas: usize) {
         self.wait_until(node, &format!("exactly {replicas} tasks run, all with {image}"), move |core| {
-            let live: Vec<_> = core.tasks().into_iter().filter(|t| t.task.desired.is_live()).collect();
+            let live: Vec<_> = core.query().tasks().into_iter().filter(|t| t.task.desired.is_live()).collect();
             live.len() == replicas
                 && live.iter().all(|t| {
                     t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running)
@@ -136,12 +140,14 @@ impl TestCluster {
         let hostname = self.demo.configs[node].hostname.clone();
         self.query(observer, move |core| {
             let node = core
+                .query()
                 .nodes()
                 .into_iter()
                 .find(|n| n.description.as_ref().is_some_and(|f| f.hostname == hostname))
                 .unwrap()
                 .id;
-            core.tasks()
+            core.query()
+                .tasks()
                 .into_iter()
                 .filter(|t| t.task.node == Some(node) && t.task.desired.is_live())
                 .map(|t| t.task.id)
@@ -153,7 +159,7 @@ impl TestCluster {
     async fn leader(&self) -> usize {
         let hostname = self
             .query(self.any_running_node(), |core| {
-                core.nodes().into_iter().find(|n| n.is_leader).and_then(|n| n.description).map(|f| f.hostname)
+                core.query().nodes().into_iter().find(|n| n.is_leader).and_then(|n| n.description).map(|f| f.hostname)
             })
             .await
             .expect("the cluster should have a leader");
@@ -258,12 +264,15 @@ async fn service_survives_scale_update_rollback_and_drain() {
     cluster.update(0, id, "demo/greeter:bad", 5).await;
     cluster
         .wait_until(1, "the update is paused", move |core| {
-            core.service(id).and_then(|s| s.rollout).is_some_and(|r| r.state == RolloutState::Paused)
+            core.query().service(id).and_then(|s| s.rollout).is_some_and(|r| r.state == RolloutState::Paused)
         })
         .await;
     cluster
         .wait_until(1, "the task status reports the failure", |core| {
-            core.tasks().iter().any(|t| t.status.as_ref().is_some_and(|s| s.error.contains("non-zero exit (1)")))
+            core.query()
+                .tasks()
+                .iter()
+                .any(|t| t.status.as_ref().is_some_and(|s| s.error.contains("non-zero exit (1)")))
         })
         .await;
     cluster.request(3, Request::RollbackService { id, version: None, to: None }).await.unwrap();
@@ -274,7 +283,10 @@ async fn service_survives_scale_update_rollback_and_drain() {
     cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
     cluster
         .wait_until(0, "node 1 is empty", |core| {
-            core.tasks().iter().all(|t| !t.task.desired.is_live() || Some(core.cluster().node) != t.task.node)
+            core.query()
+                .tasks()
+                .iter()
+                .all(|t| !t.task.desired.is_live() || Some(core.query().cluster().node) != t.task.node)
         })
         .await;
     cluster.set_availability(0, 1, Availability::Drain).await;
@@ -301,13 +313,13 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
     cluster
         .wait_until(0, "the rollout reports why it is waiting", move |core| {
             let is_waiting = |m: &str| m.starts_with("update in progress; waiting: ") && m.contains("zone==mars");
-            core.service(id).and_then(|s| s.rollout).is_some_and(|r| is_waiting(&r.message))
+            core.query().service(id).and_then(|s| s.rollout).is_some_and(|r| is_waiting(&r.message))
         })
         .await;
     let (running, updated) = cluster
         .query(0, move |core| {
-            let updated = core.tasks().iter().filter(|t| t.up_to_date && t.task.node.is_some()).count();
-            (core.service(id).unwrap().running, updated)
+            let updated = core.query().tasks().iter().filter(|t| t.up_to_date && t.task.node.is_some()).count();
+            (core.query().service(id).unwrap().running, updated)
         })
         .await;
     assert_eq!((running, updated), (2, 0));
@@ -315,7 +327,7 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
     cluster
         .wait_until(1, "the rollback is complete and no longer waiting", move |core| {
             let done = |r: &Rollout| !r.state.is_active() && !r.message.contains("waiting");
-            core.service(id).is_some_and(|s| s.running == 2 && s.rollout.as_ref().is_some_and(done))
+            core.query().service(id).is_some_and(|s| s.running == 2 && s.rollout.as_ref().is_some_and(done))
         })
         .await;
     cluster.demo.shutdown().await;
@@ -368,7 +380,7 @@ async fn keep_alive_connection_on_http_port_survives_kill_and_update() {
     // This container is killed without being deregistered first.
     let task = *cluster.tasks_on(0, 1).await.first().unwrap();
     let attempt = move |core: &Core| {
-        let tasks = core.tasks();
+        let tasks = core.query().tasks();
         tasks.iter().find(|t| t.task.id == task).and_then(|t| t.status.as_ref()).map(|status| status.attempt)
     };
     let first_attempt = cluster.query(0, attempt).await;
@@ -391,19 +403,21 @@ async fn update_completes_when_leader_crashes() {
     let mut cluster = TestCluster::start(4).await;
     let id = cluster.create("demo/greeter:1", 4).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 4).await;
-    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % 4;
     cluster.update(other, id, "demo/greeter:2", 4).await;
     cluster
-        .wait_until(other, "the update has begun", move |core| core.service(id).and_then(|s| s.rollout).is_some())
+        .wait_until(other, "the update has begun", move |core| {
+            core.query().service(id).and_then(|s| s.rollout).is_some()
+        })
         .await;
     cluster.demo.kill(leader).await;
     cluster.demo.restart(leader).await.unwrap();
     cluster.wait_until_serving(other, "demo/greeter:2", 4).await;
     cluster
         .wait_until(other, "the update is completed", move |core| {
-            core.service(id).and_then(|s| s.rollout).is_some_and(|r| r.state == RolloutState::Completed)
+            core.query().service(id).and_then(|s| s.rollout).is_some_and(|r| r.state == RolloutState::Completed)
         })
         .await;
     cluster.demo.shutdown().await;
@@ -447,12 +461,16 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
     let tasks_before: Vec<BTreeSet<TaskId>> = vec![cluster.tasks_on(0, 0).await, cluster.tasks_on(0, 1).await];
     cluster.demo.kill(2).await;
     cluster
-        .wait_until(0, "the third node is down", |core| core.nodes().iter().any(|n| n.liveness == Liveness::Down))
+        .wait_until(0, "the third node is down", |core| {
+            core.query().nodes().iter().any(|n| n.liveness == Liveness::Down)
+        })
         .await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     cluster.demo.restart(2).await.unwrap();
     cluster
-        .wait_until(0, "the third node is back", |core| core.nodes().iter().all(|n| n.liveness == Liveness::Alive))
+        .wait_until(0, "the third node is back", |core| {
+            core.query().nodes().iter().all(|n| n.liveness == Liveness::Alive)
+        })
         .await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     assert!(
@@ -471,22 +489,22 @@ async fn write_without_quorum_is_pending_and_applied_later() {
     let mut cluster = TestCluster::start(3).await;
     let id = cluster.create("demo/greeter:1", 3).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 3).await;
-    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
     let local_tasks = cluster.tasks_on(0, 0).await;
     cluster.demo.kill(1).await;
     cluster.demo.kill(2).await;
     cluster
         .wait_until(0, "both are down", |core| {
-            core.nodes().iter().filter(|n| n.liveness == Liveness::Down).count() == 2
+            core.query().nodes().iter().filter(|n| n.liveness == Liveness::Down).count() == 2
         })
         .await;
     // The leader can still make and apply decisions until its lease expires.
-    cluster.wait_until(0, "the cluster has no leader", |core| core.nodes().iter().all(|n| !n.is_leader)).await;
+    cluster.wait_until(0, "the cluster has no leader", |core| core.query().nodes().iter().all(|n| !n.is_leader)).await;
     let accepted = cluster.update(0, id, "demo/greeter:2", 3).await;
     assert!(accepted.warnings.iter().any(|w| w.contains("pending: held by 1 of 3 nodes")), "{accepted:?}");
     cluster
         .wait_until(0, "the write is shown as pending", move |core| {
-            core.service(id).is_some_and(|s| s.pending.is_some())
+            core.query().service(id).is_some_and(|s| s.pending.is_some())
         })
         .await;
     // The node restarts a crashed container without a leader, and the port still responds.
@@ -494,7 +512,7 @@ async fn write_without_quorum_is_pending_and_applied_later() {
     assert!(cluster.demo.engine.kill(task));
     cluster
         .wait_until(0, "the container is restarted", move |core| {
-            let view = core.tasks().into_iter().find(|t| t.task.id == task);
+            let view = core.query().tasks().into_iter().find(|t| t.task.id == task);
             view.and_then(|t| t.status).is_some_and(|s| s.attempt == 1 && s.phase == TaskPhase::Running)
         })
         .await;
@@ -503,20 +521,20 @@ async fn write_without_quorum_is_pending_and_applied_later() {
     cluster.demo.restart(2).await.unwrap();
     cluster.wait_until_serving(1, "demo/greeter:2", 3).await;
     cluster
-        .wait_until(0, "nothing is pending", move |core| core.service(id).is_some_and(|s| s.pending.is_none()))
+        .wait_until(0, "nothing is pending", move |core| core.query().service(id).is_some_and(|s| s.pending.is_none()))
         .await;
     // After a restart, the node has no record yet of which peers store its write. The write was
     // applied, so it must not be reported as pending.
     cluster.demo.kill(0).await;
     cluster.demo.restart(0).await.unwrap();
-    assert_eq!(cluster.query(0, move |core| core.service(id).map(|s| s.pending)).await, Some(None));
+    assert_eq!(cluster.query(0, move |core| core.query().service(id).map(|s| s.pending)).await, Some(None));
     cluster.demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn at_most_once_task_stops_when_node_is_isolated() {
     let mut cluster = TestCluster::start(3).await;
-    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
     let at_most_once = serde_json::json!({"Labels": {"peer.stop-after-disconnect": "10s"}});
     let spec_json = cluster.spec("demo/greeter:1", 1, at_most_once);
     cluster.request(0, Request::CreateService { spec_json, auth: None }).await.unwrap();
@@ -532,7 +550,7 @@ async fn at_most_once_task_stops_when_node_is_isolated() {
     let isolated_at = Instant::now();
     cluster
         .wait_until(task_node, "the task is stopped and ready to restart", |core| {
-            let status = core.tasks().into_iter().find_map(|t| t.status);
+            let status = core.query().tasks().into_iter().find_map(|t| t.status);
             status.is_some_and(|s| {
                 s.phase == TaskPhase::Ready
                     && s.past_attempts.iter().any(|p| p.error.contains("no contact with the leader"))
@@ -554,14 +572,16 @@ async fn graceful_restart_moves_no_task() {
     let mut cluster = TestCluster::start(3).await;
     cluster.create("demo/greeter:1", 6).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
-    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
     for node in 0..3 {
         let observer = (node + 1) % 3;
         let before = cluster.tasks_on(observer, node).await;
         cluster.demo.stop(node).await;
         cluster.demo.restart(node).await.unwrap();
         cluster
-            .wait_until(observer, "all alive", |core| core.nodes().iter().all(|n| n.liveness == Liveness::Alive))
+            .wait_until(observer, "all alive", |core| {
+                core.query().nodes().iter().all(|n| n.liveness == Liveness::Alive)
+            })
             .await;
         cluster.wait_until_serving(observer, "demo/greeter:1", 6).await;
         assert_eq!(
@@ -571,7 +591,9 @@ async fn graceful_restart_moves_no_task() {
             cluster.dump_state(observer).await
         );
         let restarted = cluster
-            .query(observer, |core| core.tasks().iter().any(|t| t.status.as_ref().is_some_and(|s| s.attempt > 0)))
+            .query(observer, |core| {
+                core.query().tasks().iter().any(|t| t.status.as_ref().is_some_and(|s| s.attempt > 0))
+            })
             .await;
         assert!(!restarted, "no container should be restarted");
     }
@@ -584,7 +606,7 @@ async fn removed_node_stops_and_cannot_rejoin() {
     cluster.create("demo/greeter:1", 6).await;
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     // With only two voters, a quorum needs both.
-    cluster.wait_until(0, "three voters", |core| core.cluster().voters.len() == 3).await;
+    cluster.wait_until(0, "three voters", |core| core.query().cluster().voters.len() == 3).await;
     let removed = cluster.demo.agent(2).unwrap().node;
     let owner = ContainerOwner { cluster: cluster.demo.agent(2).unwrap().identity.cluster(), node: removed };
     assert!(!cluster.demo.engine.containers(owner).is_empty());
@@ -599,10 +621,10 @@ async fn removed_node_stops_and_cannot_rejoin() {
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
     cluster
         .wait_until(0, "no task of the removed node is listed", move |core| {
-            core.tasks().iter().all(|t| t.task.node != Some(removed))
+            core.query().tasks().iter().all(|t| t.task.node != Some(removed))
         })
         .await;
-    cluster.wait_until(1, "two nodes are left", |core| core.nodes().len() == 2).await;
+    cluster.wait_until(1, "two nodes are left", |core| core.query().nodes().len() == 2).await;
     // The old certificate no longer gives access to the cluster.
     if cluster.demo.restart(2).await.is_ok() {
         let mut restarted_agent = cluster.demo.agents[2].take().unwrap();
@@ -610,7 +632,7 @@ async fn removed_node_stops_and_cannot_rejoin() {
             timeout(WAIT_TIMEOUT, restarted_agent.wait_for_exit()).await.expect("the rejected agent should exit");
         assert_eq!(exit_reason, peer_agent::ExitReason::Removed);
     }
-    assert_eq!(cluster.query(1, |core| core.nodes().len()).await, 2);
+    assert_eq!(cluster.query(1, |core| core.query().nodes().len()).await, 2);
     cluster.demo.shutdown().await;
 }
 

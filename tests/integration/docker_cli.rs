@@ -182,8 +182,8 @@ async fn registry_auth_update_restarts_no_task() {
     tools.run(0, &format!("service create {flags} --name web --label a=b --env A=1 demo/greeter:1")).await;
     let before = tools.wait_for_running("web", 1).await[0].task.id;
     let auth = |core: &Core| {
-        let service = core.services().into_iter().find(|view| view.service.name == "web").unwrap().service.id;
-        core.revisions(service).into_iter().map(|view| view.revision.registry_auth).collect::<Vec<_>>()
+        let service = core.query().services().into_iter().find(|view| view.service.name == "web").unwrap().service.id;
+        core.query().revisions(service).into_iter().map(|view| view.revision.registry_auth).collect::<Vec<_>>()
     };
     let old = tools.query(0, auth).await;
     login("YW5uOm5ldw==");

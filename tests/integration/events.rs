@@ -209,7 +209,7 @@ async fn restarted_node_emits_only_new_events() {
 
 /// Returns the leader with its term, and the start of its lease, as reported by one node.
 async fn leader_info(demo: &DemoCluster, index: usize) -> (Option<String>, Option<StartTime>) {
-    let view = demo.agent(index).unwrap().handle.query(|core| core.cluster()).await.unwrap();
+    let view = demo.agent(index).unwrap().handle.query(|core| core.query().cluster()).await.unwrap();
     (view.leader.map(|(node, term)| format!("{node} {}", term.round)), view.leader_since)
 }
 
@@ -218,11 +218,16 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
     let mut demo = DemoCluster::start(3).await.unwrap();
     demo.wait_formed(3).await.unwrap();
     let is_leader = async |index: usize| {
-        demo.agent(index).unwrap().handle.query(|core| core.node(core.cluster().node).unwrap().is_leader).await.unwrap()
+        demo.agent(index)
+            .unwrap()
+            .handle
+            .query(|core| core.query().node(core.query().cluster().node).unwrap().is_leader)
+            .await
+            .unwrap()
     };
     // Wait for three voters. If the only voter crashes, no other node can acquire the lease.
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    while demo.agent(1).unwrap().handle.query(|core| core.cluster().voters.len()).await.unwrap() < 3 {
+    while demo.agent(1).unwrap().handle.query(|core| core.query().cluster().voters.len()).await.unwrap() < 3 {
         assert!(Instant::now() < deadline, "timed out waiting for three voters");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -238,8 +243,11 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
     // A voter emits that event when it grants the lease. The time of the leader change is that of
     // the new leader's first record, so wait until that time has passed.
     let leader_has_changed = async || {
-        let stamp =
-            demo.agent(other).unwrap().handle.query(|core| core.store().record(&Key::VoterSet).map(|r| r.stamp));
+        let stamp = demo
+            .agent(other)
+            .unwrap()
+            .handle
+            .query(|core| core.inspect().store().record(&Key::VoterSet).map(|r| r.stamp));
         let now = UNIX_EPOCH.elapsed().unwrap().as_millis();
         stamp.await.unwrap().is_some_and(|stamp| stamp.author != old_leader_id && u128::from(stamp.hlc.wall().0) < now)
     };
@@ -296,7 +304,7 @@ async fn task_failure_event_precedes_rollout_pause_event() {
     let demo = DemoCluster::start(1).await.unwrap();
     demo.wait_formed(1).await.unwrap();
     let id = deploy(&demo, 2).await.parse().unwrap();
-    let service = demo.agent(0).unwrap().handle.query(move |core| core.service(id)).await.unwrap().unwrap();
+    let service = demo.agent(0).unwrap().handle.query(move |core| core.query().service(id)).await.unwrap().unwrap();
     let mut stream = EventStream::open(&demo.socket(0), "").await;
     let mut spec: Value = serde_json::from_str(&service.spec_json).unwrap();
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("demo/greeter:bad");

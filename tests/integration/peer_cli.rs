@@ -361,7 +361,7 @@ async fn rollback_to_broken_revision_fails_and_suggests_working_one() {
 async fn tasks_on_down_node_are_not_counted_and_show_reason() {
     let mut tools = start(3).await;
     tools.run(0, "service create -q --no-resolve-image --name web --replicas 6 demo/greeter:1").await;
-    let third_node = tools.query(2, |core| core.cluster().node).await;
+    let third_node = tools.query(2, |core| core.query().cluster().node).await;
     let lost = tools.wait_for_running("web", 6).await.iter().filter(|t| t.task.node == Some(third_node)).count();
     assert!(lost > 0);
     tools.demo.kill(2).await;

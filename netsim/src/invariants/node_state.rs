@@ -1,7 +1,7 @@
 //! The state of one node, reconstructed from its trace: its records, lease and routes.
 
 use super::records::{Version, version};
-use peer_core::inspect::{TraceEntry, TraceEvent};
+use peer_core::trace::{TraceEntry, TraceEvent};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Key, RevisionId, Term, Value};
 use peer_model::rollout::Rollout;

@@ -6,7 +6,7 @@ use super::records::{VersionHistory, check_status_progress, covers};
 use super::rollout::{DisruptionBudgets, is_replaced};
 use super::tasks::uses_paused_revision;
 use super::{Violation, lease::LeaderHistory};
-use peer_core::inspect::{TraceEntry, TraceEvent};
+use peer_core::trace::{TraceEntry, TraceEvent};
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::record::{Hlc, Key, Stamp, Term, Value};
 use peer_model::spec;

@@ -6,7 +6,6 @@
 use super::rng::Rng;
 use foldhash::fast::FixedState;
 use indexmap::{IndexMap, IndexSet};
-use peer_core::Core;
 use peer_core::inspect::PersistedState;
 use peer_core::io::PersistId;
 use peer_model::record::Record;
@@ -34,7 +33,7 @@ impl DiskImage {
 
     /// Returns the store records on the disk.
     pub fn records(&self) -> impl Iterator<Item = Record> {
-        self.0.keys().filter_map(|entry| self.record(&Core::key_on_disk(entry)?))
+        self.0.keys().filter_map(|entry| self.record(&peer_core::inspect::key_on_disk(entry)?))
     }
 
     /// Returns the contents in the form that a core boots from.

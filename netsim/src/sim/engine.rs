@@ -543,7 +543,8 @@ impl World {
             }
             EngineOp::Create(plan) => {
                 let core = self.nodes[node].core.as_ref();
-                let published = core.and_then(|c| c.store().service(plan.service)).is_none_or(|s| !s.ports.is_empty());
+                let published =
+                    core.and_then(|c| c.inspect().store().service(plan.service)).is_none_or(|s| !s.ports.is_empty());
                 let engine = &mut self.nodes[node].engine;
                 if let Some(existing) = engine.containers.get(&plan.name) {
                     let same = existing.plan.task == plan.task && existing.plan.attempt == plan.attempt;

@@ -392,7 +392,7 @@ impl World {
         let Some(node) = self.first_responsive_node(0) else { return };
         let Some(core) = self.nodes[node].core.as_ref() else { return };
         let is_removed = |id: &NodeId| {
-            let policy = core.store().record(&Key::NodeSpec(*id)).and_then(|record| record.value.as_ref());
+            let policy = core.inspect().store().record(&Key::NodeSpec(*id)).and_then(|record| record.value.as_ref());
             matches!(policy, Some(Value::NodeSpec(policy)) if policy.removed)
         };
         let remaining: Vec<NodeId> = self.replaced.iter().copied().filter(|id| !is_removed(id)).collect();
@@ -414,7 +414,9 @@ impl World {
             let mut others = self.nodes.iter().filter(|other| other.id != node.id && !other.gone).peekable();
             node.was_restored
                 && others.peek().is_some()
-                && others.all(|other| other.banned.contains(&node.id) && core.member_generation(other.id).is_none())
+                && others.all(|other| {
+                    other.banned.contains(&node.id) && core.inspect().member_generation(other.id).is_none()
+                })
         };
         let Some((n, _)) = self.running_cores().find(is_stranded) else { return };
         self.trace.log(self.now, Some(n), || "powered off: it was removed and has no member to contact".to_owned());
@@ -460,7 +462,7 @@ impl World {
     /// confirmed in time (seed 30368, profile rewind, 600 s).
     fn quorum_survives_without(&self, node: usize, dead: &[usize]) -> bool {
         let on_disk = |n: &super::world::Node| n.disk.image().lease().map(|d| d.voter_set);
-        let in_use = |n: &super::world::Node| n.core.as_ref().map(|c| c.voter_set().clone());
+        let in_use = |n: &super::world::Node| n.core.as_ref().map(|c| c.inspect().voter_set().clone());
         let known: Vec<VoterSet> = self.nodes.iter().flat_map(|n| [on_disk(n), in_use(n)]).flatten().collect();
         let latest = known.iter().map(|e| e.id).max();
         let is_relevant = |e: &&VoterSet| Some(e.id) == latest || e.voters.contains(&self.nodes[node].id);
@@ -468,7 +470,8 @@ impl World {
             .filter(|n| *n != node && !dead.contains(n) && !self.nodes[*n].gone)
             // A node with a restored disk cannot vote until it has recovered its promises.
             .filter(|n| {
-                !self.nodes[*n].starts_from_snapshot && self.nodes[*n].core.as_ref().is_none_or(|c| !c.is_recovering())
+                !self.nodes[*n].starts_from_snapshot
+                    && self.nodes[*n].core.as_ref().is_none_or(|c| !c.inspect().is_recovering())
             })
             // A node whose writes are rejected will be replaced. A removed node is already banned
             // by others (seed 234, profile one).

@@ -84,13 +84,15 @@ impl World {
     ///   lost too.
     fn is_removal_unsafe(&self, node: usize) -> bool {
         let Some(core) = self.nodes[node].core.as_ref() else { return false };
-        let appears_up =
-            |id: &NodeId| core.member_generation(*id).is_some_and(|(_, liveness)| liveness <= Liveness::Suspect);
-        let is_behind = self.running_cores().any(|(_, other)| other.voter_set().id > core.voter_set().id);
+        let appears_up = |id: &NodeId| {
+            core.inspect().member_generation(*id).is_some_and(|(_, liveness)| liveness <= Liveness::Suspect)
+        };
+        let is_behind =
+            self.running_cores().any(|(_, other)| other.inspect().voter_set().id > core.inspect().voter_set().id);
         let replacement_due = self.nodes.iter().any(|node| node.writes_rejected);
         is_behind
             || replacement_due
-            || self.replaced.iter().any(|id| core.voter_set().voters.contains(id) && appears_up(id))
+            || self.replaced.iter().any(|id| core.inspect().voter_set().voters.contains(id) && appears_up(id))
     }
 
     fn submit_request(&mut self, node: usize, op: usize, request: Request, key: Key) {
@@ -138,7 +140,7 @@ impl World {
                 (Request::CreateService { spec_json, auth: None }, Key::Service(id(service)))
             }
             Op::Update { service, change } => {
-                let view = core.service(id(service))?;
+                let view = core.query().service(id(service))?;
                 let spec_json = spec::apply_change(&view.spec_json, change)?;
                 let version = Some(view.index);
                 let id = id(service);

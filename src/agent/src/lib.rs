@@ -178,6 +178,7 @@ impl Agent {
         core.enable_event_recording(clock.now());
         if !first_start
             && let Some(warning) = core
+                .query()
                 .node(identity.node())
                 .and_then(|local_node| bootstrap::ignored_flags_warning(&config, &local_node.spec))
         {
@@ -191,7 +192,7 @@ impl Agent {
         let stop = CancellationToken::new();
         let (commands, command_queue) = mpsc::channel(MAX_COMMANDS);
         let handle = AgentHandle::new(commands);
-        let (net, net_events) = start_net(&config, &identity, core.removed(), &handle).await?;
+        let (net, net_events) = start_net(&config, &identity, core.query().removed_nodes(), &handle).await?;
         let (stop_on_error, net_on_error) = (stop.clone(), net.clone());
         let start_drivers = async {
             let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
@@ -323,7 +324,7 @@ impl Agent {
     pub async fn wait_until_registered(&self, max_wait: Duration) {
         let registered = async {
             // Each query is queued with the agent's other work.
-            while matches!(self.handle.query(|core| core.is_description_replicated()).await, Ok(false)) {
+            while matches!(self.handle.query(|core| core.query().is_description_replicated()).await, Ok(false)) {
                 tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
             }
         };
@@ -333,7 +334,7 @@ impl Agent {
 
     /// Returns the current join token.
     pub async fn token(&self) -> anyhow::Result<String> {
-        let secret = self.handle.query(|core| core.cluster().join_secret).await?;
+        let secret = self.handle.query(|core| core.query().cluster().join_secret).await?;
         Ok(self.identity.token(&secret)?.to_string())
     }
 }
@@ -449,7 +450,9 @@ fn join_service(agent: AgentHandle) -> JoinService {
         Box::pin(async move {
             let to_refusal = |e: peer_core::io::RequestError| JoinRejection::Other(e.to_string());
             let (cluster, id_in_use, members) = agent
-                .query(move |core| (core.cluster(), core.node(request.node).is_some(), core.member_table()))
+                .query(move |core| {
+                    (core.query().cluster(), core.query().node(request.node).is_some(), core.query().member_table())
+                })
                 .await
                 .map_err(to_refusal)?;
             if cluster.join_secret.is_empty() {
@@ -700,9 +703,9 @@ impl EventLoop {
     /// Returns the tracing span for an engine operation. It names the task and the service change
     /// that created the task.
     fn span_for_op(&self, op: OpId) -> tracing::Span {
-        match self.core.task_of(op) {
+        match self.core.query().task_of(op) {
             Some(task) => {
-                let change = self.core.change_of_task(task).unwrap_or_default();
+                let change = self.core.query().change_of_task(task).unwrap_or_default();
                 tracing::info_span!("engine", %task, change)
             }
             None => tracing::Span::none(),
@@ -713,7 +716,7 @@ impl EventLoop {
     /// later rollout and task lines.
     fn log_accepted_change(&self, reply: &Reply, request_span: &tracing::Span) {
         let Ok(accepted) = reply else { return };
-        let service = accepted.id.parse().ok().and_then(|id| self.core.change_of_service(id));
+        let service = accepted.id.parse().ok().and_then(|id| self.core.query().change_of_service(id));
         let write_status = accepted.warnings.iter().find(|warning| warning.starts_with("pending: "));
         let write_status = write_status.map_or("acknowledged", String::as_str);
         if let Some((service, change)) = service {
@@ -731,14 +734,14 @@ impl EventLoop {
             Notice::LeaseLost { term } => tracing::info!(term, "this node no longer holds the lease"),
             Notice::VoterSetChanged { voters } => tracing::info!(?voters, "voter set changed"),
             Notice::TaskStatus { task, phase, error } => {
-                let change = self.core.change_of_task(task).unwrap_or_default();
+                let change = self.core.query().change_of_task(task).unwrap_or_default();
                 if error.is_empty() {
                     return tracing::info!(%task, change, phase, "task");
                 }
                 tracing::warn!(%task, change, phase, error, "task");
             }
             Notice::RolloutState { service, state, message } => {
-                let change = self.core.change_of_service(service).map(|(_, change)| change).unwrap_or_default();
+                let change = self.core.query().change_of_service(service).map(|(_, change)| change).unwrap_or_default();
                 // The field name `message` is taken by the log line's own text.
                 tracing::info!(%service, change, state, detail = message, "rollout");
             }

@@ -6,8 +6,8 @@
 
 use anyhow::Context;
 use peer_core::Core;
-use peer_core::inspect::{TraceEntry, TraceEvent, TraceRecorder};
 use peer_core::io::Effect;
+use peer_core::trace::{TraceEntry, TraceEvent, TraceRecorder};
 use peer_model::record::Term;
 use peer_model::time::Now;
 use std::fs::File;

@@ -39,7 +39,7 @@ impl SnapshotScope {
 pub struct Snapshot {
     /// All services. Empty unless requested.
     pub services: Vec<ServiceView>,
-    /// The result of [`Core::pending_changes`], as (change, reason) pairs. Empty unless services
+    /// The result of [`peer_core::Query::pending_changes`], as (change, reason) pairs. Empty unless services
     /// were requested.
     pub pending: Vec<(String, String)>,
     /// All tasks. Empty unless requested.
@@ -54,11 +54,11 @@ impl Snapshot {
     /// Copies the lists selected by `scope` from the core.
     pub fn capture(core: &Core, scope: SnapshotScope) -> Self {
         let mut snapshot = Self {
-            services: if scope.services { core.services() } else { Vec::new() },
-            pending: if scope.services { core.pending_changes() } else { Vec::new() },
-            tasks: if scope.tasks { core.tasks() } else { Vec::new() },
-            nodes: if scope.nodes { core.nodes() } else { Vec::new() },
-            cluster: core.cluster(),
+            services: if scope.services { core.query().services() } else { Vec::new() },
+            pending: if scope.services { core.query().pending_changes() } else { Vec::new() },
+            tasks: if scope.tasks { core.query().tasks() } else { Vec::new() },
+            nodes: if scope.nodes { core.query().nodes() } else { Vec::new() },
+            cluster: core.query().cluster(),
         };
         snapshot.nodes.retain(|node| !node.spec.removed);
         snapshot
@@ -93,11 +93,11 @@ impl Backend for AgentHandle {
     }
 
     fn revisions(&self, service: ServiceId) -> BoxFuture<'_, Result<Vec<RevisionView>, RequestError>> {
-        Box::pin(self.query(move |core| core.revisions(service)))
+        Box::pin(self.query(move |core| core.query().revisions(service)))
     }
 
     fn objects(&self, kind: ObjectKind) -> BoxFuture<'_, Result<Vec<ObjectView>, RequestError>> {
-        Box::pin(self.query(move |core| core.objects(kind)))
+        Box::pin(self.query(move |core| core.query().objects(kind)))
     }
 
     fn request(&self, request: Request) -> BoxFuture<'_, Reply> {

@@ -28,9 +28,11 @@ mod requests;
 mod routing;
 #[cfg(test)]
 mod tests;
+pub mod trace;
 pub mod view;
 
 pub use boot::BootError;
+pub use queries::Query;
 
 use io::{Effect, Event, MeshEvent, Notice, PersistId};
 use outbox::Outbox;
@@ -136,6 +138,16 @@ pub struct Core {
 }
 
 impl Core {
+    /// Returns a read-only view of the cluster for the API.
+    pub fn query(&self) -> Query<'_> {
+        Query { core: self }
+    }
+
+    /// Returns a read-only view of the internal state for invariant checkers.
+    pub fn inspect(&self) -> inspect::Inspector<'_> {
+        inspect::Inspector { core: self }
+    }
+
     /// Returns when the driver must next send [`Event::Wake`].
     pub fn deadline(&self) -> Option<MonoTime> {
         let mut next = Some(self.next_anti_entropy.min(self.next_housekeeping));

@@ -26,7 +26,7 @@ pub(super) fn object_exists(kind: ObjectKind, name: &str) -> RequestError {
 
 impl Core {
     /// Returns all objects of one kind.
-    pub fn objects(&self, kind: ObjectKind) -> Vec<ObjectView> {
+    pub(super) fn objects(&self, kind: ObjectKind) -> Vec<ObjectView> {
         self.store.objects(kind).map(|object| self.object_view(object)).collect()
     }
 

@@ -31,7 +31,7 @@ impl TaskCounts {
 
 impl Core {
     /// Returns all services whose effective revision has arrived.
-    pub fn services(&self) -> Vec<ServiceView> {
+    fn services(&self) -> Vec<ServiceView> {
         let mut counts: BTreeMap<ServiceId, TaskCounts> = BTreeMap::new();
         for task in self.store.tasks() {
             self.count_task(counts.entry(task.service).or_default(), task);
@@ -41,7 +41,7 @@ impl Core {
     }
 
     /// Returns a service, or `None` if it does not exist or its effective revision has not arrived.
-    pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
+    fn service(&self, id: ServiceId) -> Option<ServiceView> {
         let mut count = TaskCounts::default();
         for task in self.store.tasks().filter(|t| t.service == id) {
             self.count_task(&mut count, task);
@@ -147,7 +147,7 @@ impl Core {
     /// Returns the pending operator changes while there is no quorum, for example `("secret key",
     /// "pending: held by 1 of 3 nodes")`. Pending changes to existing services are in
     /// [`ServiceView`] instead.
-    pub fn pending_changes(&self) -> Vec<(String, String)> {
+    fn pending_changes(&self) -> Vec<(String, String)> {
         if self.has_quorum() {
             return Vec::new();
         }
@@ -169,7 +169,7 @@ impl Core {
     }
 
     /// Returns a service's history, oldest first. Empty if the service does not exist.
-    pub fn revisions(&self, id: ServiceId) -> Vec<RevisionView> {
+    fn revisions(&self, id: ServiceId) -> Vec<RevisionView> {
         let Some(service) = self.store.service(id) else { return Vec::new() };
         let effective = self.effective_revision(service);
         let (rolled_back_from, fallback) = (self.rolled_back_from(service), self.fallback(service));
@@ -209,7 +209,7 @@ impl Core {
     }
 
     /// Returns all tasks in the cluster, including finished ones.
-    pub fn tasks(&self) -> Vec<TaskView> {
+    fn tasks(&self) -> Vec<TaskView> {
         let effective: BTreeMap<ServiceId, RevisionId> =
             self.store.services().map(|s| (s.id, self.effective_revision(s))).collect();
         self.store.tasks().map(|task| self.task_view(task, effective.get(&task.service).copied())).collect()
@@ -242,7 +242,7 @@ impl Core {
     }
 
     /// Returns all nodes that have not been removed.
-    pub fn nodes(&self) -> Vec<NodeView> {
+    fn nodes(&self) -> Vec<NodeView> {
         let live = self.liveness();
         let leader = self.leader().map(|(node, _)| node);
         let last_seen: BTreeMap<NodeId, WallTime> = self
@@ -271,22 +271,22 @@ impl Core {
     }
 
     /// Returns a service's name and the change id of its current revision.
-    pub fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
+    fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
         self.store.service(id).map(|service| (service.name.clone(), cluster_events::change_id(service.current)))
     }
 
     /// Returns the id of the change that created a task.
-    pub fn change_of_task(&self, id: TaskId) -> Option<String> {
+    fn change_of_task(&self, id: TaskId) -> Option<String> {
         self.store.task(id).map(|task| cluster_events::change_id(task.revision))
     }
 
     /// Returns the task that an engine operation belongs to.
-    pub fn task_of(&self, op: peer_model::engine::OpId) -> Option<TaskId> {
+    fn task_of(&self, op: peer_model::engine::OpId) -> Option<TaskId> {
         self.worker.task_of(op)
     }
 
     /// Returns statistics on failure detection and replication.
-    pub fn health(&self) -> HealthView {
+    fn health(&self) -> HealthView {
         let present = self.membership.members().filter(|m| m.liveness != Liveness::Down);
         let present = present.filter(|m| !self.removed.contains(&m.node));
         HealthView {
@@ -298,7 +298,7 @@ impl Core {
     }
 
     /// Returns the failure detector's view of all other members that have not been removed.
-    pub fn member_health(&self) -> Vec<MemberHealth> {
+    fn member_health(&self) -> Vec<MemberHealth> {
         self.membership.member_health().filter(|member| !self.removed.contains(&member.node)).collect()
     }
 
@@ -314,7 +314,7 @@ impl Core {
     }
 
     /// Returns a node, or `None` if it is unknown or removed.
-    pub fn node(&self, id: NodeId) -> Option<NodeView> {
+    fn node(&self, id: NodeId) -> Option<NodeView> {
         self.nodes().into_iter().find(|n| n.id == id)
     }
 
@@ -343,20 +343,20 @@ impl Core {
     }
 
     /// Returns the member table that is sent to a joining node.
-    pub fn member_table(&self) -> Vec<MemberEntry> {
+    fn member_table(&self) -> Vec<MemberEntry> {
         self.membership.snapshot()
     }
 
     /// Returns true if there are other live members and all of them have stored this node's latest
     /// description.
-    pub fn is_description_replicated(&self) -> bool {
+    fn is_description_replicated(&self) -> bool {
         let Some(description) = self.store.record(&Key::NodeDescription(self.me)) else { return false };
         let mut live = self.membership.members().filter(|m| m.liveness <= Liveness::Suspect).peekable();
         live.peek().is_some() && live.all(|m| self.is_stored_on(m.node, description.seq))
     }
 
     /// Returns the cluster-wide settings and state.
-    pub fn cluster(&self) -> ClusterView {
+    fn cluster(&self) -> ClusterView {
         let (created, join_secret) = match self.store.get(&Key::Cluster) {
             Some(Value::Cluster(settings)) => (settings.created, settings.join_secret.clone()),
             _ => (WallTime(0), String::new()),
@@ -380,5 +380,101 @@ impl Core {
             rejected_records: self.store.rejected_count(),
             local_tasks: self.store.tasks().filter(|t| t.node == Some(self.me)).map(|t| t.id).collect(),
         }
+    }
+}
+
+/// A read-only view of the cluster as this node sees it, returned by [`Core::query`].
+#[derive(Clone, Copy)]
+pub struct Query<'a> {
+    pub(crate) core: &'a Core,
+}
+
+impl<'a> Query<'a> {
+    /// Returns all objects of one kind.
+    pub fn objects(&self, kind: peer_model::object::ObjectKind) -> Vec<ObjectView> {
+        self.core.objects(kind)
+    }
+
+    /// Returns all services whose effective revision has arrived.
+    pub fn services(&self) -> Vec<ServiceView> {
+        self.core.services()
+    }
+
+    /// Returns a service, or `None` if it does not exist or its effective revision has not arrived.
+    pub fn service(&self, id: ServiceId) -> Option<ServiceView> {
+        self.core.service(id)
+    }
+
+    /// Returns the pending operator changes while there is no quorum, for example `("secret key",
+    /// "pending: held by 1 of 3 nodes")`. Pending changes to existing services are in
+    /// [`ServiceView`] instead.
+    pub fn pending_changes(&self) -> Vec<(String, String)> {
+        self.core.pending_changes()
+    }
+
+    /// Returns a service's history, oldest first. Empty if the service does not exist.
+    pub fn revisions(&self, id: ServiceId) -> Vec<RevisionView> {
+        self.core.revisions(id)
+    }
+
+    /// Returns all tasks in the cluster, including finished ones.
+    pub fn tasks(&self) -> Vec<TaskView> {
+        self.core.tasks()
+    }
+
+    /// Returns all nodes that have not been removed.
+    pub fn nodes(&self) -> Vec<NodeView> {
+        self.core.nodes()
+    }
+
+    /// Returns a service's name and the change id of its current revision.
+    pub fn change_of_service(&self, id: ServiceId) -> Option<(String, String)> {
+        self.core.change_of_service(id)
+    }
+
+    /// Returns the id of the change that created a task.
+    pub fn change_of_task(&self, id: TaskId) -> Option<String> {
+        self.core.change_of_task(id)
+    }
+
+    /// Returns the task that an engine operation belongs to.
+    pub fn task_of(&self, op: peer_model::engine::OpId) -> Option<TaskId> {
+        self.core.task_of(op)
+    }
+
+    /// Returns statistics on failure detection and replication.
+    pub fn health(&self) -> HealthView {
+        self.core.health()
+    }
+
+    /// Returns the failure detector's view of all other members that have not been removed.
+    pub fn member_health(&self) -> Vec<MemberHealth> {
+        self.core.member_health()
+    }
+
+    /// Returns a node, or `None` if it is unknown or removed.
+    pub fn node(&self, id: NodeId) -> Option<NodeView> {
+        self.core.node(id)
+    }
+
+    /// Returns the member table that is sent to a joining node.
+    pub fn member_table(&self) -> Vec<MemberEntry> {
+        self.core.member_table()
+    }
+
+    /// Returns true if there are other live members and all of them have stored this node's latest
+    /// description.
+    pub fn is_description_replicated(&self) -> bool {
+        self.core.is_description_replicated()
+    }
+
+    /// Returns the cluster-wide settings and state.
+    pub fn cluster(&self) -> ClusterView {
+        self.core.cluster()
+    }
+
+    /// Returns the nodes that are known to be removed from the cluster.
+    pub fn removed_nodes(&self) -> &'a BTreeSet<NodeId> {
+        &self.core.removed
     }
 }

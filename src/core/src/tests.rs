@@ -48,7 +48,7 @@ impl SingleNode {
         };
         node.drain();
         for _ in 0..200 {
-            if node.core.cluster().leader.is_some() {
+            if node.core.query().cluster().leader.is_some() {
                 return node;
             }
             node.advance(Duration::from_millis(100));
@@ -171,7 +171,7 @@ fn write_is_acknowledged_only_when_durable() {
     let mut node = SingleNode::new_leader();
     node.auto_persist = false;
     node.create(1);
-    assert_eq!(node.core.services().len(), 1, "the service is visible locally at once");
+    assert_eq!(node.core.query().services().len(), 1, "the service is visible locally at once");
     assert!(
         !node.unfinished_writes.is_empty() && node.replies.is_empty(),
         "no reply is sent before the write is durable"
@@ -180,7 +180,7 @@ fn write_is_acknowledged_only_when_durable() {
     let [(RequestId(1), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
     assert_eq!(receipt.warnings, Vec::<String>::new());
     // The reply contains the id of the created service.
-    assert_eq!(receipt.id, node.core.services()[0].service.id.to_string());
+    assert_eq!(receipt.id, node.core.query().services()[0].service.id.to_string());
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn failed_disk_write_is_retried_before_reply() {
         node.handle(Event::PersistFailed { id: *id, reason: "no space left".into() });
     }
     assert!(node.warnings.iter().any(|w| w.contains("no space left")), "{:?}", node.warnings);
-    assert_eq!(node.core.cluster().disk_error.as_deref(), Some("no space left"));
+    assert_eq!(node.core.query().cluster().disk_error.as_deref(), Some("no space left"));
     assert!(node.replies.is_empty(), "{:?}", node.replies);
     node.advance(Duration::from_millis(1_100));
     let retried: Vec<&Vec<u8>> = node.unfinished_writes.iter().flat_map(|(_, keys)| keys).collect();
@@ -221,14 +221,14 @@ fn failed_disk_write_is_retried_before_reply() {
     }
     node.complete_writes();
     assert!(matches!(&node.replies[..], [(RequestId(1), Ok(_))]), "{:?}", node.replies);
-    assert_eq!(node.core.cluster().disk_error, None);
+    assert_eq!(node.core.query().cluster().disk_error, None);
 }
 
 #[test]
 fn write_fails_when_replaced_by_concurrent_remote_write() {
     let mut node = SingleNode::new_leader();
     node.create(1);
-    let service = node.core.services()[0].service.clone();
+    let service = node.core.query().services()[0].service.clone();
     node.auto_persist = false;
     let update = |image: &str| Request::UpdateService {
         id: service.id,
@@ -263,7 +263,7 @@ fn write_fails_when_replaced_by_concurrent_remote_write() {
 #[test]
 fn malformed_message_is_logged_and_dropped() {
     let mut node = SingleNode::new_leader();
-    let before = node.core.cluster().records;
+    let before = node.core.query().cluster().records;
     for bytes in [vec![], vec![0xff; 3], vec![1; 4_096], b"GET / HTTP/1.1".to_vec()] {
         node.warnings.clear();
         node.sent = 0;
@@ -271,7 +271,7 @@ fn malformed_message_is_logged_and_dropped() {
         assert!(node.warnings.iter().any(|w| w.starts_with("dropped a message from node")), "{:?}", node.warnings);
         assert_eq!(node.sent, 0);
     }
-    assert_eq!(node.core.cluster().records, before);
+    assert_eq!(node.core.query().cluster().records, before);
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn rejected_request_changes_nothing() {
     node.create(2);
     let [(_, Ok(_)), (RequestId(2), Err(error))] = &node.replies[..] else { panic!("{:?}", node.replies) };
     assert!(error.to_string().contains("web"), "{error}");
-    let (changes, service) = (node.core.change_count(), node.core.services()[0].service.id);
+    let (changes, service) = (node.core.change_count(), node.core.query().services()[0].service.id);
     let bad = Request::UpdateService { id: service, version: None, spec_json: "{\"Name\": 1".into(), auth: None };
     node.handle(Event::Request { id: RequestId(3), request: bad });
     let stale = Some(peer_model::record::Hlc(1));
@@ -468,7 +468,8 @@ fn host_port_conflicts_with_ingress_port() {
     // Automatic assignment also skips ports that are used in host mode.
     node.publish("f", "30000/tcp/host").unwrap();
     node.publish("g", "0/tcp/ingress").unwrap();
-    let chosen = node.core.services().into_iter().find(|s| s.service.name == "g").unwrap().service.ports[0].published;
+    let chosen =
+        node.core.query().services().into_iter().find(|s| s.service.name == "g").unwrap().service.ports[0].published;
     assert_eq!(chosen, 30_001);
 }
 
@@ -487,7 +488,7 @@ fn service_with_port_conflict_gets_warning_and_stays_updatable() {
     let warning = "port 9901/tcp routes to service a, which published it concurrently on another node: b is unreachable on that port; give it another port, or remove a";
     assert_eq!(node.warnings, [warning]);
     let conflicts_of =
-        |name: &str| node.core.services().into_iter().find(|s| s.service.name == name).unwrap().port_conflicts;
+        |name: &str| node.core.query().services().into_iter().find(|s| s.service.name == name).unwrap().port_conflicts;
     assert_eq!(conflicts_of("b").into_iter().collect::<Vec<_>>(), [((spec::Protocol::Tcp, 9901), warning.to_owned())]);
     assert!(conflicts_of("a").is_empty());
 
@@ -509,20 +510,20 @@ fn recreated_service_has_no_history() {
     let mut node = SingleNode::new_leader();
     let first = node.publish("web", "9901/tcp/host").unwrap().id;
     let service = first.parse().unwrap();
-    let before = node.core.revisions(service)[0].revision.id;
+    let before = node.core.query().revisions(service)[0].revision.id;
     node.request(Request::RemoveService { id: service }).unwrap();
     assert_eq!(node.publish("web", "9902/tcp/host").unwrap().id, first);
     assert!(
         node.core.store.revision(service, before).is_some(),
         "the old revision is kept for tasks that are still stopping"
     );
-    let revisions = node.core.revisions(service);
+    let revisions = node.core.query().revisions(service);
     assert_eq!(revisions.len(), 1, "{revisions:?}");
     assert!(revisions[0].current && revisions[0].revision.spec_json.contains("9902"));
     let rollback = Request::RollbackService { id: service, version: None, to: Some(before) };
     assert!(matches!(node.request(rollback), Err(io::RequestError::Invalid(_))));
     node.advance(Duration::from_secs(10));
-    assert_eq!(node.core.revisions(service).len(), 1);
+    assert_eq!(node.core.query().revisions(service).len(), 1);
 }
 
 /// Regression: after two failed updates, a rollback returned to the first failed one.
@@ -530,7 +531,7 @@ fn recreated_service_has_no_history() {
 fn rollback_target_skips_paused_updates() {
     let mut node = SingleNode::new_leader();
     let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
-    let before = node.core.revisions(service)[0].revision.id;
+    let before = node.core.query().revisions(service)[0].revision.id;
     for image in ["nginx:2", "nginx:3"] {
         let spec_json = SPEC.replace("nginx", image);
         node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
@@ -550,7 +551,7 @@ fn revision_keeps_its_number_when_older_ones_are_deleted() {
         node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
     }
     node.advance(Duration::from_secs(120));
-    let revisions = node.core.revisions(service);
+    let revisions = node.core.query().revisions(service);
     assert!(revisions.len() <= limits::MAX_REVISIONS + 1, "{}", revisions.len());
     // The first revision is kept because the tasks still run it.
     let gap = revisions.windows(2).find(|pair| pair[1].revision.id.number() != pair[0].revision.id.number() + 1);
@@ -580,7 +581,7 @@ fn first_boot_is_persisted_atomically() {
 fn returning_to_automatically_rolled_back_revision_creates_new_revision() {
     let mut node = SingleNode::new_leader();
     let service: ServiceId = node.publish("web", "9901/tcp/host").unwrap().id.parse().unwrap();
-    let before = node.core.revisions(service)[0].revision.id;
+    let before = node.core.query().revisions(service)[0].revision.id;
     let spec_json = SPEC.replace("nginx", "nginx:2");
     node.request(Request::UpdateService { id: service, version: None, spec_json, auth: None }).unwrap();
     let failed = node.core.store.service(service).unwrap().current;
@@ -667,7 +668,7 @@ fn object_rotation_updates_all_services_atomically() {
     let missing = ObjectId::from_name(ClusterId::from_u128(7), ObjectKind::Config, "nothing");
     assert!(matches!(node.request(rotate("motd.v2", &[old, missing])), Err(RequestError::NotFound(_))));
     assert!(matches!(node.request(rotate("motd", &[old])), Err(RequestError::Conflict(_))));
-    assert_eq!(node.core.objects(ObjectKind::Config).len(), 1);
+    assert_eq!(node.core.query().objects(ObjectKind::Config).len(), 1);
 
     node.auto_persist = false;
     node.handle(Event::Request { id: RequestId(5), request: rotate("motd.v2", &[old]) });
@@ -679,7 +680,7 @@ fn object_rotation_updates_all_services_atomically() {
     node.auto_persist = true;
     node.complete_writes();
     let files = |name: &str| {
-        let services = node.core.services();
+        let services = node.core.query().services();
         let view = services.iter().find(|view| view.service.name == name).unwrap();
         view.spec.task.container.files.iter().map(|f| (f.name.clone(), f.target.clone(), f.uid)).collect::<Vec<_>>()
     };
@@ -695,7 +696,7 @@ fn new_credentials_alone_create_no_revision() {
     let spec = SPEC.replace("web", "private");
     let create = Request::CreateService { spec_json: spec.clone(), auth: Some("old".into()) };
     let id: ServiceId = node.request(create).unwrap().id.parse().unwrap();
-    let before = node.core.revisions(id);
+    let before = node.core.query().revisions(id);
     // The docker CLI sends the same spec with a different JSON encoding.
     let reencoded = spec.replace(r#"{"Name": "private","#, r#"{"Labels": null, "Name":"private","#);
     assert_ne!(reencoded, spec);
@@ -706,7 +707,7 @@ fn new_credentials_alone_create_no_revision() {
         auth: Some(auth.into()),
     };
     node.request(refresh("new")).unwrap();
-    let after = node.core.revisions(id);
+    let after = node.core.query().revisions(id);
     assert_eq!(after.len(), 1);
     assert_eq!(after[0].revision.id, before[0].revision.id, "the revision is unchanged");
     assert_eq!(after[0].revision.registry_auth.as_deref(), Some("new"));
@@ -718,7 +719,7 @@ fn new_credentials_alone_create_no_revision() {
         auth: Some("newer".into()),
     };
     node.request(image).unwrap();
-    assert_eq!(node.core.revisions(id).len(), 2);
+    assert_eq!(node.core.query().revisions(id).len(), 2);
 }
 
 fn set_voters(node: &mut SingleNode, voters: &[NodeId], version: u32) {

@@ -97,7 +97,7 @@ pub async fn perform(
 }
 
 async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, ApiError> {
-    let view = dashboard.agent.query(move |core| core.service(id)).await?;
+    let view = dashboard.agent.query(move |core| core.query().service(id)).await?;
     view.ok_or_else(|| ApiError::not_found(format!("service {id} not found")))
 }
 
@@ -119,7 +119,7 @@ pub async fn history(
     Path(service): Path<ServiceId>,
 ) -> ApiResult {
     dashboard.authorizer.require_token(&headers)?;
-    let revisions = dashboard.agent.query(move |core| core.revisions(service)).await?;
+    let revisions = dashboard.agent.query(move |core| core.query().revisions(service)).await?;
     if revisions.is_empty() {
         return Err(ApiError::not_found(format!("service {service} not found")));
     }

@@ -32,7 +32,8 @@ pub async fn network(
     Path(node): Path<NodeId>,
 ) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
-    let (local_id, view) = dashboard.agent.query(move |core| (core.cluster().node, core.node(node))).await?;
+    let (local_id, view) =
+        dashboard.agent.query(move |core| (core.query().cluster().node, core.query().node(node))).await?;
     let view = view.ok_or_else(|| ApiError::not_found(format!("node {node} not found")))?;
     let remote_view = match view.description {
         Some(description) => {

@@ -62,7 +62,7 @@ impl NoticeCounters {
 pub async fn serve(State(dashboard): State<Arc<DashboardState>>, headers: HeaderMap) -> ApiResult {
     dashboard.authorizer.authorize_read(&headers)?;
     let (snapshot, health) =
-        dashboard.agent.query(|core| (Snapshot::capture(core, SnapshotScope::ALL), core.health())).await?;
+        dashboard.agent.query(|core| (Snapshot::capture(core, SnapshotScope::ALL), core.query().health())).await?;
     let mut text = MetricsText::default();
     gauges(&mut text, &snapshot);
     replication(&mut text, &health, &snapshot);

@@ -115,7 +115,7 @@ impl Broadcaster {
     async fn poll_usage(&self) {
         loop {
             self.wait_for_client().await;
-            let Ok(nodes) = self.agent.query(peer_core::Core::nodes).await else { return };
+            let Ok(nodes) = self.agent.query(|core| core.query().nodes()).await else { return };
             let alive = nodes.into_iter().filter(|node| node.liveness == Liveness::Alive);
             let alive = alive.filter_map(|node| Some((node.id, node.description?.addr))).take(MAX_USAGE_NODES);
             let responses = stream::iter(alive).map(|(node, addr)| async move {

@@ -111,7 +111,7 @@ impl DemoCluster {
                         n.liveness == peer_model::node::Liveness::Alive
                             && n.description.as_ref().is_some_and(|f| f.engine == peer_model::node::EngineState::Ready)
                     };
-                    (core.nodes().iter().filter(|n| ready(n)).count(), core.cluster().leader.is_some())
+                    (core.query().nodes().iter().filter(|n| ready(n)).count(), core.query().cluster().leader.is_some())
                 })
                 .await?;
             if alive >= count && has_leader {

@@ -155,7 +155,7 @@ async fn action_without_token_or_with_bad_input_is_rejected() {
         let (status, response) = post_action(body.clone()).await;
         assert!((400..500).contains(&status) && response.contains(expected), "{body}: {status} {response}");
     }
-    let replicas = demo.agent(0).unwrap().handle.query(|core| core.services()[0].desired).await.unwrap();
+    let replicas = demo.agent(0).unwrap().handle.query(|core| core.query().services()[0].desired).await.unwrap();
     assert_eq!(replicas, 1, "rejected actions must change nothing");
     demo.shutdown().await;
 }

@@ -97,7 +97,7 @@ impl Attacker {
         self.send(receiver, &Message::Push { records });
         receiver
             .wait_until("the marker record is applied", move |core| {
-                core.node(id).is_some_and(|node| node.spec.labels.get("marker") == Some(&label))
+                core.query().node(id).is_some_and(|node| node.spec.labels.get("marker") == Some(&label))
             })
             .await;
         (self.generation, self.records_written) = (self.generation + 1, 0);
@@ -122,7 +122,7 @@ async fn create_running_service(node: &RunningAgent, replicas: u32) {
     node.request(Request::CreateService { spec_json: spec.to_string(), auth: None }).await.unwrap();
     node.wait_until("all tasks run", move |core| {
         let running = |t: &peer_core::view::TaskView| t.status.as_ref().is_some_and(|s| s.phase == TaskPhase::Running);
-        core.tasks().iter().filter(|t| running(t)).count() == replicas as usize
+        core.query().tasks().iter().filter(|t| running(t)).count() == replicas as usize
     })
     .await;
 }
@@ -130,7 +130,7 @@ async fn create_running_service(node: &RunningAgent, replicas: u32) {
 async fn task_of(node: &RunningAgent) -> (TaskId, TaskStatus) {
     let id = node.id();
     node.query(move |core| {
-        let task = core.tasks().into_iter().find(|t| t.task.node == Some(id)).expect("the node has a task");
+        let task = core.query().tasks().into_iter().find(|t| t.task.node == Some(id)).expect("the node has a task");
         (task.task.id, task.status.expect("the task has a status"))
     })
     .await
@@ -177,11 +177,12 @@ async fn records_owned_by_another_writer_are_rejected() {
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
     create_running_service(&node1, 4).await;
     let id = node2.id();
-    let description = node1.query(move |core| core.node(id).unwrap().description.unwrap()).await;
+    let description = node1.query(move |core| core.query().node(id).unwrap().description.unwrap()).await;
     let (task, status) = task_of(&node2).await;
-    let record = node1.query(move |core| core.tasks().into_iter().find(|t| t.task.id == task).unwrap().task).await;
-    let term = node1.query(|core| core.cluster().leader.unwrap().1).await;
-    let rejected_before = node1.query(|core| core.cluster().rejected_records).await;
+    let record =
+        node1.query(move |core| core.query().tasks().into_iter().find(|t| t.task.id == task).unwrap().task).await;
+    let term = node1.query(|core| core.query().cluster().leader.unwrap().1).await;
+    let rejected_before = node1.query(|core| core.query().cluster().rejected_records).await;
 
     let forged_description =
         peer_model::node::NodeDescription { hostname: "elsewhere".into(), nano_cpus: 1, ..description.clone() };
@@ -200,10 +201,10 @@ async fn records_owned_by_another_writer_are_rejected() {
         attacker.new_record(Key::Task(task), Value::Task(stopped), Term::ZERO, next_timestamp()),
     ];
     attacker.push_and_wait(&node1, forged_records).await;
-    let rejected_after = node1.query(|core| core.cluster().rejected_records).await;
+    let rejected_after = node1.query(|core| core.query().cluster().rejected_records).await;
     assert_eq!(rejected_after - rejected_before, 4, "every forged record must be counted as rejected");
-    assert_eq!(node1.query(move |core| core.node(id).unwrap().description).await, Some(description));
-    let current = node1.query(move |core| core.tasks().into_iter().find(|t| t.task.id == task).unwrap()).await;
+    assert_eq!(node1.query(move |core| core.query().node(id).unwrap().description).await, Some(description));
+    let current = node1.query(move |core| core.query().tasks().into_iter().find(|t| t.task.id == task).unwrap()).await;
     assert_eq!((current.task, current.status), (record, Some(status)));
 }
 
@@ -223,7 +224,8 @@ async fn forged_task_status_is_corrected_by_assigned_node() {
     let assigned_node = node2.id();
     for node in [&node1, &node2] {
         node.wait_until("the assigned node's status wins", move |core| {
-            let task = core.tasks().into_iter().find(|t| t.task.id == task).expect("the task is still assigned");
+            let task =
+                core.query().tasks().into_iter().find(|t| t.task.id == task).expect("the task is still assigned");
             task.status.is_some_and(|status| status.node == assigned_node && status.phase == TaskPhase::Running)
         })
         .await;
@@ -235,7 +237,7 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
     let id = node2.id();
-    let description = node2.query(move |core| core.node(id).unwrap().description.unwrap()).await;
+    let description = node2.query(move |core| core.query().node(id).unwrap().description.unwrap()).await;
     let forged_description = peer_model::node::NodeDescription { hostname: "elsewhere".into(), ..description.clone() };
     let forged = |log: LogId, number: u32| Record {
         key: Key::NodeDescription(id),
@@ -252,14 +254,14 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
     let records = vec![forged(log, last + 1)];
     attacker.send(&node2, &Message::Delta { nonce: 0, scope: Scope::All, base, records, up_to: upto, has_more: false });
     attacker.push_and_wait(&node2, Vec::new()).await;
-    assert_eq!(node2.query(move |core| core.node(id).unwrap().description).await, Some(description.clone()));
+    assert_eq!(node2.query(move |core| core.query().node(id).unwrap().description).await, Some(description.clone()));
     // The forged record must not affect the sequence numbers of the node's own writes.
     let update = Request::UpdateNode { id, version: None, availability: Some(Availability::Pause), labels: None };
     let warnings = node2.request(update).await.unwrap().warnings;
     assert!(warnings.is_empty(), "{warnings:?}");
     node1
         .wait_until("the other node has the write", move |core| {
-            core.node(id).unwrap().spec.availability == Availability::Pause
+            core.query().node(id).unwrap().spec.availability == Availability::Pause
         })
         .await;
     // Forge a record in the log of another generation. The node cannot rule out that this
@@ -272,7 +274,7 @@ async fn node_rejects_or_overwrites_records_forged_in_its_name() {
     for node in [&node1, &node2] {
         let description = description.clone();
         node.wait_until("the node's real description wins", move |core| {
-            core.node(id).unwrap().description.as_ref() == Some(&description)
+            core.query().node(id).unwrap().description.as_ref() == Some(&description)
         })
         .await;
     }
@@ -300,7 +302,7 @@ async fn forged_version_vector_has_no_effect_after_author_restarts() {
     node2.request(update).await.unwrap();
     node1
         .wait_until("the other node has the write", move |core| {
-            core.node(id).unwrap().spec.availability == Availability::Pause
+            core.query().node(id).unwrap().spec.availability == Availability::Pause
         })
         .await;
 }
@@ -312,7 +314,7 @@ async fn node_refutes_false_down_report() {
     create_running_service(&node1, 4).await;
     let (task, _) = task_of(&node2).await;
     let id = node2.id();
-    let entry = node1.query(move |core| core.member_table().into_iter().find(|m| m.node == id).unwrap()).await;
+    let entry = node1.query(move |core| core.query().member_table().into_iter().find(|m| m.node == id).unwrap()).await;
     for increment in 0..20 {
         let dead =
             MemberEntry { state: MemberState::Down, incarnation: entry.incarnation + increment, ..entry.clone() };
@@ -321,12 +323,15 @@ async fn node_refutes_false_down_report() {
     attacker.push_and_wait(&node1, Vec::new()).await;
     node1
         .wait_until("the node that was reported down is alive", move |core| {
-            core.node(id).is_some_and(|node| node.liveness == Liveness::Alive)
+            core.query().node(id).is_some_and(|node| node.liveness == Liveness::Alive)
         })
         .await;
     node1
         .wait_until("the task is still assigned to the same node", move |core| {
-            core.tasks().into_iter().any(|t| t.task.id == task && t.task.node == Some(id) && t.task.desired.is_live())
+            core.query()
+                .tasks()
+                .into_iter()
+                .any(|t| t.task.id == task && t.task.node == Some(id) && t.task.desired.is_live())
         })
         .await;
 }
@@ -335,8 +340,8 @@ async fn node_refutes_false_down_report() {
 async fn ballot_forged_for_another_node_is_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let (node1, node2, mut attacker) = start_pair_and_attacker(dir.path()).await;
-    let leader = node1.query(|core| core.cluster().leader).await;
-    let voter_set = node1.query(|core| core.voter_set().clone()).await;
+    let leader = node1.query(|core| core.query().cluster().leader).await;
+    let voter_set = node1.query(|core| core.inspect().voter_set().clone()).await;
     for node in [&node1, &node2] {
         let ballot = Term { round: 1 << 40, node: node2.id() };
         for message in [
@@ -349,6 +354,6 @@ async fn ballot_forged_for_another_node_is_ignored() {
     }
     attacker.push_and_wait(&node1, Vec::new()).await;
     attacker.push_and_wait(&node2, Vec::new()).await;
-    assert_eq!(node1.query(|core| core.cluster().leader).await, leader);
-    assert_eq!(node1.query(|core| core.voter_set().clone()).await, voter_set);
+    assert_eq!(node1.query(|core| core.query().cluster().leader).await, leader);
+    assert_eq!(node1.query(|core| core.inspect().voter_set().clone()).await, voter_set);
 }

@@ -40,9 +40,13 @@ pub async fn start_pair(dir: &Path) -> (RunningAgent, RunningAgent) {
     for agent in [&node1, &node2] {
         agent
             .wait_until("both nodes are alive and a leader is elected", |core| {
-                let alive =
-                    core.nodes().iter().filter(|n| n.liveness == Liveness::Alive && n.description.is_some()).count();
-                alive == 2 && core.cluster().leader.is_some() && !core.cluster().join_secret.is_empty()
+                let alive = core
+                    .query()
+                    .nodes()
+                    .iter()
+                    .filter(|n| n.liveness == Liveness::Alive && n.description.is_some())
+                    .count();
+                alive == 2 && core.query().cluster().leader.is_some() && !core.query().cluster().join_secret.is_empty()
             })
             .await;
     }

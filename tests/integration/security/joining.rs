@@ -22,7 +22,9 @@ async fn rotated_token_is_rejected_on_every_node_even_after_restart() {
     node1.request(Request::RotateToken { secret: generate_secret().unwrap() }).await.unwrap();
     let new = node1.token().await;
     let secret = new.secret().to_owned();
-    node2.wait_until("the other node has the new token", move |core| core.cluster().join_secret == secret).await;
+    node2
+        .wait_until("the other node has the new token", move |core| core.query().cluster().join_secret == secret)
+        .await;
     for node in [&node1, &node2] {
         assert!(rejection_reason(node.try_join(&old).await.unwrap_err()).starts_with("wrong token"));
     }

@@ -38,12 +38,12 @@ async fn removed_node_is_rejected_by_every_node_even_after_restart() {
     };
     let bytes = codec::encode(&Message::Push { records: vec![record] });
     removed_node.net.send(node1.id(), node1.agent.addr, bytes, false);
-    node1.wait_until("the node is known", move |core| core.node(id).is_some()).await;
+    node1.wait_until("the node is known", move |core| core.query().node(id).is_some()).await;
     let remove_request = Request::RemoveNode { id: removed_node.id(), force: true };
     node1.request(remove_request).await.unwrap();
     removed_node.link_lost(node1.id()).await;
     for node in [&node1, &node2] {
-        node.wait_until("the removal has replicated", move |core| core.is_removed(id)).await;
+        node.wait_until("the removal has replicated", move |core| core.inspect().is_removed(id)).await;
         assert_rejected(&joined.identity, node.id(), node.agent.addr).await;
     }
     let node2 = node2.restart().await;

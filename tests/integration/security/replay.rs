@@ -127,7 +127,7 @@ fn node_spec_record(node: NodeId, author: NodeId, number: u32, availability: Ava
 }
 
 async fn availability(node: NodeId, observer: &RunningAgent) -> Availability {
-    observer.query(move |core| core.node(node).unwrap().spec.availability).await
+    observer.query(move |core| core.query().node(node).unwrap().spec.availability).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -141,12 +141,12 @@ async fn replayed_message_does_not_undo_later_write() {
     send(&first);
     node1
         .wait_until("the record is applied", move |core| {
-            core.node(id).unwrap().spec.availability == Availability::Drain
+            core.query().node(id).unwrap().spec.availability == Availability::Drain
         })
         .await;
     let update = Request::UpdateNode { id, version: None, availability: Some(Availability::Active), labels: None };
     node1.request(update).await.unwrap();
-    let records = node1.query(|core| core.cluster().records).await;
+    let records = node1.query(|core| core.query().cluster().records).await;
     for _ in 0..20 {
         send(&first);
     }
@@ -157,10 +157,10 @@ async fn replayed_message_does_not_undo_later_write() {
     let member_id = member.id();
     node1
         .wait_until("the marker record is applied", move |core| {
-            core.node(member_id).is_some_and(|n| n.spec.availability == Availability::Pause)
+            core.query().node(member_id).is_some_and(|n| n.spec.availability == Availability::Pause)
         })
         .await;
     assert_eq!(availability(id, &node1).await, Availability::Active);
-    assert_eq!(node1.query(|core| core.cluster().records).await, records + 1);
+    assert_eq!(node1.query(|core| core.query().cluster().records).await, records + 1);
     until("the member is connected", || member.net.is_connected(node1.id())).await;
 }

@@ -101,10 +101,10 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
     }
     // The open streams must not block messages from other members.
     let other = start_transport_only(node.try_join(&node.token().await).await.unwrap().identity);
-    let rejected_before = node.query(|core| core.cluster().rejected_records).await;
+    let rejected_before = node.query(|core| core.query().cluster().rejected_records).await;
     other.net.send(node.id(), node.agent.addr, codec::encode(&Message::CompareHash { hash: 1 }), false);
     until("the other member is connected", || other.net.is_connected(node.id())).await;
-    assert_eq!(node.query(|core| core.cluster().rejected_records).await, rejected_before);
+    assert_eq!(node.query(|core| core.query().cluster().rejected_records).await, rejected_before);
     for (kind, _send, mut recv) in streams {
         let read = timeout(DEADLINE, recv.read_to_end(1_000));
         let result = read.await.unwrap_or_else(|_| panic!("the agent never closed a stream of kind {kind}"));

@@ -77,7 +77,7 @@ impl CliHarness {
         loop {
             let tasks = self.query(0, move |core| {
                 let live_tasks =
-                    core.tasks().into_iter().filter(|t| t.service_name == service && t.task.desired.is_live());
+                    core.query().tasks().into_iter().filter(|t| t.service_name == service && t.task.desired.is_live());
                 live_tasks.collect::<Vec<_>>()
             });
             let tasks = tasks.await;

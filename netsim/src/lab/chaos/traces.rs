@@ -3,7 +3,7 @@
 use crate::invariants::node_state::NodeState;
 use crate::lab::Lab;
 use anyhow::{Context, Result};
-use peer_core::inspect::TraceEntry;
+use peer_core::trace::TraceEntry;
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ impl TraceReader {
                 },
             };
             for event in &entry.events {
-                changed |= matches!(event, peer_core::inspect::TraceEvent::Record { .. });
+                changed |= matches!(event, peer_core::trace::TraceEvent::Record { .. });
                 self.state.apply(&entry, event);
             }
             self.entries.push(entry);

@@ -69,7 +69,7 @@ impl World {
         let counters: Vec<(u64, u64)> = self
             .nodes
             .iter()
-            .map(|n| (n.core.as_ref().map_or(0, |c| c.store().own_seq()), n.engine.operations))
+            .map(|n| (n.core.as_ref().map_or(0, |c| c.inspect().store().own_seq()), n.engine.operations))
             .collect();
         let converged_at = *self.check.converged_since.get_or_insert(self.now);
         let changed = self.check.activity_counters != counters;
@@ -100,12 +100,12 @@ impl World {
             )
         };
         let has_failing_task = |core: &Core| {
-            let mut tasks = core.store().tasks().filter(|t| t.desired.is_live());
-            tasks.any(|t| core.parsed_spec(t.revision).is_some_and(|spec| fails(spec)))
+            let mut tasks = core.inspect().store().tasks().filter(|t| t.desired.is_live());
+            tasks.any(|t| core.inspect().parsed_spec(t.revision).is_some_and(|spec| fails(spec)))
         };
         // Check one node only: all nodes have the same services by now, and service views are
         // expensive to build.
-        let has_failing_spec = |core: &Core| core.services().iter().any(|service| fails(&service.spec));
+        let has_failing_spec = |core: &Core| core.query().services().iter().any(|service| fails(&service.spec));
         self.running_cores().any(|(_, core)| has_failing_task(core))
             || self.running_cores().next().is_some_and(|(_, core)| has_failing_spec(core))
     }
@@ -120,7 +120,7 @@ impl World {
         let ids: BTreeSet<NodeId> = live.iter().map(|(n, _)| self.nodes[*n].id).collect();
         let Some(leader) = self.leader() else { return Some(("L5", self.describe_missing_leader(&live))) };
         for (n, core) in &live {
-            let nodes = core.nodes();
+            let nodes = core.query().nodes();
             for view in &nodes {
                 let other = self.index_of(view.id);
                 if ids.contains(&view.id) && view.liveness != Liveness::Alive {
@@ -146,14 +146,14 @@ impl World {
     fn describe_missing_leader(&self, live: &[(usize, &Core)]) -> String {
         let mut text = "the cluster has no leader".to_owned();
         for (n, core) in live {
-            let voter_set = core.voter_set();
+            let voter_set = core.inspect().voter_set();
             let voters: Vec<_> = voter_set.voters.iter().map(|id| self.name(*id)).collect();
-            let recovering = if core.is_recovering() { ", recovering" } else { "" };
+            let recovering = if core.inspect().is_recovering() { ", recovering" } else { "" };
             text += &format!(
                 "; n{n} uses voters [{}] of {:?}, promised round {}{recovering}",
                 voters.join(", "),
                 voter_set.id,
-                core.promised().round
+                core.inspect().promised().round
             );
         }
         text
@@ -165,7 +165,9 @@ impl World {
         let (first, core) = live.first()?;
         // A log with no remaining records is in no node's version vector.
         let union = self.merged_digest();
-        let expiring = if live.iter().all(|(_, other)| other.store().version_vector() == core.store().version_vector())
+        let expiring = if live
+            .iter()
+            .all(|(_, other)| other.inspect().store().version_vector() == core.inspect().store().version_vector())
         {
             BTreeSet::new()
         } else {
@@ -176,7 +178,7 @@ impl World {
         let before: Vec<(&LogId, &u32)> = before.collect();
         let unchanged_since_converged = self.check.converged_versions == self.store_versions();
         for (n, other) in live {
-            let other_digest = other.store().version_vector();
+            let other_digest = other.inspect().store().version_vector();
             let missing = before.iter().find(|(log, number)| other_digest.get(log).is_none_or(|h| h < number));
             if let Some((log, number)) = missing {
                 let (author, generation) = (self.name(log.author), log.generation);
@@ -185,19 +187,20 @@ impl World {
                     format!("n{n} has {received} of the {number} writes of {author} in generation {generation:x}");
                 return Some(text + &self.describe_remaining_records(live, **log, received));
             }
-            if unchanged_since_converged && core.store().version_vector() == other_digest || self.has_failing_service()
+            if unchanged_since_converged && core.inspect().store().version_vector() == other_digest
+                || self.has_failing_service()
             {
                 continue;
             }
             let comparable = |digest: &VersionVector| -> Vec<(LogId, u32)> {
                 digest.iter().filter(|(log, _)| !expiring.contains(log)).map(|(log, number)| (*log, *number)).collect()
             };
-            if comparable(core.store().version_vector()) != comparable(other_digest) {
+            if comparable(core.inspect().store().version_vector()) != comparable(other_digest) {
                 return Some(format!("n{first} and n{n} have different digests"));
             }
             // One node may have collected a tombstone that the other still has.
             let has_unmatched_record = |a: &Core, b: &Core| {
-                a.store().records().any(|r| match b.store().record(&r.key) {
+                a.inspect().store().records().any(|r| match b.inspect().store().record(&r.key) {
                     Some(stored) => stored != r,
                     None => r.value.is_some(),
                 })
@@ -215,7 +218,7 @@ impl World {
         let mut text = String::new();
         for (n, core) in live {
             let is_remaining = |r: &&Record| r.position().0 == log && r.position().1 > above;
-            for record in core.store().records().filter(is_remaining).take(3) {
+            for record in core.inspect().store().records().filter(is_remaining).take(3) {
                 let suffix = if record.value.is_some() { "" } else { " (removed)" };
                 let age = self.nodes[*n].clock.now(self.now).wall.since(record.stamp.hlc.wall()).as_secs();
                 text += &format!("; n{n} has {:?}{suffix}, {age} s old by its clock", record.key);
@@ -236,7 +239,7 @@ impl World {
         let mut alive = BTreeSet::new();
         let mut disputed = BTreeSet::new();
         for (n, core) in live {
-            for record in core.store().records() {
+            for record in core.inspect().store().records() {
                 let (log, at) = (record.position().0, record.stamp.hlc.wall());
                 if record.value.is_some() || latest.since(at) < retention {
                     alive.insert(log);
@@ -262,7 +265,7 @@ impl World {
     fn merged_digest(&self) -> VersionVector {
         let mut union = VersionVector::new();
         for (_, core) in self.running_cores() {
-            for (log, number) in core.store().version_vector() {
+            for (log, number) in core.inspect().store().version_vector() {
                 let highest = union.entry(*log).or_default();
                 *highest = (*highest).max(*number);
             }

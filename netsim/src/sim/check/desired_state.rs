@@ -24,7 +24,7 @@ const FAILING_ATTEMPT_US: u64 = 80 * SECOND;
 
 impl World {
     pub(super) fn unconverged_service(&self, core: &Core) -> Option<(&'static str, String)> {
-        let nodes = core.nodes();
+        let nodes = core.query().nodes();
         let accepts_tasks = |id: &NodeId| {
             nodes
                 .iter()
@@ -32,15 +32,19 @@ impl World {
         };
         let eligible = nodes.iter().filter(|v| accepts_tasks(&v.id)).count();
         let mut desired_tasks: BTreeSet<TaskId> = BTreeSet::new();
-        if let Some(lost) = core.store().services().find(|s| core.service(s.id).is_none()) {
+        if let Some(lost) = core.inspect().store().services().find(|s| core.query().service(s.id).is_none()) {
             return Some(("P6", format!("the spec of service {} is missing", lost.name)));
         }
-        for service in core.services() {
+        for service in core.query().services() {
             let name = &service.service.name;
             let image_works = is_working_image(&service.spec.task.container.image);
             let task_details = || self.describe_tasks(core, service.service.id);
-            let tasks: Vec<_> =
-                core.store().tasks().filter(|t| t.service == service.service.id && t.desired.is_live()).collect();
+            let tasks: Vec<_> = core
+                .inspect()
+                .store()
+                .tasks()
+                .filter(|t| t.service == service.service.id && t.desired.is_live())
+                .collect();
             // A task with placement requirements may stay unscheduled, but it must have a reason.
             let unplaced = tasks.iter().filter(|t| t.node.is_none()).count();
             let awaits_capacity = unplaced > 0 && !fits_anywhere(&service.spec);
@@ -81,7 +85,8 @@ impl World {
             };
             let paused = service.rollout.as_ref().filter(|r| r.state.is_paused());
             // While an update is paused, its failed tasks are replaced with the previous revision.
-            let before = paused.filter(|r| r.state == RolloutState::Paused).and_then(|r| core.parsed_spec(r.from?));
+            let before =
+                paused.filter(|r| r.state == RolloutState::Paused).and_then(|r| core.inspect().parsed_spec(r.from?));
             let image_works = match paused {
                 Some(_) => {
                     before.is_some_and(|spec| is_working_image(&spec.task.container.image) && fits_anywhere(spec))
@@ -91,7 +96,11 @@ impl World {
             // Every task must have the current spec, except on a node that accepts no new tasks.
             let is_old = |t: &&&Task| {
                 let stays = eligible == 0 || matches!(t.slot, Slot::Node(node) if !accepts_tasks(&node));
-                !stays && core.parsed_spec(t.revision).is_none_or(|task_spec| service.spec.needs_replacement(task_spec))
+                !stays
+                    && core
+                        .inspect()
+                        .parsed_spec(t.revision)
+                        .is_none_or(|task_spec| service.spec.needs_replacement(task_spec))
             };
             if image_works
                 && paused.is_none()
@@ -130,23 +139,23 @@ impl World {
     /// full attempt per slot.
     pub(super) fn failing_rollout_allowance_us(&self) -> u64 {
         let Some(core) = self.leader().and_then(|n| self.nodes[n].core.as_ref()) else { return 0 };
-        if !core.store().rollouts().any(|r| r.state.is_active()) {
+        if !core.inspect().store().rollouts().any(|r| r.state.is_active()) {
             return 0;
         }
-        let failing = core.services().into_iter().filter(|s| {
+        let failing = core.query().services().into_iter().filter(|s| {
             s.rollout.as_ref().is_some_and(|r| r.state.is_active()) && !is_working_image(&s.spec.task.container.image)
         });
         failing.map(|s| u64::from(s.desired) * FAILING_ATTEMPT_US).sum()
     }
 
     fn describe_tasks(&self, core: &Core, service: ServiceId) -> Vec<String> {
-        let tasks = core.store().tasks().filter(|t| t.service == service && t.desired.is_live());
+        let tasks = core.inspect().store().tasks().filter(|t| t.service == service && t.desired.is_live());
         let describe = |t: &Task| {
-            let status = core.store().status(t.id);
+            let status = core.inspect().store().status(t.id);
             let (slot, desired) = (t.slot, t.desired.as_str());
             let phase = status.map_or("-", |s| s.phase.as_str());
             let reason = status.filter(|s| !s.error.is_empty()).map_or(t.message.as_str(), |s| s.error.as_str());
-            let image = core.store().revision(service, t.revision).map_or(String::new(), |r| {
+            let image = core.inspect().store().revision(service, t.revision).map_or(String::new(), |r| {
                 r.spec_json
                     .split("\"Image\":\"")
                     .nth(1)
@@ -172,7 +181,7 @@ impl World {
 
     /// Describes a replica that is still on a drained node although it could run elsewhere (D3).
     pub(super) fn unfinished_drain(&self, core: &Core) -> Option<(&'static str, String)> {
-        let nodes = core.nodes();
+        let nodes = core.query().nodes();
         let has_availability = |id: &NodeId, availability: Availability| {
             nodes.iter().any(|v| v.id == *id && v.liveness == Liveness::Alive && v.spec.availability == availability)
         };
@@ -185,14 +194,14 @@ impl World {
             fits_anywhere(&s.spec) && image_works && s.rollout.as_ref().is_none_or(|r| !r.state.is_paused())
         };
         let services: BTreeSet<ServiceId> =
-            core.services().iter().filter(|s| can_move(s)).map(|s| s.service.id).collect();
+            core.query().services().iter().filter(|s| can_move(s)).map(|s| s.service.id).collect();
         let stays = |t: &&Task| {
             let replica = matches!(t.slot, Slot::Replica(_)) && t.desired.is_live();
             replica
                 && services.contains(&t.service)
                 && t.node.is_some_and(|n| has_availability(&n, Availability::Drain))
         };
-        let remaining = core.store().tasks().find(stays)?;
+        let remaining = core.inspect().store().tasks().find(stays)?;
         Some((
             "D3",
             format!(
@@ -205,12 +214,13 @@ impl World {
 
     /// Describes a route table whose backends differ from the serving tasks (E3).
     pub(super) fn stale_route(&self, core: &Core) -> Option<(&'static str, String)> {
-        for service in core.services() {
+        for service in core.query().services() {
             let service_tasks =
-                || core.store().tasks().filter(|t| t.service == service.service.id && t.desired.is_live());
+                || core.inspect().store().tasks().filter(|t| t.service == service.service.id && t.desired.is_live());
             // Skip services whose tasks keep failing, because route tables always lag behind them.
-            let has_working_image =
-                |t: &Task| core.parsed_spec(t.revision).is_some_and(|s| is_working_image(&s.task.container.image));
+            let has_working_image = |t: &Task| {
+                core.inspect().parsed_spec(t.revision).is_some_and(|s| is_working_image(&s.task.container.image))
+            };
             if !service_tasks().all(has_working_image) {
                 continue;
             }

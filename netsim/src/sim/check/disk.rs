@@ -5,7 +5,6 @@
 
 use super::World;
 use crate::sim::disk::{DiskImage, Writes};
-use peer_core::Core;
 use peer_core::inspect::PersistedState;
 use peer_core::io::PersistId;
 use std::collections::VecDeque;
@@ -74,7 +73,7 @@ impl World {
     }
 
     pub(in crate::sim) fn check_acknowledgement(&mut self, n: usize, bytes: &[u8]) {
-        let Some(acknowledged) = Core::acknowledged_in(bytes) else { return };
+        let Some(acknowledged) = peer_core::inspect::acknowledged_in(bytes) else { return };
         let image = self.nodes[n].disk.image();
         // A log with no remaining records is no longer on the disk.
         let on_disk = |log| image.log(log);

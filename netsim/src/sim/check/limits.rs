@@ -15,7 +15,7 @@ const ENVELOPE_BYTES: usize = 16;
 
 /// Returns the largest number of revisions that one service keeps and that no task uses.
 fn max_unused_revisions(core: &Core) -> usize {
-    let store = core.store();
+    let store = core.inspect().store();
     let in_use: BTreeSet<_> = store.tasks().map(|task| task.revision).collect();
     let mut counts: BTreeMap<_, usize> = BTreeMap::new();
     // Skip the revisions of an earlier service with the same name. They are deleted with its last
@@ -30,11 +30,11 @@ fn max_unused_revisions(core: &Core) -> usize {
 impl World {
     pub(super) fn check_sizes(&mut self, n: usize) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
-        let exceeded = core.bounded_sizes().into_iter().find(|(_, size, limit)| size > limit);
+        let exceeded = core.inspect().bounded_sizes().into_iter().find(|(_, size, limit)| size > limit);
         // Check only the leader: it prunes revisions, and the other nodes converge to its state
         // (S1). The factor of two allows for revisions added since its last plan.
         let limit = 2 * MAX_REVISIONS;
-        let is_active_leader = core.is_active_leader(self.nodes[n].clock.now(self.now).mono);
+        let is_active_leader = core.inspect().is_active_leader(self.nodes[n].clock.now(self.now).mono);
         let revisions = is_active_leader.then(|| max_unused_revisions(core)).filter(|count| *count > limit);
         if let Some((name, size, limit)) = exceeded.or(revisions.map(|count| ("revisions of a service", count, limit)))
         {

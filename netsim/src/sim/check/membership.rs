@@ -5,7 +5,6 @@
 //! - M6: an isolated node remembers the other members and keeps announcing itself to them.
 
 use super::World;
-use peer_core::Core;
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use std::time::Duration;
@@ -19,10 +18,10 @@ impl World {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         // A "down" decision belongs to the generation that `n` had before this event. If the event
         // made `n` rejoin, the decision no longer counts.
-        let (own_generation, previous_generation) = (core.generation(), self.nodes[n].membership_generation);
+        let (own_generation, previous_generation) = (core.inspect().generation(), self.nodes[n].membership_generation);
         // Read the current state, because the notice may have become outdated within the same
         // event.
-        let Some((generation, liveness)) = core.member_generation(node) else { return };
+        let Some((generation, liveness)) = core.inspect().member_generation(node) else { return };
         let history = &mut self.check.generation_histories[n];
         let mut violation = None;
         if up && liveness <= Liveness::Suspect {
@@ -56,15 +55,15 @@ impl World {
         let history = &mut self.check.generation_histories[n];
         let mut violation = None;
         let mut refuted = false;
-        for member in core.members() {
-            let Some((generation, liveness)) = core.member_generation(member.node) else { continue };
+        for member in core.inspect().members() {
+            let Some((generation, liveness)) = core.inspect().member_generation(member.node) else { continue };
             let actual = self.by_id.get(&member.node).map(|o| &self.nodes[*o]);
-            let actual = actual.and_then(|node| node.core.as_ref()).map_or(0, Core::generation);
+            let actual = actual.and_then(|node| node.core.as_ref()).map_or(0, |core| core.inspect().generation());
             let actual = self.check.last_generations.get(&member.node).copied().unwrap_or(0).max(actual);
             refuted |= history.track_suspicion(member.node, generation, liveness);
             violation = violation.or(history.observe(member.node, generation, actual));
         }
-        let alone = core.live_peer_count() == 0;
+        let alone = core.inspect().live_peer_count() == 0;
         if refuted {
             self.coverage.hit("a false suspicion was refuted");
         }
@@ -72,10 +71,11 @@ impl World {
             return self.report_for_node(n, violation);
         }
         let (history, Some(core)) = (&self.check.generation_histories[n], self.nodes[n].core.as_ref()) else { return };
-        let forgotten =
-            history.known_nodes().find(|node| !core.is_removed(*node) && core.member_generation(*node).is_none());
+        let forgotten = history
+            .known_nodes()
+            .find(|node| !core.inspect().is_removed(*node) && core.inspect().member_generation(*node).is_none());
         let now = self.nodes[n].clock.now(self.now).mono;
-        let late = core.next_announcement() > now + MAX_ANNOUNCE_DELAY;
+        let late = core.inspect().next_announcement() > now + MAX_ANNOUNCE_DELAY;
         if forgotten.is_some() || late {
             self.report_violation("M6", || format!("n{n} is isolated and cannot rejoin; forgotten member: {forgotten:?}, next announcement too late: {late}"));
         }

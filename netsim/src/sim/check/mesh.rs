@@ -49,10 +49,10 @@ impl World {
             is_warmed_up(n) && is_warmed_up(o) && !self.net.is_cut_any(n, o) && self.now >= self.disconnected_until;
         // All other nodes reject connections from a removed node.
         let known_running = self.nodes[n].core.as_ref().is_some_and(|core| {
-            !core.is_removed(backend.node)
-                && !core.is_removed(self.nodes[n].id)
-                && core.store().task(backend.task).is_some_and(|t| t.desired.is_live())
-                && core.store().status(backend.task).is_some_and(|s| s.phase == TaskPhase::Running)
+            !core.inspect().is_removed(backend.node)
+                && !core.inspect().is_removed(self.nodes[n].id)
+                && core.inspect().store().task(backend.task).is_some_and(|t| t.desired.is_live())
+                && core.inspect().store().status(backend.task).is_some_and(|s| s.phase == TaskPhase::Running)
         });
         reachable && known_running && self.nodes[o].engine.running(backend.task).any(|c| c.serves(self.now))
     }

@@ -206,7 +206,7 @@ impl World {
         self.check_lease(n);
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let changes = core.change_count();
-        self.nodes[n].membership_generation = core.generation();
+        self.nodes[n].membership_generation = core.inspect().generation();
         if changes != self.nodes[n].checked_changes {
             self.nodes[n].checked_changes = changes;
             self.check_new_records(n, term_before);
@@ -232,7 +232,7 @@ impl World {
 
     /// Forgets the in-memory history of node `n`, whose process is about to end.
     pub(in crate::sim) fn on_process_end(&mut self, n: usize) {
-        let generation = self.nodes[n].core.as_ref().map_or(0, Core::generation);
+        let generation = self.nodes[n].core.as_ref().map_or(0, |core| core.inspect().generation());
         let latest = self.check.last_generations.entry(self.nodes[n].id).or_default();
         *latest = generation.max(*latest);
         self.check.versions[n].clear();

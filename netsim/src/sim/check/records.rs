@@ -11,7 +11,6 @@
 use super::World;
 use crate::invariants::Violation;
 use crate::invariants::records::{check_status_progress, check_timestamp_bound, covers, version};
-use peer_core::Core;
 use peer_core::inspect::PersistedState;
 use peer_model::ids::NodeId;
 use peer_model::limits::MAX_CLOCK_DRIFT;
@@ -35,7 +34,7 @@ impl World {
         self.check.checked_changes[n] = Some(core.change_count());
         let may_collect = self.may_collect(n);
         let max_timestamp = self.max_timestamp(n);
-        let (id, core) = (self.nodes[n].id, core.store());
+        let (id, core) = (self.nodes[n].id, core.inspect().store());
         let history = &mut self.check.versions[n];
         let mut violation = None;
         let mut collected = 0;
@@ -100,14 +99,14 @@ impl World {
         let checked_up_to = &mut self.check.checked_digests[n];
         let mut violation = None;
         let mut overruled = false;
-        for (log, number) in core.store().version_vector() {
+        for (log, number) in core.inspect().store().version_vector() {
             let from = checked_up_to.insert(*log, *number).unwrap_or(0);
             if from >= *number || rolled_back.contains(&log.author) {
                 continue;
             }
             let claimed = (log.author, log.seq(from + 1))..=(log.author, log.seq(*number));
             for ((_, seq), (key, stamp, is_final)) in self.check.written.range(claimed) {
-                let stored = core.store().record(key).map(|r| version(r.value.as_ref(), r.stamp));
+                let stored = core.inspect().store().record(key).map(|r| version(r.value.as_ref(), r.stamp));
                 let removed = self.check.tombstones.last(key, self.nodes[n].id);
                 let gone = stored.is_none() && removed.is_some_and(|t| t >= *stamp);
                 overruled |= stored.is_some_and(|(_, stored)| stored.term > stamp.term && stored.hlc < stamp.hlc);
@@ -187,7 +186,7 @@ impl World {
                     .or_else(|| durable.check_missing_keys(is_present, |key| tombstones.last(key, id), may_collect));
             }
             Some(touched) => {
-                for key in touched.iter().filter_map(|key| Core::key_on_disk(key)) {
+                for key in touched.iter().filter_map(|key| peer_core::inspect::key_on_disk(key)) {
                     let key_violation = match image.record(&key) {
                         Some(r) => durable.observe(&key, version(r.value.as_ref(), r.stamp), r.value.is_none()),
                         None => durable.check_missing_key(&key, tombstones.last(&key, id), &may_collect),
@@ -219,7 +218,8 @@ impl World {
         self.check_disk(n);
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let missing = self.nodes[n].disk.image().records().find(|r| {
-            let stored = core.store().record(&r.key).map(|stored| version(stored.value.as_ref(), stored.stamp));
+            let stored =
+                core.inspect().store().record(&r.key).map(|stored| version(stored.value.as_ref(), stored.stamp));
             stored.is_none_or(|stored| stored < version(r.value.as_ref(), r.stamp))
         });
         if let Some(record) = missing {
@@ -231,7 +231,7 @@ impl World {
     /// disk.
     pub(in crate::sim) fn check_committed_write(&mut self, n: usize, key: Key, index: Hlc) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
-        let voter_set = core.voter_set();
+        let voter_set = core.inspect().voter_set();
         let has_write = |voter: &NodeId| {
             let Some(o) = self.index_of(*voter) else { return true };
             let stored = self.nodes[o].disk.image().record(&key);
@@ -278,7 +278,7 @@ impl World {
     pub(super) fn find_lost_write(&self) -> Option<String> {
         for (n, core) in self.running_cores() {
             for (key, index) in self.check.committed_writes.iter().chain(self.surviving_pending_writes()) {
-                let stored = core.store().record(key);
+                let stored = core.inspect().store().record(key);
                 let removed = self.check.tombstones.last(key, self.nodes[n].id);
                 let gone = stored.is_none() && removed.is_some_and(|t| t.hlc >= *index);
                 if !gone && !covers(stored.map(|r| version(r.value.as_ref(), r.stamp)), *index) {

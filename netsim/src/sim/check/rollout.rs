@@ -13,10 +13,10 @@ impl World {
         let id = container.plan.task;
         let serving = container.is_running() && container.accepts_at <= now;
         let Some(core) = self.nodes[n].core.as_ref() else { return };
-        let Some(task) = core.store().task(id).cloned() else { return };
+        let Some(task) = core.inspect().store().task(id).cloned() else { return };
         self.trace.log(now, Some(n), || {
             let (slot, reason) = (task.slot, &task.message);
-            let phase = core.store().status(id).map_or("-", |s| s.phase.as_str());
+            let phase = core.inspect().store().status(id).map_or("-", |s| s.phase.as_str());
             format!("stopping {id:?} of {slot:?} ({phase}, serving: {serving}): {reason}")
         });
         if task.message == "another task has its slot" {
@@ -25,16 +25,16 @@ impl World {
         if !task.desired.is_live() && !is_replaced(&task) {
             self.check.budgets.mark_not_replaced(&task);
         }
-        let reported_running = core.store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
+        let reported_running = core.inspect().store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
         if !serving || !reported_running || task.desired.is_live() || self.nodes[n].gone {
             return;
         }
-        let replaced = is_replaced(&task) && core.store().service(task.service).is_some();
+        let replaced = is_replaced(&task) && core.inspect().store().service(task.service).is_some();
         // It is enough that the replacement was running when the leader ordered the stop, even if
         // it has exited since.
         let ran = |s: &TaskStatus| matches!(s.phase, TaskPhase::Running | TaskPhase::Complete) || s.ever_failed();
         let is_successor = |t: &Task| {
-            let status = core.store().status(t.id);
+            let status = core.inspect().store().status(t.id);
             let serves = t.desired.is_live() && status.is_some_and(ran);
             let ended = |s: &TaskStatus| matches!(s.phase, TaskPhase::Complete | TaskPhase::Failed);
             let served = t.replaces == Some(id) && status.is_some_and(ended);
@@ -42,7 +42,7 @@ impl World {
         };
         // Without a health check, a task counts as serving as soon as it starts. It may have exited
         // after the leader saw that.
-        let has_successor = core.store().tasks().any(is_successor);
+        let has_successor = core.inspect().store().tasks().any(is_successor);
         self.check_deregistered(n, &task);
         if !replaced {
             return;
@@ -68,8 +68,8 @@ impl World {
     /// replacement.
     pub(super) fn record_cancelled_replacement(&mut self, n: usize, task: &Task) {
         let (Some(core), Some(old)) = (self.nodes[n].core.as_ref(), task.replaces) else { return };
-        let runs = |id| core.store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
-        let old_stays = core.store().task(old).is_some_and(|t| t.desired.is_live());
+        let runs = |id| core.inspect().store().status(id).is_some_and(|s| s.phase == TaskPhase::Running);
+        let old_stays = core.inspect().store().task(old).is_some_and(|t| t.desired.is_live());
         if task.desired == DesiredState::Shutdown && old_stays && !runs(old) && !runs(task.id) {
             self.check.budgets.mark_cancelled(task.id);
         }
@@ -88,7 +88,7 @@ impl World {
     }
 
     fn slot_of(&self, task: TaskId) -> Option<Slot> {
-        self.running_cores().find_map(|(_, core)| core.store().task(task)).map(|t: &Task| t.slot)
+        self.running_cores().find_map(|(_, core)| core.inspect().store().task(task)).map(|t: &Task| t.slot)
     }
 
     pub(super) fn prune_disruptions(&mut self) {
@@ -108,13 +108,14 @@ impl World {
         self.is_served(service, slot, TaskId::from_u128(0))
             || self.running_cores().any(|(_, core)| {
                 let slot_tasks: Vec<&Task> = core
+                    .inspect()
                     .store()
                     .tasks()
                     .filter(|t| t.service == service && t.slot == slot && t.desired.is_live())
                     .collect();
                 slot_tasks.is_empty()
                     || slot_tasks.iter().any(|t| {
-                        let status = core.store().status(t.id);
+                        let status = core.inspect().store().status(t.id);
                         let has_result =
                             |s: &TaskStatus| s.phase == TaskPhase::Running || s.ever_failed() || s.has_ended();
                         t.node.is_none() || status.is_some_and(has_result)
@@ -124,7 +125,7 @@ impl World {
 
     fn load_budget(&mut self, n: usize, service: ServiceId) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
-        for revision in core.store().revisions(service) {
+        for revision in core.inspect().store().revisions(service) {
             self.check.budgets.add_revision(service, revision.id, &revision.spec_json);
         }
     }

@@ -78,7 +78,7 @@ impl World {
         let EngineOp::Create(plan) = operation else { return };
         let task = plan.task;
         let Some(core) = self.nodes[n].core.as_ref() else { return };
-        match core.store().task(task) {
+        match core.inspect().store().task(task) {
             // The task may have been deleted while this operation waited for a disk write. The node
             // removes the container next.
             None if self.check.tombstones.last(&Key::Task(task), self.nodes[n].id).is_some() => {}
@@ -98,11 +98,11 @@ impl World {
     pub(super) fn check_new_records(&mut self, n: usize, term_before: Option<Term>) {
         let node = &self.nodes[n];
         let Some(core) = node.core.as_ref() else { return };
-        let (latest_seq, checked_seq) = (core.store().own_seq(), node.checked_seq);
+        let (latest_seq, checked_seq) = (core.inspect().store().own_seq(), node.checked_seq);
         if latest_seq <= checked_seq {
             return;
         }
-        let new_records: Vec<Record> = core.store().written_since(checked_seq).cloned().collect();
+        let new_records: Vec<Record> = core.inspect().store().written_since(checked_seq).cloned().collect();
         let terms = [term_before, node.leader_term];
         self.nodes[n].checked_seq = latest_seq;
         let mut decided = false;
@@ -157,7 +157,7 @@ impl World {
     fn check_replan_is_noop(&mut self, n: usize) {
         let node = &self.nodes[n];
         let Some(core) = node.core.as_ref() else { return };
-        let changes = core.dry_run_plan(node.clock.now(self.now));
+        let changes = core.inspect().dry_run_plan(node.clock.now(self.now));
         if let Some(first) = changes.first() {
             self.report_violation("P7", || {
                 format!("planning again on n{n} would make {} more changes, starting with: {first}", changes.len())
@@ -169,8 +169,8 @@ impl World {
     pub(super) fn record_rollout_versions(&mut self, n: usize) {
         let node = &mut self.nodes[n];
         let Some(core) = node.core.as_ref() else { return };
-        for rollout in core.store().rollouts() {
-            if let Some(record) = core.store().record(&Key::Rollout(rollout.service)) {
+        for rollout in core.inspect().store().rollouts() {
+            if let Some(record) = core.inspect().store().record(&Key::Rollout(rollout.service)) {
                 node.rollouts.insert(rollout.service, record.stamp);
             }
         }
@@ -196,14 +196,14 @@ impl World {
         }
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let mut violation = check_placement(core, task, target);
-        let rollout = core.store().rollout(task.service);
-        let current = core.store().service(task.service).map(|s| s.current);
-        let spec = |revision| spec::parse(&core.store().revision(task.service, revision)?.spec_json).ok();
+        let rollout = core.inspect().store().rollout(task.service);
+        let current = core.inspect().store().service(task.service).map(|s| s.current);
+        let spec = |revision| spec::parse(&core.inspect().store().revision(task.service, revision)?.spec_json).ok();
         if uses_paused_revision(task, rollout, current, spec) {
             violation = violation
                 .or(Some(("U3", format!("{:?} was created from a revision whose rollout is paused", task.id))));
         }
-        let replaced = task.replaces.and_then(|old| core.store().task(old));
+        let replaced = task.replaces.and_then(|old| core.inspect().store().task(old));
         if reverts_without_rollback(task, replaced, rollout, current) {
             violation =
                 violation.or(Some(("U3", format!("{:?} returns to the old revision without a rollback", task.id))));
@@ -221,7 +221,7 @@ impl World {
 /// the leader's own state.
 fn check_placement(core: &Core, task: &Task, target: NodeId) -> Option<(&'static str, String)> {
     let id = task.id;
-    let views = core.nodes();
+    let views = core.query().nodes();
     let Some(view) = views.iter().find(|v| v.id == target) else {
         return Some(("P4", format!("{id:?} was assigned to a node that is not a member")));
     };
@@ -231,24 +231,26 @@ fn check_placement(core: &Core, task: &Task, target: NodeId) -> Option<(&'static
     if view.spec.availability != Availability::Active && matches!(task.slot, Slot::Replica(_)) {
         return Some(("D1", format!("{id:?} was assigned to a node that is {:?}", view.spec.availability)));
     }
-    let spec = core.parsed_spec(task.revision)?;
+    let spec = core.inspect().parsed_spec(task.revision)?;
     let hostname = view.description.as_ref().map_or("", |description| description.hostname.as_str());
     if let Some(unmet) = crate::invariants::tasks::unmet_constraint(spec, hostname) {
         return Some(("P4", format!("{id:?} was assigned to {hostname}, which violates {unmet}")));
     }
     let mut reserved = Reservations::default();
-    let tasks_on_node = core.store().tasks().filter(|t| t.node == Some(target));
+    let tasks_on_node = core.inspect().store().tasks().filter(|t| t.node == Some(target));
     // A task's reservation does not count if its replacement is waiting on the same node to take it
     // over.
     let has_waiting_replacement = |old: TaskId| {
-        core.store()
+        core.inspect()
+            .store()
             .tasks()
             .any(|t| t.replaces == Some(old) && t.node == Some(target) && t.desired == DesiredState::Ready)
     };
     for other in tasks_on_node {
-        let finished = core.store().status(other.id).is_some_and(|s| s.has_ended()) && !other.desired.is_live();
+        let finished =
+            core.inspect().store().status(other.id).is_some_and(|s| s.has_ended()) && !other.desired.is_live();
         if !finished && !has_waiting_replacement(other.id) && other.id != id {
-            reserved.add(core.parsed_spec(other.revision)?);
+            reserved.add(core.inspect().parsed_spec(other.revision)?);
         }
     }
     let (cpus, memory) =

@@ -101,8 +101,9 @@ impl Cluster {
         let mut cluster = Self { world, rng: Rng::for_purpose(seed, "scale") };
         cluster.run(SECOND + 1);
         let start = cluster.world.now;
-        let grown =
-            |c: &Self| c.world.running_cores().filter(|(_, core)| core.voter_set().voters.len() >= 3).count() >= 2;
+        let grown = |c: &Self| {
+            c.world.running_cores().filter(|(_, core)| core.inspect().voter_set().voters.len() >= 3).count() >= 2
+        };
         (cluster.run_until(120 * SECOND, 10 * MS, grown) - start) as f64 / 1e6
     }
 
@@ -129,12 +130,12 @@ impl Cluster {
         let up = self.world.running_cores().count();
         self.world
             .running_cores()
-            .all(|(_, core)| core.members().filter(|m| m.liveness == Liveness::Alive).count() + 1 == up)
+            .all(|(_, core)| core.inspect().members().filter(|m| m.liveness == Liveness::Alive).count() + 1 == up)
     }
 
     fn all_have_node_records(&self) -> bool {
         let node_count = self.size();
-        self.world.running_cores().all(|(_, core)| core.store().nodes().len() >= node_count)
+        self.world.running_cores().all(|(_, core)| core.inspect().store().nodes().len() >= node_count)
     }
 
     /// Sets the packet loss rate of all links.
@@ -158,7 +159,8 @@ impl Cluster {
     /// Estimates the memory used by one core's records. Uses a record's encoded length as the size
     /// of its heap data.
     pub fn record_bytes(&self) -> u64 {
-        let records = self.world.running_cores().next().into_iter().flat_map(|(_, core)| core.store().records());
+        let records =
+            self.world.running_cores().next().into_iter().flat_map(|(_, core)| core.inspect().store().records());
         let bytes = |record: &Record| size_of::<Record>() + codec::encode(record).len();
         records.map(|record| bytes(record) as u64).sum()
     }
@@ -182,7 +184,7 @@ impl Cluster {
             let image = format!("app:{}", n + 2);
             let start = self.world.now;
             self.run_operation(node, Op::Update { service: name.clone(), change: Change::Image(image) });
-            let version = self.world.nodes[node].core.as_ref().and_then(|c| c.store().index(&key));
+            let version = self.world.nodes[node].core.as_ref().and_then(|c| c.inspect().store().index(&key));
             self.world.watch(key.clone(), version.unwrap_or_default());
             self.run(10 * SECOND);
             let reached = self.world.metrics.as_ref().map(|g| g.reached.clone()).unwrap_or_default();
@@ -306,7 +308,7 @@ impl Cluster {
     fn active_leader(&self) -> Option<usize> {
         self.world
             .running_cores()
-            .find(|(n, core)| core.is_active_leader(self.world.nodes[*n].clock.now(self.world.now).mono))
+            .find(|(n, core)| core.inspect().is_active_leader(self.world.nodes[*n].clock.now(self.world.now).mono))
             .map(|l| l.0)
     }
 

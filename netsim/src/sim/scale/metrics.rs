@@ -136,7 +136,11 @@ impl World {
         let Some((key, version)) = &metrics.watched else { return };
         metrics.reached.resize(nodes, None);
         if metrics.reached[n].is_none()
-            && self.nodes[n].core.as_ref().and_then(|c| c.store().index(key)).is_some_and(|stored| stored >= *version)
+            && self.nodes[n]
+                .core
+                .as_ref()
+                .and_then(|c| c.inspect().store().index(key))
+                .is_some_and(|stored| stored >= *version)
         {
             metrics.reached[n] = Some(now);
         }

@@ -100,7 +100,7 @@ impl BenchNode {
     }
 
     fn receive_records(&mut self, other: &Self, from: NodeId) {
-        let records = other.core.store().records().cloned().collect();
+        let records = other.core.inspect().store().records().cloned().collect();
         self.dispatch(Event::Message { from, bytes: codec::encode(&Message::Push { records }) });
     }
 
@@ -146,7 +146,7 @@ pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingRes
     for n in 0..services {
         leader.dispatch(create(n, (tasks / services) as u64));
     }
-    let placed = |leader: &BenchNode| leader.core.store().tasks().filter(|t| t.node.is_some()).count();
+    let placed = |leader: &BenchNode| leader.core.inspect().store().tasks().filter(|t| t.node.is_some()).count();
     // No node responds to the leader's probes, so the measurement must end before the leader
     // suspects them.
     while placed(&leader) < tasks / services * services && leader.now < start + 400 * MS {
@@ -162,7 +162,8 @@ pub fn run(nodes: usize, tasks: usize, cpu: fn() -> f64) -> Option<SchedulingRes
     let next = leader.now + 300 * MS;
     leader.wake_until(next);
     let replan = cpu() - replan;
-    let used = leader.core.store().tasks().filter_map(|t| t.node).collect::<std::collections::BTreeSet<_>>().len();
+    let used =
+        leader.core.inspect().store().tasks().filter_map(|t| t.node).collect::<std::collections::BTreeSet<_>>().len();
     Some(SchedulingResult {
         placed: placed(&leader).min(tasks),
         nodes_used: used,

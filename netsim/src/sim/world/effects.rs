@@ -94,7 +94,8 @@ impl World {
                 }
                 Notice::TaskStatus { task, phase, error } => {
                     let core = self.nodes[n].core.as_ref();
-                    let task_and_store = core.and_then(|core| Some((core.store().task(*task)?, core.store())));
+                    let task_and_store =
+                        core.and_then(|core| Some((core.inspect().store().task(*task)?, core.inspect().store())));
                     let service = task_and_store
                         .and_then(|(task, store)| Some((store.service(task.service)?.name.clone(), task.slot)));
                     let suffix = service.map(|(name, slot)| format!(" of {name} {slot:?}")).unwrap_or_default();
@@ -154,8 +155,8 @@ impl World {
     fn probe_interrupted_drain(&mut self, n: usize) {
         let Some(core) = self.nodes[n].core.as_ref() else { return };
         let drained: Vec<NodeId> =
-            core.nodes().iter().filter(|v| v.spec.availability == Availability::Drain).map(|v| v.id).collect();
-        if core.store().tasks().any(|t| t.desired.is_live() && t.node.is_some_and(|n| drained.contains(&n))) {
+            core.query().nodes().iter().filter(|v| v.spec.availability == Availability::Drain).map(|v| v.id).collect();
+        if core.inspect().store().tasks().any(|t| t.desired.is_live() && t.node.is_some_and(|n| drained.contains(&n))) {
             self.coverage.hit("the leader lost its lease during a drain");
         }
     }

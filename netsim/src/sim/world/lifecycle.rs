@@ -88,8 +88,9 @@ impl World {
             return Some(new(None, "secret"));
         }
         let contacts = (0..self.nodes.len()).filter(|o| *o != n && !self.net.is_cut_any(n, *o));
-        let ready = contacts.filter_map(|o| self.nodes[o].core.as_ref()).find(|c| !c.cluster().join_secret.is_empty());
-        ready.map(|core| new(Some(core.member_table()), ""))
+        let ready =
+            contacts.filter_map(|o| self.nodes[o].core.as_ref()).find(|c| !c.query().cluster().join_secret.is_empty());
+        ready.map(|core| new(Some(core.query().member_table()), ""))
     }
 
     /// Ends node `n`'s process. With `power_loss`, the machine reboots and its containers are

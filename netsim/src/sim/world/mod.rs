@@ -630,7 +630,7 @@ impl World {
     /// Returns the node that currently holds the lease according to its own clock.
     pub fn leader(&self) -> Option<usize> {
         self.running_cores()
-            .find(|(n, core)| core.held_term(self.nodes[*n].clock.now(self.now).mono).is_some())
+            .find(|(n, core)| core.inspect().held_term(self.nodes[*n].clock.now(self.now).mono).is_some())
             .map(|(n, _)| n)
     }
 }

@@ -149,7 +149,7 @@ impl NodeStats {
 
     /// Returns the peer reachability as seen by this node.
     pub async fn local_peers(&self) -> io::Result<Vec<PeerReachability>> {
-        let peer = self.agent.query(|core| core.member_health()).await.map_err(io::Error::other)?;
+        let peer = self.agent.query(|core| core.query().member_health()).await.map_err(io::Error::other)?;
         Ok(peer.iter().take(MAX_PEERS).map(|peer| self.reachability(peer)).collect())
     }
 

@@ -13,7 +13,7 @@ fuzz_target!(|data: &[u8]| {
     node.wait(Duration::from_secs(5));
     for (tag, body) in frames_response(data).take(8) {
         let Ok(spec_json) = String::from_utf8(body.to_vec()) else { continue };
-        let service = node.core.services().first().map(|view| view.service.id);
+        let service = node.core.query().services().first().map(|view| view.service.id);
         node.request(match (tag & 7, service) {
             (0, Some(id)) => Request::RollbackService { id, version: None, to: None },
             (1, Some(id)) => Request::RemoveService { id },

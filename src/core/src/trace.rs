@@ -1,0 +1,251 @@
+//! Trace recorder: logs what a real agent does, so that the invariants can be checked later.
+
+use crate::io::Effect;
+use crate::{Core, inspect};
+use peer_model::engine::EngineOp;
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::record::{Hlc, Key, Record, Stamp, Term, Value};
+use peer_model::service::Revision;
+use peer_model::time::{MonoTime, Now, WallTime};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// One line of a trace: the changes caused by one input event or effect.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct TraceEntry {
+    /// Microseconds on `CLOCK_BOOTTIME`, which never jumps and is shared by all agents on one
+    /// machine.
+    pub at: u64,
+    /// The wall-clock time, for human readers only.
+    pub wall: WallTime,
+    /// The changes, in order.
+    pub events: Vec<TraceEvent>,
+}
+
+/// A change that invariant checkers need. Secret and config contents, join secrets and registry
+/// credentials are omitted.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum TraceEvent {
+    /// A generation started.
+    Boot {
+        /// The node's id.
+        node: NodeId,
+        /// The node's hostname.
+        hostname: String,
+        /// The highest promised ballot on disk.
+        promised: Term,
+    },
+    /// The node acquired or renewed the lease.
+    LeaseHeld {
+        /// The lease's term.
+        term: Term,
+        /// When the lease expires unless renewed, on the clock of [`TraceEntry::at`].
+        until: u64,
+    },
+    /// The node no longer holds the lease.
+    LeaseLost {
+        /// The term that ended.
+        term: Term,
+    },
+    /// The node sent a promise or an acceptance to another node.
+    Promised {
+        /// The promised ballot.
+        ballot: Term,
+    },
+    /// A record has a new version.
+    Record {
+        /// The record's key.
+        key: Key,
+        /// The new version.
+        stamp: Stamp,
+        /// True for a deletion. Distinguishes it from an omitted value.
+        tombstone: bool,
+        /// The value, or `None` if it is deleted or confidential.
+        value: Option<Box<Value>>,
+    },
+    /// A record was dropped from the store without leaving a tombstone.
+    RecordPurged {
+        /// The record's key.
+        key: Key,
+    },
+    /// The node reported to a client that it accepted a write.
+    WriteAccepted {
+        /// The hybrid time of the write.
+        index: Hlc,
+        /// True if the reply warned that a majority has not stored the write.
+        pending: bool,
+    },
+    /// The node instructed the engine to stop or remove a container.
+    StopRequested {
+        /// The container's task.
+        task: TaskId,
+    },
+    /// The data plane applied a route table with a different set of backends.
+    RoutesApplied {
+        /// All tasks that it now routes to.
+        tasks: BTreeSet<TaskId>,
+    },
+    /// The trace file reached its size limit. Later events are missing.
+    SizeLimitReached,
+}
+
+/// Produces [`TraceEntry`] values from a running core. Call [`TraceRecorder::after_event`] after
+/// every event, before its effects are carried out. Then call [`TraceRecorder::on_effect`] for each
+/// effect.
+#[derive(Debug, Default)]
+pub struct TraceRecorder {
+    change_count: u64,
+    versions: BTreeMap<Key, Stamp>,
+    held_lease: Option<(Term, MonoTime)>,
+    /// The backends of each published route table, by version, starting with the applied one.
+    tables: BTreeMap<u64, BTreeSet<TaskId>>,
+    routed: BTreeSet<TaskId>,
+    applied: u64,
+}
+
+impl TraceRecorder {
+    /// Returns the first entry of a generation, with all stored records. `promised` comes from
+    /// [`inspect::PersistedState::lease`].
+    pub fn boot(&mut self, core: &Core, promised: Term, now: Now) -> TraceEntry {
+        let description = core.inspect().description();
+        let boot = TraceEvent::Boot { node: description.id, hostname: description.hostname.clone(), promised };
+        let mut entry = TraceEntry { at: now.mono.0, wall: now.wall, events: vec![boot] };
+        self.diff_records(core, &mut entry.events);
+        entry
+    }
+
+    /// Returns the changes to records, the lease and the applied routes since the last call, if
+    /// any.
+    pub fn after_event(&mut self, core: &Core, now: Now) -> Option<TraceEntry> {
+        let mut events = Vec::new();
+        if core.change_count() != self.change_count {
+            self.diff_records(core, &mut events);
+        }
+        self.diff_lease(core, now.mono, &mut events);
+        self.diff_routes(core, &mut events);
+        (!events.is_empty()).then_some(TraceEntry { at: now.mono.0, wall: now.wall, events })
+    }
+
+    /// Returns the entry for an effect, if invariant checkers need one.
+    pub fn on_effect(&mut self, output: &Effect, now: Now) -> Option<TraceEntry> {
+        let event = match output {
+            Effect::Publish { version, table } => {
+                let tasks =
+                    table.ports.values().flat_map(|backends| backends.iter()).map(|backend| backend.task).collect();
+                self.tables.insert(*version, tasks);
+                return None;
+            }
+            Effect::Send { to, bytes, .. } => TraceEvent::Promised { ballot: inspect::promise_in(*to, bytes)? },
+            Effect::Engine { operation: EngineOp::Stop { name, .. } | EngineOp::Remove { name }, .. } => {
+                TraceEvent::StopRequested { task: task_of(name)? }
+            }
+            Effect::Reply { reply: Ok(receipt), .. } => {
+                let pending = receipt.warnings.iter().any(|w| w.starts_with("pending"));
+                TraceEvent::WriteAccepted { index: receipt.index, pending }
+            }
+            _ => return None,
+        };
+        Some(TraceEntry { at: now.mono.0, wall: now.wall, events: vec![event] })
+    }
+
+    fn diff_records(&mut self, core: &Core, events: &mut Vec<TraceEvent>) {
+        self.change_count = core.change_count();
+        let store = core.inspect().store();
+        for record in store.records() {
+            if self.versions.get(&record.key) != Some(&record.stamp) {
+                self.versions.insert(record.key.clone(), record.stamp);
+                events.push(redacted_record(record));
+            }
+        }
+        if self.versions.len() > store.len() {
+            let purged = |key: &&Key| store.record(key).is_none();
+            let purged: Vec<Key> = self.versions.keys().filter(purged).cloned().collect();
+            for key in purged {
+                self.versions.remove(&key);
+                events.push(TraceEvent::RecordPurged { key });
+            }
+        }
+    }
+
+    fn diff_lease(&mut self, core: &Core, now: MonoTime, events: &mut Vec<TraceEvent>) {
+        let held_lease = core.inspect().held_lease(now);
+        if held_lease == self.held_lease {
+            return;
+        }
+        match (self.held_lease, held_lease) {
+            (_, Some((term, until))) => events.push(TraceEvent::LeaseHeld { term, until: until.0 }),
+            (Some((term, _)), None) => events.push(TraceEvent::LeaseLost { term }),
+            (None, None) => {}
+        }
+        self.held_lease = held_lease;
+    }
+
+    fn diff_routes(&mut self, core: &Core, events: &mut Vec<TraceEvent>) {
+        let applied = core.inspect().applied_route_version();
+        if applied == self.applied {
+            return;
+        }
+        self.applied = applied;
+        self.tables = self.tables.split_off(&self.applied);
+        if let Some(tasks) = self.tables.get(&self.applied)
+            && *tasks != self.routed
+        {
+            self.routed.clone_from(tasks);
+            events.push(TraceEvent::RoutesApplied { tasks: tasks.clone() });
+        }
+    }
+}
+
+fn redacted_record(record: &Record) -> TraceEvent {
+    let value = match &record.value {
+        Some(Value::Cluster(_) | Value::Object(_)) | None => None,
+        Some(Value::Revision(revision)) => Some(Value::Revision(Revision { registry_auth: None, ..revision.clone() })),
+        Some(value) => Some(value.clone()),
+    };
+    let (key, tombstone) = (record.key.clone(), record.value.is_none());
+    TraceEvent::Record { key, stamp: record.stamp, tombstone, value: value.map(Box::new) }
+}
+
+/// Extracts the task id from a container name. The id's position varies, because a service name may
+/// contain dots.
+fn task_of(name: &str) -> Option<TaskId> {
+    name.rsplit('.').find_map(|part| part.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use peer_model::record::RevisionId;
+
+    #[test]
+    fn task_id_is_parsed_from_container_name() {
+        let task = TaskId::from_u128(77);
+        assert_eq!(task_of(&format!("my.web.1.{task}")), Some(task));
+        assert_eq!(task_of(&format!("web.1.{task}.2")), Some(task));
+        assert_eq!(task_of("unrelated-container"), None);
+    }
+
+    #[test]
+    fn trace_omits_secrets() {
+        let service = peer_model::ids::ServiceId::from_u128(1);
+        let id = RevisionId { hlc: Hlc(1), author: NodeId::from_u128(2) };
+        let revision = Revision {
+            service,
+            id,
+            spec_json: "{}".to_owned(),
+            registry_auth: Some("a-login".to_owned()),
+            created: WallTime(0),
+        };
+        let settings = peer_model::record::ClusterSettings { created: WallTime(0), join_secret: "a-secret".to_owned() };
+        let stamp = Stamp { term: Term::ZERO, hlc: Hlc(1), author: NodeId::from_u128(2) };
+        for (key, value) in
+            [(Key::Revision(service, id), Value::Revision(revision)), (Key::Cluster, Value::Cluster(settings))]
+        {
+            let event = redacted_record(&Record { key, value: Some(value), stamp, seq: 1 });
+            let text = serde_json::to_string(&event).unwrap();
+            assert!(!text.contains("a-login") && !text.contains("a-secret"), "{text}");
+            // The event survives a JSON round trip.
+            assert_eq!(serde_json::from_str::<TraceEvent>(&text).unwrap(), event);
+        }
+    }
+}
