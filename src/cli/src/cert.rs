@@ -101,7 +101,7 @@ async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(
 /// Converts an API error, replacing the request field `Name` with the flag that set it.
 fn error_for_flag(flag: &str, error: ApiError) -> CliError {
     match &error {
-        ApiError::Rejected { status: 400, message } => match message.strip_prefix("Name: ") {
+        ApiError::Rejected { status: 400, body } => match body.message.strip_prefix("Name: ") {
             Some(reason) => CliError::usage(format!("{flag}: {reason}")),
             None => error.into(),
         },

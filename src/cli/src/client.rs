@@ -11,6 +11,9 @@ use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 pub use peer_api_types::escaped;
+use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, ResourceRef};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::ErrorKind;
 use std::os::unix::fs::FileTypeExt;
@@ -56,14 +59,14 @@ pub struct HostSpec {
 }
 
 /// A failed API request.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum ApiError {
     /// The agent responded with an error status.
     Rejected {
         /// HTTP status code.
         status: u16,
-        /// Error message from the response body.
-        message: String,
+        /// The response body, with the message and the error code.
+        body: Box<ErrorBody>,
     },
     /// No response was received.
     Unreachable {
@@ -77,42 +80,43 @@ pub enum ApiError {
 }
 
 impl ApiError {
+    /// Creates the error for a response with an error status.
+    ///
+    /// Errors that the agent relays from the Docker Engine have no code. They get the general code
+    /// for their status.
+    pub fn rejected(status: u16, mut body: ErrorBody) -> Self {
+        body.code.get_or_insert_with(|| ErrorCode::from_status(status));
+        Self::Rejected { status, body: Box::new(body) }
+    }
+
+    /// Returns the body of the error response, or `None` if there was no such response.
+    pub fn body(&self) -> Option<&ErrorBody> {
+        match self {
+            Self::Rejected { body, .. } => Some(body),
+            Self::Unreachable { .. } | Self::InvalidResponse(_) => None,
+        }
+    }
+
+    /// Returns true if the agent rejected the request with this code.
+    pub fn is(&self, code: ErrorCode) -> bool {
+        self.body().is_some_and(|body| body.is(code))
+    }
+
     /// Returns true for HTTP 404.
     pub fn is_not_found(&self) -> bool {
-        matches!(self, ApiError::Rejected { status: 404, .. })
+        matches!(self, Self::Rejected { status: 404, .. })
     }
 
     /// Returns true if another client changed the object between this client's read and write.
     pub fn is_out_of_sequence(&self) -> bool {
-        matches!(self, ApiError::Rejected { message, .. } if message.contains("out of sequence"))
+        self.is(ErrorCode::OutOfSequence)
     }
-}
-
-/// Removes the Swarm-style prefixes that the agent adds to error messages for Docker clients.
-fn strip_swarm_prefixes(message: &str) -> &str {
-    let wrapped = message.strip_prefix("rpc error: code = ").and_then(|rest| rest.split_once(" desc = "));
-    let reason = wrapped.map_or(message, |(_, reason)| reason);
-    reason.strip_prefix("name conflicts with an existing object: ").unwrap_or(reason)
 }
 
 impl From<ApiError> for CliError {
     fn from(error: ApiError) -> Self {
         match error {
-            ApiError::Rejected { message, .. } if message.contains("out of sequence") => {
-                CliError::new("update conflict: another client changed the object at the same time")
-                    .hint("check its current state and try again")
-            }
-            ApiError::Rejected { status: 404, message } => match parse_not_found(&message) {
-                Some((noun, name)) => no_such(noun, name),
-                None => CliError::new(message),
-            },
-            ApiError::Rejected { status: 409, message } if message.contains("already exists") => {
-                CliError::new(strip_swarm_prefixes(&message)).hint(already_exists_hint(strip_swarm_prefixes(&message)))
-            }
-            ApiError::Rejected { status: 400, message } if message.starts_with("invalid filter ") => {
-                CliError::usage(format!("--filter: {message}"))
-            }
-            ApiError::Rejected { message, .. } => CliError::new(strip_swarm_prefixes(&message)),
+            ApiError::Rejected { body, .. } => rejection_error(&body),
             ApiError::Unreachable { error, .. } => error,
             ApiError::InvalidResponse(reason) => CliError::new(format!("invalid response from the agent: {reason}"))
                 .hint("check that the agent and this command have the same version"),
@@ -120,15 +124,32 @@ impl From<ApiError> for CliError {
     }
 }
 
-/// Returns the hint for a message such as "secret token already exists".
-fn already_exists_hint(message: &str) -> String {
-    let mut words = message.split(' ');
-    match (words.next(), words.next()) {
-        (Some("service"), Some(name)) => {
+/// Converts an error response, which has Swarm's wording, to the CLI's wording.
+fn rejection_error(body: &ErrorBody) -> CliError {
+    let message = body.plain_message();
+    match (&body.code, &body.resource) {
+        (Some(ErrorCode::OutOfSequence), _) => {
+            CliError::new("update conflict: another client changed the object at the same time")
+                .hint("check its current state and try again")
+        }
+        (Some(ErrorCode::NotFound), Some(ResourceRef { kind, name })) if *kind != ResourceKind::Client => {
+            no_such(kind.as_str(), name)
+        }
+        (Some(ErrorCode::AlreadyExists), resource) => {
+            CliError::new(message).hint(already_exists_hint(resource.as_ref()))
+        }
+        (Some(ErrorCode::InvalidFilter), _) => CliError::usage(format!("--filter: {message}")),
+        _ => CliError::new(message),
+    }
+}
+
+fn already_exists_hint(existing: Option<&ResourceRef>) -> String {
+    match existing {
+        Some(ResourceRef { kind: ResourceKind::Service, name }) => {
             format!("change it with: peer service update {name}, or choose another --name")
         }
-        (Some(noun @ ("secret" | "config")), Some(name)) => {
-            format!("to change its content: peer {noun} update {name} FILE")
+        Some(ResourceRef { kind: kind @ (ResourceKind::Secret | ResourceKind::Config), name }) => {
+            format!("to change its content: peer {kind} update {name} FILE")
         }
         _ => "choose another name".to_owned(),
     }
@@ -142,13 +163,6 @@ pub fn no_such(noun: &str, name: &str) -> CliError {
         "network" => error.hint("list them with: docker network ls"),
         _ => error,
     }
-}
-
-/// Extracts the object type and name from a message such as "service web not found".
-fn parse_not_found(message: &str) -> Option<(&str, &str)> {
-    let (noun, name) = message.strip_suffix(" not found")?.split_once(' ')?;
-    let known = ["service", "node", "task", "secret", "config", "network"].contains(&noun);
-    (known && !name.contains(' ')).then_some((noun, name))
 }
 
 /// Result of an API request.
@@ -180,6 +194,55 @@ impl Client {
             }
             None => Ok(Self::new(discover_socket())),
         }
+    }
+
+    /// Sends a GET request and parses the response.
+    pub async fn get_as<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
+        parse_response(&self.get_text(path).await?)
+    }
+
+    /// Like [`Self::get_as`], but also returns the response text, for `inspect` to print verbatim.
+    pub async fn get_with_text<T: DeserializeOwned>(&self, path: &str) -> ApiResult<(T, String)> {
+        let text = self.get_text(path).await?;
+        Ok((parse_response(&text)?, text))
+    }
+
+    /// Like [`Self::get_as`], with a custom timeout and an optional `X-Registry-Auth` header.
+    pub async fn get_with_timeout_as<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        auth: Option<&str>,
+        timeout: Duration,
+    ) -> ApiResult<T> {
+        parse_response(&self.send(Method::GET, path, None, auth, timeout).await?)
+    }
+
+    /// Sends a POST request with a JSON body and parses the response.
+    pub async fn post_as<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> ApiResult<T> {
+        self.post_with_auth_as(path, body, None).await
+    }
+
+    /// Like [`Self::post_as`], with `auth` as the `X-Registry-Auth` header.
+    pub async fn post_with_auth_as<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+        auth: Option<&str>,
+    ) -> ApiResult<T> {
+        // `Value` sorts the keys. The agent compares the text of two specs to detect an update that
+        // changes nothing, so the order must not depend on the type.
+        let body = serde_json::to_value(body).map_err(|error| request_error(path, &error))?;
+        parse_response(&self.send(Method::POST, path, Some(&body), auth, TIMEOUT).await?)
+    }
+
+    /// Sends a POST request without a body and parses the response.
+    pub async fn post_empty<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
+        parse_response(&self.send(Method::POST, path, None, None, TIMEOUT).await?)
+    }
+
+    /// Sends a DELETE request and parses the response.
+    pub async fn delete_as<T: DeserializeOwned>(&self, path: &str) -> ApiResult<T> {
+        parse_response(&self.send(Method::DELETE, path, None, None, TIMEOUT).await?)
     }
 
     /// Sends a GET request and parses the response as JSON.
@@ -335,10 +398,11 @@ impl Drop for ResponseStream {
 }
 
 fn error_from_response(status: StatusCode, text: &str) -> ApiError {
-    let body = serde_json::from_str::<Value>(text).ok();
-    let message = body.as_ref().and_then(|body| body.get("message")).and_then(Value::as_str);
-    let message = message.map_or_else(|| format!("the agent responded with status {status}"), str::to_owned);
-    ApiError::Rejected { status: status.as_u16(), message }
+    let mut body: ErrorBody = serde_json::from_str(text).unwrap_or_default();
+    if body.message.is_empty() {
+        body.message = format!("the agent responded with status {status}");
+    }
+    ApiError::rejected(status.as_u16(), body)
 }
 
 fn build_request(
@@ -348,21 +412,28 @@ fn build_request(
     auth: Option<&str>,
 ) -> ApiResult<Request<Full<Bytes>>> {
     let bytes = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-    let build_error = |error: &dyn std::fmt::Display| {
-        ApiError::InvalidResponse(format!("cannot build a request for {path}: {error}"))
-    };
     let mut request = Request::new(Full::new(bytes));
     *request.method_mut() = method;
-    *request.uri_mut() = path.parse().map_err(|error: hyper::http::uri::InvalidUri| build_error(&error))?;
+    *request.uri_mut() = path.parse().map_err(|error: hyper::http::uri::InvalidUri| request_error(path, &error))?;
     request.headers_mut().insert(HOST, HeaderValue::from_static("peer"));
     if body.is_some() {
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     }
     if let Some(auth) = auth {
-        let value = HeaderValue::from_str(auth).map_err(|error| build_error(&error))?;
+        let value = HeaderValue::from_str(auth).map_err(|error| request_error(path, &error))?;
         request.headers_mut().insert("x-registry-auth", value);
     }
     Ok(request)
+}
+
+fn request_error(path: &str, error: &dyn std::fmt::Display) -> ApiError {
+    ApiError::InvalidResponse(format!("cannot build a request for {path}: {error}"))
+}
+
+/// Parses a response body. An empty body counts as `{}`.
+fn parse_response<T: DeserializeOwned>(text: &str) -> ApiResult<T> {
+    let text = if text.trim().is_empty() { "{}" } else { text };
+    serde_json::from_str(text).map_err(|error| ApiError::InvalidResponse(error.to_string()))
 }
 
 fn parse_json(text: &str) -> ApiResult {
@@ -480,7 +551,7 @@ pub fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::FakeAgent;
+    use crate::testing::{FakeAgent, not_found};
     use serde_json::json;
 
     #[test]
@@ -534,30 +605,37 @@ mod tests {
 
     #[test]
     fn api_errors_are_shown_without_swarm_prefixes() {
-        for (message, expected, hint) in [
+        let with_prefix = |code, prefix: &str, detail: &str| ErrorBody {
+            detail: Some(detail.to_owned()),
+            ..ErrorBody::new(code, format!("{prefix}{detail}"))
+        };
+        for (prefix, kind, name, hint) in [
             (
-                "rpc error: code = AlreadyExists desc = secret token already exists",
-                "secret token already exists",
+                "rpc error: code = AlreadyExists desc = ",
+                ResourceKind::Secret,
+                "token",
                 "to change its content: peer secret update token FILE",
             ),
             (
-                "name conflicts with an existing object: service web already exists",
-                "service web already exists",
+                "name conflicts with an existing object: ",
+                ResourceKind::Service,
+                "web",
                 "change it with: peer service update web, or choose another --name",
             ),
         ] {
-            let error = CliError::from(ApiError::Rejected { status: 409, message: message.to_owned() });
-            assert_eq!((error.message(), error.hint_text()), (expected, Some(hint)));
+            let expected = format!("{kind} {name} already exists");
+            let body = with_prefix(ErrorCode::AlreadyExists, prefix, &expected).with_resource(kind, name);
+            let error = CliError::from(ApiError::rejected(409, body));
+            assert_eq!((error.message(), error.hint_text()), (expected.as_str(), Some(hint)));
         }
-        let error =
-            ApiError::Rejected { status: 400, message: "rpc error: code = InvalidArgument desc = no".to_owned() };
-        assert_eq!(CliError::from(error).message(), "no");
+        let body = with_prefix(ErrorCode::InvalidArgument, "rpc error: code = InvalidArgument desc = ", "no");
+        assert_eq!(CliError::from(ApiError::rejected(400, body)).message(), "no");
     }
 
     #[tokio::test]
     async fn not_found_response_becomes_no_such_error() {
         let agent = FakeAgent::start(|request| match request.path.as_str() {
-            "/services/web" => (404, json!({ "message": "service web not found" })),
+            "/services/web" => not_found(ResourceKind::Service, "web"),
             _ => (200, json!({ "path": request.path, "body": request.body })),
         });
         let client = agent.client();

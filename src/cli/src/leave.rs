@@ -195,7 +195,9 @@ async fn wait_for_exit(client: &Client) -> AgentState {
     while started.elapsed() < EXIT_TIMEOUT {
         match client.get("/peer/status").await {
             Err(ApiError::Unreachable { .. }) => return AgentState::Exited,
-            Err(ApiError::Rejected { message, .. }) if message.starts_with(ON_STANDBY) => return AgentState::OnStandby,
+            Err(ApiError::Rejected { body, .. }) if body.message.starts_with(ON_STANDBY) => {
+                return AgentState::OnStandby;
+            }
             _ => {}
         }
         tokio::time::sleep(progress::POLL_INTERVAL).await;

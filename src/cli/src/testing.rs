@@ -6,6 +6,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use peer_api_types::{ErrorBody, ErrorCode, ResourceKind};
 use serde_json::Value;
 use std::io::Write;
 use std::path::PathBuf;
@@ -99,6 +100,19 @@ async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
     };
     let response = hyper::Response::builder().status(status).header("content-type", content_type);
     Ok(response.body(Full::new(Bytes::from(body))).unwrap())
+}
+
+/// Returns an error response for the fake agent.
+pub fn error_response(status: u16, body: ErrorBody) -> (u16, Value) {
+    (status, serde_json::to_value(body).unwrap())
+}
+
+/// Returns the agent's response for an object that does not exist.
+pub fn not_found(kind: ResourceKind, name: &str) -> (u16, Value) {
+    error_response(
+        404,
+        ErrorBody::new(ErrorCode::NotFound, format!("{kind} {name} not found")).with_resource(kind, name),
+    )
 }
 
 const FRAMES: &str = "frames of docker's multiplexed stream";

@@ -151,7 +151,8 @@ fn replace_field_with_flag(message: &str, command: SpecCommand) -> Option<String
 /// An invalid value is a usage error. A conflict with the cluster's current state, such as a port
 /// that is in use, is an ordinary failure.
 pub fn translate_error(error: ApiError, command: SpecCommand) -> CliError {
-    let ApiError::Rejected { status: status @ (400 | 501), message } = &error else { return error.into() };
+    let ApiError::Rejected { status: status @ (400 | 501), body } = &error else { return error.into() };
+    let message = &body.message;
     match replace_field_with_flag(message, command) {
         Some(translated)
             if *status == 400 && !translated.contains("already in use") && !translated.ends_with(" not found") =>
@@ -247,7 +248,13 @@ mod tests {
     #[test]
     fn invalid_value_is_usage_error_but_conflict_is_not() {
         let translate = |status: u16, message: &str| {
-            translate_error(ApiError::Rejected { status, message: message.to_owned() }, SpecCommand::Create)
+            translate_error(
+                ApiError::rejected(
+                    status,
+                    peer_api_types::ErrorBody { message: message.to_owned(), ..Default::default() },
+                ),
+                SpecCommand::Create,
+            )
         };
         assert_eq!(translate(400, "EndpointSpec.Ports[0].Protocol: expected tcp").code(), 2);
         assert_eq!(translate(400, "EndpointSpec.Ports: port '80' is already in use by service 'web'").code(), 1);

@@ -136,7 +136,7 @@ async fn ensure_object(
         }
         // The agent rejects the update if the content changed. The client cannot read a secret to
         // compare it.
-        Err(ApiError::Rejected { status: 400, message }) if message.starts_with("only updates to Labels") => {
+        Err(ApiError::Rejected { status: 400, body }) if body.message.starts_with("only updates to Labels") => {
             let renew = with_query(&format!("/peer/{noun}s/{}/renew", escaped(&id)), &[("move", "false")]);
             let content = json!({ "Labels": labels, "Data": data, "Templating": templating });
             let renewed = client.post(&renew, Some(&content)).await;

@@ -127,7 +127,8 @@ fn long_syntax_key(part: &str, subpath: &str) -> String {
 
 /// Converts an API error about a service, using Compose keys where possible.
 pub fn service_error(error: ApiError, service: &str) -> CliError {
-    let ApiError::Rejected { status: 400 | 501, message } = &error else { return error.into() };
+    let ApiError::Rejected { status: 400 | 501, body } = &error else { return error.into() };
+    let message = &body.message;
     match translate_message(message, service) {
         Some(translated) => CliError::new(translated),
         None => error.into(),
@@ -137,7 +138,8 @@ pub fn service_error(error: ApiError, service: &str) -> CliError {
 /// Converts an API error about a network, secret or config. `key_path` is its key, such as
 /// `networks.front`.
 pub fn resource_error(error: ApiError, key_path: &str) -> CliError {
-    let ApiError::Rejected { status: 400 | 501, message } = &error else { return error.into() };
+    let ApiError::Rejected { status: 400 | 501, body } = &error else { return error.into() };
+    let message = &body.message;
     match message.strip_prefix("Driver: ") {
         Some(reason) => CliError::new(format!("{key_path}.driver: {reason}")),
         None => CliError::new(format!("{key_path}: {message}")),
@@ -226,7 +228,9 @@ mod tests {
         for message in ["NameOrSo: x", "a majority is away", "TaskTemplate.PluginSpec: not supported"] {
             assert_eq!(translate_message(message, "web"), None, "{message}");
         }
-        let rejection = |status: u16, message: &str| ApiError::Rejected { status, message: message.to_owned() };
+        let rejection = |status: u16, message: &str| {
+            ApiError::rejected(status, peer_api_types::ErrorBody { message: message.to_owned(), ..Default::default() })
+        };
         assert_eq!(service_error(rejection(400, "Mode: no"), "web").message(), "services.web.deploy.mode: no");
         assert_eq!(service_error(rejection(503, "Mode: no"), "web").message(), "Mode: no");
         let driver = rejection(501, "Driver: \"x\" networks are not supported");
