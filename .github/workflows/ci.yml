@@ -1,0 +1,48 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  schedule:
+    - cron: "0 3 * * 1"
+
+permissions:
+  contents: read
+
+jobs:
+  lint:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: dtolnay/rust-toolchain@1.95.0
+        with:
+          components: clippy, rustfmt
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-deny,cargo-audit,mdbook
+      - uses: Swatinem/rust-cache@v2
+      - run: scripts/lint
+      - run: mdbook build docs
+
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    # The tests install Debian packages and start Docker Engines in their own network namespaces.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: ${{ fromJSON(github.event_name == 'schedule' && '["full"]' || '["unit", "integration", "sim", "lab"]') }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-nextest
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.tier }}
+      - run: scripts/test ${{ matrix.tier }}
