@@ -431,7 +431,7 @@ fn request_error(path: &str, error: &dyn std::fmt::Display) -> ApiError {
 }
 
 /// Parses a response body. An empty body counts as `{}`.
-fn parse_response<T: DeserializeOwned>(text: &str) -> ApiResult<T> {
+pub(crate) fn parse_response<T: DeserializeOwned>(text: &str) -> ApiResult<T> {
     let text = if text.trim().is_empty() { "{}" } else { text };
     serde_json::from_str(text).map_err(|error| ApiError::InvalidResponse(error.to_string()))
 }

@@ -3,6 +3,7 @@
 //! Results go to stdout and everything else goes to stderr. Tests replace both with buffers.
 
 use super::error::{CliError, colours_enabled};
+use peer_api_types::Warnings;
 use std::collections::BTreeSet;
 use std::io::{BufRead, IsTerminal, Write};
 
@@ -92,6 +93,13 @@ impl Console {
     pub fn warn(&mut self, text: &str) {
         let label = if self.colours { "\x1b[1;33mwarning:\x1b[0m" } else { "warning:" };
         let _ = writeln!(self.err, "{label} {text}");
+    }
+
+    /// Prints the warnings of a response. Returns true if the write is pending until a quorum is
+    /// available.
+    pub fn print_warnings(&mut self, warnings: &Warnings) -> bool {
+        warnings.to_vec().iter().for_each(|warning| self.warn(&warning.message));
+        warnings.is_pending()
     }
 
     /// Like [`Console::warn`], but skips a message that was already printed once.

@@ -119,67 +119,10 @@ pub fn get_strings(object: &Object, key: &str) -> Vec<String> {
     list.map(|list| list.iter().filter_map(|v| v.as_str().map(str::to_owned)).collect()).unwrap_or_default()
 }
 
-/// Indents JSON text with four spaces, like the docker CLI. Key order and literals are preserved.
-pub fn indented(text: &str) -> String {
-    let mut out = String::with_capacity(text.len() * 2);
-    let mut depth = 0usize;
-    let mut chars = text.chars().filter(|c| !matches!(c, '\n' | '\r' | '\t')).peekable();
-    let mut in_string = false;
-    let newline = |out: &mut String, depth: usize| {
-        out.push('\n');
-        out.push_str(&"    ".repeat(depth));
-    };
-    while let Some(c) = chars.next() {
-        match c {
-            '\\' if in_string => {
-                out.push(c);
-                out.extend(chars.next());
-            }
-            '"' => {
-                in_string = !in_string;
-                out.push(c);
-            }
-            _ if in_string => out.push(c),
-            ' ' => {}
-            '{' | '[' => {
-                while chars.next_if_eq(&' ').is_some() {}
-                out.push(c);
-                match chars.next_if(|next| matches!(next, '}' | ']')) {
-                    Some(close) => out.push(close),
-                    None => {
-                        depth += 1;
-                        newline(&mut out, depth);
-                    }
-                }
-            }
-            '}' | ']' => {
-                depth = depth.saturating_sub(1);
-                newline(&mut out, depth);
-                out.push(c);
-            }
-            ',' => {
-                out.push(c);
-                newline(&mut out, depth);
-            }
-            ':' => out.push_str(": "),
-            _ => out.push(c),
-        }
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
-
-    #[test]
-    fn indenting_preserves_key_order_and_literals() {
-        let text = "[{\"b\":1, \"a\":{ },\"s\":\"x, \\\"{y}: z\\\\\",\n\"l\":[1.50,true]}]\n";
-        let expected = "[\n    {\n        \"b\": 1,\n        \"a\": {},\n        \"s\": \"x, \\\"{y}: z\\\\\",\n        \"l\": [\n            1.50,\n            true\n        ]\n    }\n]";
-        assert_eq!(indented(text), expected);
-        assert_eq!(indented("[]"), "[]");
-    }
 
     #[test]
     fn empty_values_are_omitted() {

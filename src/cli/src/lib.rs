@@ -24,6 +24,7 @@ mod events;
 #[cfg(test)]
 mod fixtures;
 mod image;
+mod inspect;
 pub mod json;
 mod leave;
 mod list;

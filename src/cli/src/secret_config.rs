@@ -6,10 +6,11 @@
 use super::client::{Client, escaped, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
+use super::inspect::{InspectFormat, print_objects};
 use super::json::{bool_at, items, str_at, string_pairs_at};
 use super::list::{self, ListArgs, Row};
 use super::progress::{self, Operation, WaitOptions};
-use super::service::{InspectFormat, parse_pair, print_objects, print_warnings};
+use super::service::{parse_pair, print_warnings};
 use super::table::natural_cmp;
 use super::units::{format_ago, format_timestamp};
 use base64::Engine;

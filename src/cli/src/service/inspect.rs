@@ -4,10 +4,8 @@ use super::ports::mesh_options;
 use crate::client::{Client, no_such, service_path, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
-use crate::json::{
-    array_at, bool_at, indented, is_present, pending_reason, str_at, string_pairs_at, strings_at, u64_at,
-};
-use crate::template;
+use crate::inspect::{InspectFormat, print_objects};
+use crate::json::{array_at, bool_at, is_present, pending_reason, str_at, string_pairs_at, strings_at, u64_at};
 use crate::units;
 use clap::Args;
 use jiff::Timestamp;
@@ -56,59 +54,6 @@ pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> 
     };
     print_objects(&bodies, output_format, console)?;
     combine_errors(errors)
-}
-
-/// Output format of the `inspect` commands.
-pub enum InspectFormat<'a> {
-    /// One indented JSON array. This is the default.
-    Json,
-    /// One JSON object per line.
-    JsonLines,
-    /// A Go template, rendered for each object.
-    Template(&'a str),
-    /// Human-readable text, produced from an object and the current time.
-    Pretty(fn(&Value, Timestamp) -> String),
-}
-
-impl<'a> InspectFormat<'a> {
-    /// Returns the format that a `--format` value selects.
-    pub fn from_flag(format: Option<&'a str>) -> Self {
-        match format {
-            None | Some("") => InspectFormat::Json,
-            Some("json") => InspectFormat::JsonLines,
-            Some(template) => InspectFormat::Template(template),
-        }
-    }
-}
-
-/// Fields that a service's JSON may omit. They are set to null before rendering a template, so that
-/// they are not rejected as unknown.
-const OPTIONAL_FIELDS: [&str; 4] = ["PreviousSpec", "UpdateStatus", "JobStatus", "ServiceStatus"];
-
-fn with_optional_fields(mut value: Value) -> Value {
-    if let Some(service) = value.as_object_mut().filter(|object| object.contains_key("Endpoint")) {
-        for name in OPTIONAL_FIELDS {
-            service.entry(name).or_insert(Value::Null);
-        }
-    }
-    value
-}
-
-/// Prints objects in the given format. `bodies` are the agent's unparsed responses.
-pub fn print_objects(bodies: &[String], format: InspectFormat<'_>, console: &mut Console) -> Result<(), CliError> {
-    let values = bodies.iter().map(|text| serde_json::from_str::<Value>(text).unwrap_or(Value::Null));
-    match format {
-        InspectFormat::Json => console.line(&indented(&format!("[{}]", bodies.join(",")))),
-        InspectFormat::JsonLines => bodies.iter().try_for_each(|text| console.line(text.trim())),
-        InspectFormat::Template(template) => values
-            .map(|value| template::render(template, &with_optional_fields(value)))
-            .try_for_each(|line| console.line(&line?)),
-        InspectFormat::Pretty(pretty) => values
-            .map(|value| pretty(&value, console.now()))
-            .collect::<Vec<_>>()
-            .iter()
-            .try_for_each(|p| console.print(p)),
-    }
 }
 
 /// Builder for `--pretty` output. It ignores the results of `write!`, because writing to a `String`

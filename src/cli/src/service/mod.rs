@@ -21,7 +21,6 @@ pub mod values;
 #[cfg(test)]
 pub use error_paths::fields_with_flags;
 pub use error_paths::{last_field_name, lookup_field};
-pub use inspect::{InspectFormat, print_objects};
 pub use values::parse_pair;
 
 use super::client::{ApiResult, Client, escaped, no_such, service_path, with_query};
