@@ -17,5 +17,6 @@ pub mod service;
 pub mod spec;
 pub mod task;
 pub mod time;
+pub mod units;
 pub mod voter_set;
 pub mod wire;

@@ -2,12 +2,13 @@
 
 use super::flags::{ServiceFlags, put_label};
 use super::mounts::Mount;
-use super::ports::Ports;
+use super::ports::{PortJson, Ports};
 use super::references::ReferenceArgs;
-use super::values::{self, Ulimit};
+use super::values;
 use crate::error::CliError;
 use crate::json::{Object, child_object, put, put_list, put_nonempty, put_strings};
 use clap::Args;
+use peer_api_types::Ulimit;
 use peer_model::spec::PortOptions;
 use peer_model::spec::devices::{self, Device};
 use serde_json::{Value, json};
@@ -80,7 +81,7 @@ pub struct Create {
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair_with_value)]
     sysctl: Vec<(String, String)>,
     /// Set a ulimit (e.g. nofile=1024:2048)
-    #[arg(long, value_name = "LIMIT")]
+    #[arg(long, value_name = "LIMIT", value_parser = values::parse_ulimit)]
     ulimit: Vec<Ulimit>,
     /// Add a host device to the containers (HOST-PATH[:CONTAINER-PATH[:PERMISSIONS]])
     #[arg(long, value_name = "DEVICE")]
@@ -191,7 +192,7 @@ impl Create {
         }
         let mut ulimits: Vec<&Ulimit> = self.ulimit.iter().collect();
         ulimits.sort_by_key(|ulimit| &ulimit.name);
-        put_list(container, "Ulimits", ulimits.into_iter().map(Ulimit::to_json).collect());
+        put_list(container, "Ulimits", ulimits.into_iter().map(|ulimit| serde_json::json!(ulimit)).collect());
         Ok(())
     }
 }

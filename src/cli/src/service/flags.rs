@@ -2,7 +2,6 @@
 //!
 //! An omitted flag leaves the spec unchanged, so `create` applies the same code to an empty spec.
 
-use super::csv::ShellWords;
 use super::values;
 use crate::error::CliError;
 use crate::json::{
@@ -10,6 +9,7 @@ use crate::json::{
 };
 use crate::units::{Bytes, NanoCpus, Nanos, parse_bool};
 use clap::{ArgAction, Args};
+use peer_compose::syntax::ShellWords;
 use peer_model::spec::{STOP_AFTER_DISCONNECT_LABEL, devices};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;

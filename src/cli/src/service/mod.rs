@@ -2,7 +2,6 @@
 //! read-only commands are in submodules.
 
 mod create;
-pub mod csv;
 mod error_paths;
 mod flags;
 mod history;

@@ -1,8 +1,8 @@
 //! Parser for `--mount type=bind|volume|tmpfs,source=,target=,readonly,...`.
 
-use super::csv;
 use crate::json::{Object, child_object, put, put_if_true, put_nonempty};
 use crate::units::{Bytes, parse_bool};
+use peer_compose::syntax::split_fields;
 use serde_json::{Value, json};
 
 /// A mount in the JSON format of Docker's API.
@@ -22,7 +22,7 @@ impl std::str::FromStr for Mount {
     fn from_str(text: &str) -> Result<Self, String> {
         let (mut kind, mut source, mut target) = ("volume".to_owned(), String::new(), String::new());
         let mut mount = Object::new();
-        for field in csv::split_fields(text)? {
+        for field in split_fields(text).map_err(|error| error.to_string())? {
             let (key, value) = match field.split_once('=') {
                 Some((key, value)) => (key.trim().to_ascii_lowercase(), Some(value)),
                 None => (field.trim().to_ascii_lowercase(), None),
@@ -83,7 +83,11 @@ fn apply_type_option(mount: &mut Object, key: &str, value: Option<&str>) -> Resu
                 value,
             );
         }
-        "tmpfs-size" => put(child_object(mount, "TmpfsOptions"), "SizeBytes", required_value()?.parse::<Bytes>()?.0),
+        "tmpfs-size" => put(
+            child_object(mount, "TmpfsOptions"),
+            "SizeBytes",
+            required_value()?.parse::<Bytes>().map_err(|error| error.to_string())?.0,
+        ),
         "tmpfs-mode" => {
             let mode = u32::from_str_radix(required_value()?, 8)
                 .map_err(|_| "tmpfs-mode: expected an octal mode, for example 1777".to_owned())?;

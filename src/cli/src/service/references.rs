@@ -3,12 +3,12 @@
 //! Users give names, but Docker's spec requires ids. Each name is therefore resolved before the
 //! spec is sent.
 
-use super::csv;
 use super::flags::edit_list;
 use crate::client::{Client, escaped, with_query};
 use crate::error::CliError;
 use crate::json::{Object, child_object, items, str_at};
 use clap::Args;
+use peer_compose::syntax::split_fields;
 use peer_model::spec::HOST_NETWORK;
 use serde_json::{Value, json};
 use std::str::FromStr;
@@ -37,7 +37,7 @@ impl FromStr for FileReferenceFlag {
         if !text.contains(['=', ',']) {
             text.clone_into(&mut file.source);
         } else {
-            for field in csv::split_fields(text)? {
+            for field in split_fields(text).map_err(|error| error.to_string())? {
                 let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: expected {field}=VALUE"))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "source" | "src" => value.clone_into(&mut file.source),
@@ -84,7 +84,7 @@ impl FromStr for NetworkFlag {
         if !text.contains(['=', ',']) {
             text.clone_into(&mut network.name);
         } else {
-            for field in csv::split_fields(text)? {
+            for field in split_fields(text).map_err(|error| error.to_string())? {
                 let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: expected {field}=VALUE"))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "name" => value.clone_into(&mut network.name),

@@ -1,15 +1,16 @@
 //! `peer service update`: applies flags to the service's current spec. Fields that no flag affects
 //! are preserved, including unknown fields.
 
-use super::csv::ShellWords;
 use super::flags::{ServiceFlags, edit_list, put_label};
 use super::mounts::{self, Mount};
-use super::ports::{Port, Ports, options_label_of, remove_options};
+use super::ports::{Port, PortJson, Ports, options_label_of, remove_options};
 use super::references::ReferenceEdits;
-use super::values::{self, Ulimit};
+use super::values;
 use crate::error::CliError;
 use crate::json::{Object, child_object, get_strings, items, put, put_nonempty, put_strings, str_at, u64_at};
 use clap::Args;
+use peer_api_types::Ulimit;
+use peer_compose::syntax::ShellWords;
 use peer_model::spec::devices::{self, Device};
 use serde_json::{Value, json};
 
@@ -136,7 +137,7 @@ struct ListEdits {
     #[arg(long, value_name = "KEY")]
     sysctl_rm: Vec<String>,
     /// Add or update a ulimit (e.g. nofile=1024:2048)
-    #[arg(long, value_name = "LIMIT")]
+    #[arg(long, value_name = "LIMIT", value_parser = values::parse_ulimit)]
     ulimit_add: Vec<Ulimit>,
     /// Remove a ulimit
     #[arg(long, value_name = "NAME")]
@@ -240,11 +241,12 @@ impl ListEdits {
         if !self.ulimit_add.is_empty() || !self.ulimit_rm.is_empty() {
             let is_removed = |entry: &Value| {
                 let name = str_at(entry, "/Name");
-                self.ulimit_rm.iter().any(|rm| rm == name) || self.ulimit_add.iter().any(|add| add.name == name)
+                self.ulimit_rm.iter().any(|rm| rm == name)
+                    || self.ulimit_add.iter().any(|add| add.name.as_deref() == Some(name))
             };
             edit_list(container, "Ulimits", |list| {
                 list.retain(|entry| !is_removed(entry));
-                list.extend(self.ulimit_add.iter().map(Ulimit::to_json));
+                list.extend(self.ulimit_add.iter().map(|ulimit| serde_json::json!(ulimit)));
                 list.sort_by_key(|entry| str_at(entry, "/Name").to_owned());
             });
         }

@@ -1,6 +1,7 @@
 //! Parsers for simple service flag values. Each returns the form that Docker's JSON uses, or a
 //! message for clap to print.
 
+pub use peer_compose::syntax::{parse_capability, parse_ulimit};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -125,52 +126,6 @@ pub fn parse_ip(text: &str) -> Result<String, String> {
     text.trim().parse::<IpAddr>().map(|ip| ip.to_string()).map_err(|_| "expected an IP address".to_owned())
 }
 
-/// Normalizes a capability name: `net_admin` becomes `CAP_NET_ADMIN`. `ALL` and `RESET` get no
-/// prefix.
-pub fn parse_capability(text: &str) -> Result<String, String> {
-    let upper = text.trim().to_ascii_uppercase();
-    match upper.as_str() {
-        "" => Err("expected a capability, for example NET_ADMIN".to_owned()),
-        "ALL" | "RESET" => Ok(upper),
-        _ if upper.starts_with("CAP_") => Ok(upper),
-        _ => Ok(format!("CAP_{upper}")),
-    }
-}
-
-/// A ulimit such as `nofile=1024:2048`. A limit of -1 means unlimited.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ulimit {
-    /// The resource name in lower case, for example `nofile`.
-    pub name: String,
-    soft: i64,
-    hard: i64,
-}
-
-impl std::str::FromStr for Ulimit {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || "expected NAME=SOFT[:HARD], for example nofile=1024:2048".to_owned();
-        let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
-        let limit = |text: &str| if text == "unlimited" { Ok(-1) } else { text.parse::<i64>().map_err(|_| invalid()) };
-        let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-        let (soft, hard) = (limit(soft)?, limit(hard)?);
-        if name.is_empty() {
-            return Err(invalid());
-        }
-        if hard != -1 && (soft == -1 || soft > hard) {
-            return Err("the soft limit must not exceed the hard limit".to_owned());
-        }
-        Ok(Self { name: name.to_ascii_lowercase(), soft, hard })
-    }
-}
-
-impl Ulimit {
-    /// Converts the ulimit to Docker's JSON.
-    pub fn to_json(&self) -> Value {
-        json!({ "Name": self.name, "Hard": self.hard, "Soft": self.soft })
-    }
-}
-
 /// Checks the syntax of a constraint such as `node.labels.zone==east`, so that a typo is a usage
 /// error. The agent does the full validation.
 pub fn parse_constraint(text: &str) -> Result<String, String> {
@@ -232,21 +187,10 @@ mod tests {
     }
 
     #[test]
-    fn hosts_ulimits_and_capabilities_are_parsed() {
+    fn hosts_are_parsed() {
         assert_eq!(parse_host("db:10.0.0.9").unwrap(), "10.0.0.9 db");
         assert_eq!(parse_host("db:[fd00::1]").unwrap(), "fd00::1 db");
         assert!(parse_host("db").is_err() && parse_host("db:name").is_err() && parse_host(":1.2.3.4").is_err());
-        assert_eq!(
-            "nofile=1024:2048".parse::<Ulimit>().unwrap().to_json(),
-            json!({ "Name": "nofile", "Hard": 2048, "Soft": 1024 })
-        );
-        assert_eq!(
-            "core=unlimited".parse::<Ulimit>().unwrap().to_json(),
-            json!({ "Name": "core", "Hard": -1, "Soft": -1 })
-        );
-        assert!("nofile=3:2".parse::<Ulimit>().is_err() && "nofile".parse::<Ulimit>().is_err());
-        assert_eq!(parse_capability("net_admin").unwrap(), "CAP_NET_ADMIN");
-        assert_eq!(parse_capability("all").unwrap(), "ALL");
     }
 
     #[test]

@@ -8,10 +8,9 @@ use super::volumes::{Volume, mount, tmpfs};
 use super::{Context, IMAGE_LABEL, LoadReport, NAMESPACE_LABEL, Service, deploy, devices, read_text};
 use crate::error::CliError;
 use crate::json::{Object, child_object, put};
-use crate::service::csv::ShellWords;
-use crate::service::ports::{Port, Ports};
-use crate::service::values::{Ulimit, parse_capability};
+use crate::service::ports::{Port, PortJson, Ports};
 use crate::units::Nanos;
+use peer_compose::syntax::{ShellWords, parse_capability, parse_ulimit};
 use peer_model::spec::{HOST_NETWORK, PortOptions};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -303,7 +302,7 @@ fn convert_kernel_options(field: &Field<'_>, container: &mut Object) -> Result<(
                 (Some(soft), Some(hard)) => format!("{name}={}:{}", soft.text()?, hard.text()?),
                 _ => format!("{name}={}", limit.text()?),
             };
-            list.push(text.parse::<Ulimit>().map_err(|reason| limit.error(reason))?.to_json());
+            list.push(json!(parse_ulimit(&text).map_err(|reason| limit.error(reason))?));
         }
         put(container, "Ulimits", list);
     }

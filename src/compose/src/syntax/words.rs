@@ -1,8 +1,13 @@
-//! Parsers for compound flag values: comma-separated fields and shell-style words.
+//! Parsers for compound values: comma-separated fields and shell-style words.
+
+/// A quote is not closed. The string is the whole input.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("unclosed quote in {0:?}")]
+pub struct UnclosedQuote(String);
 
 /// Splits comma-separated fields with CSV quoting, so `a=1,"b=2,3"` is two fields. Fails if a quote
 /// is not closed.
-pub fn split_fields(text: &str) -> Result<Vec<String>, String> {
+pub fn split_fields(text: &str) -> Result<Vec<String>, UnclosedQuote> {
     let mut fields = Vec::new();
     let mut field = String::new();
     let mut chars = text.chars().peekable();
@@ -16,7 +21,7 @@ pub fn split_fields(text: &str) -> Result<Vec<String>, String> {
         }
     }
     if quoted {
-        return Err(format!("unclosed quote in {text:?}"));
+        return Err(UnclosedQuote(text.to_owned()));
     }
     fields.push(field);
     Ok(fields)
@@ -27,13 +32,13 @@ pub fn split_fields(text: &str) -> Result<Vec<String>, String> {
 pub struct ShellWords(pub Vec<String>);
 
 impl std::str::FromStr for ShellWords {
-    type Err = String;
+    type Err = UnclosedQuote;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, UnclosedQuote> {
         let mut words = Vec::new();
         let mut word: Option<String> = None;
         let mut chars = text.chars();
-        let unclosed_quote = || format!("unclosed quote in {text:?}");
+        let unclosed_quote = || UnclosedQuote(text.to_owned());
         while let Some(c) = chars.next() {
             match c {
                 c if c.is_whitespace() => words.extend(word.take()),

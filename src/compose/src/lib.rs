@@ -1,0 +1,3 @@
+//! Converts Compose files to the specs of the HTTP API.
+
+pub mod syntax;

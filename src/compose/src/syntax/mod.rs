@@ -1,0 +1,11 @@
+//! Parsers for the values that Compose files and command-line flags share.
+//!
+//! Durations, sizes and CPU counts are in [`peer_model::units`].
+
+mod ports;
+mod process;
+mod words;
+
+pub use ports::{Port, PortError, Ports, mesh_options, options_label_of, remove_options};
+pub use process::{EmptyCapability, UlimitError, parse_capability, parse_ulimit};
+pub use words::{ShellWords, UnclosedQuote, split_fields};

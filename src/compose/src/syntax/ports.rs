@@ -1,0 +1,311 @@
+//! Parser for published ports, in Docker's short form (`9000:5000/udp`, `8080-8082:80-82`) and
+//! long form (`published=9000,target=5000`).
+//!
+//! The long form also accepts routing mesh options (`protocol=http,sticky=source`). They are stored
+//! in a service label.
+
+use super::words::{UnclosedQuote, split_fields};
+use peer_api_types::{PortConfig, Protocol, PublishMode, ServiceSpec};
+use peer_model::spec::PortOptions;
+use std::ops::RangeInclusive;
+
+/// An invalid port specification.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PortError {
+    /// A quote in the long form is not closed.
+    #[error(transparent)]
+    UnclosedQuote(#[from] UnclosedQuote),
+    /// This field of the long form has no `=`.
+    #[error("{0:?}: expected KEY=VALUE")]
+    MissingValue(String),
+    /// The long form has no field with this name.
+    #[error("unknown field {0:?}: expected target, published, protocol, mode, sticky, prefer or proxy-protocol")]
+    UnknownField(String),
+    /// The long form has no `target`.
+    #[error("target is missing: expected the port inside the container")]
+    MissingTarget,
+    /// The publish mode is unknown.
+    #[error("invalid mode {0:?}: expected ingress or host")]
+    InvalidMode(String),
+    /// The transport protocol is unknown.
+    #[error(
+        "invalid protocol {0:?}: expected tcp, udp or sctp; for http or h2c, use the long form: protocol=http,published=80,target=5000"
+    )]
+    InvalidProtocol(String),
+    /// A routing mesh option is invalid.
+    #[error("{0}")]
+    Options(String),
+    /// A port in host mode has routing mesh options.
+    #[error("routing mesh options can't be used in host mode, because the port bypasses the mesh")]
+    OptionsInHostMode,
+    /// The PROXY protocol is enabled on a port with this transport protocol.
+    #[error("proxy-protocol requires a TCP port, but this port has protocol={0}")]
+    ProxyProtocolWithoutTcp(Protocol),
+    /// A port number in the long form is invalid.
+    #[error("invalid {field} port {text:?}: expected a number from {min} to 65535")]
+    InvalidPortField {
+        /// The name of the field.
+        field: &'static str,
+        /// The rejected value.
+        text: String,
+        /// The lowest valid port number.
+        min: u16,
+    },
+    /// A port number in the short form is invalid.
+    #[error("invalid port {0:?}: expected a number from 1 to 65535")]
+    InvalidPort(String),
+    /// The short form includes an address.
+    #[error("publishing on a specific address is not supported: the port is published on every node")]
+    AddressNotSupported,
+    /// A range ends before it starts.
+    #[error("invalid range {0:?}: the first port is greater than the last")]
+    ReversedRange(String),
+    /// The published range and the target range can't be paired.
+    #[error("the port ranges differ in size: {published} published ports and {target} target ports")]
+    RangeSizesDiffer {
+        /// The size of the published range.
+        published: usize,
+        /// The size of the target range.
+        target: usize,
+    },
+}
+
+/// One published port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Port {
+    /// The port inside the container.
+    pub target: u16,
+    /// The port on the nodes. With 0, a free port is assigned.
+    pub published: u16,
+    /// The transport protocol.
+    pub protocol: Protocol,
+    /// The publish mode.
+    pub mode: PublishMode,
+    /// True if the flag specified the mode. Otherwise `--publish-rm` matches both modes.
+    pub mode_given: bool,
+    /// The port's routing mesh options.
+    pub options: PortOptions,
+}
+
+/// The ports of one `--publish` flag, which may specify a range.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ports(pub Vec<Port>);
+
+impl std::str::FromStr for Ports {
+    type Err = PortError;
+
+    fn from_str(text: &str) -> Result<Self, PortError> {
+        if text.contains('=') {
+            parse_long_form(text).map(|port| Self(vec![port]))
+        } else {
+            parse_short_form(text).map(Self)
+        }
+    }
+}
+
+fn parse_long_form(text: &str) -> Result<Port, PortError> {
+    let mut port = Port::ingress(0, 0, Protocol::Tcp);
+    let (mut options, mut target) = (Vec::new(), None);
+    for field in split_fields(text)? {
+        let (key, value) = field.split_once('=').ok_or_else(|| PortError::MissingValue(field.clone()))?;
+        let value = value.trim().to_ascii_lowercase();
+        match key.trim().to_ascii_lowercase().as_str() {
+            "target" => target = Some(parse_port_field("target", &value, 1)?),
+            "published" => port.published = parse_port_field("published", &value, 0)?,
+            "protocol" if ["http", "h2c"].contains(&value.as_str()) => options.push(format!("protocol={value}")),
+            "protocol" => port.protocol = parse_protocol(&value)?,
+            key @ ("sticky" | "prefer" | "proxy-protocol") => options.push(format!("{key}={value}")),
+            "mode" => match PublishMode::from(value.as_str()) {
+                PublishMode::Other(mode) => return Err(PortError::InvalidMode(mode)),
+                mode => (port.mode, port.mode_given) = (mode, true),
+            },
+            other => return Err(PortError::UnknownField(other.to_owned())),
+        }
+    }
+    port.options = PortOptions::parse(&options.join(",")).map_err(|error| PortError::Options(error.to_string()))?;
+    if port.options != PortOptions::default() && port.mode == PublishMode::Host {
+        return Err(PortError::OptionsInHostMode);
+    }
+    if port.options.proxy_protocol.is_some() && port.protocol != Protocol::Tcp {
+        return Err(PortError::ProxyProtocolWithoutTcp(port.protocol));
+    }
+    port.target = target.ok_or(PortError::MissingTarget)?;
+    Ok(port)
+}
+
+fn parse_short_form(text: &str) -> Result<Vec<Port>, PortError> {
+    let (numbers, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
+    let protocol = parse_protocol(&protocol.to_ascii_lowercase())?;
+    let port = |published, target| Port::ingress(published, target, protocol.clone());
+    let (published, target) = match numbers.split(':').collect::<Vec<_>>().as_slice() {
+        [target] | ["", target] => return Ok(parse_range(target)?.map(|target| port(0, target)).collect()),
+        [published, target] => (parse_range(published)?, parse_range(target)?),
+        _ => return Err(PortError::AddressNotSupported),
+    };
+    match (published.len(), target.len()) {
+        (a, b) if a == b => Ok(published.zip(target).map(|(published, target)| port(published, target)).collect()),
+        (_, 1) => Ok(published.map(|published| port(published, *target.start())).collect()),
+        (published, target) => Err(PortError::RangeSizesDiffer { published, target }),
+    }
+}
+
+fn parse_protocol(text: &str) -> Result<Protocol, PortError> {
+    match Protocol::from(text) {
+        Protocol::Other(text) => Err(PortError::InvalidProtocol(text)),
+        protocol => Ok(protocol),
+    }
+}
+
+fn parse_port_field(field: &'static str, text: &str, min: u16) -> Result<u16, PortError> {
+    let number = text.parse().ok().filter(|port| *port >= min);
+    number.ok_or_else(|| PortError::InvalidPortField { field, text: text.to_owned(), min })
+}
+
+fn parse_range(text: &str) -> Result<RangeInclusive<u16>, PortError> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let number = |text: &str| {
+        text.parse().ok().filter(|port: &u16| *port > 0).ok_or_else(|| PortError::InvalidPort(text.to_owned()))
+    };
+    let (first, last) = (number(first)?, number(last)?);
+    if first > last {
+        return Err(PortError::ReversedRange(text.to_owned()));
+    }
+    Ok(first..=last)
+}
+
+impl Port {
+    fn ingress(published: u16, target: u16, protocol: Protocol) -> Self {
+        let (mode, options) = (PublishMode::Ingress, PortOptions::default());
+        Self { target, published, protocol, mode, mode_given: false, options }
+    }
+
+    /// Returns the port as an entry of a spec.
+    pub fn to_config(&self) -> PortConfig {
+        PortConfig {
+            protocol: Some(self.protocol.clone()),
+            target_port: Some(self.target),
+            published_port: (self.published != 0).then_some(self.published),
+            publish_mode: Some(self.mode.clone()),
+            ..PortConfig::default()
+        }
+    }
+
+    /// Returns the key of the service label that stores the port's options.
+    pub fn options_label(&self) -> String {
+        PortOptions::label_key(self.published, self.target)
+    }
+
+    /// Stores the port's options in a service label, or removes the label if there are no options.
+    pub fn store_options(&self, spec: &mut ServiceSpec) {
+        let options = self.options.to_string();
+        if options.is_empty() {
+            remove_options(spec, &self.options_label());
+        } else {
+            spec.labels_mut().insert(self.options_label(), options);
+        }
+    }
+
+    /// Returns true if this port, given to `--publish-rm`, matches a port entry of a spec. The
+    /// target and the protocol must match. The mode and the published port must match if they were
+    /// specified.
+    pub fn matches(&self, entry: &PortConfig) -> bool {
+        let protocol = entry.protocol.as_ref().filter(|protocol| !protocol.as_str().is_empty());
+        let mode = entry.publish_mode.as_ref().filter(|mode| !mode.as_str().is_empty());
+        entry.target_port == Some(self.target)
+            && *protocol.unwrap_or(&Protocol::Tcp) == self.protocol
+            && (!self.mode_given || *mode.unwrap_or(&PublishMode::Ingress) == self.mode)
+            && (self.published == 0 || entry.published_port == Some(self.published))
+    }
+}
+
+/// Removes a port's options label, if present.
+pub fn remove_options(spec: &mut ServiceSpec, label: &str) {
+    if let Some(labels) = &mut spec.labels {
+        labels.remove(label);
+    }
+}
+
+/// Returns the key of the options label for a port entry of a spec.
+pub fn options_label_of(entry: &PortConfig) -> String {
+    PortOptions::label_key(entry.published_port.unwrap_or_default(), entry.target_port.unwrap_or_default())
+}
+
+/// Returns the routing mesh options of a published port, from the service's labels. For an
+/// automatically assigned port, the label is keyed by the target port.
+pub fn mesh_options(spec: &ServiceSpec, published: u16, target: u16) -> Option<&str> {
+    let label = |published| spec.label(&PortOptions::label_key(published, target));
+    label(published).or_else(|| label(0)).filter(|text| !text.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn ports(text: &str) -> Result<Vec<(u16, u16, Protocol, PublishMode)>, PortError> {
+        text.parse()
+            .map(|ports: Ports| ports.0.into_iter().map(|p| (p.published, p.target, p.protocol, p.mode)).collect())
+    }
+
+    fn ingress(published: u16, target: u16, protocol: &str) -> (u16, u16, Protocol, PublishMode) {
+        (published, target, protocol.into(), PublishMode::Ingress)
+    }
+
+    #[test]
+    fn short_form_is_parsed() {
+        assert_eq!(ports("9000:5000").unwrap(), [ingress(9000, 5000, "tcp")]);
+        assert_eq!(ports("53:53/udp").unwrap(), [ingress(53, 53, "udp")]);
+        assert_eq!(ports("5000").unwrap(), [ingress(0, 5000, "tcp")]);
+        assert_eq!(ports("8080-8081:80-81").unwrap(), [ingress(8080, 80, "tcp"), ingress(8081, 81, "tcp")]);
+        assert_eq!(ports("8080-8081:80").unwrap(), [ingress(8080, 80, "tcp"), ingress(8081, 80, "tcp")]);
+        for input in ["", "0:80", "80:0", "70000:80", "a:b", "80/icmp", "127.0.0.1:80:80", "80-81:90-99", "81-80:1"] {
+            assert!(ports(input).is_err(), "{input}");
+        }
+    }
+
+    #[test]
+    fn long_form_is_parsed() {
+        let host = (9002, 5000, Protocol::Tcp, PublishMode::Host);
+        assert_eq!(ports("mode=host,published=9002,target=5000,protocol=tcp").unwrap(), [host]);
+        assert_eq!(ports("target=80").unwrap(), [ingress(0, 80, "tcp")]);
+        for input in ["published=80", "target=80,mode=mesh", "target=80,colour=red", "target=x"] {
+            assert!(ports(input).is_err(), "{input}");
+        }
+    }
+
+    #[test]
+    fn mesh_options_are_stored_in_label() {
+        let port = |text: &str| text.parse::<Ports>().map(|ports| ports.0[0].clone());
+        let http = port("published=80,target=8080,protocol=http,prefer=local").unwrap();
+        assert_eq!((http.protocol.as_str(), http.options_label().as_str()), ("tcp", "peer.port.80"));
+        let mut spec = ServiceSpec::default();
+        http.store_options(&mut spec);
+        port("target=9,sticky=source").unwrap().store_options(&mut spec);
+        let labels = json!({ "peer.port.80": "protocol=http,prefer=local", "peer.port.target.9": "sticky=source" });
+        assert_eq!(json!(spec.labels), labels);
+        assert_eq!(mesh_options(&spec, 80, 8080), Some("protocol=http,prefer=local"));
+        assert_eq!(mesh_options(&spec, 30_000, 9), Some("sticky=source"));
+        assert_eq!(mesh_options(&spec, 81, 8080), None);
+        port("80:8080").unwrap().store_options(&mut spec);
+        assert_eq!(spec.labels.unwrap().len(), 1);
+        for (input, expected) in [
+            ("target=80,sticky=cookie", "source or none"),
+            ("target=80,protocol=http,proxy-protocol=v1", "X-Forwarded-For"),
+            ("target=53,protocol=udp,proxy-protocol=v2", "protocol=udp"),
+            ("published=80,target=0", "from 1 to 65535"),
+            ("published=80", "target is missing"),
+            ("published=80,target=80,mode=host,protocol=http", "host mode"),
+        ] {
+            assert!(port(input).unwrap_err().to_string().contains(expected), "{input}");
+        }
+    }
+
+    #[test]
+    fn publish_rm_matches_only_specified_fields() {
+        let entry = json!({ "Protocol": "tcp", "TargetPort": 5000, "PublishedPort": 9002, "PublishMode": "host" });
+        let entry: PortConfig = serde_json::from_value(entry).unwrap();
+        let removes = |text: &str| text.parse::<Ports>().unwrap().0[0].matches(&entry);
+        assert!(removes("5000") && removes("9002:5000") && removes("target=5000,mode=host"));
+        assert!(!removes("5000/udp") && !removes("9000:5000") && !removes("target=5000,mode=ingress"));
+    }
+}
