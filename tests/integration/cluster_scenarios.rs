@@ -501,7 +501,7 @@ async fn write_without_quorum_is_pending_and_applied_later() {
     // The leader can still make and apply decisions until its lease expires.
     cluster.wait_until(0, "the cluster has no leader", |core| core.query().nodes().iter().all(|n| !n.is_leader)).await;
     let accepted = cluster.update(0, id, "demo/greeter:2", 3).await;
-    assert!(accepted.warnings.iter().any(|w| w.contains("pending: held by 1 of 3 nodes")), "{accepted:?}");
+    assert!(accepted.pending().is_some_and(|w| w.message.contains("pending: held by 1 of 3 nodes")), "{accepted:?}");
     cluster
         .wait_until(0, "the write is shown as pending", move |core| {
             core.query().service(id).is_some_and(|s| s.pending.is_some())
@@ -611,7 +611,7 @@ async fn removed_node_stops_and_cannot_rejoin() {
     let owner = ContainerOwner { cluster: cluster.demo.agent(2).unwrap().identity.cluster(), node: removed };
     assert!(!cluster.demo.engine.containers(owner).is_empty());
     let result = cluster.request(0, Request::RemoveNode { id: removed, force: false }).await;
-    assert!(matches!(result, Err(RequestError::Invalid(ref reason)) if reason.contains("is not down")), "{result:?}");
+    assert!(matches!(result, Err(RequestError::NodeNotDown { .. })), "{result:?}");
     cluster.request(0, Request::RemoveNode { id: removed, force: true }).await.unwrap();
     let mut removed_agent = cluster.demo.agents[2].take().unwrap();
     let exit_reason =

@@ -173,9 +173,10 @@ impl World {
         let Some(request) = self.pending_requests.remove(&id) else { return };
         match reply {
             Ok(accepted) => {
-                let pending = accepted.warnings.iter().any(|w| w.starts_with("pending"));
+                let pending = accepted.pending().is_some();
                 self.trace.log(self.now, Some(node), || {
-                    format!("op {} accepted, warnings: {:?}", request.op, accepted.warnings)
+                    let warnings: Vec<_> = accepted.warnings.iter().map(|warning| &warning.message).collect();
+                    format!("op {} accepted, warnings: {warnings:?}", request.op)
                 });
                 if pending {
                     self.coverage.hit("a write was accepted as pending");

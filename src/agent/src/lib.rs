@@ -717,8 +717,7 @@ impl EventLoop {
     fn log_accepted_change(&self, reply: &Reply, request_span: &tracing::Span) {
         let Ok(accepted) = reply else { return };
         let service = accepted.id.parse().ok().and_then(|id| self.core.query().change_of_service(id));
-        let write_status = accepted.warnings.iter().find(|warning| warning.starts_with("pending: "));
-        let write_status = write_status.map_or("acknowledged", String::as_str);
+        let write_status = accepted.pending().map_or("acknowledged", |warning| warning.message.as_str());
         if let Some((service, change)) = service {
             request_span.record("change", &change);
             request_span.in_scope(|| tracing::info!(service, change, status = write_status, "change accepted"));

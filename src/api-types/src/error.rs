@@ -76,7 +76,7 @@ string_enum! {
 }
 
 /// The object that an error refers to.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ResourceRef {
     /// The kind of the object.
@@ -86,7 +86,7 @@ pub struct ResourceRef {
 }
 
 /// The body of every error response.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct ErrorBody {
     /// The text that Docker's clients print. Some scripts match on Docker's exact wording.
@@ -159,7 +159,7 @@ string_enum! {
 }
 
 /// One warning about a request that succeeded.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Warning {
     /// The subject of the warning.
@@ -189,7 +189,7 @@ impl Warning {
 }
 
 /// The warnings of a response, both as Docker's texts and with codes.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Warnings {
     /// The texts, for Docker's clients.

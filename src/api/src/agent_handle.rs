@@ -55,5 +55,5 @@ impl AgentHandle {
 }
 
 fn stopped() -> RequestError {
-    RequestError::Unavailable("the agent is stopping".to_owned())
+    RequestError::Stopping
 }

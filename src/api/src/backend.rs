@@ -41,7 +41,7 @@ pub struct Snapshot {
     pub services: Vec<ServiceView>,
     /// The result of [`peer_core::Query::pending_changes`], as (change, reason) pairs. Empty unless services
     /// were requested.
-    pub pending: Vec<(String, String)>,
+    pub pending: Vec<(String, peer_core::view::PendingNote)>,
     /// All tasks. Empty unless requested.
     pub tasks: Vec<TaskView>,
     /// All nodes that have not been removed. Empty unless requested.

@@ -2,6 +2,8 @@
 
 use super::backend::Snapshot;
 use super::response::ApiError;
+use peer_api_types::ResourceKind;
+use peer_core::io::RequestError;
 use peer_core::view::{NodeView, ServiceView};
 
 /// Maximum number of ids listed in the error for an ambiguous reference.
@@ -11,7 +13,7 @@ const MAX_LISTED_IDS: usize = 5;
 /// `kind` names the object type in errors.
 pub fn find<'a, T>(
     items: &'a [T],
-    kind: &str,
+    kind: ResourceKind,
     reference: &str,
     id: impl Fn(&T) -> String,
     has_name: impl Fn(&T) -> bool,
@@ -25,7 +27,7 @@ pub fn find<'a, T>(
     }
     match matches.as_slice() {
         [only] => Ok(only),
-        [] => Err(ApiError::not_found(format!("{kind} {reference} not found"))),
+        [] => Err(RequestError::not_found(kind, reference).into()),
         many => {
             let ids: Vec<String> = many.iter().take(MAX_LISTED_IDS).map(|item| id(item)).collect();
             Err(ApiError::invalid(format!(
@@ -39,7 +41,13 @@ pub fn find<'a, T>(
 
 /// Resolves a service reference.
 pub fn service<'a>(snapshot: &'a Snapshot, reference: &str) -> Result<&'a ServiceView, ApiError> {
-    find(&snapshot.services, "service", reference, |s| s.service.id.to_string(), |s| s.service.name == reference)
+    find(
+        &snapshot.services,
+        ResourceKind::Service,
+        reference,
+        |s| s.service.id.to_string(),
+        |s| s.service.name == reference,
+    )
 }
 
 /// Resolves a node reference. A node's name is its host name, and `self` is the local node.
@@ -51,7 +59,7 @@ pub fn node<'a>(snapshot: &'a Snapshot, reference: &str) -> Result<&'a NodeView,
     }
     let has_name =
         |node: &NodeView| node.description.as_ref().is_some_and(|description| description.hostname == reference);
-    find(&snapshot.nodes, "node", reference, |node| node.id.to_string(), has_name)
+    find(&snapshot.nodes, ResourceKind::Node, reference, |node| node.id.to_string(), has_name)
 }
 
 #[cfg(test)]
@@ -65,9 +73,9 @@ mod tests {
         // two ids.
         let items = [("abc1", "web"), ("abc2", "abc1"), ("xyz3", "abc")];
         let resolve = |reference: &str| {
-            find(&items, "service", reference, |i| i.0.to_owned(), |i| i.1 == reference)
+            find(&items, ResourceKind::Service, reference, |i| i.0.to_owned(), |i| i.1 == reference)
                 .map(|i| i.0)
-                .map_err(|f| (f.status, f.message))
+                .map_err(|f| (f.status, f.body.message))
         };
         assert_eq!(resolve("abc1"), Ok("abc1"));
         assert_eq!(resolve("web"), Ok("abc1"));

@@ -76,7 +76,7 @@ impl EngineProxy {
     /// within `limit`.
     pub async fn fetch_body(&self, request: Request, limit: Duration) -> Result<Bytes, String> {
         let sending = async {
-            let response = self.send(request).await.map_err(|failure| failure.message)?;
+            let response = self.send(request).await.map_err(|failure| failure.body.message)?;
             if response.status() != StatusCode::OK {
                 return Err(format!("the engine returned {}", response.status()));
             }

@@ -211,14 +211,14 @@ mod tests {
         // A client with 64-bit integers must send the exact version.
         assert_eq!(version(&(current.0 - 1).to_string()).unwrap(), Hlc(current.0 - 1));
         assert_eq!(version(&current.0.to_string()).unwrap(), current);
-        assert!(version("").unwrap_err().message.contains("invalid service version"));
+        assert!(version("").unwrap_err().body.message.contains("invalid service version"));
     }
 
     #[test]
     fn json_error_reports_line_and_column() {
         let failure = json::<IgnoredAny>("{\n \"a\": tru }").unwrap_err();
         assert_eq!(failure.status, StatusCode::BAD_REQUEST);
-        assert!(failure.message.contains("line 2 column"), "{}", failure.message);
-        assert!(json::<IgnoredAny>("  ").unwrap_err().message.contains("no body"));
+        assert!(failure.body.message.contains("line 2 column"), "{}", failure.body.message);
+        assert!(json::<IgnoredAny>("  ").unwrap_err().body.message.contains("no body"));
     }
 }

@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use peer_api_types::{CreateResponse, ErrorBody, ErrorCode, ResourceKind, UpdateResponse, Warnings};
 use peer_core::io::{RequestError, WriteReceipt};
 use serde::Serialize;
 
@@ -14,23 +15,50 @@ use serde::Serialize;
 pub type ApiResult = Result<Response, ApiError>;
 
 /// An error response.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct ApiError {
     /// The HTTP status.
     pub status: StatusCode,
-    /// The text shown to the user.
-    pub message: String,
+    /// The response body. It is boxed to keep `Result`s small.
+    pub body: Box<ErrorBody>,
 }
 
 impl ApiError {
-    /// Creates an error with the given status.
+    /// Creates an error with the given status and the general code for that status.
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
-        Self { status, message: message.into() }
+        Self::with_body(status, ErrorBody::new(ErrorCode::from_status(status.as_u16()), message))
+    }
+
+    /// Creates an error with the given status and body.
+    pub fn with_body(status: StatusCode, body: ErrorBody) -> Self {
+        Self { status, body: Box::new(body) }
+    }
+
+    /// Replaces the general code with a more specific one.
+    pub fn with_code(mut self, code: ErrorCode) -> Self {
+        self.body.code = Some(code);
+        self
+    }
+
+    /// Creates a 400 error about the field at the JSON path `field`.
+    pub fn invalid_field(field: &str, reason: impl AsRef<str>) -> Self {
+        Self::with_body(
+            StatusCode::BAD_REQUEST,
+            ErrorBody::for_field(ErrorCode::InvalidArgument, field, reason.as_ref()),
+        )
     }
 
     /// Creates a 400 error.
     pub fn invalid(message: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
+    }
+
+    /// Creates a 501 error about the field at the JSON path `field`.
+    pub fn unsupported_field(field: &str, reason: impl AsRef<str>) -> Self {
+        Self::with_body(
+            StatusCode::NOT_IMPLEMENTED,
+            ErrorBody::for_field(ErrorCode::Unsupported, field, reason.as_ref()),
+        )
     }
 
     /// Creates a 404 error.
@@ -50,32 +78,44 @@ impl ApiError {
 }
 
 impl From<RequestError> for ApiError {
-    fn from(refused: RequestError) -> Self {
-        let status = match &refused {
-            RequestError::NotFound(_) => StatusCode::NOT_FOUND,
-            RequestError::Conflict(_) => StatusCode::CONFLICT,
-            RequestError::Invalid(_) => StatusCode::BAD_REQUEST,
-            // Swarm's exact status and text. Clients match on them, then read the object again and
-            // retry.
-            RequestError::OutOfSequence => {
-                return Self::new(
-                    StatusCode::INTERNAL_SERVER_ERROR,
-                    "rpc error: code = Unknown desc = update out of sequence",
-                );
-            }
-            RequestError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+    fn from(error: RequestError) -> Self {
+        let code = error.code();
+        let status = match code {
+            ErrorCode::NotFound => StatusCode::NOT_FOUND,
+            ErrorCode::AlreadyExists | ErrorCode::Conflict => StatusCode::CONFLICT,
+            // Swarm's status. Clients match on it, then read the object again and retry.
+            ErrorCode::OutOfSequence => StatusCode::INTERNAL_SERVER_ERROR,
+            ErrorCode::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::BAD_REQUEST,
         };
-        Self::new(status, refused.to_string())
+        let (prefix, text) = (docker_prefix(&error), error.to_string());
+        let body = ErrorBody {
+            message: format!("{prefix}{text}"),
+            code: Some(code),
+            field: error.field().map(str::to_owned),
+            resource: error.resource().cloned(),
+            detail: (!prefix.is_empty()).then_some(text),
+        };
+        Self::with_body(status, body)
+    }
+}
+
+/// Returns the text that Swarm puts before this error. Docker's clients match on it.
+fn docker_prefix(error: &RequestError) -> &'static str {
+    match error {
+        RequestError::OutOfSequence => "rpc error: code = Unknown desc = ",
+        RequestError::AlreadyExists(resource) => match resource.kind {
+            ResourceKind::Service => "name conflicts with an existing object: ",
+            ResourceKind::Network => "",
+            _ => "rpc error: code = AlreadyExists desc = ",
+        },
+        _ => "",
     }
 }
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
-        #[derive(Serialize)]
-        struct Message<'a> {
-            message: &'a str,
-        }
-        json(self.status, &Message { message: &self.message })
+        json(self.status, &self.body)
     }
 }
 
@@ -99,31 +139,12 @@ pub fn ok(value: &impl Serialize) -> ApiResult {
     Ok(json(StatusCode::OK, value))
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Created<'a> {
-    #[serde(rename = "ID")]
-    id: &'a str,
-    warnings: Option<&'a [String]>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Updated<'a> {
-    warnings: Option<&'a [String]>,
-}
-
-/// Returns `None` for an empty list, because Docker sends null.
-fn warnings_or_null(accepted: &WriteReceipt) -> Option<&[String]> {
-    Some(accepted.warnings.as_slice()).filter(|warnings| !warnings.is_empty())
-}
-
 /// Builds Docker's 201 response for a created object.
-pub fn created(accepted: &WriteReceipt) -> ApiResult {
-    Ok(json(StatusCode::CREATED, &Created { id: &accepted.id, warnings: warnings_or_null(accepted) }))
+pub fn created(receipt: WriteReceipt) -> ApiResult {
+    Ok(json(StatusCode::CREATED, &CreateResponse { id: receipt.id, warnings: Warnings::new(receipt.warnings) }))
 }
 
 /// Builds Docker's 200 response for an update.
-pub fn updated(accepted: &WriteReceipt) -> ApiResult {
-    ok(&Updated { warnings: warnings_or_null(accepted) })
+pub fn updated(receipt: WriteReceipt) -> ApiResult {
+    ok(&UpdateResponse { warnings: Warnings::new(receipt.warnings) })
 }

@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
-use peer_api_types::ON_STANDBY;
+use peer_api_types::ErrorCode;
 use peer_model::ids::NodeId;
 use peer_model::node::Availability;
 use peer_transport::interface::parse_ip_and_port;
@@ -26,6 +26,9 @@ use tokio_util::sync::CancellationToken;
 const NOT_A_MANAGER: &str = "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect \
                         this node to swarm and try again.";
 const NOT_IN_SWARM: &str = "This node is not part of a swarm";
+const ON_STANDBY: &str = "this node is on standby: it is in no cluster; create one with `docker swarm init`, or join \
+                          one with `docker swarm join --token TOKEN HOST` (run `peer token` on a member to get the \
+                          token)";
 const SWARM_PORT: u16 = 2377;
 const MAX_REMOTES: usize = 16;
 
@@ -114,17 +117,18 @@ async fn handle_agent_path(switch: &ModeSwitch, segments: &[&str], request: Requ
             init_or_join(switch, parse_join(&call)?).await?;
             response::ok(&json!({}))
         }
-        ("POST", ["swarm", "leave" | "unlock"]) => Err(ApiError::unavailable(NOT_IN_SWARM)),
+        ("POST", ["swarm", "leave" | "unlock"]) => Err(standby_error(NOT_IN_SWARM)),
         ("POST", ["peer", "stop"]) => {
             send_command(switch, StandbyCommand::Stop).await?.map_err(ApiError::unavailable)?;
             response::ok(&json!({}))
         }
-        (_, ["peer", ..]) => Err(ApiError::unavailable(format!(
-            "{ON_STANDBY}: it is in no cluster; create one with `docker swarm init`, or join one with `docker swarm \
-                 join --token TOKEN HOST` (run `peer token` on a member to get the token)"
-        ))),
-        _ => Err(ApiError::unavailable(NOT_A_MANAGER)),
+        (_, ["peer", ..]) => Err(standby_error(ON_STANDBY)),
+        _ => Err(standby_error(NOT_A_MANAGER)),
     }
+}
+
+fn standby_error(message: &str) -> ApiError {
+    ApiError::unavailable(message).with_code(ErrorCode::Standby)
 }
 
 async fn info(switch: &ModeSwitch) -> ApiResult {
@@ -247,10 +251,16 @@ fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     let remotes = body.remote_addrs.unwrap_or_default();
     let token = body.join_token.unwrap_or_default();
     if remotes.is_empty() || remotes.iter().any(|addr| addr.trim().is_empty()) {
-        return Err(ApiError::invalid("RemoteAddrs: expected the address of a cluster node, as HOST or HOST:PORT"));
+        return Err(ApiError::invalid_field(
+            "RemoteAddrs",
+            "expected the address of a cluster node, as HOST or HOST:PORT",
+        ));
     }
     if remotes.len() > MAX_REMOTES {
-        return Err(ApiError::invalid(format!("RemoteAddrs: {} addresses, at most {MAX_REMOTES}", remotes.len())));
+        return Err(ApiError::invalid_field(
+            "RemoteAddrs",
+            format!("{} addresses, at most {MAX_REMOTES}", remotes.len()),
+        ));
     }
     // Never include the token in responses or logs.
     if token.starts_with("SWMTKN-") {
@@ -272,8 +282,9 @@ fn check_data_path(addr: Option<&str>, port: u32) -> Result<(), ApiError> {
     if addr.is_none_or(str::is_empty) && port == 0 {
         return Ok(());
     }
-    Err(ApiError::unsupported(
-        "DataPathAddr: a separate data path is not supported: all traffic between nodes uses --advertise-addr",
+    Err(ApiError::unsupported_field(
+        "DataPathAddr",
+        "a separate data path is not supported: all traffic between nodes uses --advertise-addr",
     ))
 }
 

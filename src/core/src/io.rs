@@ -1,6 +1,8 @@
 //! Inputs and outputs of the core. The agent and the simulator (the *drivers*) use the same
 //! interface.
 
+pub use crate::request_error::RequestError;
+pub use peer_api_types::{ErrorCode, ResourceKind, Warning, WarningCode};
 use peer_model::engine::{EngineEvent, EngineOp, OpId};
 use peer_model::ids::{ClusterId, NodeId, ObjectId, ServiceId, TaskId};
 use peer_model::limits;
@@ -387,27 +389,13 @@ pub struct WriteReceipt {
     pub id: String,
     /// The object's new `Version.Index`.
     pub index: Hlc,
-    /// Warnings for the operator. One starts with "pending: " if a majority of the voters has not
-    /// yet stored the write.
-    pub warnings: Vec<String>,
+    /// Warnings for the operator.
+    pub warnings: Vec<Warning>,
 }
 
-/// The reason why a request failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum RequestError {
-    /// The object, or an object that it refers to, does not exist.
-    #[error("{0}")]
-    NotFound(String),
-    /// The name is already in use, or no port is free.
-    #[error("{0}")]
-    Conflict(String),
-    /// The request is invalid. The message names the field and the problem.
-    #[error("{0}")]
-    Invalid(String),
-    /// The request was based on a stale version, or a concurrent write replaced it.
-    #[error("update out of sequence")]
-    OutOfSequence,
-    /// The request cannot be completed now. The message gives the reason and the remedy.
-    #[error("{0}")]
-    Unavailable(String),
+impl WriteReceipt {
+    /// Returns the warning that a majority of the voters has not stored the write yet, if any.
+    pub fn pending(&self) -> Option<&Warning> {
+        self.warnings.iter().find(|warning| warning.code == WarningCode::Pending)
+    }
 }

@@ -24,6 +24,7 @@ mod outbox;
 mod queries;
 mod quorum_probe;
 mod replication;
+mod request_error;
 mod requests;
 mod routing;
 #[cfg(test)]

@@ -16,14 +16,6 @@ use peer_model::record::Hlc;
 /// The extra bytes allowed for the encryption overhead of a secret.
 const ENCRYPTION_OVERHEAD: usize = 64;
 
-/// Returns Docker's error for a duplicate name.
-pub(super) fn object_exists(kind: ObjectKind, name: &str) -> RequestError {
-    RequestError::Conflict(match kind {
-        ObjectKind::Network => format!("network with name {name} already exists"),
-        _ => format!("rpc error: code = AlreadyExists desc = {} {name} already exists", kind.as_str()),
-    })
-}
-
 impl Core {
     /// Returns all objects of one kind.
     pub(super) fn objects(&self, kind: ObjectKind) -> Vec<ObjectView> {
@@ -63,11 +55,11 @@ impl Core {
     }
 
     fn new_object(&self, kind: ObjectKind, spec_json: String, data: Vec<u8>, now: Now) -> Result<Object, RequestError> {
-        let heading = parse_object_meta(&spec_json).map_err(RequestError::Invalid)?;
+        let heading = parse_object_meta(&spec_json)?;
         check_size(kind, &spec_json, &data)?;
         let id = ObjectId::from_name(self.cluster, kind, &heading.name);
         if self.store.object(kind, id).is_some() {
-            return Err(object_exists(kind, &heading.name));
+            return Err(RequestError::already_exists(kind, &heading.name));
         }
         Ok(Object {
             id,
@@ -93,9 +85,9 @@ impl Core {
         if version.is_some() && version != self.store.index(&Key::Object(kind, id)) {
             return Err(RequestError::OutOfSequence);
         }
-        let heading = parse_object_meta(&spec_json).map_err(RequestError::Invalid)?;
+        let heading = parse_object_meta(&spec_json)?;
         if heading.name != old.name {
-            return Err(RequestError::Invalid("Name: only updates to Labels are allowed".to_owned()));
+            return Err(RequestError::ObjectRenamed);
         }
         check_size(kind, &spec_json, &old.data)?;
         Ok(write_object(Object { labels: heading.labels, spec_json, updated: now.wall, ..old }))
@@ -105,17 +97,14 @@ impl Core {
         let object = self.find_object(kind, id)?;
         let users = self.services_using(&object);
         if !users.is_empty() {
-            let (kind_name, name) = (kind.as_str(), &object.name);
-            let (noun, names) = (if users.len() == 1 { "service" } else { "services" }, users.join(", "));
-            let text = format!("{kind_name} '{name}' is in use by the following {noun}: {names}");
-            return Err(RequestError::Invalid(text));
+            return Err(RequestError::ObjectInUse { kind, name: object.name, services: users });
         }
         Ok(ValidatedWrite::new(id, Key::Object(kind, id), vec![(Key::Object(kind, id), None)]))
     }
 
     fn find_object(&self, kind: ObjectKind, id: ObjectId) -> Result<Object, RequestError> {
         let object = self.store.object(kind, id).cloned();
-        object.ok_or_else(|| RequestError::NotFound(format!("{} {id} not found", kind.as_str())))
+        object.ok_or_else(|| RequestError::not_found(kind, id))
     }
 
     /// Returns the names of the services that use the object or may need it to restart a task.
@@ -142,19 +131,12 @@ impl Core {
     pub(super) fn check_references(&self, spec: &ServiceSpec, created: Option<ObjectId>) -> Result<(), RequestError> {
         for file in &spec.task.container.files {
             if created != Some(file.object) && self.store.object(file.kind, file.object).is_none() {
-                let (key, kind_name) = match file.kind {
-                    ObjectKind::Config => ("Configs", "config"),
-                    _ => ("Secrets", "secret"),
-                };
-                return Err(RequestError::Invalid(format!(
-                    "TaskTemplate.ContainerSpec.{key}: {kind_name} {} ({}) not found",
-                    file.name, file.object
-                )));
+                return Err(RequestError::ReferenceNotFound { kind: file.kind, name: file.name.clone(), id: file.object });
             }
         }
         for network in &spec.task.container.networks {
             if self.network(network).is_none() {
-                return Err(RequestError::NotFound(format!("network {} not found", network.target)));
+                return Err(RequestError::not_found(ObjectKind::Network, &network.target));
             }
         }
         Ok(())
@@ -243,16 +225,12 @@ impl Core {
 }
 
 fn check_size(kind: ObjectKind, spec_json: &str, data: &[u8]) -> Result<(), RequestError> {
-    let kind_name = kind.as_str();
     if data.len() > kind.max_bytes() + ENCRYPTION_OVERHEAD {
-        return Err(RequestError::Invalid(format!("{kind_name} data must be at most {} bytes", kind.max_bytes())));
+        return Err(RequestError::DataTooLarge(kind));
     }
     let max_spec_bytes = limits::MAX_CONFIG_BYTES - data.len().min(limits::MAX_CONFIG_BYTES) + 32 * 1024;
     if spec_json.len() > max_spec_bytes {
-        return Err(RequestError::Invalid(format!(
-            "the {kind_name}'s labels are too large ({} bytes)",
-            spec_json.len()
-        )));
+        return Err(RequestError::LabelsTooLarge { kind, bytes: spec_json.len() });
     }
     Ok(())
 }

@@ -125,7 +125,7 @@ impl Core {
     /// Returns the "pending" note for a write that a majority of the voters is not known to have.
     /// Returns `None` for writes from before this agent started, because their acknowledgements are
     /// unknown.
-    fn pending_note(&self, record: &Record) -> Option<String> {
+    fn pending_note(&self, record: &Record) -> Option<view::PendingNote> {
         let (author, seq) = (record.stamp.author, record.seq);
         if record.stamp.hlc.wall() < self.started {
             return None;
@@ -141,13 +141,12 @@ impl Core {
         }
         let all = self.liveness();
         let stored_count = all.keys().filter(|node| has_record(node)).count();
-        Some(format!("pending: held by {stored_count} of {} nodes", all.len()))
+        Some(view::PendingNote { stored_on: stored_count, nodes: all.len() })
     }
 
-    /// Returns the pending operator changes while there is no quorum, for example `("secret key",
-    /// "pending: held by 1 of 3 nodes")`. Pending changes to existing services are in
-    /// [`ServiceView`] instead.
-    fn pending_changes(&self) -> Vec<(String, String)> {
+    /// Returns the pending operator changes while there is no quorum, each with a description such
+    /// as "secret key". Pending changes to existing services are in [`ServiceView`] instead.
+    fn pending_changes(&self) -> Vec<(String, view::PendingNote)> {
         if self.has_quorum() {
             return Vec::new();
         }
@@ -408,7 +407,7 @@ impl<'a> Query<'a> {
     /// Returns the pending operator changes while there is no quorum, for example `("secret key",
     /// "pending: held by 1 of 3 nodes")`. Pending changes to existing services are in
     /// [`ServiceView`] instead.
-    pub fn pending_changes(&self) -> Vec<(String, String)> {
+    pub fn pending_changes(&self) -> Vec<(String, view::PendingNote)> {
         self.core.pending_changes()
     }
 

@@ -4,8 +4,7 @@
 //! The reply is sent once a majority of the voters has the write on disk. If that does not happen
 //! soon, the reply carries a "pending" warning.
 
-use super::io::{Reply, Request, RequestError, RequestId, WriteReceipt};
-use super::objects::object_exists;
+use super::io::{Reply, Request, RequestError, RequestId, ResourceKind, Warning, WarningCode, WriteReceipt};
 use super::quorum_probe::MIN_PING_TIMEOUT;
 use super::*;
 use peer_model::ids::{ObjectId, ServiceId};
@@ -85,12 +84,12 @@ pub(super) struct ValidatedWrite {
     /// The key whose version is returned to the client.
     key: Key,
     changes: Changes,
-    warnings: Vec<String>,
+    warnings: Vec<Warning>,
 }
 
 impl ValidatedWrite {
     /// Adds further changes to the same write, and their warnings.
-    pub(super) fn with(mut self, changes: Changes, warnings: Vec<String>) -> Self {
+    pub(super) fn with(mut self, changes: Changes, warnings: Vec<Warning>) -> Self {
         self.changes.extend(changes);
         self.warnings.extend(warnings);
         self
@@ -104,16 +103,14 @@ impl ValidatedWrite {
 impl Core {
     pub(super) fn handle_request(&mut self, id: RequestId, request: Request, now: Now) {
         if self.removed.contains(&self.me) {
-            let message = "this node was removed from the cluster: start it with a fresh data directory and --join";
-            self.reply(id, Err(RequestError::Unavailable(message.to_owned())));
+            self.reply(id, Err(RequestError::NodeRemoved));
             return;
         }
         // Reject the request before writing. Otherwise it would take effect when the disk recovers,
         // although the client received an error.
         if let Some(reason) = self.outbox.disk_error().filter(|_| !matches!(request, Request::Recover | Request::Stop))
         {
-            let message = format!("this node cannot write to its disk ({reason}): fix the disk or use another node");
-            self.reply(id, Err(RequestError::Unavailable(message)));
+            self.reply(id, Err(RequestError::DiskFailing { reason: reason.to_owned() }));
             return;
         }
         let outcome = match request {
@@ -150,10 +147,7 @@ impl Core {
         let ValidatedWrite { object, key, changes, warnings } = write;
         let sizes = changes.iter().filter_map(|(_, value)| value.as_ref()).map(|value| codec::encode(value).len());
         if let Some(bytes) = sizes.max().filter(|bytes| *bytes > limits::MAX_RECORD_BYTES) {
-            let max = limits::MAX_RECORD_BYTES;
-            let message =
-                format!("the object is too large: it takes {bytes} bytes including labels, and the limit is {max}");
-            return self.reply(request, Err(RequestError::Invalid(message)));
+            return self.reply(request, Err(RequestError::RecordTooLarge { bytes }));
         }
         let kind = changes.iter().find(|(changed, _)| *changed == key).map(|(_, value)| match value {
             None => WriteKind::Remove,
@@ -231,15 +225,14 @@ impl Core {
             let mut write = self.pending_writes.swap_remove(index);
             let reply = if !committed && !durable {
                 let reason = self.outbox.disk_error().unwrap_or("timed out");
-                Err(RequestError::Unavailable(format!(
-                    "change accepted but not saved: disk write failed ({reason}); it will be applied when the disk is writable"
-                )))
+                Err(RequestError::NotSaved { reason: reason.to_owned() })
             } else if let Some(error) = self.concurrent_write_error(&write) {
                 Err(error)
             } else {
                 write.receipt.warnings.extend((!committed).then(|| self.pending_warning(write.seq)));
                 if let Key::Service(service) = write.key {
-                    write.receipt.warnings.extend(self.port_conflicts_of(service).into_values());
+                    let conflicts = self.port_conflicts_of(service).into_values();
+write.receipt.warnings.extend(conflicts.map(|text| Warning::new(WarningCode::PortConflict, text)));
                 }
                 Ok(write.receipt)
             };
@@ -260,8 +253,8 @@ impl Core {
             None if kind == WriteKind::Remove => None,
             // The other write was based on this one, so there is no conflict.
             Some(Value::Service(service)) if service.previous.is_some() && service.previous == write.revision => None,
-            Some(Value::Service(service)) if kind == WriteKind::Create => Some(service_exists(&service.name)),
-            Some(Value::Object(object)) if kind == WriteKind::Create => Some(object_exists(object.kind, &object.name)),
+            Some(Value::Service(service)) if kind == WriteKind::Create => Some(RequestError::already_exists(ResourceKind::Service, &service.name)),
+            Some(Value::Object(object)) if kind == WriteKind::Create => Some(RequestError::already_exists(object.kind, &object.name)),
             _ => Some(RequestError::OutOfSequence),
         }
     }
@@ -287,10 +280,11 @@ impl Core {
         stored_on
     }
 
-    pub(super) fn pending_warning(&self, seq: u64) -> String {
+    pub(super) fn pending_warning(&self, seq: u64) -> Warning {
         let nodes = self.liveness().len();
         let others = self.membership.members().filter(|m| self.is_stored_on(m.node, seq)).count();
-        format!("pending: held by {} of {nodes} nodes; spreads when they return", others + 1)
+        let note = view::PendingNote { stored_on: others + 1, nodes };
+Warning::new(WarningCode::Pending, format!("{note}; spreads when they return"))
     }
 
     /// Returns the voters that have not yet acknowledged all pending writes.
@@ -327,7 +321,7 @@ impl Core {
         let (spec, warnings) = parse(&spec_json)?;
         let id = ServiceId::from_name(self.cluster, &spec.name);
         if self.store.service(id).is_some() {
-            return Err(service_exists(&spec.name));
+            return Err(RequestError::already_exists(ResourceKind::Service, &spec.name));
         }
         self.check_references(&spec, None)?;
         let ports = self.assign_ports(id, &spec.ports, &[])?;
@@ -378,16 +372,14 @@ impl Core {
         let mut service = self.find_service(id, version)?;
         let (spec, mut warnings) = parse(&spec_json)?;
         if spec.name != service.name {
-            return Err(RequestError::Invalid(format!(
-                "Name: renaming services is not supported ({} -> {})",
-                service.name, spec.name
-            )));
+            let reason = format!("renaming services is not supported ({} -> {})", service.name, spec.name);
+return Err(RequestError::invalid_field("Name", reason));
         }
         let effective = self.effective_revision(&service);
         if let Some(current) = self.spec(id, effective)
             && std::mem::discriminant(&current.mode) != std::mem::discriminant(&spec.mode)
         {
-            return Err(RequestError::Invalid("Mode: service mode change is not allowed".to_owned()));
+            return Err(RequestError::invalid_field("Mode", "service mode change is not allowed"));
         }
         self.check_references(&spec, created)?;
         service.ports = self.assign_ports(id, &spec.ports, &service.ports)?;
@@ -443,7 +435,7 @@ impl Core {
         old: &BTreeSet<ObjectId>,
         object: &Object,
         now: Now,
-    ) -> Result<(Changes, Vec<String>), RequestError> {
+    ) -> Result<(Changes, Vec<Warning>), RequestError> {
         let (mut changes, mut warnings) = (Vec::new(), Vec::new());
         let services: Vec<Service> = self.store.services().cloned().collect();
         for service in services {
@@ -456,7 +448,8 @@ impl Core {
             if spec.mode.is_job() {
                 // A new revision would run the job again.
                 let (job, name) = (&service.name, &object.name);
-                warnings.push(format!("job {job} was not changed: update it to run it again with {name}"));
+                let message = format!("job {job} was not changed: update it to run it again with {name}");
+warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
                 continue;
             }
             let spec_json =
@@ -465,7 +458,7 @@ impl Core {
             changes.extend(write.changes);
             warnings.extend(write.warnings);
         }
-        warnings.sort();
+        warnings.sort_by(|a, b| a.message.cmp(&b.message));
         warnings.dedup();
         Ok((changes, warnings))
     }
@@ -522,7 +515,7 @@ impl Core {
 
     fn find_service(&self, id: ServiceId, version: Option<Hlc>) -> Result<Service, RequestError> {
         let service =
-            self.store.service(id).ok_or_else(|| RequestError::NotFound(format!("service {id} not found")))?;
+            self.store.service(id).ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
         if version.is_some() && version != self.store.index(&Key::Service(id)) {
             return Err(RequestError::OutOfSequence);
         }
@@ -565,8 +558,7 @@ impl Core {
             port.protocol == spec::Protocol::Udp && self.liveness().keys().any(listens_on_port)
         };
         if let Some(port) = ports.iter().find(is_agent_port) {
-            return Err(RequestError::Invalid(format!(
-                "EndpointSpec.Ports: port {}/udp can't be published: the agents use it for cluster traffic",
+            return Err(RequestError::invalid_port(format!("port {}/udp can't be published: the agents use it for cluster traffic",
                 port.published
             )));
         }
@@ -584,14 +576,7 @@ impl Core {
             let conflicts = |p: &&PublishedPort| p.mode == PublishMode::Ingress || port.mode == PublishMode::Ingress;
             let conflicting_mode = |s: &Service| s.ports.iter().filter(same).find(conflicts).map(|p| p.mode);
             if let Some((other, mode)) = others().find_map(|s| Some((s, conflicting_mode(s)?))) {
-                let description = match mode {
-                    PublishMode::Ingress => "an ingress port",
-                    PublishMode::Host => "a host-published port",
-                };
-                return Err(RequestError::Invalid(format!(
-                    "EndpointSpec.Ports: port '{}' is already in use by service '{}' ({}) as {description}",
-                    port.published, other.name, other.id
-                )));
+                return Err(RequestError::PortInUse { port: port.published, service: other.name.clone(), id: other.id, mode });
             }
         }
         let taken: BTreeSet<(spec::Protocol, u16)> =
@@ -605,7 +590,7 @@ impl Core {
             let free = |n: &u16| !taken.contains(&(port.protocol, *n)) && !chosen.contains(&(port.protocol, *n));
             let number = before.into_iter().chain(DYNAMIC_PORTS).find(free);
             port.published =
-                number.ok_or_else(|| RequestError::Conflict("no free port left in 30000-32767".to_owned()))?;
+                number.ok_or(RequestError::NoFreePort)?;
             chosen.insert((port.protocol, port.published));
         }
         Ok(ports)
@@ -638,10 +623,7 @@ impl Core {
         self.check_node_exists(id)?;
         let down = id != self.me && self.membership.member(id).is_none_or(|m| m.liveness == Liveness::Down);
         if !down && !force {
-            let name = self.hostname(id);
-            return Err(RequestError::Invalid(format!(
-                "node {name} is not down and can't be removed: run `peer leave` on it, stop its agent first, or use --force"
-            )));
+            return Err(RequestError::NodeNotDown { hostname: self.hostname(id) });
         }
         self.check_voter_removal(id)?;
         let node_spec = NodeSpec { removed: true, ..self.node_spec(id) };
@@ -677,22 +659,17 @@ impl Core {
         if voter_set.is_majority(&remaining) {
             return Ok(());
         }
-        Err(RequestError::Unavailable(format!(
-            "removing this node would leave only {} of {voters} voters alive, which is not a majority: restart the voters that are down, or wait until the cluster has replaced them; if they are permanently lost, run `peer cluster recover` first",
-            remaining.len()
-        )))
+        Err(RequestError::QuorumAtRisk { alive: remaining.len(), voters })
     }
 
     fn check_node_exists(&self, id: NodeId) -> Result<(), RequestError> {
         let known = self.store.nodes().contains(&id) && !self.removed.contains(&id);
-        if known { Ok(()) } else { Err(RequestError::NotFound(format!("node {id} not found"))) }
+        if known { Ok(()) } else { Err(RequestError::not_found(ResourceKind::Node, id)) }
     }
 
     fn rotate_token(&mut self, secret: String) -> Result<ValidatedWrite, RequestError> {
         let Some(Value::Cluster(settings)) = self.store.get(&Key::Cluster) else {
-            return Err(RequestError::Unavailable(
-                "the cluster's settings have not reached this node yet: try again".to_owned(),
-            ));
+            return Err(RequestError::SettingsMissing);
         };
         let settings = ClusterSettings { join_secret: secret, ..settings.clone() };
         Ok(ValidatedWrite::new(self.cluster, Key::Cluster, vec![(Key::Cluster, Some(Value::Cluster(settings)))]))
@@ -700,11 +677,7 @@ impl Core {
 
     fn set_task_history_limit(&self, tasks: usize) -> Result<ValidatedWrite, RequestError> {
         let limit = u32::try_from(tasks).ok().filter(|_| tasks <= limits::MAX_TASK_HISTORY);
-        let Some(limit) = limit else {
-            // Docker's limit includes the running task.
-            let max = limits::MAX_TASK_HISTORY + 1;
-            return Err(RequestError::Invalid(format!("the task history limit cannot exceed {max} tasks per replica")));
-        };
+        let limit = limit.ok_or(RequestError::TaskHistoryTooLong)?;
         Ok(ValidatedWrite::new(
             self.cluster,
             Key::TaskHistoryLimit,
@@ -714,8 +687,7 @@ impl Core {
 
     fn recover(&mut self, now: Now) -> Result<ValidatedWrite, RequestError> {
         if self.has_quorum() {
-            let text = "a majority of the voters is alive: there is nothing to recover";
-            return Err(RequestError::Invalid(text.to_owned()));
+            return Err(RequestError::NothingToRecover);
         }
         let live: Vec<NodeId> =
             self.liveness().into_iter().filter(|(_, l)| *l <= Liveness::Suspect).map(|(node, _)| node).collect();
@@ -739,9 +711,9 @@ impl Core {
     }
 }
 
-fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<String>), RequestError> {
+fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<Warning>), RequestError> {
     let (spec, warnings) =
-        spec::parse_with_warnings(spec_json).map_err(|error| RequestError::Invalid(error.to_string()))?;
+        spec::parse_with_warnings(spec_json)?;
     check_ports(&spec)?;
     check_image(&spec.task.container.image)?;
     Ok((spec, warnings))
@@ -755,9 +727,8 @@ pub(super) fn check_image(image: &str) -> Result<(), RequestError> {
     let path = name.split_once('/').filter(|(host, _)| is_host(host)).map_or(name, |(_, path)| path);
     let repository = path.rsplit_once(':').map_or(path, |(repository, _)| repository);
     if repository.chars().any(char::is_uppercase) {
-        return Err(RequestError::Invalid(format!(
-            "TaskTemplate.ContainerSpec.Image: invalid reference format: repository name ({repository}) must be lowercase"
-        )));
+        let reason = format!("invalid reference format: repository name ({repository}) must be lowercase");
+return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec.Image", reason));
     }
     Ok(())
 }
@@ -767,26 +738,20 @@ pub(super) fn check_image(image: &str) -> Result<(), RequestError> {
 fn check_ports(spec: &ServiceSpec) -> Result<(), RequestError> {
     let (first, last) = (limits::NODE_PORT_RANGE.start(), limits::NODE_PORT_RANGE.end());
     if let Some(port) = spec.ports.iter().find(|p| limits::NODE_PORT_RANGE.contains(&p.published)) {
-        return Err(RequestError::Invalid(format!(
-            "EndpointSpec.Ports: port {} can't be published: {first}-{last} is reserved for traffic between nodes",
+        return Err(RequestError::invalid_port(format!("port {} can't be published: {first}-{last} is reserved for traffic between nodes",
             port.published
         )));
     }
     let is_unsupported = |p: &&PublishedPort| p.mode == PublishMode::Ingress && p.protocol == spec::Protocol::Sctp;
     let Some(port) = spec.ports.iter().find(is_unsupported) else { return Ok(()) };
     let protocol = port.protocol.as_str();
-    Err(RequestError::Invalid(format!(
-        "EndpointSpec.Ports: {protocol} ports in ingress mode are not supported yet ({}/{protocol}): publish it with mode=host",
+    Err(RequestError::invalid_port(format!("{protocol} ports in ingress mode are not supported yet ({}/{protocol}): publish it with mode=host",
         port.target
     )))
 }
 
-fn service_exists(name: &str) -> RequestError {
-    RequestError::Conflict(format!("name conflicts with an existing object: service {name} already exists"))
-}
-
 fn no_previous_spec(name: &str) -> RequestError {
-    RequestError::Invalid(format!("service {name} does not have a previous spec"))
+    RequestError::NoPreviousSpec { service: name.to_owned() }
 }
 
 fn revision_and_service(revision: Revision, service: Service) -> Changes {

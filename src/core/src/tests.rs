@@ -178,7 +178,7 @@ fn write_is_acknowledged_only_when_durable() {
     );
     node.complete_writes();
     let [(RequestId(1), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
-    assert_eq!(receipt.warnings, Vec::<String>::new());
+    assert_eq!(receipt.warnings, []);
     // The reply contains the id of the created service.
     assert_eq!(receipt.id, node.core.query().services()[0].service.id.to_string());
 }
@@ -192,11 +192,11 @@ fn write_waits_for_slow_disk_until_timeout() {
     assert!(node.replies.is_empty(), "{:?}", node.replies);
     node.complete_writes();
     let [(RequestId(1), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
-    assert_eq!(receipt.warnings, Vec::<String>::new());
+    assert_eq!(receipt.warnings, []);
 
     node.handle(Event::Request { id: RequestId(2), request: Request::SetTaskHistoryLimit { tasks: 3 } });
     node.advance(limits::DISK_TIMEOUT);
-    let Some((RequestId(2), Err(RequestError::Unavailable(reason)))) = node.replies.last() else {
+    let Some((RequestId(2), Err(RequestError::NotSaved { reason }))) = node.replies.last() else {
         panic!("{:?}", node.replies)
     };
     assert!(reason.contains("timed out"), "{reason}");
@@ -289,7 +289,7 @@ fn rejected_request_changes_nothing() {
     node.handle(Event::Request { id: RequestId(4), request: stale });
     assert!(matches!(
         &node.replies[2..],
-        [(_, Err(io::RequestError::Invalid(_))), (_, Err(io::RequestError::OutOfSequence))]
+        [(_, Err(io::RequestError::InvalidSpec(_))), (_, Err(io::RequestError::OutOfSequence))]
     ));
     assert_eq!(node.core.change_count(), changes);
 }
@@ -303,7 +303,7 @@ fn node_rejected_as_removed_stops_containers_and_exits() {
     assert_eq!(node.ops, [], "an unknown container is left running");
     node.handle(Event::RejectedAsRemoved { by: NodeId::from_u128(2) });
     node.create(1);
-    assert!(matches!(&node.replies[..], [(_, Err(io::RequestError::Unavailable(_)))]), "{:?}", node.replies);
+    assert!(matches!(&node.replies[..], [(_, Err(io::RequestError::NodeRemoved))]), "{:?}", node.replies);
     let mut operations = Vec::new();
     // Allow for the grace period in which connections drain.
     for _ in 0..20 {
@@ -458,7 +458,7 @@ fn host_port_conflicts_with_ingress_port() {
     let first = node.publish("a", "9901/tcp/host").unwrap().id;
     let error = node.publish("b", "9901/tcp/ingress").unwrap_err();
     let expected = format!("port '9901' is already in use by service 'a' ({first}) as a host-published port");
-    assert!(matches!(&error, io::RequestError::Invalid(reason) if reason.contains(&expected)), "{error}");
+    assert!(error.code() == io::ErrorCode::PortInUse && error.to_string().contains(&expected), "{error}");
     node.publish("c", "9901/tcp/host").expect("the scheduler resolves conflicts between host ports");
     node.publish("d", "9902/tcp/ingress").unwrap();
     for mode in ["host", "ingress"] {
@@ -498,7 +498,7 @@ fn service_with_port_conflict_gets_warning_and_stays_updatable() {
         node.request(Request::UpdateService { id: later, version: None, spec_json: spec_json.into(), auth: None })
             .unwrap()
     };
-    assert_eq!(change(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings, [warning]);
+    assert_eq!(change(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings, [io::Warning::new(io::WarningCode::PortConflict, warning)]);
     assert!(change(&spec.replace("9901", "9903")).warnings.is_empty());
     assert!(node.core.routes.router_table().ports.contains_key(&(spec::Protocol::Tcp, 9903)));
 }
@@ -521,7 +521,7 @@ fn recreated_service_has_no_history() {
     assert_eq!(revisions.len(), 1, "{revisions:?}");
     assert!(revisions[0].current && revisions[0].revision.spec_json.contains("9902"));
     let rollback = Request::RollbackService { id: service, version: None, to: Some(before) };
-    assert!(matches!(node.request(rollback), Err(io::RequestError::Invalid(_))));
+    assert!(matches!(node.request(rollback), Err(io::RequestError::NoPreviousSpec { .. })));
     node.advance(Duration::from_secs(10));
     assert_eq!(node.core.query().revisions(service).len(), 1);
 }
@@ -667,7 +667,7 @@ fn object_rotation_updates_all_services_atomically() {
     };
     let missing = ObjectId::from_name(ClusterId::from_u128(7), ObjectKind::Config, "nothing");
     assert!(matches!(node.request(rotate("motd.v2", &[old, missing])), Err(RequestError::NotFound(_))));
-    assert!(matches!(node.request(rotate("motd", &[old])), Err(RequestError::Conflict(_))));
+    assert!(matches!(node.request(rotate("motd", &[old])), Err(RequestError::AlreadyExists(_))));
     assert_eq!(node.core.query().objects(ObjectKind::Config).len(), 1);
 
     node.auto_persist = false;
@@ -758,7 +758,7 @@ fn rejection_as_removed_does_not_acknowledge_write() {
         node.advance(Duration::from_secs(1));
     }
     let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
-    assert!(receipt.warnings.iter().any(|w| w.starts_with("pending: held by 1 of ")), "{:?}", receipt.warnings);
+    assert!(receipt.pending().is_some_and(|w| w.message.starts_with("pending: held by 1 of ")), "{:?}", receipt.warnings);
 }
 
 /// Regression (rewind, seed 31052 at 600 s, L5): the node exited before its removal was replicated,
@@ -811,5 +811,5 @@ fn first_write_uses_measured_quorum_rtt() {
     assert!(node.replies.is_empty(), "{:?}", node.replies);
     node.advance(Duration::from_millis(10));
     let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
-    assert!(receipt.warnings.iter().any(|w| w.starts_with("pending: held by 1 of ")), "{:?}", receipt.warnings);
+    assert!(receipt.pending().is_some_and(|w| w.message.starts_with("pending: held by 1 of ")), "{:?}", receipt.warnings);
 }

@@ -38,9 +38,8 @@ pub struct ServiceView {
     pub desired: u32,
     /// For a job, the number of slots or nodes that have completed the current run successfully.
     pub completed: u32,
-    /// A note such as "pending: held by 1 of 5 nodes", while a majority of the voters is not known
-    /// to have the last write.
-    pub pending: Option<String>,
+    /// Set while a majority of the voters is not known to have the last write.
+    pub pending: Option<PendingNote>,
     /// True if the last write is pending and there is no quorum to apply it.
     pub awaits_quorum: bool,
     /// The service's ports that route to another service, each with a warning.
@@ -197,4 +196,27 @@ pub struct ClusterView {
     pub rejected_records: u64,
     /// The tasks assigned to the local node.
     pub local_tasks: Vec<TaskId>,
+}
+
+/// How far a write has spread that a majority of the voters is not known to have. Displays as
+/// "pending: held by 1 of 5 nodes".
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PendingNote {
+    /// The number of nodes that are known to have the write.
+    pub stored_on: usize,
+    /// The number of nodes in the cluster.
+    pub nodes: usize,
+}
+
+impl PendingNote {
+    /// Returns the text without the "pending: " prefix.
+    pub fn detail(&self) -> String {
+        format!("held by {} of {} nodes", self.stored_on, self.nodes)
+    }
+}
+
+impl std::fmt::Display for PendingNote {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "pending: {}", self.detail())
+    }
 }

@@ -93,7 +93,8 @@ pub async fn perform(
         }
     };
     let accepted = dashboard.agent.request(request).await?;
-    ok(&json!({"id": accepted.id, "warnings": accepted.warnings}))
+    let warnings: Vec<_> = accepted.warnings.iter().map(|warning| &warning.message).collect();
+    ok(&json!({"id": accepted.id, "warnings": warnings}))
 }
 
 async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, ApiError> {

@@ -104,7 +104,7 @@ mod tests {
     fn wrong_token_is_rejected_when_optional() {
         let error = authorizer("127.0.0.1:7373").authorize_read(&headers("localhost", Some("guess"))).unwrap_err();
         assert_eq!(error.status, StatusCode::UNAUTHORIZED);
-        assert!(error.message.contains("wrong") && error.message.contains("peer dashboard"), "{error:?}");
+        assert!(error.body.message.contains("wrong") && error.body.message.contains("peer dashboard"), "{error:?}");
         assert!(authorizer("127.0.0.1:7373").authorize_read(&headers("localhost", Some(""))).is_err());
     }
 }

@@ -109,7 +109,7 @@ impl MetricsRecorder {
     /// Records the duration of a write request, labelled by its result.
     pub fn finish_request(&self, id: RequestId, reply: &Reply) {
         let result = match reply {
-            Ok(accepted) if accepted.warnings.iter().any(|warning| warning.starts_with("pending: ")) => "pending",
+            Ok(accepted) if accepted.pending().is_some() => "pending",
             Ok(_) => "acknowledged",
             Err(_) => "refused",
         };
@@ -226,7 +226,7 @@ fn call_name(operation: &EngineOp) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use peer_core::io::RequestError;
+    use peer_core::io::{RequestError, Warning, WarningCode};
 
     #[test]
     fn histogram_buckets_are_cumulative() {
@@ -247,14 +247,14 @@ mod tests {
     #[test]
     fn requests_are_labelled_by_result() {
         let recorder = MetricsRecorder::default();
-        let accepted = |warnings: &[&str]| {
-            let warnings = warnings.iter().map(|text| (*text).to_owned()).collect();
+        let accepted = |codes: &[WarningCode]| {
+            let warnings = codes.iter().map(|code| Warning::new(code.clone(), "")).collect();
             Ok(peer_core::io::WriteReceipt { id: String::new(), index: Default::default(), warnings })
         };
         let replies = [
             accepted(&[]),
-            accepted(&["published port 80 is taken on node2"]),
-            accepted(&["pending: held by 1 of 3 nodes; spreads when they return"]),
+            accepted(&[WarningCode::PortConflict]),
+            accepted(&[WarningCode::Pending]),
             Err(RequestError::OutOfSequence),
         ];
         for (n, reply) in replies.iter().enumerate() {

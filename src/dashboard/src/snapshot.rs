@@ -128,7 +128,7 @@ fn service(view: &ServiceView) -> Value {
         "image": view.spec.task.container.image,
         "ports": view.service.ports.iter().map(port).collect::<Vec<_>>(),
         "rollout": rollout,
-        "pending": view.pending,
+        "pending": view.pending.map(|note| note.to_string()),
         "previous": view.service.previous.is_some(),
         "parallelism": config.parallelism,
         "order": if config.order == Some(Order::StartFirst) { "start-first" } else { "stop-first" },

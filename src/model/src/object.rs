@@ -9,6 +9,7 @@
 use crate::ids::{ClusterId, ObjectId};
 use crate::limits::{MAX_CONFIG_BYTES, MAX_SECRET_BYTES};
 use crate::time::WallTime;
+use peer_api_types::ResourceKind;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,6 +26,17 @@ pub enum ObjectKind {
     /// A named client of the remote API. The record holds the lowest certificate generation that is
     /// still accepted for that client.
     Client,
+}
+
+impl From<ObjectKind> for ResourceKind {
+    fn from(kind: ObjectKind) -> Self {
+        match kind {
+            ObjectKind::Secret => Self::Secret,
+            ObjectKind::Config => Self::Config,
+            ObjectKind::Network => Self::Network,
+            ObjectKind::Client => Self::Client,
+        }
+    }
 }
 
 impl ObjectKind {
@@ -97,7 +109,7 @@ const MAX_NAME_CHARS: usize = 64;
 
 /// Parses the name and labels of a spec. Fails if the JSON or the name is invalid. An error about
 /// the name starts with `Name:`.
-pub fn parse_object_meta(spec_json: &str) -> Result<ObjectMeta, String> {
+pub fn parse_object_meta(spec_json: &str) -> Result<ObjectMeta, ObjectMetaError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct SpecFields {
@@ -106,19 +118,51 @@ pub fn parse_object_meta(spec_json: &str) -> Result<ObjectMeta, String> {
         #[serde(default)]
         labels: Option<BTreeMap<String, String>>,
     }
-    let fields: SpecFields = serde_json::from_str(spec_json).map_err(|error| format!("invalid JSON: {error}"))?;
+    let fields: SpecFields =
+        serde_json::from_str(spec_json).map_err(|error| ObjectMetaError::Json { reason: error.to_string() })?;
     let name = fields.name.unwrap_or_default();
     let is_edge_char = |c: char| c.is_ascii_alphanumeric();
     let is_inner_char = |c: char| is_edge_char(c) || "-_.".contains(c);
     if name.is_empty() || name.len() > MAX_NAME_CHARS {
-        return Err(format!("Name: expected 1 to {MAX_NAME_CHARS} characters, found {}", name.len()));
+        return Err(ObjectMetaError::NameLength { length: name.len() });
     }
     if !name.starts_with(is_edge_char) || !name.ends_with(is_edge_char) || !name.chars().all(is_inner_char) {
-        return Err(format!(
-            "Name: {name:?} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends"
-        ));
+        return Err(ObjectMetaError::NameSyntax { name });
     }
     Ok(ObjectMeta { name, labels: fields.labels.unwrap_or_default() })
+}
+
+/// The reason why [`parse_object_meta`] failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ObjectMetaError {
+    /// The spec is not JSON, or its name or labels have the wrong type.
+    #[error("invalid JSON: {reason}")]
+    Json {
+        /// The JSON parser's message.
+        reason: String,
+    },
+    /// The name is empty or too long.
+    #[error("Name: expected 1 to {MAX_NAME_CHARS} characters, found {length}")]
+    NameLength {
+        /// The length of the name in bytes.
+        length: usize,
+    },
+    /// The name contains a character that is not allowed at its position.
+    #[error("Name: {name:?} is not a valid name: expected letters, digits, - _ . with a letter or digit at both ends")]
+    NameSyntax {
+        /// The rejected name.
+        name: String,
+    },
+}
+
+impl ObjectMetaError {
+    /// Returns the JSON path of the invalid field.
+    pub fn field(&self) -> Option<&'static str> {
+        match self {
+            Self::Json { .. } => None,
+            Self::NameLength { .. } | Self::NameSyntax { .. } => Some("Name"),
+        }
+    }
 }
 
 impl Object {
@@ -252,7 +296,7 @@ mod tests {
         assert_eq!((meta.name.as_str(), meta.labels["a"].as_str()), ("token", "b"));
         assert!(parse_object_meta(r#"{"Name":"x","Labels":null}"#).unwrap().labels.is_empty());
         for bad in [r#"{}"#, r#"{"Name":""}"#, r#"{"Name":"a b"}"#, r#"{"Name":"-a"}"#, r#"{"Name":"a/b"}"#] {
-            assert!(parse_object_meta(bad).unwrap_err().starts_with("Name:"), "{bad}");
+            assert!(parse_object_meta(bad).unwrap_err().to_string().starts_with("Name:"), "{bad}");
         }
         assert!(parse_object_meta(&format!(r#"{{"Name":"{}"}}"#, "x".repeat(65))).is_err());
     }

@@ -82,6 +82,14 @@ impl RolloutState {
 }
 
 impl Rollout {
+    /// Returns the task whose failure paused the rollout or started the rollback.
+    ///
+    /// The record has no field for it, and adding one would change the stored format. Instead, the
+    /// leader ends such a `message` with the task's id, and no other message ends with a task id.
+    pub fn failed_task(&self) -> Option<TaskId> {
+        self.message.rsplit(' ').next()?.parse().ok()
+    }
+
     /// Returns the revision that the slots should run: `to`, or `from` after an automatic rollback
     /// has started.
     ///

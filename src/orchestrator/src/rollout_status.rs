@@ -159,6 +159,7 @@ impl ServiceReconciler<'_> {
     }
 
     fn apply_failure_action(&self, mut rollout: Rollout, failed_task: TaskId, action: FailureAction) -> Rollout {
+        // The id must come last. See `Rollout::failed_task`.
         let reason = format!("due to failure or early termination of task {failed_task}");
         let rolling_back = rollout.state.is_rollback();
         let can_roll_back = rollout.from.is_some_and(|from| self.specs.contains_key(&from));

@@ -8,6 +8,7 @@ use crate::Api;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use axum::http::StatusCode;
+use peer_api_types::{IssueCertResponse, UpdateResponse, Warning, Warnings};
 use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_core::view::ObjectView;
 use peer_identity::ClientName;
@@ -54,7 +55,13 @@ pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
     .await?;
     let (cert, key) = (api.deps.client_cert)(&name, generation).map_err(ApiError::unavailable)?;
     tracing::info!(client = name, "issued an API client certificate");
-    response::ok(&json!({ "Name": name, "CA": &*api.deps.ca, "Cert": cert, "Key": key, "Warnings": warnings }))
+    response::ok(&IssueCertResponse {
+        ca: api.deps.ca.to_string(),
+        cert,
+        key,
+        name,
+        warnings: Warnings::never_null(warnings),
+    })
 }
 
 /// Revokes all existing certificates of a client. Certificates issued later are valid. With
@@ -70,7 +77,7 @@ pub async fn revoke(api: &Api, name: &str, call: &ParsedRequest) -> ApiResult {
     })
     .await?;
     tracing::info!(client = name, "revoked the certificates of an API client");
-    response::ok(&json!({ "Warnings": warnings }))
+    response::ok(&UpdateResponse { warnings: Warnings::never_null(warnings) })
 }
 
 struct ClientUpdate {
@@ -86,7 +93,7 @@ async fn update_client(
     api: &Api,
     name: &str,
     compute: impl Fn(Option<&ObjectView>) -> Result<ClientUpdate, ApiError>,
-) -> Result<(u64, Vec<String>), ApiError> {
+) -> Result<(u64, Vec<Warning>), ApiError> {
     for attempt in 1.. {
         let existing = find(api, name).await?;
         let update = compute(existing.as_ref())?;
@@ -94,7 +101,7 @@ async fn update_client(
             return Ok((update.generation, Vec::new()));
         }
         match write_client(api, name, existing, &update).await {
-            Err(RequestError::OutOfSequence | RequestError::Conflict(_)) if attempt < ATTEMPTS => {}
+            Err(RequestError::OutOfSequence | RequestError::AlreadyExists(_)) if attempt < ATTEMPTS => {}
             result => return Ok((update.generation, result?.warnings)),
         }
     }
@@ -123,9 +130,10 @@ fn validate_name(name: &str) -> Result<String, ApiError> {
     if ClientName::is_valid(name) {
         return Ok(name.to_owned());
     }
-    Err(ApiError::invalid(format!(
-        "Name: {name:?} is not a valid client name: use at most 40 lowercase letters, digits and hyphens"
-    )))
+    Err(ApiError::invalid_field(
+        "Name",
+        format!("{name:?} is not a valid client name: use at most 40 lowercase letters, digits and hyphens"),
+    ))
 }
 
 async fn find(api: &Api, name: &str) -> Result<Option<ObjectView>, ApiError> {

@@ -485,7 +485,9 @@ mod tests {
     fn invalid_time_range_and_filter_are_rejected() {
         let parse = |text: &str| EventParams::parse(&Query::from_uri(&text.parse().unwrap()).unwrap()).map(|_| ());
         let failure = parse("/events?since=5&until=4").unwrap_err();
-        assert_eq!(failure.message, "`since` time (5) cannot be after `until` time (4)");
-        assert!(parse("/events?filters=%7B%22colour%22%3A%5B%22red%22%5D%7D").unwrap_err().message.contains("colour"));
+        assert_eq!(failure.body.message, "`since` time (5) cannot be after `until` time (4)");
+        assert!(
+            parse("/events?filters=%7B%22colour%22%3A%5B%22red%22%5D%7D").unwrap_err().body.message.contains("colour")
+        );
     }
 }

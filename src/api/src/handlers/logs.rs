@@ -60,7 +60,13 @@ pub async fn task_logs(api: &Api, reference: &str, call: &ParsedRequest) -> ApiR
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     let task_and_tty = {
         let all_rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
-        let row = lookup::find(&all_rows, "task", reference, |row| row.id.to_string(), |row| row.name() == reference)?;
+        let row = lookup::find(
+            &all_rows,
+            peer_api_types::ResourceKind::Task,
+            reference,
+            |row| row.id.to_string(),
+            |row| row.name() == reference,
+        )?;
         (row.view.task.id, row.view.spec.as_ref().is_some_and(|spec| spec.task.container.tty))
     };
     stream_logs(api, LogTarget::Task(task_and_tty.0), snapshot, task_and_tty.1, call)
@@ -363,7 +369,9 @@ mod tests {
         assert_eq!(parse_timestamp(&query("since=12.000000001"), "since").unwrap(), 12_000_000_001);
         assert_eq!(parse_timestamp(&query("since=12"), "since").unwrap(), 12_000_000_000);
         assert_eq!(parse_timestamp(&query(""), "since").unwrap(), 0);
-        assert!(parse_timestamp(&query("since=yesterday"), "since").unwrap_err().message.contains("invalid since"));
+        assert!(
+            parse_timestamp(&query("since=yesterday"), "since").unwrap_err().body.message.contains("invalid since")
+        );
         assert_eq!(rfc3339_nanos(1_795_379_847_953_532_810), "2026-11-22T20:37:27.953532810Z");
         assert_eq!(rfc3339_nanos(1_000_000_000), "1970-01-01T00:00:01.000000000Z");
     }
@@ -373,6 +381,6 @@ mod tests {
         let params = LogParams::parse(&query("stdout=1&follow=1&tail=5&details=1"), false).unwrap();
         assert_eq!((params.request.follow, params.request.stderr, params.request.tail), (true, false, Some(5)));
         assert_eq!(LogParams::parse(&query("stdout=1&tail=all"), false).unwrap().request.tail, None);
-        assert!(LogParams::parse(&query("tail=5"), false).unwrap_err().message.contains("at least one stream"));
+        assert!(LogParams::parse(&query("tail=5"), false).unwrap_err().body.message.contains("at least one stream"));
     }
 }

@@ -16,13 +16,13 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::Response;
-use peer_core::io::Request as CoreRequest;
+use peer_api_types::{ErrorBody, ErrorCode, NetworkCreateResponse, ResourceKind, Warning, WarningCode};
+use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::{NodeView, ObjectView};
 use peer_engine::docker::networks::{MTU, NetworkGuard};
 use peer_model::engine::LABEL_NETWORK;
 use peer_model::object::{ObjectKind, PlannedNetwork};
 use peer_model::spec::{HOST_NETWORK, LOCAL_NETWORKS_WARNING, is_in_network};
-use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -89,9 +89,9 @@ fn replace_in_path(mut request: Request, reference: &str, name: &str) -> Request
 }
 
 /// Maps a "network is in use" error to 403, as the engine does.
-fn map_in_use_error(refused: peer_core::io::RequestError) -> ApiError {
-    match refused {
-        peer_core::io::RequestError::Invalid(reason) => ApiError::new(StatusCode::FORBIDDEN, reason),
+fn map_in_use_error(error: RequestError) -> ApiError {
+    match error {
+        RequestError::ObjectInUse { .. } => ApiError::new(StatusCode::FORBIDDEN, error.to_string()),
         other => other.into(),
     }
 }
@@ -104,7 +104,7 @@ async fn forward(api: &Api, segments: &[&str], request: Request) -> ApiResult {
             request::discard(request.into_body()).await;
             match segments {
                 ["networks", reference] if method != "POST" => {
-                    Err(ApiError::not_found(format!("network {reference} not found")))
+                    Err(RequestError::not_found(ResourceKind::Network, reference).into())
                 }
                 _ => router::without_engine(&method, segments),
             }
@@ -119,7 +119,7 @@ async fn networks(api: &Api) -> Result<Vec<ObjectView>, ApiError> {
 async fn find(api: &Api, reference: &str) -> Result<Option<ObjectView>, ApiError> {
     let cluster_networks = networks(api).await?;
     let id = |view: &ObjectView| view.object.id.to_string();
-    match lookup::find(&cluster_networks, "network", reference, id, |view| view.object.name == reference) {
+    match lookup::find(&cluster_networks, ResourceKind::Network, reference, id, |view| view.object.name == reference) {
         Ok(view)
             if id(view) != reference && view.object.name != reference && engine_has_network(api, reference).await =>
         {
@@ -184,12 +184,13 @@ async fn inspect(api: &Api, segments: &[&str], reference: &str, request: Request
         return response::ok(&network(&view));
     }
     if scope == Some("swarm") {
-        let hint = match reference {
-            HOST_NETWORK => return response::ok(&host_network()),
-            "bridge" | "none" => ": services cannot use the bridge or none network; the host network is supported",
-            _ => "",
+        return match reference {
+            HOST_NETWORK => response::ok(&host_network()),
+            "bridge" | "none" => Err(ApiError::not_found(format!(
+                "network {reference} not found: services cannot use the bridge or none network; the host network is supported"
+            ))),
+            _ => Err(RequestError::not_found(ResourceKind::Network, reference).into()),
         };
-        return Err(ApiError::not_found(format!("network {reference} not found{hint}")));
     }
     forward(api, segments, request).await
 }
@@ -295,10 +296,13 @@ async fn ensure_bridges(api: &Api, names: BTreeSet<&str>) -> Result<Option<Netwo
 
 /// Rejects settings that would otherwise fail only when a task uses the network. Returns warnings
 /// for ignored options.
-fn validate_spec(spec: &Value, nodes: &[NodeView]) -> Result<Vec<String>, ApiError> {
+fn validate_spec(spec: &Value, nodes: &[NodeView]) -> Result<Vec<Warning>, ApiError> {
     let driver = spec.pointer("/IPAM/Driver").and_then(Value::as_str).unwrap_or_default();
     if !["", "default"].contains(&driver) {
-        return Err(ApiError::unsupported(format!("IPAM.Driver: {driver:?}: only the default driver is supported")));
+        return Err(ApiError::unsupported_field(
+            "IPAM.Driver",
+            format!("{driver:?}: only the default driver is supported"),
+        ));
     }
     let subnets = spec.pointer("/IPAM/Config").and_then(Value::as_array).into_iter().flatten();
     for subnet in subnets.filter_map(|config| config.get("Subnet")?.as_str()).filter(|subnet| !subnet.is_empty()) {
@@ -314,7 +318,10 @@ fn validate_spec(spec: &Value, nodes: &[NodeView]) -> Result<Vec<String>, ApiErr
         }
     }
     let options = spec.get("Options").and_then(Value::as_object).into_iter().flat_map(|options| options.keys());
-    Ok(options.filter(|key| *key != MTU).map(|key| format!("option {key} has no effect")).collect())
+    Ok(options
+        .filter(|key| *key != MTU)
+        .map(|key| Warning::new(WarningCode::NoEffect, format!("option {key} has no effect")))
+        .collect())
 }
 
 async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
@@ -326,24 +333,29 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     if string_field("Driver") != "overlay" && string_field("Scope") != "swarm" {
         if networks(api).await?.iter().any(|view| view.object.name == string_field("Name")) {
             let reason = format!("network with name {} already exists: it is a cluster network", string_field("Name"));
-            return Err(ApiError::new(StatusCode::CONFLICT, reason));
+            let body = ErrorBody::new(ErrorCode::AlreadyExists, reason)
+                .with_resource(ResourceKind::Network, string_field("Name"));
+            return Err(ApiError::with_body(StatusCode::CONFLICT, body));
         }
         return forward(api, segments, Request::from_parts(parts, Body::from(call.body))).await;
     }
     if string_field("Driver") != "overlay" {
-        return Err(ApiError::unsupported(format!(
-            "Driver: {:?} is not supported for cluster networks: use overlay",
-            string_field("Driver")
-        )));
+        return Err(ApiError::unsupported_field(
+            "Driver",
+            format!("{:?} is not supported for cluster networks: use overlay", string_field("Driver")),
+        ));
     }
     let bool_field = |key: &str| spec.get(key).and_then(Value::as_bool).unwrap_or(false);
     if bool_field("Ingress") {
-        return Err(ApiError::unsupported("Ingress: a peer cluster has no ingress network; published ports need none"));
+        return Err(ApiError::unsupported_field(
+            "Ingress",
+            "a peer cluster has no ingress network; published ports need none",
+        ));
     }
     if bool_field("ConfigOnly")
         || spec.pointer("/ConfigFrom/Network").and_then(Value::as_str).is_some_and(|n| !n.is_empty())
     {
-        return Err(ApiError::unsupported("ConfigOnly: not supported for networks of the cluster"));
+        return Err(ApiError::unsupported_field("ConfigOnly", "not supported for networks of the cluster"));
     }
     let name = string_field("Name");
     if PREDEFINED.contains(&name) {
@@ -354,16 +366,14 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let create_request =
         CoreRequest::CreateObject { kind: ObjectKind::Network, spec_json: call.json_object()?, data: Vec::new() };
     let accepted = api.backend.request(create_request).await?;
-    let mut warning = accepted.warnings;
-    warning.extend(ignored);
-    warning.push(LOCAL_NETWORKS_WARNING.to_owned());
-    #[derive(Serialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct Created {
-        id: String,
-        warning: String,
-    }
-    Ok(response::json(StatusCode::CREATED, &Created { id: accepted.id, warning: warning.join("; ") }))
+    let mut warnings = accepted.warnings;
+    warnings.extend(ignored);
+    warnings.push(Warning::new(WarningCode::NetworksAreLocal, LOCAL_NETWORKS_WARNING));
+    let warning = warnings.iter().map(|warning| warning.message.as_str()).collect::<Vec<_>>().join("; ");
+    Ok(response::json(
+        StatusCode::CREATED,
+        &NetworkCreateResponse { id: accepted.id, warning, peer_warnings: warnings },
+    ))
 }
 
 /// Replaces network names in a service spec with network ids, as the Docker daemon does.

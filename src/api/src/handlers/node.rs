@@ -58,15 +58,17 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let node = lookup::node(&snapshot, node)?;
     let hostname = node.description.as_ref().map_or("", |description| &description.hostname);
     if !spec.name.is_empty() && spec.name != hostname {
-        return Err(ApiError::invalid(format!(
-            "Name: a node's name is its host name ({hostname}), which can't be changed here"
-        )));
+        return Err(ApiError::invalid_field(
+            "Name",
+            format!("a node's name is its host name ({hostname}), which can't be changed here"),
+        ));
     }
     match spec.role.to_ascii_lowercase().as_str() {
         "manager" => {}
         "worker" => {
-            return Err(ApiError::invalid(
-                "Role: there is nothing to demote: every node can lead, and the voters are chosen among the live nodes; \
+            return Err(ApiError::invalid_field(
+                "Role",
+                "there is nothing to demote: every node can lead, and the voters are chosen among the live nodes; \
                  to keep tasks off a node use --availability drain",
             ));
         }
@@ -82,7 +84,7 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
             labels: Some(spec.labels.unwrap_or_default()),
         })
         .await?;
-    response::updated(&accepted)
+    response::updated(accepted)
 }
 
 /// Handles `DELETE /nodes/ID`.
@@ -90,5 +92,5 @@ pub async fn remove(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let force = call.query.flag("force");
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
     let id = lookup::node(&snapshot, node)?.id;
-    response::updated(&api.backend.request(CoreRequest::RemoveNode { id, force }).await?)
+    response::updated(api.backend.request(CoreRequest::RemoveNode { id, force }).await?)
 }

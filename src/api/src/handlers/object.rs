@@ -13,12 +13,12 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use peer_core::io::Request as CoreRequest;
+use peer_api_types::{CompareResponse, ErrorCode, RenewResponse, ServiceRef, VERSION_OF_LABEL, Warnings};
+use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::{ObjectView, ServiceView};
 use peer_model::ids::ObjectId;
 use peer_model::object::{Object, ObjectKind, parse_object_meta, template_driver};
 use peer_model::spec::template;
-use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &["id", "label", "name", "names"];
@@ -55,7 +55,7 @@ pub async fn find(api: &Api, kind: ObjectKind, reference: &str) -> Result<Object
 fn find_in<'a>(objects: &'a [ObjectView], kind: ObjectKind, reference: &str) -> Result<&'a ObjectView, ApiError> {
     lookup::find(
         objects,
-        kind.as_str(),
+        kind.into(),
         reference,
         |view| view.object.id.to_string(),
         |view| view.object.name == reference,
@@ -66,7 +66,7 @@ async fn create(api: &Api, kind: ObjectKind, call: &ParsedRequest) -> ApiResult 
     let (spec, data) = parse_body(kind, call)?;
     let data = prepare_content(api, kind, &spec, data.unwrap_or_default()).await?;
     let accepted = api.backend.request(CoreRequest::CreateObject { kind, spec_json: spec, data }).await?;
-    response::created(&accepted)
+    response::created(accepted)
 }
 
 /// Validates the content and returns it in its stored form. A secret's content is encrypted.
@@ -80,7 +80,7 @@ async fn prepare_content(api: &Api, kind: ObjectKind, spec: &str, data: Vec<u8>)
         return Ok(data);
     }
     let cluster = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.id;
-    let name = parse_object_meta(spec).map_err(ApiError::invalid)?.name;
+    let name = parse_object_meta(spec).map_err(RequestError::from)?.name;
     let encrypted = api.deps.secret_cipher.seal(ObjectId::from_name(cluster, kind, &name), &data);
     encrypted.map_err(|error| ApiError::unavailable(format!("cannot encrypt the secret: {error}")))
 }
@@ -89,14 +89,15 @@ async fn prepare_content(api: &Api, kind: ObjectKind, spec: &str, data: Vec<u8>)
 fn check_template(spec: &str, data: &[u8]) -> Result<(), ApiError> {
     let Some(driver) = template_driver(spec) else { return Ok(()) };
     if driver != "golang" {
-        return Err(ApiError::unsupported(format!("Templating: the driver {driver:?} is not supported: use golang")));
+        return Err(ApiError::unsupported_field(
+            "Templating",
+            format!("the driver {driver:?} is not supported: use golang"),
+        ));
     }
-    let text = std::str::from_utf8(data).map_err(|_| ApiError::invalid("Data: a template must be text (UTF-8)"))?;
-    template::check_content(text).map_err(|reason| ApiError::invalid(format!("Data: {reason}")))
+    let text =
+        std::str::from_utf8(data).map_err(|_| ApiError::invalid_field("Data", "a template must be text (UTF-8)"))?;
+    template::check_content(text).map_err(|reason| ApiError::invalid_field("Data", reason))
 }
-
-/// Label on a later version of a secret or config. Its value is the name of the first version.
-const VERSION_OF: &str = "com.peer.version-of";
 
 /// Stores new content as a new version with its own name, and updates the services that use an
 /// older version. Older versions remain available for rollbacks. Docker's API has no equivalent.
@@ -106,7 +107,7 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
     let objects = api.backend.objects(kind).await?;
     // The first version may have been removed while later versions still exist.
     let is_later_version =
-        |view: &&ObjectView| view.object.labels.get(VERSION_OF).is_some_and(|base| base == reference);
+        |view: &&ObjectView| view.object.labels.get(VERSION_OF_LABEL).is_some_and(|base| base == reference);
     let view = match (
         find_in(&objects, kind, reference),
         objects.iter().filter(is_later_version).max_by_key(|v| v.object.created),
@@ -114,8 +115,8 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
         (Err(failure), Some(newest)) if failure.status == StatusCode::NOT_FOUND => newest,
         (found, _) => found?,
     };
-    let base_name = view.object.labels.get(VERSION_OF).unwrap_or(&view.object.name).clone();
-    let is_version = |object: &Object| match object.labels.get(VERSION_OF) {
+    let base_name = view.object.labels.get(VERSION_OF_LABEL).unwrap_or(&view.object.name).clone();
+    let is_version = |object: &Object| match object.labels.get(VERSION_OF_LABEL) {
         Some(base) => *base == base_name,
         None => object.name == base_name,
     };
@@ -137,8 +138,9 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
             .iter()
             .any(|view| !view.spec.mode.is_job() && uses(view, &|id| id != newest.object.id && old.contains(&id)))
     {
-        let (id, name) = (newest.object.id.to_string(), &newest.object.name);
-        return response::ok(&json!({ "ID": id, "Name": name, "Services": [], "Warnings": [], "Unchanged": true }));
+        let (id, name) = (newest.object.id.to_string(), newest.object.name.clone());
+        let warnings = Warnings::never_null(Vec::new());
+        return response::ok(&RenewResponse { id, name, services: Vec::new(), unchanged: true, warnings });
     }
     let taken = |name: &str| objects.iter().any(|view| view.object.name == name);
     // Use a number above all existing ones. The highest number must identify the newest version,
@@ -152,7 +154,7 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
     let request_labels: Option<BTreeMap<String, String>> =
         request_spec.get("Labels").and_then(|text| serde_json::from_str(text).ok());
     let mut labels = request_labels.unwrap_or_else(|| view.object.labels.clone());
-    labels.insert(VERSION_OF.to_owned(), base_name);
+    labels.insert(VERSION_OF_LABEL.to_owned(), base_name);
     spec.set("Name", &name);
     spec.set("Labels", &labels);
     // Keep the previous value if the request omits the field. An explicit `null` clears it.
@@ -163,12 +165,13 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
     let data = prepare_content(api, kind, &spec_json, data.unwrap_or_default()).await?;
     let accepted = api.backend.request(CoreRequest::RotateObject { kind, old, spec_json, data }).await?;
     let services = api.backend.snapshot(SnapshotScope::SERVICES).await?.services;
-    let services: Vec<Value> = services
+    let services = services
         .iter()
         .filter(|view| uses(view, &|id| id.to_string() == accepted.id))
-        .map(|view| json!({ "ID": view.service.id.to_string(), "Name": view.service.name }))
+        .map(|view| ServiceRef { id: view.service.id.to_string(), name: view.service.name.clone() })
         .collect();
-    response::ok(&json!({ "ID": accepted.id, "Name": name, "Services": services, "Warnings": accepted.warnings }))
+    let warnings = Warnings::never_null(accepted.warnings);
+    response::ok(&RenewResponse { id: accepted.id, name, services, unchanged: false, warnings })
 }
 
 /// Reports whether the request's content equals the stored content. Clients need this because they
@@ -176,7 +179,7 @@ pub async fn renew(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRe
 pub async fn compare(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedRequest) -> ApiResult {
     let (_, data) = parse_body(kind, call)?;
     let view = find(api, kind, reference).await?;
-    response::ok(&json!({ "Same": content_equals(api, &view, &data.unwrap_or_default())? }))
+    response::ok(&CompareResponse { same: content_equals(api, &view, &data.unwrap_or_default())? })
 }
 
 /// Updates the labels, which is the only change that Docker allows. The request may repeat the
@@ -194,10 +197,10 @@ async fn update(api: &Api, kind: ObjectKind, reference: &str, call: &ParsedReque
         let (kind_name, name) = (kind.as_str(), &view.object.name);
         return Err(ApiError::invalid(format!(
             "only updates to Labels are allowed: the content of {kind_name} {name} cannot change; create one with another name and update the services to use it"
-        )));
+        )).with_code(ErrorCode::ImmutableContent));
     }
     response::updated(
-        &api.backend.request(CoreRequest::UpdateObject { kind, id: view.object.id, version, spec_json }).await?,
+        api.backend.request(CoreRequest::UpdateObject { kind, id: view.object.id, version, spec_json }).await?,
     )
 }
 
@@ -230,14 +233,18 @@ fn parse_body(kind: ObjectKind, call: &ParsedRequest) -> Result<(String, Option<
     let text = call.json_object()?;
     let mut spec = RawObject::parse(&text).ok_or_else(|| ApiError::invalid("invalid JSON: expected an object"))?;
     if spec.get("Driver").is_some_and(|text| text != "{}") {
-        return Err(ApiError::unsupported(format!("Driver: drivers of {}s are not supported", kind.as_str())));
+        return Err(ApiError::unsupported_field("Driver", format!("drivers of {}s are not supported", kind.as_str())));
     }
     let data = match spec.take("Data").filter(|text| text != "null") {
         None => None,
         Some(text) => {
             let base64: String =
-                serde_json::from_str(&text).map_err(|_| ApiError::invalid("Data: expected a base64 string"))?;
-            Some(STANDARD.decode(base64).map_err(|error| ApiError::invalid(format!("Data: not base64: {error}")))?)
+                serde_json::from_str(&text).map_err(|_| ApiError::invalid_field("Data", "expected a base64 string"))?;
+            Some(
+                STANDARD
+                    .decode(base64)
+                    .map_err(|error| ApiError::invalid_field("Data", format!("not base64: {error}")))?,
+            )
         }
     };
     let spec = serde_json::to_string(&spec).map_err(|error| ApiError::invalid(error.to_string()))?;

@@ -28,10 +28,11 @@ pub async fn token(api: &Api) -> ApiResult {
 pub async fn rotate_token(api: &Api) -> ApiResult {
     let accepted = rotate(api).await?;
     let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
-    response::ok(&json!({
-        "Token": (api.deps.token)(&snapshot.cluster.join_secret),
-        "Warnings": accepted.warnings,
-    }))
+    let token = (api.deps.token)(&snapshot.cluster.join_secret);
+    response::ok(&peer_api_types::RotateTokenResponse {
+        token,
+        warnings: peer_api_types::Warnings::never_null(accepted.warnings),
+    })
 }
 
 /// Replaces the cluster's join secret, which invalidates the old join token.
@@ -96,7 +97,7 @@ pub async fn rollback(api: &Api, service: &str, call: &ParsedRequest) -> ApiResu
         None => None,
     };
     let version = query.optional_version("service", view.index)?;
-    response::updated(&api.backend.request(CoreRequest::RollbackService { id, version, to }).await?)
+    response::updated(api.backend.request(CoreRequest::RollbackService { id, version, to }).await?)
 }
 
 fn find_revision(revisions: &[RevisionView], service: &str, reference: &str) -> Result<RevisionId, ApiError> {
@@ -136,12 +137,12 @@ pub fn dashboard(api: &Api) -> ApiResult {
 /// Forms a new voter set from the live nodes. The client is responsible for warning the operator
 /// first.
 pub async fn recover(api: &Api) -> ApiResult {
-    response::updated(&api.backend.request(CoreRequest::Recover).await?)
+    response::updated(api.backend.request(CoreRequest::Recover).await?)
 }
 
 /// Handles `POST /peer/stop`: stops the agent.
 pub async fn stop(api: &Api) -> ApiResult {
-    response::updated(&api.backend.request(CoreRequest::Stop).await?)
+    response::updated(api.backend.request(CoreRequest::Stop).await?)
 }
 
 #[cfg(test)]
@@ -154,7 +155,7 @@ mod tests {
         let mut revisions = views::revisions(&views::service("web", 2));
         assert_eq!(find_revision(&revisions, "web", "1").unwrap(), revisions[0].revision.id);
         revisions[1].revision.id = RevisionId { author: views::node_id(2), ..revisions[0].revision.id };
-        let message = find_revision(&revisions, "web", "1").unwrap_err().message;
+        let message = find_revision(&revisions, "web", "1").unwrap_err().body.message;
         for view in &revisions {
             let change = change_id(view.revision.id);
             assert!(message.contains(&change), "{message}");

@@ -61,7 +61,7 @@ fn ensure_name(spec_json: String) -> String {
 pub async fn create(api: &Api, call: &ParsedRequest) -> ApiResult {
     let auth = call.registry_auth()?;
     let spec_json = network::resolve_network_ids(api, ensure_name(call.json_object()?)).await?;
-    response::created(&api.backend.request(CoreRequest::CreateService { spec_json, auth }).await?)
+    response::created(api.backend.request(CoreRequest::CreateService { spec_json, auth }).await?)
 }
 
 /// Handles `POST /services/ID/update`. `registryAuthFrom` is ignored: a request without credentials
@@ -84,12 +84,12 @@ pub async fn update(api: &Api, service: &str, call: &ParsedRequest) -> ApiResult
         let spec_json = network::resolve_network_ids(api, call.json_object()?).await?;
         CoreRequest::UpdateService { id, version, spec_json, auth }
     };
-    response::updated(&api.backend.request(request).await?)
+    response::updated(api.backend.request(request).await?)
 }
 
 /// Handles `DELETE /services/ID`.
 pub async fn remove(api: &Api, service: &str) -> ApiResult {
     let snapshot = snapshot(api).await?;
     let id = lookup::service(&snapshot, service)?.service.id;
-    response::updated(&api.backend.request(CoreRequest::RemoveService { id }).await?)
+    response::updated(api.backend.request(CoreRequest::RemoveService { id }).await?)
 }

@@ -6,7 +6,7 @@ use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::standby::{TASK_HISTORY, UNSUPPORTED_SETTINGS};
 use crate::{Api, handlers::peer, render};
-use peer_core::io::{Request as CoreRequest, RequestError};
+use peer_core::io::Request as CoreRequest;
 use serde_json::{Value, json};
 
 /// Handles `GET /swarm`.
@@ -20,7 +20,7 @@ pub async fn inspect(api: &Api) -> ApiResult {
 pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
     if query.flag("rotateWorkerToken") || query.flag("rotateManagerToken") {
-        return response::updated(&peer::rotate(api).await?);
+        return response::updated(peer::rotate(api).await?);
     }
     if requests_ca_rotation(call) {
         return Err(ApiError::unsupported(
@@ -44,7 +44,7 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     let Some(limit) = limit.as_u64().and_then(|limit| usize::try_from(limit).ok()) else {
         return Err(ApiError::invalid(format!("--task-history-limit: expected a non-negative integer, got {limit}")));
     };
-    response::updated(&api.backend.request(CoreRequest::SetTaskHistoryLimit { tasks: limit.saturating_sub(1) }).await?)
+    response::updated(api.backend.request(CoreRequest::SetTaskHistoryLimit { tasks: limit.saturating_sub(1) }).await?)
 }
 
 /// Detects `docker swarm ca --rotate`, which sends a non-zero `ForceRotate` or a new certificate.
@@ -76,9 +76,12 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
     }
     let id = api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.node;
     match api.backend.request(CoreRequest::RemoveNode { id, force: true }).await {
-        Ok(accepted) => response::updated(&accepted),
+        Ok(accepted) => response::updated(accepted),
         // The agent shut down before it replied, so the node has left.
-        Err(RequestError::Unavailable(_)) if api.backend.snapshot(SnapshotScope::CLUSTER).await.is_err() => {
+        Err(error)
+            if error.code() == peer_api_types::ErrorCode::Unavailable
+                && api.backend.snapshot(SnapshotScope::CLUSTER).await.is_err() =>
+        {
             response::ok(&json!({}))
         }
         Err(refused) => Err(refused.into()),

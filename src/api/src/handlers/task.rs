@@ -127,6 +127,12 @@ fn nodes(filters: &Filters, snapshot: &Snapshot) -> Result<Option<BTreeSet<NodeI
 pub async fn inspect(api: &Api, reference: &str) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope { tasks: true, ..SnapshotScope::CLUSTER }).await?;
     let rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
-    let row = lookup::find(&rows, "task", reference, |row| row.id.to_string(), |row| row.name() == reference)?;
+    let row = lookup::find(
+        &rows,
+        peer_api_types::ResourceKind::Task,
+        reference,
+        |row| row.id.to_string(),
+        |row| row.name() == reference,
+    )?;
     response::ok(&task(row, &mut TemplateCache::default()))
 }

@@ -3,7 +3,8 @@
 use super::Version;
 use super::node::{liveness, state};
 use crate::backend::Snapshot;
-use peer_core::view::{NodeView, TaskView};
+use peer_api_types::PendingWrite;
+use peer_core::view::{NodeView, PendingNote, ServiceView, TaskView};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::task::TaskPhase;
@@ -170,7 +171,7 @@ pub struct Status<'a> {
     /// Tasks on down nodes whose last known state is not terminal.
     tasks_on_down_nodes: usize,
     /// Changes that a majority of the voters has not acknowledged yet.
-    pending: Vec<PendingChange<'a>>,
+    pending: Vec<PendingWrite>,
     records: usize,
     refused_records: u64,
     warnings: Vec<String>,
@@ -205,27 +206,19 @@ struct NodeCounts {
     down: usize,
 }
 
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct PendingChange<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    service: Option<&'a str>,
-    /// Names the changed object if it is not a service, for example "secret key".
-    #[serde(skip_serializing_if = "Option::is_none")]
-    change: Option<&'a str>,
-    reason: &'a str,
-}
-
 /// Renders `/peer/status`. `mesh` is a description of the data plane.
 pub fn status<'a>(snapshot: &'a Snapshot, agent_version: &'a str, mesh: &'a str) -> Status<'a> {
     let cluster = &snapshot.cluster;
     let count_in_state = |node_state: &str| snapshot.nodes.iter().filter(|node| state(node) == node_state).count();
     let is_local = |view: &TaskView| view.task.node == Some(cluster.node);
-    let pending = |view: &'a peer_core::view::ServiceView| {
-        view.pending.as_deref().map(|reason| PendingChange { service: Some(&view.service.name), change: None, reason })
+    let pending_write = |service, change, note: PendingNote| PendingWrite {
+        service,
+        change,
+        reason: note.to_string(),
+        detail: note.detail(),
     };
-    let others =
-        snapshot.pending.iter().map(|(change, reason)| PendingChange { service: None, change: Some(change), reason });
+    let pending = |view: &ServiceView| Some(pending_write(Some(view.service.name.clone()), None, view.pending?));
+    let others = snapshot.pending.iter().map(|(change, note)| pending_write(None, Some(change.clone()), *note));
     Status {
         cluster_id: cluster.id.to_string(),
         created_at: cluster.created.rfc3339(),
@@ -314,14 +307,15 @@ mod tests {
         assert_eq!(serde_json::to_value(swarm(&snapshot, "PEM")).unwrap()["Error"], "");
         snapshot.nodes[1].description.as_mut().unwrap().blocked_ports.insert(7373, "address in use".to_owned());
         snapshot.cluster.has_quorum = false;
-        snapshot.services[0].pending = Some("held by 1 of 3 nodes".to_owned());
-        snapshot.pending = vec![("node web3".to_owned(), "held by 1 of 3 nodes".to_owned())];
+        snapshot.services[0].pending = Some(views::PENDING);
+        snapshot.pending = vec![("node web3".to_owned(), views::PENDING)];
         let status = serde_json::to_value(status(&snapshot, "0.1.0", "in userspace")).unwrap();
         assert!(status["Warnings"][0].as_str().unwrap().contains("peer cluster recover"));
         assert_eq!(status["Warnings"][1], "published port 7373 can't be opened on node2: address in use");
         assert_eq!(
             status["Pending"],
-            json!([{ "Service": "web", "Reason": "held by 1 of 3 nodes" }, { "Change": "node web3", "Reason": "held by 1 of 3 nodes" }])
+            json!([{ "Service": "web", "Reason": "pending: held by 1 of 3 nodes", "Detail": "held by 1 of 3 nodes" },
+                { "Change": "node web3", "Reason": "pending: held by 1 of 3 nodes", "Detail": "held by 1 of 3 nodes" }])
         );
         assert_eq!(status["Leader"]["Hostname"], "node1");
         assert_eq!(status["Leader"]["Term"], 7);

@@ -2,6 +2,7 @@
 
 use super::raw_object::RawObject;
 use super::{Port, Version, spec};
+use peer_api_types::UpdateStatus;
 use peer_core::view::ServiceView;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::PublishedPort;
@@ -28,7 +29,9 @@ pub struct Service<'a> {
     job_status: Option<JobStatus>,
     /// Extension: set until a majority of the voters has acknowledged the last write.
     #[serde(skip_serializing_if = "Option::is_none")]
-    peer_pending: Option<&'a str>,
+    peer_pending: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    peer_pending_detail: Option<String>,
     /// Extension: one message for each published port that routes to another service.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     peer_port_conflicts: Vec<&'a str>,
@@ -40,16 +43,6 @@ struct Endpoint<'a> {
     spec: RawObject,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ports: Vec<Port<'a>>,
-}
-
-#[derive(Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct UpdateStatus {
-    state: &'static str,
-    started_at: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    completed_at: Option<String>,
-    message: String,
 }
 
 #[derive(Debug, Serialize)]
@@ -89,7 +82,8 @@ pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> 
             job_iteration: view.effective.hlc.into(),
             last_execution: view.effective.hlc.wall().rfc3339(),
         }),
-        peer_pending: view.pending.as_deref(),
+        peer_pending: view.pending.map(|note| note.to_string()),
+        peer_pending_detail: view.pending.map(|note| note.detail()),
         peer_port_conflicts: view.port_conflicts.values().map(String::as_str).collect(),
     }
 }
@@ -102,14 +96,15 @@ fn endpoint<'a>(spec: &RawObject, ports: &'a [PublishedPort]) -> Endpoint<'a> {
 /// Returns the status of the current spec's rollout. An earlier rollout must be hidden, because the
 /// docker CLI would treat its `completed` state as the end of the update that it just sent.
 fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
-    if let Some(reason) = view.pending.as_deref().filter(|_| view.awaits_quorum) {
+    if let Some(reason) = view.pending.filter(|_| view.awaits_quorum) {
         // Report "paused". Otherwise the docker CLI would wait until the quorum returns.
         let state = reported_state(RolloutState::Paused, view.service.rolled_back);
         return Some(UpdateStatus {
-            state: state.as_str(),
-            started_at: view.service.updated.rfc3339(),
+            state: state.as_str().into(),
+            started_at: Some(view.service.updated.rfc3339()),
             completed_at: None,
             message: format!("{reason}; it will be applied when a majority of the voters is reachable"),
+            peer_failed_task_id: None,
         });
     }
     let rollout = view.rollout.as_ref().filter(|rollout| rollout.to == view.service.current)?;
@@ -119,10 +114,11 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
     }
     let state = reported_state(rollout.state, view.service.rolled_back);
     Some(UpdateStatus {
-        state: state.as_str(),
-        started_at: rollout.started.rfc3339(),
+        state: state.as_str().into(),
+        started_at: Some(rollout.started.rfc3339()),
         completed_at: rollout.completed.map(|at| at.rfc3339()),
         message: if rollout.message.is_empty() { default_message(state).to_owned() } else { rollout.message.clone() },
+        peer_failed_task_id: rollout.failed_task().map(|task| task.to_string()),
     })
 }
 
@@ -183,7 +179,7 @@ mod tests {
     #[test]
     fn change_without_quorum_is_reported_paused() {
         let mut view = views::service("web", 2);
-        view.pending = Some("pending: held by 1 of 3 nodes".to_owned());
+        view.pending = Some(views::PENDING);
         assert_eq!(rendered(&view).get("UpdateStatus"), None, "the voters may still respond");
         view.awaits_quorum = true;
         let status = &rendered(&view)["UpdateStatus"];

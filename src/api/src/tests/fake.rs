@@ -3,7 +3,7 @@
 use super::views;
 use crate::backend::{Backend, Snapshot, SnapshotScope};
 use futures_util::future::{BoxFuture, ready};
-use peer_core::io::{Reply, Request, RequestError, WriteReceipt};
+use peer_core::io::{Reply, Request, RequestError, ResourceKind, WriteReceipt};
 use peer_core::view::{ObjectView, RevisionView, ServiceView};
 use peer_model::ids::ServiceId;
 use peer_model::object::ObjectKind;
@@ -42,10 +42,7 @@ impl FakeAgent {
             Request::CreateService { spec_json, .. } => {
                 let mut view = views::service(spec_name(&spec_json).as_str(), 1);
                 if state.services.iter().any(|known| known.service.id == view.service.id) {
-                    return Err(RequestError::Conflict(format!(
-                        "rpc error: code = AlreadyExists desc = name conflicts with an existing object: service {} already exists",
-                        view.service.name
-                    )));
+                    return Err(RequestError::already_exists(ResourceKind::Service, &view.service.name));
                 }
                 set_spec(&mut view, spec_json);
                 converge_tasks(state, &view);
@@ -72,7 +69,7 @@ impl FakeAgent {
                 let view = views::object(kind, &spec_json, &data);
                 let mut objects = self.objects.lock().unwrap();
                 if objects.iter().any(|known| known.object.id == view.object.id) {
-                    return Err(RequestError::Conflict(format!("{} already exists", view.object.name)));
+                    return Err(RequestError::already_exists(kind, &view.object.name));
                 }
                 objects.push(view.clone());
                 accept(view.object.id.to_string(), view.index)
@@ -87,20 +84,21 @@ impl FakeAgent {
                 view.index.0 += 1;
                 accept(id.to_string(), view.index)
             }
-            Request::RemoveObject { id, .. } => {
+            Request::RemoveObject { kind, id } => {
                 let id_text = id.to_string();
                 if let Some(user) = state.services.iter().find(|s| s.spec_json.contains(&id_text)) {
-                    return Err(RequestError::Invalid(format!(
-                        "in use by the following service: {}",
-                        user.service.name
-                    )));
+                    return Err(RequestError::ObjectInUse {
+                        kind,
+                        name: id_text,
+                        services: vec![user.service.name.clone()],
+                    });
                 }
                 self.objects.lock().unwrap().retain(|view| view.object.id != id);
                 accept(id.to_string(), Hlc(0))
             }
             Request::UpdateNode { id, version, availability, labels } => {
                 let Some(node) = state.nodes.iter_mut().find(|node| node.id == id) else {
-                    return Err(RequestError::NotFound(format!("node {id} not found")));
+                    return Err(RequestError::not_found(ResourceKind::Node, id));
                 };
                 if version.is_some_and(|version| version != node.index) {
                     return Err(RequestError::OutOfSequence);
@@ -110,9 +108,7 @@ impl FakeAgent {
                 node.index.0 += 1;
                 accept(id.to_string(), node.index)
             }
-            Request::RemoveNode { id, force: false } => {
-                Err(RequestError::Invalid(format!("node {id} is not down and can't be removed")))
-            }
+            Request::RemoveNode { id, force: false } => Err(RequestError::NodeNotDown { hostname: id.to_string() }),
             Request::RemoveNode { id, .. } => {
                 state.nodes.retain(|node| node.id != id);
                 accept(id.to_string(), Hlc(0))
@@ -163,7 +159,7 @@ fn update_service(
     edit: impl FnOnce(&mut ServiceView),
 ) -> Reply {
     let Some(position) = state.services.iter().position(|view| view.service.id == id) else {
-        return Err(RequestError::NotFound(format!("service {id} not found")));
+        return Err(RequestError::not_found(ResourceKind::Service, id));
     };
     let mut view = state.services[position].clone();
     if version.is_some_and(|version| version != view.index) {

@@ -4,7 +4,7 @@ use super::{Server, views};
 use axum::body::Body;
 use axum::http::{HeaderMap, Request, StatusCode};
 use hyper_util::rt::TokioIo;
-use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
+use peer_core::io::{Request as CoreRequest, RequestError, ResourceKind, Warning, WarningCode, WriteReceipt};
 use peer_core::view::NodeView;
 use peer_model::ids::TaskId;
 use peer_model::limits::MAX_API_BODY_BYTES;
@@ -247,23 +247,47 @@ async fn service_update_requires_current_version() {
 #[tokio::test]
 async fn agent_errors_and_warnings_reach_client() {
     let server = Server::start(None).await;
-    for (refused, status) in [
-        (RequestError::NotFound("a".to_owned()), StatusCode::NOT_FOUND),
-        (RequestError::Conflict("b".to_owned()), StatusCode::CONFLICT),
-        (RequestError::Invalid("c".to_owned()), StatusCode::BAD_REQUEST),
-        (RequestError::Unavailable("d".to_owned()), StatusCode::SERVICE_UNAVAILABLE),
+    for (error, status, body) in [
+        (
+            RequestError::not_found(ResourceKind::Node, "a"),
+            StatusCode::NOT_FOUND,
+            json!({ "message": "node a not found", "PeerCode": "not_found",
+                "PeerResource": { "Kind": "node", "Name": "a" } }),
+        ),
+        (
+            RequestError::already_exists(ResourceKind::Secret, "b"),
+            StatusCode::CONFLICT,
+            json!({ "message": "rpc error: code = AlreadyExists desc = secret b already exists",
+                "PeerCode": "already_exists", "PeerResource": { "Kind": "secret", "Name": "b" },
+                "PeerDetail": "secret b already exists" }),
+        ),
+        (
+            RequestError::invalid_field("Mode", "c"),
+            StatusCode::BAD_REQUEST,
+            json!({ "message": "Mode: c", "PeerCode": "invalid_argument", "PeerField": "Mode" }),
+        ),
+        (
+            RequestError::Stopping,
+            StatusCode::SERVICE_UNAVAILABLE,
+            json!({ "message": "the agent is stopping", "PeerCode": "unavailable" }),
+        ),
     ] {
-        *server.agent.next_reply.lock().unwrap() = Some(Err(refused.clone()));
+        *server.agent.next_reply.lock().unwrap() = Some(Err(error));
         let response = server.call("DELETE", "/services/web", Body::empty()).await;
-        assert_eq!((response.status, response.message()), (status, refused.to_string()));
+        assert_eq!((response.status, response.json()), (status, body));
     }
-    let warnings = vec!["pending: held by 1 of 3 nodes".to_owned()];
-    *server.agent.next_reply.lock().unwrap() =
-        Some(Ok(WriteReceipt { id: "x".to_owned(), index: Hlc(1), warnings: warnings.clone() }));
+    let text = "pending: held by 1 of 3 nodes";
+    let warnings = vec![Warning::new(WarningCode::Pending, text)];
+    *server.agent.next_reply.lock().unwrap() = Some(Ok(WriteReceipt { id: "x".to_owned(), index: Hlc(1), warnings }));
     let response = server.call("POST", "/services/create", "{}").await;
-    assert_eq!(response.json(), json!({ "ID": "x", "Warnings": warnings }));
-    server.agent.state.lock().unwrap().services[0].pending = Some("held by 1 of 3 nodes".to_owned());
-    assert_eq!(server.get("/services/web").await.json()["PeerPending"], "held by 1 of 3 nodes");
+    assert_eq!(
+        response.json(),
+        json!({ "ID": "x", "Warnings": [text], "PeerWarnings": [{ "Code": "pending", "Message": text }] })
+    );
+    server.agent.state.lock().unwrap().services[0].pending = Some(views::PENDING);
+    let service = server.get("/services/web").await.json();
+    assert_eq!(service["PeerPending"], text);
+    assert_eq!(service["PeerPendingDetail"], "held by 1 of 3 nodes");
     server.stop().await;
 }
 

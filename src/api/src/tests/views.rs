@@ -18,6 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub const NOW: WallTime = WallTime(1_780_000_000_000);
+/// A write that one of three nodes has stored.
+pub const PENDING: peer_core::view::PendingNote = peer_core::view::PendingNote { stored_on: 1, nodes: 3 };
 pub const CLUSTER: ClusterId = ClusterId::from_u128(42);
 
 /// Puts `n` in the high bits, so that shortened ids differ.

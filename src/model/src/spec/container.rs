@@ -5,6 +5,7 @@ use super::references::parse_file_refs;
 use super::{
     ContainerSpec, DnsConfig, HardwareAccess, Healthcheck, Mount, MountKind, SpecError, Ulimit, image, template,
 };
+use peer_api_types::{Warning, WarningCode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,7 +15,7 @@ const MIN_HEALTH_DURATION: Duration = Duration::from_millis(1);
 
 /// Parses a `ContainerSpec`. The caller fills in the networks and the settings that come from
 /// service labels.
-pub(super) fn parse_container(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<ContainerSpec, SpecError> {
+pub(super) fn parse_container(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<ContainerSpec, SpecError> {
     reject_unsupported(field)?;
     Ok(ContainerSpec {
         image: parse_image(&field.field("Image")?)?,
@@ -217,7 +218,7 @@ fn oom_score_adj(field: &JsonCursor<'_>) -> Result<i64, SpecError> {
     }
 }
 
-fn mounts(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<Vec<Mount>, SpecError> {
+fn mounts(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<Vec<Mount>, SpecError> {
     let mut targets = BTreeSet::new();
     let mut out = Vec::new();
     for item in field.items()? {
@@ -236,7 +237,7 @@ fn path_components(path: &str) -> Vec<&str> {
     path.split('/').filter(|part| !part.is_empty() && *part != ".").collect()
 }
 
-fn mount(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<Mount, SpecError> {
+fn mount(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<Mount, SpecError> {
     let kind = mount_kind(&field.field("Type")?)?;
     let target = field.field("Target")?;
     let path = target.text()?;
@@ -313,7 +314,7 @@ fn mount_source(field: &JsonCursor<'_>, kind: MountKind) -> Result<Option<String
 fn mount_options(
     field: &JsonCursor<'_>,
     kind: MountKind,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Warning>,
 ) -> Result<BTreeMap<String, serde_json::Value>, SpecError> {
     let own_key = match kind {
         MountKind::Bind => "BindOptions",
@@ -330,7 +331,7 @@ fn mount_options(
         if key == own_key {
             out.insert(key.to_owned(), raw.clone());
         } else if options.is_set() {
-            warnings.push(options.warning("ignored: the mount has a different type"));
+            warnings.push(options.warning(WarningCode::NoEffect, "ignored: the mount has a different type"));
         }
     }
     Ok(out)

@@ -8,6 +8,7 @@
 //!   `Healthcheck`).
 
 use super::SpecError;
+use peer_api_types::{Warning, WarningCode};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,9 +66,9 @@ impl<'j> JsonCursor<'j> {
         self.error(format!("expected {expected}, found {}", self.value.map_or("nothing", type_name)))
     }
 
-    /// Returns a warning for this field, in the form "path: text".
-    pub fn warning(&self, text: &str) -> String {
-        format!("{}: {text}", self.path)
+    /// Returns a warning for this field.
+    pub fn warning(&self, code: WarningCode, reason: &str) -> Warning {
+        Warning::for_field(code, &self.path, reason)
     }
 
     /// Returns true if the field exists and is not null.

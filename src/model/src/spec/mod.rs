@@ -18,7 +18,7 @@ pub mod template;
 pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, parse_stop_after_disconnect};
 pub use defaults::{is_unnamed, with_all_defaults, with_name, with_replaced_file_refs, with_required_defaults};
 pub use devices::HardwareAccess;
-pub use parse::{SpecError, parse, parse_with_warnings, warnings};
+pub use parse::{SpecError, parse, parse_with_warnings};
 pub use placement::is_in_network;
 pub use port_options::{AppProtocol, PortOptions, ProxyProtocol};
 pub use references::{HOST_NETWORK, LOCAL_NETWORKS_WARNING, target_path};

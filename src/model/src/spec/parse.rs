@@ -17,6 +17,7 @@ use super::{
 };
 use crate::generic_resources::{self, GenericResources};
 use crate::limits::{MAX_REPLICAS, MAX_SPEC_BYTES};
+use peer_api_types::{Warning, WarningCode};
 use std::collections::BTreeSet;
 
 /// An invalid field in a service spec.
@@ -43,14 +44,8 @@ pub fn parse(json: &str) -> Result<ServiceSpec, SpecError> {
     parse_with_warnings(json).map(|(spec, _)| spec)
 }
 
-/// Returns a warning of the form "field: message" for each setting that has no effect. Returns no
-/// warnings for an invalid spec.
-pub fn warnings(json: &str) -> Vec<String> {
-    parse_with_warnings(json).map(|(_, warnings)| warnings).unwrap_or_default()
-}
-
-/// Combines [`parse()`] and [`warnings`] in one pass.
-pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<String>), SpecError> {
+/// Like [`parse()`], and also returns a warning for each setting that has no effect.
+pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<Warning>), SpecError> {
     let spec_error = |reason: String| SpecError { field: "ServiceSpec".to_owned(), reason };
     if json.len() > MAX_SPEC_BYTES {
         return Err(spec_error(format!("{} bytes, more than the {MAX_SPEC_BYTES} allowed", json.len())));
@@ -65,7 +60,7 @@ pub fn parse_with_warnings(json: &str) -> Result<(ServiceSpec, Vec<String>), Spe
     Ok((spec, warnings))
 }
 
-fn parse_service(root: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<ServiceSpec, SpecError> {
+fn parse_service(root: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<ServiceSpec, SpecError> {
     root.field("Networks")?.reject_if_set("networks outside of TaskTemplate are")?;
     let mut spec = ServiceSpec {
         name: parse_name(&root.field("Name")?)?,
@@ -85,12 +80,16 @@ fn parse_service(root: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<Se
         let field = || format!("Labels.{key}");
         match PortOptions::check_label(key, value, &spec.ports) {
             Ok(None) => {}
-            Ok(Some(warning)) => warnings.push(format!("{}: {warning}", field())),
+            Ok(Some(warning)) => warnings.push(Warning::for_field(WarningCode::NoEffect, &field(), &warning)),
             Err(reason) => return Err(SpecError { field: field(), reason }),
         }
     }
     if matches!(spec.mode, Mode::Global | Mode::GlobalJob) && spec.task.placement.max_replicas > 0 {
-        warnings.push("TaskTemplate.Placement.MaxReplicas: has no effect on a global service".to_owned());
+        warnings.push(Warning::for_field(
+            WarningCode::NoEffect,
+            "TaskTemplate.Placement.MaxReplicas",
+            "has no effect on a global service",
+        ));
     }
     if spec.mode.is_job() {
         return apply_job_rules(root, spec, warnings);
@@ -143,14 +142,18 @@ fn parse_name(field: &JsonCursor<'_>) -> Result<String, SpecError> {
 fn apply_job_rules(
     root: &JsonCursor<'_>,
     mut spec: ServiceSpec,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Warning>,
 ) -> Result<ServiceSpec, SpecError> {
     if spec.task.restart.condition == RestartCondition::Any {
         spec.task.restart.condition = RestartCondition::OnFailure;
     }
     for config in ["UpdateConfig", "RollbackConfig"] {
         if root.field(config)?.is_object()? {
-            warnings.push(format!("{config}: has no effect on a job: an update runs it again"));
+            warnings.push(Warning::for_field(
+                WarningCode::NoEffect,
+                config,
+                "has no effect on a job: an update runs it again",
+            ));
         }
     }
     Ok(spec)
@@ -184,7 +187,7 @@ fn parse_mode(field: &JsonCursor<'_>) -> Result<Mode, SpecError> {
     })
 }
 
-fn parse_task(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<TaskSpec, SpecError> {
+fn parse_task(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<TaskSpec, SpecError> {
     field.field("PluginSpec")?.reject_if_set("plugin services are")?;
     field.field("NetworkAttachmentSpec")?.reject_if_set("network attachments are")?;
     let runtime = field.field("Runtime")?;
@@ -206,12 +209,12 @@ fn parse_task(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<Task
     })
 }
 
-fn parse_resources(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<Resources, SpecError> {
+fn parse_resources(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<Resources, SpecError> {
     let (limits, reservations) = (field.field("Limits")?, field.field("Reservations")?);
     for key in ["SwapBytes", "MemorySwappiness"] {
         let swap = field.field(key)?;
         if swap.is_present() {
-            warnings.push(swap.warning("has no effect yet"));
+            warnings.push(swap.warning(WarningCode::NoEffect, "has no effect yet"));
         }
     }
     Ok(Resources {
@@ -305,11 +308,15 @@ fn parse_update_config(field: &JsonCursor<'_>) -> Result<UpdateConfig, SpecError
 
 /// Parses a rollback config. A rollback cannot be rolled back. Like Swarm, this accepts the failure
 /// action `rollback` and pauses instead. It also adds a warning.
-fn parse_rollback_config(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<UpdateConfig, SpecError> {
+fn parse_rollback_config(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<UpdateConfig, SpecError> {
     let mut config = parse_update_config(field)?;
     if config.failure_action == FailureAction::Rollback {
         config.failure_action = FailureAction::Pause;
-        warnings.push(field.field("FailureAction")?.warning("a failing rollback is paused, not rolled back"));
+        warnings.push(
+            field
+                .field("FailureAction")?
+                .warning(WarningCode::NoEffect, "a failing rollback is paused, not rolled back"),
+        );
     }
     Ok(config)
 }
@@ -320,7 +327,7 @@ enum EndpointMode {
     DnsRr,
 }
 
-fn parse_endpoint(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<Vec<PublishedPort>, SpecError> {
+fn parse_endpoint(field: &JsonCursor<'_>, warnings: &mut Vec<Warning>) -> Result<Vec<PublishedPort>, SpecError> {
     let mode_field = field.field("Mode")?;
     let mode = mode_field.keyword(&[("vip", EndpointMode::Vip), ("dnsrr", EndpointMode::DnsRr)])?;
     let mut taken = BTreeSet::new();
@@ -339,11 +346,10 @@ fn parse_endpoint(field: &JsonCursor<'_>, warnings: &mut Vec<String>) -> Result<
         out.push(port);
     }
     if mode == EndpointMode::DnsRr {
-        warnings.push(
-            mode_field.warning(
-                "dnsrr changes nothing: a name always resolves to the addresses of its tasks on the same node",
-            ),
-        );
+        warnings.push(mode_field.warning(
+            WarningCode::NoEffect,
+            "dnsrr changes nothing: a name always resolves to the addresses of its tasks on the same node",
+        ));
     }
     Ok(out)
 }

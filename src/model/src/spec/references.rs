@@ -3,6 +3,7 @@
 use super::SpecError;
 use super::json_cursor::{JsonCursor, quoted};
 use crate::object::{FileRef, NetworkRef, ObjectKind};
+use peer_api_types::{Warning, WarningCode};
 use std::collections::BTreeSet;
 
 /// Directory for secrets with a relative target. As in Docker, configs use the root directory.
@@ -106,7 +107,7 @@ pub fn target_path(kind: ObjectKind, text: &str) -> String {
 /// with other networks.
 pub(super) fn parse_network_refs(
     field: &JsonCursor<'_>,
-    warnings: &mut Vec<String>,
+    warnings: &mut Vec<Warning>,
 ) -> Result<Option<Vec<NetworkRef>>, SpecError> {
     let mut networks: Vec<NetworkRef> = Vec::new();
     let items = field.items()?;
@@ -138,7 +139,7 @@ pub(super) fn parse_network_refs(
         };
     }
     if !networks.is_empty() {
-        warnings.push(field.warning(LOCAL_NETWORKS_WARNING));
+        warnings.push(field.warning(WarningCode::NetworksAreLocal, LOCAL_NETWORKS_WARNING));
     }
     Ok(Some(networks))
 }

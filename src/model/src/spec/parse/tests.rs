@@ -10,6 +10,10 @@ const RICH: &str = include_str!("../testdata/create-rich.json");
 const UPDATE: &str = include_str!("../testdata/update-options.json");
 const STACK: &str = include_str!("../testdata/stack-web.json");
 
+fn warnings(json: &str) -> Vec<String> {
+    parse_with_warnings(json).unwrap().1.into_iter().map(|warning| warning.message).collect()
+}
+
 /// Returns the smallest valid spec.
 fn minimal() -> Value {
     json!({"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "nginx"}}})
@@ -498,7 +502,14 @@ fn port_option_labels_are_validated_with_spec() {
     let error = spec(json!({"peer.port.80": "protocol=smtp"})).unwrap_err();
     assert_eq!(error.to_string(), "Labels.peer.port.80: invalid protocol \"smtp\": expected tcp, http or h2c");
     let (_, warnings) = spec(json!({"peer.port.81": "protocol=http"})).unwrap();
-    assert_eq!(warnings, ["Labels.peer.port.81: has no effect: no such port is published in ingress mode"]);
+    assert_eq!(
+        warnings,
+        [Warning::for_field(
+            WarningCode::NoEffect,
+            "Labels.peer.port.81",
+            "has no effect: no such port is published in ingress mode"
+        )]
+    );
 }
 
 #[test]

@@ -1,0 +1,241 @@
+//! The reasons why the core rejects an operator's request.
+
+use peer_api_types::{ErrorCode, ResourceKind, ResourceRef};
+use peer_model::ids::{ObjectId, ServiceId};
+use peer_model::limits;
+use peer_model::object::{ObjectKind, ObjectMetaError};
+use peer_model::spec::{PublishMode, SpecError};
+
+const PORTS_FIELD: &str = "EndpointSpec.Ports";
+
+/// The reason why a request failed. Nothing was written, unless the variant's documentation states
+/// otherwise.
+///
+/// The text is for the operator. Programs use the variant, or [`RequestError::code`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    /// The object, or a network that it refers to, does not exist.
+    #[error("{} {} not found", .0.kind, .0.name)]
+    NotFound(ResourceRef),
+    /// The name is taken. A concurrent write on another node may have taken it.
+    #[error("{} {}{} already exists", .0.kind, name_prefix(&.0.kind), .0.name)]
+    AlreadyExists(ResourceRef),
+    /// The request was based on a stale version, or a concurrent write replaced it.
+    #[error("update out of sequence")]
+    OutOfSequence,
+
+    /// A field of a service spec is invalid.
+    #[error(transparent)]
+    InvalidSpec(#[from] SpecError),
+    /// The name or the labels of an object are invalid.
+    #[error(transparent)]
+    InvalidObject(#[from] ObjectMetaError),
+    /// A service spec refers to a secret or config that does not exist.
+    #[error("{}: {} {name} ({id}) not found", references_field(*.kind), .kind.as_str())]
+    ReferenceNotFound {
+        /// The kind of the missing object.
+        kind: ObjectKind,
+        /// The name in the spec.
+        name: String,
+        /// The id in the spec.
+        id: ObjectId,
+    },
+    /// Another service publishes the port.
+    #[error("{PORTS_FIELD}: port '{port}' is already in use by service '{service}' ({id}) as {}", port_kind(*.mode))]
+    PortInUse {
+        /// The published port.
+        port: u16,
+        /// The name of the other service.
+        service: String,
+        /// The id of the other service.
+        id: ServiceId,
+        /// How the other service publishes the port.
+        mode: PublishMode,
+    },
+    /// Every port that can be assigned automatically is taken.
+    #[error("no free port left in 30000-32767")]
+    NoFreePort,
+    /// The service has no revision to roll back to.
+    #[error("service {service} does not have a previous spec")]
+    NoPreviousSpec {
+        /// The name of the service.
+        service: String,
+    },
+    /// The update would rename a secret or config.
+    #[error("Name: only updates to Labels are allowed")]
+    ObjectRenamed,
+    /// The object cannot be removed because services use it.
+    #[error(
+        "{} '{name}' is in use by the following {}: {}",
+        .kind.as_str(),
+        if .services.len() == 1 { "service" } else { "services" },
+        .services.join(", ")
+    )]
+    ObjectInUse {
+        /// The kind of the object.
+        kind: ObjectKind,
+        /// The name of the object.
+        name: String,
+        /// The names of the services.
+        services: Vec<String>,
+    },
+    /// The content of a secret or config exceeds its limit.
+    #[error("{} data must be at most {} bytes", .0.as_str(), .0.max_bytes())]
+    DataTooLarge(ObjectKind),
+    /// The spec of an object exceeds its limit.
+    #[error("the {}'s labels are too large ({bytes} bytes)", .kind.as_str())]
+    LabelsTooLarge {
+        /// The kind of the object.
+        kind: ObjectKind,
+        /// The size of the spec.
+        bytes: usize,
+    },
+    /// A record of the write exceeds [`limits::MAX_RECORD_BYTES`].
+    #[error(
+        "the object is too large: it takes {bytes} bytes including labels, and the limit is {}",
+        limits::MAX_RECORD_BYTES
+    )]
+    RecordTooLarge {
+        /// The encoded size of the record.
+        bytes: usize,
+    },
+    /// Removing a node that is not down requires `force`.
+    #[error(
+        "node {hostname} is not down and can't be removed: run `peer leave` on it, stop its agent first, or use --force"
+    )]
+    NodeNotDown {
+        /// The node's hostname.
+        hostname: String,
+    },
+    /// The task history limit is too high. The text uses Docker's limit, which includes the running
+    /// task.
+    #[error("the task history limit cannot exceed {} tasks per replica", limits::MAX_TASK_HISTORY + 1)]
+    TaskHistoryTooLong,
+    /// Recovery was requested although there is a quorum.
+    #[error("a majority of the voters is alive: there is nothing to recover")]
+    NothingToRecover,
+
+    /// Removing the voter would leave the cluster without a quorum.
+    #[error(
+        "removing this node would leave only {alive} of {voters} voters alive, which is not a majority: restart the voters that are down, or wait until the cluster has replaced them; if they are permanently lost, run `peer cluster recover` first"
+    )]
+    QuorumAtRisk {
+        /// The number of live voters that would remain.
+        alive: usize,
+        /// The size of the voter set.
+        voters: usize,
+    },
+    /// This node is no longer a member.
+    #[error("this node was removed from the cluster: start it with a fresh data directory and --join")]
+    NodeRemoved,
+    /// This node has joined but does not have the cluster's settings yet.
+    #[error("the cluster's settings have not reached this node yet: try again")]
+    SettingsMissing,
+    /// An earlier disk write failed, and the disk has not recovered.
+    #[error("this node cannot write to its disk ({reason}): fix the disk or use another node")]
+    DiskFailing {
+        /// The disk's error message.
+        reason: String,
+    },
+    /// The change is applied in memory but is not durable. It takes effect when the disk recovers.
+    #[error(
+        "change accepted but not saved: disk write failed ({reason}); it will be applied when the disk is writable"
+    )]
+    NotSaved {
+        /// The disk's error message.
+        reason: String,
+    },
+    /// The driver stopped before it received a reply. The change may have been written.
+    #[error("the agent is stopping")]
+    Stopping,
+}
+
+impl RequestError {
+    /// Returns the error for a missing object. `name` is its name or id.
+    pub fn not_found(kind: impl Into<ResourceKind>, name: impl ToString) -> Self {
+        Self::NotFound(ResourceRef { kind: kind.into(), name: name.to_string() })
+    }
+
+    /// Returns the error for a duplicate name.
+    pub fn already_exists(kind: impl Into<ResourceKind>, name: &str) -> Self {
+        Self::AlreadyExists(ResourceRef { kind: kind.into(), name: name.to_owned() })
+    }
+
+    /// Returns the error for the field of a service spec at the JSON path `field`.
+    pub fn invalid_field(field: &str, reason: impl Into<String>) -> Self {
+        Self::InvalidSpec(SpecError { field: field.to_owned(), reason: reason.into() })
+    }
+
+    /// Returns the error for a port that cannot be published.
+    pub(crate) fn invalid_port(reason: String) -> Self {
+        Self::invalid_field(PORTS_FIELD, reason)
+    }
+
+    /// Returns the code that the API sends for this error.
+    pub fn code(&self) -> ErrorCode {
+        match self {
+            Self::NotFound(_) => ErrorCode::NotFound,
+            Self::AlreadyExists(_) => ErrorCode::AlreadyExists,
+            Self::OutOfSequence => ErrorCode::OutOfSequence,
+            Self::ReferenceNotFound { .. } => ErrorCode::ReferenceNotFound,
+            Self::PortInUse { .. } => ErrorCode::PortInUse,
+            Self::NoFreePort => ErrorCode::Conflict,
+            Self::ObjectRenamed => ErrorCode::ImmutableContent,
+            Self::InvalidSpec(_)
+            | Self::InvalidObject(_)
+            | Self::NoPreviousSpec { .. }
+            | Self::ObjectInUse { .. }
+            | Self::DataTooLarge(_)
+            | Self::LabelsTooLarge { .. }
+            | Self::RecordTooLarge { .. }
+            | Self::NodeNotDown { .. }
+            | Self::TaskHistoryTooLong
+            | Self::NothingToRecover => ErrorCode::InvalidArgument,
+            Self::QuorumAtRisk { .. }
+            | Self::NodeRemoved
+            | Self::SettingsMissing
+            | Self::DiskFailing { .. }
+            | Self::NotSaved { .. }
+            | Self::Stopping => ErrorCode::Unavailable,
+        }
+    }
+
+    /// Returns the JSON path of the invalid field. If there is one, the text starts with it.
+    pub fn field(&self) -> Option<&str> {
+        match self {
+            Self::InvalidSpec(error) => Some(&error.field),
+            Self::InvalidObject(error) => error.field(),
+            Self::ReferenceNotFound { kind, .. } => Some(references_field(*kind)),
+            Self::PortInUse { .. } => Some(PORTS_FIELD),
+            Self::ObjectRenamed => Some("Name"),
+            _ => None,
+        }
+    }
+
+    /// Returns the object that is missing or already exists.
+    pub fn resource(&self) -> Option<&ResourceRef> {
+        match self {
+            Self::NotFound(resource) | Self::AlreadyExists(resource) => Some(resource),
+            _ => None,
+        }
+    }
+}
+
+/// Docker words the error for a duplicate network differently.
+fn name_prefix(kind: &ResourceKind) -> &'static str {
+    if *kind == ResourceKind::Network { "with name " } else { "" }
+}
+
+fn references_field(kind: ObjectKind) -> &'static str {
+    match kind {
+        ObjectKind::Config => "TaskTemplate.ContainerSpec.Configs",
+        _ => "TaskTemplate.ContainerSpec.Secrets",
+    }
+}
+
+fn port_kind(mode: PublishMode) -> &'static str {
+    match mode {
+        PublishMode::Ingress => "an ingress port",
+        PublishMode::Host => "a host-published port",
+    }
+}
