@@ -131,7 +131,11 @@ impl Core {
     pub(super) fn check_references(&self, spec: &ServiceSpec, created: Option<ObjectId>) -> Result<(), RequestError> {
         for file in &spec.task.container.files {
             if created != Some(file.object) && self.store.object(file.kind, file.object).is_none() {
-                return Err(RequestError::ReferenceNotFound { kind: file.kind, name: file.name.clone(), id: file.object });
+                return Err(RequestError::ReferenceNotFound {
+                    kind: file.kind,
+                    name: file.name.clone(),
+                    id: file.object,
+                });
             }
         }
         for network in &spec.task.container.networks {

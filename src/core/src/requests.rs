@@ -232,7 +232,7 @@ impl Core {
                 write.receipt.warnings.extend((!committed).then(|| self.pending_warning(write.seq)));
                 if let Key::Service(service) = write.key {
                     let conflicts = self.port_conflicts_of(service).into_values();
-write.receipt.warnings.extend(conflicts.map(|text| Warning::new(WarningCode::PortConflict, text)));
+                    write.receipt.warnings.extend(conflicts.map(|text| Warning::new(WarningCode::PortConflict, text)));
                 }
                 Ok(write.receipt)
             };
@@ -253,8 +253,12 @@ write.receipt.warnings.extend(conflicts.map(|text| Warning::new(WarningCode::Por
             None if kind == WriteKind::Remove => None,
             // The other write was based on this one, so there is no conflict.
             Some(Value::Service(service)) if service.previous.is_some() && service.previous == write.revision => None,
-            Some(Value::Service(service)) if kind == WriteKind::Create => Some(RequestError::already_exists(ResourceKind::Service, &service.name)),
-            Some(Value::Object(object)) if kind == WriteKind::Create => Some(RequestError::already_exists(object.kind, &object.name)),
+            Some(Value::Service(service)) if kind == WriteKind::Create => {
+                Some(RequestError::already_exists(ResourceKind::Service, &service.name))
+            }
+            Some(Value::Object(object)) if kind == WriteKind::Create => {
+                Some(RequestError::already_exists(object.kind, &object.name))
+            }
             _ => Some(RequestError::OutOfSequence),
         }
     }
@@ -284,7 +288,7 @@ write.receipt.warnings.extend(conflicts.map(|text| Warning::new(WarningCode::Por
         let nodes = self.liveness().len();
         let others = self.membership.members().filter(|m| self.is_stored_on(m.node, seq)).count();
         let note = view::PendingNote { stored_on: others + 1, nodes };
-Warning::new(WarningCode::Pending, format!("{note}; spreads when they return"))
+        Warning::new(WarningCode::Pending, format!("{note}; spreads when they return"))
     }
 
     /// Returns the voters that have not yet acknowledged all pending writes.
@@ -373,7 +377,7 @@ Warning::new(WarningCode::Pending, format!("{note}; spreads when they return"))
         let (spec, mut warnings) = parse(&spec_json)?;
         if spec.name != service.name {
             let reason = format!("renaming services is not supported ({} -> {})", service.name, spec.name);
-return Err(RequestError::invalid_field("Name", reason));
+            return Err(RequestError::invalid_field("Name", reason));
         }
         let effective = self.effective_revision(&service);
         if let Some(current) = self.spec(id, effective)
@@ -449,7 +453,7 @@ return Err(RequestError::invalid_field("Name", reason));
                 // A new revision would run the job again.
                 let (job, name) = (&service.name, &object.name);
                 let message = format!("job {job} was not changed: update it to run it again with {name}");
-warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
+                warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
                 continue;
             }
             let spec_json =
@@ -514,8 +518,7 @@ warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
     }
 
     fn find_service(&self, id: ServiceId, version: Option<Hlc>) -> Result<Service, RequestError> {
-        let service =
-            self.store.service(id).ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
+        let service = self.store.service(id).ok_or_else(|| RequestError::not_found(ResourceKind::Service, id))?;
         if version.is_some() && version != self.store.index(&Key::Service(id)) {
             return Err(RequestError::OutOfSequence);
         }
@@ -558,7 +561,8 @@ warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
             port.protocol == spec::Protocol::Udp && self.liveness().keys().any(listens_on_port)
         };
         if let Some(port) = ports.iter().find(is_agent_port) {
-            return Err(RequestError::invalid_port(format!("port {}/udp can't be published: the agents use it for cluster traffic",
+            return Err(RequestError::invalid_port(format!(
+                "port {}/udp can't be published: the agents use it for cluster traffic",
                 port.published
             )));
         }
@@ -576,7 +580,12 @@ warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
             let conflicts = |p: &&PublishedPort| p.mode == PublishMode::Ingress || port.mode == PublishMode::Ingress;
             let conflicting_mode = |s: &Service| s.ports.iter().filter(same).find(conflicts).map(|p| p.mode);
             if let Some((other, mode)) = others().find_map(|s| Some((s, conflicting_mode(s)?))) {
-                return Err(RequestError::PortInUse { port: port.published, service: other.name.clone(), id: other.id, mode });
+                return Err(RequestError::PortInUse {
+                    port: port.published,
+                    service: other.name.clone(),
+                    id: other.id,
+                    mode,
+                });
             }
         }
         let taken: BTreeSet<(spec::Protocol, u16)> =
@@ -589,8 +598,7 @@ warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
             let before = previous.iter().find(same).map(|p| p.published);
             let free = |n: &u16| !taken.contains(&(port.protocol, *n)) && !chosen.contains(&(port.protocol, *n));
             let number = before.into_iter().chain(DYNAMIC_PORTS).find(free);
-            port.published =
-                number.ok_or(RequestError::NoFreePort)?;
+            port.published = number.ok_or(RequestError::NoFreePort)?;
             chosen.insert((port.protocol, port.published));
         }
         Ok(ports)
@@ -712,8 +720,7 @@ warnings.push(Warning::new(WarningCode::JobNotUpdated, message));
 }
 
 fn parse(spec_json: &str) -> Result<(ServiceSpec, Vec<Warning>), RequestError> {
-    let (spec, warnings) =
-        spec::parse_with_warnings(spec_json)?;
+    let (spec, warnings) = spec::parse_with_warnings(spec_json)?;
     check_ports(&spec)?;
     check_image(&spec.task.container.image)?;
     Ok((spec, warnings))
@@ -728,7 +735,7 @@ pub(super) fn check_image(image: &str) -> Result<(), RequestError> {
     let repository = path.rsplit_once(':').map_or(path, |(repository, _)| repository);
     if repository.chars().any(char::is_uppercase) {
         let reason = format!("invalid reference format: repository name ({repository}) must be lowercase");
-return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec.Image", reason));
+        return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec.Image", reason));
     }
     Ok(())
 }
@@ -738,14 +745,16 @@ return Err(RequestError::invalid_field("TaskTemplate.ContainerSpec.Image", reaso
 fn check_ports(spec: &ServiceSpec) -> Result<(), RequestError> {
     let (first, last) = (limits::NODE_PORT_RANGE.start(), limits::NODE_PORT_RANGE.end());
     if let Some(port) = spec.ports.iter().find(|p| limits::NODE_PORT_RANGE.contains(&p.published)) {
-        return Err(RequestError::invalid_port(format!("port {} can't be published: {first}-{last} is reserved for traffic between nodes",
+        return Err(RequestError::invalid_port(format!(
+            "port {} can't be published: {first}-{last} is reserved for traffic between nodes",
             port.published
         )));
     }
     let is_unsupported = |p: &&PublishedPort| p.mode == PublishMode::Ingress && p.protocol == spec::Protocol::Sctp;
     let Some(port) = spec.ports.iter().find(is_unsupported) else { return Ok(()) };
     let protocol = port.protocol.as_str();
-    Err(RequestError::invalid_port(format!("{protocol} ports in ingress mode are not supported yet ({}/{protocol}): publish it with mode=host",
+    Err(RequestError::invalid_port(format!(
+        "{protocol} ports in ingress mode are not supported yet ({}/{protocol}): publish it with mode=host",
         port.target
     )))
 }

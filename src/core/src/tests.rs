@@ -498,7 +498,10 @@ fn service_with_port_conflict_gets_warning_and_stays_updatable() {
         node.request(Request::UpdateService { id: later, version: None, spec_json: spec_json.into(), auth: None })
             .unwrap()
     };
-    assert_eq!(change(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings, [io::Warning::new(io::WarningCode::PortConflict, warning)]);
+    assert_eq!(
+        change(&spec.replace("\"Image\"", "\"Env\": [\"A=1\"], \"Image\"")).warnings,
+        [io::Warning::new(io::WarningCode::PortConflict, warning)]
+    );
     assert!(change(&spec.replace("9901", "9903")).warnings.is_empty());
     assert!(node.core.routes.router_table().ports.contains_key(&(spec::Protocol::Tcp, 9903)));
 }
@@ -758,7 +761,11 @@ fn rejection_as_removed_does_not_acknowledge_write() {
         node.advance(Duration::from_secs(1));
     }
     let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
-    assert!(receipt.pending().is_some_and(|w| w.message.starts_with("pending: held by 1 of ")), "{:?}", receipt.warnings);
+    assert!(
+        receipt.pending().is_some_and(|w| w.message.starts_with("pending: held by 1 of ")),
+        "{:?}",
+        receipt.warnings
+    );
 }
 
 /// Regression (rewind, seed 31052 at 600 s, L5): the node exited before its removal was replicated,
@@ -811,5 +818,9 @@ fn first_write_uses_measured_quorum_rtt() {
     assert!(node.replies.is_empty(), "{:?}", node.replies);
     node.advance(Duration::from_millis(10));
     let [(RequestId(7), Ok(receipt))] = &node.replies[..] else { panic!("{:?}", node.replies) };
-    assert!(receipt.pending().is_some_and(|w| w.message.starts_with("pending: held by 1 of ")), "{:?}", receipt.warnings);
+    assert!(
+        receipt.pending().is_some_and(|w| w.message.starts_with("pending: held by 1 of ")),
+        "{:?}",
+        receipt.warnings
+    );
 }

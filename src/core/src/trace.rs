@@ -140,7 +140,7 @@ impl TraceRecorder {
                 TraceEvent::StopRequested { task: task_of(name)? }
             }
             Effect::Reply { reply: Ok(receipt), .. } => {
-                let pending = receipt.warnings.iter().any(|w| w.starts_with("pending"));
+                let pending = receipt.pending().is_some();
                 TraceEvent::WriteAccepted { index: receipt.index, pending }
             }
             _ => return None,
