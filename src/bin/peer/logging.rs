@@ -4,6 +4,7 @@ use clap::{Args, ValueEnum};
 use peer_cli::colours_enabled;
 use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::filter::ParseError;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];
 
@@ -29,19 +30,30 @@ pub struct LogArgs {
     log_level: Option<String>,
 }
 
+const EXPECTED_FILTER: &str =
+    "expected off, error, warn, info, debug or trace, or a comma-separated list of MODULE=LEVEL";
+
+/// An invalid value of `--log-level`.
+#[derive(Debug, thiserror::Error)]
+enum FilterError {
+    #[error("{directive:?}: {EXPECTED_FILTER}")]
+    UnknownLevel { directive: String },
+    #[error("{0}: {EXPECTED_FILTER}")]
+    Syntax(ParseError),
+}
+
 /// Validates a comma-separated list of `LEVEL` and `MODULE=LEVEL` directives.
 ///
 /// A module name without a level is rejected. `EnvFilter` would log only that module, but it is
 /// more likely a misspelled level.
-fn parse_filter(text: &str) -> Result<String, String> {
-    let expected = "expected off, error, warn, info, debug or trace, or a comma-separated list of MODULE=LEVEL";
+fn parse_filter(text: &str) -> Result<String, FilterError> {
     for directive in text.split(',') {
         let level = directive.rsplit_once('=').map_or(directive, |(_, level)| level);
         if !LEVELS.contains(&level.trim().to_ascii_lowercase().as_str()) {
-            return Err(format!("{directive:?}: {expected}"));
+            return Err(FilterError::UnknownLevel { directive: directive.to_owned() });
         }
     }
-    EnvFilter::try_new(text).map(|_| text.to_owned()).map_err(|error| format!("{error}: {expected}"))
+    EnvFilter::try_new(text).map(|_| text.to_owned()).map_err(FilterError::Syntax)
 }
 
 /// Installs the global logger, which writes to stderr.
@@ -78,10 +90,10 @@ mod tests {
     #[test]
     fn filter_accepts_module_levels_and_rejects_typos() {
         for text in ["debug", "info,peer_core=debug", "off", "warn,peer_transport=trace,quinn=off"] {
-            assert_eq!(parse_filter(text).as_deref(), Ok(text));
+            assert_eq!(parse_filter(text).unwrap(), text);
         }
         for text in ["verbose", "info,peer_core", "peer=loud", ""] {
-            assert!(parse_filter(text).unwrap_err().contains("expected off, error"), "{text}");
+            assert!(parse_filter(text).unwrap_err().to_string().contains("expected off, error"), "{text}");
         }
     }
 }

@@ -1,8 +1,9 @@
 //! The `peer` program.
 //!
-//! This crate holds the commands that run agents: `peer start` and `peer demo`. All other commands
-//! are clients of the HTTP API and live in [`peer_cli`].
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+//! This crate holds the commands that run agents: [`start`] runs one agent, and [`demo`] runs a
+//! cluster on the local machine. Both set up their log with [`logging`]. All other commands are
+//! clients of the HTTP API and live in [`peer_cli`].
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod demo;
 mod logging;
@@ -31,5 +32,27 @@ fn main() -> ExitCode {
             error.print();
             ExitCode::from(error.code())
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clap_definitions_are_valid() {
+        peer_cli::command::<LocalCommand>().debug_assert();
+    }
+
+    #[test]
+    fn every_command_shows_examples() {
+        fn walk(command: &clap::Command) {
+            if !command.has_subcommands() {
+                let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+                assert!(help.starts_with("Examples:\n"), "{} has no examples", command.get_name());
+            }
+            command.get_subcommands().for_each(walk);
+        }
+        walk(&peer_cli::command::<LocalCommand>());
     }
 }

@@ -3,12 +3,10 @@
 use super::client::{ApiError, Client, escaped, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::json::{bool_at, items, str_at};
 use super::list::{self, ListArgs, Row};
-use super::service::print_warnings;
 use super::units;
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use peer_api_types::{ClientCert, ErrorBody, IssueCertRequest, IssueCertResponse, UpdateResponse};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -71,14 +69,14 @@ pub async fn run(command: &CertCommand, client: &Client, console: &mut Console) 
         CertCommand::Revoke(args) => {
             let force: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
             let path = with_query(&format!("/peer/certs/{}/revoke", escaped(&args.name)), force);
-            let response = client.post(&path, None).await.map_err(|error| match error {
+            let response: UpdateResponse = client.post_empty(&path).await.map_err(|error| match error {
                 error if error.is_not_found() => {
                     CliError::new(format!("no such client: {}: no certificate was issued to it", args.name))
                         .hint("list clients with: peer cert ls; to revoke a client that is not listed, add --force")
                 }
                 error => error_for_flag("NAME", error),
             })?;
-            print_warnings(&response, console);
+            console.print_warnings(&response.warnings);
             console.line(&args.name)
         }
     }
@@ -86,25 +84,21 @@ pub async fn run(command: &CertCommand, client: &Client, console: &mut Console) 
 
 async fn ls(args: &ListArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.reject_filters("clients")?;
-    let response = client.get("/peer/certs").await?;
-    let row = |entry: &Value| {
-        let name = str_at(entry, "/Name").to_owned();
-        let status = if bool_at(entry, "/Revoked") { "revoked" } else { "valid" };
-        let ago = |pointer: &str| units::format_ago(str_at(entry, pointer), console.now());
-        let cells = vec![name.clone(), status.to_owned(), ago("/CreatedAt"), ago("/UpdatedAt")];
-        Row::new(name, &["Name", "Status", "Created", "Changed"], cells)
+    let certs: Vec<ClientCert> = client.get_as("/peer/certs").await?;
+    let row = |cert: ClientCert| {
+        let status = if cert.revoked { "revoked" } else { "valid" };
+        let ago = |time: &str| units::format_ago(time, console.now());
+        let cells = vec![cert.name.clone(), status.to_owned(), ago(&cert.created_at), ago(&cert.updated_at)];
+        Row::new(cert.name, &["Name", "Status", "Created", "Changed"], cells)
     };
-    let rows = items(&response).iter().map(row).collect();
+    let rows = certs.into_iter().map(row).collect();
     list::print_rows(args, &["NAME", "STATUS", "CREATED", "CHANGED"], rows, console)
 }
 
 /// Converts an API error, replacing the request field `Name` with the flag that set it.
 fn error_for_flag(flag: &str, error: ApiError) -> CliError {
-    match &error {
-        ApiError::Rejected { status: 400, body } => match body.message.strip_prefix("Name: ") {
-            Some(reason) => CliError::usage(format!("{flag}: {reason}")),
-            None => error.into(),
-        },
+    match error.body().and_then(ErrorBody::field_and_reason) {
+        Some(("Name", reason)) => CliError::usage(format!("{flag}: {reason}")),
         _ => error.into(),
     }
 }
@@ -113,18 +107,18 @@ async fn issue(args: &IssueArgs, client: &Client, console: &mut Console) -> Resu
     let dir = &args.out;
     let io_error = |path: &Path, error: std::io::Error| CliError::new(format!("{}: {error}", path.display()));
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| io_error(dir, error))?;
-    let files = [("ca.pem", "/CA"), ("cert.pem", "/Cert"), ("key.pem", "/Key")];
-    if let Some((name, _)) = files.iter().find(|(name, _)| dir.join(name).exists()) {
+    let files = ["ca.pem", "cert.pem", "key.pem"];
+    if let Some(name) = files.iter().find(|name| dir.join(name).exists()) {
         return Err(CliError::new(format!("{} already exists", dir.join(name).display()))
             .hint("choose another directory: --out DIR"));
     }
-    let response = client.post("/peer/certs", Some(&json!({ "Name": args.client }))).await;
-    let response = response.map_err(|error| error_for_flag("--client", error))?;
-    print_warnings(&response, console);
-    for (name, pointer) in files {
+    let response = client.post_as("/peer/certs", &IssueCertRequest { name: args.client.clone() }).await;
+    let response: IssueCertResponse = response.map_err(|error| error_for_flag("--client", error))?;
+    console.print_warnings(&response.warnings);
+    for (name, pem) in files.into_iter().zip([response.ca, response.cert, response.key]) {
         let path = dir.join(name);
         let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-        let result = file.and_then(|mut file| file.write_all(str_at(&response, pointer).as_bytes()));
+        let result = file.and_then(|mut file| file.write_all(pem.as_bytes()));
         result.map_err(|error| io_error(&path, error))?;
         console.line(&path.display().to_string())?;
     }

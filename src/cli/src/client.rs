@@ -1,4 +1,4 @@
-//! HTTP client for the agent's API, over a unix socket or over TLS ([`super::remote`]).
+//! HTTP client for the agent's API, over a unix socket or over TLS (see `remote`).
 //!
 //! Each request uses a new connection and exchanges JSON. Responses have a size limit and a
 //! timeout, except for the body of a streaming response.
@@ -177,7 +177,7 @@ impl Client {
     /// Creates a client for the host given by `--host` or `PEER_HOST`, or for the default socket.
     ///
     /// Fails if the host is malformed or the TLS files are missing or invalid.
-    pub fn for_host(spec: Option<&HostSpec>) -> Result<Self, CliError> {
+    pub(crate) fn for_host(spec: Option<&HostSpec>) -> Result<Self, CliError> {
         match spec {
             Some(HostSpec { host, source, tls }) => {
                 let transport = match host.strip_prefix("tcp://") {
@@ -289,7 +289,7 @@ impl Client {
 
     /// Sends a GET request and returns the body as a stream. Only the response headers have a
     /// timeout.
-    pub async fn stream(&self, path: &str) -> ApiResult<ResponseStream> {
+    pub(crate) async fn stream(&self, path: &str) -> ApiResult<ResponseStream> {
         let opening = self.open(Method::GET, path, None, None);
         let opened = tokio::time::timeout(TIMEOUT, opening).await.unwrap_or_else(|_| Err(timeout_error(TIMEOUT)));
         let (response, connection) = opened?;

@@ -3,12 +3,13 @@
 use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
-use super::json::{array_at, bool_at, is_present, str_at, strings_at, u64_at};
-use super::service::{get_object, print_warnings};
 use super::template;
 use super::units;
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use peer_api_types::{
+    ClusterStatus, DashboardResponse, Liveness, NodeCounts, NodeSummary, RotateTokenResponse, TokenResponse,
+    UpdateResponse,
+};
 
 const TOKEN_EXAMPLES: &str = "\
 Examples:
@@ -90,21 +91,24 @@ pub async fn run(command: &ClusterCommand, client: &Client, console: &mut Consol
 
 /// Runs `peer dashboard`.
 pub async fn dashboard(client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let response = client.get("/peer/dashboard").await?;
-    console.line(str_at(&response, "/Link"))
+    let response: DashboardResponse = client.get_as("/peer/dashboard").await?;
+    console.line(&response.link)
 }
 
 /// Runs `peer token`.
 pub async fn token(args: &TokenArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let response =
-        if args.rotate { client.post("/peer/token/rotate", None).await? } else { client.get("/peer/token").await? };
-    print_warnings(&response, console);
-    let token = str_at(&response, "/Token");
+    let token = if args.rotate {
+        let response: RotateTokenResponse = client.post_empty("/peer/token/rotate").await?;
+        console.print_warnings(&response.warnings);
+        response.token
+    } else {
+        client.get_as::<TokenResponse>("/peer/token").await?.token
+    };
     if args.quiet {
-        return console.line(token);
+        return console.line(&token);
     }
-    let status = client.get("/peer/status").await?;
-    let addr = match str_at(&status, "/Node/Addr") {
+    let status: ClusterStatus = client.get_as("/peer/status").await?;
+    let addr = match status.node.addr.as_str() {
         "" => "HOST",
         addr => addr,
     };
@@ -119,83 +123,66 @@ pub async fn token(args: &TokenArgs, client: &Client, console: &mut Console) -> 
 pub async fn status(args: &StatusArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     match args.format.as_deref() {
         None | Some("") => {
-            let status = client.get("/peer/status").await?;
+            let status: ClusterStatus = client.get_as("/peer/status").await?;
             console.print(&format_status(&status, console.now()))?;
-            for warning in strings_at(&status, "/Warnings") {
+            for warning in &status.warnings {
                 console.warn(warning);
             }
             Ok(())
         }
         Some("json") => console.line(client.get_text("/peer/status").await?.trim()),
         Some(format) => {
-            let status = Value::Object(get_object(client, "/peer/status").await?);
+            let status = client.get_as("/peer/status").await?;
             console.line(&template::render(format, &status)?)
         }
     }
 }
 
-fn format_status(status: &Value, now: jiff::Timestamp) -> String {
-    let count = |pointer: &str| u64_at(status, pointer);
-    let name_and_id = |pointer: &str| {
-        format!("{} ({})", str_at(status, &format!("{pointer}/Hostname")), str_at(status, &format!("{pointer}/ID")))
-    };
-    let voters: Vec<String> = array_at(status, "/Voters").iter().map(format_voter).collect();
-    let leader = match is_present(status, "/Leader") {
-        true => format!("{}, term {}", str_at(status, "/Leader/Hostname"), count("/Leader/Term")),
-        false => "none".to_owned(),
+fn format_status(status: &ClusterStatus, now: jiff::Timestamp) -> String {
+    let created = units::format_ago(&status.created_at, now).to_lowercase();
+    let NodeSummary { id, hostname, addr, state, .. } = &status.node;
+    let leader = match &status.leader {
+        Some(leader) => format!("{}, term {}", leader.node.hostname, leader.term),
+        None => "none".to_owned(),
     };
     let mut lines = vec![
-        (
-            "Cluster",
-            format!(
-                "{}, created {}",
-                str_at(status, "/ClusterID"),
-                units::format_ago(str_at(status, "/CreatedAt"), now).to_lowercase()
-            ),
-        ),
-        (
-            "This node",
-            format!("{} at {}, {}", name_and_id("/Node"), str_at(status, "/Node/Addr"), str_at(status, "/Node/State")),
-        ),
-        ("Agent", str_at(status, "/AgentVersion").to_owned()),
+        ("Cluster", format!("{}, created {created}", status.cluster_id)),
+        ("This node", format!("{hostname} ({id}) at {addr}, {state}")),
+        ("Agent", status.agent_version.clone()),
         ("Quorum", format_quorum(status)),
         ("Leader", leader),
-        ("Voters", voters.join(", ")),
-        ("Nodes", format_nodes(status)),
-        ("Services", count("/Services").to_string()),
+        ("Voters", format_voters(&status.voters)),
+        ("Nodes", format_nodes(status.nodes)),
+        ("Services", status.services.to_string()),
         ("Tasks", format_tasks(status)),
-        ("Records", count("/Records").to_string()),
+        ("Records", status.records.to_string()),
     ];
-    if !str_at(status, "/Mesh").is_empty() {
-        lines.insert(3, ("Mesh", str_at(status, "/Mesh").to_owned()));
+    if !status.mesh.is_empty() {
+        lines.insert(3, ("Mesh", status.mesh.clone()));
     }
-    if count("/RefusedRecords") > 0 {
-        lines.push(("Rejected", format!("{} records (check for clock skew between nodes)", count("/RefusedRecords"))));
+    if status.refused_records > 0 {
+        lines.push(("Rejected", format!("{} records (check for clock skew between nodes)", status.refused_records)));
     }
-    for pending in array_at(status, "/Pending") {
-        let reason = str_at(pending, "/Reason");
-        let reason = reason.strip_prefix("pending: ").unwrap_or(reason);
-        let subject_key = if is_present(pending, "/Service") { "/Service" } else { "/Change" };
-        lines.push(("Pending", format!("{}: {reason}", str_at(pending, subject_key))));
+    for pending in &status.pending {
+        let subject = pending.service.as_deref().or(pending.change.as_deref()).unwrap_or_default();
+        let reason = if pending.detail.is_empty() { &pending.reason } else { &pending.detail };
+        lines.push(("Pending", format!("{subject}: {reason}")));
     }
     lines.iter().map(|(label, value)| format!("{:<12}{value}\n", format!("{label}:"))).collect()
 }
 
 /// Describes the quorum. Suspect voters do not count as reachable, because they may already be
 /// down.
-fn format_quorum(status: &Value) -> String {
-    let voters = array_at(status, "/Voters");
-    let alive = voters.iter().filter(|voter| str_at(voter, "/Liveness") == "alive").count();
+fn format_quorum(status: &ClusterStatus) -> String {
+    let voters = &status.voters;
+    let alive = voters.iter().filter(|voter| voter.liveness == Liveness::Alive).count();
     let is_majority = |count: usize| count * 2 > voters.len();
-    match bool_at(status, "/Quorum") {
+    match status.quorum {
         false => format!("NO: only {alive} of {} voters reachable", voters.len()),
         // A two-node cluster has one voter. With two voters, losing either node would lose the
         // quorum.
-        true if voters.len() == 1 && u64_at(status, "/Nodes/Total") > 1 => {
-            format!(
-                "yes, but {} is the only voter: while it is down, changes stay pending",
-                voters.iter().map(format_voter).collect::<String>()
-            )
+        true if voters.len() == 1 && status.nodes.total > 1 => {
+            format!("yes, but {} is the only voter: while it is down, changes stay pending", format_voters(voters))
         }
         true if is_majority(alive.saturating_sub(1)) || alive == voters.len() => "yes".to_owned(),
         true if is_majority(alive) => {
@@ -208,9 +195,8 @@ fn format_quorum(status: &Value) -> String {
     }
 }
 
-fn format_nodes(status: &Value) -> String {
-    let count = |key: &str| u64_at(status, &format!("/Nodes/{key}"));
-    let (total, ready, stopped, down) = (count("Total"), count("Ready"), count("Away"), count("Down"));
+fn format_nodes(nodes: NodeCounts) -> String {
+    let NodeCounts { total, ready, away: stopped, down } = nodes;
     let mut parts = vec![format!("{ready} ready")];
     parts.extend((stopped > 0).then(|| format!("{stopped} stopped")));
     parts.push(format!("{down} down"));
@@ -222,11 +208,10 @@ fn format_nodes(status: &Value) -> String {
 
 /// Summarizes the task counts. Finished tasks are only kept for `service ps`, so they are counted
 /// separately.
-fn format_tasks(status: &Value) -> String {
-    let count = |key: &str| u64_at(status, key);
-    let (running, finished, on_down_nodes) = (count("/TasksRunning"), count("/TasksEnded"), count("/TasksOnDownNodes"));
-    let not_started = count("/Tasks").saturating_sub(running + finished + on_down_nodes);
-    let mut summary = format!("{running} running ({} on this node)", count("/TasksRunningHere"));
+fn format_tasks(status: &ClusterStatus) -> String {
+    let (running, finished, on_down_nodes) = (status.tasks_running, status.tasks_ended, status.tasks_on_down_nodes);
+    let not_started = status.tasks.saturating_sub(running + finished + on_down_nodes);
+    let mut summary = format!("{running} running ({} on this node)", status.tasks_running_here);
     if not_started > 0 {
         summary.push_str(&format!(", {not_started} not running yet"));
     }
@@ -239,46 +224,46 @@ fn format_tasks(status: &Value) -> String {
     summary
 }
 
-/// Returns the voter's name, followed by its liveness unless it is alive.
-fn format_voter(format_voter: &Value) -> String {
-    let name = match str_at(format_voter, "/Hostname") {
-        "" => str_at(format_voter, "/ID"),
-        name => name,
+/// Lists the names of the voters, each followed by its liveness unless it is alive.
+fn format_voters(voters: &[NodeSummary]) -> String {
+    let format_voter = |voter: &NodeSummary| {
+        let name = if voter.hostname.is_empty() { &voter.id } else { &voter.hostname };
+        match &voter.liveness {
+            Liveness::Alive => name.clone(),
+            liveness => format!("{name} ({liveness})"),
+        }
     };
-    match str_at(format_voter, "/Liveness") {
-        "" | "alive" => name.to_owned(),
-        liveness => format!("{name} ({liveness})"),
-    }
+    voters.iter().map(format_voter).collect::<Vec<_>>().join(", ")
 }
 
 async fn recover(args: &RecoverArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let status = client.get("/peer/status").await?;
-    if bool_at(&status, "/Quorum") {
+    let status: ClusterStatus = client.get_as("/peer/status").await?;
+    if status.quorum {
         return Err(CliError::new("a majority of the voters is alive: there is nothing to recover"));
     }
-    let voters: Vec<String> = array_at(&status, "/Voters").iter().map(format_voter).collect();
-    let unavailable = u64_at(&status, "/Nodes/Down") + u64_at(&status, "/Nodes/Away");
-    let live = u64_at(&status, "/Nodes/Total").saturating_sub(unavailable);
+    let unavailable = status.nodes.down + status.nodes.away;
+    let live = status.nodes.total.saturating_sub(unavailable);
     console.note(&format!(
         "The voters of cluster {} are: {}\nA new voter set will be formed from the {live} of {} nodes that this node ({}) currently sees as alive.\n\
          The old voters lose their vote and rejoin as followers if they return. Writes that only they stored may be lost.",
-        str_at(&status, "/ClusterID"),
-        voters.join(", "),
-        u64_at(&status, "/Nodes/Total"),
-        str_at(&status, "/Node/Hostname"),
+        status.cluster_id,
+        format_voters(&status.voters),
+        status.nodes.total,
+        status.node.hostname,
     ));
     if !args.yes && !console.confirm("Form the new voter set?")? {
         return Err(CliError::new("recovery cancelled: nothing was changed"));
     }
-    print_warnings(&client.post("/peer/recover", None).await?, console);
+    let response: UpdateResponse = client.post_empty("/peer/recover").await?;
+    console.print_warnings(&response.warnings);
     console.line("Recovery started. Follow its progress with: peer status")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FakeAgent, console};
-    use serde_json::json;
+    use crate::testing::{FakeAgent, console, from_json};
+    use serde_json::{Value, json};
 
     fn sample_status() -> Value {
         json!({
@@ -286,7 +271,7 @@ mod tests {
             "VoterSetEpoch": 1, "Node": { "ID": "n1", "Hostname": "node1", "Addr": "10.0.0.1:7373", "State": "ready", "Liveness": "alive" },
             "Voters": [{ "ID": "n1", "Hostname": "node1", "Liveness": "alive" }, { "ID": "n2", "Hostname": "node2", "Liveness": "down" }],
             "Nodes": { "Total": 5, "Ready": 2, "Down": 3 }, "Services": 4, "Tasks": 22, "TasksHere": 4, "TasksRunning": 12, "TasksOnDownNodes": 2, "TasksRunningHere": 3, "TasksEnded": 7, "Records": 120, "RefusedRecords": 0,
-            "Pending": [{ "Service": "web", "Reason": "held by 1 of 5 nodes" }, { "Change": "node four", "Reason": "held by 1 of 5 nodes" }], "Warnings": ["no majority of the voters is alive"],
+            "Pending": [{ "Service": "web", "Reason": "pending: held by 1 of 5 nodes", "Detail": "held by 1 of 5 nodes" }, { "Change": "node four", "Reason": "held by 1 of 5 nodes" }], "Warnings": ["no majority of the voters is alive"],
         })
     }
 
@@ -310,14 +295,14 @@ mod tests {
     fn quorum_line_warns_when_one_failure_would_lose_it() {
         let quorum_text = |alive: usize, total: usize| {
             let voter = |n: usize| json!({ "Liveness": if n < alive { "alive" } else { "down" } });
-            format_quorum(&json!({ "Quorum": true, "Voters": (0..total).map(voter).collect::<Vec<_>>() }))
+            format_quorum(&from_json(json!({ "Quorum": true, "Voters": (0..total).map(voter).collect::<Vec<_>>() })))
         };
         assert_eq!([quorum_text(1, 1), quorum_text(3, 3), quorum_text(4, 5)], ["yes"; 3]);
         assert_eq!(quorum_text(2, 3), "yes, but only 2 of 3 voters reachable: if one more fails, changes stay pending");
         assert!(quorum_text(1, 3).starts_with("uncertain"));
         let single_voter = json!({ "Quorum": true, "Voters": [{ "Hostname": "node1", "Liveness": "alive" }], "Nodes": { "Total": 3 } });
         assert_eq!(
-            format_quorum(&single_voter),
+            format_quorum(&from_json(single_voter)),
             "yes, but node1 is the only voter: while it is down, changes stay pending"
         );
     }
@@ -338,7 +323,10 @@ mod tests {
 
     #[tokio::test]
     async fn recover_prints_plan_and_sends_request() {
-        let agent = FakeAgent::start(|_| (200, sample_status()));
+        let agent = FakeAgent::start(|request| match request.method.as_str() {
+            "GET" => (200, sample_status()),
+            _ => (200, json!({ "Warnings": null })),
+        });
         let (mut console, _, err) = console(false);
         recover(&RecoverArgs { yes: true }, &agent.client(), &mut console).await.unwrap();
         assert!(

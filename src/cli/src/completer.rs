@@ -3,14 +3,14 @@
 //! The script printed by `peer completions` runs `peer` on every Tab press. It passes the words
 //! typed so far and sets [`COMPLETE_ENV`].
 
-use super::HostSpec;
-use super::client::Client;
+use super::client::{Client, HostSpec};
 use super::error::CliError;
-use super::json::{items, str_at};
 use super::remote::TlsFiles;
 use clap::{Arg, ValueHint};
 use clap_complete::engine::{ArgValueCandidates, ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::Shells;
+use peer_api_types::{Node, Object, Service};
+use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
@@ -92,33 +92,33 @@ impl NameKind {
         }
     }
 
-    /// Returns the API path that lists these objects and the JSON pointer to an object's name.
-    fn list_endpoint(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Service | Self::ServiceScale => ("/services", "/Spec/Name"),
-            Self::Node => ("/nodes", "/Description/Hostname"),
-            Self::Secret => ("/secrets", "/Spec/Name"),
-            Self::Config => ("/configs", "/Spec/Name"),
-            Self::Stack => ("/services", "/Spec/Labels/com.docker.stack.namespace"),
-        }
-    }
-
     /// Fetches the object names. Returns `None` on any failure, because completion cannot show
     /// errors.
     fn names(self, host: Option<&str>) -> Option<BTreeSet<String>> {
         let spec = host.map(|host| HostSpec { host: host.to_owned(), source: "--host", tls: TlsFiles::default() });
         let client = Client::for_host(spec.as_ref()).ok()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
-        let (path, name) = self.list_endpoint();
-        let objects = runtime.block_on(client.get_with_timeout(path, None, FETCH_TIMEOUT)).ok()?;
-        Some(
-            items(&objects)
-                .iter()
-                .map(|object| str_at(object, name).to_owned())
-                .filter(|name| !name.is_empty())
-                .collect(),
-        )
+        match self {
+            Self::Service | Self::ServiceScale => runtime.block_on(fetch_names(&client, "/services", Service::name)),
+            Self::Node => runtime.block_on(fetch_names(&client, "/nodes", Node::hostname)),
+            Self::Secret => runtime.block_on(fetch_names(&client, "/secrets", Object::name)),
+            Self::Config => runtime.block_on(fetch_names(&client, "/configs", Object::name)),
+            Self::Stack => runtime.block_on(fetch_names(&client, "/services", stack_name)),
+        }
     }
+}
+
+async fn fetch_names<T: DeserializeOwned>(
+    client: &Client,
+    path: &str,
+    name: fn(&T) -> &str,
+) -> Option<BTreeSet<String>> {
+    let objects: Vec<T> = client.get_with_timeout_as(path, None, FETCH_TIMEOUT).await.ok()?;
+    Some(objects.iter().map(name).filter(|name| !name.is_empty()).map(str::to_owned).collect())
+}
+
+fn stack_name(service: &Service) -> &str {
+    service.spec.label("com.docker.stack.namespace").unwrap_or_default()
 }
 
 /// Hides all flags. They are only suggested after the user has typed a hyphen.

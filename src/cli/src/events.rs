@@ -1,14 +1,15 @@
 //! `peer events`: streams events from the cluster and the local Docker Engine in Docker's format.
 
-use super::client::{Client, with_query};
+use super::client::{Client, ResponseStream, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::json::{str_at, u64_at};
 use super::list::{encode_filters, parse_filter};
 use super::template;
 use super::units::{Since, parse_since};
 use clap::Args;
-use serde_json::{Value, json};
+use peer_api_types::Event;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -50,9 +51,9 @@ pub async fn events(args: &EventsArgs, client: &Client, console: &mut Console) -
     let candidates = [("filters", filters.as_str()), ("since", &since), ("until", &until)];
     let parameters: Vec<(&str, &str)> = candidates.into_iter().filter(|(_, value)| !value.is_empty()).collect();
     let mut lines = JsonLines::open(client, &with_query("/events", &parameters)).await?;
-    while let Some(event) = lines.next().await? {
+    while let Some(event) = lines.next::<Value>().await? {
         let line = match args.format.as_deref() {
-            None | Some("") => format_event(&event),
+            None | Some("") => format_event(&serde_json::from_value(event).map_err(invalid_event)?),
             Some("json") => event.to_string(),
             Some(format) => template::render(format, &template_fields(&event))?,
         };
@@ -63,7 +64,7 @@ pub async fn events(args: &EventsArgs, client: &Client, console: &mut Console) -
 
 /// A stream of newline-delimited JSON values.
 pub struct JsonLines {
-    stream: super::client::ResponseStream,
+    stream: ResponseStream,
     buffer: Vec<u8>,
 }
 
@@ -74,18 +75,14 @@ impl JsonLines {
     }
 
     /// Returns the next value, or `None` at the end of the stream.
-    pub async fn next(&mut self) -> Result<Option<Value>, CliError> {
+    pub async fn next<T: DeserializeOwned>(&mut self) -> Result<Option<T>, CliError> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                let parse_error =
-                    |error: serde_json::Error| CliError::new(format!("invalid event from the agent: {error}"));
-                return serde_json::from_slice(&line).map(Some).map_err(parse_error);
+                return serde_json::from_slice(&line).map(Some).map_err(invalid_event);
             }
             if self.buffer.len() > MAX_LINE_BYTES {
-                return Err(CliError::new(format!(
-                    "an event exceeds the limit of {MAX_LINE_BYTES} bytes (MAX_LINE_BYTES)"
-                )));
+                return Err(CliError::new(format!("an event exceeds the limit of {MAX_LINE_BYTES} bytes")));
             }
             match self.stream.next().await? {
                 Some(bytes) => self.buffer.extend_from_slice(&bytes),
@@ -95,17 +92,20 @@ impl JsonLines {
     }
 }
 
+fn invalid_event(error: serde_json::Error) -> CliError {
+    CliError::new(format!("invalid event from the agent: {error}"))
+}
+
+/// Returns the time at which the event occurred.
+pub fn event_time(event: &Event) -> jiff::Timestamp {
+    jiff::Timestamp::from_nanosecond(i128::from(event.time_nano)).unwrap_or_default()
+}
+
 /// Formats an event like `docker events`: `2026-11-22T20:37:27.953532810Z service update
 /// 5x2yxqyuz0ip (name=web, replicas.new=3)`.
-fn format_event(event: &Value) -> String {
-    let time = jiff::Timestamp::from_nanosecond(i128::from(u64_at(event, "/timeNano"))).unwrap_or_default();
-    let mut line =
-        format!("{time:.9} {} {} {}", str_at(event, "/Type"), str_at(event, "/Action"), str_at(event, "/Actor/ID"));
-    let attributes = event.pointer("/Actor/Attributes").and_then(Value::as_object);
-    // `serde_json` maps iterate in key order, so the attributes are sorted by name.
-    let pairs =
-        attributes.into_iter().flatten().map(|(name, value)| format!("{name}={}", value.as_str().unwrap_or("")));
-    let pairs: Vec<String> = pairs.collect();
+fn format_event(event: &Event) -> String {
+    let mut line = format!("{:.9} {} {} {}", event_time(event), event.kind, event.action, event.actor.id);
+    let pairs: Vec<String> = event.actor.attributes.iter().map(|(name, value)| format!("{name}={value}")).collect();
     if !pairs.is_empty() {
         line.push_str(&format!(" ({})", pairs.join(", ")));
     }
@@ -114,17 +114,25 @@ fn format_event(event: &Value) -> String {
 
 /// Returns the event with the Go field names that `--format` templates use.
 fn template_fields(event: &Value) -> Value {
-    let field = |name: &str| event.get(name).cloned().unwrap_or(Value::Null);
-    json!({
-        "Type": field("Type"), "Action": field("Action"), "Actor": field("Actor"), "Scope": field("scope"), "Time": field("time"),
-        "TimeNano": field("timeNano"), "Status": field("status"), "ID": field("id"), "From": field("from"),
-    })
+    const GO_NAMES_AND_KEYS: [(&str, &str); 9] = [
+        ("Type", "Type"),
+        ("Action", "Action"),
+        ("Actor", "Actor"),
+        ("Scope", "scope"),
+        ("Time", "time"),
+        ("TimeNano", "timeNano"),
+        ("Status", "status"),
+        ("ID", "id"),
+        ("From", "from"),
+    ];
+    GO_NAMES_AND_KEYS.into_iter().map(|(name, key)| (name, event.get(key).cloned().unwrap_or_default())).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::{FakeAgent, console};
+    use serde_json::json;
 
     fn event() -> Value {
         json!({

@@ -5,12 +5,11 @@
 use super::client::{ApiError, ApiResult, Client, with_query};
 use super::console::Console;
 use super::error::CliError;
-use super::json::{items, put, str_at, u64_at};
+use super::list::encode_filters;
 use super::units::Nanos;
-use super::{node, progress, service};
+use super::{node, progress};
 use clap::Args;
-use peer_api_types::ON_STANDBY;
-use serde_json::{Value, json};
+use peer_api_types::{Availability, ClusterStatus, ErrorCode, Task, UpdateResponse};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -43,8 +42,9 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs `peer leave`.
 pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let status = status_after_discovery(client).await?;
-    let (id, name) = (str_at(&status, "/Node/ID"), str_at(&status, "/Node/Hostname"));
-    if u64_at(&status, "/Nodes/Total") <= 1 && !args.force {
+    let (id, name) = (&status.node.id, &status.node.hostname);
+    let is_last_node = status.nodes.total <= 1;
+    if is_last_node && !args.force {
         return Err(CliError::new(format!(
             "{name} is the last node: leaving deletes the cluster and all its services"
         ))
@@ -53,10 +53,10 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
     if !args.force {
         drain(id, name, args, client, console).await?;
     }
-    let removal = client.delete(&with_query(&node::node_path(id), &[("force", "1")])).await;
+    let removal = client.delete_as::<UpdateResponse>(&with_query(&node::node_path(id), &[("force", "1")])).await;
     let unconfirmed = match removal {
         Ok(response) => {
-            service::print_warnings(&response, console);
+            console.print_warnings(&response.warnings);
             None
         }
         // The agent may have exited before it could respond.
@@ -74,8 +74,7 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
         }
     }
     console.line(&format!("Node {name} left the cluster."))?;
-    let was_last_node = u64_at(&status, "/Nodes/Total") <= 1;
-    console.note(match (agent_state, was_last_node) {
+    console.note(match (agent_state, is_last_node) {
         (AgentState::OnStandby, _) => "The agent is now on standby. Use docker swarm join or docker swarm init to make it a cluster member again.",
         (_, true) => "To create a new cluster on this machine: peer start --data-dir DIR, with an empty DIR.",
         (_, false) => "To rejoin: peer start --join HOST --token TOKEN --data-dir DIR, with an empty DIR.\nRun `peer token` on another node to get HOST and TOKEN.\nThe old data directory belongs to the removed node and can be deleted.",
@@ -87,12 +86,12 @@ pub async fn leave(args: &LeaveArgs, client: &Client, console: &mut Console) -> 
 ///
 /// A node that has just joined lists only itself and no voters. The real last node of a cluster
 /// also lists only itself, but is a voter.
-async fn status_after_discovery(client: &Client) -> ApiResult<Value> {
+async fn status_after_discovery(client: &Client) -> ApiResult<ClusterStatus> {
     let started = Instant::now();
     loop {
-        let status = client.get("/peer/status").await?;
-        let is_voter = items(&status["Voters"]).iter().any(|voter| str_at(voter, "/ID") == str_at(&status, "/Node/ID"));
-        let discovered = is_voter || u64_at(&status, "/Nodes/Total") > 1;
+        let status: ClusterStatus = client.get_as("/peer/status").await?;
+        let is_voter = status.voters.iter().any(|voter| voter.id == status.node.id);
+        let discovered = is_voter || status.nodes.total > 1;
         if discovered || started.elapsed() >= DISCOVERY_TIMEOUT {
             return Ok(status);
         }
@@ -113,7 +112,7 @@ async fn drain(id: &str, name: &str, args: &LeaveArgs, client: &Client, console:
     node::update(
         id,
         |spec| {
-            put(spec, "Availability", "drain");
+            spec.availability = Availability::Drain;
             Ok(())
         },
         client,
@@ -171,33 +170,30 @@ async fn wait_until_drained(
     }
 }
 
+async fn fetch_tasks(filters: &[(&str, &str)], client: &Client) -> ApiResult<Vec<Task>> {
+    let filters = encode_filters(filters).unwrap_or_default();
+    client.get_as(&with_query("/tasks", &[("filters", &filters)])).await
+}
+
 async fn count_active_tasks(id: &str, client: &Client) -> ApiResult<usize> {
-    let filters = json!({ "node": { id: true } }).to_string();
-    let tasks = client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
-    const TERMINAL_STATES: [&str; 6] = ["complete", "shutdown", "failed", "rejected", "remove", "orphaned"];
-    Ok(items(&tasks).iter().filter(|task| !TERMINAL_STATES.contains(&str_at(task, "/Status/State"))).count())
+    let tasks = fetch_tasks(&[("node", id)], client).await?;
+    Ok(tasks.iter().filter(|task| !task.status.state.is_terminal()).count())
 }
 
 /// Returns the reasons why tasks have not been assigned to a node.
 async fn pending_reasons(client: &Client) -> ApiResult<BTreeSet<String>> {
-    let filters = json!({ "desired-state": { "running": true, "ready": true } }).to_string();
-    let tasks = client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
-    let unassigned = items(&tasks).iter().filter(|task| str_at(task, "/NodeID").is_empty());
-    let reasons = unassigned.map(|task| match str_at(task, "/Status/Err") {
-        "" => str_at(task, "/Status/Message").to_owned(),
-        reason => reason.to_owned(),
-    });
+    let tasks = fetch_tasks(&[("desired-state", "running"), ("desired-state", "ready")], client).await?;
+    let unassigned = tasks.into_iter().filter(|task| task.node_id.is_empty()).map(|task| task.status);
+    let reasons = unassigned.map(|status| if status.err.is_empty() { status.message } else { status.err });
     Ok(reasons.filter(|reason| !reason.is_empty()).collect())
 }
 
 async fn wait_for_exit(client: &Client) -> AgentState {
     let started = Instant::now();
     while started.elapsed() < EXIT_TIMEOUT {
-        match client.get("/peer/status").await {
+        match client.get_text("/peer/status").await {
             Err(ApiError::Unreachable { .. }) => return AgentState::Exited,
-            Err(ApiError::Rejected { body, .. }) if body.message.starts_with(ON_STANDBY) => {
-                return AgentState::OnStandby;
-            }
+            Err(error) if error.is(ErrorCode::Standby) => return AgentState::OnStandby,
             _ => {}
         }
         tokio::time::sleep(progress::POLL_INTERVAL).await;
@@ -208,7 +204,9 @@ async fn wait_for_exit(client: &Client) -> AgentState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{FakeAgent, console};
+    use crate::testing::{FakeAgent, console, error_response};
+    use peer_api_types::ErrorBody;
+    use serde_json::json;
 
     fn args(force: bool) -> LeaveArgs {
         LeaveArgs { force, timeout: None }
@@ -224,6 +222,12 @@ mod tests {
         let error = leave(&args(false), &agent.client(), &mut console).await.unwrap_err();
         assert_eq!(error.hint_text(), Some("to leave anyway: peer leave --force"));
         assert_eq!(agent.requests(), ["GET /peer/status"]);
+    }
+
+    #[tokio::test]
+    async fn standby_agent_is_recognized_by_error_code() {
+        let agent = FakeAgent::start(|_| error_response(503, ErrorBody::new(ErrorCode::Standby, "any text")));
+        assert_eq!(wait_for_exit(&agent.client()).await, AgentState::OnStandby);
     }
 
     /// Regression test for a failure in `lab faults joins`.

@@ -1,31 +1,36 @@
-//! The `peer` command line.
+//! The client commands of the `peer` command line.
 //!
-//! Most commands are clients of the agent's HTTP API. The exceptions are `peer start`, which runs
-//! the agent, `peer demo`, which starts several agents, and the commands that generate completions
-//! and man pages.
+//! The commands are clients of the agent's HTTP API. They use the types of `peer-api-types` and do
+//! not depend on the core. Flags and tables match the docker CLI, so that existing scripts keep
+//! working. The `peer` program calls [`run`] and adds the commands that run agents.
 //!
-//! Flags and tables match the docker CLI, so that existing scripts keep working. Client commands
-//! use only the API's JSON and do not depend on the core. Pure functions convert flags to JSON
-//! ([`service::create`], [`service::update`]). All output goes through a [`console::Console`]:
-//! results to stdout, errors and warnings to stderr.
+//! - Commands: `service`, `stack`, `node`, `secret_config`, `cluster`, `leave`, `cert`, `mesh`,
+//!   `events`, `top` and `completions`.
+//! - Arguments: this file builds the command tree. `unsupported_flags` explains Docker flags that
+//!   `peer` lacks, and `completer` completes names in the shell.
+//! - API access: `client` sends the requests, and `remote` connects over TLS.
+//! - Output: `console` writes results to stdout and everything else to stderr. `list`, `table`,
+//!   `inspect`, `template` and `units` format results. `error` defines the errors.
+//! - Shared by several commands: `progress` waits for a rollout, `tasks` and `task_error` print
+//!   tasks, `spec_diff` compares specs, and `image` resolves image references.
 //!
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 the agent's node was removed, 4 the change is
 //! pending without a quorum, 130 interrupted.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod cert;
-pub mod client;
+mod client;
 mod cluster;
 mod completer;
 mod completions;
-pub mod console;
+mod console;
 mod error;
 mod events;
 #[cfg(test)]
 mod fixtures;
 mod image;
 mod inspect;
-pub mod json;
+mod json;
 mod leave;
 mod list;
 mod mesh;
@@ -46,6 +51,8 @@ mod top;
 mod units;
 mod unsupported_flags;
 
+pub use client::{ApiError, Client, default_agent_socket, default_data_dir, parse_socket_path};
+pub use console::Console;
 pub use error::{CliError, colours_enabled};
 pub use service::parse_pair;
 
@@ -53,8 +60,7 @@ use clap::builder::{Resettable, ValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
-use client::{Client, HostSpec};
-use console::Console;
+use client::HostSpec;
 use remote::TlsFiles;
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -126,8 +132,8 @@ pub fn run<L: Subcommand>(
     }
     let (cli, host) = match parse_or_explain(args) {
         Ok(parsed) => parsed,
-        Err(Ok(error)) => return Err(error),
-        Err(Err(error)) => error.exit(),
+        Err(ParseError::Unsupported(error)) => return Err(error),
+        Err(ParseError::Clap(error)) => error.exit(),
     };
     let mut console = Console::stdio();
     let client_command = match cli.command {
@@ -174,13 +180,22 @@ pub fn command<L: Subcommand>() -> clap::Command {
 
 type ParsedArgs<L> = (Cli<L>, Option<HostSpec>);
 
-/// What clap finds wrong is said in our words where a known flag of docker's is the matter.
-fn parse_or_explain<L: Subcommand>(
-    args: impl IntoIterator<Item = OsString>,
-) -> Result<ParsedArgs<L>, Result<CliError, clap::Error>> {
+/// The reason why the arguments did not yield a command to run.
+#[derive(Debug)]
+enum ParseError {
+    /// The arguments contain a Docker flag or command that `peer` does not support.
+    Unsupported(CliError),
+    /// Any other usage error, or a request for the help or the version. clap prints these itself.
+    Clap(clap::Error),
+}
+
+/// Parses the arguments. For an unsupported Docker flag or command, the error has an explanation.
+fn parse_or_explain<L: Subcommand>(args: impl IntoIterator<Item = OsString>) -> Result<ParsedArgs<L>, ParseError> {
     let args: Vec<OsString> = args.into_iter().collect();
-    parse(args.iter().cloned())
-        .map_err(|error| unsupported_flags::explain(&error, &Cli::<L>::command(), &args).ok_or(error))
+    parse(args.iter().cloned()).map_err(|error| match unsupported_flags::explain(&error, &Cli::<L>::command(), &args) {
+        Some(explanation) => ParseError::Unsupported(explanation),
+        None => ParseError::Clap(error),
+    })
 }
 
 fn parse<L: Subcommand>(args: impl IntoIterator<Item = OsString>) -> Result<ParsedArgs<L>, clap::Error> {
@@ -292,11 +307,6 @@ mod tests {
     }
 
     #[test]
-    fn clap_definitions_are_valid() {
-        command::<NoLocalCommands>().debug_assert();
-    }
-
-    #[test]
     fn host_flag_is_accepted_at_any_level() {
         for line in [
             "peer -H unix:///a service ls",
@@ -335,18 +345,6 @@ mod tests {
             let error = parse_line(line).unwrap_err().to_string();
             assert!(error.contains("expected a whole number, 0 or more"), "{line}: {error}");
         }
-    }
-
-    #[test]
-    fn every_command_shows_examples() {
-        fn walk(command: &clap::Command) {
-            if !command.has_subcommands() {
-                let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-                assert!(help.starts_with("Examples:\n"), "{} has no examples", command.get_name());
-            }
-            command.get_subcommands().for_each(walk);
-        }
-        walk(&command::<NoLocalCommands>());
     }
 
     /// Regression test: with `PEER_HOST` set, the output listed hidden commands.

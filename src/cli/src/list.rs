@@ -2,11 +2,10 @@
 
 use super::console::Console;
 use super::error::CliError;
-use super::json::Object;
 use super::table;
 use super::template::FormatTemplate;
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Options of all commands that print a list.
@@ -27,9 +26,14 @@ pub struct ListArgs {
     pub no_trunc: bool,
 }
 
+/// A `--filter` value that contains no `=`.
+#[derive(Debug, thiserror::Error)]
+#[error("expected KEY=VALUE")]
+pub struct InvalidFilter;
+
 /// Parses a `KEY=VALUE` filter. The key is converted to lower case.
-pub fn parse_filter(text: &str) -> Result<(String, String), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+pub fn parse_filter(text: &str) -> Result<(String, String), InvalidFilter> {
+    let (key, value) = text.split_once('=').ok_or(InvalidFilter)?;
     Ok((key.trim().to_ascii_lowercase(), value.trim().to_owned()))
 }
 
@@ -45,13 +49,13 @@ impl ListArgs {
 }
 
 /// Encodes filters as Docker's `filters` query parameter. Returns `None` if there are none.
-pub fn encode_filters(pairs: &[(String, String)]) -> Option<String> {
+pub fn encode_filters<S: AsRef<str>>(pairs: &[(S, S)]) -> Option<String> {
     if pairs.is_empty() {
         return None;
     }
     let mut map: BTreeMap<&str, BTreeMap<&str, bool>> = BTreeMap::new();
     for (key, value) in pairs {
-        map.entry(key).or_default().insert(value, true);
+        map.entry(key.as_ref()).or_default().insert(value.as_ref(), true);
     }
     Some(json!(map).to_string())
 }
@@ -63,7 +67,7 @@ pub struct Row {
     /// The cells for the default table, in column order.
     pub cells: Vec<String>,
     /// The fields for JSON and template output.
-    pub fields: Object,
+    pub fields: Map<String, Value>,
 }
 
 impl Row {
@@ -137,7 +141,7 @@ mod tests {
     #[test]
     fn filter_encoding_matches_docker() {
         let pair = |text: &str| parse_filter(text).unwrap();
-        assert_eq!(encode_filters(&[]), None);
+        assert_eq!(encode_filters::<&str>(&[]), None);
         assert_eq!(
             encode_filters(&[pair("name=web"), pair("label=a=b"), pair("name=db")]).unwrap(),
             r#"{"label":{"a=b":true},"name":{"db":true,"web":true}}"#

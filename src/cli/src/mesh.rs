@@ -3,10 +3,9 @@
 use super::client::Client;
 use super::console::Console;
 use super::error::CliError;
-use super::json::{array_at, str_at, u64_at};
-use super::list::{self as listing, ListArgs, Row, short_id};
+use super::list::{self, ListArgs, Row, short_id};
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use peer_api_types::{ForwardingPath, Mesh, MeshPort, MeshReplica};
 use std::collections::BTreeMap;
 
 /// Inspect the routing mesh
@@ -60,82 +59,58 @@ async fn ls(args: &LsArgs, client: &Client, console: &mut Console) -> Result<(),
         };
         filters.entry(field).or_default().push(value);
     }
-    let response = client.get("/peer/mesh").await?;
-    let mut rows: Vec<Row> =
-        array_at(&response, "/Ports").iter().flat_map(|port| port_rows(port, args.list.no_trunc)).collect();
+    let mesh: Mesh = client.get_as("/peer/mesh").await?;
+    let mut rows: Vec<Row> = mesh.ports.iter().flat_map(|port| port_rows(port, args.list.no_trunc)).collect();
     rows.retain(|row| {
-        filters.iter().all(|(field, values)| {
-            let actual = row.fields.get(*field).and_then(Value::as_str).unwrap_or_default();
-            values.iter().any(|value| actual == *value || *field == "Port" && actual.split('/').next() == Some(value))
+        FIELDS.iter().zip(&row.cells).all(|(field, cell)| {
+            let matches = |value: &&str| cell == value || *field == "Port" && cell.split('/').next() == Some(value);
+            filters.get(field).is_none_or(|values| values.iter().any(matches))
         })
     });
-    listing::print_rows(&args.list, &HEADER, rows, console)?;
-    for port in array_at(&response, "/Ports").iter().filter(|port| !str_at(port, "/Blocked").is_empty()) {
-        console.warn(&format!(
-            "port {} can't be opened on this node: {}",
-            u64_at(port, "/Port"),
-            str_at(port, "/Blocked")
-        ));
+    list::print_rows(&args.list, &HEADER, rows, console)?;
+    for port in mesh.ports.iter().filter(|port| !port.blocked.is_empty()) {
+        console.warn(&format!("port {} can't be opened on this node: {}", port.port, port.blocked));
     }
     Ok(())
 }
 
 /// Returns one row per replica. A port without replicas gets one row with the port's own counters.
-fn port_rows(port: &Value, no_trunc: bool) -> Vec<Row> {
-    // The kernel data plane does not count total connections.
-    let is_counted =
-        |pointer: &str| str_at(port, "/Path") != "kernel" || !["/Connections", "/Total"].contains(&pointer);
-    let counter = |value: &Value, pointer: &str| {
-        if is_counted(pointer) { u64_at(value, pointer).to_string() } else { "-".to_owned() }
-    };
-    let port_label = format!("{}/{}", u64_at(port, "/Port"), str_at(port, "/Protocol"));
-    let blocked = !str_at(port, "/Blocked").is_empty();
-    let row = |id: &str, replica: String, node: &str, state: &str, counters: [String; 3]| {
-        let [open, total, failed] = counters;
-        let state = if blocked { "blocked" } else { state };
+fn port_rows(port: &MeshPort, no_trunc: bool) -> Vec<Row> {
+    let row = |id: &str, replica: String, node: &str, state: &str, [open, total, failed]: [u64; 3]| {
         let cells = vec![
-            port_label.clone(),
-            str_at(port, "/Options").to_owned(),
-            str_at(port, "/Path").to_owned(),
-            str_at(port, "/Service").to_owned(),
+            format!("{}/{}", port.port, port.protocol),
+            port.options.clone(),
+            port.path.to_string(),
+            port.service.clone(),
             replica,
             node.to_owned(),
-            state.to_owned(),
-            open,
-            total,
-            failed,
+            if port.blocked.is_empty() { state } else { "blocked" }.to_owned(),
+            open.to_string(),
+            // The kernel data plane does not count total connections.
+            if port.path == ForwardingPath::Kernel { "-".to_owned() } else { total.to_string() },
+            failed.to_string(),
         ];
         let mut row = Row::new(id.to_owned(), &FIELDS, cells);
         row.fields.insert("TaskID".to_owned(), id.into());
-        row.fields.insert("Blocked".to_owned(), str_at(port, "/Blocked").into());
+        row.fields.insert("Blocked".to_owned(), port.blocked.as_str().into());
         row
     };
-    let replicas = array_at(port, "/Replicas");
-    if replicas.is_empty() {
-        let counters = ["/Open", "/Connections", "/Failures"].map(|pointer| counter(port, pointer));
-        return vec![row("", String::new(), "", "empty", counters)];
+    if port.replicas.is_empty() {
+        return vec![row("", String::new(), "", "empty", [port.open, port.connections, port.failures])];
     }
-    let replica_row = |replica: &Value| {
-        let id = str_at(replica, "/TaskID");
-        let name = match str_at(replica, "/Name") {
-            "" => short_id(id, no_trunc),
-            name => name.to_owned(),
-        };
-        let node = match str_at(replica, "/Hostname") {
-            "" => str_at(replica, "/NodeID"),
-            name => name,
-        };
-        let counters = ["/Open", "/Total", "/Failures"].map(|pointer| counter(replica, pointer));
-        row(id, name, node, str_at(replica, "/State"), counters)
+    let replica_row = |replica: &MeshReplica| {
+        let name = if replica.name.is_empty() { short_id(&replica.task_id, no_trunc) } else { replica.name.clone() };
+        let node = if replica.hostname.is_empty() { &replica.node_id } else { &replica.hostname };
+        row(&replica.task_id, name, node, replica.state.as_str(), [replica.open, replica.total, replica.failures])
     };
-    replicas.iter().map(replica_row).collect()
+    port.replicas.iter().map(replica_row).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::testing::{FakeAgent, console};
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     fn sample_mesh() -> Value {
         let replica = |name: &str, host: &str, state: &str, open: u64| {

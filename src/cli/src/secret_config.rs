@@ -7,18 +7,16 @@ use super::client::{Client, escaped, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::inspect::{InspectFormat, print_objects};
-use super::json::{bool_at, items, str_at, string_pairs_at};
 use super::list::{self, ListArgs, Row};
 use super::progress::{self, Operation, WaitOptions};
-use super::service::{parse_pair, print_warnings};
+use super::service::parse_pair;
 use super::table::natural_cmp;
 use super::units::{format_ago, format_timestamp};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use peer_api_types::{CreateResponse, EmptyResponse, Object, ObjectSpec, RenewResponse, ServiceRef};
 use std::io::Read;
 
 /// The type of object that a command operates on.
@@ -210,22 +208,25 @@ fn read_base64(file: &str) -> Result<String, CliError> {
 }
 
 async fn create(kind: ObjectKind, args: &CreateArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let labels: BTreeMap<&String, &String> = args.label.iter().map(|(key, value)| (key, value)).collect();
-    let mut spec = json!({ "Name": args.name, "Labels": labels, "Data": read_base64(&args.file)? });
-    if let Some(driver) = &args.template_driver {
-        spec["Templating"] = json!({ "Name": driver });
+    let mut spec = ObjectSpec {
+        name: Some(args.name.clone()),
+        labels: Some(args.label.iter().cloned().collect()),
+        data: Some(read_base64(&args.file)?),
+        ..ObjectSpec::default()
+    };
+    if args.template_driver.is_some() {
+        spec.set_template_driver(args.template_driver.clone());
     }
-    let response = client.post(&format!("/{}s/create", kind.noun()), Some(&spec)).await?;
-    print_warnings(&response, console);
-    console.line(str_at(&response, "/ID"))
+    let response: CreateResponse = client.post_as(&format!("/{}s/create", kind.noun()), &spec).await?;
+    console.print_warnings(&response.warnings);
+    console.line(&response.id)
 }
 
 async fn ls(kind: ObjectKind, args: &LsArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.list.filter);
     let parameters: Vec<_> = filters.as_deref().map(|filters| ("filters", filters)).into_iter().collect();
-    let response = client.get(&with_query(&format!("/{}s", kind.noun()), &parameters)).await?;
-    let mut objects: Vec<&Value> = items(&response).iter().collect();
-    objects.sort_by(|a, b| natural_cmp(str_at(a, "/Spec/Name"), str_at(b, "/Spec/Name")));
+    let mut objects: Vec<Object> = client.get_as(&with_query(&format!("/{}s", kind.noun()), &parameters)).await?;
+    objects.sort_by(|a, b| natural_cmp(a.name(), b.name()));
     let (header, names): (&[&str], &[&str]) = match kind {
         ObjectKind::Secret => {
             (&["ID", "NAME", "DRIVER", "CREATED", "UPDATED"], &["ID", "Name", "Driver", "CreatedAt", "UpdatedAt"])
@@ -233,18 +234,16 @@ async fn ls(kind: ObjectKind, args: &LsArgs, client: &Client, console: &mut Cons
         ObjectKind::Config => (&["ID", "NAME", "CREATED", "UPDATED"], &["ID", "Name", "CreatedAt", "UpdatedAt"]),
     };
     let now = console.now();
-    let row = |object: &&Value| {
-        let id = str_at(object, "/ID").to_owned();
-        let times = ["/CreatedAt", "/UpdatedAt"].map(|time| format_ago(str_at(object, time), now));
-        let mut cells = vec![id.clone(), str_at(object, "/Spec/Name").to_owned()];
+    let row = |object: &Object| {
+        let mut cells = vec![object.id.clone(), object.name().to_owned()];
         if kind == ObjectKind::Secret {
-            cells.push(str_at(object, "/Spec/Driver/Name").to_owned());
+            cells.push(driver_name(object).to_owned());
         }
-        cells.extend(times);
-        let mut row = Row::new(id, names, cells);
+        cells.extend([format_ago(&object.created_at, now), format_ago(&object.updated_at, now)]);
+        let mut row = Row::new(object.id.clone(), names, cells);
         let labels: Vec<String> =
-            string_pairs_at(object, "/Spec/Labels").iter().map(|(key, value)| format!("{key}={value}")).collect();
-        row.fields.insert("Labels".to_owned(), json!(labels.join(",")));
+            object.spec.labels.iter().flatten().map(|(key, value)| format!("{key}={value}")).collect();
+        row.fields.insert("Labels".to_owned(), labels.join(",").into());
         row
     };
     list::print_rows(&args.list, header, objects.iter().map(row).collect(), console)
@@ -275,59 +274,62 @@ fn not_found(kind: ObjectKind, name: &str) -> CliError {
     no_such(kind.noun(), name)
 }
 
-fn pretty_labels(object: &Value) -> String {
-    let pairs = string_pairs_at(object, "/Spec/Labels");
-    let line = |(key, value): &(&str, &str)| match *value {
+fn driver_name(secret: &Object) -> &str {
+    secret.spec.driver.as_ref().and_then(|driver| driver.name.as_deref()).unwrap_or_default()
+}
+
+fn pretty_labels(object: &Object) -> String {
+    let line = |(key, value): (&String, &String)| match value.as_str() {
         "" => format!(" - {key}\n"),
         value => format!(" - {key}={value}\n"),
     };
-    let lines: String = pairs.iter().map(line).collect();
+    let lines: String = object.spec.labels.iter().flatten().map(line).collect();
     if lines.is_empty() { lines } else { format!("Labels:\n{lines}") }
 }
 
-fn pretty_secret(secret: &Value, _: Timestamp) -> String {
+fn pretty_secret(secret: &Object, _: Timestamp) -> String {
     format!(
         "ID:              {}\nName:              {}\n{}Driver:            {}\nCreated at:        {}\nUpdated at:        {}\n",
-        str_at(secret, "/ID"),
-        str_at(secret, "/Spec/Name"),
+        secret.id,
+        secret.name(),
         pretty_labels(secret),
-        str_at(secret, "/Spec/Driver/Name"),
-        format_timestamp(str_at(secret, "/CreatedAt")),
-        format_timestamp(str_at(secret, "/UpdatedAt")),
+        driver_name(secret),
+        format_timestamp(&secret.created_at),
+        format_timestamp(&secret.updated_at),
     )
 }
 
-fn pretty_config(config: &Value, _: Timestamp) -> String {
-    let data = STANDARD.decode(str_at(config, "/Spec/Data")).unwrap_or_default();
+fn pretty_config(config: &Object, _: Timestamp) -> String {
+    let data = STANDARD.decode(config.spec.data.as_deref().unwrap_or_default()).unwrap_or_default();
     format!(
         "ID:\t\t\t{}\nName:\t\t\t{}\n{}Created at:            \t{}\nUpdated at:            \t{}\nData:\n{}\n",
-        str_at(config, "/ID"),
-        str_at(config, "/Spec/Name"),
+        config.id,
+        config.name(),
         pretty_labels(config),
-        format_timestamp(str_at(config, "/CreatedAt")),
-        format_timestamp(str_at(config, "/UpdatedAt")),
+        format_timestamp(&config.created_at),
+        format_timestamp(&config.updated_at),
         String::from_utf8_lossy(&data),
     )
 }
 
 async fn update(kind: ObjectKind, args: &UpdateArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
-    let mut body = json!({ "Data": read_base64(&args.file)? });
-    if !args.label.is_empty() {
-        body["Labels"] = args.label.iter().cloned().collect::<BTreeMap<_, _>>().into_iter().collect();
-    }
+    let spec = ObjectSpec {
+        labels: (!args.label.is_empty()).then(|| args.label.iter().cloned().collect()),
+        data: Some(read_base64(&args.file)?),
+        ..ObjectSpec::default()
+    };
     let path = format!("/peer/{}s/{}/renew", kind.noun(), escaped(&args.name));
-    let response = client
-        .post(&path, Some(&body))
+    let response: RenewResponse = client
+        .post_as(&path, &spec)
         .await
         .map_err(|error| if error.is_not_found() { not_found(kind, &args.name) } else { error.into() })?;
-    let pending = print_warnings(&response, console);
-    console.line(str_at(&response, "/Name"))?;
-    if bool_at(&response, "/Unchanged") {
+    let pending = console.print_warnings(&response.warnings);
+    console.line(&response.name)?;
+    if response.unchanged {
         console.note("the content is identical: nothing was changed");
     }
     let mut errors = Vec::new();
-    for service in response.get("Services").map(items).unwrap_or_default() {
-        let (id, name) = (str_at(service, "/ID"), str_at(service, "/Name"));
+    for ServiceRef { id, name } in &response.services {
         if args.detach {
             console.note(&format!("updating service {name} to the new version"));
             continue;
@@ -336,12 +338,11 @@ async fn update(kind: ObjectKind, args: &UpdateArgs, client: &Client, console: &
             errors.push(CliError::pending(name));
             continue;
         }
-        let limits = WaitOptions::new(args.quiet, None);
         let wait = progress::WaitTarget {
             id,
             display_name: name,
             operation: Operation::Deploy,
-            options: limits,
+            options: WaitOptions::new(args.quiet, None),
             poll_interval: progress::POLL_INTERVAL,
         };
         errors.extend(progress::wait(&wait, client, console).await.err());
@@ -352,7 +353,7 @@ async fn update(kind: ObjectKind, args: &UpdateArgs, client: &Client, console: &
 async fn rm(kind: ObjectKind, args: &RmArgs, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for name in &args.names {
-        match client.delete(&kind.path(name)).await {
+        match client.delete_as::<EmptyResponse>(&kind.path(name)).await {
             Ok(_) => console.line(name)?,
             Err(error) if error.is_not_found() => errors.push(not_found(kind, name)),
             Err(error) => errors.push(error.into()),

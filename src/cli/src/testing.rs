@@ -7,6 +7,7 @@ use hyper::body::{Bytes, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use peer_api_types::{ErrorBody, ErrorCode, ResourceKind};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::Write;
 use std::path::PathBuf;
@@ -100,6 +101,11 @@ async fn respond<F: FnMut(FakeRequest) -> (u16, Value)>(
     };
     let response = hyper::Response::builder().status(status).header("content-type", content_type);
     Ok(response.body(Full::new(Bytes::from(body))).unwrap())
+}
+
+/// Converts JSON to an API type.
+pub fn from_json<T: DeserializeOwned>(json: Value) -> T {
+    serde_json::from_value(json).unwrap()
 }
 
 /// Returns an error response for the fake agent.

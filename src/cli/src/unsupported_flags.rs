@@ -178,14 +178,18 @@ fn subcommand_path(root: &Command, args: &[OsString]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ParseError;
+    use crate::testing::NoLocalCommands;
+
+    fn parse(line: &str) -> Result<(), ParseError> {
+        crate::parse_or_explain::<NoLocalCommands>(line.split_whitespace().map(OsString::from)).map(|_| ())
+    }
 
     fn parse_line(line: &str) -> Result<(), CliError> {
-        crate::parse_or_explain::<crate::testing::NoLocalCommands>(line.split_whitespace().map(OsString::from))
-            .map(|_| ())
-            .map_err(|error| match error {
-                Ok(explanation) => explanation,
-                Err(clap) => panic!("{line}: {clap}"),
-            })
+        parse(line).map_err(|error| match error {
+            ParseError::Unsupported(explanation) => explanation,
+            ParseError::Clap(clap) => panic!("{line}: {clap}"),
+        })
     }
 
     /// Returns a command line that is valid except for `flag`.
@@ -209,10 +213,7 @@ mod tests {
         // Arguments after the image belong to the container. Flags that are not in the table are
         // reported by clap.
         assert!(parse_line("peer service create x --link").is_ok());
-        let unknown = crate::parse_or_explain::<crate::testing::NoLocalCommands>(
-            ["peer", "service", "ls", "--link"].map(OsString::from),
-        );
-        assert!(matches!(unknown, Err(Err(_))));
+        assert!(matches!(parse("peer service ls --link"), Err(ParseError::Clap(_))));
     }
 
     #[test]
@@ -240,13 +241,10 @@ mod tests {
                 for flag in row.split('`').skip(1).step_by(2).filter(|token| token.starts_with("--")) {
                     checked += 1;
                     let input = command_line(command, flag);
-                    let parsed = crate::parse_or_explain::<crate::testing::NoLocalCommands>(
-                        input.split_whitespace().map(OsString::from),
-                    );
-                    let message = match parsed {
-                        Ok(_) => panic!("{input}: was accepted"),
-                        Err(Ok(explanation)) => explanation.message().to_owned(),
-                        Err(Err(clap)) => clap.to_string(),
+                    let message = match parse(&input) {
+                        Ok(()) => panic!("{input}: was accepted"),
+                        Err(ParseError::Unsupported(explanation)) => explanation.message().to_owned(),
+                        Err(ParseError::Clap(clap)) => clap.to_string(),
                     };
                     assert!(message.contains(flag) && !message.contains("unexpected argument"), "{input}: {message}");
                     assert!(!message.contains("similar argument"), "{input}: {message}");

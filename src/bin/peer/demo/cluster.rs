@@ -7,8 +7,8 @@ use super::{DemoArgs, EngineArg};
 use anyhow::{Context, bail, ensure};
 use futures_util::future::try_join_all;
 use peer_agent::{StartError, ping_engine};
-use peer_cli::client::Client;
-use peer_cli::json::{items, str_at};
+use peer_api_types::{DashboardResponse, NodeState, Swarm, TokenResponse};
+use peer_cli::{CliError, Client};
 use peer_demo::image::{self, DemoDocker};
 use peer_demo::{address, free_tcp_addr, temp_dir};
 use std::collections::VecDeque;
@@ -143,15 +143,15 @@ impl LocalCluster {
         let Some((first, others)) = self.nodes.split_first_mut() else { bail!("the demo has no nodes") };
         first.start(None).await?;
         let client = first.client();
-        self.cluster_id = Some(str_at(&client.get("/swarm").await.map_err(to_anyhow)?, "/ID").to_owned());
-        let token = client.get("/peer/token").await.map_err(to_anyhow)?;
-        let (host, token) = (first.join_addr(), str_at(&token, "/Token"));
-        try_join_all(others.iter_mut().map(|node| node.start(Some((&host, token))))).await?;
+        self.cluster_id = Some(client.get_as::<Swarm>("/swarm").await.map_err(CliError::from)?.id);
+        let TokenResponse { token } = client.get_as("/peer/token").await.map_err(CliError::from)?;
+        let host = first.join_addr();
+        try_join_all(others.iter_mut().map(|node| node.start(Some((&host, &token))))).await?;
 
         let deadline = Instant::now() + FORMATION_TIMEOUT;
         loop {
-            let nodes = client.get("/nodes").await.map_err(to_anyhow)?;
-            let ready = items(&nodes).iter().filter(|node| str_at(node, "/Status/State") == "ready").count();
+            let nodes: Vec<peer_api_types::Node> = client.get_as("/nodes").await.map_err(CliError::from)?;
+            let ready = nodes.iter().filter(|node| node.status.state == NodeState::Ready).count();
             if ready == count {
                 return Ok(());
             }
@@ -223,8 +223,9 @@ impl LocalCluster {
         let path = dir_missing_from_path()?.map(|dir| format!("PATH=\"{}:$PATH\" ", dir.display())).unwrap_or_default();
         outln!("\nA cluster of {} identical nodes is running. Any node accepts any command.", self.nodes.len())?;
         if args.dashboard.as_deref() != Some("none") {
-            let dashboard = first.client().get("/peer/dashboard").await.map_err(to_anyhow)?;
-            outln!("Open the dashboard in a browser on this machine:\n\n  {}\n", str_at(&dashboard, "/Link"))?;
+            let dashboard: DashboardResponse =
+                first.client().get_as("/peer/dashboard").await.map_err(CliError::from)?;
+            outln!("Open the dashboard in a browser on this machine:\n\n  {}\n", dashboard.link)?;
             if args.tour {
                 outln!("The dashboard shows each step of the tour as it happens.")?;
             }
@@ -373,8 +374,4 @@ fn dir_missing_from_path() -> anyhow::Result<Option<PathBuf>> {
 
 fn quoted(arg: &str) -> String {
     if arg.contains(['{', ' ']) { format!("'{arg}'") } else { arg.to_owned() }
-}
-
-fn to_anyhow(error: peer_cli::client::ApiError) -> anyhow::Error {
-    peer_cli::CliError::from(error).into()
 }

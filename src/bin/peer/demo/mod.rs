@@ -19,8 +19,7 @@ use super::start::{parse_dashboard, runtime, to_cli_error};
 use crate::logging::{LogArgs, log_to_stderr};
 use clap::Args;
 use cluster::LocalCluster;
-use peer_cli::CliError;
-use peer_cli::console::Console;
+use peer_cli::{CliError, Console};
 use peer_demo::greeter::{self, Greeter};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -79,9 +78,17 @@ enum EngineArg {
     Docker(PathBuf),
 }
 
-fn parse_in_range(text: &str, range: RangeInclusive<u16>) -> Result<u16, String> {
-    let range_error = || format!("expected an integer from {} to {}", range.start(), range.end());
-    text.parse().ok().filter(|number| range.contains(number)).ok_or_else(range_error)
+/// An invalid value of a flag.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum FlagError {
+    #[error("expected an integer from {} to {}", .0.start(), .0.end())]
+    NotInRange(RangeInclusive<u16>),
+    #[error("expected auto, demo, or a Docker Engine socket such as unix:///var/run/docker.sock")]
+    UnknownEngine,
+}
+
+fn parse_in_range(text: &str, range: RangeInclusive<u16>) -> Result<u16, FlagError> {
+    text.parse().ok().filter(|number| range.contains(number)).ok_or(FlagError::NotInRange(range))
 }
 
 impl DemoArgs {
@@ -97,14 +104,14 @@ impl DemoArgs {
 }
 
 impl FromStr for EngineArg {
-    type Err = String;
+    type Err = FlagError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, FlagError> {
         match text.strip_prefix("unix://").unwrap_or(text) {
             "auto" => Ok(Self::Auto),
             "demo" => Ok(Self::BuiltIn),
             path if path.starts_with('/') => Ok(Self::Docker(PathBuf::from(path))),
-            _ => Err("expected auto, demo, or a Docker Engine socket such as unix:///var/run/docker.sock".to_owned()),
+            _ => Err(FlagError::UnknownEngine),
         }
     }
 }
@@ -199,7 +206,8 @@ mod tests {
     #[test]
     fn out_of_range_number_error_states_range() {
         for bad in ["x", "0", "51", "-1", ""] {
-            assert_eq!(parse_in_range(bad, 1..=MAX_NODES), Err("expected an integer from 1 to 50".to_owned()), "{bad}");
+            let error = parse_in_range(bad, 1..=MAX_NODES).unwrap_err();
+            assert_eq!(error.to_string(), "expected an integer from 1 to 50", "{bad}");
         }
         assert_eq!(parse_in_range("50", 1..=MAX_NODES), Ok(50));
     }
@@ -211,6 +219,8 @@ mod tests {
         let docker = EngineArg::Docker("/run/docker.sock".into());
         assert_eq!("unix:///run/docker.sock".parse(), Ok(docker.clone()));
         assert_eq!("/run/docker.sock".parse(), Ok(docker));
-        assert!("tcp://10.0.0.1:2375".parse::<EngineArg>().unwrap_err().contains("unix:///var/run/docker.sock"));
+        assert!(
+            "tcp://10.0.0.1:2375".parse::<EngineArg>().unwrap_err().to_string().contains("unix:///var/run/docker.sock")
+        );
     }
 }

@@ -1,7 +1,7 @@
 //! A demo node: an agent that runs as a `peer start` child process.
 
 use anyhow::{Context, bail};
-use peer_cli::client::Client;
+use peer_cli::Client;
 use peer_demo::{address, free_udp_port};
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
@@ -132,7 +132,7 @@ impl Node {
 
     async fn wait_until_ready(&self) -> anyhow::Result<()> {
         let deadline = Instant::now() + STARTUP_TIMEOUT;
-        while self.client().get("/peer/status").await.is_err() {
+        while self.client().get_text("/peer/status").await.is_err() {
             let exited = self.process.as_ref().is_none_or(|process| process.monitor.is_finished());
             if exited || Instant::now() > deadline {
                 let log = std::fs::read_to_string(&self.log).unwrap_or_default();

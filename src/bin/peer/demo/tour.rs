@@ -2,9 +2,8 @@
 
 use super::cluster::{LocalCluster, SERVICE};
 use anyhow::{Context, ensure};
-use peer_cli::CliError;
-use peer_cli::client::Client;
-use peer_cli::json::{items, str_at};
+use peer_api_types::Node;
+use peer_cli::{CliError, Client};
 use std::net::{IpAddr, SocketAddr};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -107,9 +106,8 @@ impl Tour {
     async fn wait_until_down(&self, name: &str) -> anyhow::Result<()> {
         let deadline = Instant::now() + self.restart_delay;
         loop {
-            let nodes = self.client.get("/nodes").await.map_err(CliError::from)?;
-            let mut nodes = items(&nodes).iter().filter(|node| str_at(node, "/Description/Hostname") == name);
-            if nodes.any(|node| str_at(node, "/Status/State") == "down") || Instant::now() >= deadline {
+            let nodes: Vec<Node> = self.client.get_as("/nodes").await.map_err(CliError::from)?;
+            if nodes.iter().any(|node| node.hostname() == name && node.is_down()) || Instant::now() >= deadline {
                 return Ok(());
             }
             sleep(POLL_INTERVAL).await;

@@ -1,8 +1,9 @@
 //! Conversion of agent startup errors into CLI errors that name the relevant flag and suggest a
 //! fix.
 
-use super::{CliError, TOKEN_HINT};
+use super::TOKEN_HINT;
 use peer_agent::StartError;
+use peer_cli::CliError;
 use peer_identity::DataDirError;
 use peer_transport::{JoinError, NetError};
 use std::io::ErrorKind;

@@ -13,12 +13,11 @@ use clap::Args;
 use peer_agent::{
     DashboardChoice, DataDirBaseline, EngineChoice, ExitReason, JoinTarget, MeshChoice, MeshTransport, StartOptions,
 };
-use peer_cli::CliError;
-use peer_cli::client::{default_agent_socket, default_data_dir, parse_socket_path};
-use peer_cli::parse_pair;
+use peer_cli::{CliError, default_agent_socket, default_data_dir, parse_pair, parse_socket_path};
 use peer_identity::{Token, TokenError};
 use peer_model::node::Availability;
 use peer_transport::interface::parse_ip_and_port;
+use std::fmt::Display;
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::process::CommandExt;
@@ -225,7 +224,7 @@ impl StartArgs {
         let socket = self.socket.as_deref().map(socket_path).transpose()?;
         check_socket(socket.as_ref().unwrap_or(&default_socket))?;
         let availability =
-            |text: &str| text.parse::<Availability>().map_err(|reason| invalid_value("--availability", text, &reason));
+            |text: &str| text.parse::<Availability>().map_err(|reason| invalid_value("--availability", text, reason));
         Ok(StartOptions {
             listen: self
                 .listen_addr
@@ -253,7 +252,7 @@ impl StartArgs {
     fn labels(&self) -> Result<std::collections::BTreeMap<String, String>, CliError> {
         self.label
             .iter()
-            .map(|text| parse_pair(text).map_err(|reason| invalid_value("--label", text, &reason)))
+            .map(|text| parse_pair(text).map_err(|reason| invalid_value("--label", text, reason)))
             .collect()
     }
 
@@ -301,7 +300,7 @@ impl StartArgs {
                 Ok(text) => ("--token-file", text),
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 Err(error) => {
-                    return Err(invalid_value("--token-file", &file.display().to_string(), &error.to_string()));
+                    return Err(invalid_value("--token-file", &file.display().to_string(), error));
                 }
             },
             (None, None, Some(token)) => (TOKEN_ENV, token.clone()),
@@ -323,7 +322,7 @@ fn is_member(data_dir: &Path) -> bool {
     data_dir.join("identity.json").exists()
 }
 
-fn invalid_value(flag: &str, value: &str, reason: &str) -> CliError {
+fn invalid_value(flag: &str, value: &str, reason: impl Display) -> CliError {
     CliError::usage(format!("{flag} {value}: {reason}"))
 }
 
@@ -331,7 +330,7 @@ fn absolute(flag: &str, path: &Path) -> Result<PathBuf, CliError> {
     if path.as_os_str().is_empty() {
         return Err(CliError::usage(format!("{flag}: the path is empty")));
     }
-    std::path::absolute(path).map_err(|error| invalid_value(flag, &path.display().to_string(), &error.to_string()))
+    std::path::absolute(path).map_err(|error| invalid_value(flag, &path.display().to_string(), error))
 }
 
 fn socket_path(text: &str) -> Result<PathBuf, CliError> {
@@ -352,7 +351,7 @@ fn check_socket(socket: &Path) -> Result<(), CliError> {
     Err(invalid_value(
         "--socket",
         &socket.display().to_string(),
-        &format!("the path exceeds the system limit of {MAX_SOCKET_PATH} bytes"),
+        format!("the path exceeds the system limit of {MAX_SOCKET_PATH} bytes"),
     ))
 }
 
@@ -375,7 +374,7 @@ fn parse_flag_address(flag: &str, text: &str) -> Result<(IpAddr, Option<u16>), C
             port.parse().ok().filter(|port| *port > 0).ok_or_else(|| invalid_value(flag, text, "expected IP:PORT"))?;
         return Ok((Ipv4Addr::UNSPECIFIED.into(), Some(port)));
     }
-    match parse_ip_and_port(text).map_err(|reason| invalid_value(flag, text, &reason))? {
+    match parse_ip_and_port(text).map_err(|reason| invalid_value(flag, text, reason))? {
         (_, Some(0)) => Err(invalid_value(flag, text, "the port can't be 0")),
         parsed => Ok(parsed),
     }

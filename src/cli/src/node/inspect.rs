@@ -5,11 +5,10 @@ use crate::client::Client;
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::inspect::{InspectFormat, print_objects};
-use crate::json::{array_at, bool_at, is_present, str_at, string_pairs_at, u64_at};
 use crate::units::{capitalize, format_size, format_timestamp};
 use clap::Args;
 use jiff::Timestamp;
-use serde_json::Value;
+use peer_api_types::{Node, NodeDescription, StringMap, TlsInfo};
 use std::collections::BTreeMap;
 
 const EXAMPLES: &str = "\
@@ -55,70 +54,74 @@ pub async fn inspect(args: &Inspect, client: &Client, console: &mut Console) -> 
     combine_errors(errors)
 }
 
-fn format_pretty(node: &Value, _now: Timestamp) -> String {
+fn format_pretty(node: &Node, _now: Timestamp) -> String {
     let mut lines = Vec::new();
-    lines.push(format!("ID:\t\t\t{}", str_at(node, "/ID")));
-    push_labels(&mut lines, "Labels:", &string_pairs_at(node, "/Spec/Labels"));
-    lines.push(format!("Hostname:              \t{}", str_at(node, "/Description/Hostname")));
-    lines.push(format!("Joined at:             \t{}", format_timestamp(str_at(node, "/CreatedAt"))));
+    lines.push(format!("ID:\t\t\t{}", node.id));
+    push_labels(&mut lines, "Labels:", &node.spec.labels);
+    lines.push(format!("Hostname:              \t{}", node.hostname()));
+    lines.push(format!("Joined at:             \t{}", format_timestamp(&node.created_at)));
     push_status(&mut lines, node);
-    if is_present(node, "/ManagerStatus") {
+    if let Some(manager) = &node.manager_status {
         lines.push("Manager Status:".to_owned());
-        lines.push(format!(" Address:\t\t{}", str_at(node, "/ManagerStatus/Addr")));
-        lines.push(format!(" Raft Status:\t\t{}", capitalize(str_at(node, "/ManagerStatus/Reachability"))));
-        lines.push(format!(" Leader:\t\t{}", if bool_at(node, "/ManagerStatus/Leader") { "Yes" } else { "No" }));
+        lines.push(format!(" Address:\t\t{}", manager.addr));
+        lines.push(format!(" Raft Status:\t\t{}", capitalize(manager.reachability.as_str())));
+        lines.push(format!(" Leader:\t\t{}", if manager.leader { "Yes" } else { "No" }));
     }
-    push_description(&mut lines, node);
-    push_tls_info(&mut lines, node);
+    push_description(&mut lines, &node.description);
+    if let Some(tls_info) = &node.description.tls_info {
+        push_tls_info(&mut lines, tls_info);
+    }
     lines.join("\n") + "\n"
 }
 
-fn push_labels(lines: &mut Vec<String>, title: &str, entries: &[(&str, &str)]) {
-    if !entries.is_empty() {
+fn push_labels(lines: &mut Vec<String>, title: &str, labels: &StringMap) {
+    if !labels.is_empty() {
         lines.push(title.to_owned());
     }
     lines.extend(
-        entries
+        labels
             .iter()
             .map(|(key, value)| if value.is_empty() { format!(" - {key}") } else { format!(" - {key}={value}") }),
     );
 }
 
-fn push_status(lines: &mut Vec<String>, node: &Value) {
+fn push_status(lines: &mut Vec<String>, node: &Node) {
     lines.push("Status:".to_owned());
-    lines.push(format!(" State:\t\t\t{}", capitalize(str_at(node, "/Status/State"))));
-    if !str_at(node, "/Status/Message").is_empty() {
-        lines.push(format!(" Message:              \t{}", str_at(node, "/Status/Message")));
+    lines.push(format!(" State:\t\t\t{}", capitalize(node.status.state.as_str())));
+    if !node.status.message.is_empty() {
+        lines.push(format!(" Message:              \t{}", node.status.message));
     }
-    lines.push(format!(" Availability:         \t{}", capitalize(str_at(node, "/Spec/Availability"))));
-    if !str_at(node, "/Status/Addr").is_empty() {
-        lines.push(format!(" Address:\t\t{}", str_at(node, "/Status/Addr")));
+    lines.push(format!(" Availability:         \t{}", capitalize(node.spec.availability.as_str())));
+    if !node.status.addr.is_empty() {
+        lines.push(format!(" Address:\t\t{}", node.status.addr));
     }
 }
 
-fn push_description(lines: &mut Vec<String>, node: &Value) {
+fn push_description(lines: &mut Vec<String>, description: &NodeDescription) {
+    let NodeDescription { platform, resources, engine, .. } = description;
     lines.push("Platform:".to_owned());
-    lines.push(format!(" Operating System:\t{}", str_at(node, "/Description/Platform/OS")));
-    lines.push(format!(" Architecture:\t\t{}", str_at(node, "/Description/Platform/Architecture")));
+    lines.push(format!(" Operating System:\t{}", platform.os.as_deref().unwrap_or_default()));
+    lines.push(format!(" Architecture:\t\t{}", platform.architecture.as_deref().unwrap_or_default()));
     lines.push("Resources:".to_owned());
-    lines.push(format!(" CPUs:\t\t\t{}", u64_at(node, "/Description/Resources/NanoCPUs") / 1_000_000_000));
-    let memory = u64_at(node, "/Description/Resources/MemoryBytes");
-    lines.push(format!(" Memory:\t\t{}", if memory == 0 { String::new() } else { format_size(memory) }));
+    lines.push(format!(" CPUs:\t\t\t{}", resources.nano_cpus.unwrap_or_default() / 1_000_000_000));
+    let memory = resources.memory_bytes.filter(|bytes| *bytes > 0);
+    lines.push(format!(" Memory:\t\t{}", memory.map(format_size).unwrap_or_default()));
     let mut plugins: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for plugin in array_at(node, "/Description/Engine/Plugins") {
-        plugins.entry(str_at(plugin, "/Type")).or_default().push(str_at(plugin, "/Name"));
+    for plugin in engine.plugins.iter().flatten() {
+        plugins.entry(&plugin.kind).or_default().push(&plugin.name);
     }
     if !plugins.is_empty() {
         lines.push("Plugins:".to_owned());
     }
     lines.extend(plugins.iter().map(|(kind, names)| format!(" {kind}:\t\t{}", names.join(", "))));
-    lines.push(format!("Engine Version:\t\t{}", str_at(node, "/Description/Engine/EngineVersion")));
-    push_labels(lines, "Engine Labels:", &string_pairs_at(node, "/Description/Engine/Labels"));
+    lines.push(format!("Engine Version:\t\t{}", engine.engine_version));
+    if let Some(labels) = &engine.labels {
+        push_labels(lines, "Engine Labels:", labels);
+    }
 }
 
-fn push_tls_info(lines: &mut Vec<String>, node: &Value) {
-    let info = |key: &str| str_at(node, &format!("/Description/TLSInfo/{key}"));
-    let (root, subject, key) = (info("TrustRoot"), info("CertIssuerSubject"), info("CertIssuerPublicKey"));
+fn push_tls_info(lines: &mut Vec<String>, tls_info: &TlsInfo) {
+    let TlsInfo { trust_root: root, cert_issuer_subject: subject, cert_issuer_public_key: key, .. } = tls_info;
     if root.is_empty() && subject.is_empty() && key.is_empty() {
         return;
     }
@@ -132,9 +135,10 @@ fn push_tls_info(lines: &mut Vec<String>, node: &Value) {
 mod tests {
     use super::*;
     use crate::fixtures;
+    use crate::testing::from_json;
 
     #[test]
     fn pretty_output_matches_docker() {
-        assert_eq!(format_pretty(&fixtures::node_self(), Timestamp::UNIX_EPOCH), fixtures::NODE_PRETTY);
+        assert_eq!(format_pretty(&from_json(fixtures::node_self()), Timestamp::UNIX_EPOCH), fixtures::NODE_PRETTY);
     }
 }

@@ -5,14 +5,12 @@ mod inspect;
 use super::client::{ApiResult, Client, escaped, no_such, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
-use super::json::{bool_at, child_object, is_present, items, put, str_at, version_index};
 use super::list::{self, ListArgs, Row};
-use super::service::print_warnings;
 use super::table::natural_cmp;
 use super::tasks;
 use super::units::capitalize;
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use peer_api_types::{Availability, Node, NodeSpec, NodeState, SystemInfo, UpdateResponse};
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes.
 const MAX_UPDATE_ATTEMPTS: usize = 4;
@@ -138,10 +136,10 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
             console.line(&args.node)?;
             if args.availability.as_deref() == Some("drain")
                 && !is_pending
-                && let (Ok(node), Ok(nodes)) = (client.get(&node_path(&args.node)).await, client.get("/nodes").await)
+                && let Ok(node) = client.get_as::<Node>(&node_path(&args.node)).await
+                && let Ok(nodes) = client.get_as::<Vec<Node>>("/nodes").await
             {
-                let is_down = str_at(&node, "/Status/State") == "down";
-                console.note(&drain_notice(&args.node, is_down, items(&nodes)));
+                console.note(&drain_notice(&args.node, node.is_down(), &nodes));
             }
             Ok(())
         }
@@ -153,9 +151,9 @@ pub async fn run(command: NodeCommand, client: &Client, console: &mut Console) -
     }
 }
 
-fn drain_notice(node: &str, is_down: bool, nodes: &[Value]) -> String {
+fn drain_notice(node: &str, is_down: bool, nodes: &[Node]) -> String {
     let is_schedulable =
-        |node: &Value| str_at(node, "/Spec/Availability") == "active" && str_at(node, "/Status/State") == "ready";
+        |node: &Node| node.spec.availability == Availability::Active && node.status.state == NodeState::Ready;
     match nodes.iter().any(is_schedulable) {
         true if is_down => format!("{node} is down: its tasks are replaced on other nodes, as after any node failure"),
         false if is_down => {
@@ -179,9 +177,8 @@ const FIELDS: [&str; 6] = ["ID", "Hostname", "Status", "Availability", "ManagerS
 async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let filters = list::encode_filters(&args.list.filter);
     let parameters: Vec<(&str, &str)> = filters.iter().map(|filters| ("filters", filters.as_str())).collect();
-    let response = client.get(&with_query("/nodes", &parameters)).await?;
-    let mut nodes: Vec<&Value> = items(&response).iter().collect();
-    nodes.sort_by(|a, b| natural_cmp(str_at(a, "/Description/Hostname"), str_at(b, "/Description/Hostname")));
+    let mut nodes: Vec<Node> = client.get_as(&with_query("/nodes", &parameters)).await?;
+    nodes.sort_by(|a, b| natural_cmp(a.hostname(), b.hostname()));
     let local_id = local_node_id(&nodes, client).await?;
     let rows = nodes.iter().map(|node| row(node, &local_id)).collect();
     list::print_rows(&args.list, &HEADER, rows, console)
@@ -189,25 +186,29 @@ async fn ls(args: &Ls, client: &Client, console: &mut Console) -> Result<(), Cli
 
 /// Returns the id of the node that serves the API. A peer agent marks it in the node list. A Docker
 /// daemon reports it only in `/info`.
-async fn local_node_id(nodes: &[&Value], client: &Client) -> ApiResult<String> {
-    if nodes.iter().any(|node| is_present(node, "/PeerStatus/Self")) {
-        let local_node = nodes.iter().find(|node| bool_at(node, "/PeerStatus/Self"));
-        return Ok(local_node.map(|node| str_at(node, "/ID").to_owned()).unwrap_or_default());
+async fn local_node_id(nodes: &[Node], client: &Client) -> ApiResult<String> {
+    if nodes.iter().any(|node| node.peer_status.is_some()) {
+        let local_node = nodes.iter().find(|node| node.peer_status.as_ref().is_some_and(|status| status.is_self));
+        return Ok(local_node.map(|node| node.id.clone()).unwrap_or_default());
     }
-    Ok(str_at(&client.get("/info").await?, "/Swarm/NodeID").to_owned())
+    let info: SystemInfo = client.get_as("/info").await?;
+    Ok(info.swarm.unwrap_or_default().node_id)
 }
 
-fn row(node: &Value, local_id: &str) -> Row {
-    let id = str_at(node, "/ID").to_owned();
-    let manager =
-        if bool_at(node, "/ManagerStatus/Leader") { "leader" } else { str_at(node, "/ManagerStatus/Reachability") };
+fn row(node: &Node, local_id: &str) -> Row {
+    let id = &node.id;
+    let manager = match &node.manager_status {
+        Some(status) if status.leader => "leader",
+        Some(status) => status.reachability.as_str(),
+        None => "",
+    };
     let cells = vec![
         id.clone(),
-        str_at(node, "/Description/Hostname").to_owned(),
-        capitalize(str_at(node, "/Status/State")),
-        capitalize(str_at(node, "/Spec/Availability")),
+        node.hostname().to_owned(),
+        capitalize(node.status.state.as_str()),
+        capitalize(node.spec.availability.as_str()),
         capitalize(manager),
-        str_at(node, "/Description/Engine/EngineVersion").to_owned(),
+        node.description.engine.engine_version.clone(),
     ];
     let mut row = Row::new(id.clone(), &FIELDS, cells);
     row.fields.insert("Self".to_owned(), (id == local_id).into());
@@ -223,8 +224,8 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
     let mut ids = Vec::new();
     let mut errors = Vec::new();
     for node in requested {
-        match client.get(&node_path(node)).await {
-            Ok(current) => ids.push(str_at(&current, "/ID").to_owned()),
+        match client.get_as::<Node>(&node_path(node)).await {
+            Ok(current) => ids.push(current.id),
             Err(error) if error.is_not_found() => errors.push(no_such_node(node)),
             Err(error) => return Err(error.into()),
         }
@@ -244,16 +245,13 @@ impl Update {
         self.availability.is_none() && self.label_add.is_empty() && self.label_rm.is_empty()
     }
 
-    fn edit(&self, spec: &mut super::json::Object) -> Result<(), CliError> {
+    fn edit(&self, spec: &mut NodeSpec) -> Result<(), CliError> {
         if let Some(availability) = &self.availability {
-            put(spec, "Availability", availability.as_str());
+            spec.availability = availability.as_str().into();
         }
-        let labels = child_object(spec, "Labels");
-        for (key, value) in &self.label_add {
-            put(labels, key, value.as_str());
-        }
+        spec.labels.extend(self.label_add.iter().cloned());
         for key in &self.label_rm {
-            if labels.remove(key).is_none() {
+            if spec.labels.remove(key).is_none() {
                 return Err(CliError::new(format!("can't remove label {key}: node {} has no such label", self.node)));
             }
         }
@@ -268,24 +266,18 @@ impl Update {
 /// been printed.
 pub async fn update(
     node: &str,
-    edit: impl Fn(&mut super::json::Object) -> Result<(), CliError>,
+    edit: impl Fn(&mut NodeSpec) -> Result<(), CliError>,
     client: &Client,
     console: &mut Console,
 ) -> Result<bool, CliError> {
     let mut attempt = 1;
     loop {
-        let current = client.get(&node_path(node)).await?;
-        let mut spec = current.get("Spec").and_then(Value::as_object).cloned().unwrap_or_default();
+        let Node { id, version, mut spec, .. } = client.get_as(&node_path(node)).await?;
         edit(&mut spec)?;
-        let path = with_query(
-            &format!("{}/update", node_path(str_at(&current, "/ID"))),
-            &[("version", &version_index(&current))],
-        );
-        match client.post(&path, Some(&Value::Object(spec))).await {
+        let path = with_query(&format!("{}/update", node_path(&id)), &[("version", &version.index.to_string())]);
+        match client.post_as::<UpdateResponse>(&path, &spec).await {
             Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
-            response => {
-                return Ok(print_warnings(&response?, console));
-            }
+            response => return Ok(console.print_warnings(&response?.warnings)),
         }
     }
 }
@@ -294,9 +286,9 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
     let parameters: &[(&str, &str)] = if args.force { &[("force", "1")] } else { &[] };
     let mut errors = Vec::new();
     for node in &args.nodes {
-        match client.delete(&with_query(&node_path(node), parameters)).await {
+        match client.delete_as::<UpdateResponse>(&with_query(&node_path(node), parameters)).await {
             Ok(response) => {
-                print_warnings(&response, console);
+                console.print_warnings(&response.warnings);
                 console.line(node)?;
             }
             Err(error) if error.is_not_found() => errors.push(no_such_node(node)),
@@ -310,7 +302,8 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
 mod tests {
     use super::*;
     use crate::fixtures;
-    use crate::testing::{FakeAgent, console};
+    use crate::testing::{FakeAgent, console, error_response, from_json};
+    use peer_api_types::{ErrorBody, ErrorCode};
     use serde_json::json;
 
     fn list_args() -> ListArgs {
@@ -346,7 +339,6 @@ mod tests {
     #[tokio::test]
     async fn update_retries_after_concurrent_write() {
         let mut index = 7;
-        let mut written = Vec::new();
         let agent = FakeAgent::start(move |request| {
             if request.path == "/nodes" {
                 return (200, json!([{ "Spec": { "Availability": "drain" }, "Status": { "State": "ready" } }]));
@@ -355,18 +347,17 @@ mod tests {
                 let label = if index == 7 { json!({}) } else { json!({ "by": "another" }) };
                 return (
                     200,
-                    json!({ "ID": "abc", "Version": { "Index": index }, "Spec": { "Labels": label, "Role": "manager", "Availability": "active" } }),
+                    json!({ "ID": "abc", "Version": { "Index": index }, "Spec": { "Labels": label, "Unknown": 1, "Role": "manager", "Availability": "active" } }),
                 );
             }
-            written.push(request.body.clone());
             if request.path.ends_with("version=7") {
                 index = 8;
-                return (500, json!({ "message": "rpc error: code = Unknown desc = update out of sequence" }));
+                return error_response(500, ErrorBody::new(ErrorCode::OutOfSequence, "update out of sequence"));
             }
             assert_eq!(request.path, "/nodes/abc/update?version=8");
             assert_eq!(
                 request.body,
-                json!({ "Labels": { "by": "another", "zone": "a" }, "Role": "manager", "Availability": "drain" })
+                json!({ "Labels": { "by": "another", "zone": "a" }, "Unknown": 1, "Role": "manager", "Availability": "drain" })
             );
             (200, json!({ "Warnings": null }))
         });
@@ -385,7 +376,7 @@ mod tests {
 
     #[test]
     fn drain_notice_depends_on_node_states() {
-        let ready = [json!({ "Spec": { "Availability": "active" }, "Status": { "State": "ready" } })];
+        let ready = [from_json(json!({ "Spec": { "Availability": "active" }, "Status": { "State": "ready" } }))];
         assert!(drain_notice("two", false, &ready).starts_with("Moving the node's tasks"));
         assert!(drain_notice("two", true, &ready).contains("are replaced on other nodes"));
         assert!(drain_notice("two", true, &[]).contains("can't be replaced"));

@@ -13,6 +13,7 @@ use super::error::CliError;
 use super::events::JsonLines;
 use clap::Args;
 use model::ClusterView;
+use peer_api_types::{Event, Task};
 use screen::{Input, Screen};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
@@ -65,13 +66,13 @@ pub async fn top(args: &TopArgs, client: &Client, console: &mut Console) -> Resu
 }
 
 async fn fetch_view(client: &Client) -> Result<ClusterView, CliError> {
-    let status = client.get("/peer/status").await?;
-    let nodes = client.get("/nodes").await?;
-    let services = client.get("/services?status=true").await?;
-    let tasks = client.get("/tasks").await?;
+    let status = client.get_as("/peer/status").await?;
+    let nodes = client.get_as("/nodes").await?;
+    let services = client.get_as("/services?status=true").await?;
+    let tasks = client.get_as("/tasks").await?;
     let up_to_date = r#"{"_up-to-date":{"true":true}}"#;
-    let up_to_date = client.get(&with_query("/tasks", &[("filters", up_to_date)])).await?;
-    Ok(ClusterView::new(status, &nodes, &services, &tasks, &up_to_date))
+    let up_to_date: Vec<Task> = client.get_as(&with_query("/tasks", &[("filters", up_to_date)])).await?;
+    Ok(ClusterView::new(status, nodes, services, tasks, &up_to_date))
 }
 
 async fn open_event_stream(client: &Client, since: i64) -> Result<JsonLines, CliError> {
@@ -125,7 +126,7 @@ async fn watch(client: &Client, console: &Console, screen: &mut Screen, mut view
             },
             event = next_event(&mut events) => match event {
                 Some(event) => {
-                    view.push_event(&event);
+                    view.push_event(event);
                     next_refresh = next_refresh.min(Instant::now() + REFRESH_DEBOUNCE);
                 }
                 // The stream ended. The next successful refresh reopens it.
@@ -163,7 +164,7 @@ async fn await_refresh<F: Future + Unpin>(pending_refresh: &mut Option<F>) -> F:
     }
 }
 
-async fn next_event(events: &mut Option<JsonLines>) -> Option<serde_json::Value> {
+async fn next_event(events: &mut Option<JsonLines>) -> Option<Event> {
     match events {
         Some(lines) => lines.next().await.ok().flatten(),
         None => std::future::pending().await,

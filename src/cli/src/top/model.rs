@@ -2,13 +2,15 @@
 //!
 //! Converts API responses into rows of text, for both the interactive view and `--once`.
 
+use crate::events::event_time;
 use crate::image::familiar_name;
-use crate::json::{bool_at, is_present, items, str_at, strings_at, u64_at};
 use crate::list::short_id;
 use crate::table::{format_table, natural_cmp};
 use crate::units::{age, capitalize, format_age, format_ago};
 use jiff::Timestamp;
-use serde_json::Value;
+use peer_api_types::{
+    Availability, ClusterStatus, Event, Liveness, ModeKind, Node, NodeState, Service, Task, TaskState, UpdateState,
+};
 use std::collections::{BTreeMap, VecDeque};
 
 const MAX_EVENTS: usize = 200;
@@ -50,51 +52,57 @@ pub enum RowHealth {
 
 /// A snapshot of the cluster and its recent events.
 pub struct ClusterView {
-    status: Value,
-    nodes: Vec<Value>,
-    services: Vec<Value>,
-    tasks: Vec<Value>,
+    status: ClusterStatus,
+    nodes: Vec<Node>,
+    services: Vec<Service>,
+    tasks: Vec<Task>,
     node_names: BTreeMap<String, String>,
     service_names: BTreeMap<String, String>,
     /// Number of running tasks with the current spec, by service id.
     up_to_date: BTreeMap<String, u64>,
     /// Newest first.
-    events: VecDeque<Value>,
+    events: VecDeque<Event>,
     /// The error of the last refresh, if it failed.
     refresh_error: Option<String>,
 }
 
-fn names_by_id(objects: &[Value], pointer: &str) -> BTreeMap<String, String> {
-    objects.iter().map(|object| (str_at(object, "/ID").to_owned(), str_at(object, pointer).to_owned())).collect()
+fn should_run(task: &Task) -> bool {
+    matches!(task.desired_state, TaskState::Running | TaskState::Ready)
 }
 
-fn should_run(task: &Value) -> bool {
-    matches!(str_at(task, "/DesiredState"), "running" | "ready")
+/// Returns true if the task is running and is not being stopped.
+fn is_serving(task: &Task) -> bool {
+    should_run(task) && task.status.state == TaskState::Running
+}
+
+/// Returns the health of a rollout, or `None` if it has finished.
+fn rollout_health(state: &UpdateState) -> Option<RowHealth> {
+    if state.is_paused() { Some(RowHealth::Failed) } else { state.is_in_progress().then_some(RowHealth::InProgress) }
 }
 
 impl ClusterView {
     /// Builds the view from API responses. `up_to_date_tasks` lists the tasks that have their
     /// service's current spec.
-    pub fn new(status: Value, nodes: &Value, services: &Value, tasks: &Value, up_to_date_tasks: &Value) -> Self {
-        let sorted = |value: &Value, pointer: &str| {
-            let mut sorted = items(value).to_vec();
-            sorted.sort_by(|a, b| natural_cmp(str_at(a, pointer), str_at(b, pointer)));
-            sorted
-        };
-        let (nodes, services) = (sorted(nodes, "/Description/Hostname"), sorted(services, "/Spec/Name"));
+    pub fn new(
+        status: ClusterStatus,
+        mut nodes: Vec<Node>,
+        mut services: Vec<Service>,
+        tasks: Vec<Task>,
+        up_to_date_tasks: &[Task],
+    ) -> Self {
+        nodes.sort_by(|a, b| natural_cmp(a.hostname(), b.hostname()));
+        services.sort_by(|a, b| natural_cmp(a.name(), b.name()));
         let mut up_to_date: BTreeMap<String, u64> = BTreeMap::new();
-        for task in
-            items(up_to_date_tasks).iter().filter(|task| should_run(task) && str_at(task, "/Status/State") == "running")
-        {
-            *up_to_date.entry(str_at(task, "/ServiceID").to_owned()).or_default() += 1;
+        for task in up_to_date_tasks.iter().filter(|task| is_serving(task)) {
+            *up_to_date.entry(task.service_id.clone()).or_default() += 1;
         }
         Self {
             status,
-            node_names: names_by_id(&nodes, "/Description/Hostname"),
-            service_names: names_by_id(&services, "/Spec/Name"),
+            node_names: nodes.iter().map(|node| (node.id.clone(), node.hostname().to_owned())).collect(),
+            service_names: services.iter().map(|service| (service.id.clone(), service.name().to_owned())).collect(),
             nodes,
             services,
-            tasks: items(tasks).to_vec(),
+            tasks,
             up_to_date,
             events: VecDeque::new(),
             refresh_error: None,
@@ -102,14 +110,14 @@ impl ClusterView {
     }
 
     /// Adds an event, dropping the oldest one if the list is full.
-    pub fn push_event(&mut self, event: &Value) {
+    pub fn push_event(&mut self, event: Event) {
         // A reopened stream can repeat events. Timestamps increase, so they identify the
         // duplicates.
-        if self.events.front().is_some_and(|last| u64_at(last, "/timeNano") >= u64_at(event, "/timeNano")) {
+        if self.events.front().is_some_and(|last| last.time_nano >= event.time_nano) {
             return;
         }
         self.events.truncate(MAX_EVENTS - 1);
-        self.events.push_front(event.clone());
+        self.events.push_front(event);
     }
 
     /// Takes over the events of the previous view.
@@ -124,24 +132,22 @@ impl ClusterView {
 
     /// Returns a one-line summary of the cluster and the current warnings.
     pub fn heading(&self) -> (String, Vec<String>) {
-        let count = |name: &str| u64_at(&self.status, &format!("/Nodes/{name}"));
-        let leader = match str_at(&self.status, "/Leader/Hostname") {
-            "" => "no leader".to_owned(),
-            name => format!("leader {name} (term {})", u64_at(&self.status, "/Leader/Term")),
+        let leader = match self.status.leader.as_ref().filter(|leader| !leader.node.hostname.is_empty()) {
+            Some(leader) => format!("leader {} (term {})", leader.node.hostname, leader.term),
+            None => "no leader".to_owned(),
         };
-        let running = self.tasks.iter().filter(|task| should_run(task) && str_at(task, "/Status/State") == "running");
-        let running = running.filter(|task| !self.is_down(str_at(task, "/NodeID"))).count();
+        let running = self.tasks.iter().filter(|task| is_serving(task) && !self.is_down(&task.node_id)).count();
         let pluralize = |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         let heading = format!(
             "{} of {} nodes ready, {}, {} running, {leader}; seen by {}",
-            count("Ready"),
-            count("Total"),
+            self.status.nodes.ready,
+            self.status.nodes.total,
             pluralize(self.services.len(), "service"),
             pluralize(running, "task"),
-            str_at(&self.status, "/Node/Hostname"),
+            self.status.node.hostname,
         );
-        let mut warnings: Vec<String> = strings_at(&self.status, "/Warnings").into_iter().map(str::to_owned).collect();
-        if !bool_at(&self.status, "/Quorum") && warnings.is_empty() {
+        let mut warnings = self.status.warnings.clone();
+        if !self.status.quorum && warnings.is_empty() {
             warnings.push("no quorum: a majority of the voters is unavailable".to_owned());
         }
         warnings.extend(self.refresh_error.as_ref().map(|reason| format!("not up to date: {reason}")));
@@ -150,7 +156,7 @@ impl ClusterView {
 
     /// Returns true if the node is down, in which case the state of its tasks is unknown.
     fn is_down(&self, node: &str) -> bool {
-        self.nodes.iter().any(|other| str_at(other, "/ID") == node && str_at(other, "/Status/State") == "down")
+        self.nodes.iter().any(|other| other.id == node && other.is_down())
     }
 
     /// Returns the sections in display order. Ages are relative to `now`.
@@ -160,33 +166,29 @@ impl ClusterView {
 
     fn nodes(&self) -> Section {
         let tasks_on = |id: &str| {
-            let runs_on_node =
-                |task: &&Value| str_at(task, "/NodeID") == id && str_at(task, "/Status/State") == "running";
-            self.tasks.iter().filter(runs_on_node).count()
+            self.tasks.iter().filter(|task| task.node_id == id && task.status.state == TaskState::Running).count()
         };
-        let row = |node: &Value| {
-            let id = str_at(node, "/ID");
-            let (state, availability) = (str_at(node, "/Status/State"), str_at(node, "/Spec/Availability"));
-            let roles =
-                [(bool_at(node, "/ManagerStatus/Leader"), "leader"), (bool_at(node, "/PeerStatus/Voter"), "voter")];
+        let row = |node: &Node| {
+            let is_voter = node.peer_status.as_ref().is_some_and(|status| status.voter);
+            let roles = [(node.is_leader(), "leader"), (is_voter, "voter")];
             let roles: Vec<&str> = roles.into_iter().filter(|(has_role, _)| *has_role).map(|(_, name)| name).collect();
-            let status_text = match str_at(node, "/PeerStatus/Liveness") {
-                "suspect" => "suspect".to_owned(),
-                _ => capitalize(state),
+            let status_text = match &node.peer_status {
+                Some(status) if status.liveness == Liveness::Suspect => "suspect".to_owned(),
+                _ => capitalize(node.status.state.as_str()),
             };
-            let health = match state {
-                "ready" if availability == "active" => RowHealth::Healthy,
-                "ready" => RowHealth::InProgress,
+            let health = match node.status.state {
+                NodeState::Ready if node.spec.availability == Availability::Active => RowHealth::Healthy,
+                NodeState::Ready => RowHealth::InProgress,
                 _ => RowHealth::Failed,
             };
             let cells = vec![
-                str_at(node, "/Description/Hostname").to_owned(),
+                node.hostname().to_owned(),
                 status_text,
-                capitalize(availability),
+                capitalize(node.spec.availability.as_str()),
                 roles.join(" "),
-                if state == "down" { "?".to_owned() } else { tasks_on(id).to_string() },
-                str_at(node, "/Status/Addr").to_owned(),
-                str_at(node, "/Status/Message").to_owned(),
+                if node.is_down() { "?".to_owned() } else { tasks_on(&node.id).to_string() },
+                node.status.addr.clone(),
+                node.status.message.clone(),
             ];
             Row { cells, health }
         };
@@ -200,26 +202,21 @@ impl ClusterView {
     }
 
     fn services(&self) -> Section {
-        let row = |service: &Value| {
-            let count = |name: &str| u64_at(service, &format!("/ServiceStatus/{name}"));
-            let (running, desired) = (count("RunningTasks"), count("DesiredTasks"));
+        let row = |service: &Service| {
+            let counts = service.service_status.unwrap_or_default();
+            let (running, desired) = (counts.running_tasks, counts.desired_tasks);
             // A job needs no more running tasks than it has completions left.
-            let total = service.pointer("/Spec/Mode/ReplicatedJob/TotalCompletions").and_then(Value::as_u64);
-            let needed = total.map_or(desired, |total| desired.min(total.saturating_sub(count("CompletedTasks"))));
-            let update = str_at(service, "/UpdateStatus/State");
-            let health = match update {
-                "paused" | "rollback_paused" => RowHealth::Failed,
-                "updating" | "rollback_started" => RowHealth::InProgress,
-                _ if running < needed => RowHealth::Failed,
-                _ => RowHealth::Healthy,
-            };
-            let mode = if is_present(service, "/Spec/Mode/Global") { "global" } else { "replicated" };
+            let total = service.spec.replicated_job().and_then(|job| job.total_completions);
+            let needed = total.map_or(desired, |total| desired.min(total.saturating_sub(counts.completed_tasks)));
+            let replica_health = if running < needed { RowHealth::Failed } else { RowHealth::Healthy };
+            let health = service.update_state().and_then(rollout_health).unwrap_or(replica_health);
+            let mode = if service.spec.mode_kind() == Some(ModeKind::Global) { "global" } else { "replicated" };
             let cells = vec![
-                str_at(service, "/Spec/Name").to_owned(),
+                service.name().to_owned(),
                 mode.to_owned(),
                 format!("{running}/{desired}"),
-                familiar_name(str_at(service, "/Spec/TaskTemplate/ContainerSpec/Image")),
-                update.replace('_', " "),
+                familiar_name(service.spec.image()),
+                service.update_state().map_or("", UpdateState::as_str).replace('_', " "),
             ];
             Row { cells, health }
         };
@@ -233,34 +230,26 @@ impl ClusterView {
     }
 
     fn rollouts(&self, now: Timestamp) -> Section {
-        let mut rows: Vec<(bool, Row)> = Vec::new();
-        for service in self.services.iter().filter(|service| is_present(service, "/UpdateStatus/State")) {
-            let state = str_at(service, "/UpdateStatus/State");
-            let health = match state {
-                "paused" | "rollback_paused" => RowHealth::Failed,
-                "updating" | "rollback_started" => RowHealth::InProgress,
-                _ => RowHealth::Inactive,
-            };
-            let since = match str_at(service, "/UpdateStatus/CompletedAt") {
-                "" => str_at(service, "/UpdateStatus/StartedAt"),
-                time => time,
-            };
-            let up_to_date = self.up_to_date.get(str_at(service, "/ID")).copied().unwrap_or_default();
+        let mut rows = Vec::new();
+        for service in &self.services {
+            let Some(update) = &service.update_status else { continue };
+            let since = update.completed_at.as_deref().or(update.started_at.as_deref()).unwrap_or_default();
+            let up_to_date = self.up_to_date.get(&service.id).copied().unwrap_or_default();
             let cells = vec![
-                str_at(service, "/Spec/Name").to_owned(),
-                state.replace('_', " "),
-                format!("{up_to_date}/{}", u64_at(service, "/ServiceStatus/DesiredTasks")),
+                service.name().to_owned(),
+                update.state.as_str().replace('_', " "),
+                format!("{up_to_date}/{}", service.service_status.unwrap_or_default().desired_tasks),
                 age(since, now).map(|age| format!("{} ago", format_age(age).to_lowercase())).unwrap_or_default(),
-                str_at(service, "/UpdateStatus/Message").to_owned(),
+                update.message.clone(),
             ];
-            rows.push((health == RowHealth::Inactive, Row { cells, health }));
+            rows.push(Row { cells, health: rollout_health(&update.state).unwrap_or(RowHealth::Inactive) });
         }
-        rows.sort_by_key(|(inactive, _)| *inactive);
+        rows.sort_by_key(|row| row.health == RowHealth::Inactive);
         Section {
             title: "Rollouts",
             header: &["SERVICE", "STATE", "UPDATED", "SINCE", "MESSAGE"],
             optional_columns: &["SINCE"],
-            rows: rows.into_iter().map(|(_, row)| row).collect(),
+            rows,
             empty_text: "no rollouts",
         }
     }
@@ -270,30 +259,30 @@ impl ClusterView {
             |names: &BTreeMap<String, String>, id: &str| names.get(id).cloned().unwrap_or_else(|| short_id(id, false));
         let mut rows: Vec<(String, bool, String, Row)> = Vec::new();
         for task in &self.tasks {
-            let (state, active) = (str_at(task, "/Status/State"), should_run(task));
-            let service = name_or_id(&self.service_names, str_at(task, "/ServiceID"));
-            let node = name_or_id(&self.node_names, str_at(task, "/NodeID"));
-            let name = match u64_at(task, "/Slot") {
-                0 => format!("{service}.{node}"),
-                slot => format!("{service}.{slot}"),
+            let (state, active) = (&task.status.state, should_run(task));
+            let service = name_or_id(&self.service_names, &task.service_id);
+            let node = name_or_id(&self.node_names, &task.node_id);
+            let name = match task.slot {
+                None | Some(0) => format!("{service}.{node}"),
+                Some(slot) => format!("{service}.{slot}"),
             };
             let health = match state {
-                "failed" | "rejected" => RowHealth::Failed,
+                TaskState::Failed | TaskState::Rejected => RowHealth::Failed,
                 _ if !active => RowHealth::Inactive,
-                "running" => RowHealth::Healthy,
+                TaskState::Running => RowHealth::Healthy,
                 _ => RowHealth::InProgress,
             };
-            let since = str_at(task, "/Status/Timestamp");
-            let reason = match str_at(task, "/Status/Err") {
-                "" if state != "running" => str_at(task, "/Status/Message"),
+            let since = &task.status.timestamp;
+            let reason = match task.status.err.as_str() {
+                "" if *state != TaskState::Running => &task.status.message,
                 reason => reason,
             };
             let cells = vec![
                 name.clone(),
                 node,
-                familiar_name(str_at(task, "/Spec/ContainerSpec/Image")),
-                capitalize(str_at(task, "/DesiredState")),
-                format!("{} {}", capitalize(state), format_ago(since, now).to_lowercase()),
+                familiar_name(task.spec.image()),
+                capitalize(task.desired_state.as_str()),
+                format!("{} {}", capitalize(state.as_str()), format_ago(since, now).to_lowercase()),
                 reason.replace('\n', " "),
             ];
             rows.push((name, !active, since.to_owned(), Row { cells, health }));
@@ -310,27 +299,22 @@ impl ClusterView {
     }
 
     fn events(&self) -> Section {
-        let row = |event: &Value| {
-            let time = Timestamp::from_nanosecond(i128::from(u64_at(event, "/timeNano"))).unwrap_or_default();
-            let attribute = |name: &str| {
-                let attributes = event.pointer("/Actor/Attributes").and_then(Value::as_object);
-                attributes.and_then(|map| map.get(name)).and_then(Value::as_str).unwrap_or_default()
-            };
+        let row = |event: &Event| {
             let changes = ["state", "desiredstate", "availability", "updatestate", "replicas", "image"];
-            let changes = changes.iter().filter_map(|name| match attribute(&format!("{name}.new")) {
+            let changes = changes.iter().filter_map(|name| match event.attribute(&format!("{name}.new")) {
                 "" => None,
                 new => Some(format!("{name} {new}")),
             });
-            let messages = [attribute("message"), attribute("error")];
+            let messages = [event.attribute("message"), event.attribute("error")];
             let details: Vec<String> =
                 changes.chain(messages.into_iter().filter(|text| !text.is_empty()).map(str::to_owned)).collect();
-            let is_failure = !attribute("error").is_empty()
-                || matches!(attribute("state.new"), "down" | "failed" | "rejected")
-                || matches!(str_at(event, "/Action"), "paused" | "rollback_paused" | "failure" | "lost");
+            let is_failure = !event.attribute("error").is_empty()
+                || matches!(event.attribute("state.new"), "down" | "failed" | "rejected")
+                || matches!(event.action.as_str(), "paused" | "rollback_paused" | "failure" | "lost");
             let cells = vec![
-                time.strftime("%H:%M:%S").to_string(),
-                format!("{} {}", str_at(event, "/Type"), str_at(event, "/Action")),
-                attribute("name").to_owned(),
+                event_time(event).strftime("%H:%M:%S").to_string(),
+                format!("{} {}", event.kind, event.action),
+                event.attribute("name").to_owned(),
                 details.join(", "),
             ];
             Row { cells, health: if is_failure { RowHealth::Failed } else { RowHealth::Healthy } }

@@ -117,7 +117,7 @@ fn map_key(key: KeyEvent) -> Option<Input> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use peer_api_types::ClusterStatus;
     use std::process::Command;
     use std::time::Instant;
 
@@ -128,8 +128,7 @@ mod tests {
     fn panic_restores_terminal_and_message_is_visible() {
         if std::env::var_os(CHILD_ENV).is_some() {
             let mut screen = Screen::enter().unwrap();
-            let empty = json!([]);
-            let view = ClusterView::new(json!({}), &empty, &empty, &empty, &empty);
+            let view = ClusterView::new(ClusterStatus::default(), Vec::new(), Vec::new(), Vec::new(), &[]);
             screen.draw(&view, &mut UiState::default(), Timestamp::UNIX_EPOCH).unwrap();
             panic!("test panic in raw mode");
         }
