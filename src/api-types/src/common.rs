@@ -11,6 +11,11 @@ use crate::serde_support::lossless_struct;
 /// A map of labels or options.
 pub type StringMap = BTreeMap<String, String>;
 
+/// Returns `None` for zero, `false` and empty values, like Go's `omitempty`.
+pub fn omit_empty<T: Default + PartialEq>(value: T) -> Option<T> {
+    (value != T::default()).then_some(value)
+}
+
 /// The version of an object. The server rejects an update that carries an outdated version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

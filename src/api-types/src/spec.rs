@@ -416,6 +416,28 @@ lossless_struct! {
     }
 }
 
+impl PortConfig {
+    /// Returns the port on the nodes, or 0 if none is set.
+    pub fn published(&self) -> u16 {
+        self.published_port.unwrap_or_default()
+    }
+
+    /// Returns the port in the container, or 0 if none is set.
+    pub fn target(&self) -> u16 {
+        self.target_port.unwrap_or_default()
+    }
+
+    /// Returns the protocol as it appears in JSON, or `""`.
+    pub fn protocol_name(&self) -> &str {
+        self.protocol.as_ref().map_or("", Protocol::as_str)
+    }
+
+    /// Returns the publish mode as it appears in JSON, or `""`.
+    pub fn mode_name(&self) -> &str {
+        self.publish_mode.as_ref().map_or("", PublishMode::as_str)
+    }
+}
+
 string_enum! {
     /// A transport protocol.
     pub enum Protocol {

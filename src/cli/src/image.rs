@@ -2,10 +2,12 @@
 
 use crate::client::{Client, escaped};
 use crate::error::CliError;
-use crate::json::{Object, child_object, items, put, str_at};
 use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, STANDARD, URL_SAFE};
-use serde_json::{Value, json};
+use peer_api_types::{DistributionInspect, OciPlatform, Platform, ServiceSpec, omit_empty};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -48,27 +50,29 @@ pub fn registry(image: &str) -> &str {
     }
 }
 
-/// Resolves the image's tag, and writes the digest and the supported platforms into `spec`.
-///
-/// If the lookup fails, the image is unchanged and `Err` contains the docker CLI's warning text.
-pub async fn pin_digest(client: &Client, spec: &mut Object, auth: Option<&str>) -> Result<(), String> {
-    let task = child_object(spec, "TaskTemplate");
-    let image = str_at(&Value::Object(task.clone()), "/ContainerSpec/Image").to_owned();
+/// The registry returned no digest for this image. The text is the docker CLI's warning.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "image {0} could not be accessed on a registry to record\nits digest. Each node will access {0} independently,\n\
+     possibly leading to different nodes running different\nversions of the image.\n"
+)]
+pub struct UnresolvedImage(String);
+
+/// Resolves the image's tag, and writes the digest and the supported platforms into `spec`. If the
+/// lookup fails, `spec` is unchanged.
+pub async fn pin_digest(client: &Client, spec: &mut ServiceSpec, auth: Option<&str>) -> Result<(), UnresolvedImage> {
+    let image = spec.image().to_owned();
     let path = format!("/distribution/{}/json", image.split('/').map(encode_segment).collect::<Vec<_>>().join("/"));
-    let Ok(distribution) = client.get_with_timeout(&path, auth, LOOKUP_TIMEOUT).await else {
-        return Err(unresolved_warning(&image));
+    let response = client.get_with_timeout_as::<DistributionInspect>(&path, auth, LOOKUP_TIMEOUT).await;
+    let Some(distribution) = response.ok().filter(|response| !response.descriptor.digest.is_empty()) else {
+        return Err(UnresolvedImage(image));
     };
-    let digest = str_at(&distribution, "/Descriptor/digest");
-    if digest.is_empty() {
-        return Err(unresolved_warning(&image));
-    }
     if !image.contains('@') {
-        put(child_object(task, "ContainerSpec"), "Image", format!("{image}@{digest}"));
+        spec.container_mut().image = Some(format!("{image}@{}", distribution.descriptor.digest));
     }
-    let platforms: Vec<Value> =
-        distribution.get("Platforms").map(items).unwrap_or_default().iter().map(platform).collect();
-    if !platforms.is_empty() {
-        put(child_object(task, "Placement"), "Platforms", platforms);
+    if !distribution.platforms.is_empty() {
+        let platforms = distribution.platforms.into_iter().map(platform).collect();
+        spec.task_mut().placement.get_or_insert_default().platforms = Some(platforms);
     }
     Ok(())
 }
@@ -81,21 +85,39 @@ fn encode_segment(part: &str) -> String {
 
 /// Converts a registry platform to a placement platform. Like the docker CLI, it omits the
 /// architecture `arm`, because nodes report ARM variants under other names.
-fn platform(registry_platform: &Value) -> Value {
-    let architecture = str_at(registry_platform, "/architecture");
-    let mut platform = Object::new();
-    if !architecture.is_empty() && architecture != "arm" {
-        put(&mut platform, "Architecture", architecture);
-    }
-    put(&mut platform, "OS", str_at(registry_platform, "/os"));
-    Value::Object(platform)
+fn platform(registry_platform: OciPlatform) -> Platform {
+    let architecture = omit_empty(registry_platform.architecture).filter(|architecture| architecture != "arm");
+    Platform { architecture, os: Some(registry_platform.os), ..Default::default() }
 }
 
-fn unresolved_warning(image: &str) -> String {
-    format!(
-        "image {image} could not be accessed on a registry to record\nits digest. Each node will access {image} independently,\n\
-         possibly leading to different nodes running different\nversions of the image.\n"
-    )
+/// The part of Docker's `config.json` that holds registry credentials.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct DockerConfig {
+    auths: Option<BTreeMap<String, Option<StoredCredentials>>>,
+    creds_store: Option<String>,
+}
+
+/// The credentials for one registry in `config.json`.
+#[derive(Default, Deserialize)]
+struct StoredCredentials {
+    /// `USER:PASSWORD` in base64. It takes precedence over `username` and `password`.
+    auth: Option<String>,
+    username: Option<String>,
+    password: Option<String>,
+    identitytoken: Option<String>,
+}
+
+/// The content of the `X-Registry-Auth` header.
+#[derive(Serialize)]
+struct RegistryAuth {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    username: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    password: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    identitytoken: String,
+    serveraddress: String,
 }
 
 /// Returns the `X-Registry-Auth` value for the image's registry, if `docker login` stored
@@ -121,14 +143,15 @@ fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliE
     let invalid_config = |reason: String| {
         CliError::new(format!("invalid Docker config.json: {reason}")).hint("log in again with: docker login")
     };
-    let config: Value = serde_json::from_str(config).map_err(|error| invalid_config(error.to_string()))?;
-    let auths = config.get("auths").and_then(Value::as_object);
-    let Some((key, entry)) = auths.into_iter().flatten().find(|(key, _)| registry_of_config_key(key) == registry)
+    let config: DockerConfig = serde_json::from_str(config).map_err(|error| invalid_config(error.to_string()))?;
+    let Some((key, entry)) =
+        config.auths.into_iter().flatten().find(|(key, _)| registry_of_config_key(key) == registry)
     else {
         return Ok(None);
     };
-    let (mut user, mut password) = (str_at(entry, "/username").to_owned(), str_at(entry, "/password").to_owned());
-    let encoded = str_at(entry, "/auth").trim_end_matches('\0');
+    let entry = entry.unwrap_or_default();
+    let (mut user, mut password) = (entry.username.unwrap_or_default(), entry.password.unwrap_or_default());
+    let encoded = entry.auth.as_deref().unwrap_or_default().trim_end_matches('\0');
     if !encoded.is_empty() {
         let decoded = AUTH_ENCODING.decode(encoded).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         let decoded = decoded.ok_or_else(|| invalid_config(format!("the entry for {key} is not valid base64")))?;
@@ -136,9 +159,9 @@ fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliE
             decoded.split_once(':').ok_or_else(|| invalid_config(format!("the entry for {key} has no user name")))?;
         (user, password) = (name.to_owned(), secret.trim_end_matches('\0').to_owned());
     }
-    let token = str_at(entry, "/identitytoken");
+    let token = entry.identitytoken.unwrap_or_default();
     if user.is_empty() && token.is_empty() {
-        let store = str_at(&config, "/credsStore");
+        let store = config.creds_store.unwrap_or_default();
         let reason = if store.is_empty() {
             "empty".to_owned()
         } else {
@@ -147,14 +170,7 @@ fn auth_from_config(config: &str, registry: &str) -> Result<Option<String>, CliE
         return Err(CliError::new(format!("the credentials for {key} are {reason}"))
             .hint("store them in Docker's config.json: remove the credsStore setting and run docker login again"));
     }
-    let mut auth = Object::new();
-    for (name, value) in
-        [("username", user.as_str()), ("password", &password), ("identitytoken", token), ("serveraddress", key)]
-    {
-        if !value.is_empty() {
-            put(&mut auth, name, value);
-        }
-    }
+    let auth = RegistryAuth { username: user, password, identitytoken: token, serveraddress: key };
     Ok(Some(URL_SAFE.encode(json!(auth).to_string())))
 }
 
@@ -172,8 +188,8 @@ fn registry_of_config_key(key: &str) -> &str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::json::into_object;
-    use crate::testing::FakeAgent;
+    use crate::testing::{FakeAgent, typed};
+    use serde_json::Value;
 
     #[test]
     fn image_names_are_expanded_and_shortened() {
@@ -212,8 +228,8 @@ mod tests {
         assert!(auth_from_config("{", "docker.io").is_err());
     }
 
-    fn spec(image: &str) -> Object {
-        into_object(json!({ "TaskTemplate": { "ContainerSpec": { "Image": image } } })).unwrap()
+    fn spec(image: &str) -> ServiceSpec {
+        typed(json!({ "TaskTemplate": { "ContainerSpec": { "Image": image } } }))
     }
 
     #[tokio::test]
@@ -230,7 +246,7 @@ mod tests {
         let mut spec = spec("registry.example:5000/acme/web:1");
         pin_digest(&agent.client(), &mut spec, Some("abc")).await.unwrap();
         assert_eq!(
-            json!(spec["TaskTemplate"]),
+            json!(spec.task_template),
             json!({
             "ContainerSpec": { "Image": "registry.example:5000/acme/web:1@sha256:12" },
             "Placement": { "Platforms": [{ "Architecture": "amd64", "OS": "linux" }, { "OS": "linux" }] } })
@@ -241,8 +257,8 @@ mod tests {
     async fn failed_lookup_keeps_image_and_warns() {
         let agent = FakeAgent::start(|_| (404, json!({ "message": "no such image" })));
         let mut spec = spec("web:1");
-        let warning = pin_digest(&agent.client(), &mut spec, None).await.unwrap_err();
+        let warning = pin_digest(&agent.client(), &mut spec, None).await.unwrap_err().to_string();
         assert!(warning.starts_with("image web:1 could not be accessed on a registry to record"));
-        assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Image"], "web:1");
+        assert_eq!(spec.image(), "web:1");
     }
 }

@@ -327,7 +327,7 @@ mod tests {
     fn repeated_flags_override_and_list_flags_accumulate() {
         let line = "peer service create --replicas 2 --name a --name b --replicas 5 -q -q -e A=1 -e B=2 nginx";
         let Command::Service(service::ServiceCommand::Create(create)) = parse_line(line).unwrap().0 else { panic!() };
-        let spec = create.to_spec().unwrap();
+        let spec = serde_json::json!(create.to_spec().unwrap());
         assert_eq!(spec["Name"], "b");
         assert_eq!(spec["Mode"]["Replicated"]["Replicas"], 5);
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["Env"], serde_json::json!(["A=1", "B=2"]));

@@ -1,8 +1,8 @@
 //! Field-by-field diff of two service specs. Both specs are normalized first, so values that Docker
 //! treats as equivalent do not differ.
 
-use super::json::Object;
 use super::stack::DEPLOY_STAMP_LABEL;
+use peer_api_types::{ResolutionMode, ServiceSpec, omit_empty};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ pub struct Difference {
 ///
 /// `networks` maps network ids to names, because one spec may refer to a network by id and the
 /// other by name.
-pub fn differences(old: &Value, new: &Value, networks: &BTreeMap<String, String>) -> Vec<Difference> {
+pub fn differences(old: &ServiceSpec, new: &ServiceSpec, networks: &BTreeMap<String, String>) -> Vec<Difference> {
     let (mut before, mut after) = (BTreeMap::new(), BTreeMap::new());
     flatten(&normalize(old.clone(), networks), String::new(), &mut before);
     flatten(&normalize(new.clone(), networks), String::new(), &mut after);
@@ -36,38 +36,46 @@ pub fn differences(old: &Value, new: &Value, networks: &BTreeMap<String, String>
     changed_paths.map(difference).collect()
 }
 
-/// Removes the fields that must not affect the comparison: our stamp label, the image's platforms,
-/// empty values and defaults.
-fn normalize(mut spec: Value, networks: &BTreeMap<String, String>) -> Value {
-    if let Some(Value::Object(labels)) = spec.get_mut("Labels") {
-        labels.remove(DEPLOY_STAMP_LABEL);
-    }
-    for entry in spec.pointer_mut("/TaskTemplate/Networks").and_then(Value::as_array_mut).into_iter().flatten() {
-        let name = entry.get("Target").and_then(Value::as_str).and_then(|id| networks.get(id)).cloned();
-        if let (Some(name), Some(entry)) = (name, entry.as_object_mut()) {
-            entry.insert("Target".to_owned(), json!(name));
+/// Compares two specs without normalizing them, but treats null, `{}` and `[]` as absent.
+pub fn equal_ignoring_empty(a: &ServiceSpec, b: &ServiceSpec) -> bool {
+    fn prune(value: Value) -> Option<Value> {
+        match value {
+            Value::Null => None,
+            Value::Array(list) if list.is_empty() => None,
+            Value::Object(map) => {
+                let entries = map.into_iter().filter_map(|(key, value)| Some((key, prune(value)?)));
+                omit_empty(entries.collect()).map(Value::Object)
+            }
+            other => Some(other),
         }
     }
-    let task = spec.get_mut("TaskTemplate").and_then(Value::as_object_mut);
-    if let Some(task) = task.filter(|task| task.get("Runtime") == Some(&json!("container"))) {
-        task.remove("Runtime");
+    prune(json!(a)) == prune(json!(b))
+}
+
+/// Removes the fields that must not affect the comparison: the deploy stamp, the image's
+/// platforms, empty values and defaults.
+fn normalize(mut spec: ServiceSpec, networks: &BTreeMap<String, String>) -> Value {
+    if let Some(labels) = &mut spec.labels {
+        labels.remove(DEPLOY_STAMP_LABEL);
     }
-    if let Some(endpoint) = spec.get_mut("EndpointSpec").and_then(Value::as_object_mut)
-        && endpoint.get("Mode") == Some(&json!("vip"))
-    {
-        endpoint.remove("Mode");
+    if let Some(task) = &mut spec.task_template {
+        for target in task.networks.iter_mut().flatten().filter_map(|network| network.target.as_mut()) {
+            if let Some(name) = networks.get(target) {
+                target.clone_from(name);
+            }
+        }
+        task.runtime.take_if(|runtime| runtime == "container");
+        if let Some(placement) = &mut task.placement {
+            placement.platforms = None;
+        }
     }
-    let placement = spec.pointer_mut("/TaskTemplate/Placement").and_then(Value::as_object_mut);
-    if let Some(placement) = placement {
-        placement.remove("Platforms");
+    if let Some(endpoint) = &mut spec.endpoint_spec {
+        endpoint.mode.take_if(|mode| *mode == ResolutionMode::Vip);
     }
-    let mode = spec.get("Mode").cloned();
-    spec = strip_empty(spec);
-    // Restore the mode: `Global: {}` and `Replicas: 0` look empty but are significant.
-    if let (Some(mode), Value::Object(spec)) = (mode, &mut spec) {
-        spec.insert("Mode".to_owned(), mode);
-    }
-    spec
+    // The mode is not stripped: `Global: {}` and `Replicas: 0` look empty but are significant.
+    let mode = ServiceSpec { mode: spec.mode.take(), ..Default::default() };
+    let parts = [strip_empty(json!(spec)), json!(mode)];
+    parts.iter().filter_map(Value::as_object).flat_map(Clone::clone).collect()
 }
 
 /// Fields for which zero or false differs from unset. For example, an unset restart delay means
@@ -94,7 +102,7 @@ fn strip_empty(value: Value) -> Value {
                 is_nonempty(value) || (!value.is_null() && ZERO_IS_SIGNIFICANT.contains(&key.as_str()))
             };
             let entries = map.into_iter().map(strip_entry).filter(is_significant);
-            Value::Object(entries.collect::<Object>())
+            Value::Object(entries.collect())
         }
         Value::Array(list) => Value::Array(list.into_iter().map(strip_empty).collect()),
         other => other,

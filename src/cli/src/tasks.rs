@@ -5,14 +5,13 @@ use super::client::{Client, with_query};
 use super::console::Console;
 use super::error::CliError;
 use super::image::familiar_name;
-use super::json::{array_at, items, str_at, u64_at};
 use super::list::{self as listing, ListArgs, Row, short_id};
 use super::table::natural_cmp;
 use super::task_error;
 use super::units::{capitalize, format_ago};
 use clap::Args;
 use jiff::Timestamp;
-use serde_json::Value;
+use peer_api_types::{Node, PortConfig, Service, Task, TaskState};
 use std::collections::BTreeMap;
 
 /// Options of the commands that list tasks.
@@ -41,38 +40,34 @@ pub async fn print_tasks(
     let mut pairs = args.list.filter.clone();
     pairs.extend(ids.iter().map(|id| (filter_key.to_owned(), id.clone())));
     let filters = listing::encode_filters(&pairs).unwrap_or_default();
-    let tasks = client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
-    let (services, nodes) = if args.no_resolve {
-        (BTreeMap::new(), BTreeMap::new())
+    let tasks: Vec<Task> = client.get_as(&with_query("/tasks", &[("filters", &filters)])).await?;
+    let (services, nodes): (Vec<Service>, Vec<Node>) = if args.no_resolve {
+        (Vec::new(), Vec::new())
     } else {
-        let (services, nodes) = (client.get("/services").await?, client.get("/nodes").await?);
-        (names_by_id(&services, "/Spec/Name"), names_by_id(&nodes, "/Description/Hostname"))
+        (client.get_as("/services").await?, client.get_as("/nodes").await?)
     };
-    let rows = rows(items(&tasks), &services, &nodes, args.list.no_trunc, console.now());
+    let rows = rows(&tasks, &services, &nodes, args.list.no_trunc, console.now());
     listing::print_rows(&args.list, &HEADER, rows, console)
 }
 
-fn names_by_id(objects: &Value, name_pointer: &str) -> BTreeMap<String, String> {
-    let named = items(objects).iter().filter(|object| !str_at(object, name_pointer).is_empty());
-    named.map(|object| (str_at(object, "/ID").to_owned(), str_at(object, name_pointer).to_owned())).collect()
-}
-
-type NamesById = BTreeMap<String, String>;
-
-fn rows(tasks: &[Value], services: &NamesById, nodes: &NamesById, no_trunc: bool, now: Timestamp) -> Vec<Row> {
-    let name_or_id = |names: &NamesById, id: &str| names.get(id).cloned().unwrap_or_else(|| id.to_owned());
-    let name = |task: &Value| {
-        let service = name_or_id(services, str_at(task, "/ServiceID"));
-        match u64_at(task, "/Slot") {
-            0 => format!("{service}.{}", str_at(task, "/NodeID")),
-            slot => format!("{service}.{slot}"),
+fn rows(tasks: &[Task], services: &[Service], nodes: &[Node], no_trunc: bool, now: Timestamp) -> Vec<Row> {
+    let services = services.iter().map(|service| (service.id.as_str(), service.name())).collect();
+    let nodes = nodes.iter().map(|node| (node.id.as_str(), node.hostname())).collect();
+    let name_or_id = |names: &BTreeMap<&str, &str>, id: &str| {
+        names.get(id).copied().filter(|name| !name.is_empty()).unwrap_or(id).to_owned()
+    };
+    let name = |task: &Task| {
+        let service = name_or_id(&services, &task.service_id);
+        match task.slot {
+            None | Some(0) => format!("{service}.{}", task.node_id),
+            Some(slot) => format!("{service}.{slot}"),
         }
     };
-    let created = |task: &Value| str_at(task, "/CreatedAt").parse::<Timestamp>().unwrap_or_default();
-    let mut named: Vec<(String, &Value)> = tasks.iter().map(|task| (name(task), task)).collect();
+    let created = |task: &Task| task.created_at.parse::<Timestamp>().unwrap_or_default();
+    let mut named: Vec<(String, &Task)> = tasks.iter().map(|task| (name(task), task)).collect();
     // Within a slot, the task that should be running sorts first, then the newest. Creation time
     // alone is not reliable, because different leaders may have had different clocks.
-    let is_stopped = |task: &Value| !matches!(str_at(task, "/DesiredState"), "running" | "ready");
+    let is_stopped = |task: &Task| !matches!(task.desired_state, TaskState::Running | TaskState::Ready);
     named.sort_by(|(a, x), (b, y)| {
         natural_cmp(a, b).then_with(|| is_stopped(x).cmp(&is_stopped(y))).then_with(|| created(y).cmp(&created(x)))
     });
@@ -81,81 +76,79 @@ fn rows(tasks: &[Value], services: &NamesById, nodes: &NamesById, no_trunc: bool
     for (name, task) in named {
         let display_name = if name == previous_name { format!(" \\_ {name}") } else { name.clone() };
         previous_name.clone_from(&name);
-        let mut row = row(task, display_name, name_or_id(nodes, str_at(task, "/NodeID")), no_trunc, now);
+        let mut row = row(task, display_name, name_or_id(&nodes, &task.node_id), no_trunc, now);
         row.fields.insert("Name".to_owned(), name.into());
         rows.push(row);
     }
     rows
 }
 
-fn row(task: &Value, name: String, node: String, no_trunc: bool, now: Timestamp) -> Row {
-    let id = short_id(str_at(task, "/ID"), no_trunc);
-    let image = str_at(task, "/Spec/ContainerSpec/Image");
+fn row(task: &Task, name: String, node: String, no_trunc: bool, now: Timestamp) -> Row {
+    let id = short_id(&task.id, no_trunc);
+    let image = task.spec.image();
     let image = if no_trunc { image.to_owned() } else { familiar_name(image) };
     let state = format!(
         "{} {}",
-        capitalize(str_at(task, "/Status/State")),
-        format_ago(str_at(task, "/Status/Timestamp"), now).to_lowercase()
+        capitalize(task.status.state.as_str()),
+        format_ago(&task.status.timestamp, now).to_lowercase()
     );
     let cells = vec![
         id,
         name,
         image,
         node,
-        capitalize(str_at(task, "/DesiredState")),
+        capitalize(task.desired_state.as_str()),
         state,
         error_cell(task, no_trunc),
         ports_cell(task),
     ];
     // Docker's `ps -q` prints full ids, unlike its `ls -q`.
-    Row::new(str_at(task, "/ID").to_owned(), &FIELDS, cells)
+    Row::new(task.id.clone(), &FIELDS, cells)
 }
 
-fn error_cell(task: &Value, no_trunc: bool) -> String {
-    let message = task_error::shorten(str_at(task, "/Status/Err"), if no_trunc { usize::MAX } else { MAX_ERROR_CHARS });
+fn error_cell(task: &Task, no_trunc: bool) -> String {
+    let message = task_error::shorten(&task.status.err, if no_trunc { usize::MAX } else { MAX_ERROR_CHARS });
     if message.is_empty() { message } else { format!("\"{message}\"") }
 }
 
-fn ports_cell(task: &Value) -> String {
-    let port = |port: &Value| {
-        format!("*:{}->{}/{}", u64_at(port, "/PublishedPort"), u64_at(port, "/TargetPort"), str_at(port, "/Protocol"))
-    };
-    array_at(task, "/Status/PortStatus/Ports").iter().map(port).collect::<Vec<_>>().join(",")
+fn ports_cell(task: &Task) -> String {
+    let port = |port: &PortConfig| format!("*:{}->{}/{}", port.published(), port.target(), port.protocol_name());
+    task.status.port_status.ports.iter().map(port).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::fixtures;
+    use crate::testing::typed;
+    use serde_json::{Value, json};
 
-    fn table(tasks: &Value, no_trunc: bool, now: &str) -> String {
-        let services = names_by_id(
-            &serde_json::json!([fixtures::service_greeters(), { "ID": "phi04jbeyuf5ltw9k0im2l1zm", "Spec": { "Name": "rich" } }]),
-            "/Spec/Name",
-        );
-        let nodes = names_by_id(&fixtures::nodes(), "/Description/Hostname");
-        let rows = rows(items(tasks), &services, &nodes, no_trunc, now.parse().unwrap());
-        super::super::table::format_table(&HEADER, &rows.into_iter().map(|row| row.cells).collect::<Vec<_>>())
+    fn table(tasks: Value, no_trunc: bool, now: &str) -> String {
+        let rich = json!({ "ID": "phi04jbeyuf5ltw9k0im2l1zm", "Spec": { "Name": "rich" } });
+        let services = [typed(fixtures::service_greeters()), typed(rich)];
+        let (tasks, nodes): (Vec<Task>, Vec<Node>) = (typed(tasks), typed(fixtures::nodes()));
+        let rows = rows(&tasks, &services, &nodes, no_trunc, now.parse().unwrap());
+        crate::table::format_table(&HEADER, &rows.into_iter().map(|row| row.cells).collect::<Vec<_>>())
     }
 
     #[test]
     fn five_replicas_match_docker_output() {
-        assert_eq!(table(&fixtures::tasks_five(), false, "2026-11-22T20:35:47.6Z"), fixtures::SERVICE_PS_FIVE);
+        assert_eq!(table(fixtures::tasks_five(), false, "2026-11-22T20:35:47.6Z"), fixtures::SERVICE_PS_FIVE);
     }
 
     #[test]
     fn old_tasks_are_listed_below_current_task() {
-        assert_eq!(table(&fixtures::tasks_on_node(), false, "2026-11-22T20:36:19.3Z"), fixtures::NODE_PS);
+        assert_eq!(table(fixtures::tasks_on_node(), false, "2026-11-22T20:36:19.3Z"), fixtures::NODE_PS);
     }
 
     #[test]
     fn no_trunc_prints_full_values() {
-        assert_eq!(table(&fixtures::tasks_rich(), true, "2026-11-22T20:37:34.5Z"), fixtures::SERVICE_PS_RICH);
+        assert_eq!(table(fixtures::tasks_rich(), true, "2026-11-22T20:37:34.5Z"), fixtures::SERVICE_PS_RICH);
     }
 
     #[test]
     fn long_errors_are_shortened_and_quoted() {
-        let task = |err: &str| serde_json::json!({ "Status": { "Err": err } });
+        let task = |err: &str| typed(json!({ "Status": { "Err": err } }));
         assert_eq!(error_cell(&task(""), false), "");
         assert_eq!(error_cell(&task("no suitable node"), false), "\"no suitable node\"");
         let long = "pull access denied for shop/web, repository does not exist or may require 'docker login'";

@@ -121,6 +121,11 @@ pub fn not_found(kind: ResourceKind, name: &str) -> (u16, Value) {
     )
 }
 
+/// Parses JSON as an API type.
+pub fn typed<T: serde::de::DeserializeOwned>(value: Value) -> T {
+    serde_json::from_value(value).unwrap()
+}
+
 const FRAMES: &str = "frames of docker's multiplexed stream";
 
 /// Returns a marker value that makes the fake agent respond with `bytes` as a multiplexed stream.

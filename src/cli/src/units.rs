@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 use std::time::Duration;
 
-pub use peer_model::units::{Bytes, NanoCpus, Nanos, format_duration, format_size, parse_bool};
+pub use peer_model::units::{Bytes, NanoCpus, Nanos, format_size, parse_bool};
 
 /// The value of a `--since` or `--until` flag is not a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -2,10 +2,9 @@
 //! service.
 
 use super::display::{OVERALL_LINE, ProgressDisplay};
-use crate::json::{bool_at, is_present, items, str_at, u64_at};
-use crate::task_error;
+use crate::{task_error, units};
 use jiff::Timestamp;
-use serde_json::Value;
+use peer_api_types::{Availability, ModeKind, Node, NodeState, Service, Task, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -13,29 +12,6 @@ use std::time::Duration;
 const MAX_LINES: usize = 20;
 /// Maximum length of a task error, so that it fits on one line of a narrow terminal.
 pub const MAX_ERROR_CHARS: usize = 70;
-const RUNNING: u64 = 9;
-const COMPLETE: u64 = 10;
-
-/// Returns the position of a state in the task lifecycle, starting at 1. Returns 0 for any other
-/// state, such as "remove".
-fn state_rank(state: &str) -> u64 {
-    const STATES: [&str; 13] = [
-        "new",
-        "allocated",
-        "pending",
-        "assigned",
-        "accepted",
-        "preparing",
-        "ready",
-        "starting",
-        "running",
-        "complete",
-        "shutdown",
-        "failed",
-        "rejected",
-    ];
-    STATES.iter().zip(1..).find(|(name, _)| **name == state).map_or(0, |(_, rank)| rank)
-}
 
 /// The state of the service's rollout, which affects the overall progress line.
 #[derive(Debug, Clone, Copy)]
@@ -50,7 +26,7 @@ pub struct RolloutState {
 /// The progress of a service's tasks at one poll.
 pub struct TaskCounts<'a> {
     /// The task that counts for each slot or node, with the id of its progress line.
-    lines: Vec<(String, &'a Value)>,
+    lines: Vec<(String, &'a Task)>,
     /// Number of running tasks. For a job, the number of completed tasks.
     running: usize,
     /// Desired number of tasks. `None` for a global service that has no tasks yet.
@@ -62,50 +38,38 @@ pub struct TaskCounts<'a> {
 
 impl<'a> TaskCounts<'a> {
     /// Counts the tasks of `service`. `tasks` must contain only its up-to-date tasks.
-    pub fn new(service: &Value, tasks: &'a Value, nodes: &Value) -> Self {
-        let down = items(nodes).iter().filter(|node| str_at(node, "/Status/State") == "down");
-        let known: BTreeSet<&str> = items(nodes).iter().map(|node| str_at(node, "/ID")).collect();
-        let down: BTreeSet<&str> = down.map(|node| str_at(node, "/ID")).collect();
-        let is_alive = |node: &str| known.contains(node) && !down.contains(node);
-        if is_present(service, "/Spec/Mode/Global") {
-            // A drained or ineligible node keeps its last task in the list. That task must not
-            // count.
-            let is_counted = |task: &Value| {
-                is_alive(str_at(task, "/NodeID")) && state_rank(str_at(task, "/DesiredState")) <= RUNNING
-            };
-            let is_schedulable = |node: &Value| {
-                str_at(node, "/Status/State") == "ready"
-                    && !["drain", "pause"].contains(&str_at(node, "/Spec/Availability"))
-            };
-            // If no node can run the service, there is nothing to wait for.
-            let no_schedulable_node = !items(nodes).is_empty() && !items(nodes).iter().any(is_schedulable);
-            let node_counts = Self::per_node(tasks, is_counted);
-            return if no_schedulable_node && node_counts.desired.is_none() {
-                Self { desired: Some(0), ..node_counts }
-            } else {
-                node_counts
-            };
-        }
-        if is_present(service, "/Spec/Mode/GlobalJob") {
-            return Self::per_node(tasks, |_| true).into_job();
-        }
-        let count = |path: &str| service.pointer(path).and_then(Value::as_u64);
+    pub fn new(service: &Service, tasks: &'a [Task], nodes: &[Node]) -> Self {
+        let alive: BTreeSet<&str> = nodes.iter().filter(|node| !node.is_down()).map(|node| node.id.as_str()).collect();
+        let is_alive = |node: &str| alive.contains(node);
         let slots = |count: Option<u64>| usize::try_from(count.unwrap_or(1)).unwrap_or(usize::MAX);
-        if is_present(service, "/Spec/Mode/ReplicatedJob") {
-            let total = slots(count("/Spec/Mode/ReplicatedJob/TotalCompletions"));
-            return Self::per_slot(tasks, total, |_| true).into_job();
+        match service.spec.mode_kind() {
+            Some(ModeKind::Global) => {
+                // A drained or ineligible node keeps its last task in the list. That task must not
+                // count.
+                let mut counts =
+                    Self::per_node(tasks, |task| is_alive(&task.node_id) && !task.desired_state.is_terminal());
+                // If no node can run the service, there is nothing to wait for.
+                if !nodes.is_empty() && !nodes.iter().any(is_schedulable) {
+                    counts.desired.get_or_insert(0);
+                }
+                counts
+            }
+            Some(ModeKind::GlobalJob) => Self::per_node(tasks, |_| true).into_job(),
+            Some(ModeKind::ReplicatedJob) => {
+                let total = service.spec.replicated_job().and_then(|job| job.total_completions);
+                Self::per_slot(tasks, slots(total), |_| true).into_job()
+            }
+            _ => Self::per_slot(tasks, slots(service.spec.replicas()), is_alive),
         }
-        Self::per_slot(tasks, slots(count("/Spec/Mode/Replicated/Replicas")), is_alive)
     }
 
     /// Converts the counts for a job, which counts completed tasks instead of running tasks.
     fn into_job(self) -> Self {
-        let count_in_state =
-            |state: &str| self.lines.iter().filter(move |(_, task)| str_at(task, "/Status/State") == state).count();
-        let not_restarted = self.lines.iter().filter(|(_, task)| bool_at(task, "/PeerRestartsExhausted"));
-        let failures = not_restarted.filter(|(_, task)| str_at(task, "/Status/State") != "complete");
-        let failures = failures.map(|(_, task)| str_at(task, "/Status/Err")).collect();
-        Self { running: count_in_state("complete"), failures, is_job: true, ..self }
+        let tasks = self.lines.iter().map(|(_, task)| *task);
+        let (complete, others): (Vec<_>, Vec<_>) = tasks.partition(|task| task.status.state == TaskState::Complete);
+        let not_restarted = others.into_iter().filter(|task| task.peer_restarts_exhausted);
+        let failures = not_restarted.map(|task| task.status.err.as_str()).collect();
+        Self { running: complete.len(), failures, is_job: true, ..self }
     }
 
     /// Returns an error message if all tasks of a job have finished and at least one failed.
@@ -122,12 +86,11 @@ impl<'a> TaskCounts<'a> {
     }
 
     /// Counts one task per slot. Ignores tasks on nodes for which `is_alive` returns false.
-    fn per_slot(tasks: &'a Value, replicas: usize, is_alive: impl Fn(&str) -> bool) -> Self {
-        let mut slots: BTreeMap<u64, &Value> = BTreeMap::new();
-        for task in items(tasks) {
-            let node = str_at(task, "/NodeID");
-            if node.is_empty() || is_alive(node) {
-                keep_least_advanced(&mut slots, u64_at(task, "/Slot"), task);
+    fn per_slot(tasks: &'a [Task], replicas: usize, is_alive: impl Fn(&str) -> bool) -> Self {
+        let mut slots: BTreeMap<u64, &Task> = BTreeMap::new();
+        for task in tasks {
+            if task.node_id.is_empty() || is_alive(&task.node_id) {
+                keep_least_advanced(&mut slots, task.slot.unwrap_or_default(), task);
             }
         }
         let running = slots.values().filter(|task| is_running(task)).count();
@@ -138,12 +101,12 @@ impl<'a> TaskCounts<'a> {
 
     /// Counts one task per node. The API does not report how many nodes should run the service. The
     /// leader creates all their tasks at once, so the number of tasks is used.
-    fn per_node(tasks: &'a Value, is_counted: impl Fn(&Value) -> bool) -> Self {
-        let mut by_node: BTreeMap<&str, &Value> = BTreeMap::new();
-        for task in items(tasks).iter().filter(|task| is_counted(task)) {
-            keep_least_advanced(&mut by_node, str_at(task, "/NodeID"), task);
+    fn per_node(tasks: &'a [Task], is_counted: impl Fn(&Task) -> bool) -> Self {
+        let mut by_node: BTreeMap<&str, &Task> = BTreeMap::new();
+        for task in tasks.iter().filter(|task| is_counted(task)) {
+            keep_least_advanced(&mut by_node, task.node_id.as_str(), task);
         }
-        let desired = Some(by_node.len()).filter(|_| !items(tasks).is_empty());
+        let desired = Some(by_node.len()).filter(|_| !tasks.is_empty());
         let running = by_node.values().filter(|task| is_running(task)).count();
         let lines = by_node.into_iter().map(|(node, task)| (node.chars().take(12).collect(), task)).collect();
         Self { lines, running, desired, failures: Vec::new(), is_job: false }
@@ -162,7 +125,7 @@ impl<'a> TaskCounts<'a> {
     /// Returns how long the most recently started task has been running.
     pub fn min_uptime(&self, now: Timestamp) -> Duration {
         let running = self.lines.iter().filter(|(_, task)| is_running(task));
-        running.map(|(_, task)| super::task_uptime(task, now)).min().unwrap_or_default()
+        running.map(|(_, task)| units::age(&task.status.timestamp, now).unwrap_or_default()).min().unwrap_or_default()
     }
 
     /// Returns true if the service has not converged and a task reports an error.
@@ -173,7 +136,7 @@ impl<'a> TaskCounts<'a> {
     /// Returns the first task error, prefixed with its line id. Returns `None` once the service has
     /// converged.
     pub fn first_task_error(&self) -> Option<String> {
-        let describe_error = |(name, task): &(String, &Value)| match str_at(task, "/Status/Err") {
+        let describe_error = |(name, task): &(String, &Task)| match task.status.err.as_str() {
             "" => None,
             error => Some(format!("{name}: {}", task_error::shorten(error, MAX_ERROR_CHARS))),
         };
@@ -182,7 +145,7 @@ impl<'a> TaskCounts<'a> {
 
     /// Returns true if a task reports an error or has stopped.
     pub fn has_failure(&self) -> bool {
-        self.has_task_error() || self.lines.iter().any(|(_, task)| state_rank(str_at(task, "/Status/State")) > RUNNING)
+        self.has_task_error() || self.lines.iter().any(|(_, task)| task.status.state.is_terminal())
     }
 
     /// Updates the overall line and the task lines of `display`.
@@ -203,7 +166,7 @@ impl<'a> TaskCounts<'a> {
             }
             display.set(OVERALL_LINE, &overall, None);
         }
-        let target_rank = if self.is_job { COMPLETE } else { RUNNING };
+        let target_rank = if self.is_job { TaskState::Complete.rank() } else { TaskState::Running.rank() };
         if desired > MAX_LINES {
             return;
         }
@@ -211,11 +174,11 @@ impl<'a> TaskCounts<'a> {
             display.reserve(&format!("{n}/{desired}"));
         }
         for (name, task) in self.lines.iter().take(desired) {
-            let (error, state) = (str_at(task, "/Status/Err"), str_at(task, "/Status/State"));
+            let (error, state) = (&task.status.err, &task.status.state);
             if !error.is_empty() {
                 display.set(name, &task_error::shorten(error, MAX_ERROR_CHARS), None);
-            } else if state_rank(str_at(task, "/DesiredState")) <= target_rank && state_rank(state) <= target_rank {
-                display.set(name, &format!("{state:<9}"), Some((state_rank(state), target_rank)));
+            } else if task.desired_state.rank() <= target_rank && state.rank() <= target_rank {
+                display.set(name, &format!("{state:<9}"), Some((state.rank(), target_rank)));
             }
         }
     }
@@ -223,24 +186,29 @@ impl<'a> TaskCounts<'a> {
 
 /// Selects the least advanced task for `key`: the lowest desired state, then the lowest observed
 /// state. During a start-first update a slot has two tasks, and this selects the new one.
-fn keep_least_advanced<'a, K: Ord>(selected: &mut BTreeMap<K, &'a Value>, key: K, task: &'a Value) {
-    let order = |task: &Value| (state_rank(str_at(task, "/DesiredState")), state_rank(str_at(task, "/Status/State")));
-    let (desired, observed) = order(task);
-    if desired == 0 || observed == 0 {
+fn keep_least_advanced<'a, K: Ord>(selected: &mut BTreeMap<K, &'a Task>, key: K, task: &'a Task) {
+    let is_ignored = |state: &TaskState| matches!(state, TaskState::Remove | TaskState::Orphaned | TaskState::Other(_));
+    if is_ignored(&task.desired_state) || is_ignored(&task.status.state) {
         return;
     }
+    let order = |task: &Task| (task.desired_state.rank(), task.status.state.rank());
     let slot = selected.entry(key).or_insert(task);
-    if order(slot) > (desired, observed) {
+    if order(slot) > order(task) {
         *slot = task;
     }
 }
 
-fn is_running(task: &Value) -> bool {
-    str_at(task, "/Status/State") == "running" && state_rank(str_at(task, "/DesiredState")) <= RUNNING
+fn is_running(task: &Task) -> bool {
+    task.status.state == TaskState::Running && !task.desired_state.is_terminal()
+}
+
+fn is_schedulable(node: &Node) -> bool {
+    node.status.state == NodeState::Ready
+        && !matches!(node.spec.availability, Availability::Drain | Availability::Pause)
 }
 
 /// Returns the ids of the tasks that count.
 #[cfg(test)]
-pub fn counted_task_ids<'a>(node_counts: &'a TaskCounts<'_>) -> Vec<&'a str> {
-    node_counts.lines.iter().map(|(_, task)| str_at(task, "/ID")).collect()
+pub fn counted_task_ids<'a>(counts: &'a TaskCounts<'_>) -> Vec<&'a str> {
+    counts.lines.iter().map(|(_, task)| task.id.as_str()).collect()
 }

@@ -13,12 +13,12 @@ mod display;
 use super::client::{ApiError, Client, escaped, service_path, with_query};
 use super::console::Console;
 use super::error::{CliError, combine_errors};
-use super::json::{bool_at, items, str_at, u64_at};
+use super::list::encode_filters;
 use super::task_error;
 use super::units::{self, Nanos};
 use counts::{MAX_ERROR_CHARS, RolloutState, TaskCounts};
 use display::{OVERALL_LINE, ProgressDisplay};
-use serde_json::{Value, json};
+use peer_api_types::{Node, Revision, Service, Task, UpdateState, UpdateStatus};
 use std::time::{Duration, Instant};
 
 /// Default time between two polls.
@@ -252,15 +252,15 @@ impl<'a> ServiceWatcher<'a> {
     }
 
     async fn poll_once(&mut self, console: &mut Console) -> Result<PollOutcome, PollError> {
-        let service = self.client.get(&service_path(self.target.id)).await?;
-        let state = str_at(&service, "/UpdateStatus/State");
-        self.check_update_state(state, str_at(&service, "/UpdateStatus/Message")).await?;
-        let filters = json!({ "_up-to-date": { "true": true }, "service": { self.target.id: true } }).to_string();
-        let tasks = self.client.get(&with_query("/tasks", &[("filters", &filters)])).await?;
-        let nodes = self.client.get("/nodes").await?;
-        let rolling_back = state.starts_with("rollback");
+        let service: Service = self.client.get_as(&service_path(self.target.id)).await?;
+        let update = service.update_status.clone().unwrap_or_default();
+        self.check_update_state(&update).await?;
+        let filters = filters(&[("_up-to-date", "true"), ("service", self.target.id)]);
+        let tasks: Vec<Task> = self.client.get_as(&with_query("/tasks", &[("filters", &filters)])).await?;
+        let nodes: Vec<Node> = self.client.get_as("/nodes").await?;
+        let rolling_back = update.state.is_rollback();
         let counts = TaskCounts::new(&service, &tasks, &nodes);
-        if self.target.operation == Operation::Rollback && state.is_empty() && !counts.is_job() {
+        if self.target.operation == Operation::Rollback && update.state == UpdateState::default() && !counts.is_job() {
             // Until the rollback starts, the leader has not checked whether the running tasks may
             // stay on their nodes. They would wrongly count as done.
             self.display.set(OVERALL_LINE, "waiting for the rollback to begin", None);
@@ -268,7 +268,7 @@ impl<'a> ServiceWatcher<'a> {
             return Ok(PollOutcome::Continue);
         }
         self.poll_count += 1;
-        let in_progress = matches!(state, "updating" | "rollback_started") && !counts.is_job();
+        let in_progress = update.state.is_in_progress() && !counts.is_job();
         let serving = if in_progress { self.serving_task_count().await? } else { None };
         counts.update_display(&mut self.display, RolloutState { rolling_back, serving });
         self.task_error = counts.first_task_error();
@@ -288,8 +288,7 @@ impl<'a> ServiceWatcher<'a> {
         }
         // A finished job needs no monitor period.
         let monitor = if counts.is_job() { Duration::ZERO } else { monitor_period(&service, rolling_back) };
-        let completed = matches!(state, "completed" | "rollback_completed")
-            && completion_covers_tasks(&service, &counts, console.now());
+        let completed = update.state.is_completed() && completion_covers_tasks(&update, &counts, console.now());
         let outcome = self.check_stability(&counts, monitor, completed, console);
         self.port_warnings = blocked_port_warnings(&service, &nodes);
         self.display.draw(console)?;
@@ -302,22 +301,20 @@ impl<'a> ServiceWatcher<'a> {
 
     /// Returns the number of running tasks of the service, across all revisions.
     async fn serving_task_count(&self) -> Result<Option<u64>, ApiError> {
-        let filters = json!({ "id": { self.target.id: true } }).to_string();
-        let services = self.client.get(&with_query("/services", &[("status", "true"), ("filters", &filters)])).await?;
-        Ok(items(&services).first().map(|service| u64_at(service, "/ServiceStatus/RunningTasks")))
+        let path = with_query("/services", &[("status", "true"), ("filters", &filters(&[("id", self.target.id)]))]);
+        let services: Vec<Service> = self.client.get_as(&path).await?;
+        Ok(services.first().map(|service| service.service_status.unwrap_or_default().running_tasks))
     }
 
     /// Returns the command that recovers from a failing rollout: a rollback to the revision that is
     /// still serving, if known. A rollback without `--to` could select a revision that also fails.
     async fn recovery_command(&self, rolling_back: bool) -> Option<String> {
         let display_name = self.target.display_name;
-        let history = self.client.get(&format!("/peer/services/{}/history", escaped(self.target.id))).await;
+        let path = format!("/peer/services/{}/history", escaped(self.target.id));
         // Ignore errors: without the history, the hint is only less specific.
-        let history = history.unwrap_or_default();
-        match items(&history).iter().find(|revision| bool_at(revision, "/Fallback")) {
-            Some(revision) => {
-                Some(format!("peer service rollback --to {} {display_name}", u64_at(revision, "/Number")))
-            }
+        let history: Vec<Revision> = self.client.get_as(&path).await.unwrap_or_default();
+        match history.iter().find(|revision| revision.fallback) {
+            Some(revision) => Some(format!("peer service rollback --to {} {display_name}", revision.number)),
             None if rolling_back => Some(format!(
                 "peer service rollback --to N {display_name} (find N with: peer service history {display_name})"
             )),
@@ -325,53 +322,53 @@ impl<'a> ServiceWatcher<'a> {
         }
     }
 
-    /// Returns " (error)" for the task whose id ends `message`, or "" if no error is available.
-    async fn failed_task_detail(&self, message: &str) -> String {
-        let Some((_, task)) = message.rsplit_once(" task ") else { return String::new() };
+    /// Returns " (error)" for the task that paused the rollout, or "" if no error is available.
+    async fn failed_task_detail(&self, update: &UpdateStatus) -> String {
+        let Some(id) = &update.peer_failed_task_id else { return String::new() };
         // Ignore errors: the detail is optional, and the task may have been deleted.
-        let task = self.client.get(&format!("/tasks/{}", escaped(task))).await.unwrap_or_default();
-        match str_at(&task, "/Status/Err") {
+        let task: Task = self.client.get_as(&format!("/tasks/{}", escaped(id))).await.unwrap_or_default();
+        match task.status.plain_error() {
             "" => String::new(),
-            error => {
-                format!(" ({})", task_error::shorten(error.strip_prefix("task: ").unwrap_or(error), MAX_ERROR_CHARS))
-            }
+            error => format!(" ({})", task_error::shorten(error, MAX_ERROR_CHARS)),
         }
     }
 
     /// Checks the update state. Fails if the update or rollback is paused. Records an automatic
     /// rollback, so that the wait fails once the service has converged.
-    async fn check_update_state(&mut self, state: &str, message: &str) -> Result<(), CliError> {
-        let display_name = self.target.display_name;
-        match state {
-            "paused" => {
+    async fn check_update_state(&mut self, update: &UpdateStatus) -> Result<(), CliError> {
+        let (display_name, message) = (self.target.display_name, update.message.as_str());
+        match update.state {
+            UpdateState::Paused => {
                 let command = self
                     .recovery_command(false)
                     .await
                     .unwrap_or_else(|| format!("peer service rollback {display_name}"));
-                let detail = self.failed_task_detail(message).await;
+                let detail = self.failed_task_detail(update).await;
                 Err(CliError::new(format!("service update paused: {message}{detail}")).hint(format!(
                     "see task errors with: peer service ps --no-trunc {display_name}; roll back with: {command}"
                 )))
             }
-            "rollback_paused" => {
+            UpdateState::RollbackPaused => {
                 let command = self.recovery_command(true).await.unwrap_or_default();
-                let detail = self.failed_task_detail(message).await;
+                let detail = self.failed_task_detail(update).await;
                 Err(CliError::new(format!("service rollback paused: {message}{detail}")).hint(format!(
                     "see task errors with: peer service ps --no-trunc {display_name}; try another revision with: {command}"
                 )))
             }
-            "rollback_started" | "rollback_completed" if self.target.operation == Operation::Deploy => {
+            UpdateState::RollbackStarted | UpdateState::RollbackCompleted
+                if self.target.operation == Operation::Deploy =>
+            {
                 if self.rollback_reason.is_none() {
                     // The rollback may finish between two polls. The message then reports its
                     // completion instead of its cause.
-                    let started = state == "rollback_started" && !message.is_empty();
+                    let started = update.state == UpdateState::RollbackStarted && !message.is_empty();
                     let reason = if started { message } else { "update rolled back due to failure of new tasks" };
                     self.display.set("rollback", reason, None);
                     self.rollback_reason = Some(reason.to_owned());
                 }
                 Ok(())
             }
-            "rollback_started" => {
+            UpdateState::RollbackStarted => {
                 self.display.set("rollback", "manually requested rollback", None);
                 Ok(())
             }
@@ -430,37 +427,34 @@ impl<'a> ServiceWatcher<'a> {
 
 /// Returns true if all running tasks started before the update completed. A task that started later
 /// has not passed its monitor period yet.
-fn completion_covers_tasks(service: &Value, counts: &TaskCounts, now: jiff::Timestamp) -> bool {
-    let since = units::age(str_at(service, "/UpdateStatus/CompletedAt"), now);
+fn completion_covers_tasks(update: &UpdateStatus, counts: &TaskCounts, now: jiff::Timestamp) -> bool {
+    let since = update.completed_at.as_deref().and_then(|time| units::age(time, now));
     since.is_none_or(|since| counts.min_uptime(now) >= since)
 }
 
 /// Returns a warning for each published port that a live node cannot open. This is not an error,
 /// because other nodes can still serve the port.
-fn blocked_port_warnings(service: &Value, nodes: &Value) -> Vec<String> {
-    let ports = service.pointer("/Endpoint/Ports").map(items).unwrap_or_default();
-    let ports: Vec<String> = ports.iter().map(|port| u64_at(port, "/PublishedPort").to_string()).collect();
+fn blocked_port_warnings(service: &Service, nodes: &[Node]) -> Vec<String> {
     let mut warnings = Vec::new();
-    for node in items(nodes).iter().filter(|node| str_at(node, "/Status/State") != "down") {
-        for port in &ports {
-            let reason = str_at(node, &format!("/PeerStatus/BlockedPorts/{port}"));
-            if !reason.is_empty() {
-                let name = str_at(node, "/Description/Hostname");
-                warnings.push(format!("published port {port} can't be opened on {name}: {reason}"));
+    for node in nodes.iter().filter(|node| !node.is_down()) {
+        let Some(status) = &node.peer_status else { continue };
+        for port in service.endpoint.ports.iter().map(|port| port.published()) {
+            if let Some(reason) = status.blocked_ports.get(&port) {
+                warnings.push(format!("published port {port} can't be opened on {}: {reason}", node.hostname()));
             }
         }
     }
     warnings
 }
 
-fn monitor_period(service: &Value, rolling_back: bool) -> Duration {
-    let config = if rolling_back { "/Spec/RollbackConfig/Monitor" } else { "/Spec/UpdateConfig/Monitor" };
-    service.pointer(config).and_then(Value::as_u64).map_or(DEFAULT_MONITOR, Duration::from_nanos)
+fn monitor_period(service: &Service, rolling_back: bool) -> Duration {
+    let config = if rolling_back { &service.spec.rollback_config } else { &service.spec.update_config };
+    config.as_ref().and_then(|config| config.monitor).map_or(DEFAULT_MONITOR, Duration::from_nanos)
 }
 
-/// Returns how long a running task has been running.
-fn task_uptime(task: &Value, now: jiff::Timestamp) -> Duration {
-    units::age(str_at(task, "/Status/Timestamp"), now).unwrap_or_default()
+fn filters(pairs: &[(&str, &str)]) -> String {
+    let pairs: Vec<_> = pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+    encode_filters(&pairs).unwrap_or_default()
 }
 
 #[cfg(test)]

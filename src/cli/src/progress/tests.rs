@@ -1,7 +1,8 @@
 //! Progress tests against a fake agent that returns a scripted state for each poll.
 
 use super::*;
-use crate::testing::{FakeAgent, FakeRequest, console};
+use crate::testing::{FakeAgent, FakeRequest, console, typed};
+use serde_json::{Value, json};
 
 /// The agent's state at one poll: the update's state and message, and each task's state.
 #[derive(Clone)]
@@ -51,6 +52,9 @@ impl PollState {
             "UpdateConfig": { "Monitor": monitor }, "RollbackConfig": { "Monitor": monitor } } });
         if let Some((state, message)) = self.update {
             service["UpdateStatus"] = json!({ "State": state, "Message": message, "CompletedAt": self.completed_at });
+            if message.ends_with(" task t1") {
+                service["UpdateStatus"]["PeerFailedTaskID"] = json!("t1");
+            }
         }
         service
     }
@@ -347,9 +351,9 @@ fn blocked_port_warning_names_node() {
         json!({ "Description": { "Hostname": name }, "Status": { "State": state },
         "PeerStatus": { "BlockedPorts": { "7373": "address in use", "9": "of another service" } } })
     };
-    let nodes = json!([node("node1", "ready"), node("node2", "down")]);
+    let nodes = [typed(node("node1", "ready")), typed(node("node2", "down"))];
     assert_eq!(
-        blocked_port_warnings(&service, &nodes),
+        blocked_port_warnings(&typed(service), &nodes),
         ["published port 7373 can't be opened on node1: address in use"]
     );
 }
@@ -381,16 +385,17 @@ async fn wait_fails_when_service_is_removed() {
 
 #[test]
 fn counts_use_least_advanced_task_and_skip_down_nodes() {
-    let service = json!({ "Spec": { "Mode": { "Replicated": { "Replicas": 2 } } } });
+    let service = typed(json!({ "Spec": { "Mode": { "Replicated": { "Replicas": 2 } } } }));
     let task = |id: &str, slot: u64, node: &str, desired: &str, state: &str| json!({ "ID": id, "Slot": slot, "NodeID": node, "DesiredState": desired, "Status": { "State": state } });
-    let nodes = json!([{ "ID": "a", "Status": { "State": "ready" } }, { "ID": "b", "Status": { "State": "down" } }]);
-    let tasks = json!([
+    let nodes: Vec<Node> =
+        typed(json!([{ "ID": "a", "Status": { "State": "ready" } }, { "ID": "b", "Status": { "State": "down" } }]));
+    let tasks: Vec<Task> = typed(json!([
         task("old", 1, "a", "running", "running"),
         task("new", 1, "a", "running", "starting"),
         task("lost", 2, "b", "running", "running"),
         task("gone", 2, "a", "remove", "running"),
         task("done", 2, "a", "shutdown", "running"),
-    ]);
+    ]));
     let counts = TaskCounts::new(&service, &tasks, &nodes);
     assert_eq!(counts::counted_task_ids(&counts), ["new", "done"]);
     assert!(!counts.converged());
@@ -399,16 +404,19 @@ fn counts_use_least_advanced_task_and_skip_down_nodes() {
 /// Regression test: the wait for a global service never ended while one node was drained.
 #[test]
 fn global_service_counts_only_eligible_nodes() {
-    let service = json!({ "Spec": { "Mode": { "Global": {} } } });
+    let service = typed(json!({ "Spec": { "Mode": { "Global": {} } } }));
     let task = |node: &str, desired: &str, state: &str| json!({ "ID": node, "NodeID": node, "DesiredState": desired, "Status": { "State": state } });
     let node = |id: &str, state: &str| json!({ "ID": id, "Status": { "State": state } });
-    let nodes = json!([node("a", "ready"), node("b", "down"), node("c", "ready")]);
-    let tasks =
-        json!([task("a", "running", "running"), task("b", "running", "running"), task("c", "shutdown", "shutdown")]);
+    let nodes: Vec<Node> = typed(json!([node("a", "ready"), node("b", "down"), node("c", "ready")]));
+    let tasks: Vec<Task> = typed(json!([
+        task("a", "running", "running"),
+        task("b", "running", "running"),
+        task("c", "shutdown", "shutdown")
+    ]));
     assert!(TaskCounts::new(&service, &tasks, &nodes).converged());
-    let tasks = json!([task("a", "running", "running"), task("c", "running", "starting")]);
+    let tasks: Vec<Task> = typed(json!([task("a", "running", "running"), task("c", "running", "starting")]));
     assert!(!TaskCounts::new(&service, &tasks, &nodes).converged());
-    assert!(!TaskCounts::new(&service, &json!([]), &nodes).converged(), "no task has been created yet");
+    assert!(!TaskCounts::new(&service, &[], &nodes).converged(), "no task has been created yet");
 }
 
 /// Starts an agent that reports a job. Each poll lists every task's state and whether the task will

@@ -1,17 +1,18 @@
 //! `peer service create`: converts flags to the same `ServiceSpec` that the docker CLI sends.
 
-use super::flags::{ServiceFlags, put_label};
-use super::mounts::Mount;
-use super::ports::{PortJson, Ports};
+use super::flags::{ServiceFlags, set_label};
 use super::references::ReferenceArgs;
-use super::values;
+use super::{mounts, values};
 use crate::error::CliError;
-use crate::json::{Object, child_object, put, put_list, put_nonempty, put_strings};
 use clap::Args;
-use peer_api_types::Ulimit;
+use peer_api_types::{
+    ContainerSpec, DnsConfig, EndpointSpec, GenericResource, ModeKind, Mount, Placement, PlacementPreference,
+    ReplicatedJob, ResolutionMode, ResourceRequirements, Resources, ServiceMode, ServiceSpec, TaskSpec, Ulimit,
+    omit_empty,
+};
+use peer_compose::syntax::{Port, Ports, parse_ulimit};
 use peer_model::spec::PortOptions;
 use peer_model::spec::devices::{self, Device};
-use serde_json::{Value, json};
 use std::path::PathBuf;
 
 const EXAMPLES: &str = "\
@@ -54,7 +55,7 @@ pub struct Create {
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair)]
     container_label: Vec<(String, String)>,
     /// Attach a filesystem mount (type=bind|volume|tmpfs,source=…,target=…[,readonly][,…])
-    #[arg(long, value_name = "MOUNT")]
+    #[arg(long, value_name = "MOUNT", value_parser = mounts::parse)]
     mount: Vec<Mount>,
     /// Add a placement constraint (e.g. node.labels.zone==east)
     #[arg(long, value_name = "EXPRESSION", value_parser = values::parse_constraint, help_heading = "Resources and placement")]
@@ -81,7 +82,7 @@ pub struct Create {
     #[arg(long, value_name = "KEY=VALUE", value_parser = values::parse_pair_with_value)]
     sysctl: Vec<(String, String)>,
     /// Set a ulimit (e.g. nofile=1024:2048)
-    #[arg(long, value_name = "LIMIT", value_parser = values::parse_ulimit)]
+    #[arg(long, value_name = "LIMIT", value_parser = parse_ulimit)]
     ulimit: Vec<Ulimit>,
     /// Add a host device to the containers (HOST-PATH[:CONTAINER-PATH[:PERMISSIONS]])
     #[arg(long, value_name = "DEVICE")]
@@ -103,100 +104,107 @@ pub struct Create {
 impl Create {
     /// Builds the spec from the flags. The image, secrets, configs and networks are not resolved
     /// yet. Fails if flags conflict or an env file cannot be read.
-    pub fn to_spec(&self) -> Result<Object, CliError> {
-        let mut spec = Object::new();
-        put_nonempty(&mut spec, "Name", self.name.as_deref().unwrap_or_default());
-        put(&mut spec, "Labels", pairs_to_object(&self.label));
-        let mode = match self.mode.as_str() {
-            "global" => json!({ "Global": {} }),
-            "global-job" => json!({ "GlobalJob": {} }),
-            "replicated-job" => {
-                // Always send both fields, because other clients do not apply defaults. Without
-                // `--max-concurrent`, all tasks run at once.
-                let total = self.shared.replicas.unwrap_or(1);
-                json!({ "ReplicatedJob": { "MaxConcurrent": total, "TotalCompletions": total } })
-            }
-            _ => json!({ "Replicated": {} }),
+    pub fn to_spec(&self) -> Result<ServiceSpec, CliError> {
+        let ports = self.publish.iter().flat_map(|ports| &ports.0);
+        let mut spec = ServiceSpec {
+            name: self.name.clone().and_then(omit_empty),
+            labels: Some(self.label.iter().cloned().collect()),
+            mode: Some(self.mode()),
+            task_template: Some(self.task()?),
+            endpoint_spec: Some(EndpointSpec {
+                mode: Some(ResolutionMode::Vip),
+                ports: omit_empty(ports.clone().map(Port::to_config).collect()),
+                ..Default::default()
+            }),
+            ..Default::default()
         };
-        put(&mut spec, "Mode", mode);
-        let task = child_object(&mut spec, "TaskTemplate");
-        put(task, "ForceUpdate", 0);
-        put(task, "Resources", json!({ "Limits": {}, "Reservations": {} }));
-        if !self.generic_resource.is_empty() {
-            let list: Vec<Value> = self.generic_resource.iter().map(values::generic_resource_json).collect();
-            put_list(child_object(child_object(task, "Resources"), "Reservations"), "GenericResources", list);
-        }
-        let placement = child_object(task, "Placement");
-        put_strings(placement, "Constraints", self.constraint.clone());
-        put_list(
-            placement,
-            "Preferences",
-            self.placement_pref.iter().map(|attribute| values::spread_json(attribute)).collect(),
-        );
-        self.container(child_object(task, "ContainerSpec"))?;
-        let endpoint = child_object(&mut spec, "EndpointSpec");
-        put(endpoint, "Mode", "vip");
-        put_list(
-            endpoint,
-            "Ports",
-            self.publish.iter().flat_map(|ports| &ports.0).map(super::ports::Port::to_json).collect(),
-        );
-        for port in self.publish.iter().flat_map(|ports| &ports.0) {
-            if port.options != PortOptions::default() {
-                port.put_options(&mut spec);
-            }
+        for port in ports.filter(|port| port.options != PortOptions::default()) {
+            port.store_options(&mut spec);
         }
         if !self.device.is_empty() {
-            put_label(&mut spec, devices::DEVICES_LABEL, &devices::format_devices(&self.device));
+            set_label(&mut spec, devices::DEVICES_LABEL, &devices::format_devices(&self.device));
         }
         self.shared.apply(&mut spec)?;
         Ok(spec)
     }
 
-    fn container(&self, container: &mut Object) -> Result<(), CliError> {
+    fn mode(&self) -> ServiceMode {
+        let mut mode = ServiceMode::default();
+        match ModeKind::from(self.mode.as_str()) {
+            ModeKind::Global => mode.global = Some(Default::default()),
+            ModeKind::GlobalJob => mode.global_job = Some(Default::default()),
+            ModeKind::ReplicatedJob => {
+                // Always send both fields, because other clients do not apply defaults. Without
+                // `--max-concurrent`, all tasks run at once.
+                let total = self.shared.replicas.or(Some(1));
+                mode.replicated_job =
+                    Some(ReplicatedJob { max_concurrent: total, total_completions: total, ..Default::default() });
+            }
+            ModeKind::Replicated | ModeKind::Other(_) => mode.replicated = Some(Default::default()),
+        }
+        mode
+    }
+
+    fn task(&self) -> Result<TaskSpec, CliError> {
+        let generic = self.generic_resource.iter().map(|(kind, count)| GenericResource::discrete(kind, *count));
+        Ok(TaskSpec {
+            container_spec: Some(self.container()?),
+            resources: Some(ResourceRequirements {
+                limits: Some(Default::default()),
+                reservations: Some(Resources {
+                    generic_resources: omit_empty(generic.collect()),
+                    ..Default::default()
+                }),
+                ..Default::default()
+            }),
+            placement: Some(Placement {
+                constraints: omit_empty(self.constraint.clone()),
+                preferences: omit_empty(self.placement_pref.iter().map(PlacementPreference::spread_over).collect()),
+                ..Default::default()
+            }),
+            force_update: Some(0),
+            ..Default::default()
+        })
+    }
+
+    fn container(&self) -> Result<ContainerSpec, CliError> {
         let (image, args) = self.image.split_first().ok_or_else(|| CliError::usage("an image is required"))?;
         if image.is_empty() {
             return Err(CliError::usage("the image name is empty"));
         }
-        put(container, "Image", image.as_str());
-        put_strings(container, "Args", args.to_vec());
-        put(container, "Init", false);
         let mut env = Vec::new();
         for file in &self.env_file {
-            env.extend(values::read_env_file(file).map_err(|reason| {
-                CliError::new(reason)
+            env.extend(values::read_env_file(file).map_err(|error| {
+                CliError::new(format!("--env-file {}: {error}", file.display()))
                     .hint("expected a file with one KEY=VALUE per line; use --env to set a single variable")
             })?);
         }
         env.extend(self.env.iter().cloned());
-        put_strings(container, "Env", values::dedup_env(env));
-        if !self.container_label.is_empty() {
-            put(container, "Labels", pairs_to_object(&self.container_label));
-        }
-        let mut targets: Vec<&str> = self.mount.iter().map(Mount::target).collect();
+        let mut targets: Vec<&str> = self.mount.iter().map(mounts::target).collect();
         targets.sort_unstable();
-        if let Some(duplicate) =
-            targets.windows(2).find(|pair| pair.first() == pair.last()).and_then(|pair| pair.first())
-        {
+        if let Some([duplicate, _]) = targets.windows(2).find(|pair| pair.first() == pair.last()) {
             return Err(CliError::usage(format!("--mount: two mounts have the target {duplicate}")));
         }
-        put_list(container, "Mounts", self.mount.iter().cloned().map(Value::from).collect());
-        put_strings(container, "Hosts", self.host.clone());
-        put_strings(container, "Groups", self.group.clone());
-        let dns = child_object(container, "DNSConfig");
-        put_strings(dns, "Nameservers", self.dns.clone());
-        put_strings(dns, "Search", self.dns_search.clone());
-        put_strings(dns, "Options", self.dns_option.clone());
-        if !self.sysctl.is_empty() {
-            put(container, "Sysctls", pairs_to_object(&self.sysctl));
-        }
-        let mut ulimits: Vec<&Ulimit> = self.ulimit.iter().collect();
-        ulimits.sort_by_key(|ulimit| &ulimit.name);
-        put_list(container, "Ulimits", ulimits.into_iter().map(|ulimit| serde_json::json!(ulimit)).collect());
-        Ok(())
+        let mut ulimits = self.ulimit.clone();
+        ulimits.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(ContainerSpec {
+            image: Some(image.clone()),
+            args: omit_empty(args.to_vec()),
+            init: Some(false),
+            env: omit_empty(values::dedup_env(env)),
+            labels: omit_empty(self.container_label.iter().cloned().collect()),
+            mounts: omit_empty(self.mount.clone()),
+            hosts: omit_empty(self.host.clone()),
+            groups: omit_empty(self.group.clone()),
+            dns_config: Some(DnsConfig {
+                nameservers: omit_empty(self.dns.clone()),
+                search: omit_empty(self.dns_search.clone()),
+                options: omit_empty(self.dns_option.clone()),
+                ..Default::default()
+            }),
+            sysctls: omit_empty(self.sysctl.iter().cloned().collect()),
+            ulimits: omit_empty(ulimits),
+            ..Default::default()
+        })
     }
-}
-
-fn pairs_to_object(pairs: &[(String, String)]) -> Value {
-    Value::Object(pairs.iter().map(|(key, value)| (key.clone(), json!(value))).collect())
 }

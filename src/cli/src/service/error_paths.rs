@@ -5,7 +5,7 @@
 
 use crate::client::ApiError;
 use crate::error::CliError;
-use serde_json::Value;
+use peer_api_types::{ErrorCode, Warning, Warnings};
 
 /// The command that wrote a spec. List fields have different flags in each command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,10 +129,8 @@ pub fn short_name(field: &str) -> String {
     }
 }
 
-/// Replaces the field path at the start of `message` with its flag. Returns `None` if there is no
-/// such flag.
-fn replace_field_with_flag(message: &str, command: SpecCommand) -> Option<String> {
-    let (field, reason) = message.split_once(": ")?;
+/// Returns `<flag>: <reason>` for a message about `field`, or `None` if the field has no flag.
+fn message_with_flag((field, reason): (&str, &str), command: SpecCommand) -> Option<String> {
     let (flag, rest) = flag_for_field(field)?;
     let flag = match (flag.strip_suffix('+'), flag, command) {
         (Some(flag), _, SpecCommand::Create) => flag.to_owned(),
@@ -152,26 +150,22 @@ fn replace_field_with_flag(message: &str, command: SpecCommand) -> Option<String
 /// that is in use, is an ordinary failure.
 pub fn translate_error(error: ApiError, command: SpecCommand) -> CliError {
     let ApiError::Rejected { status: status @ (400 | 501), body } = &error else { return error.into() };
-    let message = &body.message;
-    match replace_field_with_flag(message, command) {
-        Some(translated)
-            if *status == 400 && !translated.contains("already in use") && !translated.ends_with(" not found") =>
-        {
-            CliError::usage(translated)
-        }
-        Some(translated) => CliError::new(translated),
+    let is_conflict = body.is(ErrorCode::PortInUse) || body.is(ErrorCode::ReferenceNotFound);
+    match body.field_and_reason().and_then(|parts| message_with_flag(parts, command)) {
+        Some(message) if *status == 400 && !is_conflict => CliError::usage(message),
+        Some(message) => CliError::new(message),
         None => error.into(),
     }
 }
 
 /// Replaces field paths with flags in the warnings of a response.
-pub fn translate_warnings(mut response: Value, command: SpecCommand) -> Value {
-    for warning in response.get_mut("Warnings").and_then(Value::as_array_mut).into_iter().flatten() {
-        if let Some(translated) = warning.as_str().and_then(|text| replace_field_with_flag(text, command)) {
-            *warning = translated.into();
-        }
-    }
-    response
+pub fn translate_warnings(warnings: &Warnings, command: SpecCommand) -> Warnings {
+    let translate =
+        |warning: Warning| match warning.field_and_reason().and_then(|parts| message_with_flag(parts, command)) {
+            Some(message) => Warning::new(warning.code, message),
+            None => warning,
+        };
+    Warnings::new(warnings.to_vec().into_iter().map(translate).collect())
 }
 
 /// Returns all field paths in the table. A test checks that the Compose key table covers them.
@@ -185,7 +179,7 @@ mod tests {
     use super::*;
     use crate::service::ServiceCommand;
     use clap::{CommandFactory, Parser};
-    use serde_json::json;
+    use peer_api_types::{ErrorBody, WarningCode};
 
     #[derive(Debug, Parser)]
     struct TestCli {
@@ -232,33 +226,31 @@ mod tests {
                 "--name: \"a b\" is not a valid name: expected letters",
             ),
         ] {
-            assert_eq!(replace_field_with_flag(message, SpecCommand::Create).as_deref(), Some(create));
-            assert_eq!(replace_field_with_flag(message, SpecCommand::Update).as_deref(), Some(update));
+            let parts = message.split_once(": ").unwrap();
+            assert_eq!(message_with_flag(parts, SpecCommand::Create).as_deref(), Some(create));
+            assert_eq!(message_with_flag(parts, SpecCommand::Update).as_deref(), Some(update));
         }
-        for message in ["NameOrSo: x", "a majority is away", "TaskTemplate.PluginSpec: not supported"] {
-            assert_eq!(replace_field_with_flag(message, SpecCommand::Create), None, "{message}");
+        for field in ["NameOrSo", "TaskTemplate.PluginSpec"] {
+            assert_eq!(message_with_flag((field, "x"), SpecCommand::Create), None, "{field}");
         }
-        let response = translate_warnings(
-            json!({ "Warnings": ["TaskTemplate.Placement.MaxReplicas: no effect", "x"] }),
-            SpecCommand::Create,
-        );
-        assert_eq!(response["Warnings"], json!(["--replicas-max-per-node: no effect", "x"]));
+        let warnings = Warnings::new(vec![
+            Warning::for_field(WarningCode::NoEffect, "TaskTemplate.Placement.MaxReplicas", "no effect"),
+            Warning::new(WarningCode::Pending, "Name: x"),
+        ]);
+        let translated = translate_warnings(&warnings, SpecCommand::Create);
+        assert!(translated.is_pending());
+        assert_eq!(translated.messages.unwrap(), ["--replicas-max-per-node: no effect", "Name: x"]);
     }
 
     #[test]
     fn invalid_value_is_usage_error_but_conflict_is_not() {
-        let translate = |status: u16, message: &str| {
-            translate_error(
-                ApiError::rejected(
-                    status,
-                    peer_api_types::ErrorBody { message: message.to_owned(), ..Default::default() },
-                ),
-                SpecCommand::Create,
-            )
+        let translate = |status: u16, code: ErrorCode, field: &str| {
+            translate_error(ApiError::rejected(status, ErrorBody::for_field(code, field, "x")), SpecCommand::Create)
         };
-        assert_eq!(translate(400, "EndpointSpec.Ports[0].Protocol: expected tcp").code(), 2);
-        assert_eq!(translate(400, "EndpointSpec.Ports: port '80' is already in use by service 'web'").code(), 1);
-        assert_eq!(translate(400, "something else: no").code(), 1);
-        assert_eq!(translate(503, "Name: x").message(), "Name: x");
+        assert_eq!(translate(400, ErrorCode::InvalidArgument, "EndpointSpec.Ports[0].Protocol").code(), 2);
+        assert_eq!(translate(400, ErrorCode::PortInUse, "EndpointSpec.Ports").code(), 1);
+        assert_eq!(translate(400, ErrorCode::ReferenceNotFound, "TaskTemplate.ContainerSpec.Secrets").code(), 1);
+        assert_eq!(translate(400, ErrorCode::InvalidArgument, "SomethingElse").code(), 1);
+        assert_eq!(translate(503, ErrorCode::Unavailable, "Name").message(), "Name: x");
     }
 }

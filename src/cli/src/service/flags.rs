@@ -4,14 +4,15 @@
 
 use super::values;
 use crate::error::CliError;
-use crate::json::{
-    Object, child_object, get_strings, put, put_if_true, put_list, put_nonempty, put_nonzero, put_strings,
-};
-use crate::units::{Bytes, NanoCpus, Nanos, parse_bool};
 use clap::{ArgAction, Args};
-use peer_compose::syntax::ShellWords;
+use peer_api_types::{
+    ContainerSpec, Driver, FailureAction, HealthConfig, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec,
+    UpdateConfig, UpdateOrder, omit_empty,
+};
+use peer_compose::syntax::{ShellWords, parse_capability};
 use peer_model::spec::{STOP_AFTER_DISCONNECT_LABEL, devices};
-use serde_json::{Value, json};
+use peer_model::units::{Bytes, NanoCpus, Nanos, parse_bool};
+use serde_json::Number;
 use std::collections::BTreeSet;
 
 /// The flags shared by `service create` and `service update`.
@@ -51,10 +52,10 @@ pub struct ServiceFlags {
     #[arg(long, value_name = "DURATION")]
     stop_grace_period: Option<Nanos>,
     /// Add a Linux capability
-    #[arg(long, value_name = "CAP", value_parser = values::parse_capability)]
+    #[arg(long, value_name = "CAP", value_parser = parse_capability)]
     cap_add: Vec<String>,
     /// Drop a Linux capability
-    #[arg(long, value_name = "CAP", value_parser = values::parse_capability)]
+    #[arg(long, value_name = "CAP", value_parser = parse_capability)]
     cap_drop: Vec<String>,
     /// Give the containers all capabilities and host devices, and disable the engine's security
     /// profiles
@@ -209,17 +210,14 @@ pub struct WaitArgs {
     pub timeout: Option<Nanos>,
 }
 
-/// Sets the number of replicas, or a job's total completions, in a spec's `Mode`. Fails for the
-/// global modes.
-pub fn set_replicas(mode: &mut Object, replicas: u64) -> Result<(), ()> {
-    if mode.contains_key("Replicated") {
-        put(child_object(mode, "Replicated"), "Replicas", replicas);
-    } else if mode.contains_key("ReplicatedJob") {
-        put(child_object(mode, "ReplicatedJob"), "TotalCompletions", replicas);
-    } else {
-        return Err(());
+/// Returns the field that holds the number of replicas, or a job's total completions. The global
+/// modes have no such field.
+pub fn replicas_mut(spec: &mut ServiceSpec) -> Option<&mut Option<u64>> {
+    let mode = spec.mode.as_mut()?;
+    match &mut mode.replicated {
+        Some(replicated) => Some(&mut replicated.replicas),
+        None => mode.replicated_job.as_mut().map(|job| &mut job.total_completions),
     }
-    Ok(())
 }
 
 const SECOND: u64 = 1_000_000_000;
@@ -227,45 +225,42 @@ const SECOND: u64 = 1_000_000_000;
 impl ServiceFlags {
     /// Applies the flags to `spec`. Fails if the flags conflict with each other or with the
     /// service's mode.
-    pub fn apply(&self, spec: &mut Object) -> Result<(), CliError> {
+    pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         self.apply_mode(spec)?;
         self.apply_labels(spec);
-        let task = child_object(spec, "TaskTemplate");
-        self.container(child_object(task, "ContainerSpec"))?;
+        self.apply_container(spec.container_mut())?;
+        let task = spec.task_mut();
         self.apply_resources(task);
         self.apply_restart_policy(task);
         self.apply_log_driver(task)?;
         if let Some(max) = self.replicas_max_per_node {
-            put_nonzero(child_object(task, "Placement"), "MaxReplicas", max);
+            task.placement.get_or_insert_default().max_replicas = omit_empty(max);
         }
-        if let Some(mode) = &self.endpoint_mode {
-            put(child_object(spec, "EndpointSpec"), "Mode", mode.as_str());
+        if let Some(mode) = self.endpoint_mode.as_deref() {
+            spec.endpoint_spec.get_or_insert_default().mode = Some(mode.into());
         }
-        self.update_config().apply(spec, "UpdateConfig");
-        self.rollback_config().apply(spec, "RollbackConfig");
+        self.update_config().apply(&mut spec.update_config);
+        self.rollback_config().apply(&mut spec.rollback_config);
         Ok(())
     }
 
-    fn apply_mode(&self, spec: &mut Object) -> Result<(), CliError> {
-        if self.replicas.or(self.max_concurrent).is_none() {
-            return Ok(());
+    fn apply_mode(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
+        if self.replicas.is_some() {
+            let replicas = replicas_mut(spec)
+                .ok_or_else(|| CliError::usage("--replicas can only be used with replicated or replicated-job mode"))?;
+            *replicas = self.replicas;
         }
-        let mode = child_object(spec, "Mode");
-        if let Some(replicas) = self.replicas {
-            set_replicas(mode, replicas)
-                .map_err(|()| CliError::usage("--replicas can only be used with replicated or replicated-job mode"))?;
-        }
-        if let Some(concurrent) = self.max_concurrent {
-            if !mode.contains_key("ReplicatedJob") {
-                return Err(CliError::usage("--max-concurrent can only be used with replicated-job mode"));
-            }
-            put(child_object(mode, "ReplicatedJob"), "MaxConcurrent", concurrent);
+        if self.max_concurrent.is_some() {
+            let job = spec.mode.as_mut().and_then(|mode| mode.replicated_job.as_mut());
+            let job =
+                job.ok_or_else(|| CliError::usage("--max-concurrent can only be used with replicated-job mode"))?;
+            job.max_concurrent = self.max_concurrent;
         }
         Ok(())
     }
 
     /// Stores the settings for which Docker's spec has no field in service labels.
-    fn apply_labels(&self, spec: &mut Object) {
+    fn apply_labels(&self, spec: &mut ServiceSpec) {
         let labels = [
             (devices::PRIVILEGED_LABEL, self.privileged.map(|on| if on { "true".to_owned() } else { String::new() })),
             (
@@ -277,42 +272,22 @@ impl ServiceFlags {
         ];
         for (key, value) in labels {
             if let Some(value) = value {
-                put_label(spec, key, &value);
+                set_label(spec, key, &value);
             }
         }
     }
 
-    fn container(&self, container: &mut Object) -> Result<(), CliError> {
-        let texts = [
-            ("User", &self.user),
-            ("Dir", &self.workdir),
-            ("Hostname", &self.hostname),
-            ("StopSignal", &self.stop_signal),
-        ];
-        for (key, value) in texts {
-            if let Some(value) = value {
-                put_nonempty(container, key, value);
-            }
-        }
-        if let Some(words) = &self.entrypoint {
-            put_strings(container, "Command", words.0.clone());
-        }
-        if let Some(init) = self.init {
-            put(container, "Init", init);
-        }
-        for (key, value) in [("ReadOnly", self.read_only), ("TTY", self.tty)] {
-            if let Some(value) = value {
-                put_if_true(container, key, value);
-            }
-        }
-        if let Some(grace) = self.stop_grace_period {
-            put(container, "StopGracePeriod", grace.0);
-        }
-        match self.oom_score_adj {
-            Some(0) => drop(container.remove("OomScoreAdj")),
-            Some(score) => put(container, "OomScoreAdj", score),
-            None => {}
-        }
+    fn apply_container(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
+        set_or_clear(&mut container.user, self.user.clone());
+        set_or_clear(&mut container.dir, self.workdir.clone());
+        set_or_clear(&mut container.hostname, self.hostname.clone());
+        set_or_clear(&mut container.stop_signal, self.stop_signal.clone());
+        set_or_clear(&mut container.command, self.entrypoint.clone().map(|words| words.0));
+        set_or_clear(&mut container.read_only, self.read_only);
+        set_or_clear(&mut container.tty, self.tty);
+        set_or_clear(&mut container.oom_score_adj, self.oom_score_adj);
+        set(&mut container.init, self.init);
+        set(&mut container.stop_grace_period, nanos(self.stop_grace_period));
         self.apply_capabilities(container);
         self.apply_healthcheck(container)
     }
@@ -322,20 +297,16 @@ impl ServiceFlags {
     /// - Adding a dropped capability, or dropping an added one, restores the default.
     /// - `ALL` replaces all other entries of its list, and `RESET` clears the list.
     /// - If one command both adds and drops a capability, the add wins.
-    fn apply_capabilities(&self, container: &mut Object) {
+    fn apply_capabilities(&self, container: &mut ContainerSpec) {
         const RESET: &str = "RESET";
         if self.cap_add.is_empty() && self.cap_drop.is_empty() {
             return;
         }
-        let existing = |key: &str, flags: &[String]| -> BTreeSet<String> {
-            if flags.iter().any(|cap| cap == RESET) {
-                BTreeSet::new()
-            } else {
-                get_strings(container, key).into_iter().collect()
-            }
+        let existing = |list: Option<Vec<String>>, flags: &[String]| -> BTreeSet<String> {
+            if flags.iter().any(|cap| cap == RESET) { BTreeSet::new() } else { list.into_iter().flatten().collect() }
         };
-        let (mut add, mut drop) =
-            (existing("CapabilityAdd", &self.cap_add), existing("CapabilityDrop", &self.cap_drop));
+        let mut add = existing(container.capability_add.take(), &self.cap_add);
+        let mut drop = existing(container.capability_drop.take(), &self.cap_drop);
         for cap in self.cap_drop.iter().filter(|cap| *cap != RESET && !self.cap_add.contains(cap)) {
             if !add.remove(cap) {
                 drop.insert(cap.clone());
@@ -349,104 +320,86 @@ impl ServiceFlags {
         let collapse_all = |caps: BTreeSet<String>| {
             if caps.contains("ALL") { vec!["ALL".to_owned()] } else { caps.into_iter().collect() }
         };
-        put_strings(container, "CapabilityAdd", collapse_all(add));
-        put_strings(container, "CapabilityDrop", collapse_all(drop));
+        container.capability_add = omit_empty(collapse_all(add));
+        container.capability_drop = omit_empty(collapse_all(drop));
     }
 
-    fn apply_healthcheck(&self, container: &mut Object) -> Result<(), CliError> {
-        let durations = [
-            ("Interval", self.health_interval),
-            ("Timeout", self.health_timeout),
-            ("StartPeriod", self.health_start_period),
-            ("StartInterval", self.health_start_interval),
-        ];
+    fn apply_healthcheck(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
+        let durations =
+            [self.health_interval, self.health_timeout, self.health_start_period, self.health_start_interval];
         let any_flag_set =
-            self.health_cmd.is_some() || self.health_retries.is_some() || durations.iter().any(|(_, d)| d.is_some());
+            self.health_cmd.is_some() || self.health_retries.is_some() || durations.iter().any(Option::is_some);
+        let disabled = Some(vec!["NONE".to_owned()]);
         if self.no_healthcheck == Some(true) {
             if any_flag_set {
                 return Err(CliError::usage("--no-healthcheck conflicts with the --health-* options"));
             }
-            put(container, "Healthcheck", json!({ "Test": ["NONE"] }));
+            container.healthcheck = Some(HealthConfig { test: disabled, ..Default::default() });
             return Ok(());
         }
         if !any_flag_set {
             return Ok(());
         }
-        let check = child_object(container, "Healthcheck");
-        if check.get("Test") == Some(&json!(["NONE"])) {
-            check.remove("Test");
+        let check = container.healthcheck.get_or_insert_default();
+        if check.test == disabled {
+            check.test = None;
         }
         match self.health_cmd.as_deref() {
-            Some("") => drop(check.remove("Test")),
-            Some(command) => put(check, "Test", json!(["CMD-SHELL", command])),
+            Some("") => check.test = None,
+            Some(command) => check.test = Some(vec!["CMD-SHELL".to_owned(), command.to_owned()]),
             None => {}
         }
-        for (key, value) in durations {
-            if let Some(value) = value {
-                put_nonzero(check, key, value.0);
-            }
-        }
-        if let Some(retries) = self.health_retries {
-            put_nonzero(check, "Retries", retries.into());
-        }
+        set_or_clear(&mut check.interval, nanos(self.health_interval));
+        set_or_clear(&mut check.timeout, nanos(self.health_timeout));
+        set_or_clear(&mut check.start_period, nanos(self.health_start_period));
+        set_or_clear(&mut check.start_interval, nanos(self.health_start_interval));
+        set_or_clear(&mut check.retries, self.health_retries.map(u64::from));
         Ok(())
     }
 
-    fn apply_resources(&self, task: &mut Object) {
-        let limits = [
-            ("Limits", "NanoCPUs", self.limit_cpu.map(|cpus| cpus.0)),
-            ("Limits", "MemoryBytes", self.limit_memory.map(|bytes| bytes.0)),
-            ("Limits", "Pids", self.limit_pids),
-            ("Reservations", "NanoCPUs", self.reserve_cpu.map(|cpus| cpus.0)),
-            ("Reservations", "MemoryBytes", self.reserve_memory.map(|bytes| bytes.0)),
-        ];
-        for (kind, key, value) in limits {
-            if let Some(value) = value {
-                put_nonzero(child_object(child_object(task, "Resources"), kind), key, value);
-            }
+    fn apply_resources(&self, task: &mut TaskSpec) {
+        if self.limit_cpu.is_some() || self.limit_memory.is_some() || self.limit_pids.is_some() {
+            let limits = task.resources.get_or_insert_default().limits.get_or_insert_default();
+            set_or_clear(&mut limits.nano_cpus, self.limit_cpu.map(|cpus| cpus.0));
+            set_or_clear(&mut limits.memory_bytes, self.limit_memory.map(|bytes| bytes.0));
+            set_or_clear(&mut limits.pids, self.limit_pids);
+        }
+        if self.reserve_cpu.is_some() || self.reserve_memory.is_some() {
+            let reservations = task.resources.get_or_insert_default().reservations.get_or_insert_default();
+            set_or_clear(&mut reservations.nano_cpus, self.reserve_cpu.map(|cpus| cpus.0));
+            set_or_clear(&mut reservations.memory_bytes, self.reserve_memory.map(|bytes| bytes.0));
         }
     }
 
-    fn apply_restart_policy(&self, task: &mut Object) {
-        let durations = [("Delay", self.restart_delay), ("Window", self.restart_window)];
-        let any_flag_set = self.restart_condition.is_some() || self.restart_max_attempts.is_some();
-        if !any_flag_set && durations.iter().all(|(_, d)| d.is_none()) {
+    fn apply_restart_policy(&self, task: &mut TaskSpec) {
+        let any_flag_set = self.restart_condition.is_some()
+            || self.restart_max_attempts.is_some()
+            || self.restart_delay.is_some()
+            || self.restart_window.is_some();
+        if !any_flag_set {
             return;
         }
-        if task.get("RestartPolicy").is_none_or(Value::is_null) {
-            put(task, "RestartPolicy", json!({ "Condition": "any", "Delay": 5 * SECOND, "MaxAttempts": 0 }));
-        }
-        let policy = child_object(task, "RestartPolicy");
-        if let Some(condition) = &self.restart_condition {
-            put(policy, "Condition", condition.as_str());
-        }
-        if let Some(attempts) = self.restart_max_attempts {
-            put(policy, "MaxAttempts", attempts);
-        }
-        for (key, value) in durations {
-            if let Some(value) = value {
-                put(policy, key, value.0);
-            }
-        }
+        let policy = task.restart_policy.get_or_insert_with(|| RestartPolicy {
+            condition: Some(RestartCondition::Any),
+            delay: Some(5 * SECOND),
+            max_attempts: Some(0),
+            ..Default::default()
+        });
+        set(&mut policy.condition, self.restart_condition.as_deref().map(RestartCondition::from));
+        set(&mut policy.max_attempts, self.restart_max_attempts);
+        set(&mut policy.delay, nanos(self.restart_delay));
+        set(&mut policy.window, nanos(self.restart_window));
     }
 
     /// Sets the log driver. The options of the previous driver are discarded.
-    fn apply_log_driver(&self, task: &mut Object) -> Result<(), CliError> {
+    fn apply_log_driver(&self, task: &mut TaskSpec) -> Result<(), CliError> {
         match self.log_driver.as_deref() {
             None if self.log_opt.is_empty() => {}
             None => return Err(CliError::usage("--log-opt requires --log-driver")),
-            Some("") => drop(task.remove("LogDriver")),
+            Some("") => task.log_driver = None,
             Some(driver) => {
-                let mut log = Object::new();
-                put(&mut log, "Name", driver);
-                if !self.log_opt.is_empty() {
-                    put(
-                        &mut log,
-                        "Options",
-                        Value::Object(self.log_opt.iter().map(|(k, v)| (k.clone(), json!(v))).collect()),
-                    );
-                }
-                put(task, "LogDriver", log);
+                let options = omit_empty(self.log_opt.iter().cloned().collect());
+                task.log_driver = Some(Driver { name: Some(driver.to_owned()), options, ..Default::default() });
             }
         }
         Ok(())
@@ -487,57 +440,63 @@ struct RolloutFlags<'a> {
 }
 
 impl RolloutFlags<'_> {
-    fn apply(&self, spec: &mut Object, key: &str) {
+    fn apply(&self, config: &mut Option<UpdateConfig>) {
         if *self == RolloutFlags::default() {
             return;
         }
-        if spec.get(key).is_none_or(Value::is_null) {
-            let defaults = json!({ "Parallelism": 1, "FailureAction": "pause", "Monitor": 5 * SECOND, "MaxFailureRatio": 0, "Order": "stop-first" });
-            put(spec, key, defaults);
-        }
-        let config = child_object(spec, key);
-        if let Some(parallelism) = self.parallelism {
-            put(config, "Parallelism", parallelism);
-        }
-        if let Some(delay) = self.delay {
-            put_nonzero(config, "Delay", delay.0);
-        }
+        let config = config.get_or_insert_with(|| UpdateConfig {
+            parallelism: Some(1),
+            failure_action: Some(FailureAction::Pause),
+            monitor: Some(5 * SECOND),
+            max_failure_ratio: Some(0.into()),
+            order: Some(UpdateOrder::StopFirst),
+            ..Default::default()
+        });
+        set(&mut config.parallelism, self.parallelism);
+        set_or_clear(&mut config.delay, nanos(self.delay));
         // Send zero explicitly, to disable monitoring. The docker CLI omits a zero and so gets the
         // default of five seconds.
-        if let Some(monitor) = self.monitor {
-            put(config, "Monitor", monitor.0);
-        }
-        if let Some(ratio) = self.max_failure_ratio {
-            // Go serializes whole numbers without a fraction.
-            put(
-                config,
-                "MaxFailureRatio",
-                if ratio == 0.0 || ratio == 1.0 { json!(u8::from(ratio > 0.5)) } else { json!(ratio) },
-            );
-        }
-        for (key, value) in [("Order", self.order), ("FailureAction", self.failure_action)] {
-            if let Some(value) = value {
-                put(config, key, value);
-            }
-        }
+        set(&mut config.monitor, nanos(self.monitor));
+        set(&mut config.max_failure_ratio, self.max_failure_ratio.and_then(ratio_as_number));
+        set(&mut config.order, self.order.map(UpdateOrder::from));
+        set(&mut config.failure_action, self.failure_action.map(FailureAction::from));
+    }
+}
+
+/// Converts a ratio from 0 to 1. Like Go, it writes whole numbers without a fraction.
+fn ratio_as_number(ratio: f64) -> Option<Number> {
+    if ratio == 0.0 || ratio == 1.0 { Some(u8::from(ratio == 1.0).into()) } else { Number::from_f64(ratio) }
+}
+
+fn nanos(flag: Option<Nanos>) -> Option<u64> {
+    flag.map(|duration| duration.0)
+}
+
+/// Sets `field` if the flag was given.
+fn set<T>(field: &mut Option<T>, flag: Option<T>) {
+    if flag.is_some() {
+        *field = flag;
+    }
+}
+
+/// Like [`set`], but a value that is zero, false or empty removes the field.
+fn set_or_clear<T: Default + PartialEq>(field: &mut Option<T>, flag: Option<T>) {
+    if let Some(value) = flag {
+        *field = omit_empty(value);
     }
 }
 
 /// Sets a service label, or removes it if `value` is empty.
-pub fn put_label(spec: &mut Object, key: &str, value: &str) {
-    let labels = child_object(spec, "Labels");
+pub fn set_label(spec: &mut ServiceSpec, key: &str, value: &str) {
     match value {
-        "" => drop(labels.remove(key)),
-        value => put(labels, key, value),
-    }
+        "" => spec.labels_mut().remove(key),
+        value => spec.labels_mut().insert(key.to_owned(), value.to_owned()),
+    };
 }
 
-/// Applies `edit` to the array under `key`. Removes the key if the array ends up empty.
-pub fn edit_list(object: &mut Object, key: &str, edit: impl FnOnce(&mut Vec<Value>)) {
-    let mut list = match object.remove(key) {
-        Some(Value::Array(list)) => list,
-        _ => Vec::new(),
-    };
+/// Applies `edit` to a list field. Removes the field if the list ends up empty.
+pub fn edit_list<T: PartialEq>(field: &mut Option<Vec<T>>, edit: impl FnOnce(&mut Vec<T>)) {
+    let mut list = field.take().unwrap_or_default();
     edit(&mut list);
-    put_list(object, key, list);
+    *field = omit_empty(list);
 }

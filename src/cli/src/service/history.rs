@@ -5,13 +5,12 @@ use crate::client::{Client, escaped, service_path};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image::familiar_name;
-use crate::json::{bool_at, is_present, items, pending_reason, str_at, u64_at};
 use crate::list::{self, ListArgs, Row};
 use crate::task_error;
 use crate::units;
 use clap::Args;
 use jiff::Timestamp;
-use serde_json::Value;
+use peer_api_types::{ModeKind, Revision, Service, UpdateState};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -38,21 +37,21 @@ const MAX_CHANGES_CHARS: usize = 50;
 /// Runs `peer service history`.
 pub async fn history(args: &History, client: &Client, console: &mut Console) -> Result<(), CliError> {
     args.list.reject_filters("revisions")?;
-    let response = client.get(&format!("/peer/services/{}/history", escaped(&args.service))).await?;
-    let mut revisions: Vec<&Value> = items(&response).iter().collect();
-    revisions.sort_by_key(|revision| std::cmp::Reverse(u64_at(revision, "/Number")));
-    let rollout = match client.get(&service_path(&args.service)).await {
+    let path = format!("/peer/services/{}/history", escaped(&args.service));
+    let mut revisions: Vec<Revision> = client.get_as(&path).await?;
+    revisions.sort_by_key(|revision| std::cmp::Reverse(revision.number));
+    let rollout = match client.get_as::<Service>(&service_path(&args.service)).await {
         // The API reports a pending write as a paused update, so that the docker CLI does not wait
         // forever. Show the real state.
-        Ok(service) if pending_reason(&service).is_some() => "pending",
-        Ok(service) => rollout_note(str_at(&service, "/UpdateStatus/State")),
+        Ok(service) if service.pending_reason().is_some() => "pending",
+        Ok(service) => service.update_state().map_or("", rollout_note),
         // The service was removed after the first request. Show its revisions anyway.
         Err(error) if error.is_not_found() => "",
         Err(error) => return Err(error.into()),
     };
-    let replaced = revisions.iter().find(|revision| bool_at(revision, "/Replaced"));
-    let row = |(n, revision): (usize, &&Value)| {
-        let base = replaced.filter(|_| bool_at(revision, "/Current")).or(revisions.get(n + 1)).copied();
+    let replaced = revisions.iter().find(|revision| revision.replaced);
+    let row = |(n, revision): (usize, &Revision)| {
+        let base = replaced.filter(|_| revision.current).or(revisions.get(n + 1));
         row(revision, base, rollout, args.list.no_trunc, console.now())
     };
     let rows = revisions.iter().enumerate().map(row).collect();
@@ -61,42 +60,34 @@ pub async fn history(args: &History, client: &Client, console: &mut Console) -> 
 
 /// Returns the note on the current revision's rollout, or "" after a successful update. The agent
 /// keeps no state for earlier rollouts.
-fn rollout_note(state: &str) -> &'static str {
+fn rollout_note(state: &UpdateState) -> &'static str {
     match state {
-        "updating" => "rolling out",
-        "paused" => "update paused",
-        "rollback_started" => "rollback in progress",
-        "rollback_paused" => "rollback paused",
-        "rollback_completed" => "restored by rollback",
-        _ => "",
+        UpdateState::Updating => "rolling out",
+        UpdateState::Paused => "update paused",
+        UpdateState::RollbackStarted => "rollback in progress",
+        UpdateState::RollbackPaused => "rollback paused",
+        UpdateState::RollbackCompleted => "restored by rollback",
+        UpdateState::Completed | UpdateState::Other(_) => "",
     }
 }
 
 /// Builds a revision's row. `base` is the revision that it was most likely derived from, if that
 /// one is retained.
-fn row(revision: &Value, base: Option<&Value>, rollout: &str, no_trunc: bool, now: Timestamp) -> Row {
-    let number_text = u64_at(revision, "/Number").to_string();
-    let image = str_at(revision, "/Spec/TaskTemplate/ContainerSpec/Image");
-    let image = if no_trunc { image.to_owned() } else { familiar_name(image) };
-    let modes = ["/Spec/Mode/Replicated/Replicas", "/Spec/Mode/ReplicatedJob/TotalCompletions"];
-    let replicas = match modes.iter().find_map(|mode| revision.pointer(mode).and_then(Value::as_u64)) {
-        Some(replicas) => replicas.to_string(),
-        None if is_present(revision, "/Spec/Mode/Global") || is_present(revision, "/Spec/Mode/GlobalJob") => {
-            "global".to_owned()
-        }
-        None => "1".to_owned(),
+fn row(revision: &Revision, base: Option<&Revision>, rollout: &str, no_trunc: bool, now: Timestamp) -> Row {
+    let (number_text, spec) = (revision.number.to_string(), &revision.spec);
+    let image = if no_trunc { spec.image().to_owned() } else { familiar_name(spec.image()) };
+    let replicas = match spec.mode_kind() {
+        Some(ModeKind::Global | ModeKind::GlobalJob) => "global".to_owned(),
+        _ => spec.replicas().or_else(|| spec.replicated_job()?.total_completions).unwrap_or(1).to_string(),
     };
-    let (current, rollout) = if bool_at(revision, "/Current") { ("current", rollout) } else { ("", "") };
-    let rolled_back = if bool_at(revision, "/RolledBackFrom") { "rolled back" } else { "" };
-    let fallback = if bool_at(revision, "/Fallback") { "still serving" } else { "" };
-    let notes = [current, rollout, rolled_back, fallback, str_at(revision, "/Note")]
-        .into_iter()
-        .filter(|note| !note.is_empty());
+    let (current, rollout) = if revision.current { ("current", rollout) } else { ("", "") };
+    let rolled_back = if revision.rolled_back_from { "rolled back" } else { "" };
+    let fallback = if revision.fallback { "still serving" } else { "" };
+    let notes = [current, rollout, rolled_back, fallback].into_iter().filter(|note| !note.is_empty());
     let note = notes.collect::<Vec<_>>().join(", ");
-    let spec = |revision: &Value| revision.get("Spec").cloned().unwrap_or_default();
-    let changes = base.map(|base| revision_summary::summarize(&spec(base), &spec(revision))).unwrap_or_default();
+    let changes = base.map(|base| revision_summary::summarize(&base.spec, spec)).unwrap_or_default();
     let changes = task_error::shorten(&changes, if no_trunc { usize::MAX } else { MAX_CHANGES_CHARS });
-    let created = units::format_ago(str_at(revision, "/CreatedAt"), now);
+    let created = units::format_ago(&revision.created_at, now);
     Row::new(number_text.clone(), &FIELDS, vec![number_text, image, replicas, created, changes, note])
 }
 

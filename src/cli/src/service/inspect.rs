@@ -1,16 +1,19 @@
 //! `peer service inspect`: prints the agent's JSON unchanged, or in Docker's `--pretty` layout.
 
-use super::ports::mesh_options;
 use crate::client::{Client, no_such, service_path, with_query};
 use crate::console::Console;
 use crate::error::{CliError, combine_errors};
 use crate::inspect::{InspectFormat, print_objects};
-use crate::json::{array_at, bool_at, is_present, pending_reason, str_at, string_pairs_at, strings_at, u64_at};
-use crate::units;
+use crate::units::format_ago;
 use clap::Args;
 use jiff::Timestamp;
+use peer_api_types::{
+    ContainerSpec, Driver, FileTarget, HealthConfig, ModeKind, Placement, ResourceRequirements, Service, ServiceSpec,
+    StringMap, UpdateConfig, UpdateState, UpdateStatus,
+};
+use peer_compose::syntax::mesh_options;
 use peer_model::spec::STOP_AFTER_DISCONNECT_LABEL;
-use serde_json::Value;
+use peer_model::units::{format_duration, format_size};
 use std::fmt::Write;
 
 const EXAMPLES: &str = "\
@@ -70,6 +73,19 @@ impl PrettyWriter {
         let _ = writeln!(self.0, "{label}{value}");
     }
 
+    /// Writes `title` unless the list is empty, and returns the list's entries.
+    fn section<'a, T>(&mut self, title: &str, list: &'a Option<Vec<T>>) -> &'a [T] {
+        if !entries(list).is_empty() {
+            self.line(title);
+        }
+        entries(list)
+    }
+
+    /// Writes the field. An absent value is written as zero, false or "".
+    fn field_or_default<T: std::fmt::Display + Default + Clone>(&mut self, label: &str, value: &Option<T>) {
+        self.field(label, value.clone().unwrap_or_default());
+    }
+
     /// Writes the field unless `value` is empty.
     fn optional_field(&mut self, label: &str, value: &str) {
         if !value.is_empty() {
@@ -78,54 +94,54 @@ impl PrettyWriter {
     }
 }
 
-fn format_pretty(service: &Value, now: Timestamp) -> String {
+fn format_pretty(service: &Service, now: Timestamp) -> String {
+    let spec = &service.spec;
+    let task = spec.task_template.clone().unwrap_or_default();
+    let container = task.container_spec.unwrap_or_default();
     let mut out = PrettyWriter("\n".to_owned());
-    out.field("ID:\t\t", str_at(service, "/ID"));
-    out.field("Name:\t\t", str_at(service, "/Spec/Name"));
-    out.optional_field("Pending:\t", pending_reason(service).unwrap_or_default());
-    strings_at(service, "/PeerPortConflicts").iter().for_each(|warning| out.field("Warning:\t", warning));
-    write_map(&mut out, "Labels:", " ", "=", &string_pairs_at(service, "/Spec/Labels"));
-    if is_present(service, "/Spec/Mode/Global") {
-        out.line("Service Mode:\tGlobal");
-    } else if is_present(service, "/Spec/Mode/GlobalJob") {
-        out.line("Service Mode:\tGlobal Job");
-    } else if is_present(service, "/Spec/Mode/ReplicatedJob") {
-        out.line("Service Mode:\tReplicated Job");
-        out.field(" Max Concurrent:\t", u64_at(service, "/Spec/Mode/ReplicatedJob/MaxConcurrent"));
-        out.field(" Total Completions:\t", u64_at(service, "/Spec/Mode/ReplicatedJob/TotalCompletions"));
-    } else {
-        out.line("Service Mode:\tReplicated");
-        out.field(
-            " Replicas:\t",
-            service.pointer("/Spec/Mode/Replicated/Replicas").and_then(Value::as_u64).unwrap_or(1),
-        );
+    out.field("ID:\t\t", &service.id);
+    out.field("Name:\t\t", service.name());
+    out.optional_field("Pending:\t", service.pending_reason().unwrap_or_default());
+    service.peer_port_conflicts.iter().for_each(|warning| out.field("Warning:\t", warning));
+    write_map(&mut out, "Labels:", " ", "=", spec.labels.as_ref());
+    write_mode(&mut out, spec);
+    if let Some(status) = &service.update_status {
+        write_update_status(&mut out, status, now);
     }
-    match str_at(service, &format!("/Spec/Labels/{STOP_AFTER_DISCONNECT_LABEL}")) {
-        "" => {}
-        after => out.field(" At Most Once:\t", format!("stops after {after} without contact")),
+    write_placement(&mut out, &task.placement.unwrap_or_default());
+    if let Some(config) = &spec.update_config {
+        write_rollout_config(&mut out, config, "Update");
     }
-    write_update_status(&mut out, service, now);
-    write_placement(&mut out, service);
-    write_rollout_config(&mut out, service, "Update");
-    write_rollout_config(&mut out, service, "Rollback");
-    write_container(&mut out, service);
-    write_kernel_settings(&mut out, service);
-    write_mounts(&mut out, service);
-    write_log_driver(&mut out, service);
-    write_resources(&mut out, service);
-    out.field("Endpoint Mode:\t", str_at(service, "/Spec/EndpointSpec/Mode"));
+    if let Some(config) = &spec.rollback_config {
+        write_rollout_config(&mut out, config, "Rollback");
+    }
+    write_container(&mut out, &container);
+    write_kernel_settings(&mut out, &container);
+    write_mounts(&mut out, &container);
+    if let Some(driver) = &task.log_driver {
+        write_log_driver(&mut out, driver);
+    }
+    if let Some(resources) = task.resources {
+        write_resources(&mut out, resources);
+    }
+    out.field_or_default("Endpoint Mode:\t", &spec.endpoint_spec.as_ref().and_then(|endpoint| endpoint.mode.clone()));
     write_ports(&mut out, service);
-    write_healthcheck(&mut out, service);
+    if let Some(check) = &container.healthcheck {
+        write_healthcheck(&mut out, check);
+    }
     out.0.push('\n');
     out.0
 }
 
-fn write_map(out: &mut PrettyWriter, title: &str, indent: &str, separator: &str, pairs: &[(&str, &str)]) {
-    if pairs.is_empty() {
-        return;
-    }
+/// Returns the entries of a list field. An absent list is empty.
+fn entries<T>(field: &Option<Vec<T>>) -> &[T] {
+    field.as_deref().unwrap_or_default()
+}
+
+fn write_map(out: &mut PrettyWriter, title: &str, indent: &str, separator: &str, map: Option<&StringMap>) {
+    let Some(map) = map.filter(|map| !map.is_empty()) else { return };
     out.line(title);
-    for (key, value) in pairs {
+    for (key, value) in map {
         if value.is_empty() {
             out.line(&format!("{indent}{key}"))
         } else {
@@ -134,147 +150,140 @@ fn write_map(out: &mut PrettyWriter, title: &str, indent: &str, separator: &str,
     }
 }
 
-fn write_update_status(out: &mut PrettyWriter, service: &Value, now: Timestamp) {
-    let state = str_at(service, "/UpdateStatus/State");
-    if state.is_empty() {
+fn write_mode(out: &mut PrettyWriter, spec: &ServiceSpec) {
+    match (spec.mode_kind(), spec.replicated_job()) {
+        (Some(ModeKind::Global), _) => out.line("Service Mode:\tGlobal"),
+        (Some(ModeKind::GlobalJob), _) => out.line("Service Mode:\tGlobal Job"),
+        (_, Some(job)) => {
+            out.line("Service Mode:\tReplicated Job");
+            out.field_or_default(" Max Concurrent:\t", &job.max_concurrent);
+            out.field_or_default(" Total Completions:\t", &job.total_completions);
+        }
+        (_, None) => {
+            out.line("Service Mode:\tReplicated");
+            out.field(" Replicas:\t", spec.replicas().unwrap_or(1));
+        }
+    }
+    if let Some(after) = spec.label(STOP_AFTER_DISCONNECT_LABEL).filter(|after| !after.is_empty()) {
+        out.field(" At Most Once:\t", format!("stops after {after} without contact"));
+    }
+}
+
+fn write_update_status(out: &mut PrettyWriter, status: &UpdateStatus, now: Timestamp) {
+    if status.state == UpdateState::default() {
         return;
     }
     out.line("UpdateStatus:");
-    out.field(" State:\t\t", state);
-    if is_present(service, "/UpdateStatus/StartedAt") {
-        out.field(" Started:\t", units::format_ago(str_at(service, "/UpdateStatus/StartedAt"), now));
+    out.field(" State:\t\t", &status.state);
+    if let Some(time) = &status.started_at {
+        out.field(" Started:\t", format_ago(time, now));
     }
-    if state == "completed" && is_present(service, "/UpdateStatus/CompletedAt") {
-        out.field(" Completed:\t", units::format_ago(str_at(service, "/UpdateStatus/CompletedAt"), now));
+    if let (UpdateState::Completed, Some(time)) = (&status.state, &status.completed_at) {
+        out.field(" Completed:\t", format_ago(time, now));
     }
-    out.field(" Message:\t", str_at(service, "/UpdateStatus/Message"));
+    out.field(" Message:\t", &status.message);
 }
 
-fn bracketed(texts: &[impl AsRef<str>]) -> String {
-    if texts.is_empty() {
-        return String::new();
-    }
-    format!("[{}]", texts.iter().map(AsRef::as_ref).collect::<Vec<_>>().join(" "))
+fn bracketed(texts: &[String]) -> String {
+    if texts.is_empty() { String::new() } else { format!("[{}]", texts.join(" ")) }
 }
 
-fn write_placement(out: &mut PrettyWriter, service: &Value) {
-    let pointer = "/Spec/TaskTemplate/Placement";
+fn write_placement(out: &mut PrettyWriter, placement: &Placement) {
     out.line("Placement:");
-    out.optional_field(" Constraints:\t", &bracketed(&strings_at(service, &format!("{pointer}/Constraints"))));
-    let preferences = array_at(service, &format!("{pointer}/Preferences")).iter();
-    let spread: Vec<String> =
-        preferences.map(|p| format!("spread={}", str_at(p, "/Spread/SpreadDescriptor"))).collect();
+    out.optional_field(" Constraints:\t", &bracketed(entries(&placement.constraints)));
+    let preferences = entries(&placement.preferences).iter();
+    let spread: Vec<String> = preferences.map(|preference| format!("spread={}", preference.descriptor())).collect();
     out.optional_field(" Preferences:   ", &bracketed(&spread));
-    match u64_at(service, &format!("{pointer}/MaxReplicas")) {
-        0 => {}
-        max => out.field(" Max Replicas Per Node:   ", max),
+    if let Some(max @ 1..) = placement.max_replicas {
+        out.field(" Max Replicas Per Node:   ", max);
     }
 }
 
 /// Writes the update or rollback settings. `kind` is "Update" or "Rollback".
-fn write_rollout_config(out: &mut PrettyWriter, service: &Value, kind: &str) {
-    let Some(config) = service.pointer(&format!("/Spec/{kind}Config")).filter(|config| config.is_object()) else {
-        return;
-    };
+fn write_rollout_config(out: &mut PrettyWriter, config: &UpdateConfig, kind: &str) {
     out.line(&format!("{kind}Config:"));
-    out.field(" Parallelism:\t", u64_at(config, "/Parallelism"));
-    if u64_at(config, "/Delay") > 0 {
-        out.field(" Delay:\t\t", units::format_duration(u64_at(config, "/Delay")));
+    out.field_or_default(" Parallelism:\t", &config.parallelism);
+    if let Some(delay @ 1..) = config.delay {
+        out.field(" Delay:\t\t", format_duration(delay));
     }
-    out.field(" On failure:\t", str_at(config, "/FailureAction"));
-    if u64_at(config, "/Monitor") > 0 {
-        out.field(" Monitoring Period: ", units::format_duration(u64_at(config, "/Monitor")));
+    out.field_or_default(" On failure:\t", &config.failure_action);
+    if let Some(monitor @ 1..) = config.monitor {
+        out.field(" Monitoring Period: ", format_duration(monitor));
     }
-    out.field(" Max failure ratio: ", config.get("MaxFailureRatio").and_then(Value::as_f64).unwrap_or_default());
-    let order = str_at(config, "/Order");
-    out.line(&format!(" {:<18} {order}", format!("{kind} order:")));
+    out.field_or_default(" Max failure ratio: ", &config.max_failure_ratio.as_ref().and_then(|ratio| ratio.as_f64()));
+    out.field_or_default(&format!(" {:<18} ", format!("{kind} order:")), &config.order);
 }
 
-fn write_container(out: &mut PrettyWriter, service: &Value) {
-    let spaced = |texts: Vec<&str>| texts.iter().map(|text| format!("{text} ")).collect::<String>();
-    let pointer = |key: &str| format!("/Spec/TaskTemplate/ContainerSpec/{key}");
+fn write_container(out: &mut PrettyWriter, container: &ContainerSpec) {
+    let spaced = |texts: &[String]| texts.iter().map(|text| format!("{text} ")).collect::<String>();
     out.line("ContainerSpec:");
-    out.field(" Image:\t\t", str_at(service, &pointer("Image")));
-    out.optional_field(" Args:\t\t", &spaced(strings_at(service, &pointer("Args"))));
-    out.optional_field(" Env:\t\t", &spaced(strings_at(service, &pointer("Env"))));
-    out.optional_field(" Dir:\t\t", str_at(service, &pointer("Dir")));
-    if is_present(service, &pointer("Init")) {
-        out.field(" Init:\t\t", bool_at(service, &pointer("Init")));
+    out.field_or_default(" Image:\t\t", &container.image);
+    out.optional_field(" Args:\t\t", &spaced(entries(&container.args)));
+    out.optional_field(" Env:\t\t", &spaced(entries(&container.env)));
+    out.optional_field(" Dir:\t\t", container.dir.as_deref().unwrap_or_default());
+    if let Some(init) = container.init {
+        out.field(" Init:\t\t", init);
     }
-    out.optional_field(" User: ", str_at(service, &pointer("User")));
+    out.optional_field(" User: ", container.user.as_deref().unwrap_or_default());
 }
 
-fn write_kernel_settings(out: &mut PrettyWriter, service: &Value) {
-    let pointer = |key: &str| format!("/Spec/TaskTemplate/ContainerSpec/{key}");
-    let (add, drop) = (strings_at(service, &pointer("CapabilityAdd")), strings_at(service, &pointer("CapabilityDrop")));
+fn write_kernel_settings(out: &mut PrettyWriter, container: &ContainerSpec) {
+    let (add, drop) = (entries(&container.capability_add), entries(&container.capability_drop));
     if !add.is_empty() || !drop.is_empty() {
         out.line("Capabilities:");
         out.optional_field(" Add: ", &add.join(", "));
         out.optional_field(" Drop: ", &drop.join(", "));
     }
-    write_map(out, "SysCtls:", " ", ": ", &string_pairs_at(service, &pointer("Sysctls")));
-    let limit = |limit: &Value, key: &str| limit.get(key).and_then(Value::as_i64).unwrap_or_default();
-    let ulimits = array_at(service, &pointer("Ulimits"));
-    if !ulimits.is_empty() {
-        out.line("Ulimits:");
-        for entry in ulimits {
-            out.line(&format!(" {}: {}:{}", str_at(entry, "/Name"), limit(entry, "Soft"), limit(entry, "Hard")));
-        }
+    write_map(out, "SysCtls:", " ", ": ", container.sysctls.as_ref());
+    for ulimit in out.section("Ulimits:", &container.ulimits) {
+        let name = ulimit.name.as_deref().unwrap_or_default();
+        out.line(&format!(" {name}: {}:{}", ulimit.soft.unwrap_or_default(), ulimit.hard.unwrap_or_default()));
     }
 }
 
-fn write_mounts(out: &mut PrettyWriter, service: &Value) {
-    let pointer = |key: &str| format!("/Spec/TaskTemplate/ContainerSpec/{key}");
-    let mounts = array_at(service, &pointer("Mounts"));
-    if !mounts.is_empty() {
-        out.line("Mounts:");
+fn write_mounts(out: &mut PrettyWriter, container: &ContainerSpec) {
+    for mount in out.section("Mounts:", &container.mounts) {
+        out.field_or_default(" Target:\t", &mount.target);
+        out.field_or_default("  Source:\t", &mount.source);
+        out.field_or_default("  ReadOnly:\t", &mount.read_only);
+        out.field_or_default("  Type:\t\t", &mount.kind);
     }
-    for mount in mounts {
-        out.field(" Target:\t", str_at(mount, "/Target"));
-        out.field("  Source:\t", str_at(mount, "/Source"));
-        out.field("  ReadOnly:\t", bool_at(mount, "/ReadOnly"));
-        out.field("  Type:\t\t", str_at(mount, "/Type"));
+    let write_file = |out: &mut PrettyWriter, file: &Option<FileTarget>, source: &Option<String>| {
+        out.field_or_default(" Target:\t", &file.as_ref().and_then(|file| file.name.as_deref()));
+        out.field_or_default("  Source:\t", source);
+    };
+    for config in out.section("Configs:", &container.configs) {
+        write_file(out, &config.file, &config.name);
     }
-    for (title, key, name) in [("Configs:", "Configs", "/ConfigName"), ("Secrets:", "Secrets", "/SecretName")] {
-        let references = array_at(service, &pointer(key));
-        if !references.is_empty() {
-            out.line(title);
-        }
-        for reference in references {
-            out.field(" Target:\t", str_at(reference, "/File/Name"));
-            out.field("  Source:\t", str_at(reference, name));
-        }
+    for secret in out.section("Secrets:", &container.secrets) {
+        write_file(out, &secret.file, &secret.name);
     }
 }
 
-fn write_log_driver(out: &mut PrettyWriter, service: &Value) {
-    let pointer = "/Spec/TaskTemplate/LogDriver";
-    if !is_present(service, pointer) {
-        return;
-    }
+fn write_log_driver(out: &mut PrettyWriter, driver: &Driver) {
     out.line("Log Driver:");
-    out.optional_field(" Name:\t\t", str_at(service, &format!("{pointer}/Name")));
-    write_map(out, " LogOpts:", "  ", ":       ", &string_pairs_at(service, &format!("{pointer}/Options")));
+    out.optional_field(" Name:\t\t", driver.name.as_deref().unwrap_or_default());
+    write_map(out, " LogOpts:", "  ", ":       ", driver.options.as_ref());
     out.line("");
 }
 
-fn write_resources(out: &mut PrettyWriter, service: &Value) {
-    let pointer = "/Spec/TaskTemplate/Resources";
-    if is_present(service, pointer) {
-        out.line("Resources:");
-    }
-    for kind in ["Reservations", "Limits"] {
-        let value = |key: &str| u64_at(service, &format!("{pointer}/{kind}/{key}"));
-        let (cpus, memory, pids) = (value("NanoCPUs"), value("MemoryBytes"), value("Pids"));
+fn write_resources(out: &mut PrettyWriter, resources: ResourceRequirements) {
+    out.line("Resources:");
+    let (reserved, limits) = (resources.reservations.unwrap_or_default(), resources.limits.unwrap_or_default());
+    for (title, amounts) in [
+        (" Reservations:", [reserved.nano_cpus, reserved.memory_bytes, None]),
+        (" Limits:", [limits.nano_cpus, limits.memory_bytes, limits.pids]),
+    ] {
+        let [cpus, memory, pids] = amounts.map(Option::unwrap_or_default);
         if cpus > 0 || memory > 0 || pids > 0 {
-            out.line(&format!(" {kind}:"));
+            out.line(title);
         }
         if cpus > 0 {
-            #[allow(clippy::cast_precision_loss)]
+            #[allow(clippy::cast_precision_loss, reason = "the value is only displayed")]
             out.field("  CPU:\t\t", cpus as f64 / 1e9);
         }
         if memory > 0 {
-            out.field("  Memory:\t", units::format_size(memory));
+            out.field("  Memory:\t", format_size(memory));
         }
         if pids > 0 {
             out.field("  PIDs:\t\t", pids);
@@ -283,42 +292,34 @@ fn write_resources(out: &mut PrettyWriter, service: &Value) {
 }
 
 /// Writes the published ports. The last line ends with a space, as in Docker's template.
-fn write_ports(out: &mut PrettyWriter, service: &Value) {
-    let ports = array_at(service, "/Endpoint/Ports");
-    if ports.is_empty() {
+fn write_ports(out: &mut PrettyWriter, service: &Service) {
+    if service.endpoint.ports.is_empty() {
         return;
     }
     out.line("Ports:");
-    for port in ports {
-        out.field(" PublishedPort = ", u64_at(port, "/PublishedPort"));
-        out.field("  Protocol = ", str_at(port, "/Protocol"));
-        out.field("  TargetPort = ", u64_at(port, "/TargetPort"));
-        out.field("  PublishMode = ", str_at(port, "/PublishMode"));
-        let (published, target) = (u64_at(port, "/PublishedPort"), u64_at(port, "/TargetPort"));
-        out.optional_field("  Options = ", &mesh_options(service, published, target).unwrap_or_default());
+    for port in &service.endpoint.ports {
+        out.field(" PublishedPort = ", port.published());
+        out.field("  Protocol = ", port.protocol_name());
+        out.field("  TargetPort = ", port.target());
+        out.field("  PublishMode = ", port.mode_name());
+        if let Some(options) = mesh_options(&service.spec, port.published(), port.target()) {
+            out.field("  Options = ", options);
+        }
     }
     out.0.pop();
     out.line(" ");
 }
 
-fn write_healthcheck(out: &mut PrettyWriter, service: &Value) {
-    let Some(check) = service.pointer("/Spec/TaskTemplate/ContainerSpec/Healthcheck").filter(|c| c.is_object()) else {
-        return;
-    };
-    let period = |key: &str| units::format_duration(u64_at(check, key));
+fn write_healthcheck(out: &mut PrettyWriter, check: &HealthConfig) {
+    let period = |nanos: Option<u64>| format_duration(nanos.unwrap_or_default());
     // Docker's template omits the newline after the ports. Here the newline is kept.
-    if out.0.ends_with(" \n") {
-        out.0.pop();
-        out.0.push('\n');
-    }
     out.line(" Healthcheck:");
-    out.field("  Interval = ", period("/Interval"));
-    out.field("  Retries = ", u64_at(check, "/Retries"));
-    out.field("  StartPeriod =\t", period("/StartPeriod"));
-    out.field("  Timeout =\t", period("/Timeout"));
-    let test = strings_at(check, "/Test");
+    out.field("  Interval = ", period(check.interval));
+    out.field_or_default("  Retries = ", &check.retries);
+    out.field("  StartPeriod =\t", period(check.start_period));
+    out.field("  Timeout =\t", period(check.timeout));
+    let test = out.section("  Tests:", &check.test);
     if !test.is_empty() {
-        out.line("  Tests:");
         test.iter().for_each(|arg| out.field("\t Test = ", arg));
         out.0.pop();
         out.line(" ");

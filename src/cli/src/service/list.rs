@@ -1,15 +1,14 @@
 //! `peer service ls`: lists services in the docker CLI's table format.
 
-use super::ports::mesh_options;
 use crate::client::{Client, with_query};
 use crate::console::Console;
 use crate::error::CliError;
 use crate::image::familiar_name;
-use crate::json::{array_at, is_present, items, pending_reason, str_at, strings_at, u64_at};
 use crate::list::{self as listing, ListArgs, Row, short_id};
 use crate::table::natural_cmp;
 use clap::Args;
-use serde_json::Value;
+use peer_api_types::{ModeKind, PortConfig, PublishMode, Service};
+use peer_compose::syntax::mesh_options;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -44,70 +43,68 @@ pub async fn print_services(
     let filters = listing::encode_filters(&[&args.filter, extra_filters].concat());
     let mut parameters = vec![("status", "true")];
     parameters.extend(filters.as_deref().map(|filters| ("filters", filters)));
-    let response = client.get(&with_query("/services", &parameters)).await?;
-    let mut services: Vec<&Value> = items(&response).iter().collect();
-    services.sort_by(|a, b| natural_cmp(str_at(a, "/Spec/Name"), str_at(b, "/Spec/Name")));
+    let mut services: Vec<Service> = client.get_as(&with_query("/services", &parameters)).await?;
+    services.sort_by(|a, b| natural_cmp(a.name(), b.name()));
     let rows = services.iter().map(|service| row(service, args.no_trunc)).collect();
     listing::print_rows(args, &HEADER, rows, console)?;
     for service in &services {
-        if let Some(reason) = pending_reason(service) {
-            console.note(&format!("note: {} is pending: {reason}", str_at(service, "/Spec/Name")));
+        if let Some(reason) = service.pending_reason() {
+            console.note(&format!("note: {} is pending: {reason}", service.name()));
         }
-        for reason in strings_at(service, "/PeerPortConflicts") {
+        for reason in &service.peer_port_conflicts {
             console.note(&format!("note: {reason}"));
         }
     }
     Ok(())
 }
 
-fn row(service: &Value, no_trunc: bool) -> Row {
-    let id = short_id(str_at(service, "/ID"), no_trunc);
-    let image = str_at(service, "/Spec/TaskTemplate/ContainerSpec/Image");
+fn row(service: &Service, no_trunc: bool) -> Row {
+    let id = short_id(&service.id, no_trunc);
+    let image = service.spec.image();
     let image = if no_trunc { image.to_owned() } else { familiar_name(image) };
     let cells = vec![
         id.clone(),
-        str_at(service, "/Spec/Name").to_owned(),
+        service.name().to_owned(),
         mode(service).to_owned(),
         replicas_cell(service),
         image,
         ports_cell(service),
     ];
     let mut row = Row::new(id, &FIELDS, cells);
-    if let Some(reason) = pending_reason(service) {
+    if let Some(reason) = service.pending_reason() {
         row.fields.insert("Pending".to_owned(), reason.into());
     }
     row
 }
 
 /// Returns the service's mode as the MODE column shows it.
-pub fn mode(service: &Value) -> &'static str {
-    let modes = [
-        ("Global", "global"),
-        ("Replicated", "replicated"),
-        ("ReplicatedJob", "replicated job"),
-        ("GlobalJob", "global job"),
-    ];
-    let entry = modes.iter().find(|(key, _)| is_present(service, &format!("/Spec/Mode/{key}")));
-    entry.map_or("", |(_, label)| label)
+fn mode(service: &Service) -> &'static str {
+    match service.spec.mode_kind() {
+        Some(ModeKind::Global) => "global",
+        Some(ModeKind::Replicated) => "replicated",
+        Some(ModeKind::ReplicatedJob) => "replicated job",
+        Some(ModeKind::GlobalJob) => "global job",
+        Some(ModeKind::Other(_)) | None => "",
+    }
 }
 
-fn replicas_cell(service: &Value) -> String {
-    let status = |key: &str| u64_at(service, &format!("/ServiceStatus/{key}"));
-    let (desired, completed) = (status("DesiredTasks"), status("CompletedTasks"));
-    let mut cell = format!("{}/{desired}", status("RunningTasks"));
-    match mode(service) {
-        "replicated job" => {
-            let total = u64_at(service, "/Spec/Mode/ReplicatedJob/TotalCompletions");
+fn replicas_cell(service: &Service) -> String {
+    let (spec, status) = (&service.spec, service.service_status.unwrap_or_default());
+    let (desired, completed) = (status.desired_tasks, status.completed_tasks);
+    let mut cell = format!("{}/{desired}", status.running_tasks);
+    match spec.mode_kind() {
+        Some(ModeKind::ReplicatedJob) => {
+            let total = spec.replicated_job().and_then(|job| job.total_completions).unwrap_or_default();
             cell.push_str(&format!(" ({completed}/{total} completed)"));
         }
-        "global job" => cell.push_str(&format!(" ({completed}/{} completed)", desired + completed)),
+        Some(ModeKind::GlobalJob) => cell.push_str(&format!(" ({completed}/{} completed)", desired + completed)),
         _ => {}
     }
-    let max = u64_at(service, "/Spec/TaskTemplate/Placement/MaxReplicas");
-    if max > 0 && mode(service) == "replicated" {
+    let max = spec.placement().and_then(|placement| placement.max_replicas).unwrap_or_default();
+    if max > 0 && spec.mode_kind() == Some(ModeKind::Replicated) {
         cell.push_str(&format!(" (max {max} per node)"));
     }
-    if pending_reason(service).is_some() {
+    if service.pending_reason().is_some() {
         cell.push_str(" (pending)");
     }
     cell
@@ -142,16 +139,15 @@ impl PortRange {
 
 /// Formats the ingress ports with their routing mesh options. Consecutive ports are merged:
 /// `*:80-81->80-81/tcp`.
-fn ports_cell(service: &Value) -> String {
-    let port = |port: &Value| {
-        (str_at(port, "/Protocol").to_owned(), u64_at(port, "/PublishedPort"), u64_at(port, "/TargetPort"))
-    };
-    let ingress = array_at(service, "/Endpoint/Ports").iter().filter(|port| str_at(port, "/PublishMode") == "ingress");
-    let mut ports: Vec<(String, u64, u64)> = ingress.map(port).collect();
-    ports.sort();
+fn ports_cell(service: &Service) -> String {
+    let is_ingress = |port: &&PortConfig| port.publish_mode == Some(PublishMode::Ingress);
+    let mut ports: Vec<&PortConfig> = service.endpoint.ports.iter().filter(is_ingress).collect();
+    ports.sort_by_key(|port| (port.protocol_name(), port.published(), port.target()));
     let mut ranges: Vec<PortRange> = Vec::new();
-    for (protocol, published, target) in ports {
-        let options = mesh_options(service, published, target).unwrap_or_default();
+    for port in ports {
+        let protocol = port.protocol_name().to_owned();
+        let options = mesh_options(&service.spec, port.published(), port.target()).unwrap_or_default().to_owned();
+        let (published, target) = (port.published().into(), port.target().into());
         match ranges.last_mut().filter(|range| range.can_extend(published, target, &protocol, &options)) {
             Some(range) => (range.published.1, range.target.1) = (published, target),
             None => ranges.push(PortRange {
@@ -169,8 +165,8 @@ fn ports_cell(service: &Value) -> String {
 mod tests {
     use super::*;
     use crate::fixtures;
-    use crate::testing::{FakeAgent, console};
-    use serde_json::json;
+    use crate::testing::{FakeAgent, console, typed};
+    use serde_json::{Value, json};
 
     async fn run_ls(services: Value, args: &[&str]) -> (String, String) {
         #[derive(clap::Parser)]
@@ -198,6 +194,7 @@ mod tests {
     async fn pending_write_is_marked() {
         let mut service = fixtures::service_greeters();
         service["PeerPending"] = json!("pending: held by 1 of 5 nodes");
+        service["PeerPendingDetail"] = json!("held by 1 of 5 nodes");
         let (out, err) = run_ls(json!([service]), &["--format", "{{.Name}} {{.Replicas}}"]).await;
         assert_eq!(out, "greeters 1/1 (pending)\n");
         assert_eq!(err, "note: greeters is pending: held by 1 of 5 nodes\n");
@@ -223,7 +220,7 @@ mod tests {
     fn consecutive_ports_are_merged() {
         let ports = |list: &[(u64, u64)]| {
             let port = |(published, target): &(u64, u64)| json!({ "Protocol": "tcp", "PublishedPort": published, "TargetPort": target, "PublishMode": "ingress" });
-            super::ports_cell(&json!({ "Endpoint": { "Ports": list.iter().map(port).collect::<Vec<_>>() } }))
+            ports_cell(&typed(json!({ "Endpoint": { "Ports": list.iter().map(port).collect::<Vec<_>>() } })))
         };
         assert_eq!(ports(&[(80, 80), (81, 81)]), "*:80-81->80-81/tcp");
         assert_eq!(ports(&[(80, 80), (81, 80)]), "*:80-81->80/tcp");
@@ -236,6 +233,6 @@ mod tests {
                 { "Protocol": "tcp", "PublishedPort": 81, "TargetPort": 81, "PublishMode": "ingress" },
             ] },
         });
-        assert_eq!(super::ports_cell(&http), "*:80->80/tcp, *:81->81/tcp [protocol=http]");
+        assert_eq!(ports_cell(&typed(http)), "*:80->80/tcp, *:81->81/tcp [protocol=http]");
     }
 }

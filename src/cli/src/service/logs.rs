@@ -1,14 +1,14 @@
 //! `peer service logs`: prints the logs of a service or task from all nodes, in the docker CLI's
 //! format.
 
+use super::values::{ValueError, parse_count};
 use crate::client::{Client, escaped, service_path, with_query};
 use crate::console::Console;
 use crate::error::CliError;
-use crate::json::{items, str_at, u64_at};
 use crate::list::short_id;
 use crate::units::{Since, parse_since};
 use clap::Args;
-use serde_json::Value;
+use peer_api_types::{Node, Service, Task};
 use std::collections::BTreeMap;
 
 const EXAMPLES: &str = "\
@@ -54,10 +54,10 @@ pub struct Logs {
     no_task_ids: bool,
 }
 
-fn parse_tail(text: &str) -> Result<String, String> {
+fn parse_tail(text: &str) -> Result<String, ValueError> {
     match text {
         "all" => Ok(text.to_owned()),
-        _ => super::values::parse_count::<u64>(text).map(|lines| lines.to_string()),
+        _ => parse_count::<u64>(text).map(|lines| lines.to_string()),
     }
 }
 
@@ -66,9 +66,8 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
     let resource_path = resolve_resource_path(&args.service, client).await?;
     let mut formatter = LineFormatter { nodes: BTreeMap::new(), tasks: BTreeMap::new() };
     if !args.no_resolve {
-        for node in items(&client.get("/nodes").await?) {
-            formatter.nodes.insert(str_at(node, "/ID").to_owned(), str_at(node, "/Description/Hostname").to_owned());
-        }
+        let nodes: Vec<Node> = client.get_as("/nodes").await?;
+        formatter.nodes = nodes.into_iter().map(|node| (node.id, node.description.hostname)).collect();
     }
     let since = args.since.map(|since| since.to_unix_seconds(console.now())).unwrap_or_default();
     let flag = |set: bool| if set { "1" } else { "0" };
@@ -103,11 +102,11 @@ pub async fn logs(args: &Logs, client: &Client, console: &mut Console) -> Result
 
 /// Returns the API path of the service called `name`, or else of the task with that name or id.
 async fn resolve_resource_path(name: &str, client: &Client) -> Result<String, CliError> {
-    match client.get(&service_path(name)).await {
-        Ok(object) => Ok(service_path(str_at(&object, "/ID"))),
+    match client.get_as::<Service>(&service_path(name)).await {
+        Ok(service) => Ok(service_path(&service.id)),
         Err(error) if error.is_not_found() => {
-            match client.get(&format!("/tasks/{}", escaped(name))).await {
-                Ok(object) => Ok(format!("/tasks/{}", escaped(str_at(&object, "/ID")))),
+            match client.get_as::<Task>(&format!("/tasks/{}", escaped(name))).await {
+                Ok(task) => Ok(format!("/tasks/{}", escaped(&task.id))),
                 Err(error) if error.is_not_found() => Err(CliError::new(format!("no such task or service: {name}"))
                     .hint("list services with: peer service ls")),
                 Err(error) => Err(error.into()),
@@ -175,13 +174,13 @@ impl LineFormatter {
     async fn task_prefix(&self, id: &str, node: &str, args: &Logs, client: &Client) -> String {
         // The task may have been deleted after it logged the line. The prefix then uses only its
         // id.
-        let task = client.get(&format!("/tasks/{}", escaped(id))).await.unwrap_or(Value::Null);
-        let service = str_at(&task, "/ServiceID");
-        let service = match client.get(&service_path(service)).await {
-            Ok(object) if !args.no_resolve && !service.is_empty() => str_at(&object, "/Spec/Name").to_owned(),
+        let task = client.get_as::<Task>(&format!("/tasks/{}", escaped(id))).await.unwrap_or_default();
+        let service = &task.service_id;
+        let service = match client.get_as::<Service>(&service_path(service)).await {
+            Ok(object) if !args.no_resolve && !service.is_empty() => object.name().to_owned(),
             _ => service.to_owned(),
         };
-        let slot = match u64_at(&task, "/Slot") {
+        let slot = match task.slot.unwrap_or_default() {
             0 => node.to_owned(),
             slot => slot.to_string(),
         };
@@ -218,6 +217,6 @@ mod tests {
         assert_eq!(seconds("2026-11-22T20:26:00Z").unwrap(), "1795379160.000000000");
         assert_eq!(seconds("1795379160.5").unwrap(), "1795379160.500000000");
         assert!(seconds("yesterday").is_err());
-        assert!(parse_tail("few").unwrap_err().contains("whole number"));
+        assert!(parse_tail("few").unwrap_err().to_string().contains("whole number"));
     }
 }

@@ -26,13 +26,13 @@ use super::client::{ApiResult, Client, escaped, no_such, service_path, with_quer
 use super::console::Console;
 use super::error::{CliError, combine_errors};
 use super::image;
-use super::json::{Object, child_object, into_object, put, str_at, strings_at, version_index};
 use super::progress::{self, Operation, WaitOptions};
+use super::spec_diff;
 use super::tasks;
 use clap::{Args, Subcommand};
-use error_paths::SpecCommand;
+use error_paths::{SpecCommand, translate_error, translate_warnings};
 use flags::{CommandOptions, WaitArgs};
-use serde_json::Value;
+use peer_api_types::{CreateResponse, Service, ServiceSpec, UpdateResponse, UpdateState};
 
 /// Maximum number of attempts for an update that conflicts with concurrent writes. Each attempt
 /// reads the service again.
@@ -91,21 +91,10 @@ Examples:
 #[command(after_help = SCALE_EXAMPLES)]
 pub struct Scale {
     /// Name or ID of a service, and the desired number of tasks
-    #[arg(value_name = "SERVICE=N", required = true, value_parser = parse_scale_arg)]
+    #[arg(value_name = "SERVICE=N", required = true, value_parser = values::parse_scale)]
     services: Vec<(String, u64)>,
     #[command(flatten)]
     wait_args: WaitArgs,
-}
-
-fn parse_scale_arg(text: &str) -> Result<(String, u64), String> {
-    let (service, number) = text
-        .split_once('=')
-        .filter(|(service, _)| !service.is_empty())
-        .ok_or("expected SERVICE=N, for example web=5")?;
-    let number = number
-        .parse()
-        .map_err(|_| format!("{number:?} is not a valid number of tasks: expected SERVICE=N, for example web=5"))?;
-    Ok((service.to_owned(), number))
 }
 
 const ROLLBACK_EXAMPLES: &str = "\
@@ -160,31 +149,18 @@ pub async fn run(command: ServiceCommand, client: &Client, console: &mut Console
 }
 
 async fn create(args: &create::Create, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let options = &args.shared.options;
     let mut spec = args.to_spec()?;
     args.references.apply(&mut spec, client).await?;
-    let image = resolve_image(&mut spec, &args.shared.options, client).await?;
-    let name = spec.get("Name").and_then(Value::as_str).unwrap_or_default().to_owned();
-    let response = client.post_with_auth("/services/create", Some(&Value::Object(spec)), image.auth.as_deref()).await;
-    let response = error_paths::translate_warnings(
-        response.map_err(|error| error_paths::translate_error(error, SpecCommand::Create))?,
-        SpecCommand::Create,
-    );
+    let image = resolve_image(&mut spec, options, client).await?;
+    let response = client.post_with_auth_as("/services/create", &spec, image.auth.as_deref()).await;
+    let CreateResponse { id, warnings } = response.map_err(|error| translate_error(error, SpecCommand::Create))?;
     image.print_warnings(console);
-    let is_pending = print_warnings(&response, console);
-    let id = str_at(&response, "/ID").to_owned();
+    let is_pending = console.print_warnings(&translate_warnings(&warnings, SpecCommand::Create));
     console.line(&id)?;
     // The response does not include a generated name, so use the id if no name was given.
-    let display_name = if name.is_empty() { &id } else { &name };
-    wait_unless_detached(
-        &id,
-        display_name,
-        Operation::Deploy,
-        args.shared.options.wait_args,
-        is_pending,
-        client,
-        console,
-    )
-    .await
+    let display_name = spec.name.as_deref().unwrap_or(&id);
+    wait_unless_detached(&id, display_name, Operation::Deploy, options.wait_args, is_pending, client, console).await
 }
 
 /// The results of image resolution, apart from the digest that is written into the spec.
@@ -204,13 +180,12 @@ impl ImageResolution {
 
 /// Adds the default tag to the spec's image, loads the registry credentials and pins the digest.
 async fn resolve_image(
-    spec: &mut Object,
+    spec: &mut ServiceSpec,
     options: &CommandOptions,
     client: &Client,
 ) -> Result<ImageResolution, CliError> {
-    let container = child_object(child_object(spec, "TaskTemplate"), "ContainerSpec");
-    let image = image::with_default_tag(container.get("Image").and_then(Value::as_str).unwrap_or_default());
-    put(container, "Image", image.as_str());
+    let image = image::with_default_tag(spec.image());
+    spec.container_mut().image = Some(image.clone());
     let send_auth = options.with_registry_auth == Some(true);
     let stored = match image::stored_auth(&image) {
         Ok(auth) => auth,
@@ -220,7 +195,8 @@ async fn resolve_image(
     };
     let mut warnings = Vec::new();
     if options.no_resolve_image != Some(true) {
-        warnings.extend(image::pin_digest(client, spec, stored.as_deref()).await.err());
+        warnings
+            .extend(image::pin_digest(client, spec, stored.as_deref()).await.err().map(|warning| warning.to_string()));
     }
     if send_auth && stored.is_none() {
         let host = image::registry(&image);
@@ -230,126 +206,77 @@ async fn resolve_image(
 }
 
 async fn update(args: &update::Update, client: &Client, console: &mut Console) -> Result<(), CliError> {
+    let options = &args.shared.options;
     if args.rollback {
-        let mut spec = fetch_service(&args.service, client).await?.1;
-        let before = spec.clone();
-        args.apply(&mut spec)?;
-        args.references.apply(&mut spec, client).await?;
-        if spec != before {
+        let (service, spec) = fetch_and_edit(args, client).await?;
+        if spec != service.spec {
             return Err(CliError::usage("other flags may not be combined with --rollback"));
         }
-        return roll_back(&args.service, None, args.shared.options.wait_args, client, console).await;
+        return roll_back(&args.service, None, options.wait_args, client, console).await;
     }
     // Resolve the image only once, even if the write is retried.
-    let mut pinned: Option<Object> = None;
+    let mut pinned: Option<ServiceSpec> = None;
     let mut image = ImageResolution::default();
-    for attempt in 1.. {
-        let (service, mut spec) = fetch_service(&args.service, client).await?;
-        let before = spec.clone();
-        args.apply(&mut spec)?;
-        args.references.apply(&mut spec, client).await?;
-        if args.image.is_some() {
-            match &pinned {
-                Some(pinned) => copy_image(pinned, &mut spec),
-                None => {
-                    image = resolve_image(&mut spec, &args.shared.options, client).await?;
-                    pinned = Some(spec.clone());
-                }
-            }
-        } else if attempt == 1 && args.shared.options.with_registry_auth == Some(true) {
-            let name = str_at(&Value::Object(spec.clone()), "/TaskTemplate/ContainerSpec/Image").to_owned();
-            image.auth = image::stored_auth(&name)?;
+    let mut attempt = 1;
+    let (service, response, unchanged) = loop {
+        let (service, mut spec) = fetch_and_edit(args, client).await?;
+        if let Some(pinned) = &pinned {
+            copy_image(pinned, &mut spec);
+        } else if args.image.is_some() {
+            image = resolve_image(&mut spec, options, client).await?;
+            pinned = Some(spec.clone());
+        } else if attempt == 1 && options.with_registry_auth == Some(true) {
+            image.auth = image::stored_auth(spec.image())?;
         }
-        let unchanged = specs_equal(&before, &spec);
-        if unchanged {
-            spec = before;
-        }
-        let unchanged = unchanged && image.auth.is_none();
-        let version = version_index(&service);
+        let same_spec = spec_diff::equal_ignoring_empty(&service.spec, &spec);
+        let version = service.version.index.to_string();
         let mut parameters = vec![("version", version.as_str())];
-        if args.shared.options.with_registry_auth != Some(true) {
+        if options.with_registry_auth != Some(true) {
             parameters.insert(0, ("registryAuthFrom", "spec"));
         }
-        let path = with_query(&format!("{}/update", service_path(str_at(&service, "/ID"))), &parameters);
-        match client.post_with_auth(&path, Some(&Value::Object(spec)), image.auth.as_deref()).await {
-            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => {}
-            response => {
-                let response = response.map_err(|error| error_paths::translate_error(error, SpecCommand::Update))?;
-                image.print_warnings(console);
-                let is_pending =
-                    print_warnings(&error_paths::translate_warnings(response, SpecCommand::Update), console);
-                if unchanged && !is_paused_or_rolled_back(&service) {
-                    console.note(&format!("nothing to change: {} already matches the given flags", args.service));
-                    args.publish_rm_hints(&service).iter().for_each(|hint| console.note(hint));
-                    if !is_updating(&service) {
-                        return Ok(());
-                    }
-                }
-                console.line(&args.service)?;
-                let id = str_at(&service, "/ID");
-                return wait_unless_detached(
-                    id,
-                    &args.service,
-                    Operation::Deploy,
-                    args.shared.options.wait_args,
-                    is_pending,
-                    client,
-                    console,
-                )
-                .await;
-            }
+        let path = with_query(&format!("{}/update", service_path(&service.id)), &parameters);
+        let body = if same_spec { &service.spec } else { &spec };
+        match client.post_with_auth_as::<UpdateResponse>(&path, body, image.auth.as_deref()).await {
+            Ok(response) => break (service, response, same_spec && image.auth.is_none()),
+            Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
+            Err(error) => return Err(translate_error(error, SpecCommand::Update)),
+        }
+    };
+    image.print_warnings(console);
+    let is_pending = console.print_warnings(&translate_warnings(&response.warnings, SpecCommand::Update));
+    // Sending the same spec again retries an update that was paused or rolled back.
+    let is_retry = service.update_state().is_some_and(|state| state.is_paused() || state.is_rollback());
+    if unchanged && !is_retry {
+        console.note(&format!("nothing to change: {} already matches the given flags", args.service));
+        args.publish_rm_hints(&service.spec).iter().for_each(|hint| console.note(hint));
+        if service.update_state() != Some(&UpdateState::Updating) {
+            return Ok(());
         }
     }
-    Ok(())
+    console.line(&args.service)?;
+    wait_unless_detached(&service.id, &args.service, Operation::Deploy, options.wait_args, is_pending, client, console)
+        .await
 }
 
-/// Returns true if an update is being rolled out.
-fn is_updating(service: &Value) -> bool {
-    str_at(service, "/UpdateStatus/State") == "updating"
+/// Fetches the service. Returns it together with a copy of its spec that has the flags applied.
+async fn fetch_and_edit(args: &update::Update, client: &Client) -> Result<(Service, ServiceSpec), CliError> {
+    let service = fetch_service(&args.service, client).await?;
+    let mut spec = service.spec.clone();
+    args.apply(&mut spec)?;
+    args.references.apply(&mut spec, client).await?;
+    Ok((service, spec))
 }
 
-/// Returns true if the last update was paused or rolled back. Sending the same spec again then
-/// retries the update, so it is not a no-op.
-fn is_paused_or_rolled_back(service: &Value) -> bool {
-    let state = str_at(service, "/UpdateStatus/State");
-    state == "paused" || state.starts_with("rollback")
-}
-
-/// Compares two specs, treating null, empty objects and empty arrays as absent.
-fn specs_equal(a: &Object, b: &Object) -> bool {
-    fn strip_empty(object: &Object) -> Object {
-        let strip_value = |value: &Value| match value {
-            Value::Object(object) => Value::Object(strip_empty(object)),
-            value => value.clone(),
-        };
-        let entries = object.iter().map(|(key, value)| (key.clone(), strip_value(value)));
-        entries.filter(|(_, value)| !is_empty(value)).collect()
-    }
-    fn is_empty(value: &Value) -> bool {
-        match value {
-            Value::Null => true,
-            Value::Object(object) => object.is_empty(),
-            Value::Array(list) => list.is_empty(),
-            _ => false,
-        }
-    }
-    strip_empty(a) == strip_empty(b)
-}
-
-fn copy_image(from: &Object, to: &mut Object) {
-    let from = Value::Object(from.clone());
-    let task = child_object(to, "TaskTemplate");
-    put(child_object(task, "ContainerSpec"), "Image", str_at(&from, "/TaskTemplate/ContainerSpec/Image"));
-    if let Some(platforms) = from.pointer("/TaskTemplate/Placement/Platforms") {
-        put(child_object(task, "Placement"), "Platforms", platforms.clone());
+/// Copies the image and its supported platforms.
+fn copy_image(from: &ServiceSpec, to: &mut ServiceSpec) {
+    to.container_mut().image = Some(from.image().to_owned());
+    if let Some(platforms) = from.placement().and_then(|placement| placement.platforms.clone()) {
+        to.task_mut().placement.get_or_insert_default().platforms = Some(platforms);
     }
 }
 
-/// Fetches a service. Returns it together with a copy of its spec for editing.
-async fn fetch_service(service: &str, client: &Client) -> ApiResult<(Value, Object)> {
-    let current = client.get(&service_path(service)).await?;
-    let spec = current.get("Spec").and_then(Value::as_object).cloned().unwrap_or_default();
-    Ok((current, spec))
+async fn fetch_service(name_or_id: &str, client: &Client) -> ApiResult<Service> {
+    client.get_as(&service_path(name_or_id)).await
 }
 
 async fn scale(args: &Scale, client: &Client, console: &mut Console) -> Result<(), CliError> {
@@ -384,28 +311,28 @@ async fn scale_one(
 ) -> Result<Option<(String, bool)>, CliError> {
     let mut attempt = 1;
     loop {
-        let (current, mut spec) = fetch_service(service, client).await?;
-        flags::set_replicas(child_object(&mut spec, "Mode"), replicas).map_err(|()| {
+        let current = fetch_service(service, client).await?;
+        let mut spec = current.spec.clone();
+        let field = flags::replicas_mut(&mut spec).ok_or_else(|| {
             CliError::new(format!("{service}: scale can only be used with replicated or replicated-job mode"))
         })?;
-        let id = str_at(&current, "/ID").to_owned();
-        let path = with_query(&format!("{}/update", service_path(&id)), &[("version", &version_index(&current))]);
-        let spec = Value::Object(spec);
-        match client.post(&path, Some(&spec)).await {
+        *field = Some(replicas);
+        let version = current.version.index.to_string();
+        let path = with_query(&format!("{}/update", service_path(&current.id)), &[("version", &version)]);
+        match client.post_as::<UpdateResponse>(&path, &spec).await {
             Err(error) if error.is_out_of_sequence() && attempt < MAX_UPDATE_ATTEMPTS => attempt += 1,
             response => {
-                let is_pending = print_warnings(&response?, console);
+                let is_pending = console.print_warnings(&response?.warnings);
                 // Scaling to the current number retries a paused update. Any other number leaves it
                 // paused.
-                let is_paused = str_at(&current, "/UpdateStatus/State") == "paused"
-                    && current.get("Spec").is_some_and(|old| *old != spec);
+                let is_paused = current.update_state() == Some(&UpdateState::Paused) && current.spec != spec;
                 if is_paused {
                     console.note(&format!(
                         "the update of {service} stays paused and the previous revision keeps running; retry it with: peer service update {service}"
                     ));
                 }
                 // A paused update never completes, so do not wait for it.
-                return Ok((is_pending || !is_paused).then_some((id, is_pending)));
+                return Ok((is_pending || !is_paused).then_some((current.id, is_pending)));
             }
         }
     }
@@ -418,19 +345,19 @@ async fn roll_back(
     client: &Client,
     console: &mut Console,
 ) -> Result<(), CliError> {
-    let current = client.get(&service_path(service)).await?;
-    let id = str_at(&current, "/ID");
-    if to.is_none() && str_at(&current, "/UpdateStatus/State").starts_with("rollback") {
-        let image = str_at(&current, "/PreviousSpec/TaskTemplate/ContainerSpec/Image");
+    let current = fetch_service(service, client).await?;
+    let id = &current.id;
+    if to.is_none() && current.update_state().is_some_and(UpdateState::is_rollback) {
+        let image = current.previous_spec.as_ref().map_or("", ServiceSpec::image);
         console.note(&format!(
             "{service} was already rolled back, so this rollback returns it to {image}; list other revisions with: peer service history {service}"
         ));
     }
-    let version = version_index(&current);
+    let version = current.version.index.to_string();
     let mut parameters = vec![("version", version.as_str())];
     parameters.extend(to.map(|to| ("to", to)));
     let path = with_query(&format!("/peer/services/{}/rollback", escaped(id)), &parameters);
-    let response = client.post(&path, None).await.map_err(|error| {
+    let response: UpdateResponse = client.post_empty(&path).await.map_err(|error| {
         // If the revision is missing, the default hint to list services does not help.
         let revision_missing = to.is_some() && error.is_not_found();
         let error = CliError::from(error);
@@ -440,7 +367,7 @@ async fn roll_back(
             error.hint(format!("list the available revisions with: peer service history {service}"))
         }
     })?;
-    let is_pending = print_warnings(&response, console);
+    let is_pending = console.print_warnings(&response.warnings);
     console.line(service)?;
     wait_unless_detached(id, service, Operation::Rollback, wait_args, is_pending, client, console).await
 }
@@ -448,9 +375,9 @@ async fn roll_back(
 async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(), CliError> {
     let mut errors = Vec::new();
     for service in &args.services {
-        match client.delete(&service_path(service)).await {
+        match client.delete_as::<UpdateResponse>(&service_path(service)).await {
             Ok(response) => {
-                print_warnings(&response, console);
+                console.print_warnings(&response.warnings);
                 console.line(service)?;
             }
             Err(error) => errors.push(error.into()),
@@ -461,10 +388,8 @@ async fn remove(args: &Rm, client: &Client, console: &mut Console) -> Result<(),
 
 /// Prints the warnings of a response. Returns true if the write is pending until a quorum is
 /// available.
-pub fn print_warnings(response: &Value, console: &mut Console) -> bool {
-    let warnings = strings_at(response, "/Warnings");
-    warnings.iter().for_each(|warning| console.warn(warning));
-    warnings.iter().any(|warning| warning.starts_with("pending:"))
+pub fn print_warnings(response: &serde_json::Value, console: &mut Console) -> bool {
+    console.print_warnings(&serde_json::from_value(response.clone()).unwrap_or_default())
 }
 
 /// Waits for the service to converge, unless `--detach` is set. If the write is pending, returns an
@@ -497,8 +422,8 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
     let mut ids = Vec::new();
     let mut errors = Vec::new();
     for service in &args.services {
-        match client.get(&service_path(service)).await {
-            Ok(current) => ids.push(str_at(&current, "/ID").to_owned()),
+        match fetch_service(service, client).await {
+            Ok(current) => ids.push(current.id),
             Err(error) if error.is_not_found() => {
                 errors.push(no_such("service", service));
             }
@@ -509,9 +434,4 @@ async fn ps(args: &Ps, client: &Client, console: &mut Console) -> Result<(), Cli
         tasks::print_tasks(&args.tasks, "service", &ids, client, console).await?;
     }
     combine_errors(errors)
-}
-
-/// Fetches `path`. Fails if the response is not a JSON object.
-pub async fn get_object(client: &Client, path: &str) -> Result<Object, CliError> {
-    into_object(client.get(path).await?)
 }

@@ -1,152 +1,143 @@
 //! Parser for `--mount type=bind|volume|tmpfs,source=,target=,readonly,...`.
 
-use crate::json::{Object, child_object, put, put_if_true, put_nonempty};
-use crate::units::{Bytes, parse_bool};
-use peer_compose::syntax::split_fields;
-use serde_json::{Value, json};
+use peer_api_types::{Mount, MountType, omit_empty};
+use peer_compose::syntax::{UnclosedQuote, split_fields};
+use peer_model::units::{Bytes, UnitError, parse_bool};
 
-/// A mount in the JSON format of Docker's API.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Mount(pub Value);
+/// An invalid `--mount` value.
+#[derive(Debug, thiserror::Error)]
+pub enum MountError {
+    #[error(transparent)]
+    Quoting(#[from] UnclosedQuote),
+    #[error("{0}: expected {0}=VALUE")]
+    MissingValue(String),
+    #[error("{field}: {reason}")]
+    InvalidBool { field: String, reason: UnitError },
+    #[error(transparent)]
+    InvalidSize(UnitError),
+    #[error("tmpfs-mode: expected an octal mode, for example 1777")]
+    InvalidMode,
+    #[error(
+        "unknown field {0:?}: expected type, source, target, readonly or another Docker mount field, \
+         for example type=bind,source=/srv,target=/data"
+    )]
+    UnknownField(String),
+    #[error("invalid type {0:?}: expected bind, volume or tmpfs")]
+    UnknownType(String),
+    #[error("{options_of}-* fields can't be used with type={kind}")]
+    OptionsOfOtherType { options_of: MountType, kind: MountType },
+    #[error("target is missing: expected the path inside the container")]
+    MissingTarget,
+    #[error("target {0:?} must be an absolute path")]
+    RelativeTarget(String),
+    #[error("type=bind needs a source: the path on the node")]
+    MissingBindSource,
+    #[error("source {0:?} of a bind mount must be an absolute path")]
+    RelativeBindSource(String),
+    #[error("type=tmpfs takes no source")]
+    TmpfsWithSource,
+}
 
-impl Mount {
-    /// Returns the mount's path inside the container.
-    pub fn target(&self) -> &str {
-        crate::json::str_at(&self.0, "/Target")
+/// Parses the value of `--mount` or `--mount-add`. The default type is `volume`.
+pub fn parse(text: &str) -> Result<Mount, MountError> {
+    let mut mount = Mount { kind: Some(MountType::Volume), ..Default::default() };
+    for field in split_fields(text)? {
+        let (key, value) = field.split_once('=').map_or((field.as_str(), None), |(key, value)| (key, Some(value)));
+        apply_field(&mut mount, &key.trim().to_ascii_lowercase(), value)?;
     }
+    validate(&mount)?;
+    Ok(mount)
 }
 
-impl std::str::FromStr for Mount {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (mut kind, mut source, mut target) = ("volume".to_owned(), String::new(), String::new());
-        let mut mount = Object::new();
-        for field in split_fields(text).map_err(|error| error.to_string())? {
-            let (key, value) = match field.split_once('=') {
-                Some((key, value)) => (key.trim().to_ascii_lowercase(), Some(value)),
-                None => (field.trim().to_ascii_lowercase(), None),
-            };
-            let required_value = || value.ok_or_else(|| format!("{key}: expected {key}=VALUE"));
-            match key.as_str() {
-                "type" => kind = required_value()?.to_ascii_lowercase(),
-                "source" | "src" => required_value()?.clone_into(&mut source),
-                "target" | "dst" | "destination" => required_value()?.clone_into(&mut target),
-                "readonly" | "ro" => put_if_true(&mut mount, "ReadOnly", parse_bool_field(&key, value)?),
-                "consistency" => put_nonempty(&mut mount, "Consistency", &required_value()?.to_ascii_lowercase()),
-                _ => apply_type_option(&mut mount, &key, value)?,
-            }
-        }
-        validate(&kind, &source, &target, &mount)?;
-        put(&mut mount, "Type", kind);
-        put_nonempty(&mut mount, "Source", &source);
-        put(&mut mount, "Target", target);
-        Ok(Self(Value::Object(mount)))
-    }
+/// Returns the mount's path on the node or its volume name, or "".
+pub fn source(mount: &Mount) -> &str {
+    mount.source.as_deref().unwrap_or_default()
 }
 
-fn parse_bool_field(key: &str, value: Option<&str>) -> Result<bool, String> {
-    value.map_or(Ok(true), |value| parse_bool(value).map_err(|reason| format!("{key}: {reason}")))
+/// Returns the mount's path inside the container, or "".
+pub fn target(mount: &Mount) -> &str {
+    mount.target.as_deref().unwrap_or_default()
 }
 
-/// Applies a field that is specific to one mount type. Fails if the field is unknown.
-fn apply_type_option(mount: &mut Object, key: &str, value: Option<&str>) -> Result<(), String> {
-    let required_value = || value.ok_or_else(|| format!("{key}: expected {key}=VALUE"));
+fn apply_field(mount: &mut Mount, key: &str, value: Option<&str>) -> Result<(), MountError> {
+    let text = || value.map(str::to_owned).ok_or_else(|| MountError::MissingValue(key.to_owned()));
+    let lowercase = || text().map(|text| text.to_ascii_lowercase());
     let pair = || {
-        let value = required_value()?;
-        Ok::<_, String>(value.split_once('=').unwrap_or((value, "")))
+        text().map(|text| match text.split_once('=') {
+            Some((name, value)) => (name.to_owned(), value.to_owned()),
+            None => (text, String::new()),
+        })
     };
+    // A boolean field without a value means true.
+    let boolean = || {
+        let parsed = value.map_or(Ok(true), parse_bool);
+        parsed.map(omit_empty).map_err(|reason| MountError::InvalidBool { field: key.to_owned(), reason })
+    };
+    let Mount { bind_options: bind, volume_options: volume, tmpfs_options: tmpfs, .. } = mount;
     match key {
-        "bind-propagation" => {
-            put(child_object(mount, "BindOptions"), "Propagation", required_value()?.to_ascii_lowercase())
-        }
-        "bind-nonrecursive" => {
-            put_if_true(child_object(mount, "BindOptions"), "NonRecursive", parse_bool_field(key, value)?)
-        }
-        "bind-create-src" => {
-            put_if_true(child_object(mount, "BindOptions"), "CreateMountpoint", parse_bool_field(key, value)?)
-        }
-        "volume-nocopy" => put_if_true(child_object(mount, "VolumeOptions"), "NoCopy", parse_bool_field(key, value)?),
-        "volume-subpath" => put(child_object(mount, "VolumeOptions"), "Subpath", required_value()?),
-        "volume-driver" => {
-            put(child_object(child_object(mount, "VolumeOptions"), "DriverConfig"), "Name", required_value()?)
-        }
-        "volume-label" => {
-            let (name, value) = pair()?;
-            put(child_object(child_object(mount, "VolumeOptions"), "Labels"), name, value);
-        }
+        "type" => mount.kind = Some(lowercase()?.as_str().into()),
+        "source" | "src" => mount.source = omit_empty(text()?),
+        "target" | "dst" | "destination" => mount.target = Some(text()?),
+        "readonly" | "ro" => mount.read_only = boolean()?,
+        "consistency" => mount.consistency = omit_empty(lowercase()?),
+        "bind-propagation" => bind.get_or_insert_default().propagation = Some(lowercase()?),
+        "bind-nonrecursive" => bind.get_or_insert_default().non_recursive = boolean()?,
+        "bind-create-src" => bind.get_or_insert_default().create_mountpoint = boolean()?,
+        "volume-nocopy" => volume.get_or_insert_default().no_copy = boolean()?,
+        "volume-subpath" => volume.get_or_insert_default().subpath = Some(text()?),
+        "volume-label" => volume.get_or_insert_default().labels.get_or_insert_default().extend([pair()?]),
+        "volume-driver" => volume.get_or_insert_default().driver_config.get_or_insert_default().name = Some(text()?),
         "volume-opt" => {
-            let (name, value) = pair()?;
-            put(
-                child_object(child_object(child_object(mount, "VolumeOptions"), "DriverConfig"), "Options"),
-                name,
-                value,
-            );
+            let driver = volume.get_or_insert_default().driver_config.get_or_insert_default();
+            driver.options.get_or_insert_default().extend([pair()?]);
         }
-        "tmpfs-size" => put(
-            child_object(mount, "TmpfsOptions"),
-            "SizeBytes",
-            required_value()?.parse::<Bytes>().map_err(|error| error.to_string())?.0,
-        ),
+        "tmpfs-size" => {
+            let size: Bytes = text()?.parse().map_err(MountError::InvalidSize)?;
+            tmpfs.get_or_insert_default().size_bytes = Some(size.0);
+        }
         "tmpfs-mode" => {
-            let mode = u32::from_str_radix(required_value()?, 8)
-                .map_err(|_| "tmpfs-mode: expected an octal mode, for example 1777".to_owned())?;
-            put(child_object(mount, "TmpfsOptions"), "Mode", mode);
+            let mode = u32::from_str_radix(&text()?, 8).map_err(|_| MountError::InvalidMode)?;
+            tmpfs.get_or_insert_default().mode = Some(mode);
         }
-        _ => {
-            return Err(format!(
-                "unknown field {key:?}: expected type, source, target, readonly or another Docker mount field, for example type=bind,source=/srv,target=/data"
-            ));
-        }
+        _ => return Err(MountError::UnknownField(key.to_owned())),
     }
     Ok(())
 }
 
-fn validate(kind: &str, source: &str, target: &str, mount: &Object) -> Result<(), String> {
-    let options_key = match kind {
-        "bind" => "BindOptions",
-        "volume" => "VolumeOptions",
-        "tmpfs" => "TmpfsOptions",
-        _ => return Err(format!("invalid type {kind:?}: expected bind, volume or tmpfs")),
-    };
-    if let Some(other) =
-        ["BindOptions", "VolumeOptions", "TmpfsOptions"].iter().find(|o| **o != options_key && mount.contains_key(**o))
-    {
-        let prefix = other.trim_end_matches("Options").to_ascii_lowercase();
-        return Err(format!("{prefix}-* fields can't be used with type={kind}"));
+fn validate(mount: &Mount) -> Result<(), MountError> {
+    let kind = mount.kind.clone().unwrap_or_default();
+    if let MountType::Other(name) = kind {
+        return Err(MountError::UnknownType(name));
+    }
+    for (options_of, is_set) in [
+        (MountType::Bind, mount.bind_options.is_some()),
+        (MountType::Volume, mount.volume_options.is_some()),
+        (MountType::Tmpfs, mount.tmpfs_options.is_some()),
+    ] {
+        if is_set && options_of != kind {
+            return Err(MountError::OptionsOfOtherType { options_of, kind });
+        }
     }
     // A path that contains a template is validated on the node, after expansion.
     let is_relative = |path: &str| !path.starts_with('/') && !path.contains("{{");
-    match () {
-        () if target.is_empty() => Err("target is missing: expected the path inside the container".to_owned()),
-        () if is_relative(target) => Err(format!("target {target:?} must be an absolute path")),
-        () if kind == "bind" && source.is_empty() => Err("type=bind needs a source: the path on the node".to_owned()),
-        () if kind == "bind" && is_relative(source) => {
-            Err(format!("source {source:?} of a bind mount must be an absolute path"))
-        }
-        () if kind == "tmpfs" && !source.is_empty() => Err("type=tmpfs takes no source".to_owned()),
-        () => Ok(()),
-    }
-}
-
-/// Sorts mounts by source and then by target, like Docker's `--mount-add`.
-pub fn sort(mounts: &mut [Value]) {
-    let text = |mount: &Value, key: &str| mount.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
-    mounts.sort_by_key(|mount| (text(mount, "Source"), text(mount, "Target")));
-}
-
-impl From<Mount> for Value {
-    fn from(mount: Mount) -> Value {
-        json!(mount.0)
+    let (source, target) = (source(mount), target(mount));
+    match kind {
+        _ if target.is_empty() => Err(MountError::MissingTarget),
+        _ if is_relative(target) => Err(MountError::RelativeTarget(target.to_owned())),
+        MountType::Bind if source.is_empty() => Err(MountError::MissingBindSource),
+        MountType::Bind if is_relative(source) => Err(MountError::RelativeBindSource(source.to_owned())),
+        MountType::Tmpfs if !source.is_empty() => Err(MountError::TmpfsWithSource),
+        _ => Ok(()),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::{Value, json};
 
     fn mount(text: &str) -> Result<Value, String> {
-        text.parse::<Mount>().map(|mount| mount.0)
+        parse(text).map(|mount| json!(mount)).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -4,14 +4,39 @@
 //! spec is sent.
 
 use super::flags::edit_list;
+use super::values;
 use crate::client::{Client, escaped, with_query};
 use crate::error::CliError;
-use crate::json::{Object, child_object, items, str_at};
+use crate::list::encode_filters;
 use clap::Args;
-use peer_compose::syntax::split_fields;
+use peer_api_types::{
+    ConfigReference, ContainerSpec, FileTarget, Network, NetworkAttachmentConfig, Object, Scope, SecretReference,
+    ServiceSpec, omit_empty,
+};
+use peer_compose::syntax::{UnclosedQuote, split_fields};
 use peer_model::spec::HOST_NETWORK;
-use serde_json::{Value, json};
 use std::str::FromStr;
+
+/// An invalid `--secret`, `--config` or `--network` value.
+#[derive(Debug, thiserror::Error)]
+pub enum ReferenceFlagError {
+    #[error(transparent)]
+    Quoting(#[from] UnclosedQuote),
+    #[error("{0}: expected {0}=VALUE")]
+    MissingValue(String),
+    #[error("unknown field {0:?}: expected source, target, uid, gid or mode")]
+    UnknownFileField(String),
+    #[error("source is missing: expected the name of a secret or config")]
+    MissingSource,
+    #[error("invalid mode {0:?}: expected a file mode, for example 0440")]
+    InvalidMode(String),
+    #[error("unknown field {0:?}: expected name or alias")]
+    UnknownNetworkField(String),
+    #[error("name is missing: expected the name of a network")]
+    MissingNetworkName,
+    #[error("network driver options are not supported yet")]
+    DriverOptions,
+}
 
 /// The value of `--secret` or `--config`: `NAME`, or `source=NAME,target=…,uid=…,gid=…,mode=…`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,9 +49,9 @@ pub struct FileReferenceFlag {
 }
 
 impl FromStr for FileReferenceFlag {
-    type Err = String;
+    type Err = ReferenceFlagError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut file = Self {
             source: String::new(),
             target: String::new(),
@@ -37,20 +62,21 @@ impl FromStr for FileReferenceFlag {
         if !text.contains(['=', ',']) {
             text.clone_into(&mut file.source);
         } else {
-            for field in split_fields(text).map_err(|error| error.to_string())? {
-                let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: expected {field}=VALUE"))?;
+            for field in split_fields(text)? {
+                let (key, value) =
+                    field.split_once('=').ok_or_else(|| ReferenceFlagError::MissingValue(field.clone()))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "source" | "src" => value.clone_into(&mut file.source),
                     "target" => value.clone_into(&mut file.target),
                     "uid" => value.clone_into(&mut file.uid),
                     "gid" => value.clone_into(&mut file.gid),
                     "mode" => file.mode = parse_mode(value)?,
-                    _ => return Err(format!("unknown field {key:?}: expected source, target, uid, gid or mode")),
+                    _ => return Err(ReferenceFlagError::UnknownFileField(key.to_owned())),
                 }
             }
         }
         if file.source.is_empty() {
-            return Err("source is missing: expected the name of a secret or config".to_owned());
+            return Err(ReferenceFlagError::MissingSource);
         }
         if file.target.is_empty() {
             file.target.clone_from(&file.source);
@@ -60,13 +86,13 @@ impl FromStr for FileReferenceFlag {
 }
 
 /// Parses a file mode like Go parses an integer: a leading 0 means octal.
-fn parse_mode(text: &str) -> Result<u32, String> {
+fn parse_mode(text: &str) -> Result<u32, ReferenceFlagError> {
     let parsed = match text.strip_prefix("0o").or_else(|| text.strip_prefix('0')) {
         Some("") => Ok(0),
         Some(octal) => u32::from_str_radix(octal, 8),
         None => text.parse(),
     };
-    parsed.map_err(|_| format!("invalid mode {text:?}: expected a file mode, for example 0440"))
+    parsed.map_err(|_| ReferenceFlagError::InvalidMode(text.to_owned()))
 }
 
 /// The value of `--network`: `NAME`, or `name=NAME,alias=…`.
@@ -77,25 +103,26 @@ pub struct NetworkFlag {
 }
 
 impl FromStr for NetworkFlag {
-    type Err = String;
+    type Err = ReferenceFlagError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut network = Self { name: String::new(), aliases: Vec::new() };
         if !text.contains(['=', ',']) {
             text.clone_into(&mut network.name);
         } else {
-            for field in split_fields(text).map_err(|error| error.to_string())? {
-                let (key, value) = field.split_once('=').ok_or_else(|| format!("{field}: expected {field}=VALUE"))?;
+            for field in split_fields(text)? {
+                let (key, value) =
+                    field.split_once('=').ok_or_else(|| ReferenceFlagError::MissingValue(field.clone()))?;
                 match key.trim().to_ascii_lowercase().as_str() {
                     "name" => value.clone_into(&mut network.name),
                     "alias" => network.aliases.push(value.to_owned()),
-                    "driver-opt" => return Err("network driver options are not supported yet".to_owned()),
-                    _ => return Err(format!("unknown field {key:?}: expected name or alias")),
+                    "driver-opt" => return Err(ReferenceFlagError::DriverOptions),
+                    _ => return Err(ReferenceFlagError::UnknownNetworkField(key.to_owned())),
                 }
             }
         }
         if network.name.is_empty() {
-            return Err("name is missing: expected the name of a network".to_owned());
+            return Err(ReferenceFlagError::MissingNetworkName);
         }
         Ok(network)
     }
@@ -147,34 +174,59 @@ pub struct ReferenceEdits {
 /// listed in the `unsupported_flags` module.
 #[derive(Debug, Default, Args)]
 struct DefaultOnlyFlags {
-    #[arg(long, hide = true, value_parser = parse_isolation)]
+    #[arg(long, hide = true, value_parser = values::parse_isolation)]
     isolation: Option<String>,
 }
 
-fn parse_isolation(text: &str) -> Result<String, String> {
-    if text == "default" { Ok(text.to_owned()) } else { Err("this flag only applies to Windows containers".to_owned()) }
+/// A spec's reference to a secret or config. The two types differ only in their JSON keys.
+trait FileReference: PartialEq + Sized {
+    /// "secret" or "config".
+    const NOUN: &str;
+
+    fn new(id: String, name: String, file: FileTarget) -> Self;
+
+    fn name(&self) -> &str;
+
+    /// Returns the path of the file in the container.
+    fn target(&self) -> Option<&str>;
+
+    /// Returns the container's list of references of this type.
+    fn list(container: &mut ContainerSpec) -> &mut Option<Vec<Self>>;
 }
 
-#[derive(Clone, Copy)]
-struct ObjectKind {
-    noun: &'static str,
-    /// The key of the list in `ContainerSpec`. `id_key` and `name_key` are keys of its entries.
-    list_key: &'static str,
-    id_key: &'static str,
-    name_key: &'static str,
+macro_rules! impl_file_reference {
+    ($type:ty, $noun:literal, $list:ident) => {
+        impl FileReference for $type {
+            const NOUN: &str = $noun;
+
+            fn new(id: String, name: String, file: FileTarget) -> Self {
+                Self { id: Some(id), name: Some(name), file: Some(file), ..Self::default() }
+            }
+
+            fn name(&self) -> &str {
+                self.name.as_deref().unwrap_or_default()
+            }
+
+            fn target(&self) -> Option<&str> {
+                self.file.as_ref()?.name.as_deref()
+            }
+
+            fn list(container: &mut ContainerSpec) -> &mut Option<Vec<Self>> {
+                &mut container.$list
+            }
+        }
+    };
 }
 
-const SECRET: ObjectKind =
-    ObjectKind { noun: "secret", list_key: "Secrets", id_key: "SecretID", name_key: "SecretName" };
-const CONFIG: ObjectKind =
-    ObjectKind { noun: "config", list_key: "Configs", id_key: "ConfigID", name_key: "ConfigName" };
+impl_file_reference!(SecretReference, "secret", secrets);
+impl_file_reference!(ConfigReference, "config", configs);
 
 impl ReferenceArgs {
     /// Resolves the names and adds the references to `spec`. Fails if an object does not exist, or
     /// if a network is local to one node.
-    pub async fn apply(&self, spec: &mut Object, client: &Client) -> Result<(), CliError> {
-        edit_file_references(SECRET, &self.secret, &[], spec, client).await?;
-        edit_file_references(CONFIG, &self.config, &[], spec, client).await?;
+    pub async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
+        edit_file_references::<SecretReference>(&self.secret, &[], spec, client).await?;
+        edit_file_references::<ConfigReference>(&self.config, &[], spec, client).await?;
         edit_networks(&self.network, &[], spec, client).await
     }
 }
@@ -182,64 +234,59 @@ impl ReferenceArgs {
 impl ReferenceEdits {
     /// Resolves the names and updates the references in `spec`. Fails if a network or an added
     /// object does not exist, or if a network is local to one node.
-    pub async fn apply(&self, spec: &mut Object, client: &Client) -> Result<(), CliError> {
-        edit_file_references(SECRET, &self.secret_add, &self.secret_rm, spec, client).await?;
-        edit_file_references(CONFIG, &self.config_add, &self.config_rm, spec, client).await?;
+    pub async fn apply(&self, spec: &mut ServiceSpec, client: &Client) -> Result<(), CliError> {
+        edit_file_references::<SecretReference>(&self.secret_add, &self.secret_rm, spec, client).await?;
+        edit_file_references::<ConfigReference>(&self.config_add, &self.config_rm, spec, client).await?;
         edit_networks(&self.network_add, &self.network_rm, spec, client).await
     }
 }
 
 /// Adds and removes secret or config references. An added reference replaces one with the same name
 /// and target.
-async fn edit_file_references(
-    kind: ObjectKind,
+async fn edit_file_references<R: FileReference>(
     add: &[FileReferenceFlag],
     rm: &[String],
-    spec: &mut Object,
+    spec: &mut ServiceSpec,
     client: &Client,
 ) -> Result<(), CliError> {
-    let mut added = Vec::with_capacity(add.len());
-    for file in add {
-        added.push(json!({
-            "File": { "Name": file.target, "UID": file.uid, "GID": file.gid, "Mode": file.mode },
-            kind.id_key: resolve_object_id(kind, &file.source, client).await?,
-            kind.name_key: file.source,
-        }));
-    }
     if add.is_empty() && rm.is_empty() {
         return Ok(());
     }
-    let (name, target) = (format!("/{}", kind.name_key), "/File/Name");
-    edit_list(child_object(child_object(spec, "TaskTemplate"), "ContainerSpec"), kind.list_key, |list| {
-        list.retain(|entry| !rm.iter().any(|rm| rm == str_at(entry, &name)));
-        list.retain(|entry| {
-            !added
-                .iter()
-                .any(|new| str_at(new, &name) == str_at(entry, &name) && str_at(new, target) == str_at(entry, target))
-        });
+    let mut added = Vec::with_capacity(add.len());
+    for FileReferenceFlag { source, target, uid, gid, mode } in add.iter().cloned() {
+        let file =
+            FileTarget { name: Some(target), uid: Some(uid), gid: Some(gid), mode: Some(mode), ..Default::default() };
+        added.push(R::new(resolve_object_id(R::NOUN, &source, client).await?, source, file));
+    }
+    edit_list(R::list(spec.container_mut()), |list| {
+        list.retain(|entry| !rm.iter().any(|rm| rm == entry.name()));
+        list.retain(|entry| !added.iter().any(|new| new.name() == entry.name() && new.target() == entry.target()));
         list.extend(added);
     });
     Ok(())
 }
 
-async fn resolve_object_id(kind: ObjectKind, name: &str, client: &Client) -> Result<String, CliError> {
-    let filters = json!({ "name": { name: true } }).to_string();
-    let objects = client.get(&with_query(&format!("/{}s", kind.noun), &[("filters", &filters)])).await?;
+async fn resolve_object_id(noun: &str, name: &str, client: &Client) -> Result<String, CliError> {
+    let filters = encode_filters(&[("name".to_owned(), name.to_owned())]).unwrap_or_default();
+    let objects: Vec<Object> = client.get_as(&with_query(&format!("/{noun}s"), &[("filters", &filters)])).await?;
     // The name filter also matches prefixes, so look for the exact name.
-    let exact_match = items(&objects).iter().find(|object| str_at(object, "/Spec/Name") == name);
-    exact_match.map(|object| str_at(object, "/ID").to_owned()).ok_or_else(|| {
-        CliError::new(format!("no such {}: {name}", kind.noun))
-            .hint(format!("create it with: peer {} create {name} FILE", kind.noun))
+    objects.into_iter().find(|object| object.name() == name).map(|object| object.id).ok_or_else(|| {
+        CliError::new(format!("no such {noun}: {name}")).hint(format!("create it with: peer {noun} create {name} FILE"))
     })
 }
 
-async fn edit_networks(add: &[NetworkFlag], rm: &[String], spec: &mut Object, client: &Client) -> Result<(), CliError> {
+async fn edit_networks(
+    add: &[NetworkFlag],
+    rm: &[String],
+    spec: &mut ServiceSpec,
+    client: &Client,
+) -> Result<(), CliError> {
     let mut added = Vec::with_capacity(add.len());
     for network in add {
-        let id = resolve_network_id(&network.name, client).await?;
-        added.push(match network.aliases.as_slice() {
-            [] => json!({ "Target": id }),
-            aliases => json!({ "Target": id, "Aliases": aliases }),
+        added.push(NetworkAttachmentConfig {
+            target: Some(resolve_network_id(&network.name, client).await?),
+            aliases: omit_empty(network.aliases.clone()),
+            ..Default::default()
         });
     }
     let mut removed = Vec::with_capacity(rm.len());
@@ -249,9 +296,9 @@ async fn edit_networks(add: &[NetworkFlag], rm: &[String], spec: &mut Object, cl
     if added.is_empty() && removed.is_empty() {
         return Ok(());
     }
-    let target = |entry: &Value| str_at(entry, "/Target").to_owned();
-    edit_list(child_object(spec, "TaskTemplate"), "Networks", |list| {
-        list.retain(|entry| !removed.contains(&target(entry)) && !added.iter().any(|new| target(new) == target(entry)));
+    edit_list(&mut spec.task_mut().networks, |list| {
+        list.retain(|entry| !entry.target.as_ref().is_some_and(|target| removed.contains(target)));
+        list.retain(|entry| !added.iter().any(|new| new.target == entry.target));
         list.extend(added);
     });
     Ok(())
@@ -262,12 +309,12 @@ async fn resolve_network_id(name: &str, client: &Client) -> Result<String, CliEr
     if name == HOST_NETWORK {
         return Ok(name.to_owned());
     }
-    match client.get(&format!("/networks/{}", escaped(name))).await {
-        Ok(network) if str_at(&network, "/Scope") == "local" => {
+    match client.get_as::<Network>(&format!("/networks/{}", escaped(name))).await {
+        Ok(network) if network.scope == Scope::Local => {
             Err(CliError::new(format!("network {name} is local to this node: a service needs a cluster-wide network"))
                 .hint("create one with: docker network create -d overlay NAME"))
         }
-        Ok(network) => Ok(str_at(&network, "/Id").to_owned()),
+        Ok(network) => Ok(network.id),
         Err(error) if error.is_not_found() => Err(CliError::new(format!("no such network: {name}"))
             .hint(format!("create it with: docker network create -d overlay {name}"))),
         Err(error) => Err(error.into()),

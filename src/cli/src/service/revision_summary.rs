@@ -3,17 +3,13 @@
 
 use super::error_paths::short_name;
 use crate::image::familiar_name;
-use crate::json::{str_at, strings_at};
 use crate::spec_diff::{Difference, differences};
-use serde_json::Value;
+use peer_api_types::ServiceSpec;
 use std::collections::BTreeMap;
-
-const IMAGE: &str = "/TaskTemplate/ContainerSpec/Image";
-const CONSTRAINTS: &str = "/TaskTemplate/Placement/Constraints";
 
 /// Returns a summary such as `image, replicas 3->5, constraint +node.labels.zone==east`, or "none"
 /// if the specs are equivalent.
-pub fn summarize(old: &Value, new: &Value) -> String {
+pub fn summarize(old: &ServiceSpec, new: &ServiceSpec) -> String {
     let mut changes: Vec<String> = Vec::new();
     // Both specs refer to networks by id, so no names are needed.
     for difference in differences(old, new, &BTreeMap::new()) {
@@ -25,7 +21,7 @@ pub fn summarize(old: &Value, new: &Value) -> String {
     if changes.is_empty() { "none".to_owned() } else { changes.join(", ") }
 }
 
-fn describe(difference: &Difference, old: &Value, new: &Value) -> String {
+fn describe(difference: &Difference, old: &ServiceSpec, new: &ServiceSpec) -> String {
     // Port options are stored in labels, because Docker's spec has no field for them.
     let name = if difference.path.starts_with("Labels.peer.port.") {
         "publish".to_owned()
@@ -33,13 +29,13 @@ fn describe(difference: &Difference, old: &Value, new: &Value) -> String {
         short_name(&difference.path)
     };
     match name.as_str() {
-        "image" if familiar_name(str_at(old, IMAGE)) == familiar_name(str_at(new, IMAGE)) => "image digest".to_owned(),
+        "image" if familiar_name(old.image()) == familiar_name(new.image()) => "image digest".to_owned(),
         "replicas" | "max-concurrent" => {
             let count = |value: &Option<String>| value.clone().unwrap_or_else(|| "1".to_owned());
             format!("{name} {}->{}", count(&difference.old), count(&difference.new))
         }
         "constraint" => {
-            let (before, after) = (strings_at(old, CONSTRAINTS), strings_at(new, CONSTRAINTS));
+            let (before, after) = (constraints(old), constraints(new));
             let removed = before
                 .iter()
                 .filter(|constraint| !after.contains(constraint))
@@ -54,10 +50,15 @@ fn describe(difference: &Difference, old: &Value, new: &Value) -> String {
     }
 }
 
+fn constraints(spec: &ServiceSpec) -> &[String] {
+    spec.placement().and_then(|placement| placement.constraints.as_deref()).unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
+    use crate::testing::typed;
+    use serde_json::{Value, json};
 
     fn spec() -> Value {
         json!({ "Name": "web", "Labels": { "tier": "front" }, "Mode": { "Replicated": { "Replicas": 3 } },
@@ -70,7 +71,7 @@ mod tests {
         let mut new = spec();
         let (parent, key) = pointer.rsplit_once('/').unwrap();
         new.pointer_mut(parent).unwrap()[key] = value;
-        summarize(&spec(), &new)
+        summarize(&typed(spec()), &typed(new))
     }
 
     #[test]
@@ -107,6 +108,6 @@ mod tests {
         let mut both = spec();
         both.pointer_mut(container).unwrap()["Image"] = json!("web:2");
         both["Mode"]["Replicated"]["Replicas"] = json!(1);
-        assert_eq!(summarize(&spec(), &both), "replicas 3->1, image");
+        assert_eq!(summarize(&typed(spec()), &typed(both)), "replicas 3->1, image");
     }
 }

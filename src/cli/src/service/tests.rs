@@ -3,9 +3,9 @@
 
 use super::*;
 use crate::fixtures;
-use crate::json::u64_at;
-use crate::testing::{FakeAgent, console};
-use serde_json::json;
+use crate::testing::{FakeAgent, console, error_response, not_found, typed};
+use peer_api_types::{ErrorBody, ErrorCode, ResourceKind, Warning, WarningCode, Warnings};
+use serde_json::{Value, json};
 
 fn parse_args(args: &[&str]) -> Result<crate::Command, clap::Error> {
     let words = ["peer", "service"].iter().chain(args).map(std::ffi::OsString::from);
@@ -26,17 +26,18 @@ fn usage_error(args: &[&str]) -> String {
 
 fn create_spec(args: &[&str]) -> Result<Value, CliError> {
     match parse_service_command(&[&["create"], args].concat()) {
-        ServiceCommand::Create(create) => create.to_spec().map(Value::Object),
+        ServiceCommand::Create(create) => create.to_spec().map(|spec| json!(spec)),
         other => panic!("{other:?}"),
     }
 }
 
-fn updated_spec(mut spec: Value, args: &[&str]) -> Result<Value, CliError> {
+fn updated_spec(spec: Value, args: &[&str]) -> Result<Value, CliError> {
     let ServiceCommand::Update(update) = parse_service_command(&[&["update"], args, &["web"]].concat()) else {
         panic!()
     };
-    update.apply(spec.as_object_mut().unwrap())?;
-    Ok(spec)
+    let mut spec = typed(spec);
+    update.apply(&mut spec)?;
+    Ok(json!(spec))
 }
 
 const IMAGE: &str = "hub.example:5000/greeter-exit:1";
@@ -117,6 +118,12 @@ fn arguments_after_image_go_to_container() {
 }
 
 #[test]
+fn unreadable_env_file_error_names_flag_and_file() {
+    let error = create_spec(&["--env-file", "/nonexistent/env", "x"]).unwrap_err();
+    assert!(error.message().starts_with("--env-file /nonexistent/env: "), "{error}");
+}
+
+#[test]
 fn zero_monitor_period_is_sent_explicitly() {
     let spec = create_spec(&["--update-monitor", "0", "--rollback-monitor", "0s", "x"]).unwrap();
     assert_eq!(spec["UpdateConfig"]["Monitor"], 0);
@@ -133,7 +140,7 @@ fn boolean_flag_does_not_consume_image_argument() {
     };
     let waiting = create.shared.options.wait_args;
     assert_eq!((waiting.detach, waiting.quiet), (Some(true), Some(true)));
-    let container = create.to_spec().unwrap()["TaskTemplate"]["ContainerSpec"].clone();
+    let container = json!(create.to_spec().unwrap())["TaskTemplate"]["ContainerSpec"].clone();
     assert_eq!(
         (&container["Image"], &container["TTY"], container.get("ReadOnly")),
         (&json!("nginx"), &json!(true), None)
@@ -206,9 +213,10 @@ fn add_and_rm_flags_edit_single_list_entries() {
 fn cap_add_and_cap_drop_cancel_out() {
     let caps = |add: &[&str], drop: &[&str], line: &str| {
         let spec = json!({ "TaskTemplate": { "ContainerSpec": { "CapabilityAdd": add, "CapabilityDrop": drop } } });
-        let spec = updated_spec(spec, &line.split_whitespace().collect::<Vec<_>>()).unwrap();
-        let list = |key: &str| crate::json::strings_at(&spec, &format!("/TaskTemplate/ContainerSpec/{key}")).join(" ");
-        (list("CapabilityAdd"), list("CapabilityDrop"))
+        let mut spec: ServiceSpec = typed(updated_spec(spec, &line.split_whitespace().collect::<Vec<_>>()).unwrap());
+        let container = spec.container_mut();
+        let joined = |list: &Option<Vec<String>>| list.as_deref().unwrap_or_default().join(" ");
+        (joined(&container.capability_add), joined(&container.capability_drop))
     };
     let expected = |add: &str, drop: &str| (add.to_owned(), drop.to_owned());
     assert_eq!(caps(&["CAP_A"], &["CAP_B"], "--cap-add b"), expected("CAP_A", ""));
@@ -293,7 +301,8 @@ async fn create_resolves_image_sends_spec_and_waits() {
 async fn pending_write_is_reported_without_waiting() {
     let agent = FakeAgent::start(|request| match request.path.as_str() {
         "/services/create" => {
-            (201, json!({ "ID": "abc", "Warnings": ["pending: held by 1 of 5 nodes; spreads when they return"] }))
+            let pending = Warning::new(WarningCode::Pending, "pending: held by 1 of 5 nodes; spreads when they return");
+            (201, json!(CreateResponse { id: "abc".to_owned(), warnings: Warnings::new(vec![pending]) }))
         }
         path => panic!("{path}"),
     });
@@ -316,7 +325,7 @@ async fn scale_retries_after_concurrent_write() {
             writes += 1;
             assert_eq!(request.body, json!({ "Name": "web", "Mode": { "Replicated": { "Replicas": 5 } } }));
             if writes == 1 {
-                return (500, json!({ "message": "rpc error: code = Unknown desc = update out of sequence" }));
+                return error_response(500, ErrorBody::new(ErrorCode::OutOfSequence, "update out of sequence"));
             }
             (200, json!({ "Warnings": null }))
         }
@@ -386,7 +395,7 @@ async fn rollback_sends_requested_revision() {
 #[tokio::test]
 async fn rm_continues_when_one_service_is_missing() {
     let agent = FakeAgent::start(|request| match request.path.as_str() {
-        "/services/missing" => (404, json!({ "message": "service missing not found" })),
+        "/services/missing" => not_found(ResourceKind::Service, "missing"),
         _ => (200, json!({})),
     });
     let (result, out, _) = run_command(&agent, &["rm", "rich", "missing", "glob"]).await;
@@ -421,7 +430,7 @@ async fn create_spec_with_references(args: &[&str]) -> Result<Value, CliError> {
     let ServiceCommand::Create(create) = parse_service_command(&[&["create"], args, &["x"]].concat()) else { panic!() };
     let (mut spec, agent) = (create.to_spec()?, agent_with_objects());
     create.references.apply(&mut spec, &agent.client()).await?;
-    Ok(Value::Object(spec))
+    Ok(json!(spec))
 }
 
 #[tokio::test]
@@ -462,9 +471,9 @@ async fn update_adds_and_removes_references() {
         let ServiceCommand::Update(update) = parse_service_command(&[&["update"], args, &["web"]].concat()) else {
             panic!()
         };
-        let Value::Object(mut spec) = fixtures::create_rich() else { panic!() };
+        let mut spec = typed(fixtures::create_rich());
         update.references.apply(&mut spec, &agent.client()).await.unwrap();
-        Value::Object(spec)
+        json!(spec)
     };
     assert_eq!(changed(&[]).await, fixtures::create_rich());
     let spec = changed(&["--secret-rm", "token", "--config-rm", "motd", "--network-rm", "back"]).await;
@@ -472,7 +481,8 @@ async fn update_adds_and_removes_references() {
     assert!(spec.pointer("/TaskTemplate/ContainerSpec/Secrets").is_none(), "{spec}");
     let spec = changed(&["--secret-add", "source=token,target=again", "--secret-add", "source=token,mode=0400"]).await;
     let secrets = spec["TaskTemplate"]["ContainerSpec"]["Secrets"].as_array().unwrap();
-    let files: Vec<_> = secrets.iter().map(|s| (str_at(s, "/File/Name"), u64_at(s, "/File/Mode"))).collect();
+    let files: Vec<_> =
+        secrets.iter().map(|s| (s["File"]["Name"].as_str().unwrap(), s["File"]["Mode"].as_u64().unwrap())).collect();
     assert_eq!(files, [("again", 0o444), ("token", 0o400)]);
     let agent = agent_with_objects();
     assert_eq!(run_command(&agent, &["update", "-d", "--network-rm", "back", "web"]).await.0, Ok(()));

@@ -1,18 +1,18 @@
 //! `peer service update`: applies flags to the service's current spec. Fields that no flag affects
 //! are preserved, including unknown fields.
 
-use super::flags::{ServiceFlags, edit_list, put_label};
-use super::mounts::{self, Mount};
-use super::ports::{Port, PortJson, Ports, options_label_of, remove_options};
+use super::flags::{ServiceFlags, edit_list, set_label};
 use super::references::ReferenceEdits;
-use super::values;
+use super::values::env_name;
+use super::{mounts, values};
 use crate::error::CliError;
-use crate::json::{Object, child_object, get_strings, items, put, put_nonempty, put_strings, str_at, u64_at};
 use clap::Args;
-use peer_api_types::Ulimit;
-use peer_compose::syntax::ShellWords;
+use peer_api_types::{
+    ContainerSpec, GenericResource, Mount, PlacementPreference, PortConfig, ServiceSpec, StringMap, TaskSpec, Ulimit,
+    omit_empty,
+};
+use peer_compose::syntax::{Port, Ports, ShellWords, options_label_of, parse_ulimit, remove_options};
 use peer_model::spec::devices::{self, Device};
-use serde_json::{Value, json};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -75,7 +75,7 @@ struct ListEdits {
     #[arg(long, value_name = "KEY")]
     container_label_rm: Vec<String>,
     /// Add a mount, or replace the mount with the same target
-    #[arg(long, value_name = "MOUNT")]
+    #[arg(long, value_name = "MOUNT", value_parser = mounts::parse)]
     mount_add: Vec<Mount>,
     /// Remove a mount by its target path
     #[arg(long, value_name = "TARGET")]
@@ -137,7 +137,7 @@ struct ListEdits {
     #[arg(long, value_name = "KEY")]
     sysctl_rm: Vec<String>,
     /// Add or update a ulimit (e.g. nofile=1024:2048)
-    #[arg(long, value_name = "LIMIT", value_parser = values::parse_ulimit)]
+    #[arg(long, value_name = "LIMIT", value_parser = parse_ulimit)]
     ulimit_add: Vec<Ulimit>,
     /// Remove a ulimit
     #[arg(long, value_name = "NAME")]
@@ -159,40 +159,38 @@ struct ListEdits {
 impl Update {
     /// Applies the flags to `spec`, except those for secrets, configs and networks. Fails if the
     /// flags conflict with each other or with the service's mode.
-    pub fn apply(&self, spec: &mut Object) -> Result<(), CliError> {
+    pub fn apply(&self, spec: &mut ServiceSpec) -> Result<(), CliError> {
         self.lists.edit_labels(spec);
         self.lists.edit_devices(spec);
-        let task = child_object(spec, "TaskTemplate");
-        let container = child_object(task, "ContainerSpec");
+        let container = spec.container_mut();
         if let Some(image) = &self.image {
             if image.is_empty() {
                 return Err(CliError::usage("--image: the image name is empty"));
             }
-            put(container, "Image", image.as_str());
+            container.image = Some(image.clone());
         }
         if let Some(words) = &self.args {
-            put_strings(container, "Args", words.0.clone());
+            container.args = omit_empty(words.0.clone());
         }
-        self.lists.container(container)?;
-        self.lists.edit_placement(task);
-        self.lists.edit_generic_resources(task);
+        self.lists.edit_container(container)?;
+        self.lists.edit_placement(spec.task_mut());
+        self.lists.edit_generic_resources(spec.task_mut());
         self.lists.edit_ports(spec);
         if self.force {
-            let force_count = u64_at(&Value::Object(spec.clone()), "/TaskTemplate/ForceUpdate").saturating_add(1);
-            put(child_object(spec, "TaskTemplate"), "ForceUpdate", force_count);
+            let count = spec.task_mut().force_update.get_or_insert_default();
+            *count = count.saturating_add(1);
         }
         self.shared.apply(spec)
     }
 
     /// Returns a hint for each `--publish-rm` that was given a published port instead of a target
     /// port.
-    pub fn publish_rm_hints(&self, service: &Value) -> Vec<String> {
-        let entries = service.pointer("/Spec/EndpointSpec/Ports").map(items).unwrap_or_default();
+    pub fn publish_rm_hints(&self, spec: &ServiceSpec) -> Vec<String> {
+        let entries = spec.ports();
         let given = self.lists.publish_rm.iter().flat_map(|ports| &ports.0).filter(|port| port.published == 0);
-        let unmatched = given.filter(|port| !entries.iter().any(|entry| port.matches_for_removal(entry)));
+        let unmatched = given.filter(|port| !entries.iter().any(|entry| port.matches(entry)));
         let hints = unmatched.filter_map(|port| {
-            let published = |entry: &&Value| u64_at(entry, "/PublishedPort") == u64::from(port.target);
-            let target = u64_at(entries.iter().find(published)?, "/TargetPort");
+            let target = entries.iter().find(|entry| entry.published() == port.target)?.target();
             Some(format!(
                 "hint: --publish-rm takes the target port: use --publish-rm {target} to remove published port {}",
                 port.target
@@ -203,18 +201,17 @@ impl Update {
 }
 
 impl ListEdits {
-    fn edit_labels(&self, spec: &mut Object) {
+    fn edit_labels(&self, spec: &mut ServiceSpec) {
         if !self.label_add.is_empty() || !self.label_rm.is_empty() {
-            edit_map(child_object(spec, "Labels"), &self.label_add, &self.label_rm);
+            edit_map(spec.labels_mut(), &self.label_add, &self.label_rm);
         }
     }
 
-    fn edit_devices(&self, spec: &mut Object) {
+    fn edit_devices(&self, spec: &mut ServiceSpec) {
         if self.device_add.is_empty() && self.device_rm.is_empty() {
             return;
         }
-        let label =
-            child_object(spec, "Labels").get(devices::DEVICES_LABEL).and_then(Value::as_str).unwrap_or_default();
+        let label = spec.label(devices::DEVICES_LABEL).unwrap_or_default();
         // No entry should fail to parse, because the API validated the label.
         let mut devices: Vec<Device> = label.split(',').filter_map(|entry| entry.trim().parse().ok()).collect();
         devices.retain(|device| {
@@ -223,76 +220,72 @@ impl ListEdits {
             !self.device_rm.iter().any(is_removed) && !self.device_add.iter().any(is_replaced)
         });
         devices.extend(self.device_add.iter().cloned());
-        put_label(spec, devices::DEVICES_LABEL, &devices::format_devices(&devices));
+        set_label(spec, devices::DEVICES_LABEL, &devices::format_devices(&devices));
     }
 
-    fn container(&self, container: &mut Object) -> Result<(), CliError> {
+    fn edit_container(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
         self.edit_env(container);
-        if !self.container_label_add.is_empty() || !self.container_label_rm.is_empty() {
-            edit_optional_map(container, "Labels", &self.container_label_add, &self.container_label_rm);
-        }
-        if !self.sysctl_add.is_empty() || !self.sysctl_rm.is_empty() {
-            edit_optional_map(container, "Sysctls", &self.sysctl_add, &self.sysctl_rm);
-        }
+        edit_optional_map(&mut container.labels, &self.container_label_add, &self.container_label_rm);
+        edit_optional_map(&mut container.sysctls, &self.sysctl_add, &self.sysctl_rm);
         self.edit_mounts(container)?;
-        edit_sorted(container, "Groups", &self.group_add, &self.group_rm);
+        edit_sorted(&mut container.groups, &self.group_add, &self.group_rm);
         self.edit_hosts(container);
         self.edit_dns(container);
-        if !self.ulimit_add.is_empty() || !self.ulimit_rm.is_empty() {
-            let is_removed = |entry: &Value| {
-                let name = str_at(entry, "/Name");
-                self.ulimit_rm.iter().any(|rm| rm == name)
-                    || self.ulimit_add.iter().any(|add| add.name.as_deref() == Some(name))
-            };
-            edit_list(container, "Ulimits", |list| {
-                list.retain(|entry| !is_removed(entry));
-                list.extend(self.ulimit_add.iter().map(|ulimit| serde_json::json!(ulimit)));
-                list.sort_by_key(|entry| str_at(entry, "/Name").to_owned());
-            });
-        }
+        self.edit_ulimits(container);
         Ok(())
     }
 
+    fn edit_ulimits(&self, container: &mut ContainerSpec) {
+        if self.ulimit_add.is_empty() && self.ulimit_rm.is_empty() {
+            return;
+        }
+        edit_list(&mut container.ulimits, |list| {
+            list.retain(|entry| !entry.name.as_ref().is_some_and(|name| self.ulimit_rm.contains(name)));
+            list.retain(|entry| !self.ulimit_add.iter().any(|add| add.name == entry.name));
+            list.extend(self.ulimit_add.iter().cloned());
+            list.sort_by(|a, b| a.name.cmp(&b.name));
+        });
+    }
+
     /// Updates the environment. A variable that is overwritten keeps its position.
-    fn edit_env(&self, container: &mut Object) {
+    fn edit_env(&self, container: &mut ContainerSpec) {
         if self.env_add.is_empty() && self.env_rm.is_empty() {
             return;
         }
-        let name = |env: &str| env.split_once('=').map_or(env, |(name, _)| name).to_owned();
-        let mut env = get_strings(container, "Env");
-        env.retain(|entry| !self.env_rm.contains(&name(entry)));
-        for new in &self.env_add {
-            match env.iter_mut().find(|entry| name(entry) == name(new)) {
-                Some(entry) => entry.clone_from(new),
-                None => env.push(new.clone()),
+        edit_list(&mut container.env, |env| {
+            env.retain(|entry| !self.env_rm.iter().any(|rm| rm == env_name(entry)));
+            for new in &self.env_add {
+                match env.iter_mut().find(|entry| env_name(entry) == env_name(new)) {
+                    Some(entry) => entry.clone_from(new),
+                    None => env.push(new.clone()),
+                }
             }
-        }
-        put_strings(container, "Env", env);
+        });
     }
 
-    fn edit_mounts(&self, container: &mut Object) -> Result<(), CliError> {
+    fn edit_mounts(&self, container: &mut ContainerSpec) -> Result<(), CliError> {
         if self.mount_add.is_empty() && self.mount_rm.is_empty() {
             return Ok(());
         }
         for (n, mount) in self.mount_add.iter().enumerate() {
-            if self.mount_add.iter().take(n).any(|other| other.target() == mount.target()) {
-                return Err(CliError::usage(format!("--mount-add: two mounts have the target {}", mount.target())));
+            if self.mount_add.iter().take(n).any(|other| other.target == mount.target) {
+                let target = mounts::target(mount);
+                return Err(CliError::usage(format!("--mount-add: two mounts have the target {target}")));
             }
         }
-        edit_list(container, "Mounts", |list| {
-            list.retain(|entry| {
-                let target = str_at(entry, "/Target");
-                !self.mount_rm.iter().any(|rm| rm == target) && !self.mount_add.iter().any(|add| add.target() == target)
-            });
-            list.extend(self.mount_add.iter().cloned().map(Value::from));
-            mounts::sort(list);
+        edit_list(&mut container.mounts, |list| {
+            list.retain(|entry| !self.mount_rm.iter().any(|rm| rm == mounts::target(entry)));
+            list.retain(|entry| !self.mount_add.iter().any(|add| add.target == entry.target));
+            list.extend(self.mount_add.iter().cloned());
+            // This is the docker CLI's order.
+            list.sort_by(|a, b| (mounts::source(a), mounts::target(a)).cmp(&(mounts::source(b), mounts::target(b))));
         });
         Ok(())
     }
 
     /// Updates the hosts entries, which have the form "IP host [alias...]". `--host-rm` matches the
     /// host, and also the address if one is given.
-    fn edit_hosts(&self, container: &mut Object) {
+    fn edit_hosts(&self, container: &mut ContainerSpec) {
         if self.host_add.is_empty() && self.host_rm.is_empty() {
             return;
         }
@@ -304,70 +297,75 @@ impl ListEdits {
                 None => host == Some(rm),
             })
         };
-        let mut hosts = get_strings(container, "Hosts");
-        hosts.retain(|entry| !is_removed(entry));
-        for new in &self.host_add {
-            if !hosts.contains(new) {
-                hosts.push(new.clone());
+        edit_list(&mut container.hosts, |hosts| {
+            hosts.retain(|entry| !is_removed(entry));
+            for new in &self.host_add {
+                if !hosts.contains(new) {
+                    hosts.push(new.clone());
+                }
             }
-        }
-        put_strings(container, "Hosts", hosts);
-    }
-
-    fn edit_dns(&self, container: &mut Object) {
-        let lists = [
-            ("Nameservers", &self.dns_add, &self.dns_rm),
-            ("Search", &self.dns_search_add, &self.dns_search_rm),
-            ("Options", &self.dns_option_add, &self.dns_option_rm),
-        ];
-        for (key, add, rm) in lists {
-            if !add.is_empty() || !rm.is_empty() {
-                edit_sorted(child_object(container, "DNSConfig"), key, add, rm);
-            }
-        }
-    }
-
-    fn edit_placement(&self, task: &mut Object) {
-        if !self.constraint_add.is_empty() || !self.constraint_rm.is_empty() {
-            edit_sorted(child_object(task, "Placement"), "Constraints", &self.constraint_add, &self.constraint_rm);
-        }
-        if !self.placement_pref_add.is_empty() || !self.placement_pref_rm.is_empty() {
-            edit_list(child_object(task, "Placement"), "Preferences", |list| {
-                list.retain(|entry| {
-                    !self.placement_pref_rm.iter().any(|rm| rm == str_at(entry, "/Spread/SpreadDescriptor"))
-                });
-                list.extend(self.placement_pref_add.iter().map(|attribute| values::spread_json(attribute)));
-            });
-        }
-    }
-
-    fn edit_generic_resources(&self, task: &mut Object) {
-        if self.generic_resource_add.is_empty() && self.generic_resource_rm.is_empty() {
-            return;
-        }
-        edit_list(child_object(child_object(task, "Resources"), "Reservations"), "GenericResources", |list| {
-            list.retain(|entry| {
-                let kind = str_at(entry, "/DiscreteResourceSpec/Kind");
-                !self.generic_resource_rm.iter().any(|rm| rm == kind)
-                    && !self.generic_resource_add.iter().any(|(add, _)| add == kind)
-            });
-            list.extend(self.generic_resource_add.iter().map(values::generic_resource_json));
-            list.sort_by_key(|entry| str_at(entry, "/DiscreteResourceSpec/Kind").to_owned());
         });
     }
 
-    fn edit_ports(&self, spec: &mut Object) {
+    fn edit_dns(&self, container: &mut ContainerSpec) {
+        let flags = [
+            &self.dns_add,
+            &self.dns_rm,
+            &self.dns_search_add,
+            &self.dns_search_rm,
+            &self.dns_option_add,
+            &self.dns_option_rm,
+        ];
+        if flags.iter().all(|flag| flag.is_empty()) {
+            return;
+        }
+        let dns = container.dns_config.get_or_insert_default();
+        edit_sorted(&mut dns.nameservers, &self.dns_add, &self.dns_rm);
+        edit_sorted(&mut dns.search, &self.dns_search_add, &self.dns_search_rm);
+        edit_sorted(&mut dns.options, &self.dns_option_add, &self.dns_option_rm);
+    }
+
+    fn edit_placement(&self, task: &mut TaskSpec) {
+        if !self.constraint_add.is_empty() || !self.constraint_rm.is_empty() {
+            let constraints = &mut task.placement.get_or_insert_default().constraints;
+            edit_sorted(constraints, &self.constraint_add, &self.constraint_rm);
+        }
+        if !self.placement_pref_add.is_empty() || !self.placement_pref_rm.is_empty() {
+            edit_list(&mut task.placement.get_or_insert_default().preferences, |list| {
+                list.retain(|entry| !self.placement_pref_rm.iter().any(|rm| rm == entry.descriptor()));
+                list.extend(self.placement_pref_add.iter().map(PlacementPreference::spread_over));
+            });
+        }
+    }
+
+    fn edit_generic_resources(&self, task: &mut TaskSpec) {
+        if self.generic_resource_add.is_empty() && self.generic_resource_rm.is_empty() {
+            return;
+        }
+        let kind_of = |entry: &GenericResource| {
+            entry.discrete_resource_spec.as_ref().and_then(|spec| spec.kind.clone()).unwrap_or_default()
+        };
+        let reservations = task.resources.get_or_insert_default().reservations.get_or_insert_default();
+        edit_list(&mut reservations.generic_resources, |list| {
+            list.retain(|entry| !self.generic_resource_rm.contains(&kind_of(entry)));
+            list.retain(|entry| !self.generic_resource_add.iter().any(|(kind, _)| *kind == kind_of(entry)));
+            list.extend(self.generic_resource_add.iter().map(|(kind, count)| GenericResource::discrete(kind, *count)));
+            list.sort_by_key(kind_of);
+        });
+    }
+
+    fn edit_ports(&self, spec: &mut ServiceSpec) {
         if self.publish_add.is_empty() && self.publish_rm.is_empty() {
             return;
         }
-        let flatten = |flags: &[Ports]| flags.iter().flat_map(|ports| ports.0.clone()).collect::<Vec<Port>>();
-        let (add, rm) = (flatten(&self.publish_add), flatten(&self.publish_rm));
+        let added = || self.publish_add.iter().flat_map(|ports| &ports.0);
+        let is_removed =
+            |entry: &PortConfig| self.publish_rm.iter().flat_map(|ports| &ports.0).any(|port| port.matches(entry));
         let mut removed_labels = Vec::new();
-        edit_list(child_object(spec, "EndpointSpec"), "Ports", |list| {
-            let is_removed = |entry: &Value| rm.iter().any(|port| port.matches_for_removal(entry));
+        edit_list(&mut spec.endpoint_spec.get_or_insert_default().ports, |list| {
             removed_labels.extend(list.iter().filter(|entry| is_removed(entry)).map(options_label_of));
             list.retain(|entry| !is_removed(entry));
-            for port in add.iter().map(Port::to_json) {
+            for port in added().map(Port::to_config) {
                 if !list.contains(&port) {
                     list.push(port);
                 }
@@ -375,38 +373,39 @@ impl ListEdits {
             list.sort_by_key(port_sort_key);
         });
         removed_labels.iter().for_each(|label| remove_options(spec, label));
-        add.iter().for_each(|port| port.put_options(spec));
+        added().for_each(|port| port.store_options(spec));
     }
 }
 
 /// Returns the docker CLI's sort key for a port, so that both CLIs produce the same list.
-fn port_sort_key(port: &Value) -> String {
-    let [published, target] = ["/PublishedPort", "/TargetPort"].map(|pointer| u64_at(port, pointer));
-    format!("{published}:{target}/{}/{}", str_at(port, "/Protocol"), str_at(port, "/PublishMode"))
+fn port_sort_key(port: &PortConfig) -> String {
+    format!("{}:{}/{}/{}", port.published(), port.target(), port.protocol_name(), port.mode_name())
 }
 
-fn edit_map(map: &mut Object, add: &[(String, String)], rm: &[String]) {
-    rm.iter().for_each(|key| drop(map.remove(key)));
-    map.extend(add.iter().map(|(key, value)| (key.clone(), json!(value))));
+fn edit_map(map: &mut StringMap, add: &[(String, String)], rm: &[String]) {
+    map.retain(|key, _| !rm.contains(key));
+    map.extend(add.iter().cloned());
 }
 
-fn edit_optional_map(object: &mut Object, key: &str, add: &[(String, String)], rm: &[String]) {
-    edit_map(child_object(object, key), add, rm);
-    if object.get(key).and_then(Value::as_object).is_some_and(Object::is_empty) {
-        put_nonempty(object, key, "");
+/// Like [`edit_map`], but removes the field if the map ends up empty.
+fn edit_optional_map(field: &mut Option<StringMap>, add: &[(String, String)], rm: &[String]) {
+    if add.is_empty() && rm.is_empty() {
+        return;
     }
+    edit_map(field.get_or_insert_default(), add, rm);
+    field.take_if(|map| map.is_empty());
 }
 
 /// Adds and removes entries, then sorts the list so that the order of the flags does not affect the
 /// spec.
-fn edit_sorted(object: &mut Object, key: &str, add: &[String], rm: &[String]) {
+fn edit_sorted(field: &mut Option<Vec<String>>, add: &[String], rm: &[String]) {
     if add.is_empty() && rm.is_empty() {
         return;
     }
-    let mut list = get_strings(object, key);
-    list.extend(add.iter().cloned());
-    list.retain(|entry| !rm.contains(entry));
-    list.sort();
-    list.dedup();
-    put_strings(object, key, list);
+    edit_list(field, |list| {
+        list.extend(add.iter().cloned());
+        list.retain(|entry| !rm.contains(entry));
+        list.sort();
+        list.dedup();
+    });
 }

@@ -1,29 +1,73 @@
-//! Parsers for simple service flag values. Each returns the form that Docker's JSON uses, or a
-//! message for clap to print.
+//! Parsers for simple service flag values. Each returns the form that the API uses, or an error for
+//! clap to print.
 
-pub use peer_compose::syntax::{parse_capability, parse_ulimit};
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
 
+/// An invalid flag value. clap adds the flag and the value to the message.
+#[derive(Debug, thiserror::Error)]
+pub enum ValueError {
+    #[error("expected KEY=VALUE")]
+    Pair,
+    #[error("expected a whole number, 0 or more")]
+    Count,
+    #[error("expected KEY=VALUE or KEY")]
+    Env,
+    #[error("expected KIND=NUMBER, for example gpu=2")]
+    NotOneResource,
+    #[error("{0}")]
+    GenericResource(String),
+    #[error("expected HOST:IP")]
+    HostWithoutAddress,
+    #[error("expected HOST:IP, for example db:10.0.0.9")]
+    Host,
+    #[error("expected an IP address")]
+    Ip,
+    #[error("expected ATTRIBUTE==VALUE or ATTRIBUTE!=VALUE, for example node.labels.zone==east")]
+    Constraint,
+    #[error("unknown strategy {0:?}: only spread is supported")]
+    UnknownStrategy(String),
+    #[error("expected spread=ATTRIBUTE, for example spread=node.labels.zone")]
+    Spread,
+    #[error("expected a ratio from 0 to 1, for example 0.2")]
+    Ratio,
+    #[error("expected SERVICE=N, for example web=5")]
+    Scale,
+    #[error("{0:?} is not a valid number of tasks: expected SERVICE=N, for example web=5")]
+    ScaleCount(String),
+    #[error("this flag only applies to Windows containers")]
+    WindowsOnly,
+}
+
+/// An unreadable or invalid `--env-file`. Line numbers start at 1.
+#[derive(Debug, thiserror::Error)]
+pub enum EnvFileError {
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error("line {0}: the variable name is empty")]
+    EmptyName(usize),
+    #[error("line {0}: the variable name contains whitespace")]
+    WhitespaceInName(usize),
+}
+
 /// Parses `KEY=VALUE`, or `KEY` with an empty value. Used for labels and options.
-pub fn parse_pair(text: &str) -> Result<(String, String), String> {
+pub fn parse_pair(text: &str) -> Result<(String, String), ValueError> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     if key.trim().is_empty() {
-        return Err("expected KEY=VALUE".to_owned());
+        return Err(ValueError::Pair);
     }
     Ok((key.to_owned(), value.to_owned()))
 }
 
 /// Parses a non-negative integer.
-pub fn parse_count<N: std::str::FromStr>(text: &str) -> Result<N, String> {
-    text.parse().map_err(|_| "expected a whole number, 0 or more".to_owned())
+pub fn parse_count<N: std::str::FromStr>(text: &str) -> Result<N, ValueError> {
+    text.parse().map_err(|_| ValueError::Count)
 }
 
 /// Parses a revision number. Also accepts the id of the change that created the revision, because
 /// two revisions can have the same number.
-pub fn parse_revision(text: &str) -> Result<String, String> {
+pub fn parse_revision(text: &str) -> Result<String, ValueError> {
     if text.contains('-') { Ok(text.to_owned()) } else { parse_count::<u16>(text).map(|number| number.to_string()) }
 }
 
@@ -46,54 +90,47 @@ pub fn parse_stop_after_disconnect(text: &str) -> Result<String, String> {
 }
 
 /// Parses a generic resource: `KIND=NUMBER`, for example `gpu=2`.
-pub fn parse_generic_resource(text: &str) -> Result<(String, u64), String> {
-    let mut parsed = peer_model::generic_resources::parse(text)?.into_iter();
+pub fn parse_generic_resource(text: &str) -> Result<(String, u64), ValueError> {
+    let mut parsed = peer_model::generic_resources::parse(text).map_err(ValueError::GenericResource)?.into_iter();
     match (parsed.next(), parsed.next()) {
         (Some(resource), None) => Ok(resource),
-        _ => Err("expected KIND=NUMBER, for example gpu=2".to_owned()),
+        _ => Err(ValueError::NotOneResource),
     }
 }
 
-/// Converts a generic resource to Docker's JSON.
-pub fn generic_resource_json((kind, value): &(String, u64)) -> Value {
-    json!({ "DiscreteResourceSpec": { "Kind": kind, "Value": value } })
-}
-
 /// Like [`parse_pair`], but the `=` is required.
-pub fn parse_pair_with_value(text: &str) -> Result<(String, String), String> {
-    parse_pair(text).and_then(|pair| if text.contains('=') { Ok(pair) } else { Err("expected KEY=VALUE".to_owned()) })
+pub fn parse_pair_with_value(text: &str) -> Result<(String, String), ValueError> {
+    parse_pair(text).and_then(|pair| if text.contains('=') { Ok(pair) } else { Err(ValueError::Pair) })
 }
 
 /// Parses `KEY=VALUE`. A `KEY` alone takes its value from the CLI's environment, if it is set
 /// there.
-pub fn parse_env(text: &str) -> Result<String, String> {
+pub fn parse_env(text: &str) -> Result<String, ValueError> {
     match text.split_once('=') {
-        Some(("", _)) => Err("expected KEY=VALUE or KEY".to_owned()),
+        Some(("", _)) => Err(ValueError::Env),
         Some(_) => Ok(text.to_owned()),
-        None if text.is_empty() => Err("expected KEY=VALUE or KEY".to_owned()),
+        None if text.is_empty() => Err(ValueError::Env),
         None => Ok(std::env::var(text).map_or_else(|_| text.to_owned(), |value| format!("{text}={value}"))),
     }
 }
 
 /// Reads a file of `KEY=VALUE` lines. Lines that start with `#` are comments. A `KEY` alone takes
 /// its value from the CLI's environment.
-pub fn read_env_file(path: &Path) -> Result<Vec<String>, String> {
-    let file = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| format!("--env-file {file}: {error}"))?;
+pub fn read_env_file(path: &Path) -> Result<Vec<String>, EnvFileError> {
+    let text = std::fs::read_to_string(path)?;
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
     let mut variables = Vec::new();
-    for (number, line) in text.lines().enumerate() {
+    for (number, line) in (1..).zip(text.lines()) {
         let line = line.trim_start();
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let invalid = |reason: &str| format!("--env-file {file}: line {}: {reason}", number + 1);
-        let name = line.split_once('=').map_or(line, |(name, _)| name);
+        let name = env_name(line);
         if name.trim_end().is_empty() {
-            return Err(invalid("the variable name is empty"));
+            return Err(EnvFileError::EmptyName(number));
         }
         if name.contains(char::is_whitespace) {
-            return Err(invalid("the variable name contains whitespace"));
+            return Err(EnvFileError::WhitespaceInName(number));
         }
         match line.contains('=') {
             true => variables.push(line.to_owned()),
@@ -106,57 +143,64 @@ pub fn read_env_file(path: &Path) -> Result<Vec<String>, String> {
 
 /// Keeps only the last assignment of each variable, at its original position.
 pub fn dedup_env(variables: Vec<String>) -> Vec<String> {
-    let name = |env: &str| env.split_once('=').map_or(env, |(name, _)| name).to_owned();
-    let last: BTreeMap<String, usize> = variables.iter().enumerate().map(|(n, env)| (name(env), n)).collect();
-    variables.into_iter().enumerate().filter(|(n, env)| last.get(&name(env)) == Some(n)).map(|(_, env)| env).collect()
+    let last: BTreeMap<&str, usize> = variables.iter().enumerate().map(|(n, env)| (env_name(env), n)).collect();
+    let kept = variables.iter().enumerate().filter(|(n, env)| last.get(env_name(env)) == Some(n));
+    kept.map(|(_, env)| env.clone()).collect()
+}
+
+/// Returns the `KEY` of `KEY=VALUE` or of `KEY` alone.
+pub fn env_name(variable: &str) -> &str {
+    variable.split_once('=').map_or(variable, |(name, _)| name)
 }
 
 /// Converts the flag syntax `host:ip` to Swarm's `IP host`.
-pub fn parse_host(text: &str) -> Result<String, String> {
-    let (name, ip) = text.split_once([':', '=']).ok_or("expected HOST:IP")?;
+pub fn parse_host(text: &str) -> Result<String, ValueError> {
+    let (name, ip) = text.split_once([':', '=']).ok_or(ValueError::HostWithoutAddress)?;
     let address = ip.trim_start_matches('[').trim_end_matches(']');
     if name.is_empty() || name.contains(char::is_whitespace) || address.parse::<IpAddr>().is_err() {
-        return Err("expected HOST:IP, for example db:10.0.0.9".to_owned());
+        return Err(ValueError::Host);
     }
     Ok(format!("{address} {name}"))
 }
 
 /// Parses an IP address and returns its canonical form.
-pub fn parse_ip(text: &str) -> Result<String, String> {
-    text.trim().parse::<IpAddr>().map(|ip| ip.to_string()).map_err(|_| "expected an IP address".to_owned())
+pub fn parse_ip(text: &str) -> Result<String, ValueError> {
+    text.trim().parse::<IpAddr>().map(|ip| ip.to_string()).map_err(|_| ValueError::Ip)
 }
 
 /// Checks the syntax of a constraint such as `node.labels.zone==east`, so that a typo is a usage
 /// error. The agent does the full validation.
-pub fn parse_constraint(text: &str) -> Result<String, String> {
+pub fn parse_constraint(text: &str) -> Result<String, ValueError> {
     let parts = text.split_once("==").or_else(|| text.split_once("!="));
     match parts {
         Some((key, value)) if !key.trim().is_empty() && !value.trim().is_empty() => Ok(text.to_owned()),
-        _ => Err("expected ATTRIBUTE==VALUE or ATTRIBUTE!=VALUE, for example node.labels.zone==east".to_owned()),
+        _ => Err(ValueError::Constraint),
     }
 }
 
 /// Parses a placement preference such as `spread=node.labels.zone`, and returns the attribute.
-pub fn parse_spread(text: &str) -> Result<String, String> {
+pub fn parse_spread(text: &str) -> Result<String, ValueError> {
     match text.split_once('=') {
         Some(("spread", attribute)) if !attribute.is_empty() => Ok(attribute.to_owned()),
-        Some((strategy, _)) if strategy != "spread" => {
-            Err(format!("unknown strategy {strategy:?}: only spread is supported"))
-        }
-        _ => Err("expected spread=ATTRIBUTE, for example spread=node.labels.zone".to_owned()),
+        Some((strategy, _)) if strategy != "spread" => Err(ValueError::UnknownStrategy(strategy.to_owned())),
+        _ => Err(ValueError::Spread),
     }
 }
 
-/// Returns Docker's JSON for a preference that spreads tasks over `attribute`.
-pub fn spread_json(attribute: &str) -> Value {
-    json!({ "Spread": { "SpreadDescriptor": attribute } })
+/// Parses an argument of `service scale`: `SERVICE=N`.
+pub fn parse_scale(text: &str) -> Result<(String, u64), ValueError> {
+    let (service, count) = text.split_once('=').filter(|(service, _)| !service.is_empty()).ok_or(ValueError::Scale)?;
+    Ok((service.to_owned(), count.parse().map_err(|_| ValueError::ScaleCount(count.to_owned()))?))
+}
+
+/// Accepts only the default isolation technology.
+pub fn parse_isolation(text: &str) -> Result<String, ValueError> {
+    if text == "default" { Ok(text.to_owned()) } else { Err(ValueError::WindowsOnly) }
 }
 
 /// Parses a failure ratio from 0 to 1.
-pub fn parse_ratio(text: &str) -> Result<f64, String> {
-    let invalid = || "expected a ratio from 0 to 1, for example 0.2".to_owned();
-    let ratio: f64 = text.parse().map_err(|_| invalid())?;
-    if (0.0..=1.0).contains(&ratio) { Ok(ratio) } else { Err(invalid()) }
+pub fn parse_ratio(text: &str) -> Result<f64, ValueError> {
+    text.parse().ok().filter(|ratio| (0.0..=1.0).contains(ratio)).ok_or(ValueError::Ratio)
 }
 
 #[cfg(test)]
@@ -182,8 +226,10 @@ mod tests {
         std::fs::write(&file, "\u{feff}# comment\n\nA=1\n  B=two words \nPEER_TEST_NOT_SET\n").unwrap();
         assert_eq!(read_env_file(&file).unwrap(), ["A=1", "B=two words "]);
         std::fs::write(&file, "A=1\nB C=2\n").unwrap();
-        assert!(read_env_file(&file).unwrap_err().ends_with("line 2: the variable name contains whitespace"));
-        assert!(read_env_file(&dir.path().join("none")).unwrap_err().contains("--env-file"));
+        assert!(
+            read_env_file(&file).unwrap_err().to_string().ends_with("line 2: the variable name contains whitespace")
+        );
+        assert!(matches!(read_env_file(&dir.path().join("none")), Err(EnvFileError::Read(_))));
     }
 
     #[test]
@@ -198,7 +244,7 @@ mod tests {
         assert!(parse_constraint("node.role==worker").is_ok() && parse_constraint("node.labels.x != y").is_ok());
         assert!(parse_constraint("node.role=worker").is_err() && parse_constraint("==x").is_err());
         assert_eq!(parse_spread("spread=node.labels.zone").unwrap(), "node.labels.zone");
-        assert!(parse_spread("binpack=x").unwrap_err().contains("only spread"));
+        assert!(parse_spread("binpack=x").unwrap_err().to_string().contains("only spread"));
         assert!(parse_ratio("0.25").is_ok() && parse_ratio("1.5").is_err() && parse_ratio("NaN").is_err());
     }
 }

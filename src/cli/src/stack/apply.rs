@@ -255,10 +255,12 @@ async fn pin_image(
         _ => {
             put(container, "Image", tagged.as_str());
             let stored = image::stored_auth(&tagged).ok().flatten();
-            if let Err(warning) = image::pin_digest(client, spec, stored.as_deref()).await {
+            let mut typed = serde_json::from_value(json!(spec)).unwrap_or_default();
+            if let Err(warning) = image::pin_digest(client, &mut typed, stored.as_deref()).await {
                 // Warn once per image rather than once per service.
-                console.note_once(&warning);
+                console.note_once(&warning.to_string());
             }
+            *spec = serde_json::from_value(json!(typed)).unwrap_or_default();
         }
     }
 }

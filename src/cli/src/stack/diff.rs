@@ -152,7 +152,8 @@ pub fn changes(old: &Value, new: &Value, networks: &BTreeMap<String, String>) ->
         (None, Some(new)) => format!("{}: -> {new}", difference.path),
         (Some(old), Some(new)) => format!("{}: {old} -> {new}", difference.path),
     };
-    differences(old, new, networks).into_iter().map(line).collect()
+    let typed = |spec: &Value| serde_json::from_value(spec.clone()).unwrap_or_default();
+    differences(&typed(old), &typed(new), networks).into_iter().map(line).collect()
 }
 
 #[cfg(test)]
