@@ -7,13 +7,12 @@
 //!
 //! The latency test measures `GET /services` with many services. If `PEER_DOCKER_SOCKET` is set, it
 //! also measures how long that Docker Engine takes to list as many containers, created from
-//! `PEER_DOCKER_IMAGE`. Use a release build: `cargo test --release --test api_load -- --nocapture`.
+//! `PEER_DOCKER_IMAGE`. Use a release build:
+//! `cargo nextest run --release --test integration --no-capture api_load`.
 
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Bytes, Incoming};
-use hyper::{Method, Request, Response};
-use hyper_util::rt::TokioIo;
-use peer_demo::DemoCluster;
+use crate::support::agent_process::{descriptors, resident_kib};
+use crate::support::cluster::start_cluster;
+use crate::support::{env_var, http, wait_until};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -23,10 +22,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::runtime::Handle;
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVICES: usize = 20;
 /// The number of clients of each kind, 200 in total.
 const READERS: usize = 120;
@@ -38,54 +36,12 @@ const LEAK_TOLERANCE: usize = 12;
 /// Allows for the records that the updates write and for memory that the allocator retains.
 const MAX_GROWTH_BYTES: usize = 384 * 1024 * 1024;
 
-fn env_var(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
 fn env_number(name: &str, default: usize) -> usize {
     env_var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
-/// Aborts the connection's task on drop, which simulates a client process that exits.
-struct ConnectionGuard(AbortHandle);
-
-impl Drop for ConnectionGuard {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
-/// Sends a request on a new connection, as the Docker CLI does.
-async fn send_request(
-    socket: &Path,
-    method: Method,
-    path: &str,
-    body: Option<Value>,
-) -> (Response<Incoming>, ConnectionGuard) {
-    let stream = UnixStream::connect(socket).await.unwrap();
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
-    let guard = ConnectionGuard(tokio::spawn(connection).abort_handle());
-    let request = Request::builder().method(method).uri(path).header("host", "docker");
-    let request = request.header("content-type", "application/json");
-    let bytes = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
-    (sender.send_request(request.body(Full::new(bytes)).unwrap()).await.unwrap(), guard)
-}
-
-async fn call(socket: &Path, method: Method, path: &str, body: Option<Value>) -> (u16, Value) {
-    let round_trip = async {
-        let (response, _guard) = send_request(socket, method.clone(), path, body).await;
-        let status = response.status().as_u16();
-        let bytes = response.into_body().collect().await.unwrap().to_bytes();
-        let value = if bytes.is_empty() { Value::Null } else { serde_json::from_slice(&bytes).unwrap() };
-        (status, value)
-    };
-    timeout(TIMEOUT, round_trip).await.unwrap_or_else(|_| panic!("{method} {path} timed out"))
-}
-
 async fn get(socket: &Path, path: &str) -> Value {
-    let (status, value) = call(socket, Method::GET, path, None).await;
-    assert_eq!(status, 200, "GET {path}: {value}");
-    value
+    http::get(path).send(socket).await.expect_json(200)
 }
 
 fn spec(name: &str, replicas: usize) -> Value {
@@ -96,8 +52,7 @@ fn spec(name: &str, replicas: usize) -> Value {
 }
 
 async fn create(socket: &Path, name: &str, replicas: usize) -> String {
-    let (status, response) = call(socket, Method::POST, "/services/create", Some(spec(name, replicas))).await;
-    assert_eq!(status, 201, "{response}");
+    let response = http::post("/services/create", &spec(name, replicas)).send(socket).await.expect_json(201);
     response["ID"].as_str().unwrap().to_owned()
 }
 
@@ -167,8 +122,8 @@ impl Load {
                 }
                 3 => assert_eq!(get(socket, "/nodes").await.as_array().unwrap().len(), self.sockets.len()),
                 _ => {
-                    let (status, response) = call(socket, Method::GET, "/services/none", None).await;
-                    assert_eq!((status, &response["message"]), (404, &json!("service none not found")));
+                    let response = http::get("/services/none").send(socket).await.expect_json(404);
+                    assert_eq!(response["message"], "service none not found");
                 }
             }
             self.counts.reads.fetch_add(1, Ordering::Relaxed);
@@ -190,8 +145,8 @@ impl Load {
             let path = format!("/services/{id}/update?version={version}");
             // The second attempt reuses the version, so it is always stale.
             for (attempt, may_succeed) in [(spec.clone(), true), (spec, false)] {
-                let (status, response) = call(socket, Method::POST, &path, Some(attempt)).await;
-                if status == 200 {
+                let response = http::post(&path, &attempt).send(socket).await;
+                if response.status == 200 {
                     assert!(may_succeed, "{id}: an update with a stale version was accepted");
                     let is_first = self.accepted.lock().unwrap().insert((service, version));
                     assert!(is_first, "{id}: two updates of version {version} were accepted");
@@ -200,8 +155,9 @@ impl Load {
                         get(socket, &format!("/services/{id}")).await["Version"]["Index"].as_u64().unwrap();
                     assert!(new_version > version, "a read after an accepted update must return a newer version");
                 } else {
-                    let message = response["message"].as_str().unwrap_or_default();
-                    assert!(message.contains("out of sequence"), "{status}: {response}");
+                    let error = response.json();
+                    let message = error["message"].as_str().unwrap_or_default();
+                    assert!(message.contains("out of sequence"), "{response:?}");
                     self.counts.stale.fetch_add(1, Ordering::Relaxed);
                 }
             }
@@ -211,16 +167,13 @@ impl Load {
     async fn follow(&self, n: usize) {
         while self.is_running() {
             let path = format!("/services/s{}/logs?follow=1&stdout=1&stderr=1&tail=5", n % SERVICES);
-            let (response, _guard) =
-                send_request(&self.sockets[n % self.sockets.len()], Method::GET, &path, None).await;
-            assert_eq!(response.status(), 200);
-            let mut body = response.into_body();
-            let first_frame = timeout(TIMEOUT, body.frame()).await.expect("timed out waiting for a log line");
-            let bytes = first_frame.unwrap().unwrap().into_data().unwrap();
+            let mut response = http::get(&path).stream(&self.sockets[n % self.sockets.len()]).await;
+            assert_eq!(response.status, 200);
+            let bytes = response.next_chunk().await.expect("the response should contain a log line");
             assert!(bytes[0] <= 3 && bytes[1..4] == [0, 0, 0], "expected a Docker stream frame: {bytes:?}");
             // Follow briefly, then drop the connection without a clean shutdown, as real clients
             // do.
-            let _ = timeout(Duration::from_millis(200), body.frame()).await;
+            let _ = timeout(Duration::from_millis(200), response.next_chunk()).await;
             self.counts.followed.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -258,33 +211,28 @@ struct Usage {
 }
 
 fn usage() -> Usage {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-    let kib: usize = line.trim().trim_end_matches(" kB").trim().parse().unwrap();
     Usage {
-        descriptors: std::fs::read_dir("/proc/self/fd").unwrap().count(),
+        descriptors: descriptors(std::process::id()),
         tasks: Handle::current().metrics().num_alive_tasks(),
-        bytes: kib * 1024,
+        bytes: resident_kib(std::process::id()) as usize * 1024,
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
-    let demo = DemoCluster::start(2).await.unwrap();
-    demo.wait_formed(2).await.unwrap();
+    let demo = start_cluster(2).await;
     let sockets: Vec<PathBuf> = (0..2).map(|n| demo.socket(n)).collect();
     let mut ids = Vec::new();
     for n in 0..SERVICES {
         ids.push(create(&sockets[0], &format!("s{n}"), 1).await);
     }
-    let deadline = Instant::now() + TIMEOUT;
     for socket in &sockets {
-        while !get(socket, "/services?status=true").await.as_array().is_some_and(|all| {
-            all.len() == SERVICES && all.iter().all(|service| service["ServiceStatus"]["RunningTasks"] == 1)
-        }) {
-            assert!(Instant::now() < deadline, "timed out waiting for both nodes to report all services as running");
-            sleep(Duration::from_millis(20)).await;
-        }
+        wait_until("the node reports all services as running", async || {
+            get(socket, "/services?status=true").await.as_array().is_some_and(|all| {
+                all.len() == SERVICES && all.iter().all(|service| service["ServiceStatus"]["RunningTasks"] == 1)
+            })
+        })
+        .await;
     }
     let before = usage();
     let duration = Duration::from_secs(env_number("PEER_LOAD_SECONDS", 10) as u64);
@@ -327,16 +275,13 @@ async fn api_with_200_clients_responds_correctly_and_leaks_nothing() {
     }
 
     // Aborted requests end when their timeouts expire, so poll until the resources are released.
-    let deadline = Instant::now() + TIMEOUT;
-    let after = loop {
+    let after = wait_until("the resources are released", async || {
         let current = usage();
-        if current.descriptors <= before.descriptors + LEAK_TOLERANCE && current.tasks <= before.tasks + LEAK_TOLERANCE
-        {
-            break current;
-        }
-        assert!(Instant::now() < deadline, "resources leaked: {before:?} before the load, {current:?} after it");
-        sleep(Duration::from_millis(50)).await;
-    };
+        let is_released = current.descriptors <= before.descriptors + LEAK_TOLERANCE
+            && current.tasks <= before.tasks + LEAK_TOLERANCE;
+        if is_released { Ok(current) } else { Err(format!("{before:?} before the load, {current:?} after it")) }
+    })
+    .await;
     println!("before {before:?}, peak {} MiB, after {after:?}", peak_bytes >> 20);
     let growth = peak_bytes.max(after.bytes).saturating_sub(before.bytes);
     assert!(growth < MAX_GROWTH_BYTES, "memory grew by {} MiB", growth >> 20);
@@ -350,13 +295,11 @@ async fn measure_latencies(socket: &Path, path: &str, entries: usize) -> Vec<Dur
     let mut latencies = Vec::new();
     for _ in 0..REQUESTS {
         let started_at = Instant::now();
-        let (response, _guard) = send_request(socket, Method::GET, path, None).await;
-        assert_eq!(response.status(), 200);
-        let bytes = response.into_body().collect().await.unwrap().to_bytes();
+        let response = http::get(path).send(socket).await;
+        assert_eq!(response.status, 200);
         latencies.push(started_at.elapsed());
         if latencies.len() == 1 {
-            let list: Vec<Value> = serde_json::from_slice(&bytes).unwrap();
-            assert_eq!(list.len(), entries, "GET {path}");
+            assert_eq!(response.json().as_array().unwrap().len(), entries, "GET {path}");
         }
     }
     latencies.sort();
@@ -370,8 +313,7 @@ fn percentile(latencies: &[Duration], percent: usize) -> Duration {
 #[tokio::test(flavor = "multi_thread")]
 async fn service_list_is_fast_with_many_services() {
     let count = env_number("PEER_LOAD_SERVICES", if cfg!(debug_assertions) { 100 } else { 1_000 });
-    let demo = DemoCluster::start(1).await.unwrap();
-    demo.wait_formed(1).await.unwrap();
+    let demo = start_cluster(1).await;
     let socket = demo.socket(0);
     let mut creations = JoinSet::new();
     for n in 0..count {
@@ -412,14 +354,13 @@ async fn measure_docker_latencies(socket: &Path, count: usize) -> Vec<Duration> 
     let spec = json!({ "Image": image, "Cmd": ["/x"], "Labels": { "peer.load": "1" } });
     let mut container_ids = Vec::new();
     for _ in 0..count {
-        let (status, response) = call(socket, Method::POST, "/containers/create", Some(spec.clone())).await;
-        assert_eq!(status, 201, "{response}");
+        let response = http::post("/containers/create", &spec).send(socket).await.expect_json(201);
         container_ids.push(response["Id"].as_str().unwrap().to_owned());
     }
     let path = "/containers/json?all=1&filters=%7B%22label%22%3A%5B%22peer.load%3D1%22%5D%7D";
     let latencies = measure_latencies(socket, path, count).await;
     for id in container_ids {
-        call(socket, Method::DELETE, &format!("/containers/{id}"), None).await;
+        http::request("DELETE", &format!("/containers/{id}"), None).send(socket).await;
     }
     latencies
 }

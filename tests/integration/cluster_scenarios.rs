@@ -3,6 +3,10 @@
 //! The agents use QUIC on loopback, real files, the routing mesh and the API. Only the engine is
 //! fake. Scenarios that need killed processes or a real Docker Engine run in the `netsim` lab.
 
+use crate::support::cluster::{describe, start_cluster, wait_for_core};
+use crate::support::http::{self, Connection};
+use crate::support::{free_port, wait_until};
+use anyhow::ensure;
 use peer_core::Core;
 use peer_core::io::{Request, RequestError, WriteReceipt};
 use peer_demo::DemoCluster;
@@ -12,7 +16,7 @@ use peer_model::node::{Availability, Liveness};
 use peer_model::rollout::{Rollout, RolloutState};
 use peer_model::task::TaskPhase;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,12 +24,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
-
-/// Returns a port that is currently free on the addresses of all demo nodes.
-fn free_port() -> u16 {
-    std::net::TcpListener::bind("0.0.0.0:0").unwrap().local_addr().unwrap().port()
-}
+/// The longest acceptable time for one request to a published port.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest acceptable time until a crash resets a connection, or until a removed agent exits.
+const REACTION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A demo cluster and the port that its test service publishes.
 struct TestCluster {
@@ -35,8 +37,7 @@ struct TestCluster {
 
 impl TestCluster {
     async fn start(nodes: usize) -> Self {
-        let demo = DemoCluster::start(nodes).await.unwrap();
-        demo.wait_formed(nodes).await.unwrap();
+        let demo = start_cluster(nodes).await;
         Self { demo, port: free_port() }
     }
 
@@ -73,54 +74,14 @@ impl TestCluster {
         self.demo.agent(node).unwrap().handle.query(query_fn).await.unwrap()
     }
 
-    /// Polls the node's core until the predicate holds. Panics after `WAIT_TIMEOUT`.
+    /// Waits until the node's core satisfies the predicate.
     async fn wait_until(
         &self,
         node: usize,
         description: &str,
-        predicate: impl Fn(&Core) -> bool + Send + Sync + Clone + 'static,
+        predicate: impl Fn(&Core) -> bool + Send + Clone + 'static,
     ) {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        loop {
-            let predicate = predicate.clone();
-            if self.query(node, move |core| predicate(core)).await {
-                return;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "timed out after {WAIT_TIMEOUT:?} waiting for: {description}\n{}",
-                self.dump_state(node).await
-            );
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    }
-
-    /// Formats the node's view of all nodes and tasks, for failure messages.
-    async fn dump_state(&self, node: usize) -> String {
-        self.query(node, |core| {
-            let names: BTreeMap<_, _> = core
-                .query()
-                .nodes()
-                .iter()
-                .map(|n| (n.id, n.description.as_ref().map(|f| f.hostname.clone())))
-                .collect();
-            let tasks = core.query().tasks().into_iter().map(|t| {
-                let status = t.status.map(|s| format!("{} attempt {} {}", s.phase.as_str(), s.attempt, s.error));
-                format!(
-                    "{:?} on {:?}: desired {} actual {status:?} {}",
-                    t.task.slot,
-                    t.task.node.map(|n| &names[&n]),
-                    t.task.desired.as_str(),
-                    t.task.message
-                )
-            });
-            let nodes =
-                core.query().nodes().into_iter().map(|n| {
-                    format!("{:?} {:?} leader {} voter {}", names[&n.id], n.liveness, n.is_leader, n.is_voter)
-                });
-            nodes.chain(tasks).collect::<Vec<_>>().join("\n")
-        })
-        .await
+        wait_for_core(self.demo.agent(node).unwrap(), description, predicate).await;
     }
 
     async fn wait_until_serving(&self, node: usize, image: &'static str, replicas: usize) {
@@ -184,7 +145,7 @@ impl TestCluster {
             tokio::spawn(async move {
                 let mut response_counts: BTreeMap<String, u32> = BTreeMap::new();
                 while !stop.load(Ordering::Relaxed) {
-                    let response = get(ip, port).await.unwrap_or_else(|error| format!("FAILED: {error}"));
+                    let response = get(ip, port).await.unwrap_or_else(|error| format!("FAILED: {error:#}"));
                     *response_counts.entry(response).or_default() += 1;
                 }
                 response_counts
@@ -214,25 +175,17 @@ impl Load {
 }
 
 /// Sends one request on a new connection. Returns "greeter 1" or "greeter 2".
-async fn get(ip: IpAddr, port: u16) -> Result<String, String> {
+async fn get(ip: IpAddr, port: u16) -> anyhow::Result<String> {
     let exchange = async {
-        let mut stream = TcpStream::connect((ip, port)).await?;
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: greeters\r\nConnection: close\r\n\r\n").await?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await?;
-        Ok::<_, std::io::Error>(response)
+        let mut connection = Connection::open(SocketAddr::new(ip, port)).await?;
+        let response = connection.send(http::get("/").header("connection", "close")).await?;
+        connection.closed().await?;
+        anyhow::Ok(response)
     };
-    let response = timeout(Duration::from_secs(10), exchange)
-        .await
-        .map_err(|_| "no response in 10 s")?
-        .map_err(|e| e.to_string())?;
-    let body = response.split_once("\r\n\r\n").map(|(_, body)| body).unwrap_or_default();
-    let words: Vec<&str> = body.split_whitespace().skip(2).take(2).collect();
-    if words.len() == 2 && response.starts_with("HTTP/1.1 200") {
-        Ok(words.join(" "))
-    } else {
-        Err(format!("unexpected response {response:?}"))
-    }
+    let response = timeout(REQUEST_TIMEOUT, exchange).await??;
+    let words: Vec<&str> = response.body.split_whitespace().skip(2).take(2).collect();
+    ensure!(response.status == 200 && words.len() == 2, "unexpected response {response:?}");
+    Ok(words.join(" "))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -243,8 +196,8 @@ async fn service_survives_scale_update_rollback_and_drain() {
     for node in 0..4 {
         cluster.wait_until_serving(node, "demo/greeter:1", 1).await;
         assert_eq!(
-            get(cluster.demo.configs[node].publish_on, cluster.port).await.as_deref(),
-            Ok("greeter 1"),
+            get(cluster.demo.configs[node].publish_on, cluster.port).await.unwrap(),
+            "greeter 1",
             "at node {node}"
         );
     }
@@ -291,11 +244,10 @@ async fn service_survives_scale_update_rollback_and_drain() {
         .await;
     cluster.set_availability(0, 1, Availability::Drain).await;
     cluster.set_availability(0, 2, Availability::Drain).await;
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while cluster.tasks_on(0, 3).await.len() < 5 {
-        assert!(Instant::now() < deadline, "all tasks should move to the last node\n{}", cluster.dump_state(0).await);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until("all tasks move to the last node", async || {
+        if cluster.tasks_on(0, 3).await.len() >= 5 { Ok(()) } else { Err(cluster.query(0, describe).await) }
+    })
+    .await;
     cluster.wait_until_serving(0, "demo/greeter:2", 5).await;
     let response_counts = load.finish().await;
     assert_eq!(response_counts.keys().map(String::as_str).collect::<Vec<_>>(), ["greeter 2"], "{response_counts:?}");
@@ -334,29 +286,12 @@ async fn unschedulable_update_reports_reason_and_stops_no_task() {
 }
 
 /// Sends requests on one connection until `stop` is set. Returns the number of responses.
-async fn run_keep_alive_client(ip: IpAddr, port: u16, stop: Arc<AtomicBool>) -> Result<usize, String> {
-    let to_message = |error: std::io::Error| error.to_string();
-    let mut stream = TcpStream::connect((ip, port)).await.map_err(to_message)?;
+async fn run_keep_alive_client(ip: IpAddr, port: u16, stop: Arc<AtomicBool>) -> anyhow::Result<usize> {
+    let mut connection = Connection::open(SocketAddr::new(ip, port)).await?;
     let mut response_count = 0;
     while !stop.load(Ordering::Relaxed) {
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: greeters\r\n\r\n").await.map_err(to_message)?;
-        let mut response = Vec::new();
-        // The body is a single line, so its newline ends the response.
-        while !response.windows(4).any(|window| window == b"\r\n\r\n")
-            || !response.ends_with(b"\n")
-            || response.ends_with(b"\r\n")
-        {
-            let read = timeout(Duration::from_secs(10), stream.read_buf(&mut response)).await;
-            if read.map_err(|_| "no response in 10 s")?.map_err(to_message)? == 0 {
-                return Err(format!(
-                    "connection closed after {response_count} responses: {:?}",
-                    String::from_utf8_lossy(&response)
-                ));
-            }
-        }
-        if !response.starts_with(b"HTTP/1.1 200") {
-            return Err(format!("unexpected response {:?}", String::from_utf8_lossy(&response)));
-        }
+        let response = timeout(REQUEST_TIMEOUT, connection.send(http::get("/"))).await??;
+        ensure!(response.status == 200, "unexpected response {response:?}");
         response_count += 1;
     }
     Ok(response_count)
@@ -442,10 +377,10 @@ async fn connection_is_reset_when_backend_node_crashes() {
     // request is left incomplete.
     client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     let mut buffer = [0; 1024];
-    assert!(timeout(WAIT_TIMEOUT, client.read(&mut buffer)).await.unwrap().unwrap() > 0);
+    assert!(timeout(REACTION_TIMEOUT, client.read(&mut buffer)).await.unwrap().unwrap() > 0);
     client.write_all(b"GET / HT").await.unwrap();
     cluster.demo.kill(victim).await;
-    let read_to_end = timeout(WAIT_TIMEOUT, async {
+    let read_to_end = timeout(REACTION_TIMEOUT, async {
         while client.read(&mut buffer).await? > 0 {}
         Ok::<_, std::io::Error>(())
     });
@@ -476,7 +411,7 @@ async fn crashed_node_tasks_are_rescheduled_and_rejoin_moves_no_task() {
     assert!(
         cluster.tasks_on(0, 2).await.is_empty(),
         "the old tasks of the node should be abandoned\n{}",
-        cluster.dump_state(0).await
+        cluster.query(0, describe).await
     );
     for (node, before) in tasks_before.iter().enumerate() {
         assert!(cluster.tasks_on(0, node).await.is_superset(before), "node {node} should keep its tasks");
@@ -516,7 +451,7 @@ async fn write_without_quorum_is_pending_and_applied_later() {
             view.and_then(|t| t.status).is_some_and(|s| s.attempt == 1 && s.phase == TaskPhase::Running)
         })
         .await;
-    assert_eq!(get(cluster.demo.configs[0].publish_on, cluster.port).await.as_deref(), Ok("greeter 1"));
+    assert_eq!(get(cluster.demo.configs[0].publish_on, cluster.port).await.unwrap(), "greeter 1");
     cluster.demo.restart(1).await.unwrap();
     cluster.demo.restart(2).await.unwrap();
     cluster.wait_until_serving(1, "demo/greeter:2", 3).await;
@@ -588,7 +523,7 @@ async fn graceful_restart_moves_no_task() {
             cluster.tasks_on(observer, node).await,
             before,
             "node {node}\n{}",
-            cluster.dump_state(observer).await
+            cluster.query(observer, describe).await
         );
         let restarted = cluster
             .query(observer, |core| {
@@ -615,7 +550,7 @@ async fn removed_node_stops_and_cannot_rejoin() {
     cluster.request(0, Request::RemoveNode { id: removed, force: true }).await.unwrap();
     let mut removed_agent = cluster.demo.agents[2].take().unwrap();
     let exit_reason =
-        timeout(WAIT_TIMEOUT, removed_agent.wait_for_exit()).await.expect("the removed agent should exit");
+        timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit()).await.expect("the removed agent should exit");
     assert_eq!(exit_reason, peer_agent::ExitReason::Removed);
     assert_eq!(cluster.demo.engine.containers(owner), [], "a removed node should remove its containers");
     cluster.wait_until_serving(0, "demo/greeter:1", 6).await;
@@ -629,7 +564,7 @@ async fn removed_node_stops_and_cannot_rejoin() {
     if cluster.demo.restart(2).await.is_ok() {
         let mut restarted_agent = cluster.demo.agents[2].take().unwrap();
         let exit_reason =
-            timeout(WAIT_TIMEOUT, restarted_agent.wait_for_exit()).await.expect("the rejected agent should exit");
+            timeout(REACTION_TIMEOUT, restarted_agent.wait_for_exit()).await.expect("the rejected agent should exit");
         assert_eq!(exit_reason, peer_agent::ExitReason::Removed);
     }
     assert_eq!(cluster.query(1, |core| core.query().nodes().len()).await, 2);
@@ -646,7 +581,7 @@ async fn two_node_cluster_survives_removal_of_only_voter() {
     let removed = cluster.demo.agent(voter).unwrap().node;
     cluster.request(survivor, Request::RemoveNode { id: removed, force: true }).await.unwrap();
     let mut removed_agent = cluster.demo.agents[voter].take().unwrap();
-    timeout(WAIT_TIMEOUT, removed_agent.wait_for_exit()).await.expect("the removed agent should exit");
+    timeout(REACTION_TIMEOUT, removed_agent.wait_for_exit()).await.expect("the removed agent should exit");
     // The remaining node becomes the leader, runs the service and accepts new writes.
     cluster.wait_until_serving(survivor, "demo/greeter:1", 2).await;
     cluster.update(survivor, id, "demo/greeter:2", 2).await;

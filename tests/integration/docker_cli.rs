@@ -1,38 +1,16 @@
 //! Tests of the unmodified Docker CLI against in-process agents with the built-in engine.
 //!
-//! They cover stacks, networks, secrets, configs, jobs and logs, through any node. If `docker` is
-//! not in `PATH`, each test prints `SKIPPED` and returns.
+//! They cover stacks, networks, secrets, configs, jobs and logs, through any node.
 
-use crate::support::cli::{CliHarness, WAIT_TIMEOUT};
+use crate::support::cli::{CliHarness, Output, RunningCommand};
+use crate::support::require_program;
 use peer_core::Core;
-use peer_core::view::TaskView;
-use std::time::Duration;
-use tokio::io::AsyncBufReadExt;
-use tokio::process::Command;
-use tokio::time::Instant;
 
 async fn start(nodes: usize) -> Option<CliHarness> {
-    if !Command::new("docker").arg("--version").output().await.is_ok_and(|output| output.status.success()) {
-        println!("SKIPPED: Docker CLI tests: docker is not in PATH");
+    if !require_program("docker") {
         return None;
     }
     Some(CliHarness::start("docker", nodes).await)
-}
-
-/// Repeats the command until it succeeds and its output satisfies the predicate. Use it to wait for
-/// a write to replicate to `node`.
-async fn wait_for_output(tools: &CliHarness, node: usize, args: &str, predicate: impl Fn(&str) -> bool) -> String {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        let output = tools.output(node, args).await;
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        if output.status.success() && predicate(&text) {
-            return text;
-        }
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        assert!(Instant::now() < deadline, "timed out; docker {args} still prints {text}{stderr}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 const STACK: &str = r"
@@ -84,7 +62,7 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
         assert!(contains(b"st_token") && !contains(b"hunter2") && !contains(b"aHVudGVyMg"), "node {index}");
     }
 
-    let services = wait_for_output(&tools, 1, "stack services st", |text| text.contains("3/3")).await;
+    let services = tools.wait_for_output(1, "stack services st", |text| text.contains("3/3")).await;
     assert!(services.contains("st_web") && services.contains("st_worker"), "{services}");
     assert!(tools.run(1, "stack ps st").await.contains("st_web.3"));
     assert!(tools.run(1, "stack ls").await.contains("st"));
@@ -98,16 +76,13 @@ async fn stack_deploy_update_and_remove_leave_no_objects() {
         &STACK.replace("demo/greeter:1\n    networks: [front]\n", "demo/greeter:2\n    networks: [front]\n"),
     );
     tools.run(2, "stack deploy --detach=false --resolve-image never -c compose.yml st").await;
-    let images = |tasks: &[TaskView]| -> Vec<String> {
-        tasks.iter().map(|t| t.spec.as_ref().unwrap().task.container.image.clone()).collect()
-    };
-    assert_eq!(images(&tools.wait_for_running("st_web", 3).await), ["demo/greeter:2"; 3]);
+    assert_eq!(tools.running_images("st_web", 3).await, ["demo/greeter:2"; 3]);
     tools.run(1, "service rollback st_web").await;
-    assert_eq!(images(&tools.wait_for_running("st_web", 3).await), ["demo/greeter:1"; 3]);
+    assert_eq!(tools.running_images("st_web", 3).await, ["demo/greeter:1"; 3]);
 
     tools.run(0, "stack rm st").await;
     for kind in ["service", "secret", "config", "network"] {
-        wait_for_output(&tools, 1, &format!("{kind} ls -q"), str::is_empty).await;
+        tools.wait_for_output(1, &format!("{kind} ls -q"), str::is_empty).await;
     }
     // The name of a removed secret can be reused with different content.
     tools.write_file("token", "another");
@@ -126,8 +101,8 @@ async fn job_completes_once_and_reruns_on_update() {
     let output = tools.run(1, "service create --mode global-job --name each demo/job:1").await;
     assert!(output.contains("job complete"), "{output}");
     let list_command = "service ls --format {{.Name}}|{{.Mode}}|{{.Replicas}}";
-    wait_for_output(&tools, 2, list_command, |text| text.contains("five|replicated job|0/2 (5/5 completed)")).await;
-    wait_for_output(&tools, 2, list_command, |text| text.contains("each|global job|0/0 (3/3 completed)")).await;
+    tools.wait_for_output(2, list_command, |text| text.contains("five|replicated job|0/2 (5/5 completed)")).await;
+    tools.wait_for_output(2, list_command, |text| text.contains("each|global job|0/0 (3/3 completed)")).await;
 
     let task_ids = async |service: &str| {
         let tasks =
@@ -195,33 +170,6 @@ async fn registry_auth_update_restarts_no_task() {
     tools.demo.shutdown().await;
 }
 
-/// Line-by-line reader of a running command's standard output.
-struct OutputLines {
-    lines: tokio::io::Lines<tokio::io::BufReader<tokio::process::ChildStdout>>,
-    _command: tokio::process::Child,
-}
-
-impl OutputLines {
-    fn spawn(mut command: Command) -> Self {
-        let mut child = command.stdout(std::process::Stdio::piped()).spawn().unwrap();
-        let lines = tokio::io::BufReader::new(child.stdout.take().unwrap()).lines();
-        Self { lines, _command: child }
-    }
-
-    async fn wait_for_line(&mut self, expected: &str) {
-        let read_lines = async {
-            while let Some(line) = self.lines.next_line().await.unwrap() {
-                println!("{line}");
-                if line.contains(expected) {
-                    return;
-                }
-            }
-            panic!("the logs ended before {expected:?}");
-        };
-        tokio::time::timeout(WAIT_TIMEOUT, read_lines).await.unwrap_or_else(|_| panic!("no {expected:?} in the logs"));
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn service_logs_merge_all_nodes_and_skip_down_node() {
     let Some(mut tools) = start(3).await else { return };
@@ -237,20 +185,19 @@ async fn service_logs_merge_all_nodes_and_skip_down_node() {
     assert_eq!(tools.run(1, "service logs --tail 0 web").await, "");
 
     // `--follow` shows the last lines of the old tasks and the first lines of the new ones.
-    let mut follower = OutputLines::spawn(tools.command("docker", 1, "service logs --follow web"));
+    let mut follower = RunningCommand::spawn(&mut tools.command(1, "service logs --follow web"));
     for _ in 0..3 {
-        follower.wait_for_line("greeter: listening on").await;
+        follower.wait_for_line("the start of a task", |line| line.contains("greeter: listening on")).await;
     }
     tools.run(0, "service update -q --image demo/greeter:2 web").await;
-    follower.wait_for_line("greeter: exits with 0").await;
-    follower.wait_for_line("greeter: listening on").await;
+    follower.wait_for_line("the exit of a task", |line| line.contains("greeter: exits with 0")).await;
+    follower.wait_for_line("the start of a task", |line| line.contains("greeter: listening on")).await;
     drop(follower);
 
     tools.demo.kill(2).await;
-    wait_for_output(&tools, 0, "node ls", |text| text.contains("Down")).await;
-    let output = tools.output(0, "service logs web").await;
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{stderr}");
+    tools.wait_for_output(0, "node ls", |text| text.contains("Down")).await;
+    let Output { code, stdout, stderr } = tools.try_run(0, "service logs web").await;
+    assert_eq!(code, Some(0), "{stderr}");
     assert!(stdout.contains("@node1") && stdout.contains("@node2"), "{stdout}");
     assert!(stderr.contains("@node3") && stderr.contains("are missing: the node is down"), "{stderr}");
     tools.demo.shutdown().await;
@@ -275,9 +222,9 @@ async fn secret_and_config_templates_are_rendered_per_task() {
     // task reports this error.
     let service = "--update-monitor 50ms --secret url --config source=app,target=/etc/app --env LEVEL=debug";
     tools.run(0, &format!("service create -d --name bare {service} demo/greeter:1")).await;
-    let task_errors =
-        wait_for_output(&tools, 1, "service ps --no-trunc --format {{.Error}} bare", |text| text.contains("template"))
-            .await;
+    let task_errors = tools
+        .wait_for_output(1, "service ps --no-trunc --format {{.Error}} bare", |text| text.contains("template"))
+        .await;
     assert!(task_errors.contains("the service has no secret with the target token"), "{task_errors}");
 
     tools.run(0, &format!("service create -q --name web --replicas 2 --secret token {service} demo/greeter:1")).await;

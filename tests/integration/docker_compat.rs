@@ -1,25 +1,14 @@
 //! Checks the Docker compatibility document against the Docker CLI in `PATH`.
 //!
 //! The document must list every flag of every swarm-mode command, and each example command in it
-//! must have the documented result. Without a Docker CLI, each test reports that it was skipped.
+//! must have the documented result.
 
-use peer_demo::DemoCluster;
+use crate::support::cli::{CliCommand, CliHarness, docker};
+use crate::support::require_program;
 use std::collections::{BTreeMap, BTreeSet};
-use std::process::Output;
-use std::time::Duration;
-use tokio::process::Command;
 
 const COMPAT_DOC: &str = include_str!("../../docs/compat.md");
-const TIMEOUT: Duration = Duration::from_secs(60);
 const STACK: &str = "services: {web: {image: 'demo/greeter:1', deploy: {update_config: {monitor: 100ms}}}}\n";
-
-async fn has_docker() -> bool {
-    let found = Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success());
-    if !found {
-        println!("SKIPPED: the compatibility tests need the docker CLI in PATH");
-    }
-    found
-}
 
 /// Returns the documented flags, keyed by command (for example "service create").
 fn documented_flags() -> BTreeMap<&'static str, BTreeSet<&'static str>> {
@@ -42,7 +31,7 @@ fn parse_flags(help: &str) -> BTreeSet<&str> {
 
 #[tokio::test]
 async fn every_swarm_command_flag_is_documented() {
-    if !has_docker().await {
+    if !require_program("docker") {
         return;
     }
     let documented = documented_flags();
@@ -73,8 +62,8 @@ async fn every_swarm_command_flag_is_documented() {
 }
 
 async fn help(command: &str) -> String {
-    let output = Command::new("docker").args(command.split(' ')).arg("--help").output().await.unwrap();
-    String::from_utf8(output.stdout).unwrap()
+    let dir = tempfile::tempdir().unwrap();
+    docker(dir.path()).words(command).arg("--help").run().await.stdout
 }
 
 /// Parses the table of example commands. Each row has the arguments, whether the command succeeds,
@@ -97,34 +86,25 @@ fn documented_examples() -> Vec<(&'static str, bool, &'static str)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn documented_examples_have_the_documented_result() {
-    if !has_docker().await {
+    if !require_program("docker") {
         return;
     }
     let rows = documented_examples();
     assert!(rows.len() > 50, "failed to parse the table: found only {} rows", rows.len());
-    let demo = DemoCluster::start(2).await.unwrap();
-    demo.wait_formed(2).await.unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("token"), "content").unwrap();
-    std::fs::write(dir.path().join("bad-template"), "{{.Service.Nmae}}").unwrap();
-    std::fs::write(dir.path().join("compose.yml"), STACK).unwrap();
+    let tools = CliHarness::start("docker", 2).await;
+    tools.write_file("token", "content");
+    tools.write_file("bad-template", "{{.Service.Nmae}}");
+    tools.write_file("compose.yml", STACK);
     let mut failures = Vec::new();
     for (args, should_succeed, expected_output) in rows {
-        let mut command = Command::new("docker");
-        command.env("DOCKER_CONFIG", dir.path()).env_remove("DOCKER_CONTEXT").env_remove("DOCKER_HOST");
-        command.current_dir(dir.path()).kill_on_drop(true);
-        command.arg("--host").arg(format!("unix://{}", demo.socket(0).display())).args(args.split(' '));
-        let result = tokio::time::timeout(TIMEOUT, command.output()).await;
-        let Output { status, stdout, stderr } = result.unwrap_or_else(|_| panic!("docker {args} timed out")).unwrap();
-        let text = format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-        println!("$ docker {args}\n{text}");
-        if status.success() != should_succeed || !text.contains(expected_output) {
+        let output = tools.try_run(0, args).await;
+        if output.success() != should_succeed || !output.text().contains(expected_output) {
             failures.push(format!(
-                "docker {args}: expected {}, {expected_output:?}; got {status}: {text}",
+                "docker {args}: expected {}, {expected_output:?}; got {output:?}",
                 if should_succeed { "success" } else { "failure" }
             ));
         }
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
-    demo.shutdown().await;
+    tools.demo.shutdown().await;
 }

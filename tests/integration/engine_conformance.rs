@@ -4,7 +4,7 @@
 //! The scenarios that the simulator's engine must also pass are in `tests/conformance/engine.rs`.
 //! This file runs them through the engine runner.
 //!
-//! The Docker tests need these variables, and report that they were skipped without them:
+//! The Docker tests have `docker` in their path. They need these variables:
 //!
 //! - `PEER_TEST_DOCKER_SOCK`: the path of the engine's socket. This process must be able to reach
 //!   the addresses of the engine's containers.
@@ -15,6 +15,7 @@
 
 use crate::conformance;
 use crate::conformance::engine::{Images, PORT, exit_code, health, healthcheck};
+use crate::support::{TIMEOUT, env_var, http, skip, wait_until};
 use futures_util::StreamExt;
 use peer_engine::{DemoEngine, DockerEngine, Engine, EngineHandle, spawn};
 use peer_model::engine::{
@@ -26,20 +27,17 @@ use peer_model::spec::{
     Resources, Ulimit,
 };
 use std::future::Future;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixListener, UnixStream};
+use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-
-/// Longer than any operation in these tests takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 type OutageSwitch = Box<dyn Fn(bool) -> Pin<Box<dyn Future<Output = ()> + Send>> + Send + Sync>;
 
@@ -83,14 +81,10 @@ fn demo() -> Option<EngineFixture<DemoEngine>> {
 }
 
 fn docker() -> Option<EngineFixture<DockerEngine>> {
-    let var = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let (Some(socket), Some(ok), Some(bad)) =
-        (var("PEER_TEST_DOCKER_SOCK"), var("PEER_TEST_IMAGE_OK"), var("PEER_TEST_IMAGE_BAD"))
+        (env_var("PEER_TEST_DOCKER_SOCK"), env_var("PEER_TEST_IMAGE_OK"), env_var("PEER_TEST_IMAGE_BAD"))
     else {
-        eprintln!(
-            "SKIPPED: the Docker half of the engine conformance suite needs PEER_TEST_DOCKER_SOCK, PEER_TEST_IMAGE_OK \
-             and PEER_TEST_IMAGE_BAD (see the top of tests/integration/engine_conformance.rs)"
-        );
+        skip("PEER_TEST_DOCKER_SOCK, PEER_TEST_IMAGE_OK or PEER_TEST_IMAGE_BAD is not set");
         return None;
     };
     let proxy = SocketProxy::new(socket.into());
@@ -274,24 +268,19 @@ impl<E: Engine> EngineFixture<E> {
 
     /// Polls the container list until the container's state satisfies `predicate`.
     async fn await_state(&self, plan: &ContainerPlan, predicate: impl Fn(&ContainerState) -> bool) -> ContainerState {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let state = self.state(plan).await;
-            if let Some(state) = state.as_ref().filter(|state| predicate(state)) {
-                return state.clone();
-            }
-            assert!(Instant::now() < deadline, "timed out waiting for the expected state; last state: {state:?}");
-            sleep(Duration::from_millis(20)).await;
-        }
+        wait_until("the expected container state", async || match self.state(plan).await {
+            Some(state) if predicate(&state) => Ok(state),
+            other => Err(format!("last state: {other:?}")),
+        })
+        .await
     }
 }
 
-async fn http_get(ip: std::net::IpAddr, port: u16) -> String {
-    let mut socket = TcpStream::connect((ip, port)).await.unwrap();
-    socket.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.unwrap();
-    let mut response = String::new();
-    socket.read_to_string(&mut response).await.unwrap();
-    response
+/// Returns the body of a greeter's successful response.
+async fn greeting(ip: IpAddr, port: u16) -> String {
+    let response = http::get("/").header("connection", "close").send(SocketAddr::new(ip, port)).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    response.body
 }
 
 async fn container_responds_at_its_address<E: Engine>(fixture: EngineFixture<E>) {
@@ -300,8 +289,8 @@ async fn container_responds_at_its_address<E: Engine>(fixture: EngineFixture<E>)
     fixture.create_and_start(&plan).await;
     fixture.probe(&plan, PORT, TIMEOUT).await.unwrap();
     let running = fixture.find(&plan).await.unwrap();
-    let response = http_get(running.address.expect("a running container has an address"), PORT).await;
-    assert!(response.starts_with("HTTP/1.1 200") && response.contains("Hello from greeter"), "{response}");
+    let response = greeting(running.address.expect("a running container has an address"), PORT).await;
+    assert!(response.contains("Hello from greeter"), "{response}");
     fixture.stop(&plan, None, TIMEOUT).await.unwrap();
     let Some(ContainerState::Exited { at, .. }) = fixture.state(&plan).await else {
         panic!("the container is still running")
@@ -443,7 +432,7 @@ async fn docker_accepts_spec_with_many_options() {
     };
     fixture.create_and_start(&plan).await;
     fixture.probe(&plan, PORT, TIMEOUT).await.unwrap();
-    assert!(http_get(std::net::Ipv4Addr::LOCALHOST.into(), free_port).await.contains("Hello"));
+    assert!(greeting(Ipv4Addr::LOCALHOST.into(), free_port).await.contains("Hello"));
     fixture.await_state(&plan, |state| health(state) == Some(Health::Healthy)).await;
 
     let port_conflict = ContainerPlan { name: format!("{}.taken", plan.name), attempt: 1, ..plan.clone() };
@@ -498,6 +487,6 @@ async fn demo_containers_outlive_their_agent() {
     agent.execute(fixture.owner, EngineOp::Create(Box::new(plan.clone()))).await.unwrap();
     agent.execute(fixture.owner, EngineOp::Start { name: plan.name.clone() }).await.unwrap();
     drop(agent);
-    let response = http_get(fixture.find(&plan).await.unwrap().address.unwrap(), PORT).await;
+    let response = greeting(fixture.find(&plan).await.unwrap().address.unwrap(), PORT).await;
     assert!(response.ends_with("Good morning from greeter 1 (task web.1 on node-1)\n"), "{response}");
 }

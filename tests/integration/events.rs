@@ -1,7 +1,10 @@
 //! Tests of cluster events: `GET /events` and `peer events` on real agents with the built-in
 //! engine, including events caused on other nodes.
 
-use crate::support::dashboard::{WAIT_TIMEOUT, deploy};
+use crate::support::cli::{CliCommand, peer};
+use crate::support::cluster::{deploy, start_cluster, wait_for_core};
+use crate::support::http::{self, ResponseStream};
+use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;
 use peer_core::view::StartTime;
 use peer_demo::DemoCluster;
@@ -9,39 +12,25 @@ use peer_model::node::Availability;
 use peer_model::record::Key;
 use serde_json::{Value, json};
 use std::path::Path;
-use std::process::Command;
-use std::time::{Duration, Instant, UNIX_EPOCH};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::net::UnixStream;
+use std::time::UNIX_EPOCH;
 use tokio::time::timeout;
 
 struct EventStream {
-    lines: Lines<BufReader<UnixStream>>,
+    response: ResponseStream,
     events: Vec<Value>,
 }
 
 impl EventStream {
+    /// Subscribes to events. The stream contains every event that occurs after this call returns.
     async fn open(socket: &Path, query: &str) -> Self {
-        let mut stream = UnixStream::connect(socket).await.unwrap();
-        let request = format!("GET /v1.47/events?{query} HTTP/1.1\r\nHost: peer\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut lines = BufReader::new(stream).lines();
-        // Skip the response headers. The stream contains every event that occurs after them.
-        while !timeout(WAIT_TIMEOUT, lines.next_line())
-            .await
-            .expect("response headers")
-            .unwrap()
-            .expect("response headers")
-            .is_empty()
-        {}
-        Self { lines, events: Vec::new() }
+        Self { response: http::get(&format!("/v1.47/events?{query}")).stream(socket).await, events: Vec::new() }
     }
 
     /// Reads events until one satisfies the predicate, and returns that event.
     async fn wait_for(&mut self, description: &str, predicate: impl Fn(&Value) -> bool) -> Value {
         let read_events = async {
             loop {
-                let line = self.lines.next_line().await.unwrap().expect("the stream should stay open");
+                let line = self.response.next_line().await.expect("the stream should stay open");
                 if let Ok(event) = serde_json::from_str::<Value>(&line)
                     && event.is_object()
                 {
@@ -52,7 +41,7 @@ impl EventStream {
                 }
             }
         };
-        match timeout(WAIT_TIMEOUT, read_events).await {
+        match timeout(TIMEOUT, read_events).await {
             Ok(event) => event,
             Err(_) => panic!("timed out waiting for {description}; received {:#?}", self.events),
         }
@@ -73,8 +62,7 @@ fn attribute_of<'a>(event: &'a Value, attribute: &str) -> &'a str {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_reports_node_service_task_and_rollout_events() {
-    let mut demo = DemoCluster::start(3).await.unwrap();
-    demo.wait_formed(3).await.unwrap();
+    let mut demo = start_cluster(3).await;
     // Subscribe on a node that handles none of the requests below.
     let mut stream = EventStream::open(&demo.socket(2), "filters=%7B%22scope%22%3A%5B%22swarm%22%5D%7D").await;
     let id = deploy(&demo, 2).await;
@@ -142,15 +130,10 @@ async fn stream_reports_node_service_task_and_rollout_events() {
     assert!(!stream.events.iter().any(|event| event.to_string().contains("SECRET")));
 
     // `peer events` returns the same events from the agent's history.
-    let host = format!("unix://{}", demo.socket(2).display());
-    let output = tokio::task::spawn_blocking(move || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_peer"));
-        command.args(["-H", &host, "events", "--since", "1h", "--until", "0s", "--filter", "service=greeters"]);
-        command.args(["--format", "{{.Type}} {{.Action}} {{.Actor.Attributes.name}}"]).output().unwrap()
-    });
-    let output = output.await.unwrap();
-    let text = String::from_utf8(output.stdout).unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let mut command = peer(demo.dir());
+    command.socket(&demo.socket(2)).words("events --since 1h --until 0s --filter service=greeters");
+    command.args(["--format", "{{.Type}} {{.Action}} {{.Actor.Attributes.name}}"]);
+    let text = command.run().await.expect_success();
     for line in ["service create greeters", "rollout completed greeters", "service remove greeters"] {
         assert!(text.lines().any(|actual| actual == line), "{line} is missing in\n{text}");
     }
@@ -160,8 +143,7 @@ async fn stream_reports_node_service_task_and_rollout_events() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn first_start_emits_lease_event_but_no_node_events() {
-    let demo = DemoCluster::start(1).await.unwrap();
-    demo.wait_formed(1).await.unwrap();
+    let demo = start_cluster(1).await;
     let mut stream = EventStream::open(&demo.socket(0), "since=0").await;
     let acquired = stream.wait_for("the lease", |event| is_event(event, "lease", "acquire")).await;
     assert_eq!(attribute_of(&acquired, "name"), "node1");
@@ -171,8 +153,7 @@ async fn first_start_emits_lease_event_but_no_node_events() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_node_emits_only_new_events() {
-    let mut demo = DemoCluster::start(2).await.unwrap();
-    demo.wait_formed(2).await.unwrap();
+    let mut demo = start_cluster(2).await;
     let mut stream = EventStream::open(&demo.socket(0), "since=1").await;
     let service_id = deploy(&demo, 1).await;
     let is_task_started =
@@ -199,11 +180,11 @@ async fn restarted_node_emits_only_new_events() {
     };
     assert_eq!(restarted_stream.count(is_stale), 0, "{:#?}", restarted_stream.events);
     // All nodes report the same lease start time, even if they were down when it was acquired.
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while leader_info(&demo, 1).await != leader_info(&demo, 0).await {
-        assert!(Instant::now() < deadline, "{:?} and {:?}", leader_info(&demo, 0).await, leader_info(&demo, 1).await);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until("both nodes report the same lease", async || {
+        let leases = (leader_info(&demo, 0).await, leader_info(&demo, 1).await);
+        if leases.0 == leases.1 { Ok(()) } else { Err(format!("{leases:?}")) }
+    })
+    .await;
     demo.shutdown().await;
 }
 
@@ -215,8 +196,7 @@ async fn leader_info(demo: &DemoCluster, index: usize) -> (Option<String>, Optio
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
-    let mut demo = DemoCluster::start(3).await.unwrap();
-    demo.wait_formed(3).await.unwrap();
+    let mut demo = start_cluster(3).await;
     let is_leader = async |index: usize| {
         demo.agent(index)
             .unwrap()
@@ -226,11 +206,7 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
             .unwrap()
     };
     // Wait for three voters. If the only voter crashes, no other node can acquire the lease.
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while demo.agent(1).unwrap().handle.query(|core| core.query().cluster().voters.len()).await.unwrap() < 3 {
-        assert!(Instant::now() < deadline, "timed out waiting for three voters");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_for_core(demo.agent(1).unwrap(), "three voters", |core| core.query().cluster().voters.len() >= 3).await;
     let mut leader = 0;
     while !is_leader(leader).await {
         leader = (leader + 1) % 3;
@@ -251,20 +227,13 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
         let now = UNIX_EPOCH.elapsed().unwrap().as_millis();
         stamp.await.unwrap().is_some_and(|stamp| stamp.author != old_leader_id && u128::from(stamp.hlc.wall().0) < now)
     };
-    while !leader_has_changed().await {
-        assert!(Instant::now() < deadline, "timed out waiting for the new leader's first record");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    wait_until("the new leader's first record", leader_has_changed).await;
     demo.restart(leader).await.unwrap();
-    while leader_info(&demo, leader).await.0 != leader_info(&demo, other).await.0 {
-        assert!(
-            Instant::now() < deadline,
-            "{:?}, not {:?}",
-            leader_info(&demo, leader).await,
-            leader_info(&demo, other).await
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until("both nodes report the same leader", async || {
+        let leaders = (leader_info(&demo, leader).await.0, leader_info(&demo, other).await.0);
+        if leaders.0 == leaders.1 { Ok(()) } else { Err(format!("{leaders:?}")) }
+    })
+    .await;
     let (restarted_since, other_since) =
         (leader_info(&demo, leader).await.1.unwrap(), leader_info(&demo, other).await.1.unwrap());
     assert!(
@@ -301,8 +270,7 @@ async fn lease_events_skip_missed_leader_change_and_report_quorum_loss() {
 /// cause before the effect.
 #[tokio::test(flavor = "multi_thread")]
 async fn task_failure_event_precedes_rollout_pause_event() {
-    let demo = DemoCluster::start(1).await.unwrap();
-    demo.wait_formed(1).await.unwrap();
+    let demo = start_cluster(1).await;
     let id = deploy(&demo, 2).await.parse().unwrap();
     let service = demo.agent(0).unwrap().handle.query(move |core| core.query().service(id)).await.unwrap().unwrap();
     let mut stream = EventStream::open(&demo.socket(0), "").await;

@@ -3,67 +3,32 @@
 //! A change must be traceable from the API request to the container on the other node, and no log
 //! line may contain a secret.
 
+use crate::support::agent_process::AgentProcess;
+use crate::support::{free_port, http, wait_until};
 use serde_json::{Value, json};
 use std::fs::File;
-use std::io::{Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const ENV_SECRET: &str = "hunter2-of-the-environment";
 const REGISTRY_AUTH: &str = "bG9naW4tb2YtdGhlLXJlZ2lzdHJ5LWh1bnRlcjI=";
 /// Base64 of "content-of-a-secret-hunter2".
 const SECRET_BASE64: &str = "Y29udGVudC1vZi1hLXNlY3JldC1odW50ZXIy";
 
+/// An agent process and its log file.
 struct Agent {
-    child: Child,
-    socket: PathBuf,
+    process: AgentProcess,
     log: PathBuf,
 }
 
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
 impl Agent {
-    fn start(dir: &Path, number: u8, join: Option<(&str, &str)>) -> Self {
-        let (socket, log) = (dir.join(format!("{number}.sock")), dir.join(format!("{number}.log")));
-        let ip = format!("127.0.0.{number}");
-        let udp = std::net::UdpSocket::bind((ip.as_str(), 0)).unwrap().local_addr().unwrap();
-        let dashboard_addr = std::net::TcpListener::bind((ip.as_str(), 0)).unwrap().local_addr().unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_peer"));
-        command.args(["start", "--engine", "demo", "--log-format", "json", "--log-level", "trace"]);
-        command.args(["--hostname", &format!("node{number}"), "--publish-addr", &ip]);
-        command.args(["--listen-addr", &udp.to_string(), "--advertise-addr", &udp.to_string()]);
-        command.args(["--dashboard", &dashboard_addr.to_string()]).arg("--socket").arg(&socket);
-        command.arg("--data-dir").arg(dir.join(format!("data{number}")));
+    async fn start(dir: &Path, number: usize, join: Option<(&str, &str)>) -> Self {
+        let log = dir.join(format!("{number}.log"));
+        let args = format!("--log-format json --log-level trace --dashboard 127.0.0.1:{}", free_port());
+        let mut command = AgentProcess::command(dir, number, &args);
         if let Some((host, token)) = join {
             command.args(["--join", host]).env("PEER_TOKEN", token);
         }
-        let child = command.stdout(Stdio::null()).stderr(File::create(&log).unwrap()).spawn().unwrap();
-        let agent = Self { child, socket, log };
-        wait_until("the agent's socket accepts connections", || UnixStream::connect(&agent.socket).is_ok());
-        agent
-    }
-
-    fn call(&self, method: &str, path: &str, extra_headers: &str, body: Option<&Value>) -> Value {
-        let mut stream = UnixStream::connect(&self.socket).unwrap();
-        let body = body.map(Value::to_string).unwrap_or_default();
-        let head = format!(
-            "{method} {path} HTTP/1.1\r\nHost: peer\r\nConnection: close\r\n{extra_headers}Content-Type: application/json\r\nContent-Length: {}\r\n\r\n",
-            body.len()
-        );
-        stream.write_all(format!("{head}{body}").as_bytes()).unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        let (head, body) = response.split_once("\r\n\r\n").unwrap();
-        assert!(head.starts_with("HTTP/1.1 2"), "{method} {path}: {response}");
-        serde_json::from_str(body.trim()).unwrap_or(Value::Null)
+        Self { process: AgentProcess::spawn(command.stderr(File::create(&log).unwrap()), dir, number).await, log }
     }
 
     fn lines(&self) -> Vec<Value> {
@@ -74,24 +39,15 @@ impl Agent {
     }
 }
 
-fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
-}
-
-#[test]
-fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
+#[tokio::test]
+async fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
     let dir = tempfile::tempdir().unwrap();
-    let first = Agent::start(dir.path(), 1, None);
-    let token = first.call("GET", "/peer/token", "", None)["Token"].as_str().unwrap().to_owned();
-    let join_addr = first.call("GET", "/peer/status", "", None)["Node"]["Addr"].as_str().unwrap().to_owned();
-    let second = Agent::start(dir.path(), 2, Some((&join_addr, &token)));
-    wait_until("both nodes are ready", || first.call("GET", "/peer/status", "", None)["Nodes"]["Ready"] == 2);
+    let first = Agent::start(dir.path(), 1, None).await;
+    let (socket, token) = (&first.process.socket, first.process.join_token().await);
+    let second = Agent::start(dir.path(), 2, Some((&first.process.join_addr().await, &token))).await;
+    first.process.wait_for_ready_nodes(2).await;
     let secret = json!({"Name": "s", "Data": SECRET_BASE64});
-    let secret = first.call("POST", "/secrets/create", "", Some(&secret))["ID"].as_str().unwrap().to_owned();
+    let secret = http::post("/secrets/create", &secret).send(socket).await.expect_json(201)["ID"].take();
     let spec = json!({
         "Name": "web",
         "TaskTemplate": {"ContainerSpec": {
@@ -100,9 +56,9 @@ fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
         }},
         "Mode": {"Replicated": {"Replicas": 2}},
     });
-    let headers = format!("X-Registry-Auth: {REGISTRY_AUTH}\r\nX-Request-Id: deploy-17\r\n");
-    first.call("POST", "/services/create", &headers, Some(&spec));
-    let history = first.call("GET", "/peer/services/web/history", "", None);
+    let create = http::post("/services/create", &spec).header("x-registry-auth", REGISTRY_AUTH);
+    create.header("x-request-id", "deploy-17").send(socket).await.expect_json(201);
+    let history = first.process.get("/peer/services/web/history").await;
     let change = history[0]["Change"].as_str().unwrap().to_owned();
     let find_change_line = |agent: &Agent, message: &str| {
         agent.lines().into_iter().find(|line| line["message"] == message && line["change"] == change.as_str())
@@ -113,8 +69,8 @@ fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
             .iter()
             .any(|line| line["message"] == "task" && line["change"] == change.as_str() && line["phase"] == "running")
     };
-    wait_until("the first node's task runs", || has_running_task(&first));
-    wait_until("the second node's task runs", || has_running_task(&second));
+    wait_until("the first node's task runs", async || has_running_task(&first)).await;
+    wait_until("the second node's task runs", async || has_running_task(&second)).await;
     // Every log line of the request carries the client's request id. Once the change is accepted,
     // the lines also carry the change id, which is the same on every node.
     let accepted = find_change_line(&first, "change accepted").expect("a log line for the accepted change");
@@ -138,9 +94,8 @@ fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
     let spans = started.expect("a log line for the engine call")["spans"].clone();
     assert_eq!((&spans[0]["name"], &spans[0]["change"]), (&json!("engine"), &json!(change)));
 
-    let rotated = first.call("POST", "/peer/token/rotate", "", None)["Token"].as_str().unwrap().to_owned();
-    let dashboard_link = first.call("GET", "/peer/dashboard", "", None)["Link"].as_str().unwrap().to_owned();
-    let dashboard_token = dashboard_link.split("token=").nth(1).unwrap().to_owned();
+    let rotated = http::request("POST", "/peer/token/rotate", None).send(socket).await.expect_json(200);
+    let dashboard_token = first.process.dashboard_token().await;
     let key = std::fs::read_to_string(dir.path().join("data1/ca-key.pem")).unwrap();
     let key = key.lines().nth(1).unwrap().to_owned();
     let token_secret = |token: &str| token.rsplit('-').next().unwrap().to_owned();
@@ -150,7 +105,7 @@ fn logs_trace_a_change_across_nodes_and_contain_no_secrets() {
         SECRET_BASE64.to_owned(),
         "content-of-a-secret-hunter2".to_owned(),
         token_secret(&token),
-        token_secret(&rotated),
+        token_secret(rotated["Token"].as_str().unwrap()),
         dashboard_token,
         key,
     ];

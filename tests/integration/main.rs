@@ -1,4 +1,10 @@
 //! Integration tests of `peer`: real agents, sockets and files, and the real binary.
+//!
+//! Run them with `cargo nextest run --test integration`. Some tests measure their own process, so
+//! plain `cargo test` needs `--test-threads 1`.
+//!
+//! Some tests need root, `docker`, `tmux`, `chromedriver`, `promtool` or axe-core. Without them
+//! they print `SKIPPED` and pass, unless the environment variable `CI` is set.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the tests use real clocks and I/O")]
 
 #[path = "../conformance/mod.rs"]

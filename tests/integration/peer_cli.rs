@@ -3,31 +3,23 @@
 //!
 //! If the Docker CLI is installed, the tests also compare the output with Docker's.
 
-use crate::support::cli::{CliHarness, WAIT_TIMEOUT};
+use crate::support::cli::{CliCommand, CliHarness, Output, PEER, command, docker};
+use crate::support::{require_program, wait_until};
 use peer_core::view::TaskView;
-use std::time::Duration;
-use tokio::time::Instant;
 
 async fn start(nodes: usize) -> CliHarness {
-    CliHarness::start(env!("CARGO_BIN_EXE_peer"), nodes).await
+    CliHarness::start(PEER, nodes).await
 }
 
-/// Asserts that `peer` and `docker` print the same output. Skipped if `docker` is missing.
-async fn assert_matches_docker(tools: &CliHarness, args: &str) {
-    let Ok(output) = tools.command("docker", 0, args).output().await else {
-        return println!("SKIPPED: comparison of peer {args} with Docker: docker is not in PATH");
-    };
-    assert_eq!(tools.run(0, args).await, String::from_utf8_lossy(&output.stdout), "{args}");
-}
-
-/// Like `assert_matches_docker`, but with a `--format` value that may contain spaces.
-async fn assert_format_matches_docker(tools: &CliHarness, command: &str, format: &str) {
-    let Ok(output) = tools.command("docker", 0, command).args(["--format", format]).output().await else { return };
-    let peer_output =
-        tools.command(env!("CARGO_BIN_EXE_peer"), 0, command).args(["--format", format]).output().await.unwrap();
-    let (peer_output, docker_output) =
-        (String::from_utf8_lossy(&peer_output.stdout), String::from_utf8_lossy(&output.stdout));
-    assert_eq!(peer_output, docker_output, "{command} --format {format:?}");
+/// Asserts that `peer` and `docker` print the same output, optionally with a `--format` value.
+async fn assert_matches_docker(tools: &CliHarness, args: &str, format: Option<&str>) {
+    if !require_program("docker") {
+        return;
+    }
+    let format_args: Vec<&str> = format.into_iter().flat_map(|format| ["--format", format]).collect();
+    let expected = docker(tools.dir.path()).socket(&tools.demo.socket(0)).words(args).args(&format_args).run().await;
+    let actual = tools.command(0, args).args(&format_args).run().await.expect_success();
+    assert_eq!(actual, expected.stdout, "{args} {format_args:?}");
 }
 
 /// Returns the content of the file `target` in each running task of the service.
@@ -57,9 +49,9 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
         "secret ls --filter name=to -q",
         "config ls --format {{.Name}}",
     ] {
-        assert_matches_docker(&tools, args).await;
+        assert_matches_docker(&tools, args, None).await;
     }
-    for (command, format) in [
+    for (args, format) in [
         ("secret ls", r"table {{.ID}}\t{{.Name}}"),
         ("config ls", r"table {{.Name}}\t{{.ID}}"),
         ("service ls", r"table {{.Name}}\t{{.Mode}}\t{{.Replicas}}"),
@@ -74,7 +66,7 @@ async fn secrets_and_configs_match_docker_output_and_support_update() {
             r#"{{range $k, $v := .Spec.Labels}}{{$k}}={{$v}} {{end}}{{.Spec.Labels}} {{index .Spec.Labels "no"}}"#,
         ),
     ] {
-        assert_format_matches_docker(&tools, command, format).await;
+        assert_matches_docker(&tools, args, Some(format)).await;
     }
     assert!(tools.run_failing(0, "secret inspect nothing").await.contains("no such secret: nothing"));
 
@@ -173,12 +165,6 @@ secrets: {token: {file: ./token}}
 configs: {motd: {file: ./motd}}
 ";
 
-impl CliHarness {
-    fn images(tasks: &[TaskView]) -> Vec<String> {
-        tasks.iter().map(|t| t.spec.as_ref().unwrap().task.container.image.clone()).collect()
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn stack_supports_deploy_diff_rollback_and_remove() {
     let tools = start(2).await;
@@ -190,8 +176,8 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         tools.run(1, "stack diff -c compose.yml st").await,
         "+ network st_front\n+ network st_default\n+ secret st_token\n+ config st_motd\n+ service st_worker\n+ service st_web\n"
     );
-    let (success, stdout, stderr) = tools.try_run(0, deploy).await;
-    assert!(success && stderr.contains("services.worker.build: not supported"), "{stderr}");
+    let Output { code, stdout, stderr } = tools.try_run(0, deploy).await;
+    assert!(code == Some(0) && stderr.contains("services.worker.build: not supported"), "{stderr}");
     let network_warnings = stderr.matches("names resolve only between containers of one node").count();
     assert_eq!(network_warnings, 1, "the warning should be printed once for all networks: {stderr}");
     let position = |needle: &str| stdout.find(needle).unwrap_or_else(|| panic!("no {needle:?} in {stdout}"));
@@ -203,7 +189,7 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     assert_eq!(file_contents(&tools, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
     assert_eq!(file_contents(&tools, "st_web", 2, "/etc/motd").await, ["hello", "hello"]);
     for args in ["stack ls", "stack services st", "stack services -q st"] {
-        assert_matches_docker(&tools, args).await;
+        assert_matches_docker(&tools, args, None).await;
     }
     assert!(tools.run(1, "stack ps st").await.contains("st_web.2"));
     assert!(tools.run_failing(1, "stack ps other").await.contains("no such stack: other"));
@@ -211,10 +197,10 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     // Deploying the same file again replaces no task, and the diff is empty.
     let ids = |tasks: Vec<TaskView>| tasks.iter().map(|t| t.task.id).collect::<Vec<_>>();
     let before = ids(tools.wait_for_running("st_web", 2).await);
-    let (success, stdout, stderr) = tools.try_run(1, "stack diff --exit-code -c compose.yml st").await;
+    let Output { code, stdout, stderr } = tools.try_run(1, "stack diff --exit-code -c compose.yml st").await;
     assert_eq!(
-        (success, stdout.as_str(), stderr.as_str()),
-        (true, "", NO_CHANGES),
+        (code, stdout.as_str(), stderr.as_str()),
+        (Some(0), "", NO_CHANGES),
         "an empty diff should write only to stderr"
     );
     let output = tools.run(1, deploy).await;
@@ -225,8 +211,8 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     let workers = ids(tools.wait_for_running("st_worker", 2).await);
     tools.write_file("compose.yml", &STACK.replace(":-1}", ":-2}"));
     tools.write_file("token", "two");
-    let (success, diff, _) = tools.try_run(0, "stack diff --exit-code -c compose.yml st").await;
-    assert!(!success, "{diff}");
+    let Output { code, stdout: diff, .. } = tools.try_run(0, "stack diff --exit-code -c compose.yml st").await;
+    assert!(code != Some(0), "{diff}");
     assert!(
         diff.starts_with("~ secret st_token: content changed; replaces the tasks of st_web\n~ service st_web\n"),
         "{diff}"
@@ -236,10 +222,10 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
         "{diff}"
     );
     tools.run(1, deploy).await;
-    assert_eq!(CliHarness::images(&tools.wait_for_running("st_web", 2).await), ["demo/greeter:2"; 2]);
+    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:2"; 2]);
     assert_eq!(file_contents(&tools, "st_web", 2, "/run/secrets/token").await, ["two", "two"]);
     tools.run(0, "stack rollback st").await;
-    assert_eq!(CliHarness::images(&tools.wait_for_running("st_web", 2).await), ["demo/greeter:1"; 2]);
+    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
     assert_eq!(file_contents(&tools, "st_web", 2, "/run/secrets/token").await, ["one", "one"]);
     assert_eq!(
         ids(tools.wait_for_running("st_worker", 2).await),
@@ -252,31 +238,31 @@ async fn stack_supports_deploy_diff_rollback_and_remove() {
     let paused = tools.run_failing(0, "stack deploy --resolve-image never -c bad.yml st").await;
     assert!(paused.contains("service update paused") && paused.contains("hint: see why"), "{paused}");
     tools.run(1, "stack rollback -q st").await;
-    assert_eq!(CliHarness::images(&tools.wait_for_running("st_web", 2).await), ["demo/greeter:1"; 2]);
+    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
     // A second rollback does not return to the failed revision.
-    let (success, stdout, stderr) = tools.try_run(1, "stack rollback -q st").await;
-    assert_eq!((success, stdout.as_str()), (true, ""));
+    let Output { code, stdout, stderr } = tools.try_run(1, "stack rollback -q st").await;
+    assert_eq!((code, stdout.as_str()), (Some(0), ""));
     assert!(stderr.starts_with("service st_web was already rolled back: skipped; "), "{stderr}");
-    assert_eq!(CliHarness::images(&tools.wait_for_running("st_web", 2).await), ["demo/greeter:1"; 2]);
+    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
 
     // With `--rollback-on-failure`, the deploy rolls back only what it changed.
-    let (success, stdout, stderr) =
+    let Output { code, stdout, stderr } =
         tools.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c bad.yml st").await;
     assert!(
-        !success && stderr.contains("error: service update paused") && stderr.contains(" (non-zero exit ("),
+        code != Some(0) && stderr.contains("error: service update paused") && stderr.contains(" (non-zero exit ("),
         "{stderr}"
     );
     assert!(stdout.contains("Updating service st_web\nRolling back service st_web\n"), "{stdout}");
-    assert_eq!(CliHarness::images(&tools.wait_for_running("st_web", 2).await), ["demo/greeter:1"; 2]);
+    assert_eq!(tools.running_images("st_web", 2).await, ["demo/greeter:1"; 2]);
     tools
         .write_file("typo.yml", &STACK.replace("deploy: {mode", "deploy: {placement: {constraints: [nonsense]}, mode"));
-    let (success, stdout, _) =
+    let Output { code, stdout, .. } =
         tools.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml st").await;
     assert!(
-        !success && !stdout.contains("Rolling back"),
+        code != Some(0) && !stdout.contains("Rolling back"),
         "a deploy that changed nothing should not roll back: {stdout}"
     );
-    let (_, _, stderr) =
+    let Output { stderr, .. } =
         tools.try_run(0, "stack deploy -q --rollback-on-failure --resolve-image never -c typo.yml other").await;
     assert!(stderr.contains("the stack has no services") && stderr.contains("peer stack rm other"), "{stderr}");
     let removal_output = tools.run(0, "stack rm other").await;
@@ -365,18 +351,14 @@ async fn tasks_on_down_node_are_not_counted_and_show_reason() {
     let lost = tools.wait_for_running("web", 6).await.iter().filter(|t| t.task.node == Some(third_node)).count();
     assert!(lost > 0);
     tools.demo.kill(2).await;
-    let deadline = Instant::now() + WAIT_TIMEOUT;
     let down_suffix = format!(", {lost} on nodes that are down");
-    loop {
+    wait_until("the lost tasks are replaced", async || {
         let status = tools.run(0, "status").await;
         // As soon as the node is reported as down, its tasks must not count as running.
-        if status.contains(&down_suffix) && status.contains("6 running") {
-            break;
-        }
         assert!(!status.contains("2 ready, 1 down") || status.contains(&down_suffix), "{status}");
-        assert!(Instant::now() < deadline, "{status}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+        if status.contains(&down_suffix) && status.contains("6 running") { Ok(()) } else { Err(status) }
+    })
+    .await;
     let tasks = tools.run(1, "service ps --format {{.Node}}|{{.DesiredState}}|{{.Error}} web").await;
     let node3_tasks: Vec<&str> = tasks.lines().filter(|line| line.starts_with("node3|")).collect();
     assert_eq!(node3_tasks, vec!["node3|Shutdown|\"node node3 is down\""; lost], "{tasks}");
@@ -392,14 +374,14 @@ async fn completions(tools: &CliHarness, node: usize, typed: &str) -> Vec<String
         COMP_CWORD=$((${#COMP_WORDS[@]} - 1)) COMP_TYPE=9
         _clap_complete_peer peer "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"
         printf '%s\n' "${COMPREPLY[@]}""#;
-    let binaries = std::path::Path::new(env!("CARGO_BIN_EXE_peer")).parent().unwrap().display();
-    let mut shell = tokio::process::Command::new("bash");
-    shell.args(["-c", COMPLETION_SCRIPT, "bash", typed]).current_dir(tools.dir.path());
+    let binaries = std::path::Path::new(PEER).parent().unwrap().display();
+    let mut shell = command("bash", tools.dir.path());
+    shell.args(["-c", COMPLETION_SCRIPT, "bash", typed]);
     shell.env("PATH", format!("{binaries}:{}", std::env::var("PATH").unwrap()));
     shell.env("PEER_HOST", format!("unix://{}", tools.demo.socket(node).display()));
-    let output = shell.output().await.unwrap();
-    assert!(output.stderr.is_empty(), "{typed}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
+    let output = shell.run().await;
+    assert!(output.stderr.is_empty(), "{typed}: {}", output.stderr);
+    output.stdout.lines().map(str::to_owned).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

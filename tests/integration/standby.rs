@@ -1,18 +1,16 @@
 //! Tests of `peer start --standby` with the Docker CLI.
 //!
 //! A standby agent belongs to no cluster. It joins and leaves clusters through requests on its
-//! socket. Without a Docker CLI in `PATH`, the test reports that it was skipped.
+//! socket.
 
+use crate::support::cli::{CliCommand, docker, wait_for_output};
+use crate::support::{TIMEOUT, require_program, wait_until};
 use peer_agent::{AgentConfig, ExitReason};
 use peer_demo::config;
 use std::path::Path;
-use std::time::Duration;
 use tokio::process::Command;
 use tokio::task::JoinHandle;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Node {
     config: AgentConfig,
@@ -33,13 +31,12 @@ impl Node {
     async fn start(config: AgentConfig) -> Self {
         let stop = CancellationToken::new();
         let task = tokio::spawn(peer_agent::run(config.clone(), stop.clone().cancelled_owned()));
-        let node = Self { config, stop, task };
-        let deadline = Instant::now() + TIMEOUT;
-        while !node.docker("info").await.0 {
-            assert!(!node.task.is_finished(), "the agent exited: {:?}", node.task.await);
-            assert!(Instant::now() < deadline, "the agent does not respond");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let mut node = Self { config, stop, task };
+        wait_until("the agent responds", async || {
+            assert!(!node.task.is_finished(), "the agent exited: {:?}", (&mut node.task).await);
+            node.docker("info").run().await.success()
+        })
+        .await;
         node
     }
 
@@ -51,42 +48,18 @@ impl Node {
         self.config
     }
 
-    async fn docker(&self, args: &str) -> (bool, String) {
-        let mut command = Command::new("docker");
-        command.env("DOCKER_CONFIG", self.config.data_dir.join("cli")).env_remove("DOCKER_CONTEXT");
-        command.env_remove("DOCKER_HOST").kill_on_drop(true);
-        command.arg("--host").arg(format!("unix://{}", self.config.socket.display())).args(args.split(' '));
-        let result = tokio::time::timeout(TIMEOUT, command.output()).await;
-        let output = result.unwrap_or_else(|_| panic!("docker {args} timed out")).unwrap();
-        let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        println!("{}$ docker {args}\n{text}", self.config.hostname);
-        (output.status.success(), text)
+    fn docker(&self, args: &str) -> Command {
+        let mut command = docker(self.config.data_dir.parent().unwrap());
+        command.socket(&self.config.socket).words(args);
+        command
     }
 
     async fn expect_success(&self, args: &str) -> String {
-        let (success, text) = self.docker(args).await;
-        assert!(success, "docker {args}: {text}");
-        text
+        self.docker(args).run().await.expect_success()
     }
 
     async fn expect_failure(&self, args: &str, expected_error: &str) {
-        let (success, text) = self.docker(args).await;
-        assert!(!success && text.contains(expected_error), "docker {args} should fail with {expected_error:?}: {text}");
-    }
-
-    async fn wait_for_output(&self, args: &str, predicate: impl Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let (success, text) = self.docker(args).await;
-            if success && predicate(&text) {
-                return text;
-            }
-            assert!(
-                Instant::now() < deadline,
-                "timed out waiting for the expected output of docker {args}; last output: {text}"
-            );
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        self.docker(args).run().await.expect_error(expected_error);
     }
 }
 
@@ -98,8 +71,7 @@ fn parse_join_command(text: &str) -> (String, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standby_node_joins_and_leaves_through_docker_cli() {
-    if !Command::new("docker").arg("--version").output().await.is_ok_and(|out| out.status.success()) {
-        println!("SKIPPED: the standby test needs the docker CLI in PATH");
+    if !require_program("docker") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -131,24 +103,25 @@ async fn standby_node_joins_and_leaves_through_docker_cli() {
     node2.expect_failure(&format!("swarm join --token {token}x {addr}"), "token").await;
     let output = node2.expect_success(&format!("swarm join --availability drain --token {token} {addr}")).await;
     assert!(output.contains("This node joined a swarm as a manager"), "{output}");
-    node1.wait_for_output("node ls", |text| text.contains("node2") && text.contains("Drain")).await;
+    wait_for_output(&mut node1.docker("node ls"), |text| text.contains("node2") && text.contains("Drain")).await;
 
     // A cluster that was created through the API survives a restart of its agents.
     let (node1, node2) = (node1.stop().await, node2.stop().await);
     let (node1, node2) = (Node::start(node1).await, Node::start(node2).await);
-    node1.wait_for_output("node ls", |text| text.matches("Ready").count() == 2 && text.contains("Leader")).await;
+    wait_for_output(&mut node1.docker("node ls"), |text| text.matches("Ready").count() == 2 && text.contains("Leader"))
+        .await;
 
     // A node that leaves returns to standby immediately and can join again.
     node2.expect_success("swarm leave --force").await;
     assert!(node2.expect_success("info").await.contains("Swarm: inactive"));
-    node1.wait_for_output("node ls", |text| !text.contains("node2")).await;
+    wait_for_output(&mut node1.docker("node ls"), |text| !text.contains("node2")).await;
     node2.expect_success(&format!("swarm join --token {token} {addr}")).await;
-    node1.wait_for_output("node ls", |text| text.contains("node2") && !text.contains("Drain")).await;
+    wait_for_output(&mut node1.docker("node ls"), |text| text.contains("node2") && !text.contains("Drain")).await;
 
     // A node that is removed also returns to standby. When the last node leaves, the cluster no
     // longer exists.
     node1.expect_success("node rm --force node2").await;
-    node2.wait_for_output("info", |text| text.contains("Swarm: inactive")).await;
+    wait_for_output(&mut node2.docker("info"), |text| text.contains("Swarm: inactive")).await;
     node1.expect_success("swarm leave --force").await;
     let (new_token, _) = parse_join_command(&node1.expect_success("swarm init").await);
     assert_ne!(new_token, token, "the new cluster must have a different token");

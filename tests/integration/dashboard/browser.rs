@@ -1,12 +1,13 @@
 //! Tests of the dashboard in a real browser.
 //!
 //! They cover a full workflow from an empty cluster to a drained node, accessibility, an agent
-//! restart and a large cluster. If chromedriver is missing, each test prints `SKIPPED` and returns.
+//! restart and a large cluster. They need chromedriver.
 
+use super::client::dashboard_link;
 use super::webdriver::Browser;
-use crate::support::dashboard::{dashboard_link, deploy, http};
+use crate::support::cluster::{deploy, start_cluster};
+use crate::support::{http, skip};
 use peer_agent::DashboardChoice;
-use peer_demo::DemoCluster;
 use serde_json::{Map, Value, json};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -25,8 +26,7 @@ fn card_count(css_suffix: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_supports_workflow_from_empty_cluster_to_drain() {
     let Some(browser) = Browser::start(1280, 900).await else { return };
-    let demo = DemoCluster::start(3).await.unwrap();
-    demo.wait_formed(3).await.unwrap();
+    let demo = start_cluster(3).await;
     let (addr, token) = dashboard_link(&demo, 1);
     browser.open(&format!("http://{addr}/#token={token}")).await;
 
@@ -321,13 +321,13 @@ async fn accessibility_violations(browser: &Browser) -> Vec<String> {
     violations
 }
 
-/// Returns the source of axe-core, which `scripts/test` downloads. Prints `SKIPPED` and returns
-/// `None` if the file is missing.
+/// Returns the source of axe-core, which `scripts/test` downloads. Returns `None` if the file is
+/// missing.
 fn load_axe() -> Option<String> {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("axe").join("package/axe.min.js");
     let source = std::fs::read_to_string(&path).ok();
     if source.is_none() {
-        eprintln!("SKIPPED: axe-core checks (only the built-in rules ran): {} is missing", path.display());
+        skip(&format!("axe-core is not at {}, so only the built-in rules run", path.display()));
     }
     source
 }
@@ -342,8 +342,7 @@ async fn axe_violations(browser: &Browser, axe: &str) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
     let Some(browser) = Browser::start(1280, 900).await else { return };
-    let demo = DemoCluster::start(2).await.unwrap();
-    demo.wait_formed(2).await.unwrap();
+    let demo = start_cluster(2).await;
     deploy(&demo, 2).await;
     let (addr, token) = dashboard_link(&demo, 1);
     browser.open(&format!("http://{addr}/#token={token}")).await;
@@ -425,8 +424,7 @@ async fn all_views_are_accessible_in_both_themes_on_phone_and_by_keyboard() {
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_reconnects_after_agent_restart() {
     let Some(browser) = Browser::start(800, 700).await else { return };
-    let mut demo = DemoCluster::start(2).await.unwrap();
-    demo.wait_formed(2).await.unwrap();
+    let mut demo = start_cluster(2).await;
     let (addr, token) = dashboard_link(&demo, 1);
     demo.configs[1].dashboard = DashboardChoice::On(addr);
     browser.open(&format!("http://{addr}/#token={token}")).await;
@@ -657,7 +655,7 @@ async fn dashboard_renders_and_updates_200_nodes_with_5000_tasks() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr: SocketAddr = listener.local_addr().unwrap();
     tokio::spawn(serve_fake_dashboard(listener, large_snapshot(), TASKS));
-    assert_eq!(http(addr, "GET", "/nothing", None, None).await.0, 404);
+    assert_eq!(http::get("/nothing").send(addr).await.status, 404);
     browser.open(&format!("http://{addr}/")).await;
     browser.wait_until("all cards", &format!("{} === {TASKS}", card_count(""))).await;
     assert_eq!(browser.eval("return document.querySelectorAll('.node').length").await, NODES);

@@ -4,38 +4,23 @@
 //! second. One run measures without clients and then with them. Results are printed but not
 //! asserted, because the machine may be busy.
 
-use crate::support::dashboard::{DashboardStream, WAIT_TIMEOUT, http};
+use super::client::{DashboardStream, post_action};
+use crate::support::agent_process::AgentProcess;
+use crate::support::cli::CliCommand;
+use crate::support::{free_port, http};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 const CLIENTS: usize = 20;
 const TASKS: u32 = 50;
 const MEASURE_DURATION: Duration = Duration::from_secs(6);
 const CHANGE_INTERVAL: Duration = Duration::from_millis(500);
 
-struct AgentProcess(Child);
-
-impl Drop for AgentProcess {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn run_peer(socket: &Path, args: &[&str]) -> String {
-    let host = format!("unix://{}", socket.display());
-    let output = Command::new(env!("CARGO_BIN_EXE_peer")).args(["-H", &host]).args(args).output().unwrap();
-    assert!(output.status.success(), "peer {args:?}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
-}
-
 /// Returns the CPU seconds and resident bytes from the agent's own metrics.
 async fn usage(addr: SocketAddr) -> (f64, f64) {
-    let (status, text) = http(addr, "GET", "/metrics", None, None).await;
+    let http::Response { status, body: text } = http::get("/metrics").send(addr).await;
     assert_eq!(status, 200);
     let value = |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<f64>().ok()).unwrap();
     (value("peer_process_cpu_seconds_total "), value("peer_process_resident_memory_bytes "))
@@ -51,7 +36,7 @@ async fn measure_while_scaling(addr: SocketAddr, token: &str, service: &str) -> 
         let replicas = if scale_up { TASKS } else { TASKS - 1 };
         scale_up = !scale_up;
         let action = json!({"action": "scale", "service": service, "replicas": replicas});
-        assert_eq!(http(addr, "POST", "/actions", Some(token), Some(action)).await.0, 200);
+        assert_eq!(post_action(addr, token, action).await.status, 200);
         next_change += CHANGE_INTERVAL;
         sleep_until(next_change).await;
     }
@@ -63,61 +48,30 @@ async fn measure_while_scaling(addr: SocketAddr, token: &str, service: &str) -> 
 #[tokio::test(flavor = "multi_thread")]
 async fn cpu_and_memory_are_reported_for_twenty_dashboard_clients() {
     let dir = tempfile::tempdir().unwrap();
-    let socket = dir.path().join("peer.sock");
-    let listen_addr = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let dashboard_addr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let agent = Command::new(env!("CARGO_BIN_EXE_peer"))
-        .args([
-            "start",
-            "--engine",
-            "demo",
-            "--advertise-addr",
-            "127.0.0.1",
-            "--dashboard",
-            &dashboard_addr.to_string(),
-        ])
-        .args(["--listen-addr", &listen_addr.to_string()])
-        .arg("--data-dir")
-        .arg(dir.path().join("data"))
-        .arg("--socket")
-        .arg(&socket)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    let _agent = AgentProcess(agent);
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while std::os::unix::net::UnixStream::connect(&socket).is_err() {
-        assert!(Instant::now() < deadline, "timed out waiting for the agent's socket");
-        sleep(Duration::from_millis(20)).await;
-    }
-    let (tasks, link) = (TASKS.to_string(), run_peer(&socket, &["dashboard"]));
+    let agent = AgentProcess::start(dir.path(), 1, &format!("--dashboard 127.0.0.1:{}", free_port())).await;
+    let link = agent.peer("dashboard").run().await.expect_success();
     let (addr, token) = link.trim().strip_prefix("http://").unwrap().split_once("/#token=").unwrap();
-    let (addr, token): (SocketAddr, _) = (addr.parse().unwrap(), token.to_owned());
-    run_peer(
-        &socket,
-        &["service", "create", "-d", "--name", "web", "--replicas", &tasks, "--no-resolve-image", "demo/greeter:1"],
-    );
-    let mut stream = DashboardStream::open(addr, None).await;
+    let addr: SocketAddr = addr.parse().unwrap();
+    let create = format!("service create -d --name web --replicas {TASKS} --no-resolve-image demo/greeter:1");
+    agent.peer(&create).run().await.expect_success();
+    let mut stream = DashboardStream::open(addr).await;
     let running = |stream: &DashboardStream| {
         stream.entries_with_prefix("task/").filter(|task: &&Value| task["phase"] == "running").count()
     };
-    while running(&stream) < TASKS as usize {
-        assert!(stream.next().await, "the stream should stay open");
-    }
+    stream.read_until("all tasks run", |stream| running(stream) >= TASKS as usize).await;
     let service = stream.entries_with_prefix("service/").next().unwrap()["id"].as_str().unwrap().to_owned();
     drop(stream);
 
-    let without_clients = measure_while_scaling(addr, &token, &service).await;
+    let without_clients = measure_while_scaling(addr, token, &service).await;
     let clients: Vec<_> = (0..CLIENTS)
         .map(|_| {
             tokio::spawn(async move {
-                let mut stream = DashboardStream::open(addr, None).await;
+                let mut stream = DashboardStream::open(addr).await;
                 while stream.next().await {}
             })
         })
         .collect();
-    let with_clients = measure_while_scaling(addr, &token, &service).await;
+    let with_clients = measure_while_scaling(addr, token, &service).await;
     clients.iter().for_each(|client| client.abort());
     let mib = |bytes: f64| bytes / f64::from(1 << 20);
     println!(

@@ -2,16 +2,11 @@
 //!
 //! Rendering is tested separately in a real browser.
 
-use crate::support::dashboard::{DashboardStream, dashboard_link, deploy, http};
-use peer_demo::DemoCluster;
+use super::client::{DashboardStream, dashboard_link, post_action};
+use crate::support::cli::{CliCommand, command};
+use crate::support::cluster::{deploy, start_cluster};
+use crate::support::{env_var, http, require_program};
 use serde_json::{Value, json};
-
-/// Reads the stream until its state satisfies the predicate.
-async fn wait_until(stream: &mut DashboardStream, description: &str, predicate: impl Fn(&DashboardStream) -> bool) {
-    while !predicate(stream) {
-        assert!(stream.next().await, "the stream ended before: {description}");
-    }
-}
 
 fn running_tasks(stream: &DashboardStream, tag: &str) -> usize {
     let is_running = |t: &&Value| {
@@ -22,56 +17,60 @@ fn running_tasks(stream: &DashboardStream, tag: &str) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboard_shows_cluster_state_and_applies_actions() {
-    let demo = DemoCluster::start(3).await.unwrap();
-    demo.wait_formed(3).await.unwrap();
+    let demo = start_cluster(3).await;
     let (addr, token) = dashboard_link(&demo, 1);
-    let mut stream = DashboardStream::open(addr, None).await;
-    wait_until(&mut stream, "three nodes", |s| {
-        s.entries_with_prefix("node/").filter(|n| n["status"] == "ready").count() == 3
-    })
-    .await;
+    let mut stream = DashboardStream::open(addr).await;
+    stream
+        .read_until("three nodes", |s| s.entries_with_prefix("node/").filter(|n| n["status"] == "ready").count() == 3)
+        .await;
     assert_eq!(stream.entries_with_prefix("node/").filter(|n| n["leader"] == true).count(), 1);
 
     let id = deploy(&demo, 2).await;
-    wait_until(&mut stream, "two replicas", |s| running_tasks(s, "1") == 2).await;
+    stream.read_until("two replicas", |s| running_tasks(s, "1") == 2).await;
     assert!(!stream.text.contains("SECRET"), "the stream must not expose environment variables");
 
     // Actions on another node's dashboard are visible on this one.
     let (other, other_token) = dashboard_link(&demo, 2);
-    let post_action = |body: Value| http(other, "POST", "/actions", Some(&other_token), Some(body));
-    assert_eq!(post_action(json!({"action": "scale", "service": id, "replicas": 4})).await.0, 200);
-    wait_until(&mut stream, "four replicas", |s| running_tasks(s, "1") == 4).await;
-    assert_eq!(post_action(json!({"action": "update-image", "service": id, "image": "demo/greeter:2"})).await.0, 200);
-    wait_until(&mut stream, "the new version", |s| running_tasks(s, "2") == 4).await;
-    assert_eq!(post_action(json!({"action": "rollback", "service": id})).await.0, 200);
-    wait_until(&mut stream, "the old version again", |s| running_tasks(s, "1") == 4).await;
+    let post_action = |action: Value| post_action(other, &other_token, action);
+    assert_eq!(post_action(json!({"action": "scale", "service": id, "replicas": 4})).await.status, 200);
+    stream.read_until("four replicas", |s| running_tasks(s, "1") == 4).await;
+    assert_eq!(
+        post_action(json!({"action": "update-image", "service": id, "image": "demo/greeter:2"})).await.status,
+        200
+    );
+    stream.read_until("the new version", |s| running_tasks(s, "2") == 4).await;
+    assert_eq!(post_action(json!({"action": "rollback", "service": id})).await.status, 200);
+    stream.read_until("the old version again", |s| running_tasks(s, "1") == 4).await;
     let node =
         stream.entries_with_prefix("node/").find(|n| n["name"] == "node3").unwrap()["id"].as_str().unwrap().to_owned();
-    assert_eq!(post_action(json!({"action": "availability", "node": node, "availability": "drain"})).await.0, 200);
-    wait_until(&mut stream, "node3 is empty", |s| {
-        running_tasks(s, "1") == 4
-            && s.entries_with_prefix("task/").filter(|t| t["desired"] == "running").all(|t| t["node"] != node.as_str())
-    })
-    .await;
+    assert_eq!(post_action(json!({"action": "availability", "node": node, "availability": "drain"})).await.status, 200);
+    stream
+        .read_until("node3 is empty", |s| {
+            running_tasks(s, "1") == 4
+                && s.entries_with_prefix("task/")
+                    .filter(|t| t["desired"] == "running")
+                    .all(|t| t["node"] != node.as_str())
+        })
+        .await;
 
     // The stream also carries cluster events.
     let is_event =
         |e: &Value, kind: &str, action: &str| e["Type"] == kind && e["Action"].as_str().unwrap().ends_with(action);
-    wait_until(&mut stream, "the cluster events", |s| {
-        let has_event =
-            |kind: &str, action: &str| s.events.iter().any(|e| is_event(e, kind, action) && e["scope"] == "swarm");
-        // The rollback may have started before the update completed.
-        has_event("service", "create") && has_event("rollout", "completed") && has_event("task", "update")
-    })
-    .await;
+    stream
+        .read_until("the cluster events", |s| {
+            let has_event =
+                |kind: &str, action: &str| s.events.iter().any(|e| is_event(e, kind, action) && e["scope"] == "swarm");
+            // The rollback may have started before the update completed.
+            has_event("service", "create") && has_event("rollout", "completed") && has_event("task", "update")
+        })
+        .await;
 
     // One dashboard shows each node's own report of its peers and their round-trip times.
     let ids: Vec<String> = stream.entries_with_prefix("node/").map(|n| n["id"].as_str().unwrap().to_owned()).collect();
     let local_id = stream.state["cluster"]["self"].clone();
     for id in &ids {
-        let (status, network) = http(addr, "GET", &format!("/network/{id}"), None, None).await;
-        let network: Value = serde_json::from_str(&network).unwrap();
-        assert_eq!((status, &network["error"]), (200, &Value::Null), "{network}");
+        let network = http::get(&format!("/network/{id}")).send(addr).await.expect_json(200);
+        assert_eq!(network["error"], Value::Null, "{network}");
         let rows = network["peers"].as_array().unwrap();
         let peer_ids: std::collections::BTreeSet<&str> = rows.iter().map(|row| row["node"].as_str().unwrap()).collect();
         let others = ids.iter().filter(|other| *other != id).map(String::as_str).collect();
@@ -84,14 +83,13 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
         // The last contact between the dashboard's node and the requested node.
         assert_eq!(network["localView"]["node"], if *id == local_id { Value::Null } else { json!(id) });
     }
-    let response = http(addr, "GET", "/network/1111111111111111111111111", None, None).await;
-    assert_eq!(response.0, 404, "{}", response.1);
+    let response = http::get("/network/1111111111111111111111111").send(addr).await;
+    assert_eq!(response.status, 404, "{response:?}");
 
     // CPU and memory usage, where the platform reports it. All nodes share this machine.
     if cfg!(target_os = "linux") {
         let has_stats = |stats: &&Value| ["cpu", "memory"].iter().all(|resource| stats[resource].is_array());
-        wait_until(&mut stream, "the node stats", |s| s.entries_with_prefix("usage/").filter(has_stats).count() == 3)
-            .await;
+        stream.read_until("the node stats", |s| s.entries_with_prefix("usage/").filter(has_stats).count() == 3).await;
         for stats in stream.entries_with_prefix("usage/") {
             let number = |pointer: &str| stats.pointer(pointer).unwrap().as_u64().unwrap();
             assert!(number("/cpu/0") <= number("/cpu/1") && number("/cpu/1") >= 1_000, "{stats}");
@@ -107,40 +105,39 @@ async fn dashboard_shows_cluster_state_and_applies_actions() {
 
     // Logs require the token because they may contain secrets.
     let path = format!("/logs/{id}");
-    assert_eq!(http(addr, "GET", &path, None, None).await.0, 401);
-    let (status, logs) = http(addr, "GET", &path, Some(&token), None).await;
-    let logs: Value = serde_json::from_str(&logs).unwrap();
-    assert_eq!((status, &logs["complete"]), (200, &json!(true)));
+    assert_eq!(http::get(&path).send(addr).await.status, 401);
+    let logs = http::get(&path).token(&token).send(addr).await.expect_json(200);
+    assert_eq!(logs["complete"], json!(true));
     assert!(!logs["lines"].as_array().unwrap().is_empty(), "{logs}");
-    let response = http(addr, "GET", "/logs/1111111111111111111111111", Some(&token), None).await;
-    assert_eq!(response.0, 404, "{}", response.1);
+    let response = http::get("/logs/1111111111111111111111111").token(&token).send(addr).await;
+    assert_eq!(response.status, 404, "{response:?}");
 
     // The accumulated changes equal the snapshot that a new client receives.
-    let fresh = DashboardStream::open(addr, None).await;
-    wait_until(&mut stream, "the stream matches a new snapshot", |s| s.state == fresh.state).await;
+    let fresh = DashboardStream::open(addr).await;
+    stream.read_until("the stream matches a new snapshot", |s| s.state == fresh.state).await;
 
     // The revision history requires the token.
-    let (status, revisions) = http(addr, "GET", &format!("/history/{id}"), Some(&token), None).await;
-    let revisions: Value = serde_json::from_str(&revisions).unwrap();
-    assert_eq!(status, 200);
+    let revisions = http::get(&format!("/history/{id}")).token(&token).send(addr).await.expect_json(200);
     assert_eq!(revisions.as_array().unwrap().iter().filter(|r| r["current"] == true).count(), 1);
     demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn action_without_token_or_with_bad_input_is_rejected() {
-    let demo = DemoCluster::start(1).await.unwrap();
-    demo.wait_formed(1).await.unwrap();
+    let demo = start_cluster(1).await;
     let (addr, token) = dashboard_link(&demo, 0);
     let id = deploy(&demo, 1).await;
     let scale = json!({"action": "scale", "service": id, "replicas": 2});
     for wrong_token in [None, Some("guess"), Some("")] {
-        let (status, response) = http(addr, "POST", "/actions", wrong_token, Some(scale.clone())).await;
-        assert_eq!(status, 401, "{response}");
-        assert!(response.contains("peer dashboard"), "{response}");
-        assert_eq!(http(addr, "GET", &format!("/history/{id}"), wrong_token, None).await.0, 401);
+        let send = |request: http::Request| match wrong_token {
+            Some(token) => request.token(token).send(addr),
+            None => request.send(addr),
+        };
+        let response = send(http::post("/actions", &scale)).await;
+        assert!(response.status == 401 && response.body.contains("peer dashboard"), "{response:?}");
+        assert_eq!(send(http::get(&format!("/history/{id}"))).await.status, 401);
     }
-    let post_action = |body: Value| http(addr, "POST", "/actions", Some(&token), Some(body));
+    let post_action = |action: Value| post_action(addr, &token, action);
     let unknown_id = "1111111111111111111111111";
     for (body, expected) in [
         (json!({"action": "explode"}), "explode"),
@@ -152,7 +149,7 @@ async fn action_without_token_or_with_bad_input_is_rejected() {
         (json!({"action": "availability", "node": unknown_id, "availability": "asleep"}), "asleep"),
         (json!("scale"), "expected"),
     ] {
-        let (status, response) = post_action(body.clone()).await;
+        let http::Response { status, body: response } = post_action(body.clone()).await;
         assert!((400..500).contains(&status) && response.contains(expected), "{body}: {status} {response}");
     }
     let replicas = demo.agent(0).unwrap().handle.query(|core| core.query().services()[0].desired).await.unwrap();
@@ -162,14 +159,12 @@ async fn action_without_token_or_with_bad_input_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn down_node_is_shown_with_last_seen_time() {
-    let mut demo = DemoCluster::start(3).await.unwrap();
-    demo.wait_formed(3).await.unwrap();
+    let mut demo = start_cluster(3).await;
     let (addr, _) = dashboard_link(&demo, 0);
-    let mut stream = DashboardStream::open(addr, None).await;
-    wait_until(&mut stream, "three nodes", |s| {
-        s.entries_with_prefix("node/").filter(|n| n["status"] == "ready").count() == 3
-    })
-    .await;
+    let mut stream = DashboardStream::open(addr).await;
+    stream
+        .read_until("three nodes", |s| s.entries_with_prefix("node/").filter(|n| n["status"] == "ready").count() == 3)
+        .await;
     assert!(
         stream.entries_with_prefix("node/").all(|n| n["lastSeen"].is_null()),
         "a ready node should have no last-seen time"
@@ -179,76 +174,79 @@ async fn down_node_is_shown_with_last_seen_time() {
     let before = now();
     demo.kill(2).await;
     let killed_node = |s: &DashboardStream| s.state[&format!("node/{killed_id}")].clone();
-    wait_until(&mut stream, "the node is down", |s| killed_node(s)["status"] == "down").await;
+    stream.read_until("the node is down", |s| killed_node(s)["status"] == "down").await;
     let last_seen = killed_node(&stream)["lastSeen"].as_u64().expect("a time");
     assert!(last_seen + 10_000 > before && last_seen <= now(), "{last_seen}, killed at {before}");
-    wait_until(&mut stream, "the stats of the down node are removed", |s| {
-        !s.state.contains_key(&format!("usage/{killed_id}"))
-    })
-    .await;
+    stream
+        .read_until("the stats of the down node are removed", |s| !s.state.contains_key(&format!("usage/{killed_id}")))
+        .await;
     // The peers of a down node are unavailable, and the response gives the reason. The last contact
     // with the local node is still reported.
-    let (status, network) = http(addr, "GET", &format!("/network/{killed_id}"), None, None).await;
-    let network: Value = serde_json::from_str(&network).unwrap();
-    assert_eq!((status, &network["peers"]), (200, &Value::Null), "{network}");
+    let network = http::get(&format!("/network/{killed_id}")).send(addr).await.expect_json(200);
+    assert_eq!(network["peers"], Value::Null, "{network}");
     assert!(network["error"].as_str().is_some_and(|reason| !reason.is_empty()), "{network}");
     assert_eq!(network["localView"]["node"], killed_id.as_str());
     demo.restart(2).await.unwrap();
-    wait_until(&mut stream, "the node is ready again", |s| {
-        killed_node(s)["status"] == "ready" && killed_node(s)["lastSeen"].is_null()
-    })
-    .await;
+    stream
+        .read_until("the node is ready again", |s| {
+            killed_node(s)["status"] == "ready" && killed_node(s)["lastSeen"].is_null()
+        })
+        .await;
     demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn resume_action_retries_paused_update() {
-    let demo = DemoCluster::start(1).await.unwrap();
-    demo.wait_formed(1).await.unwrap();
+    let demo = start_cluster(1).await;
     let (addr, token) = dashboard_link(&demo, 0);
     let id = deploy(&demo, 2).await;
-    let mut stream = DashboardStream::open(addr, None).await;
-    wait_until(&mut stream, "two replicas", |s| running_tasks(s, "1") == 2).await;
-    let post_action = |body: Value| http(addr, "POST", "/actions", Some(&token), Some(body));
-    assert_eq!(post_action(json!({"action": "update-image", "service": id, "image": "demo/greeter:bad"})).await.0, 200);
+    let mut stream = DashboardStream::open(addr).await;
+    stream.read_until("two replicas", |s| running_tasks(s, "1") == 2).await;
+    let post_action = |action: Value| post_action(addr, &token, action);
+    assert_eq!(
+        post_action(json!({"action": "update-image", "service": id, "image": "demo/greeter:bad"})).await.status,
+        200
+    );
     let rollout = |s: &DashboardStream| s.state[&format!("service/{id}")]["rollout"].clone();
-    wait_until(&mut stream, "a pause", |s| rollout(s)["state"] == "paused" && running_tasks(s, "1") == 2).await;
+    stream.read_until("a pause", |s| rollout(s)["state"] == "paused" && running_tasks(s, "1") == 2).await;
     let is_bad_task = |t: &&Value| t["image"] == "demo/greeter:bad" && t["desired"] == "running";
-    wait_until(&mut stream, "the failed tasks are replaced", |s| {
-        s.entries_with_prefix("task/").filter(is_bad_task).count() == 0
-    })
-    .await;
+    stream
+        .read_until("the failed tasks are replaced", |s| {
+            s.entries_with_prefix("task/").filter(is_bad_task).count() == 0
+        })
+        .await;
     // The metric includes the failure that paused the rollout.
-    let (_, text) = http(addr, "GET", "/metrics", None, None).await;
+    let text = http::get("/metrics").send(addr).await.body;
     let failures = text.lines().find_map(|line| line.strip_prefix("peer_rollout_task_failures_total ")).unwrap();
     assert!(failures.parse::<u64>().unwrap() >= 1, "{failures}");
     let first_started = rollout(&stream)["started"].clone();
-    assert_eq!(post_action(json!({"action": "resume", "service": id})).await.0, 200);
+    assert_eq!(post_action(json!({"action": "resume", "service": id})).await.status, 200);
     // The image is still broken, so the rollout pauses again.
-    wait_until(&mut stream, "the second attempt pauses", |s| {
-        rollout(s)["state"] == "paused" && rollout(s)["started"] != first_started
-    })
-    .await;
+    stream
+        .read_until("the second attempt pauses", |s| {
+            rollout(s)["state"] == "paused" && rollout(s)["started"] != first_started
+        })
+        .await;
     // The rollback skips both failed attempts.
-    assert_eq!(post_action(json!({"action": "rollback", "service": id})).await.0, 200);
-    wait_until(&mut stream, "the original image runs again", |s| {
-        rollout(s)["state"] == "rollback_completed"
-            && running_tasks(s, "1") == 2
-            && s.state[&format!("service/{id}")]["image"] == "demo/greeter:1"
-    })
-    .await;
+    assert_eq!(post_action(json!({"action": "rollback", "service": id})).await.status, 200);
+    stream
+        .read_until("the original image runs again", |s| {
+            rollout(s)["state"] == "rollback_completed"
+                && running_tasks(s, "1") == 2
+                && s.state[&format!("service/{id}")]["image"] == "demo/greeter:1"
+        })
+        .await;
     demo.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_are_valid_prometheus_text_with_correct_values() {
-    let demo = DemoCluster::start(2).await.unwrap();
-    demo.wait_formed(2).await.unwrap();
+    let demo = start_cluster(2).await;
     let id = deploy(&demo, 3).await;
     let (addr, _) = dashboard_link(&demo, 0);
-    let mut stream = DashboardStream::open(addr, None).await;
-    wait_until(&mut stream, "three replicas", |s| running_tasks(s, "1") == 3).await;
-    let (status, text) = http(addr, "GET", "/metrics", None, None).await;
+    let mut stream = DashboardStream::open(addr).await;
+    stream.read_until("three replicas", |s| running_tasks(s, "1") == 3).await;
+    let http::Response { status, body: text } = http::get("/metrics").send(addr).await;
     assert_eq!(status, 200);
     let mut kinds = std::collections::BTreeMap::new();
     for line in text.lines() {
@@ -318,10 +316,9 @@ fn metric_names_in(text: &str) -> std::collections::BTreeSet<String> {
 /// The Grafana dashboard and alert rules in `deploy/` may only query metrics that exist.
 #[tokio::test(flavor = "multi_thread")]
 async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
-    let demo = DemoCluster::start(1).await.unwrap();
-    demo.wait_formed(1).await.unwrap();
+    let demo = start_cluster(1).await;
     let (addr, _) = dashboard_link(&demo, 0);
-    let (_, text) = http(addr, "GET", "/metrics", None, None).await;
+    let text = http::get("/metrics").send(addr).await.body;
     let exported: std::collections::BTreeSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE peer_")?.split(' ').next()).collect();
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");
@@ -336,34 +333,13 @@ async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
     assert!(dashboard["panels"].as_array().unwrap().len() > 20);
 
-    // Validate with promtool if it is installed. Set `PROMTOOL` if it is not in `PATH`.
-    let promtool = std::env::var("PROMTOOL").unwrap_or_else(|_| "promtool".to_owned());
-    let rules = std::process::Command::new(&promtool)
-        .arg("check")
-        .arg("rules")
-        .arg(root.join("prometheus/peer.rules.yml"))
-        .output();
-    match rules {
-        Ok(output) => assert!(
-            output.status.success(),
-            "{}{}",
-            String::from_utf8_lossy(&output.stdout),
-            String::from_utf8_lossy(&output.stderr)
-        ),
-        Err(_) => {
-            eprintln!("SKIPPED: alert rule validation: promtool is missing (apt-get install prometheus)")
-        }
-    }
-    let mut check = std::process::Command::new(&promtool);
-    let check = check
-        .args(["check", "metrics"])
-        .stdin(std::process::Stdio::piped())
-        .stdout(std::process::Stdio::piped())
-        .spawn();
-    if let Ok(mut check) = check {
-        std::io::Write::write_all(&mut check.stdin.take().unwrap(), text.as_bytes()).unwrap();
-        let output = check.wait_with_output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+    // Set `PROMTOOL` if the program is not in `PATH`.
+    if let Some(promtool) = env_var("PROMTOOL").or_else(|| require_program("promtool").then(|| "promtool".into())) {
+        command(&promtool, &root).words("check rules prometheus/peer.rules.yml").run().await.expect_success();
+        let metrics = demo.dir().join("metrics.txt");
+        std::fs::write(&metrics, &text).unwrap();
+        let metrics = std::fs::File::open(metrics).unwrap();
+        command(&promtool, &root).words("check metrics").stdin(metrics).run().await.expect_success();
     }
     demo.shutdown().await;
 }

@@ -1,6 +1,7 @@
 //! Tests of the dashboard.
 
 mod browser;
+mod client;
 mod cost;
 mod http;
 mod webdriver;

@@ -1,6 +1,6 @@
 //! W3C WebDriver client that controls headless Chromium through chromedriver.
 
-use crate::support::dashboard::{WAIT_TIMEOUT, http};
+use crate::support::{http, require_program, wait_until};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader};
@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use tokio::time::Instant;
 
 /// A browser session. Dropping it kills the driver and the browser.
 pub struct Browser {
@@ -28,16 +27,15 @@ impl Drop for Browser {
 }
 
 impl Browser {
-    /// Starts a browser with the given window size in pixels. Prints `SKIPPED` and returns `None`
-    /// if chromedriver is missing.
+    /// Starts a browser with the given window size in pixels. Returns `None` if the test is skipped
+    /// because chromedriver is missing.
     pub async fn start(width: u32, height: u32) -> Option<Self> {
+        if !require_program("chromedriver") {
+            return None;
+        }
         let mut command = Command::new("chromedriver");
         let command = command.arg("--port=0").stdout(Stdio::piped()).stderr(Stdio::null()).process_group(0);
-        let driver = command.spawn();
-        let Ok(mut driver) = driver else {
-            eprintln!("SKIPPED: browser tests: chromedriver is missing (apt-get install chromium-driver)");
-            return None;
-        };
+        let mut driver = command.spawn().unwrap();
         let lines = BufReader::new(driver.stdout.take().unwrap()).lines();
         let port = lines
             .map_while(Result::ok)
@@ -57,11 +55,8 @@ impl Browser {
     }
 
     async fn call(&self, method: &str, path: &str, body: Value) -> Value {
-        let (status, response) = http(self.addr, method, path, None, (method == "POST").then_some(body)).await;
-        let mut response: Value =
-            serde_json::from_str(&response).unwrap_or_else(|e| panic!("{method} {path}: {e}: {response}"));
-        assert_eq!(status, 200, "{method} {path}: {response}");
-        response["value"].take()
+        let request = http::request(method, path, (method == "POST").then_some(&body));
+        request.send(self.addr).await.expect_json(200)["value"].take()
     }
 
     pub async fn open(&self, url: &str) {
@@ -79,20 +74,17 @@ impl Browser {
         self.call("POST", &format!("{}/goog/cdp/execute", self.session), body).await
     }
 
-    /// Polls until the JavaScript expression is truthy. Panics after `WAIT_TIMEOUT`.
+    /// Polls until the JavaScript expression is truthy.
     pub async fn wait_until(&self, description: &str, expression: &str) {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
         let script = format!("return Boolean({expression})");
-        while self.eval(&script).await != true {
-            if Instant::now() > deadline {
-                let text = self.eval("return document.body.innerText").await;
-                panic!(
-                    "timed out waiting for {description}; the dashboard shows:\n{}",
-                    text.as_str().unwrap_or_default()
-                );
+        wait_until(description, async || {
+            if self.eval(&script).await == true {
+                return Ok(());
             }
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
+            let text = self.eval("return document.body.innerText").await;
+            Err(format!("the dashboard shows:\n{}", text.as_str().unwrap_or_default()))
+        })
+        .await;
     }
 
     async fn element(&self, css: &str) -> String {
@@ -127,7 +119,7 @@ impl Browser {
         use base64::Engine;
         let image = self.call("GET", &format!("{}/screenshot", self.session), Value::Null).await;
         let image = base64::engine::general_purpose::STANDARD.decode(image.as_str().unwrap()).unwrap();
-        let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("page");
+        let dir = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         std::fs::create_dir_all(&dir).unwrap();
         std::fs::write(dir.join(format!("{name}.png")), image).unwrap();
     }

@@ -1,18 +1,15 @@
 //! Replays recorded Docker Swarm API traffic against a `peer` cluster.
 //!
-//! The recording in `conversations.json` was made with docker 28.2.2 and dockerd 20.10.24. Each response
-//! must have the recorded status and every recorded field with the same JSON type. Additional
-//! fields are allowed.
+//! The recording in `conversations.json` was made with docker 28.2.2 and dockerd 20.10.24. Each
+//! response must have the recorded status and every recorded field with the same JSON type.
+//! Additional fields are allowed.
 
+use crate::support::cluster::start_cluster;
+use crate::support::{http, wait_until};
 use peer_demo::DemoCluster;
 use serde_json::{Value, json};
-use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
-use tokio::time::Instant;
 
 const RECORDED: &str = include_str!("conversations.json");
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// JSON paths that `peer` omits on purpose, each with the reason.
 const OMITTED_FIELDS: &[(&str, &str)] = &[
@@ -54,25 +51,9 @@ struct Replayer {
 }
 
 impl Replayer {
-    async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> (u64, Value) {
-        let round_trip = async {
-            let mut stream = UnixStream::connect(self.demo.socket(0)).await.unwrap();
-            let body = body.map(Value::to_string).unwrap_or_default();
-            // With HTTP/1.0, the server closes the connection at the end of the response.
-            let head = format!(
-                "{method} /v1.41{path} HTTP/1.0\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n",
-                body.len()
-            );
-            stream.write_all(format!("{head}{body}").as_bytes()).await.unwrap();
-            let mut text = String::new();
-            stream.read_to_string(&mut text).await.unwrap();
-            text
-        };
-        let text =
-            tokio::time::timeout(TIMEOUT, round_trip).await.unwrap_or_else(|_| panic!("{method} {path} timed out"));
-        let (head, body) = text.split_once("\r\n\r\n").unwrap();
-        let status = head.split(' ').nth(1).unwrap().parse().unwrap();
-        (status, serde_json::from_str(body).unwrap_or(Value::Null))
+    async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> (u16, Value) {
+        let response = http::request(method, &format!("/v1.41{path}"), body).send(&self.demo.socket(0)).await;
+        (response.status, response.json())
     }
 
     /// Returns the first exchange recorded for the CLI command `command` whose path starts with
@@ -143,8 +124,7 @@ fn compare(expected: &Value, actual: &Value, json_path: &str, report: &mut impl 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_match_recorded_swarm_status_fields_and_types() {
-    let demo = DemoCluster::start(1).await.unwrap();
-    demo.wait_formed(1).await.unwrap();
+    let demo = start_cluster(1).await;
     let recorded = serde_json::from_str(RECORDED).unwrap();
     let mut replayer = Replayer { demo, recorded, mismatches: Vec::new() };
 
@@ -180,17 +160,14 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
     spec["UpdateConfig"]["Order"] = json!("stop-first");
     spec["UpdateConfig"]["Monitor"] = json!(100_000_000);
     replayer.replay(rich, "/services/create", "/services/create", Some(spec.clone())).await;
-    let deadline = Instant::now() + TIMEOUT;
     let tasks = "/tasks?filters=%7B%22service%22%3A%7B%22rich%22%3Atrue%7D%7D";
-    loop {
+    wait_until("the service runs", async || {
         let running = |task: &Value| task["Status"]["State"] == "running";
         let (_, response) = replayer.send("GET", tasks, None).await;
-        if response.as_array().is_some_and(|tasks| !tasks.is_empty() && tasks.iter().all(running)) {
-            break;
-        }
-        assert!(Instant::now() < deadline, "the service \"rich\" is not running: {response}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        let all_run = response.as_array().is_some_and(|tasks| !tasks.is_empty() && tasks.iter().all(running));
+        if all_run { Ok(()) } else { Err(response) }
+    })
+    .await;
     let service =
         replayer.replay("37-service-inspect-rich", "/services/rich", "/services/rich?insertDefaults=true", None).await;
     replayer.replay("38-service-ps-rich", "/tasks?", tasks, None).await;
@@ -200,18 +177,13 @@ async fn responses_match_recorded_swarm_status_fields_and_types() {
     spec["TaskTemplate"]["ForceUpdate"] = json!(1);
     let update = format!("/services/rich/update?version={}", service["Version"]["Index"]);
     assert_eq!(replayer.send("POST", &update, Some(&spec)).await.0, 200);
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
+    let actual = wait_until("the update is completed", async || {
         let (_, response) = replayer.send("GET", "/services/rich?insertDefaults=false", None).await;
-        if response["UpdateStatus"]["State"] == "completed" {
-            break;
-        }
-        assert!(Instant::now() < deadline, "the update did not complete: {}", response["UpdateStatus"]);
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+        if response["UpdateStatus"]["State"] == "completed" { Ok(response) } else { Err(response) }
+    })
+    .await;
     let expected =
         replayer.find_recorded("10-service-update-image", "/services/greeters")["answer"]["UpdateStatus"].clone();
-    let (_, actual) = replayer.send("GET", "/services/rich?insertDefaults=false", None).await;
     compare(&expected, &actual["UpdateStatus"], "UpdateStatus", &mut |mismatch| replayer.mismatches.push(mismatch));
 
     // Compare the node and cluster endpoints.

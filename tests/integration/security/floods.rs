@@ -1,23 +1,26 @@
 //! Connection flood tests. With 10,000 silent connections, an agent's resource use must stay
 //! bounded and legitimate clients must still be served.
 
-use super::harness::{AgentProcess, command, spawn, start};
-use crate::support::net::{DEADLINE, RogueClient, closed, founder, loopback, member_of, until};
-use peer_demo::address;
+use super::harness::start;
+use crate::support::agent_process::AgentProcess;
+use crate::support::cli::CliCommand;
+use crate::support::http::{self, Connection};
+use crate::support::net::{self, RogueClient, closed, founder, loopback, member_of};
+use crate::support::{TIMEOUT, wait_until};
+use peer_demo::{address, free_tcp_addr};
 use peer_identity::{Token, token::generate_secret};
 use peer_model::ids::NodeId;
 use quinn::ConnectionError;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 const FLOOD_SIZE: usize = 10_000;
 /// Limits concurrent handshakes, because the test process must also keep state for each one.
@@ -89,31 +92,17 @@ fn source_id(packet: &[u8]) -> Option<Vec<u8>> {
     is_long_header.then(|| source.get(1..=source_len).map(<[u8]>::to_vec))?
 }
 
-fn ready_nodes(agent: &AgentProcess) -> usize {
-    agent.get("/peer/status")["Nodes"]["Ready"].as_u64().unwrap_or(0) as usize
-}
-
-async fn wait_for_ready_nodes(agent: &AgentProcess, nodes: usize) {
-    let deadline = Instant::now() + DEADLINE;
-    while ready_nodes(agent) != nodes {
-        assert!(Instant::now() < deadline, "timed out waiting for {nodes} ready nodes: {}", agent.get("/peer/status"));
-        sleep(Duration::from_millis(50)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn half_open_connection_flood_does_not_block_members_or_joins() {
     let dir = tempfile::tempdir().unwrap();
-    let first = spawn(command(dir.path(), 1, &["--dashboard", "none"]), dir.path().join("1.sock")).await;
-    let join_addr = first.get("/peer/status")["Node"]["Addr"].as_str().unwrap().to_owned();
-    let token = first.get("/peer/token")["Token"].as_str().unwrap().to_owned();
-    let spawn_member = |number: usize| {
-        let mut command = command(dir.path(), number, &["--dashboard", "none", "--join", &join_addr]);
-        command.env("PEER_TOKEN", &token);
-        spawn(command, dir.path().join(format!("{number}.sock")))
+    let first = AgentProcess::start(dir.path(), 1, "--dashboard none").await;
+    let (join_addr, token) = (first.join_addr().await, first.join_token().await);
+    let spawn_member = async |number: usize| {
+        let mut command = AgentProcess::command(dir.path(), number, &format!("--dashboard none --join {join_addr}"));
+        AgentProcess::spawn(command.env("PEER_TOKEN", &token), dir.path(), number).await
     };
     let second = spawn_member(2).await;
-    wait_for_ready_nodes(&first, 2).await;
+    first.wait_for_ready_nodes(2).await;
     let (before, mut halfway_kib, mut peak_kib) = (first.resident_kib(), 0, 0);
 
     let (proxy_addr, retries) = start_stalling_proxy(join_addr.parse().unwrap()).await;
@@ -139,9 +128,12 @@ async fn half_open_connection_flood_does_not_block_members_or_joins() {
         if round == FLOOD_SIZE / BATCH_SIZE / 2 {
             halfway_kib = peak_kib;
         }
-        assert!(ready_nodes(&first) >= 2, "the members must stay connected");
+        assert!(
+            first.get("/peer/status").await["Nodes"]["Ready"].as_u64() >= Some(2),
+            "the members must stay connected"
+        );
     }
-    wait_for_ready_nodes(&first, 3).await;
+    first.wait_for_ready_nodes(3).await;
     // The number of Retry packets depends on the speed of this machine, so it is only printed.
     // `handshake_flood_triggers_address_validation_and_member_still_connects` checks that they are
     // sent.
@@ -161,14 +153,14 @@ async fn half_open_connection_flood_does_not_block_members_or_joins() {
 async fn handshake_flood_triggers_address_validation_and_member_still_connects() {
     let founder = founder();
     // This server's handshake timeout is longer than the test.
-    let server = crate::support::net::start(&founder);
+    let server = net::start(&founder);
     let (proxy_addr, retries) = start_stalling_proxy(server.addr).await;
     let (rogue, server_id) = (RogueClient::new(None, b"peer-join/1"), server.id());
     for _ in 0..BATCH_SIZE {
         let rogue = rogue.clone();
         tokio::spawn(async move { rogue.dial(server_id, proxy_addr).await });
     }
-    until("the server requires address validation", || retries.load(Ordering::Relaxed) > 0).await;
+    wait_until("the server requires address validation", async || retries.load(Ordering::Relaxed) > 0).await;
     RogueClient::new(Some(&member_of(&founder)), b"peer/1").connect_as_member(&server).await;
 }
 
@@ -195,17 +187,8 @@ async fn silent_join_connections_are_evicted_for_client_with_valid_token() {
     assert!(node.try_join(&node.token().await).await.unwrap_err().to_string().contains("too many wrong tokens"));
 }
 
-/// Sends a GET request and returns the HTTP version and status code, such as "HTTP/1.1 200".
-async fn get_status(mut stream: impl AsyncReadExt + AsyncWriteExt + Unpin, path: &str, host: &str) -> String {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = vec![0; 12];
-    stream.read_exact(&mut response).await.unwrap();
-    String::from_utf8(response).unwrap()
-}
-
 /// Requests `/_ping` with a client certificate, as the Docker CLI does.
-async fn ping_with_certificate(certs: &Path, addr: SocketAddr) -> String {
+async fn ping_with_certificate(certs: &Path, addr: SocketAddr) -> u16 {
     let read = |file: &str| std::fs::read(certs.join(file)).unwrap();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(&read("ca.pem")).unwrap()).unwrap();
@@ -220,20 +203,17 @@ async fn ping_with_certificate(certs: &Path, addr: SocketAddr) -> String {
     let tcp = TcpStream::connect(addr).await.unwrap();
     let name = ServerName::IpAddress(addr.ip().into());
     let tls = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, tcp).await.unwrap();
-    get_status(tls, "/_ping", "peer").await
+    Connection::over(tls, "peer").await.unwrap().send(http::get("/_ping")).await.unwrap().status
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connection_flood_does_not_block_api_or_dashboard() {
     let dir = tempfile::tempdir().unwrap();
-    let free_addr = || TcpListener::bind((address(1), 0)).unwrap().local_addr().unwrap();
-    let (api, dashboard) = (free_addr(), free_addr());
-    let extra_args = ["--dashboard", &dashboard.to_string(), "--api", &format!("tcp://{api}")];
-    let agent = spawn(command(dir.path(), 1, &extra_args), dir.path().join("1.sock")).await;
+    let (api, dashboard) = (free_tcp_addr(address(1)).unwrap(), free_tcp_addr(address(1)).unwrap());
+    let agent = AgentProcess::start(dir.path(), 1, &format!("--dashboard {dashboard} --api tcp://{api}")).await;
     let certs = dir.path().join("ann");
-    let (success, text) = agent.peer(&["cert", "issue", "--client", "ann", "--out", certs.to_str().unwrap()]);
-    assert!(success, "{text}");
-    assert_eq!(ping_with_certificate(&certs, api).await, "HTTP/1.1 200");
+    agent.peer("cert issue --client ann --out").arg(&certs).run().await.expect_success();
+    assert_eq!(ping_with_certificate(&certs, api).await, 200);
     let (before, flood_size) = (agent.resident_kib(), max_flood_size());
     for addr in [api, dashboard] {
         let mut silent = Vec::new();
@@ -241,12 +221,10 @@ async fn silent_connection_flood_does_not_block_api_or_dashboard() {
             silent.push(TcpStream::connect(addr).await.unwrap());
             if number % 1_000 == 999 {
                 assert_eq!(
-                    timeout(DEADLINE, ping_with_certificate(&certs, api)).await.expect("the request timed out"),
-                    "HTTP/1.1 200"
+                    timeout(TIMEOUT, ping_with_certificate(&certs, api)).await.expect("the request timed out"),
+                    200
                 );
-                let host = dashboard.to_string();
-                let metrics_request = get_status(TcpStream::connect(dashboard).await.unwrap(), "/metrics", &host);
-                assert_eq!(timeout(DEADLINE, metrics_request).await.expect("the request timed out"), "HTTP/1.1 200");
+                assert_eq!(http::get("/metrics").send(dashboard).await.status, 200);
             }
         }
         let (open, growth) = (agent.descriptors(), agent.resident_kib().saturating_sub(before));

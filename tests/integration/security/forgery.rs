@@ -2,7 +2,8 @@
 //! Each test covers one forgery from the threat model.
 
 use super::harness::{RunningAgent, start_pair, start_transport_only};
-use crate::support::net::{DEADLINE, Node, RogueClient, closed};
+use crate::support::TIMEOUT;
+use crate::support::net::{Node, RogueClient, closed};
 use peer_core::io::Request;
 use peer_identity::{Identity, NodeName, certs};
 use peer_model::ids::{NodeId, TaskId};
@@ -61,7 +62,7 @@ impl Attacker {
     async fn fetch_version_vector(&mut self, from: &RunningAgent) -> VersionVector {
         let (node, addr) = (self.id(), self.node.addr);
         let own_entry = MemberEntry { node, addr, generation: 1, incarnation: 0, state: MemberState::Alive };
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             self.send(from, &Message::Members { members: vec![own_entry.clone()], reply_requested: false });
             self.send(
@@ -168,7 +169,7 @@ async fn certificate_with_another_nodes_id_is_rejected() {
     // own key.
     let matching_id = certs::node_id_from_key(&rcgen::PublicKeyData::subject_public_key_info(&key));
     let conn = client_with_id(matching_id).dial(node1.id(), node1.agent.addr).await.unwrap();
-    timeout(DEADLINE, conn.accept_uni()).await.expect("timed out waiting for the hello stream").unwrap();
+    timeout(TIMEOUT, conn.accept_uni()).await.expect("timed out waiting for the hello stream").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,22 +1,21 @@
-//! Test harness that runs real agents, either in this process or as child processes.
+//! Harness for attacks on real agents that run in this process.
 
-use crate::support::net::{DEADLINE, Node, long_timeouts, loopback, reject_all_joins};
+use crate::support::TIMEOUT;
+use crate::support::cluster::{start_agent, wait_for_core};
+use crate::support::net::{self, Node};
 use peer_agent::{Agent, AgentConfig, JoinTarget};
 use peer_core::Core;
 use peer_core::io::{Reply, Request};
-use peer_demo::{address, config, free_udp_port};
-use peer_engine::{AnyEngine, DemoEngine};
+use peer_demo::config;
 use peer_identity::{Identity, Token};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_runtime::clock::wall;
-use peer_transport::{JoinError, JoinOutcome, Net, NetConfig};
+use peer_transport::{JoinError, JoinOutcome};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 pub struct RunningAgent {
     pub config: AgentConfig,
@@ -28,8 +27,7 @@ pub async fn start(dir: &Path, number: usize, join: Option<JoinTarget>) -> Runni
 }
 
 pub async fn start_with_config(config: AgentConfig) -> RunningAgent {
-    let engine = AnyEngine::Demo(DemoEngine::new().on_host(&config.hostname));
-    let agent = Agent::start(config.clone(), engine).await.unwrap();
+    let agent = start_agent(&config).await;
     RunningAgent { config, agent }
 }
 
@@ -71,7 +69,7 @@ impl RunningAgent {
         let listen = SocketAddr::from(([0, 0, 0, 0], 7373));
         let addrs = [self.agent.addr];
         let joining = peer_transport::join(&addrs, token, "joiner", listen, wall());
-        timeout(DEADLINE, joining).await.expect("the join timed out")
+        timeout(TIMEOUT, joining).await.expect("the join timed out")
     }
 
     pub async fn query<T: Send + 'static>(&self, read: impl FnOnce(&Core) -> T + Send + 'static) -> T {
@@ -82,20 +80,8 @@ impl RunningAgent {
         self.agent.handle.request(request).await
     }
 
-    pub async fn wait_until(
-        &self,
-        description: &str,
-        condition: impl Fn(&Core) -> bool + Send + Sync + Clone + 'static,
-    ) {
-        let deadline = Instant::now() + DEADLINE;
-        loop {
-            let condition = condition.clone();
-            if self.query(move |core| condition(core)).await {
-                return;
-            }
-            assert!(Instant::now() < deadline, "timed out waiting until {description}");
-            sleep(Duration::from_millis(10)).await;
-        }
+    pub async fn wait_until(&self, description: &str, condition: impl Fn(&Core) -> bool + Send + Clone + 'static) {
+        wait_for_core(&self.agent, description, condition).await;
     }
 
     pub async fn restart(self) -> RunningAgent {
@@ -106,82 +92,5 @@ impl RunningAgent {
 
 /// Starts a member's transport without a core, so that a test can send arbitrary messages.
 pub fn start_transport_only(identity: Identity) -> Node {
-    let identity = Arc::new(identity);
-    let mut config = NetConfig::new(loopback(), identity.clone());
-    config.timing = long_timeouts();
-    let (net, events) = Net::start(config, reject_all_joins()).unwrap();
-    let addr = net.local_addr().unwrap();
-    Node { net, events, identity, addr }
-}
-
-/// An agent in a child process, which tests inspect from outside.
-pub struct AgentProcess {
-    pub child: Child,
-    pub socket: PathBuf,
-}
-
-impl Drop for AgentProcess {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-/// Builds a `peer start` command that uses the demo engine. `number` gives the agent its own
-/// address, socket and data directory.
-pub fn command(dir: &Path, number: usize, extra_args: &[&str]) -> Command {
-    let ip = address(number);
-    let listen = SocketAddr::new(ip, free_udp_port(ip).unwrap()).to_string();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_peer"));
-    command.args(["start", "--engine", "demo", "--mesh", "userspace", "--hostname", &format!("node{number}")]);
-    command.args(["--listen-addr", &listen, "--publish-addr", &ip.to_string()]);
-    command.arg("--socket").arg(dir.join(format!("{number}.sock")));
-    command.arg("--data-dir").arg(dir.join(format!("data{number}"))).args(extra_args);
-    command.current_dir(dir).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command
-}
-
-pub async fn spawn(mut command: Command, socket: PathBuf) -> AgentProcess {
-    let process = AgentProcess { child: command.spawn().unwrap(), socket };
-    let deadline = Instant::now() + DEADLINE;
-    while std::os::unix::net::UnixStream::connect(&process.socket).is_err() {
-        assert!(Instant::now() < deadline, "timed out waiting for the agent's socket");
-        sleep(Duration::from_millis(20)).await;
-    }
-    process
-}
-
-impl AgentProcess {
-    pub fn proc_path(&self, file: &str) -> String {
-        format!("/proc/{}/{file}", self.child.id())
-    }
-
-    pub fn resident_kib(&self) -> u64 {
-        let status = std::fs::read_to_string(self.proc_path("status")).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-        line.trim().trim_end_matches(" kB").trim().parse().unwrap()
-    }
-
-    pub fn descriptors(&self) -> usize {
-        std::fs::read_dir(self.proc_path("fd")).unwrap().count()
-    }
-
-    /// Runs the `peer` CLI against this agent. Returns whether it succeeded, and its stdout and
-    /// stderr.
-    pub fn peer(&self, args: &[&str]) -> (bool, String) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_peer"));
-        let output = command.arg("-H").arg(format!("unix://{}", self.socket.display())).args(args).output().unwrap();
-        let text = [output.stdout, output.stderr].concat();
-        (output.status.success(), String::from_utf8_lossy(&text).into_owned())
-    }
-
-    pub fn get(&self, path: &str) -> serde_json::Value {
-        use std::io::{Read, Write};
-        let mut stream = std::os::unix::net::UnixStream::connect(&self.socket).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: peer\r\nConnection: close\r\n\r\n").unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        let (_, body) = response.split_once("\r\n\r\n").unwrap();
-        serde_json::from_str(body.trim()).unwrap_or_else(|error| panic!("{path}: {error}: {response}"))
-    }
+    net::start(&Arc::new(identity))
 }

@@ -1,24 +1,24 @@
 //! Tests that other local users cannot get secrets or access from an agent's socket, files,
 //! arguments or memory.
 
-use super::harness::{AgentProcess, command, spawn};
-use crate::support::net::DEADLINE;
+use crate::support::agent_process::AgentProcess;
+use crate::support::cli::{CliCommand, PEER, command};
+use crate::support::{free_port, http, skip, wait_until};
 use serde_json::json;
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
-use std::os::unix::net::UnixStream;
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// The conventional uid and gid of the unprivileged account.
 const UNPRIVILEGED_ID: u32 = 65_534;
 
-fn is_root() -> bool {
+/// Returns whether the test runs as root. Calls [`skip`] if it does not.
+fn require_root() -> bool {
     rustix::process::geteuid().is_root() || {
-        println!("SKIPPED: switching to another user requires root");
+        skip("switching to another user requires root");
         false
     }
 }
@@ -34,56 +34,53 @@ fn world_readable_dir() -> tempfile::TempDir {
 /// directory.
 fn copy_binary(dir: &Path) -> std::path::PathBuf {
     let copy = dir.join("peer");
-    std::fs::copy(env!("CARGO_BIN_EXE_peer"), &copy).unwrap();
+    std::fs::copy(PEER, &copy).unwrap();
     copy
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn socket_and_data_directory_are_inaccessible_to_other_users() {
-    if !is_root() {
+    if !require_root() {
         return;
     }
     let dir = world_readable_dir();
-    let agent = spawn(command(dir.path(), 1, &["--dashboard", "none"]), dir.path().join("1.sock")).await;
+    let agent = AgentProcess::start(dir.path(), 1, "--dashboard none").await;
     let peer = copy_binary(dir.path());
-    let list_nodes_as = |uid: u32, gid: u32| {
-        let mut command = Command::new(&peer);
-        command.args(["-H", &format!("unix://{}", agent.socket.display()), "node", "ls"]).uid(uid).gid(gid);
-        let output = command.current_dir("/").output().unwrap();
-        (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
+    let list_nodes_as = async |uid: u32, gid: u32| {
+        command(&peer, dir.path()).socket(&agent.socket).words("node ls").uid(uid).gid(gid).run().await
     };
-    let (success, text) = list_nodes_as(UNPRIVILEGED_ID, UNPRIVILEGED_ID);
-    assert!(!success && text.contains("permission denied while connecting to the agent"), "{text}");
+    let rejected = list_nodes_as(UNPRIVILEGED_ID, UNPRIVILEGED_ID).await;
+    rejected.expect_error("permission denied while connecting to the agent");
     let socket = std::fs::metadata(&agent.socket).unwrap();
     assert_eq!((socket.uid(), socket.permissions().mode() & 0o777), (0, 0o660));
     // The same user has access as a member of the socket's group, so the file mode caused the
     // rejection.
-    let (success, text) = list_nodes_as(UNPRIVILEGED_ID, socket.gid());
-    assert!(success && text.contains("node1"), "{text}");
+    assert!(list_nodes_as(UNPRIVILEGED_ID, socket.gid()).await.expect_success().contains("node1"));
 
     let data = dir.path().join("data1");
     for path in std::iter::once(data.clone()).chain(std::fs::read_dir(&data).unwrap().map(|e| e.unwrap().path())) {
         let mode = std::fs::symlink_metadata(&path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode & 0o077, 0, "{} has the mode {mode:o}", path.display());
     }
-    let read =
-        Command::new("cat").arg(data.join("ca-key.pem")).uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID).output().unwrap();
-    assert!(!read.status.success() && read.stdout.is_empty());
+    let mut cat = command("cat", dir.path());
+    let read = cat.arg(data.join("ca-key.pem")).uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID).run().await;
+    assert!(!read.success() && read.stdout.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn token_is_removed_from_command_line_of_running_agent() {
     let dir = tempfile::tempdir().unwrap();
-    let first = spawn(command(dir.path(), 1, &["--dashboard", "none"]), dir.path().join("1.sock")).await;
-    let join_addr = first.get("/peer/status")["Node"]["Addr"].as_str().unwrap().to_owned();
-    let token = first.get("/peer/token")["Token"].as_str().unwrap().to_owned();
+    let first = AgentProcess::start(dir.path(), 1, "--dashboard none").await;
+    let join_addr = first.join_addr().await;
+    let token = first.join_token().await;
     let secret = token.rsplit('-').next().unwrap();
-    let inline_flag = format!("--token={token}");
-    for (number, token_args) in [(2, vec!["--token", &token]), (3, vec![&inline_flag])] {
-        let extra_args =
-            [&["--dashboard", "none", "--join", &join_addr][..], &token_args, &["--label", "zone=east"]].concat();
-        let agent = spawn(command(dir.path(), number, &extra_args), dir.path().join(format!("{number}.sock"))).await;
-        assert_eq!(agent.get("/peer/status")["Cluster"]["ID"], first.get("/peer/status")["Cluster"]["ID"]);
+    for (number, token_args) in [(2, format!("--token {token}")), (3, format!("--token={token}"))] {
+        let extra_args = format!("--dashboard none --join {join_addr} {token_args} --label zone=east");
+        let agent = AgentProcess::start(dir.path(), number, &extra_args).await;
+        assert_eq!(
+            agent.get("/peer/status").await["ClusterID"].as_str().unwrap(),
+            first.get("/peer/status").await["ClusterID"]
+        );
         let arguments = std::fs::read_to_string(agent.proc_path("cmdline")).unwrap();
         assert!(!arguments.contains(secret) && !arguments.contains("--token"), "{arguments}");
         // The other arguments are unchanged.
@@ -100,39 +97,26 @@ async fn token_is_removed_from_command_line_of_running_agent() {
 async fn redirected_agent_output_contains_no_tokens() {
     let dir = tempfile::tempdir().unwrap();
     let log_path = dir.path().join("output.log");
-    let dashboard = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap();
-    let mut command = command(dir.path(), 1, &["--dashboard", &dashboard.to_string()]);
+    let mut command = AgentProcess::command(dir.path(), 1, &format!("--dashboard 127.0.0.1:{}", free_port()));
     let log = std::fs::File::create(&log_path).unwrap();
     command.stdout(log.try_clone().unwrap()).stderr(log);
-    let agent = spawn(command, dir.path().join("1.sock")).await;
-    let token = agent.get("/peer/token")["Token"].as_str().unwrap().to_owned();
-    let link = agent.get("/peer/dashboard")["Link"].as_str().unwrap().to_owned();
-    let deadline = Instant::now() + DEADLINE;
-    let output = loop {
+    let agent = AgentProcess::spawn(&mut command, dir.path(), 1).await;
+    let token = agent.join_token().await;
+    let dashboard_token = agent.dashboard_token().await;
+    let output = wait_until("the instructions to add a node", async || {
         let text = std::fs::read_to_string(&log_path).unwrap();
-        if text.contains("peer token") {
-            break text;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for the instructions to add a node: {text}");
-        std::thread::sleep(Duration::from_millis(10));
-    };
-    for secret in [token.rsplit('-').next().unwrap(), link.split("token=").nth(1).unwrap()] {
+        if text.contains("peer token") { Ok(text) } else { Err(text) }
+    })
+    .await;
+    for secret in [token.rsplit('-').next().unwrap(), dashboard_token.as_str()] {
         assert!(secret.len() > 10 && !output.contains(secret), "{output}");
     }
-}
-
-/// Runs a command that must be killed by a signal. Returns whether it dumped core.
-fn dumps_core(mut command: Command) -> bool {
-    // Any core file is written to the command's working directory.
-    let status = command.status().unwrap();
-    assert!(status.signal().is_some(), "{status}");
-    status.core_dumped()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agent_dumps_no_core_and_cannot_be_inspected() {
     let dir = world_readable_dir();
-    let drop_privileges = is_root();
+    let drop_privileges = require_root();
     let peer = copy_binary(dir.path());
     let home = dir.path().join("home");
     std::fs::create_dir(&home).unwrap();
@@ -140,102 +124,78 @@ async fn agent_dumps_no_core_and_cannot_be_inspected() {
         chown(&home, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID)).unwrap();
     }
     let shell = |script: &str| {
-        let mut command = Command::new("sh");
-        command.args(["-c", script]).current_dir(&home);
+        // Any core file is written to the working directory.
+        let mut command = command("sh", &home);
+        command.args(["-c", script]);
         if drop_privileges {
             command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
         }
         command
     };
     // For comparison, report whether this machine dumps core for an ordinary process.
-    let baseline_dumps_core = dumps_core(shell("ulimit -c unlimited; kill -ABRT $$"));
-    println!("an ordinary process dumps core on this machine: {baseline_dumps_core}");
+    let baseline = shell("ulimit -c unlimited; kill -ABRT $$").status().await.unwrap();
+    assert!(baseline.signal().is_some(), "{baseline}");
+    println!("an ordinary process dumps core on this machine: {}", baseline.core_dumped());
 
-    let start_command = command(&home, 1, &["--dashboard", "none"]);
-    let args: Vec<String> = start_command.get_args().map(|arg| arg.to_string_lossy().into_owned()).collect();
-    let mut agent =
-        spawn(shell(&format!("ulimit -c unlimited; exec {} {}", peer.display(), args.join(" "))), home.join("1.sock"))
-            .await;
-    assert_eq!(agent.get("/peer/status")["Nodes"]["Ready"], 1);
+    let start_command = AgentProcess::command(&home, 1, "--dashboard none");
+    let args: Vec<_> = start_command.as_std().get_args().map(|arg| arg.to_string_lossy()).collect();
+    let script = format!("ulimit -c unlimited; exec {} {}", peer.display(), args.join(" "));
+    let mut agent = AgentProcess::spawn(&mut shell(&script), &home, 1).await;
+    assert_eq!(agent.get("/peer/status").await["Nodes"]["Ready"], 1);
     let limits = std::fs::read_to_string(agent.proc_path("limits")).unwrap();
     let core = limits.lines().find(|line| line.starts_with("Max core file size")).unwrap();
     assert!(core.split_whitespace().filter(|word| *word == "0").count() == 2, "{core}");
     // The kernel makes root the owner of the `/proc` files of a non-dumpable process.
     assert_eq!(std::fs::metadata(agent.proc_path("environ")).unwrap().uid(), 0);
     if drop_privileges {
-        let mut cat = Command::new("cat");
+        let mut cat = command("cat", &home);
         cat.arg(agent.proc_path("environ")).uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
-        assert!(
-            !cat.output().unwrap().status.success(),
-            "the agent's own user must not be able to read its environment"
-        );
+        assert!(!cat.run().await.success(), "the agent's own user must not be able to read its environment");
     }
     rustix::process::kill_process(rustix::process::Pid::from_child(&agent.child), rustix::process::Signal::ABORT)
         .unwrap();
-    let deadline = Instant::now() + DEADLINE;
-    let status = loop {
-        match agent.child.try_wait().unwrap() {
-            Some(status) => break status,
-            None => std::thread::sleep(Duration::from_millis(10)),
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for the agent to exit");
-    };
+    let status = wait_until("the agent exits", async || agent.child.try_wait().unwrap().ok_or("still running")).await;
     assert!(status.signal().is_some() && !status.core_dumped(), "{status}");
-}
-
-fn post(agent: &AgentProcess, path: &str, body: &serde_json::Value) -> String {
-    let body = body.to_string();
-    let mut stream = UnixStream::connect(&agent.socket).unwrap();
-    let head =
-        format!("POST {path} HTTP/1.1\r\nHost: peer\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
-    stream.write_all(format!("{head}{body}").as_bytes()).unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    assert!(response.starts_with("HTTP/1.1 201"), "{path}: {response}");
-    response
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_and_dashboard_contain_no_secrets() {
     let dir = tempfile::tempdir().unwrap();
-    let dashboard = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap();
-    let agent =
-        spawn(command(dir.path(), 1, &["--dashboard", &dashboard.to_string()]), dir.path().join("1.sock")).await;
-    let id = post(&agent, "/secrets/create", &json!({"Name": "key", "Data": "aHVudGVyMi1pbi1hLXNlY3JldA=="}));
-    let id: serde_json::Value = serde_json::from_str(id.split_once("\r\n\r\n").unwrap().1.trim()).unwrap();
+    let dashboard = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    let agent = AgentProcess::start(dir.path(), 1, &format!("--dashboard {dashboard}")).await;
+    let secret = json!({"Name": "key", "Data": "aHVudGVyMi1pbi1hLXNlY3JldA=="});
+    let id = http::post("/secrets/create", &secret).send(&agent.socket).await.expect_json(201)["ID"].take();
     let file = json!({"Name": "key", "UID": "0", "GID": "0", "Mode": 292});
     let container = json!({
         "Image": "demo/greeter:1", "Env": ["PASSWORD=hunter2-of-the-environment"],
-        "Secrets": [{"SecretID": id["ID"], "SecretName": "key", "File": file}],
+        "Secrets": [{"SecretID": id, "SecretName": "key", "File": file}],
     });
     let spec =
         json!({"Name": "web", "TaskTemplate": {"ContainerSpec": container}, "Mode": {"Replicated": {"Replicas": 1}}});
-    post(&agent, "/services/create", &spec);
-    let deadline = Instant::now() + DEADLINE;
-    while agent.get("/services?status=true")[0]["ServiceStatus"]["RunningTasks"] != 1 {
-        assert!(Instant::now() < deadline, "timed out waiting for the task to run");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    let token = agent.get("/peer/token")["Token"].as_str().unwrap().to_owned();
-    let link = agent.get("/peer/dashboard")["Link"].as_str().unwrap().to_owned();
+    http::post("/services/create", &spec).send(&agent.socket).await.expect_json(201);
+    wait_until("the task runs", async || {
+        agent.get("/services?status=true").await[0]["ServiceStatus"]["RunningTasks"] == 1
+    })
+    .await;
+    let token = agent.join_token().await;
+    let dashboard_token = agent.dashboard_token().await;
     let key = std::fs::read_to_string(dir.path().join("data1/ca-key.pem")).unwrap();
     let secrets = [
         "hunter2-in-a-secret",
         "aHVudGVyMi1pbi1hLXNlY3JldA==",
         "hunter2-of-the-environment",
         token.rsplit('-').next().unwrap(),
-        link.split("token=").nth(1).unwrap(),
+        dashboard_token.as_str(),
         key.lines().nth(1).unwrap(),
     ];
     for path in ["/metrics", "/stream", "/history/web", "/logs/web", "/network", "/page.js", "/"] {
-        let mut stream = TcpStream::connect(dashboard).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: {dashboard}\r\nConnection: close\r\n\r\n").unwrap();
-        let mut response = Vec::new();
-        // An endless stream is read until the read timeout expires.
-        let _ = stream.read_to_end(&mut response);
+        let mut stream = http::get(path).stream(dashboard).await;
+        let mut response = format!("{:?}", stream.headers).into_bytes();
+        // An endless stream is read until it is idle.
+        while let Ok(Some(chunk)) = timeout(Duration::from_secs(3), stream.next_chunk()).await {
+            response.extend(chunk);
+        }
         let response = String::from_utf8_lossy(&response);
-        assert!(response.starts_with("HTTP/1.1 "), "{path}: {response}");
         for secret in secrets {
             assert!(secret.len() > 10 && !response.contains(secret), "{path} shows {secret}");
         }

@@ -1,7 +1,8 @@
 //! Replay attacks: recorded datagrams that are sent again, and messages that a member repeats.
 
 use super::harness::{RunningAgent, start_pair, start_transport_only};
-use crate::support::net::{DEADLINE, founder, loopback, member_of, start, until};
+use crate::support::net::{founder, loopback, member_of, start, start_killable};
+use crate::support::{TIMEOUT, wait_until};
 use peer_core::io::Request;
 use peer_model::ids::NodeId;
 use peer_model::node::{Availability, NodeSpec};
@@ -53,9 +54,9 @@ async fn replayed_datagrams_deliver_no_duplicate_messages() {
     let (mut server, sender, other_member) =
         (start(&founder), start(&member_of(&founder)), start(&member_of(&founder)));
     let proxy = start_recording_proxy(server.addr).await;
-    sender.net.send(id_of(&server), proxy.addr, b"on a stream".to_vec(), false);
+    sender.net.send(server.id(), proxy.addr, b"on a stream".to_vec(), false);
     assert_eq!(server.text_from(&sender).await, "on a stream");
-    sender.net.send(id_of(&server), proxy.addr, b"in a datagram".to_vec(), true);
+    sender.net.send(server.id(), proxy.addr, b"in a datagram".to_vec(), true);
     assert_eq!(server.text_from(&sender).await, "in a datagram");
     let recorded = proxy.recorded.lock().unwrap().clone();
     assert!(recorded.len() >= 4, "expected a recorded handshake and two messages");
@@ -77,8 +78,8 @@ async fn replayed_datagrams_deliver_no_duplicate_messages() {
         }
     }
     assert_eq!(server.net.connection_count(sender.id()), 1);
-    sender.net.send(id_of(&server), proxy.addr, b"new".to_vec(), false);
-    let wait = tokio::time::timeout(DEADLINE, async {
+    sender.net.send(server.id(), proxy.addr, b"new".to_vec(), false);
+    let wait = tokio::time::timeout(TIMEOUT, async {
         loop {
             let (from, text) = server.message().await;
             if from == sender.id() {
@@ -89,15 +90,11 @@ async fn replayed_datagrams_deliver_no_duplicate_messages() {
     assert_eq!(wait.await.expect("timed out waiting for the message"), b"new");
 }
 
-fn id_of(node: &crate::support::net::Node) -> NodeId {
-    node.id()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn replayed_datagrams_open_no_connection_after_server_restart() {
     let founder = founder();
     let identity = member_of(&founder);
-    let (node_runtime, mut server) = crate::support::net::start_killable(&identity, loopback());
+    let (node_runtime, mut server) = start_killable(&identity, loopback());
     let sender = start(&founder);
     let proxy = start_recording_proxy(server.addr).await;
     sender.net.send(server.id(), proxy.addr, b"before".to_vec(), false);
@@ -106,7 +103,7 @@ async fn replayed_datagrams_open_no_connection_after_server_restart() {
     let addr = server.addr;
     sender.net.close().await;
     drop((node_runtime, server));
-    let (_node_runtime, mut server) = crate::support::net::start_killable(&identity, addr);
+    let (_node_runtime, mut server) = start_killable(&identity, addr);
     let attacker = UdpSocket::bind(loopback()).await.unwrap();
     for datagram in &recorded {
         attacker.send_to(datagram, addr).await.unwrap();
@@ -162,5 +159,5 @@ async fn replayed_message_does_not_undo_later_write() {
         .await;
     assert_eq!(availability(id, &node1).await, Availability::Active);
     assert_eq!(node1.query(|core| core.query().cluster().records).await, records + 1);
-    until("the member is connected", || member.net.is_connected(node1.id())).await;
+    wait_until("the member is connected", async || member.net.is_connected(node1.id())).await;
 }

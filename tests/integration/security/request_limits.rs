@@ -1,26 +1,24 @@
 //! Tests with oversized, slow or endless requests on the API socket and in tunnels.
 //!
-//! `net_links.rs` and `net_join.rs` cover messages between members and before a handshake.
+//! The `transport` tests cover messages between members and before a handshake.
 //! `floods.rs` covers connection floods.
 
-use super::harness::{AgentProcess, command, spawn, start, start_transport_only};
-use crate::support::net::{DEADLINE, RogueClient, until};
+use super::harness::{start, start_transport_only};
+use crate::support::agent_process::AgentProcess;
+use crate::support::cli::CliCommand;
+use crate::support::net::RogueClient;
+use crate::support::{TIMEOUT, wait_until};
 use peer_model::wire::codec;
 use peer_model::wire::message::Message;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
 
-async fn start_agent(dir: &Path) -> AgentProcess {
-    spawn(command(dir, 1, &["--dashboard", "none"]), dir.join("1.sock")).await
-}
-
 fn connect(agent: &AgentProcess) -> UnixStream {
     let stream = UnixStream::connect(&agent.socket).unwrap();
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    stream.set_write_timeout(Some(DEADLINE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(TIMEOUT)).unwrap();
     stream
 }
 
@@ -44,7 +42,7 @@ fn send_endless_request(agent: &AgentProcess, head: &str, chunk: &[u8]) -> (usiz
 async fn endless_requests_are_aborted_and_other_clients_are_served() {
     const MIB: usize = 1024 * 1024;
     let dir = tempfile::tempdir().unwrap();
-    let agent = start_agent(dir.path()).await;
+    let agent = AgentProcess::start(dir.path(), 1, "--dashboard none").await;
     let before = agent.resident_kib();
     let _silent: Vec<UnixStream> = (0..500).map(|_| connect(&agent)).collect();
     let filler = vec![b'a'; 64 * 1024];
@@ -75,7 +73,7 @@ async fn endless_requests_are_aborted_and_other_clients_are_served() {
     let (_, response) = send_endless_request(&agent, "\u{16}\u{3}\u{1}\u{2}\u{0} not HTTP at all\r\n\r\n", b"");
     assert!(response.starts_with("HTTP/1.1 400"), "{response}");
 
-    assert!(agent.peer(&["node", "ls"]).0);
+    agent.peer("node ls").run().await.expect_success();
     let growth = agent.resident_kib().saturating_sub(before);
     assert!(growth < 64 * 1024, "memory grew by {growth} KiB");
 }
@@ -103,10 +101,10 @@ async fn invalid_tunnels_are_closed_and_block_no_messages() {
     let other = start_transport_only(node.try_join(&node.token().await).await.unwrap().identity);
     let rejected_before = node.query(|core| core.query().cluster().rejected_records).await;
     other.net.send(node.id(), node.agent.addr, codec::encode(&Message::CompareHash { hash: 1 }), false);
-    until("the other member is connected", || other.net.is_connected(node.id())).await;
+    wait_until("the other member is connected", async || other.net.is_connected(node.id())).await;
     assert_eq!(node.query(|core| core.query().cluster().rejected_records).await, rejected_before);
     for (kind, _send, mut recv) in streams {
-        let read = timeout(DEADLINE, recv.read_to_end(1_000));
+        let read = timeout(TIMEOUT, recv.read_to_end(1_000));
         let result = read.await.unwrap_or_else(|_| panic!("the agent never closed a stream of kind {kind}"));
         // Some streams get a short error response, such as "no such replica" or "no such task".
         assert!(result.is_err() || result.is_ok_and(|bytes| bytes.len() < 200), "kind {kind}");

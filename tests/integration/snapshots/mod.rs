@@ -2,10 +2,10 @@
 //!
 //! After an intended change, run the tests with `INSTA_UPDATE=always` and review the diff.
 
-use peer_demo::DemoCluster;
+use crate::support::cli::{CliCommand, peer};
+use crate::support::cluster::start_cluster;
 use std::fmt::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 /// Compares `text` with the file `{name}.snap` in this directory.
 fn assert_snapshot(name: &str, text: &str) {
@@ -14,50 +14,38 @@ fn assert_snapshot(name: &str, text: &str) {
     });
 }
 
-/// Runs `peer` with the space-separated `args` and returns the command, its output and exit code.
-fn transcript(dir: &Path, host: &str, args: &str) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_peer"))
-        .args(args.split_whitespace())
-        .env_clear()
-        .env("HOME", dir)
-        .env("PEER_HOST", host)
-        .current_dir(dir)
-        .stdin(Stdio::null())
-        .output()
-        .unwrap();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    format!("$ peer {args}\n{stdout}{stderr}[exit {}]\n\n", output.status.code().unwrap())
-}
-
-/// Returns one transcript for all `commands`, with the temporary paths replaced.
-fn transcripts(dir: &Path, host: &str, commands: &[&str]) -> String {
-    let text: String = commands.iter().map(|args| transcript(dir, host, args)).collect();
+/// Runs `peer` with each of `commands`. Returns the commands with their output and exit code, with
+/// the temporary paths replaced.
+async fn transcript(dir: &Path, host: &str, commands: &[&str]) -> String {
+    let mut text = String::new();
+    for args in commands {
+        let output = peer(dir).words(args).env_clear().env("HOME", dir).env("PEER_HOST", host).run().await;
+        writeln!(text, "$ peer {args}\n{}[exit {}]\n", output.text(), output.code.unwrap()).unwrap();
+    }
     text.replace(host, "[host]").replace(dir.to_str().unwrap(), "[dir]")
 }
 
 /// Appends the help of `command` and of all its subcommands to `out`.
-fn collect_help(command: &str, out: &mut String) {
-    let mut peer = Command::new(env!("CARGO_BIN_EXE_peer"));
-    let output = peer.args(command.split_whitespace()).arg("--help").env_clear().output().unwrap();
-    let help = String::from_utf8(output.stdout).unwrap();
+async fn collect_help(command: &str, out: &mut String) {
+    let help = peer(Path::new("/")).words(command).arg("--help").env_clear().run().await.stdout;
     writeln!(out, "$ peer {command} --help\n{help}").unwrap();
     let listing = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
     for name in listing.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next()) {
         if name != "help" {
-            collect_help(format!("{command} {name}").trim(), out);
+            Box::pin(collect_help(format!("{command} {name}").trim(), out)).await;
         }
     }
 }
 
-#[test]
-fn help_matches_snapshot() {
+#[tokio::test]
+async fn help_matches_snapshot() {
     let mut help = String::new();
-    collect_help("", &mut help);
+    collect_help("", &mut help).await;
     assert_snapshot("help", &help);
 }
 
-#[test]
-fn errors_without_agent_match_snapshot() {
+#[tokio::test]
+async fn errors_without_agent_match_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("typo.yml"), "services:\n  web:\n    imag: nginx\n").unwrap();
     std::fs::write(dir.path().join("broken.yml"), "services:\n  web: [\n").unwrap();
@@ -89,13 +77,12 @@ fn errors_without_agent_match_snapshot() {
         "start --log-level loud",
         "demo --nodes 0",
     ];
-    assert_snapshot("errors_without_agent", &transcripts(dir.path(), "unix:///nonexistent/peer.sock", &commands));
+    assert_snapshot("errors_without_agent", &transcript(dir.path(), "unix:///nonexistent/peer.sock", &commands).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_from_agent_match_snapshot() {
-    let demo = DemoCluster::start(1).await.unwrap();
-    demo.wait_formed(1).await.unwrap();
+    let demo = start_cluster(1).await;
     let (dir, host) = (tempfile::tempdir().unwrap(), format!("unix://{}", demo.socket(0).display()));
     std::fs::write(dir.path().join("password"), "secret").unwrap();
     std::fs::write(dir.path().join("empty"), "").unwrap();
@@ -134,7 +121,7 @@ async fn errors_from_agent_match_snapshot() {
         "stack rollback missing",
         "cert revoke missing",
     ];
-    let text = tokio::task::block_in_place(|| transcripts(dir.path(), &host, &commands));
+    let text = transcript(dir.path(), &host, &commands).await;
     insta::with_settings!({ filters => vec![(r"\b[0-9a-z]{25}\b", "[id]")] }, {
         assert_snapshot("errors_from_agent", &text);
     });

@@ -1,6 +1,6 @@
-//! Test helpers: nodes that use real QUIC on loopback, and a client that can violate the protocol.
-#![allow(dead_code)]
+//! Nodes that use real QUIC on loopback, and a client that can violate the protocol.
 
+use super::{TIMEOUT, wait_until_blocking};
 use peer_identity::{Identity, NodeName, PemBundle, certs};
 use peer_model::ids::{ClusterId, NodeId};
 use peer_model::wire::codec;
@@ -17,14 +17,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
-pub const DEADLINE: Duration = Duration::from_secs(60);
-
-/// Returns timeouts far above [`DEADLINE`]. A lost link or a failed handshake in a test is then
+/// Returns timeouts far above [`TIMEOUT`]. A lost link or a failed handshake in a test is then
 /// never caused by a timeout, even on a slow machine.
 pub fn long_timeouts() -> Timing {
-    let (idle, handshake) = (DEADLINE * 4, DEADLINE * 2);
+    let (idle, handshake) = (TIMEOUT * 4, TIMEOUT * 2);
     Timing { idle, handshake, linger: Duration::from_millis(500), ..Timing::default() }
 }
 
@@ -80,7 +78,7 @@ impl Node {
     }
 
     pub async fn next(&mut self, description: &str) -> NetEvent {
-        timeout(DEADLINE, self.events.recv())
+        timeout(TIMEOUT, self.events.recv())
             .await
             .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
             .expect("the transport is running")
@@ -96,7 +94,7 @@ impl Node {
                 }
             }
         };
-        timeout(DEADLINE, matching).await.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
+        timeout(TIMEOUT, matching).await.unwrap_or_else(|_| panic!("timed out waiting for {description}"))
     }
 
     pub async fn message(&mut self) -> (NodeId, Vec<u8>) {
@@ -163,32 +161,14 @@ impl Drop for NodeRuntime {
 
 pub fn start_killable(identity: &Arc<Identity>, listen: SocketAddr) -> (NodeRuntime, Node) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    let deadline = Instant::now() + DEADLINE;
-    let node = loop {
+    // The previous runtime may take a moment to release the socket.
+    let (net, events) = wait_until_blocking("the port is free", || {
         let _guard = runtime.enter();
         let config = NetConfig { timing: long_timeouts(), ..NetConfig::new(listen, identity.clone()) };
-        match Net::start(config, reject_all_joins()) {
-            Ok((net, events)) => {
-                let addr = net.local_addr().unwrap();
-                break Node { net, events, identity: identity.clone(), addr };
-            }
-            // The previous runtime may take a moment to release the socket.
-            Err(e) => assert!(Instant::now() < deadline, "{e}"),
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    };
-    (NodeRuntime(Some(runtime)), node)
-}
-
-/// Polls `condition` until it is true, and panics after [`DEADLINE`]. The condition must stay true
-/// once it is reached.
-pub async fn until(description: &str, mut condition: impl FnMut() -> bool) {
-    let reached = async {
-        while !condition() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(DEADLINE, reached).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"));
+        Net::start(config, reject_all_joins())
+    });
+    let addr = net.local_addr().unwrap();
+    (NodeRuntime(Some(runtime)), Node { net, events, identity: identity.clone(), addr })
 }
 
 pub fn node_set(node: NodeId) -> BTreeSet<NodeId> {
@@ -234,7 +214,7 @@ impl RogueClient {
     pub async fn dial(&self, node: NodeId, addr: SocketAddr) -> Result<Connection, ConnectionError> {
         let name = NodeName { node, cluster: ClusterId::from_u128(1) }.dns();
         let connecting = self.endpoint.connect_with(self.config.clone(), addr, &name).unwrap();
-        timeout(DEADLINE, connecting).await.expect("the handshake timed out")
+        timeout(TIMEOUT, connecting).await.expect("the handshake timed out")
     }
 
     /// Connects and exchanges hellos, as a member does.
@@ -257,7 +237,7 @@ pub async fn send_uni(conn: &Connection, bytes: &[u8]) {
 }
 
 pub async fn closed(conn: &Connection) -> ConnectionError {
-    timeout(DEADLINE, conn.closed()).await.expect("the connection to be closed")
+    timeout(TIMEOUT, conn.closed()).await.expect("the connection to be closed")
 }
 
 #[derive(Debug)]

@@ -4,18 +4,17 @@
 //! screens. A second test uses real agents to check live updates and that the terminal is restored
 //! on exit.
 //!
-//! The snapshots are in `tests/integration/top/*.txt`. Run with `UPDATE_SNAPSHOTS=1` to regenerate them.
+//! The snapshots are the `.txt` files in this directory. Run with `INSTA_UPDATE=always` to
+//! regenerate them.
 
-use crate::support::dashboard::{WAIT_TIMEOUT, deploy};
-use peer_demo::DemoCluster;
+use crate::support::cli::PEER;
+use crate::support::cluster::{deploy, start_cluster};
+use crate::support::{require_program, wait_until_blocking};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
-
-const PEER: &str = env!("CARGO_BIN_EXE_peer");
 
 /// A terminal on a private tmux server.
 struct Terminal {
@@ -24,10 +23,9 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// Opens a terminal with a shell. Prints `SKIPPED` and returns `None` if tmux is missing.
+    /// Opens a terminal with a shell. Returns `None` if the test is skipped because tmux is missing.
     fn open(width: u32, height: u32) -> Option<Self> {
-        if Command::new("tmux").arg("-V").output().is_err() {
-            eprintln!("SKIPPED: terminal tests: tmux is missing (apt-get install tmux)");
+        if !require_program("tmux") {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -76,16 +74,11 @@ impl Terminal {
     }
 
     fn wait_until(&self, description: &str, predicate: impl Fn(&str) -> bool) -> String {
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        loop {
+        wait_until_blocking(description, || {
             let screen = self.screen();
             // The terminal draws line by line. Two equal captures show that drawing has finished.
-            if predicate(&screen) && self.screen() == screen {
-                return screen;
-            }
-            assert!(Instant::now() < deadline, "waited for {description}; the terminal shows:\n{screen}");
-            std::thread::sleep(std::time::Duration::from_millis(50));
-        }
+            if predicate(&screen) && self.screen() == screen { Ok(screen) } else { Err(screen) }
+        })
     }
 }
 
@@ -98,7 +91,7 @@ impl Drop for Terminal {
 /// Asserts that `screen` equals the snapshot called `name`.
 fn assert_snapshot(name: &str, screen: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/integration/top").join(format!("{name}.txt"));
-    if std::env::var_os("UPDATE_SNAPSHOTS").is_some() {
+    if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, format!("{screen}\n")).unwrap();
     }
@@ -106,7 +99,7 @@ fn assert_snapshot(name: &str, screen: &str) {
     assert_eq!(
         expected.trim_end(),
         screen.trim_end(),
-        "{} differs (set UPDATE_SNAPSHOTS=1 to regenerate it)",
+        "{} differs (set INSTA_UPDATE=always to regenerate it)",
         path.display()
     );
 }
@@ -264,8 +257,7 @@ fn top_and_tables_match_snapshots() {
 #[tokio::test(flavor = "multi_thread")]
 async fn top_shows_live_cluster_and_restores_terminal_on_exit() {
     let Some(terminal) = Terminal::open(120, 40) else { return };
-    let demo = DemoCluster::start(2).await.unwrap();
-    demo.wait_formed(2).await.unwrap();
+    let demo = start_cluster(2).await;
     let host = format!("unix://{}", demo.socket(1).display());
     tokio::task::block_in_place(|| {
         terminal.run(&format!("clear; export PEER_HOST={host}; alias p={PEER}; stty -a > before; clear"));

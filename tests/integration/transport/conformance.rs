@@ -2,7 +2,8 @@
 //! the same suite.
 
 use crate::conformance::net::{LinkEvent, NetDriver};
-use crate::support::net::{DEADLINE, Node, NodeRuntime, founder, loopback, member_of, node_set, start_killable};
+use crate::support::TIMEOUT;
+use crate::support::net::{Node, NodeRuntime, founder, loopback, member_of, node_set, start_killable};
 use peer_transport::NetEvent;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
@@ -39,7 +40,7 @@ impl NetDriver for LoopbackCluster {
 
     fn next(&mut self, receiver: usize) -> LinkEvent {
         loop {
-            let event = self.runtime.block_on(async { timeout(DEADLINE, self.nodes[receiver].1.events.recv()).await });
+            let event = self.runtime.block_on(async { timeout(TIMEOUT, self.nodes[receiver].1.events.recv()).await });
             match event
                 .unwrap_or_else(|_| panic!("node {receiver} received no event"))
                 .expect("the transport is running")

@@ -1,5 +1,6 @@
 //! Tests of joining a cluster: admission, rejection, and the errors that the joining node reports.
 
+use crate::support::TIMEOUT;
 use crate::support::net::*;
 use peer_identity::token::{generate_secret, same_secret};
 use peer_identity::{DataDir, Identity, Token, TokenError};
@@ -51,7 +52,7 @@ fn start_join_server() -> JoinServer {
 
 async fn join_as(hostname: &str, addr: SocketAddr, token: &Token) -> Result<JoinOutcome, JoinError> {
     let listen = SocketAddr::from(([0, 0, 0, 0], 7373));
-    timeout(DEADLINE, join(&[addr], token, hostname, listen, wall())).await.expect("the join timed out")
+    timeout(TIMEOUT, join(&[addr], token, hostname, listen, wall())).await.expect("the join timed out")
 }
 
 #[tokio::test]
@@ -181,14 +182,13 @@ async fn join_server_rejects_messages_and_malformed_or_oversized_requests() {
     let (mut send, mut recv) = conn.open_bi().await.unwrap();
     send.write_all(b"garbage").await.unwrap();
     send.finish().unwrap();
-    let response =
-        timeout(DEADLINE, recv.read_to_end(10_000)).await.expect("timed out waiting for a response").unwrap();
+    let response = timeout(TIMEOUT, recv.read_to_end(10_000)).await.expect("timed out waiting for a response").unwrap();
     assert!(String::from_utf8_lossy(&response).contains("can't read the request"), "{response:?}");
     conn.close(0u32.into(), b"");
     // An oversized request is not read completely.
     let conn = rogue.connect(&server.node).await.unwrap();
     let (mut send, _recv) = conn.open_bi().await.unwrap();
-    let _ = timeout(DEADLINE, send.write_all(&[0; 200_000])).await.expect("the write timed out");
+    let _ = timeout(TIMEOUT, send.write_all(&[0; 200_000])).await.expect("the write timed out");
     assert!(matches!(closed(&conn).await, ConnectionError::ApplicationClosed(_)));
     assert!(server.attempts.lock().unwrap().is_empty());
     let member = start(&member_of(&server.node.identity));

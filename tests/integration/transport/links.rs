@@ -2,6 +2,7 @@
 //! their address.
 
 use crate::support::net::*;
+use crate::support::{TIMEOUT, wait_until};
 use peer_identity::{Identity, NodeName, PemBundle, certs};
 use peer_model::limits::MAX_MESSAGE_BYTES;
 use peer_model::time::WallTime;
@@ -74,8 +75,10 @@ async fn simultaneous_dial_loses_no_message_and_keeps_one_connection() {
             }
             assert_eq!(received, all);
         }
-        until("one connection is left", || a.net.connection_count(b.id()) == 1 && b.net.connection_count(a.id()) == 1)
-            .await;
+        wait_until("one connection is left", async || {
+            a.net.connection_count(b.id()) == 1 && b.net.connection_count(a.id()) == 1
+        })
+        .await;
         // The remaining link works, and closing the duplicate did not emit `LinkLost`.
         b.assert_receives_only_from(&a).await;
         a.assert_receives_only_from(&b).await;
@@ -147,7 +150,7 @@ async fn new_address_is_dialed_while_old_link_looks_alive() {
     assert_eq!(b.text_from(&a).await, "before");
     drop((runtime, b));
     let (_runtime, mut b) = start_killable(&identity, loopback());
-    until("a found b", || {
+    wait_until("a found b", async || {
         a.send(&b, "are you there", true);
         a.net.remote_addr(b.id()) == Some(b.addr)
     })
@@ -186,7 +189,7 @@ async fn silent_peer_is_detected_by_idle_timeout() {
     drop((runtime, b));
     // Keep the port open, so that the host sends no ICMP error.
     let mut silent_socket = Err(std::io::ErrorKind::NotFound.into());
-    until("the dead node's port can be bound", || {
+    wait_until("the dead node's port can be bound", async || {
         silent_socket = UdpSocket::bind(addr);
         silent_socket.is_ok()
     })
@@ -243,7 +246,7 @@ async fn client_without_certificate_is_rejected_with_reason() {
         stream.write_all(&codec::encode(&(7u64,))).await.ok()?;
         stream.finish().ok()
     };
-    let _ = timeout(DEADLINE, early_write).await.expect("the write timed out");
+    let _ = timeout(TIMEOUT, early_write).await.expect("the write timed out");
     let _ = conn.send_datagram("psst".into());
     match closed(&conn).await {
         ConnectionError::ApplicationClosed(close) => {
@@ -350,7 +353,7 @@ async fn expired_certificate_is_rejected_until_renewed() {
     assert!(reason.contains("not valid"), "{reason}");
     let renewed = Arc::new(old.renewed(wall(), false).unwrap().expect("due"));
     a.net.replace_identity(renewed).unwrap();
-    until("the renewed certificate is accepted", || {
+    wait_until("the renewed certificate is accepted", async || {
         a.send(&b, "hello", false);
         a.net.is_connected(b.id())
     })
@@ -368,7 +371,7 @@ async fn oversized_stream_is_stopped_and_link_stays_open() {
     let conn = RogueClient::new(Some(&member_of(&member.identity)), ALPN_MEMBER).connect_as_member(&a).await;
     let mut stream = conn.open_uni().await.unwrap();
     let flood = vec![0; 4 * MAX_MESSAGE_BYTES];
-    let error = timeout(DEADLINE, stream.write_all(&flood))
+    let error = timeout(TIMEOUT, stream.write_all(&flood))
         .await
         .expect("timed out waiting for the stream to be stopped")
         .unwrap_err();
@@ -390,8 +393,7 @@ async fn slow_stream_is_stopped_without_blocking_other_messages() {
     slow.write_all(b"and then").await.unwrap();
     send_uni(&conn, b"quick").await;
     assert_eq!(a.message().await.1, b"quick");
-    let code =
-        timeout(DEADLINE, slow.stopped()).await.expect("timed out waiting for the stream to be stopped").unwrap();
+    let code = timeout(TIMEOUT, slow.stopped()).await.expect("timed out waiting for the stream to be stopped").unwrap();
     assert_eq!(code, Some(VarInt::from_u32(2)));
     send_uni(&conn, b"again").await;
     assert_eq!(a.message().await.1, b"again");
@@ -453,7 +455,7 @@ async fn tunnel_is_bidirectional_and_identifies_its_opener() {
     assert_eq!(recv.read_to_end(100).await.unwrap(), b"ping");
     send.write_all(b"pong").await.unwrap();
     send.finish().unwrap();
-    assert_eq!(timeout(DEADLINE, opened).await.expect("timed out waiting for the response").unwrap(), b"pong");
+    assert_eq!(timeout(TIMEOUT, opened).await.expect("timed out waiting for the response").unwrap(), b"pong");
 }
 
 #[tokio::test]

@@ -1,0 +1,89 @@
+//! Client of the dashboard's HTTP endpoints.
+
+use crate::support::TIMEOUT;
+use crate::support::http::{self, Response, ResponseStream};
+use peer_demo::DemoCluster;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use tokio::time::timeout;
+
+/// Returns the address and token of a node's dashboard.
+pub fn dashboard_link(demo: &DemoCluster, node: usize) -> (SocketAddr, String) {
+    let link = demo.agent(node).unwrap().dashboard_url.clone().expect("the demo should serve a dashboard");
+    let (addr, token) = link.strip_prefix("http://").unwrap().split_once("/#token=").unwrap();
+    (addr.parse().unwrap(), token.to_owned())
+}
+
+/// Requests an action, such as scaling a service.
+pub async fn post_action(addr: SocketAddr, token: &str, action: Value) -> Response {
+    http::post("/actions", &action).token(token).send(addr).await
+}
+
+/// Client of the `GET /stream` endpoint, with the state accumulated from it.
+pub struct DashboardStream {
+    response: ResponseStream,
+    /// The raw text received so far.
+    pub text: String,
+    /// The current state by key: the snapshot with all later changes applied.
+    pub state: BTreeMap<String, Value>,
+    /// The cluster events received so far, in order.
+    pub events: Vec<Value>,
+}
+
+impl DashboardStream {
+    /// Connects and reads the initial snapshot.
+    pub async fn open(addr: SocketAddr) -> Self {
+        let response = http::get("/stream").stream(addr).await;
+        let mut stream = Self { response, text: String::new(), state: BTreeMap::new(), events: Vec::new() };
+        assert!(stream.next().await);
+        stream
+    }
+
+    /// Returns the entries whose key starts with `prefix`.
+    pub fn entries_with_prefix(&self, prefix: &str) -> impl Iterator<Item = &Value> {
+        self.state.iter().filter(move |(key, _)| key.starts_with(prefix)).map(|(_, value)| value)
+    }
+
+    /// Reads and applies one server-sent event. Returns `false` at the end of the stream.
+    pub async fn next(&mut self) -> bool {
+        let mut name = String::new();
+        while let Some(line) = self.response.next_line().await {
+            self.text.extend([line.as_str(), "\n"]);
+            if let Some(event) = line.strip_prefix("event: ") {
+                name = event.to_owned();
+            } else if let Some(data) = line.strip_prefix("data: ") {
+                match name.as_str() {
+                    "events" => self.events.extend(serde_json::from_str::<Vec<Value>>(data).unwrap()),
+                    name => self.apply(name == "snapshot", data),
+                }
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Reads the stream until its state satisfies the predicate.
+    pub async fn read_until(&mut self, description: &str, predicate: impl Fn(&Self) -> bool) {
+        let read = async {
+            while !predicate(self) {
+                assert!(self.next().await, "the stream ended before: {description}");
+            }
+        };
+        let result = timeout(TIMEOUT, read).await;
+        assert!(result.is_ok(), "timed out waiting for: {description}\n{:#?}", self.state);
+    }
+
+    fn apply(&mut self, is_snapshot: bool, data: &str) {
+        if is_snapshot {
+            self.state.clear();
+        }
+        let entries: BTreeMap<String, Value> = serde_json::from_str(data).unwrap_or_else(|e| panic!("{e}: {data}"));
+        for (key, value) in entries {
+            match value {
+                Value::Null => drop(self.state.remove(&key)),
+                value => drop(self.state.insert(key, value)),
+            }
+        }
+    }
+}

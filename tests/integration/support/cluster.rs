@@ -1,0 +1,71 @@
+//! Helpers for agents that run in the test process on the built-in engine.
+
+use super::wait_until;
+use peer_agent::{Agent, AgentConfig};
+use peer_core::Core;
+use peer_core::io::Request;
+use peer_demo::DemoCluster;
+use peer_engine::{AnyEngine, DemoEngine};
+use serde_json::json;
+use std::collections::BTreeMap;
+
+/// Starts a cluster and waits until all nodes are ready and a leader is elected.
+pub async fn start_cluster(nodes: usize) -> DemoCluster {
+    let demo = DemoCluster::start(nodes).await.unwrap();
+    demo.wait_formed(nodes).await.unwrap();
+    demo
+}
+
+/// Starts a single agent with an engine of its own.
+pub async fn start_agent(config: &AgentConfig) -> Agent {
+    let engine = AnyEngine::Demo(DemoEngine::new().on_host(&config.hostname));
+    Agent::start(config.clone(), engine).await.unwrap()
+}
+
+/// Creates the `greeters` service through the first node and returns its id.
+pub async fn deploy(demo: &DemoCluster, replicas: u32) -> String {
+    let spec = json!({
+        "Name": "greeters",
+        "TaskTemplate": {"ContainerSpec": {"Image": "demo/greeter:1", "Env": ["PASSWORD=SECRET"]}},
+        "Mode": {"Replicated": {"Replicas": replicas}},
+        "UpdateConfig": {"Parallelism": 2, "Order": "start-first", "Monitor": 100_000_000u64},
+    });
+    let create = Request::CreateService { spec_json: spec.to_string(), auth: None };
+    demo.agent(0).unwrap().handle.request(create).await.unwrap().id
+}
+
+/// Waits until the agent's core satisfies `condition`. A timeout shows the nodes and tasks.
+pub async fn wait_for_core(
+    agent: &Agent,
+    description: &str,
+    condition: impl Fn(&Core) -> bool + Send + Clone + 'static,
+) {
+    wait_until(description, async || {
+        let condition = condition.clone();
+        let check = move |core: &Core| if condition(core) { Ok(()) } else { Err(describe(core)) };
+        agent.handle.query(check).await.unwrap()
+    })
+    .await;
+}
+
+/// Formats the core's view of all nodes and tasks, for failure messages.
+pub fn describe(core: &Core) -> String {
+    let names: BTreeMap<_, _> =
+        core.query().nodes().into_iter().filter_map(|n| Some((n.id, n.description?.hostname))).collect();
+    let nodes = core
+        .query()
+        .nodes()
+        .into_iter()
+        .map(|n| format!("{:?} {:?} leader {} voter {}", names.get(&n.id), n.liveness, n.is_leader, n.is_voter));
+    let tasks = core.query().tasks().into_iter().map(|t| {
+        let status = t.status.map(|s| format!("{} attempt {} {}", s.phase.as_str(), s.attempt, s.error));
+        format!(
+            "{:?} on {:?}: desired {} actual {status:?} {}",
+            t.task.slot,
+            t.task.node.and_then(|node| names.get(&node)),
+            t.task.desired.as_str(),
+            t.task.message
+        )
+    });
+    nodes.chain(tasks).collect::<Vec<_>>().join("\n")
+}
