@@ -68,6 +68,7 @@ mod tests {
         let Ok(mut reader) =
             Command::new("tar").args(["-xOf", "-", "lib/a"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
         else {
+            assert!(std::env::var_os("CI").is_none(), "CI must have tar");
             eprintln!("SKIPPED: tar is not installed");
             return;
         };

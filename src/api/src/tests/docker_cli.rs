@@ -40,7 +40,8 @@ async fn start() -> Option<Server> {
     match Command::new("docker").arg("--version").output().await {
         Ok(output) if output.status.success() => Some(Server::start(None).await),
         _ => {
-            println!("skipped: no docker CLI here");
+            assert!(std::env::var_os("CI").is_none(), "CI must have the Docker CLI");
+            eprintln!("SKIPPED: docker is not in PATH");
             None
         }
     }

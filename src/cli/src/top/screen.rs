@@ -133,6 +133,7 @@ mod tests {
             panic!("test panic in raw mode");
         }
         if Command::new("tmux").arg("-V").output().is_err() {
+            assert!(std::env::var_os("CI").is_none(), "CI must have tmux");
             return eprintln!("SKIPPED: the terminal panic test requires tmux (apt-get install tmux)");
         }
         let dir = tempfile::tempdir().unwrap();

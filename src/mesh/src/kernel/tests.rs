@@ -280,6 +280,7 @@ fn has_table(node: &Namespace) -> bool {
 #[test]
 fn kernel_data_plane_forwards_drains_and_survives_restart() {
     if let Some(reason) = missing_prerequisite() {
+        assert!(std::env::var_os("CI").is_none(), "CI must test the kernel data plane: {reason}");
         eprintln!("SKIPPED: the kernel data plane was not tested: {reason}");
         return;
     }
