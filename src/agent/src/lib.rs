@@ -192,7 +192,8 @@ impl Agent {
         let stop = CancellationToken::new();
         let (commands, command_queue) = mpsc::channel(MAX_COMMANDS);
         let handle = AgentHandle::new(commands);
-        let (net, net_events) = start_net(&config, &identity, core.query().removed_nodes(), &handle).await?;
+        let removed_nodes = core.query().removed_nodes();
+        let (net, net_events) = start_net(&config, &identity, removed_nodes, &handle).await?;
         let (stop_on_error, net_on_error) = (stop.clone(), net.clone());
         let start_drivers = async {
             let (engine_sink, engine_events) = mpsc::channel(MAX_EVENTS);
