@@ -61,7 +61,7 @@ fn column_title(field: &str) -> String {
     out
 }
 
-fn template_error(template: &str, reason: &str) -> CliError {
+fn template_error(template: &str, reason: &dyn std::error::Error) -> CliError {
     CliError::usage(format!("--format {template:?}: {reason}")).hint("use --format json to see all fields")
 }
 

@@ -1,5 +1,6 @@
 //! Built-in template functions: those of Go, and those that Docker adds for `--format`.
 
+use crate::FunctionError;
 use serde_json::Value;
 use std::cmp::Ordering;
 
@@ -9,7 +10,7 @@ const BUILTIN_NAMES: [&str; 22] = [
 ];
 
 /// Maximum padding width for `pad` and `printf`.
-const MAX_WIDTH: usize = 1_000;
+pub const MAX_WIDTH: usize = 1_000;
 
 /// Returns true if `name` is a built-in function.
 pub fn is_builtin(name: &str) -> bool {
@@ -20,7 +21,7 @@ pub fn is_builtin(name: &str) -> bool {
 const MAX_SEPARATOR_BYTES: usize = 1024 * 1024;
 
 /// Calls the built-in function `name`. Fails if the number or types of the arguments are wrong.
-pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
+pub fn call(name: &str, args: &[Value]) -> Result<Value, FunctionError> {
     // String functions treat a missing value, such as an absent label, as an empty string.
     let takes_string = ["split", "lower", "upper", "title", "pad", "truncate"].contains(&name);
     if takes_string && args.first().is_some_and(Value::is_null) {
@@ -54,7 +55,7 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
         ("join", [Value::Array(list), Value::String(separator)])
             if list.len().saturating_mul(separator.len()) > MAX_SEPARATOR_BYTES =>
         {
-            Err(format!("the output exceeds the limit of {MAX_SEPARATOR_BYTES} bytes"))
+            Err(FunctionError::OutputTooLarge(MAX_SEPARATOR_BYTES))
         }
         ("join", [Value::Array(list), Value::String(separator)]) => {
             Ok(list.iter().map(format_go_value).collect::<Vec<_>>().join(separator).into())
@@ -72,17 +73,11 @@ pub fn call(name: &str, args: &[Value]) -> Result<Value, String> {
         ("pad", [Value::String(_), _, _]) => Ok(String::new().into()),
         ("truncate", [Value::String(text), max_chars]) => {
             let max_chars =
-                max_chars.as_u64().and_then(|n| usize::try_from(n).ok()).ok_or("expected a number, 0 or more")?;
+                max_chars.as_u64().and_then(|n| usize::try_from(n).ok()).ok_or(FunctionError::InvalidLength)?;
             Ok(text.chars().take(max_chars).collect::<String>().into())
         }
-        _ => Err(format!("can't be called with {}", type_names(args))),
-    }
-}
-
-fn type_names(args: &[Value]) -> String {
-    match args {
-        [] => "no arguments".to_owned(),
-        args => args.iter().map(type_name).collect::<Vec<_>>().join(", "),
+        (_, []) => Err(FunctionError::NoArguments),
+        _ => Err(FunctionError::WrongArguments(args.iter().map(type_name).collect())),
     }
 }
 
@@ -125,7 +120,7 @@ pub fn format_go_value(value: &Value) -> String {
     }
 }
 
-fn values_equal(a: &Value, b: &Value) -> Result<bool, String> {
+fn values_equal(a: &Value, b: &Value) -> Result<bool, FunctionError> {
     match (a, b) {
         // A missing value is only equal to another missing value.
         (Value::Null, _) | (_, Value::Null) => Ok(a == b),
@@ -134,38 +129,40 @@ fn values_equal(a: &Value, b: &Value) -> Result<bool, String> {
     }
 }
 
-fn compare(a: &Value, b: &Value) -> Result<Ordering, String> {
+fn compare(a: &Value, b: &Value) -> Result<Ordering, FunctionError> {
     match (a, b) {
         (Value::String(a), Value::String(b)) => Ok(a.cmp(b)),
         (Value::Number(a), Value::Number(b)) => match (a.as_i64(), b.as_i64()) {
             (Some(a), Some(b)) => Ok(a.cmp(&b)),
-            _ => a.as_f64().partial_cmp(&b.as_f64()).ok_or_else(|| "not a number".to_owned()),
+            _ => a.as_f64().partial_cmp(&b.as_f64()).ok_or(FunctionError::NotANumber),
         },
-        _ => Err(format!("can't compare {} with {}", type_name(a), type_name(b))),
+        _ => Err(FunctionError::Incomparable(type_name(a), type_name(b))),
     }
 }
 
-fn length(value: &Value) -> Result<usize, String> {
+fn length(value: &Value) -> Result<usize, FunctionError> {
     match value {
         Value::Null => Ok(0),
         Value::String(text) => Ok(text.len()),
         Value::Array(list) => Ok(list.len()),
         Value::Object(map) => Ok(map.len()),
-        other => Err(format!("{} has no length", type_name(other))),
+        other => Err(FunctionError::NoLength(type_name(other))),
     }
 }
 
 /// Implements `index`. As in Go, a missing map key returns a zero value, which is an empty string
 /// here.
-fn index_into(collection: &Value, key: &Value) -> Result<Value, String> {
+fn index_into(collection: &Value, key: &Value) -> Result<Value, FunctionError> {
     match (collection, key) {
         (Value::Object(map), Value::String(key)) => Ok(map.get(key).cloned().unwrap_or_else(|| String::new().into())),
         (Value::Null, Value::String(_)) => Ok(String::new().into()),
         (Value::Array(list), Value::Number(index)) => {
             let found = index.as_u64().and_then(|index| usize::try_from(index).ok()).and_then(|index| list.get(index));
-            found.cloned().ok_or_else(|| format!("there is no entry {index} in a list of {}", list.len()))
+            found.cloned().ok_or_else(|| FunctionError::IndexOutOfRange { index: index.clone(), len: list.len() })
         }
-        (collection, key) => Err(format!("can't look up {} in {}", type_name(key), type_name(collection))),
+        (collection, key) => {
+            Err(FunctionError::InvalidIndex { key: type_name(key), collection: type_name(collection) })
+        }
     }
 }
 
@@ -183,13 +180,13 @@ fn title(text: &str) -> String {
     out
 }
 
-fn width(value: &Value) -> Result<usize, String> {
+fn width(value: &Value) -> Result<usize, FunctionError> {
     let width = value.as_u64().and_then(|n| usize::try_from(n).ok()).filter(|n| *n <= MAX_WIDTH);
-    width.ok_or_else(|| format!("expected a number up to {MAX_WIDTH}"))
+    width.ok_or(FunctionError::InvalidWidth)
 }
 
 /// Implements `printf` for `%s %v %d %q %t %%`, with an optional width and a `-` or `0` flag.
-fn printf(format: &str, args: &[Value]) -> Result<String, String> {
+fn printf(format: &str, args: &[Value]) -> Result<String, FunctionError> {
     let (mut out, mut args, mut chars) = (String::new(), args.iter(), format.chars().peekable());
     while let Some(c) = chars.next() {
         if c != '%' {
@@ -206,22 +203,22 @@ fn printf(format: &str, args: &[Value]) -> Result<String, String> {
             }
             chars.next();
         }
-        let verb = chars.next().ok_or("the format ends with a lone %")?;
+        let verb = chars.next().ok_or(FunctionError::MissingVerb)?;
         if verb == '%' {
             out.push('%');
             continue;
         }
-        let arg = args.next().ok_or_else(|| format!("no argument for %{verb}"))?;
+        let arg = args.next().ok_or(FunctionError::MissingArgument(verb))?;
         let text = match (verb, arg) {
             ('s' | 'v', arg) => format_go_value(arg),
             ('d', Value::Number(n)) if n.as_f64().is_some_and(|n| n.fract() == 0.0) => n.to_string(),
             ('t', Value::Bool(b)) => b.to_string(),
             ('q', Value::String(text)) => format!("{text:?}"),
-            _ => return Err(format!("%{verb} can't format {}", type_name(arg))),
+            _ => return Err(FunctionError::InvalidVerb(verb, type_name(arg))),
         };
         let min_width: usize = if digits.is_empty() { 0 } else { digits.parse().unwrap_or(usize::MAX) };
         if min_width > MAX_WIDTH {
-            return Err(format!("a width of {digits} is more than the {MAX_WIDTH} allowed"));
+            return Err(FunctionError::WidthTooLarge(digits));
         }
         let fill = min_width.saturating_sub(text.chars().count());
         match (left, zeros) {
@@ -232,6 +229,6 @@ fn printf(format: &str, args: &[Value]) -> Result<String, String> {
     }
     match args.next() {
         None => Ok(out),
-        Some(_) => Err("too many arguments for the format".to_owned()),
+        Some(_) => Err(FunctionError::ExtraArguments),
     }
 }

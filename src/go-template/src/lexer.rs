@@ -1,5 +1,6 @@
 //! Template lexer. It splits a template into segments, and each `{{...}}` action into tokens.
 
+use crate::{ParseError, SyntaxError};
 use serde_json::{Number, Value};
 
 /// A part of a template: literal text or an action.
@@ -13,13 +14,12 @@ pub enum Segment<'t> {
 
 /// Splits a template into segments. Drops comments, and the whitespace before `{{-` and after
 /// `-}}`.
-pub fn split_segments(text: &str) -> Result<Vec<Segment<'_>>, String> {
+pub fn split_segments(text: &str) -> Result<Vec<Segment<'_>>, ParseError> {
     let mut out = Vec::new();
     let (mut rest, mut trim_start) = (text, false);
     while let Some(open) = rest.find("{{") {
         let (mut before, inside) = (&rest[..open], &rest[open + 2..]);
-        let close =
-            end_of_action(inside).ok_or_else(|| format!("unclosed template action: {:?}", excerpt(&rest[open..])))?;
+        let close = end_of_action(inside).ok_or_else(|| ParseError::UnclosedAction(excerpt(&rest[open..])))?;
         let (mut action, after) = (&inside[..close], &inside[close + 2..]);
         if trim_start {
             before = before.trim_start();
@@ -44,8 +44,9 @@ pub fn split_segments(text: &str) -> Result<Vec<Segment<'_>>, String> {
     Ok(out)
 }
 
-fn excerpt(text: &str) -> &str {
-    text.char_indices().nth(80).map_or(text, |(cut, _)| &text[..cut])
+/// Returns the start of `text`, for an error message.
+pub fn excerpt(text: &str) -> String {
+    text.chars().take(80).collect()
 }
 
 /// Returns the offset of the first `}}` that is outside quotes and comments.
@@ -94,7 +95,7 @@ pub enum Token {
 }
 
 /// Splits an action into tokens.
-pub fn tokenize(action: &str) -> Result<Vec<Token>, String> {
+pub fn tokenize(action: &str) -> Result<Vec<Token>, SyntaxError> {
     let mut out = Vec::new();
     let mut rest = action.trim_start();
     while let Some(first) = rest.chars().next() {
@@ -120,7 +121,7 @@ pub fn tokenize(action: &str) -> Result<Vec<Token>, String> {
             }
             '"' => quoted_string(rest)?,
             '`' => {
-                let end = rest[1..].find('`').ok_or_else(|| unterminated_string_error(rest))?;
+                let end = rest[1..].find('`').ok_or_else(|| SyntaxError::UnterminatedString(excerpt(rest)))?;
                 (Token::Literal(Value::String(rest[1..=end].to_owned())), &rest[end + 2..])
             }
             c if c.is_ascii_digit() || matches!(c, '-' | '+' | '.') => number(rest)?,
@@ -128,13 +129,13 @@ pub fn tokenize(action: &str) -> Result<Vec<Token>, String> {
                 let (name, tail) = identifier(rest);
                 (name_or_literal(name), tail)
             }
-            c => return Err(format!("unexpected {c:?}")),
+            c => return Err(SyntaxError::UnexpectedChar(c)),
         };
         // As in Go, operands must be separated from each other.
         let is_operand =
             !matches!(token, Token::Pipe | Token::OpenParen | Token::Comma | Token::Assign | Token::Declare);
         if is_operand && !tail.is_empty() && !tail.starts_with(|c: char| c.is_whitespace() || "|(),=:".contains(c)) {
-            return Err(format!("unexpected {:?}", excerpt(tail)));
+            return Err(SyntaxError::UnexpectedText(excerpt(tail)));
         }
         out.push(token);
         rest = tail.trim_start();
@@ -171,12 +172,8 @@ fn field_path(text: &str) -> (Vec<String>, &str) {
     (names, rest)
 }
 
-fn unterminated_string_error(text: &str) -> String {
-    format!("unterminated string: {:?}", excerpt(text))
-}
-
 /// Reads a double-quoted string with Go's escape sequences.
-fn quoted_string(input: &str) -> Result<(Token, &str), String> {
+fn quoted_string(input: &str) -> Result<(Token, &str), SyntaxError> {
     let mut out = String::new();
     let mut chars = input.char_indices().skip(1);
     while let Some((offset, c)) = chars.next() {
@@ -187,20 +184,20 @@ fn quoted_string(input: &str) -> Result<(Token, &str), String> {
                 Some('t') => out.push('\t'),
                 Some('r') => out.push('\r'),
                 Some(c @ ('"' | '\\')) => out.push(c),
-                Some(c) => return Err(format!("unknown escape \\{c} in a string")),
+                Some(c) => return Err(SyntaxError::UnknownEscape(c)),
                 None => break,
             },
             c => out.push(c),
         }
     }
-    Err(unterminated_string_error(input))
+    Err(SyntaxError::UnterminatedString(excerpt(input)))
 }
 
-fn number(input: &str) -> Result<(Token, &str), String> {
+fn number(input: &str) -> Result<(Token, &str), SyntaxError> {
     let end = input[1..].find(|c: char| !(c.is_ascii_digit() || c == '.')).map_or(input.len(), |end| end + 1);
     let (digits, tail) = input.split_at(end);
     let integer = digits.parse::<i64>().ok().map(Number::from);
     let number = integer.or_else(|| digits.parse::<f64>().ok().and_then(Number::from_f64));
-    let number = number.ok_or_else(|| format!("bad number {digits:?}"))?;
+    let number = number.ok_or_else(|| SyntaxError::InvalidNumber(digits.to_owned()))?;
     Ok((Token::Literal(Value::Number(number)), tail))
 }

@@ -6,14 +6,19 @@
 //! construct. Errors are reported at parse time where possible.
 //!
 //! The nesting depth, the number of evaluation steps and the output size are all limited.
+//!
+//! `lexer` and `parse` build a [`Template`], `render` evaluates it, and `functions` implements the
+//! built-in functions.
 
+mod error;
 mod functions;
 mod lexer;
 mod parse;
 mod render;
 
+pub use error::{FunctionError, ParseError, RenderError, SyntaxError};
 pub use functions::format_go_value;
-pub use render::RenderContext;
+pub use render::{CustomError, RenderContext};
 
 use serde_json::Value;
 
@@ -63,7 +68,7 @@ enum Term {
 impl Template {
     /// Parses a template. `extra_functions` lists the functions that [`RenderContext::call`]
     /// provides in addition to the built-in ones. Fails on invalid or unsupported syntax.
-    pub fn parse(text: &str, extra_functions: &[&str]) -> Result<Self, String> {
+    pub fn parse(text: &str, extra_functions: &[&str]) -> Result<Self, ParseError> {
         parse::parse_template(text, extra_functions)
     }
 
@@ -88,13 +93,13 @@ impl Template {
     }
 
     /// Renders the template. Fails on a type error, an undefined variable or an exceeded limit.
-    pub fn render(&self, data: &RenderContext<'_>) -> Result<String, String> {
+    pub fn render(&self, data: &RenderContext<'_>) -> Result<String, RenderError> {
         render::render(self, data, render::Branches::Taken)
     }
 
     /// Evaluates every branch with sample data, regardless of the conditions. An error means that
     /// some real data with the same types would also fail.
-    pub fn check_all_branches(&self, data: &RenderContext<'_>) -> Result<(), String> {
+    pub fn check_all_branches(&self, data: &RenderContext<'_>) -> Result<(), RenderError> {
         render::render(self, data, render::Branches::All).map(|_| ())
     }
 

@@ -1,17 +1,17 @@
 //! Template parser. It builds the syntax tree from the lexer's segments and tokens.
 
 use super::lexer::{self, Segment, Token};
-use super::{Call, MAX_DEPTH, Node, Pipeline, Template, Term, functions};
+use super::{Call, MAX_DEPTH, Node, ParseError, Pipeline, SyntaxError, Template, Term, functions};
 
 /// Parses `text`. `extra_functions` lists the allowed functions in addition to the built-in ones.
-pub fn parse_template(text: &str, extra_functions: &[&str]) -> Result<Template, String> {
+pub fn parse_template(text: &str, extra_functions: &[&str]) -> Result<Template, ParseError> {
     let segments = lexer::split_segments(text)?;
     let mut parser = Parser { segments: segments.into_iter(), extra_functions, depth: 0 };
     let (body, end) = parser.block()?;
     match end {
         BlockEnd::EndOfInput => Ok(Template { body }),
-        BlockEnd::End => Err("{{end}} without an open block".to_owned()),
-        BlockEnd::Else(_) => Err("{{else}} without an if".to_owned()),
+        BlockEnd::End => Err(ParseError::UnmatchedEnd),
+        BlockEnd::Else(_) => Err(ParseError::UnmatchedElse),
     }
 }
 
@@ -32,10 +32,10 @@ enum BlockEnd {
 }
 
 impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
-    fn block(&mut self) -> Result<(Vec<Node>, BlockEnd), String> {
+    fn block(&mut self) -> Result<(Vec<Node>, BlockEnd), ParseError> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
-            return Err(format!("more than {MAX_DEPTH} blocks are nested"));
+            return Err(ParseError::TooDeep);
         }
         let mut body = Vec::new();
         let end = loop {
@@ -47,7 +47,7 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                 }
                 Some(Segment::Action(action)) => action,
             };
-            let tokens = lexer::tokenize(action).map_err(|reason| invalid_action_error(action, &reason))?;
+            let tokens = lexer::tokenize(action).map_err(|reason| invalid_action_error(action, reason))?;
             match tokens.split_first() {
                 Some((Token::Name(name), [])) if name == "end" => break BlockEnd::End,
                 Some((Token::Name(name), rest)) if name == "else" => break BlockEnd::Else(rest.to_vec()),
@@ -58,8 +58,8 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
         Ok((body, end))
     }
 
-    fn node(&mut self, action: &str, tokens: &[Token]) -> Result<Node, String> {
-        let invalid = |reason: String| invalid_action_error(action, &reason);
+    fn node(&mut self, action: &str, tokens: &[Token]) -> Result<Node, ParseError> {
+        let invalid = |reason| invalid_action_error(action, reason);
         match tokens {
             [Token::Name(name), rest @ ..] if name == "if" => self.if_chain(action, rest),
             [Token::Name(name), rest @ ..] if name == "with" => {
@@ -93,15 +93,15 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
             [Token::Name(name), ..]
                 if ["define", "template", "block", "break", "continue"].contains(&name.as_str()) =>
             {
-                Err(invalid(format!("{name} is not supported")))
+                Err(invalid(SyntaxError::UnsupportedKeyword(name.clone())))
             }
             tokens => self.pipeline(tokens).map(Node::Print).map_err(invalid),
         }
     }
 
-    fn if_chain(&mut self, action: &str, condition: &[Token]) -> Result<Node, String> {
+    fn if_chain(&mut self, action: &str, condition: &[Token]) -> Result<Node, ParseError> {
         let mut arms = Vec::new();
-        let mut condition = self.pipeline(condition).map_err(|reason| invalid_action_error(action, &reason))?;
+        let mut condition = self.pipeline(condition).map_err(|reason| invalid_action_error(action, reason))?;
         loop {
             let (body, end) = self.block()?;
             arms.push((condition, body));
@@ -111,9 +111,9 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                 BlockEnd::Else(tokens) => match tokens.as_slice() {
                     [] => break,
                     [Token::Name(name), rest @ ..] if name == "if" => {
-                        condition = self.pipeline(rest).map_err(|reason| invalid_action_error(action, &reason))?;
+                        condition = self.pipeline(rest).map_err(|reason| invalid_action_error(action, reason))?;
                     }
-                    _ => return Err(invalid_action_error(action, "expected {{else}} or {{else if ...}}")),
+                    _ => return Err(invalid_action_error(action, SyntaxError::InvalidElse)),
                 },
             }
         }
@@ -124,7 +124,7 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
         }
     }
 
-    fn body_and_else(&mut self, action: &str) -> Result<(Vec<Node>, Vec<Node>), String> {
+    fn body_and_else(&mut self, action: &str) -> Result<(Vec<Node>, Vec<Node>), ParseError> {
         let (body, end) = self.block()?;
         match end {
             BlockEnd::End => return Ok((body, Vec::new())),
@@ -137,7 +137,7 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
         }
     }
 
-    fn pipeline(&self, tokens: &[Token]) -> Result<Pipeline, String> {
+    fn pipeline(&self, tokens: &[Token]) -> Result<Pipeline, SyntaxError> {
         let mut tokens = tokens.iter();
         let pipeline = self.pipeline_until_close(&mut tokens, 0)?.0;
         Ok(pipeline)
@@ -149,9 +149,9 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
         &self,
         tokens: &mut std::slice::Iter<'_, Token>,
         depth: usize,
-    ) -> Result<(Pipeline, Vec<String>), String> {
+    ) -> Result<(Pipeline, Vec<String>), SyntaxError> {
         if depth > MAX_DEPTH {
-            return Err(format!("more than {MAX_DEPTH} parentheses are nested"));
+            return Err(SyntaxError::TooDeep);
         }
         let (mut calls, mut terms, mut trailing_fields) = (Vec::new(), Vec::new(), Vec::new());
         let mut closed = depth == 0;
@@ -162,7 +162,7 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                     let (inner, names) = self.pipeline_until_close(tokens, depth + 1)?;
                     terms.push(Term::Parenthesized(inner, names));
                 }
-                Token::CloseParen(_) if depth == 0 => return Err("a ) without its (".to_owned()),
+                Token::CloseParen(_) if depth == 0 => return Err(SyntaxError::UnmatchedCloseParen),
                 Token::CloseParen(names) => {
                     (closed, trailing_fields) = (true, names.clone());
                     return Ok(false);
@@ -173,25 +173,25 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
                 Token::Name(name) if functions::is_builtin(name) || self.extra_functions.contains(&name.as_str()) => {
                     terms.push(Term::Function(name.clone()));
                 }
-                Token::Name(name) => return Err(format!("there is no function {name}")),
-                Token::Declare | Token::Assign | Token::Comma => return Err("unexpected := or ,".to_owned()),
+                Token::Name(name) => return Err(SyntaxError::UnknownFunction(name.clone())),
+                Token::Declare | Token::Assign | Token::Comma => return Err(SyntaxError::MisplacedAssignment),
             }
             Ok(true)
         })?;
         if !closed {
-            return Err("a ( without its )".to_owned());
+            return Err(SyntaxError::UnmatchedOpenParen);
         }
         calls.push(self.call(terms)?);
         let pipes_into_non_function = calls.iter().skip(1).any(|call| !matches!(call.head, Term::Function(_)));
         if pipes_into_non_function {
-            return Err("expected a function after |".to_owned());
+            return Err(SyntaxError::PipeIntoValue);
         }
         Ok((Pipeline(calls), trailing_fields))
     }
 
-    fn call(&self, mut terms: Vec<Term>) -> Result<Call, String> {
+    fn call(&self, mut terms: Vec<Term>) -> Result<Call, SyntaxError> {
         if terms.is_empty() {
-            return Err("empty action: expected a field, for example .Name".to_owned());
+            return Err(SyntaxError::Empty);
         }
         let head = terms.remove(0);
         let takes_args = match &head {
@@ -201,7 +201,7 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
             Term::Literal(_) | Term::Parenthesized(..) => false,
         };
         if !terms.is_empty() && !takes_args {
-            return Err("only a function takes arguments".to_owned());
+            return Err(SyntaxError::ArgumentsAfterValue);
         }
         Ok(Call { head, args: terms })
     }
@@ -210,8 +210,8 @@ impl<'t, I: Iterator<Item = Segment<'t>>> Parser<'t, I> {
 /// Calls `visit` for each token until it returns false. `visit` may consume more tokens itself.
 fn for_each_token<'w>(
     tokens: &mut std::slice::Iter<'w, Token>,
-    mut visit: impl FnMut(&mut std::slice::Iter<'w, Token>, &Token) -> Result<bool, String>,
-) -> Result<(), String> {
+    mut visit: impl FnMut(&mut std::slice::Iter<'w, Token>, &Token) -> Result<bool, SyntaxError>,
+) -> Result<(), SyntaxError> {
     while let Some(token) = tokens.next() {
         if !visit(tokens, token)? {
             break;
@@ -220,12 +220,10 @@ fn for_each_token<'w>(
     Ok(())
 }
 
-fn invalid_action_error(action: &str, reason: &str) -> String {
-    let excerpt: String = action.chars().take(80).collect();
-    format!("invalid template \"{{{{{excerpt}}}}}\": {reason}")
+fn invalid_action_error(action: &str, reason: SyntaxError) -> ParseError {
+    ParseError::InvalidAction { action: lexer::excerpt(action), reason }
 }
 
-fn missing_end_error(action: &str) -> String {
-    let excerpt: String = action.chars().take(80).collect();
-    format!("template \"{{{{{excerpt}}}}}\" has no {{{{end}}}}")
+fn missing_end_error(action: &str) -> ParseError {
+    ParseError::MissingEnd(lexer::excerpt(action))
 }

@@ -1,17 +1,20 @@
 //! Template evaluator. It renders a syntax tree with the given data.
 
 use super::functions::{self, format_go_value, is_true};
-use super::{Call, Node, Pipeline, Template, Term};
+use super::{Call, Node, Pipeline, RenderError, Template, Term};
 use serde_json::Value;
 
 /// Maximum number of evaluation steps, which stops deeply nested loops over long lists. Reading a
 /// list or map costs one step for each entry.
-const MAX_STEPS: usize = 1_000_000;
+pub const MAX_STEPS: usize = 1_000_000;
 /// Maximum output size in bytes. It is larger than any secret or config.
-const MAX_BYTES: usize = 4 * 1024 * 1024;
+pub const MAX_BYTES: usize = 4 * 1024 * 1024;
+
+/// The error of a custom function.
+pub type CustomError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Calls a custom function by name. Returns `None` if there is no such function.
-pub type CustomFunctions<'d> = &'d dyn Fn(&str, &[Value]) -> Option<Result<Value, String>>;
+pub type CustomFunctions<'d> = &'d dyn Fn(&str, &[Value]) -> Option<Result<Value, CustomError>>;
 
 /// The data and options for rendering a template.
 pub struct RenderContext<'d> {
@@ -36,7 +39,7 @@ pub enum Branches {
 }
 
 /// Renders `template` with `data`.
-pub fn render(template: &Template, data: &RenderContext<'_>, branches: Branches) -> Result<String, String> {
+pub fn render(template: &Template, data: &RenderContext<'_>, branches: Branches) -> Result<String, RenderError> {
     let mut renderer =
         Renderer { data, branches, steps: 0, condition_depth: 0, variables: Vec::new(), out: String::new() };
     renderer.nodes(&template.body, data.root)?;
@@ -57,23 +60,23 @@ struct Renderer<'d> {
 }
 
 impl Renderer<'_> {
-    fn nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<(), String> {
+    fn nodes(&mut self, nodes: &[Node], dot: &Value) -> Result<(), RenderError> {
         for node in nodes {
             self.charge_steps(1)?;
             self.node(node, dot)?;
             if self.out.len() > MAX_BYTES {
-                return Err(format!("the output exceeds the limit of {MAX_BYTES} bytes"));
+                return Err(RenderError::OutputTooLarge);
             }
         }
         Ok(())
     }
 
-    fn charge_steps(&mut self, steps: usize) -> Result<(), String> {
+    fn charge_steps(&mut self, steps: usize) -> Result<(), RenderError> {
         self.steps = self.steps.saturating_add(steps);
-        if self.steps > MAX_STEPS { Err(format!("rendering exceeds the limit of {MAX_STEPS} steps")) } else { Ok(()) }
+        if self.steps > MAX_STEPS { Err(RenderError::TooManySteps) } else { Ok(()) }
     }
 
-    fn node(&mut self, node: &Node, dot: &Value) -> Result<(), String> {
+    fn node(&mut self, node: &Node, dot: &Value) -> Result<(), RenderError> {
         let all = self.branches == Branches::All;
         match node {
             Node::Text(text) => self.out.push_str(text),
@@ -89,7 +92,7 @@ impl Renderer<'_> {
             Node::Assign { name, value } => {
                 let value = self.pipeline(value, dot)?;
                 let found = self.variables.iter_mut().rev().find(|(known, _)| known == name);
-                let (_, old) = found.ok_or_else(|| undefined_variable_error(name))?;
+                let (_, old) = found.ok_or_else(|| RenderError::UndefinedVariable(name.clone()))?;
                 *old = value;
             }
             Node::If { arms, otherwise } => {
@@ -131,7 +134,7 @@ impl Renderer<'_> {
         Ok(())
     }
 
-    fn scope(&mut self, body: &[Node], dot: &Value) -> Result<(), String> {
+    fn scope(&mut self, body: &[Node], dot: &Value) -> Result<(), RenderError> {
         let outer_len = self.variables.len();
         self.nodes(body, dot)?;
         self.variables.truncate(outer_len);
@@ -139,14 +142,14 @@ impl Renderer<'_> {
     }
 
     /// Evaluates a condition. A missing field is false here and not an error.
-    fn eval_condition(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value, String> {
+    fn eval_condition(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value, RenderError> {
         self.condition_depth += 1;
         let value = self.pipeline(pipeline, dot);
         self.condition_depth -= 1;
         value
     }
 
-    fn pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value, String> {
+    fn pipeline(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value, RenderError> {
         let mut last = None;
         for call in &pipeline.0 {
             last = Some(self.call(call, last, dot)?);
@@ -154,7 +157,7 @@ impl Renderer<'_> {
         Ok(last.unwrap_or_default())
     }
 
-    fn call(&mut self, call: &Call, piped: Option<Value>, dot: &Value) -> Result<Value, String> {
+    fn call(&mut self, call: &Call, piped: Option<Value>, dot: &Value) -> Result<Value, RenderError> {
         self.charge_steps(1)?;
         let mut args = Vec::new();
         for arg in &call.args {
@@ -168,13 +171,19 @@ impl Renderer<'_> {
         }
     }
 
-    fn function(&self, name: &str, args: &[Value]) -> Result<Value, String> {
+    fn function(&self, name: &str, args: &[Value]) -> Result<Value, RenderError> {
         // Custom functions take precedence over built-in functions.
-        let result = (self.data.call)(name, args).unwrap_or_else(|| functions::call(name, args));
-        result.map_err(|reason| format!("{name}: {reason}"))
+        match (self.data.call)(name, args) {
+            Some(result) => {
+                result.map_err(|error| RenderError::Custom { name: name.to_owned(), reason: error.to_string() })
+            }
+            None => {
+                functions::call(name, args).map_err(|reason| RenderError::Builtin { name: name.to_owned(), reason })
+            }
+        }
     }
 
-    fn term(&mut self, term: &Term, dot: &Value) -> Result<Value, String> {
+    fn term(&mut self, term: &Term, dot: &Value) -> Result<Value, RenderError> {
         let value = self.value_of(term, dot)?;
         let entries = match &value {
             Value::Array(list) => list.len(),
@@ -187,7 +196,7 @@ impl Renderer<'_> {
         Ok(value)
     }
 
-    fn value_of(&mut self, term: &Term, dot: &Value) -> Result<Value, String> {
+    fn value_of(&mut self, term: &Term, dot: &Value) -> Result<Value, RenderError> {
         match term {
             Term::Literal(value) => Ok(value.clone()),
             Term::Field(names) => {
@@ -200,7 +209,7 @@ impl Renderer<'_> {
             }
             Term::Variable(name, names) => {
                 let found = self.variables.iter().rev().find(|(known, _)| known == name);
-                let (_, value) = found.ok_or_else(|| undefined_variable_error(name))?;
+                let (_, value) = found.ok_or_else(|| RenderError::UndefinedVariable(name.clone()))?;
                 follow_path(value, names)
             }
             Term::Function(name) => self.function(name, &[]),
@@ -208,28 +217,23 @@ impl Renderer<'_> {
         }
     }
 
-    fn reject_missing_field(&self, names: &[String], dot: &Value) -> Result<(), String> {
+    fn reject_missing_field(&self, names: &[String], dot: &Value) -> Result<(), RenderError> {
         let ([name], Value::Object(map)) = (names, dot) else { return Ok(()) };
         let is_root = std::ptr::eq(dot, self.data.root);
         if self.data.strict && self.condition_depth == 0 && is_root && !map.contains_key(name) {
-            let known: Vec<&str> = map.keys().map(String::as_str).collect();
-            return Err(format!("there is no field {name} (there are {})", known.join(", ")));
+            return Err(RenderError::UnknownField { name: name.clone(), known: map.keys().cloned().collect() });
         }
         Ok(())
     }
 }
 
-fn undefined_variable_error(name: &str) -> String {
-    format!("there is no variable ${name}")
-}
-
-fn follow_path(from: &Value, names: &[String]) -> Result<Value, String> {
+fn follow_path(from: &Value, names: &[String]) -> Result<Value, RenderError> {
     let mut found = from;
     for name in names {
         found = match found {
             Value::Object(map) => map.get(name).unwrap_or(&Value::Null),
             Value::Null => &Value::Null,
-            other => return Err(format!("can't read field .{name} of {}", functions::type_name(other))),
+            other => return Err(RenderError::NotAMap { name: name.clone(), found: functions::type_name(other) }),
         };
     }
     Ok(found.clone())
@@ -237,9 +241,9 @@ fn follow_path(from: &Value, names: &[String]) -> Result<Value, String> {
 
 /// Implements `.Label "key"` for Docker's list commands, where the labels can be one string such as
 /// `a=b,c=d`.
-fn label(names: &[String], args: &[Value], dot: &Value) -> Result<Value, String> {
+fn label(names: &[String], args: &[Value], dot: &Value) -> Result<Value, RenderError> {
     let (parent_path, [Value::String(key)]) = (&names[..names.len().saturating_sub(1)], args) else {
-        return Err("Label: expected one label name, for example .Label \"tier\"".to_owned());
+        return Err(RenderError::InvalidLabelCall);
     };
     let mut path = parent_path.to_vec();
     path.push("Labels".to_owned());
@@ -254,13 +258,13 @@ fn label(names: &[String], args: &[Value], dot: &Value) -> Result<Value, String>
     })
 }
 
-fn entries(value: Value) -> Result<Vec<(Value, Value)>, String> {
+fn entries(value: Value) -> Result<Vec<(Value, Value)>, RenderError> {
     match value {
         Value::Null => Ok(Vec::new()),
         Value::Array(list) => {
             Ok(list.into_iter().enumerate().map(|(index, item)| (Value::from(index), item)).collect())
         }
         Value::Object(map) => Ok(map.into_iter().map(|(key, item)| (Value::String(key), item)).collect()),
-        other => Err(format!("can't range over {}", functions::type_name(&other))),
+        other => Err(RenderError::NotIterable(functions::type_name(&other))),
     }
 }

@@ -4,12 +4,9 @@ use serde_json::json;
 
 fn render_text(text: &str, root: &Value) -> Result<String, String> {
     let custom = |name: &str, args: &[Value]| (name == "twice").then(|| Ok(json!(format_go_value(&args[0]).repeat(2))));
-    Template::parse(text, &["twice"])?.render(&RenderContext {
-        root,
-        missing_text: "<no value>",
-        strict: true,
-        call: &custom,
-    })
+    let template = Template::parse(text, &["twice"]).map_err(|error| error.to_string())?;
+    let data = RenderContext { root, missing_text: "<no value>", strict: true, call: &custom };
+    template.render(&data).map_err(|error| error.to_string())
 }
 
 fn service() -> Value {

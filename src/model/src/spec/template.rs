@@ -10,7 +10,7 @@
 use super::json_cursor::quoted;
 use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::task::Slot;
-use go_template::{RenderContext, Template};
+use go_template::{CustomError, RenderContext, Template};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
@@ -69,12 +69,9 @@ pub fn expand(text: &str, context: &TemplateContext) -> Result<String, String> {
     if !text.contains("{{") {
         return Ok(text.to_owned());
     }
-    parse_and_check_fields(text, SPEC_FUNCTIONS)?.render(&RenderContext {
-        root: &context.to_json(),
-        missing_text: "",
-        strict: false,
-        call: &call_spec_function,
-    })
+    parse_and_check_fields(text, SPEC_FUNCTIONS)?
+        .render(&RenderContext { root: &context.to_json(), missing_text: "", strict: false, call: &call_spec_function })
+        .map_err(|error| error.to_string())
 }
 
 /// Checks that [`expand`] can expand `text`. The result is the same for every task.
@@ -82,38 +79,34 @@ pub fn check(text: &str) -> Result<(), String> {
     if !text.contains("{{") {
         return Ok(());
     }
-    parse_and_check_fields(text, SPEC_FUNCTIONS)?.check_all_branches(&RenderContext {
-        root: &sample_data(),
-        missing_text: "",
-        strict: false,
-        call: &call_spec_function,
-    })
+    parse_and_check_fields(text, SPEC_FUNCTIONS)?
+        .check_all_branches(&RenderContext {
+            root: &sample_data(),
+            missing_text: "",
+            strict: false,
+            call: &call_spec_function,
+        })
+        .map_err(|error| error.to_string())
 }
 
 /// Expands the templates in the content of a secret or config.
 pub fn expand_content(text: &str, context: &TemplateContext, lookup: Lookup<'_>) -> Result<String, String> {
     let call = |name: &str, args: &[Value]| call_function(name, args, lookup);
-    parse_and_check_fields(text, CONTENT_FUNCTIONS)?.render(&RenderContext {
-        root: &context.to_json(),
-        missing_text: "",
-        strict: false,
-        call: &call,
-    })
+    parse_and_check_fields(text, CONTENT_FUNCTIONS)?
+        .render(&RenderContext { root: &context.to_json(), missing_text: "", strict: false, call: &call })
+        .map_err(|error| error.to_string())
 }
 
 /// Checks that [`expand_content`] can expand `text`, assuming that all lookups succeed.
 pub fn check_content(text: &str) -> Result<(), String> {
     let call = |name: &str, args: &[Value]| call_function(name, args, &|_, _| Ok("sample".to_owned()));
-    parse_and_check_fields(text, CONTENT_FUNCTIONS)?.check_all_branches(&RenderContext {
-        root: &sample_data(),
-        missing_text: "",
-        strict: false,
-        call: &call,
-    })
+    parse_and_check_fields(text, CONTENT_FUNCTIONS)?
+        .check_all_branches(&RenderContext { root: &sample_data(), missing_text: "", strict: false, call: &call })
+        .map_err(|error| error.to_string())
 }
 
 fn parse_and_check_fields(text: &str, functions: &[&str]) -> Result<Template, String> {
-    let template = Template::parse(text, functions)?;
+    let template = Template::parse(text, functions).map_err(|error| error.to_string())?;
     match template.unknown_field(&is_known_field) {
         Some(field) => Err(format!(
             "unknown template {}: expected {} or index .Service.Labels \"key\"",
@@ -130,23 +123,25 @@ fn is_known_field(names: &[String]) -> bool {
     is_label || STRING_FIELDS.contains(&field.as_str()) || MAP_FIELDS.contains(&field.as_str())
 }
 
-fn call_spec_function(name: &str, args: &[Value]) -> Option<Result<Value, String>> {
+fn call_spec_function(name: &str, args: &[Value]) -> Option<Result<Value, CustomError>> {
     call_function(name, args, &|_, _| Ok(String::new()))
 }
 
-fn call_function(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Result<Value, String>> {
+fn call_function(name: &str, args: &[Value], lookup: Lookup<'_>) -> Option<Result<Value, CustomError>> {
     match (name, args) {
         ("join", [Value::String(separator), parts @ ..]) => {
             let parts: Option<Vec<&str>> = parts.iter().map(Value::as_str).collect();
             Some(
                 parts
                     .map(|parts| parts.join(separator).into())
-                    .ok_or_else(|| "expected strings, for example: join \",\" .A .B".to_owned()),
+                    .ok_or_else(|| "expected strings, for example: join \",\" .A .B".into()),
             )
         }
-        ("join", _) => Some(Err("expected strings, for example: join \",\" .A .B".to_owned())),
-        ("secret" | "config" | "env", [Value::String(argument)]) => Some(lookup(name, argument).map(Value::String)),
-        ("secret" | "config" | "env", _) => Some(Err(format!("expected one name: {name} \"name\""))),
+        ("join", _) => Some(Err("expected strings, for example: join \",\" .A .B".into())),
+        ("secret" | "config" | "env", [Value::String(argument)]) => {
+            Some(lookup(name, argument).map(Value::String).map_err(CustomError::from))
+        }
+        ("secret" | "config" | "env", _) => Some(Err(format!("expected one name: {name} \"name\"").into())),
         _ => None,
     }
 }
