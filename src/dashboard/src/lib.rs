@@ -122,9 +122,9 @@ pub async fn serve(
     let authorizer = Authorizer::new(addr, token.clone());
     let state = Arc::new(DashboardState { agent, counters, recorder, logs, mesh, node_stats, broadcaster, authorizer });
     let router = Router::new()
-        .route("/", get(|| asset("text/html; charset=utf-8", include_str!("assets/page.html"))))
-        .route("/page.css", get(|| asset("text/css; charset=utf-8", include_str!("assets/page.css"))))
-        .route("/page.js", get(|| asset("text/javascript; charset=utf-8", include_str!("assets/page.js"))))
+        .route("/", get(|| asset("text/html; charset=utf-8", include_str!("assets/index.html"))))
+        .route("/dashboard.css", get(|| asset("text/css; charset=utf-8", include_str!("assets/dashboard.css"))))
+        .route("/dashboard.js", get(|| asset("text/javascript; charset=utf-8", include_str!("assets/dashboard.js"))))
         .route("/stream", get(stream::serve))
         .route("/metrics", get(metrics::serve))
         .route("/actions", post(actions::perform))

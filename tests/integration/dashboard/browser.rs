@@ -556,10 +556,14 @@ async fn serve_fake_dashboard(listener: TcpListener, snapshot: Map<String, Value
             };
             let response = match line.split(' ').nth(1) {
                 Some("/") => {
-                    file("text/html; charset=utf-8", include_str!("../../../src/dashboard/src/assets/page.html"))
+                    file("text/html; charset=utf-8", include_str!("../../../src/dashboard/src/assets/index.html"))
                 }
-                Some("/page.css") => file("text/css", include_str!("../../../src/dashboard/src/assets/page.css")),
-                Some("/page.js") => file("text/javascript", include_str!("../../../src/dashboard/src/assets/page.js")),
+                Some("/dashboard.css") => {
+                    file("text/css", include_str!("../../../src/dashboard/src/assets/dashboard.css"))
+                }
+                Some("/dashboard.js") => {
+                    file("text/javascript", include_str!("../../../src/dashboard/src/assets/dashboard.js"))
+                }
                 Some("/stream") => {
                     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nConnection: close\r\n\r\n";
                     let snapshot_event = format!("{head}event: snapshot\ndata: {}\n\n", Value::Object(snapshot));

@@ -188,7 +188,7 @@ async fn metrics_and_dashboard_contain_no_secrets() {
         dashboard_token.as_str(),
         key.lines().nth(1).unwrap(),
     ];
-    for path in ["/metrics", "/stream", "/history/web", "/logs/web", "/network", "/page.js", "/"] {
+    for path in ["/metrics", "/stream", "/history/web", "/logs/web", "/network", "/dashboard.js", "/"] {
         let mut stream = http::get(path).stream(dashboard).await;
         let mut response = format!("{:?}", stream.headers).into_bytes();
         // An endless stream is read until it is idle.
