@@ -20,14 +20,29 @@ pub enum DataPlaneSelection {
         unencrypted: bool,
     },
     /// The agent proxies the connections. Holds the reason why the kernel is not used.
-    Userspace(String),
+    Userspace(UserspaceReason),
+}
+
+/// The reason why the kernel data plane is not used.
+#[derive(Debug, thiserror::Error)]
+pub enum UserspaceReason {
+    #[error("--mesh userspace")]
+    Configured,
+    #[error("the demo engine has no container network for the kernel to route to")]
+    DemoEngine,
+    #[error("ports are published on loopback only")]
+    LoopbackOnly,
+    #[error("ports are published on an IPv6 address only")]
+    Ipv6Only,
+    #[error(transparent)]
+    Unsupported(#[from] kernel::AcquireError),
 }
 
 /// Selects the configured data plane, or the best available one. If that is userspace, removes the
 /// nftables rules that an earlier agent left behind.
 pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<DataPlaneSelection> {
     let kernel_support = match config.mesh {
-        MeshChoice::Userspace => Err("--mesh userspace".to_owned()),
+        MeshChoice::Userspace => Err(UserspaceReason::Configured),
         MeshChoice::Auto | MeshChoice::Kernel => check_kernel_support(config, addr).await,
     };
     match kernel_support {
@@ -41,7 +56,7 @@ pub async fn choose(config: &AgentConfig, addr: SocketAddr) -> anyhow::Result<Da
         }
         .into()),
         Err(reason) => {
-            tracing::info!(reason, "using the userspace data plane for published ports");
+            tracing::info!(%reason, "using the userspace data plane for published ports");
             // A demo node shares the machine with other agents, so it must not remove their rules.
             if matches!(config.engine, EngineChoice::Docker(_)) {
                 kernel::remove_stale_rules().await;
@@ -55,22 +70,23 @@ fn allows_unencrypted(config: &AgentConfig) -> bool {
     config.mesh_transport != MeshTransport::Quic
 }
 
-async fn check_kernel_support(config: &AgentConfig, addr: SocketAddr) -> Result<KernelAccess, String> {
+async fn check_kernel_support(config: &AgentConfig, addr: SocketAddr) -> Result<KernelAccess, UserspaceReason> {
     if config.engine == EngineChoice::Demo {
-        return Err("the demo engine has no container network for the kernel to route to".to_owned());
+        return Err(UserspaceReason::DemoEngine);
     }
     let publish_on = match config.publish_on {
-        IpAddr::V4(ip) if ip.is_loopback() => return Err("ports are published on loopback only".to_owned()),
+        IpAddr::V4(ip) if ip.is_loopback() => return Err(UserspaceReason::LoopbackOnly),
         IpAddr::V4(ip) => Some(ip).filter(|ip| !ip.is_unspecified()),
         IpAddr::V6(ip) if ip.is_unspecified() => None,
-        IpAddr::V6(_) => return Err("ports are published on an IPv6 address only".to_owned()),
+        IpAddr::V6(_) => return Err(UserspaceReason::Ipv6Only),
     };
     // Behind NAT, the advertised address is not assigned to a local interface.
     let local_ip = match addr.ip() {
         IpAddr::V4(ip) => Some(ip).filter(|_| is_local_ip(addr.ip())),
         IpAddr::V6(_) => None,
     };
-    kernel::acquire(RuleConfig { publish_on, node_ip: local_ip, allow_plaintext: allows_unencrypted(config) }).await
+    let rule_config = RuleConfig { publish_on, node_ip: local_ip, allow_plaintext: allows_unencrypted(config) };
+    Ok(kernel::acquire(rule_config).await?)
 }
 
 impl DataPlaneSelection {

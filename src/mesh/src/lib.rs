@@ -11,6 +11,15 @@
 //!   still connecting to its replica.
 //! - [`MeshEvent::Drained`] is sent only when every connection through this node to the replica is
 //!   closed or idle.
+//!
+//! There are two implementations of [`DataPlane`]:
+//!
+//! - [`kernel`] forwards with nftables rules.
+//! - `userspace` proxies TCP (`copy`, `proxy_protocol`), HTTP (`http`) and UDP (`udp`,
+//!   `udp_framing`). `routing`, `load_balancer` and `retry` select a replica, and `connector`
+//!   reaches it, through a `tunnel` if it is on another node.
+//!
+//! Both report their state with the types in `view`.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -26,6 +35,7 @@ pub mod kernel;
 pub mod kernel;
 mod load_balancer;
 mod proxy_protocol;
+mod retry;
 mod routing;
 #[cfg(test)]
 mod tests;

@@ -24,9 +24,17 @@ pub enum KernelAccess {}
 /// The kernel data plane. Cannot be constructed on this platform.
 pub enum KernelDataPlane {}
 
+/// The reason why this host cannot use the kernel data plane.
+#[derive(Debug, thiserror::Error)]
+pub enum AcquireError {
+    /// The platform has no nftables.
+    #[error("nftables is only available on Linux")]
+    NotLinux,
+}
+
 /// Always fails, because nftables requires Linux.
-pub async fn acquire(_: RuleConfig) -> Result<KernelAccess, String> {
-    Err("nftables is only available on Linux".to_owned())
+pub async fn acquire(_: RuleConfig) -> Result<KernelAccess, AcquireError> {
+    Err(AcquireError::NotLinux)
 }
 
 /// Does nothing, because no rules can exist on this platform.

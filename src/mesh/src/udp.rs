@@ -7,10 +7,10 @@
 
 use super::connector::ReplicaStream;
 use super::http::ProxyContext;
+use super::retry::{MAX_ATTEMPTS, REPLICA_WAIT_TIMEOUT};
 use super::routing::{DRAIN_IDLE_TIME, RoutingState, Selection, TrackedConnection};
 use super::tunnel::TunnelKind;
 use super::udp_framing::{self, MAX_DATAGRAM_BYTES, REPLIED_TIMEOUT, UNREPLIED_TIMEOUT};
-use super::userspace::{MAX_ATTEMPTS, REPLICA_WAIT_TIMEOUT};
 use peer_routing::{Backend, BackendAddress, Port};
 use quinn::udp::{RecvMeta, Transmit, UdpSockRef, UdpSocketState};
 use std::collections::BTreeMap;

@@ -14,9 +14,9 @@ use super::headers::{is_idempotent, requested_upgrade, rewrite_request, rewrite_
 use super::pool::{PooledConnection, with_handshake_timeout};
 use super::{ClientInfo, ProxyContext};
 use crate::copy::{IDLE_TIMEOUT, copy};
+use crate::retry::{Attempts, MAX_ATTEMPTS};
 use crate::routing::{Selection, TrackedConnection};
 use crate::tunnel::TunnelKind;
-use crate::userspace::{Attempts, MAX_ATTEMPTS};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Incoming};

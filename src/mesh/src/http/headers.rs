@@ -14,6 +14,19 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 const PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 
+/// The reason why a request cannot be forwarded.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidRequest {
+    #[error("invalid request target")]
+    Target,
+    #[error("invalid authority")]
+    Authority,
+    #[error("invalid Host header")]
+    Host,
+    #[error("missing Host header")]
+    NoHost,
+}
+
 /// Returns true if `method` is idempotent (RFC 9110, 9.2.2), so that a request may be retried.
 pub fn is_idempotent(method: &Method) -> bool {
     [Method::GET, Method::HEAD, Method::OPTIONS, Method::TRACE, Method::PUT, Method::DELETE].contains(method)
@@ -49,15 +62,14 @@ fn set_upgrade_headers(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(UPGRADE, protocol);
 }
 
-/// Rewrites a request head for a replica, as HTTP/2 if `h2` is set and as HTTP/1.1 otherwise. The
-/// error describes why the request is invalid.
+/// Rewrites a request head for a replica, as HTTP/2 if `h2` is set and as HTTP/1.1 otherwise.
 pub fn rewrite_request(
     parts: &mut Parts,
     client_ip: IpAddr,
     local_addr: SocketAddr,
     h2: bool,
     upgrade: Option<HeaderValue>,
-) -> Result<(), &'static str> {
+) -> Result<(), InvalidRequest> {
     let trailers = has_token(&parts.headers, &TE, "trailers");
     remove_hop_by_hop(&mut parts.headers);
     parts.headers.remove(TE);
@@ -75,11 +87,11 @@ pub fn rewrite_request(
         parts.headers.remove(HOST);
         let mut uri = hyper::http::uri::Parts::default();
         (uri.scheme, uri.authority, uri.path_and_query) = (Some(Scheme::HTTP), Some(authority), Some(path));
-        parts.uri = Uri::from_parts(uri).map_err(|_| "invalid request target")?;
+        parts.uri = Uri::from_parts(uri).map_err(|_| InvalidRequest::Target)?;
         parts.version = Version::HTTP_2;
     } else {
         if !parts.headers.contains_key(HOST) {
-            let host = HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid authority")?;
+            let host = HeaderValue::from_str(authority.as_str()).map_err(|_| InvalidRequest::Authority)?;
             parts.headers.insert(HOST, host);
         }
         parts.uri = Uri::from(path);
@@ -90,18 +102,18 @@ pub fn rewrite_request(
 
 /// Returns the request's authority. Uses the URI's authority, then the `Host` header, then the
 /// address to which the client connected.
-fn resolve_authority(parts: &mut Parts, local_addr: SocketAddr) -> Result<Authority, &'static str> {
+fn resolve_authority(parts: &mut Parts, local_addr: SocketAddr) -> Result<Authority, InvalidRequest> {
     if let Some(authority) = parts.uri.authority() {
-        let host = HeaderValue::from_str(authority.as_str()).map_err(|_| "invalid authority")?;
+        let host = HeaderValue::from_str(authority.as_str()).map_err(|_| InvalidRequest::Authority)?;
         parts.headers.insert(HOST, host);
         return Ok(authority.clone());
     }
     match parts.headers.get(HOST).filter(|host| !host.is_empty()) {
         Some(host) => {
             let parsed = host.to_str().ok().and_then(|host| host.parse().ok());
-            parsed.ok_or("invalid Host header")
+            parsed.ok_or(InvalidRequest::Host)
         }
-        None => local_addr.to_string().parse().map_err(|_| "missing Host header"),
+        None => local_addr.to_string().parse().map_err(|_| InvalidRequest::NoHost),
     }
 }
 

@@ -4,6 +4,8 @@
 //! Only one agent per network namespace may own the rules. Every command has a timeout.
 
 use super::conntrack::EntryFilter;
+use super::error::{AcquireError, ToolError};
+use super::listing::Listing;
 use super::netlink::Netlink;
 use super::rules::{MARK, RuleConfig, Rules, TABLE};
 use super::{KernelAccess, conntrack, rules};
@@ -38,42 +40,41 @@ impl RulesLock {
 ///
 /// # Errors
 /// Returns the reason why the kernel data plane cannot be used.
-pub async fn acquire(config: RuleConfig) -> Result<KernelAccess, String> {
+pub async fn acquire(config: RuleConfig) -> Result<KernelAccess, AcquireError> {
     let lock = RulesLock::take().map_err(|error| match error.kind() {
-        io::ErrorKind::AddrInUse => {
-            "another agent in this network namespace already uses the kernel data plane".to_owned()
-        }
-        _ => error.to_string(),
+        io::ErrorKind::AddrInUse => AcquireError::InUse,
+        _ => AcquireError::Lock(error),
     })?;
-    let mut netlink = Netlink::open().map_err(|error| format!("cannot open a netlink socket: {error}"))?;
+    let mut netlink = Netlink::open().map_err(AcquireError::Netlink)?;
     netlink.generation().map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied => "CAP_NET_ADMIN is required".to_owned(),
-        _ => format!("nf_tables is unavailable: {error}"),
+        io::ErrorKind::PermissionDenied => AcquireError::PermissionDenied,
+        _ => AcquireError::Nftables(error),
     })?;
-    conntrack::list(&mut netlink, EntryFilter::Unreplied)
-        .map_err(|error| format!("connection tracking is unavailable: {error}"))?;
-    nft(&["-c"], &rules::sample().render(&config))
-        .await
-        .map_err(|error| format!("nft failed to validate the mesh's rules: {error}"))?;
-    run("iptables", &["--version"], "")
-        .await
-        .map_err(|error| format!("cannot run iptables, which the Docker Engine uses: {error}"))?;
-    if nft(&[], "list table ip docker-bridges\n").await.is_ok() {
-        return Err(
-            "the Docker Engine uses its nftables backend, whose filter cannot be opened for mesh traffic".to_owned()
-        );
+    conntrack::list(&mut netlink, EntryFilter::Unreplied).map_err(AcquireError::Conntrack)?;
+    nft(&["-c"], &rules::sample().render(&config)).await.map_err(AcquireError::InvalidRules)?;
+    run("nft", &["-j", "list", "tables"], "").await.map_err(AcquireError::NoJson)?;
+    run("iptables", &["--version"], "").await.map_err(AcquireError::Iptables)?;
+    if has_table("docker-bridges").await {
+        return Err(AcquireError::DockerUsesNftables);
     }
     Ok(KernelAccess { config, lock })
 }
 
-/// Returns the `nft` listing of the mesh's table, or `None` if the table does not exist or `nft`
-/// fails.
-pub async fn list_rules() -> Option<String> {
-    run("nft", &["list", "table", "ip", TABLE], "").await.ok()
+/// Returns true if an IPv4 table with this name exists.
+pub async fn has_table(name: &str) -> bool {
+    run("nft", &["list", "table", "ip", name], "").await.is_ok()
+}
+
+/// Reads the mesh's table. Returns `None` if the table does not exist or `nft` fails. A table whose
+/// listing cannot be parsed is returned as empty, so that the caller still replaces it.
+pub async fn list_rules() -> Option<Listing> {
+    let json = run("nft", &["-j", "list", "table", "ip", TABLE], "").await.ok()?;
+    let listing = Listing::parse(&json).inspect_err(|error| tracing::warn!(%error, "cannot parse the output of nft"));
+    Some(listing.unwrap_or_default())
 }
 
 /// Atomically replaces the mesh's table with `rules`.
-pub async fn write_rules(rules: &Rules, config: &RuleConfig) -> Result<(), String> {
+pub async fn write_rules(rules: &Rules, config: &RuleConfig) -> Result<(), ToolError> {
     nft(&[], &rules.render(config)).await.map(drop)
 }
 
@@ -118,14 +119,13 @@ pub fn enable_ip_forwarding() -> io::Result<()> {
     Ok(())
 }
 
-async fn nft(extra_args: &[&str], text: &str) -> Result<String, String> {
+async fn nft(extra_args: &[&str], text: &str) -> Result<String, ToolError> {
     let args: Vec<&str> = extra_args.iter().copied().chain(["-f", "-"]).collect();
     run("nft", &args, text).await
 }
 
-/// Runs `tool` with `input` on stdin. Returns its stdout, or the first line of its stderr if it
-/// fails.
-async fn run(tool: &str, args: &[&str], input: &str) -> Result<String, String> {
+/// Runs `tool` with `input` on stdin. Returns its stdout.
+async fn run(tool: &'static str, args: &[&str], input: &str) -> Result<String, ToolError> {
     let mut command = Command::new(tool);
     command.args(args).kill_on_drop(true).env("PATH", search_path());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -141,15 +141,12 @@ async fn run(tool: &str, args: &[&str], input: &str) -> Result<String, String> {
         Ok(Ok(Output { status, stdout, .. })) if status.success() => Ok(String::from_utf8_lossy(&stdout).into_owned()),
         Ok(Ok(output)) => {
             let text = String::from_utf8_lossy(&output.stderr);
-            let first_line = text
-                .lines()
-                .find(|line| !line.trim().is_empty())
-                .unwrap_or("the command failed without an error message");
-            Err(first_line.chars().take(300).collect())
+            let first_line = text.lines().find(|line| !line.trim().is_empty());
+            Err(ToolError::Failed { stderr: first_line.map(|line| line.chars().take(300).collect()) })
         }
-        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Err(format!("{tool} is not installed")),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("{tool} did not finish within {} s", TOOL_TIMEOUT.as_secs())),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Err(ToolError::NotInstalled(tool)),
+        Ok(Err(error)) => Err(ToolError::Io(error)),
+        Err(_) => Err(ToolError::TimedOut { tool, timeout: TOOL_TIMEOUT }),
     }
 }
 

@@ -14,7 +14,9 @@
 //! Entries for a stopped replica or a failed node are deleted, so that clients do not hang on them.
 
 mod conntrack;
+mod error;
 mod host;
+mod listing;
 mod netlink;
 mod rules;
 #[cfg(test)]
@@ -24,6 +26,8 @@ mod view;
 use super::routing::RoutingState;
 use super::{DataPlane, MeshEventSender, MeshView, TunnelKind, TunnelOpener, UserspaceDataPlane};
 use conntrack::{ConnectionState, ConntrackEntry, EntryFilter, Timeouts};
+use error::SyncError;
+pub use error::{AcquireError, ToolError};
 use futures_util::future::BoxFuture;
 use host::RulesLock;
 pub use host::acquire;
@@ -134,9 +138,8 @@ impl KernelDataPlane {
         let netlink = Netlink::open()?;
         let existing_rules = host::list_rules().await;
         // The targets of the previous agent process's rules may no longer exist.
-        let previous_targets = rules::parse_port_targets(existing_rules.as_deref().unwrap_or_default()).into_iter();
-        let previous_targets =
-            previous_targets.flat_map(|(port, addrs)| addrs.into_iter().map(move |addr| (port.0, addr)));
+        let previous_ports = existing_rules.iter().flat_map(|listing| &listing.ports);
+        let previous_targets = previous_ports.flat_map(|(port, addrs)| addrs.iter().map(move |addr| (port.0, *addr)));
         let removed_targets = previous_targets.map(|target| (target, Instant::now())).collect();
         let (event_sender, userspace_events) = mpsc::channel(MAX_EVENTS);
         let userspace = UserspaceDataPlane::start(bind, plaintext_addr, tunnels, event_sender, stop.clone());
@@ -163,7 +166,7 @@ impl KernelDataPlane {
             needs_rewrite: existing_rules.is_some(),
             adopted: existing_rules.map(|existing_rules| AdoptedRules {
                 until: Instant::now() + ADOPTION_TIMEOUT,
-                node_ports: rules::parse_node_ports(&existing_rules),
+                node_ports: existing_rules.node_ports,
             }),
             generation: None,
             docker_rule_present: false,
@@ -197,7 +200,7 @@ impl DataPlane for KernelDataPlane {
             let rules = tokio::runtime::Handle::current().block_on(host::list_rules()).unwrap_or_default();
             // If conntrack cannot be read, report no open connections.
             let entries = Netlink::open().and_then(|mut netlink| conntrack::list(&mut netlink, EntryFilter::All));
-            (rules::parse_port_targets(&rules), entries.unwrap_or_default())
+            (rules.ports, entries.unwrap_or_default())
         };
         let (rules, entries) = tokio::task::block_in_place(read);
         let mut backends_by_port = self.backends_by_port.lock().unwrap_or_else(PoisonError::into_inner);
@@ -215,15 +218,15 @@ impl DataPlane for KernelDataPlane {
 }
 
 impl RuleWriter {
-    async fn write(&self, rules: &Rules) -> Result<(), String> {
+    async fn write(&self, rules: &Rules) -> Result<(), SyncError> {
         let lock = self.lock.lock().await;
         if lock.is_none() {
-            return Err("this node has left the cluster".to_owned());
+            return Err(SyncError::Uninstalled);
         }
         if !rules.is_empty() {
-            host::enable_ip_forwarding().map_err(|error| format!("net.ipv4.ip_forward: {error}"))?;
+            host::enable_ip_forwarding().map_err(SyncError::IpForwarding)?;
         }
-        host::write_rules(rules, &self.config).await
+        host::write_rules(rules, &self.config).await.map_err(SyncError::Nft)
     }
 
     async fn add_docker_accept_rule(&self) -> bool {
@@ -244,7 +247,7 @@ async fn remove_rules() {
         host::write_rules(&Rules::default(), &RuleConfig { publish_on: None, node_ip: None, allow_plaintext: false })
             .await
     {
-        tracing::warn!(error, "failed to remove the mesh's rules; run `nft delete table ip {}`", rules::TABLE);
+        tracing::warn!(%error, "failed to remove the mesh's rules; run `nft delete table ip {}`", rules::TABLE);
     }
     host::remove_docker_accept_rule().await;
 }
@@ -253,7 +256,7 @@ async fn remove_rules() {
 /// userspace data plane.
 pub async fn remove_stale_rules() {
     let Ok(_lock) = RulesLock::take() else { return };
-    if host::list_rules().await.is_some() {
+    if host::has_table(rules::TABLE).await {
         tracing::info!("removing mesh rules left by a previous agent");
         return remove_rules().await;
     }
@@ -510,7 +513,8 @@ impl Reconciler {
         }
     }
 
-    fn log_error_once(&mut self, error: String) {
+    fn log_error_once(&mut self, error: SyncError) {
+        let error = error.to_string();
         if self.last_error != error {
             tracing::warn!(error, "failed to synchronize the mesh with the kernel; retrying");
             self.last_error = error;
@@ -616,7 +620,7 @@ impl Reconciler {
         match tokio::task::block_in_place(|| conntrack::list(&mut self.netlink, selector)) {
             Ok(entries) => Some(ConntrackDump { entries, is_atomic: self.netlink.last_dump_was_atomic() }),
             Err(error) => {
-                self.log_error_once(format!("connection tracking: {error}"));
+                self.log_error_once(SyncError::Conntrack(error));
                 None
             }
         }

@@ -236,43 +236,6 @@ impl Rules {
     }
 }
 
-/// Parses the node ports from an `nft` listing of the mesh's table.
-pub fn parse_node_ports(listing: &str) -> BTreeSet<Port> {
-    let tokens: Vec<&str> = listing.split([' ', '\t', '\n', ',']).filter(|token| !token.is_empty()).collect();
-    let parse_element = |tokens: &[&str]| match *tokens {
-        [protocol, ".", number, ":", "goto", "deliver"] => {
-            let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|p| p.as_str() == protocol)?;
-            Some((protocol, number.parse().ok()?))
-        }
-        _ => None,
-    };
-    tokens.windows(6).filter_map(parse_element).collect()
-}
-
-/// Parses the DNAT targets of each published port from an `nft` listing of the mesh's table.
-pub fn parse_port_targets(listing: &str) -> BTreeMap<Port, BTreeSet<SocketAddrV4>> {
-    let mut ports = BTreeMap::new();
-    let mut port = None;
-    for line in listing.lines().map(str::trim) {
-        if let Some(name) = line.strip_prefix("chain ") {
-            let name_parts = name.trim_end_matches(" {").split_once('_');
-            port = name_parts.and_then(|(protocol, number)| {
-                let protocol = [Protocol::Tcp, Protocol::Udp].into_iter().find(|p| p.as_str() == protocol)?;
-                Some((protocol, number.parse::<u16>().ok()?))
-            });
-        }
-        let Some((port, (_, slots))) = port.zip(line.split_once("numgen").and_then(|(_, l)| l.split_once('{'))) else {
-            continue;
-        };
-        let slot = |slot: &str| {
-            let (ip, number) = slot.split_once(" : ")?.1.split_once(" . ")?;
-            Some(SocketAddrV4::new(ip.trim().parse().ok()?, number.trim().parse().ok()?))
-        };
-        ports.insert(port, slots.trim_end_matches([' ', '}', ';']).split(',').filter_map(slot).collect());
-    }
-    ports
-}
-
 /// Returns rules that use every feature, for checking that the kernel supports them.
 pub fn sample() -> Rules {
     let addr = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 1), 80);
@@ -330,6 +293,7 @@ impl Subnet {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kernel::listing::Listing;
     use peer_model::ids::{NodeId, TaskId};
     use std::sync::Arc;
 
@@ -400,9 +364,12 @@ docker0\t000011AC\t00000000\t0001\t0\t0\t0\t0000FFFF\t0\t0\t0
         );
         assert!(!rules.has_target((Protocol::Tcp, parse_addr("10.0.0.3:61005"))));
         assert_eq!(rules.render(&config()), include_str!("rules.nft"));
-        assert_eq!(parse_node_ports(&rules.render(&config())), BTreeSet::from([(Protocol::Tcp, 61_005)]));
+        // `rules.json` is the output of nft 1.0.6, with line breaks added, for:
+        // unshare -n sh -c 'nft -f rules.nft && nft -j list table ip peer'
+        let listing = Listing::parse(include_str!("rules.json")).unwrap();
+        assert_eq!(listing.node_ports, BTreeSet::from([(Protocol::Tcp, 61_005)]));
         let port_targets = rules.ports.iter().map(|(port, addrs)| (*port, addrs.iter().copied().collect())).collect();
-        assert_eq!(parse_port_targets(&rules.render(&config())), port_targets);
+        assert_eq!(listing.ports, port_targets);
         let tunnels_only = RuleConfig { allow_plaintext: false, ..config() };
         let rules = Rules::from_table(&table, &tunnels_only, &BTreeSet::from([WEB, DNS]), ROUTES);
         assert_eq!(rules.ports.keys().collect::<Vec<_>>(), [&DNS]);

@@ -206,7 +206,7 @@ impl Node {
         let plane = runtime.block_on(async {
             let access = acquire(config.clone()).await.unwrap();
             let second = acquire(config).await.err().unwrap();
-            assert!(second.contains("another agent"), "{second}");
+            assert!(matches!(second, AcquireError::InUse), "{second}");
             KernelDataPlane::start(
                 access,
                 Ipv4Addr::UNSPECIFIED.into(),

@@ -1,0 +1,77 @@
+//! Errors of the kernel data plane.
+
+use std::io;
+use std::time::Duration;
+
+/// The reason why this host cannot use the kernel data plane.
+#[derive(Debug, thiserror::Error)]
+pub enum AcquireError {
+    /// Another process holds the rules lock.
+    #[error("another agent in this network namespace already uses the kernel data plane")]
+    InUse,
+    /// The rules lock could not be created.
+    #[error(transparent)]
+    Lock(io::Error),
+    /// The netlink socket could not be opened.
+    #[error("cannot open a netlink socket: {0}")]
+    Netlink(io::Error),
+    /// This process may not change the network configuration.
+    #[error("CAP_NET_ADMIN is required")]
+    PermissionDenied,
+    /// The kernel lacks nftables.
+    #[error("nf_tables is unavailable: {0}")]
+    Nftables(io::Error),
+    /// The kernel lacks connection tracking.
+    #[error("connection tracking is unavailable: {0}")]
+    Conntrack(io::Error),
+    /// `nft` is missing, or rejects a feature that the rules use.
+    #[error("nft failed to validate the mesh's rules: {0}")]
+    InvalidRules(ToolError),
+    /// `nft` was built without JSON support.
+    #[error("nft cannot list rules as JSON: {0}")]
+    NoJson(ToolError),
+    /// `iptables` does not work.
+    #[error("cannot run iptables, which the Docker Engine uses: {0}")]
+    Iptables(ToolError),
+    /// The Docker Engine would drop the forwarded traffic.
+    #[error("the Docker Engine uses its nftables backend, whose filter cannot be opened for mesh traffic")]
+    DockerUsesNftables,
+}
+
+/// The reason why an `nft` or `iptables` command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ToolError {
+    /// The program with this name was not found.
+    #[error("{0} is not installed")]
+    NotInstalled(&'static str),
+    /// The program could not be run.
+    #[error(transparent)]
+    Io(io::Error),
+    /// The program exited with an error.
+    #[error("{}", stderr.as_deref().unwrap_or("the command failed without an error message"))]
+    Failed {
+        /// The start of the first line of its error output.
+        stderr: Option<String>,
+    },
+    /// The program was killed because it took too long.
+    #[error("{tool} did not finish within {} s", timeout.as_secs())]
+    TimedOut {
+        /// The program's name.
+        tool: &'static str,
+        /// The time limit.
+        timeout: Duration,
+    },
+}
+
+/// The reason why the kernel's state could not be synchronized with the route table.
+#[derive(Debug, thiserror::Error)]
+pub enum SyncError {
+    #[error("this node has left the cluster")]
+    Uninstalled,
+    #[error("net.ipv4.ip_forward: {0}")]
+    IpForwarding(io::Error),
+    #[error(transparent)]
+    Nft(ToolError),
+    #[error("connection tracking: {0}")]
+    Conntrack(io::Error),
+}

@@ -1,0 +1,132 @@
+//! Parser for the output of `nft -j list table`, described in libnftables-json(5).
+//!
+//! It reads back the parts of the table that `rules` renders, and skips all other objects.
+
+use peer_model::spec::Protocol;
+use peer_routing::Port;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddrV4};
+
+/// The ports that the mesh's table in the kernel forwards.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Listing {
+    /// The DNAT targets of each published port.
+    pub ports: BTreeMap<Port, BTreeSet<SocketAddrV4>>,
+    /// The node ports.
+    pub node_ports: BTreeSet<Port>,
+}
+
+impl Listing {
+    /// Parses a JSON listing of the mesh's table.
+    pub fn parse(json: &str) -> serde_json::Result<Self> {
+        let output: Output = serde_json::from_str(json)?;
+        let mut listing = Self::default();
+        for object in output.nftables.into_iter().filter_map(Entry::known) {
+            match object {
+                Object::Map { name, elem } if name == "deliveries" => {
+                    let keys = elem.into_iter().map(|(key, _)| key.concat);
+                    listing.node_ports.extend(keys.filter_map(|(name, number)| Some((protocol(&name)?, number))));
+                }
+                Object::Map { .. } => {}
+                Object::Rule { chain, expr } => {
+                    let Some(port) = port_of_chain(&chain) else { continue };
+                    let Some(dnat) = expr.into_iter().find_map(Entry::known) else { continue };
+                    let Statement::Dnat { addr: Address::Map { data } } = dnat;
+                    let targets = data.set.into_iter().map(|(_, target)| target.concat);
+                    listing.ports.insert(port, targets.map(|(ip, number)| SocketAddrV4::new(ip, number)).collect());
+                }
+            }
+        }
+        Ok(listing)
+    }
+}
+
+/// Returns the published port of a chain with a name such as `tcp_9000`.
+fn port_of_chain(chain: &str) -> Option<Port> {
+    let (name, number) = chain.split_once('_')?;
+    Some((protocol(name)?, number.parse().ok()?))
+}
+
+fn protocol(name: &str) -> Option<Protocol> {
+    [Protocol::Tcp, Protocol::Udp].into_iter().find(|protocol| protocol.as_str() == name)
+}
+
+#[derive(Deserialize)]
+struct Output {
+    nftables: Vec<Entry<Object>>,
+}
+
+/// An entry of a list that mixes `T` with other kinds of values.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Entry<T> {
+    Known(T),
+    Other(IgnoredAny),
+}
+
+impl<T> Entry<T> {
+    fn known(self) -> Option<T> {
+        match self {
+            Self::Known(value) => Some(value),
+            Self::Other(_) => None,
+        }
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Object {
+    /// A map whose keys are a protocol name and a port. `nft` omits `elem` if the map is empty.
+    Map {
+        name: String,
+        #[serde(default)]
+        elem: Vec<(WithPort<String>, IgnoredAny)>,
+    },
+    Rule {
+        chain: String,
+        expr: Vec<Entry<Statement>>,
+    },
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Statement {
+    Dnat { addr: Address },
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Address {
+    Map { data: RoundRobin },
+}
+
+/// The target for each value of the round-robin counter.
+#[derive(Deserialize)]
+struct RoundRobin {
+    set: Vec<(IgnoredAny, WithPort<Ipv4Addr>)>,
+}
+
+/// The concatenation `value . port`.
+#[derive(Deserialize)]
+struct WithPort<T> {
+    concat: (T, u16),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listing_skips_empty_maps_and_unknown_objects() {
+        let json = r#"{"nftables": [{"flowtable": {"name": "f"}}, {"map": {"name": "deliveries"}},
+            {"rule": {"chain": "tcp_80", "expr": [{"dnat": {"addr": "10.0.0.1"}}]}}]}"#;
+        assert_eq!(Listing::parse(json).unwrap(), Listing::default());
+    }
+
+    #[test]
+    fn text_listing_is_rejected() {
+        assert!(Listing::parse(include_str!("rules.nft")).is_err());
+    }
+}
