@@ -42,14 +42,16 @@ impl Greeter {
     }
 }
 
-impl FromStr for Greeter {
-    type Err = String;
+/// The error for a tag that names no [`Greeter`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("unknown greeter {0:?}: expected 1, 2, bad or sick")]
+pub struct UnknownGreeter(String);
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        Self::ALL
-            .into_iter()
-            .find(|greeter| greeter.tag() == text)
-            .ok_or_else(|| format!("unknown greeter {text:?}: expected 1, 2, bad or sick"))
+impl FromStr for Greeter {
+    type Err = UnknownGreeter;
+
+    fn from_str(text: &str) -> Result<Self, UnknownGreeter> {
+        Self::ALL.into_iter().find(|greeter| greeter.tag() == text).ok_or_else(|| UnknownGreeter(text.to_owned()))
     }
 }
 

@@ -5,9 +5,9 @@
 //! a third-party image in their place. All images and containers carry [`LABEL`] and are removed
 //! when the demo ends.
 
+use super::archive::append_file;
 use super::greeter::{Greeter, PORT};
 use super::self_bundle::SelfBundle;
-use super::tar::Tar;
 use anyhow::{Context, bail, ensure};
 use bollard::Docker;
 use bollard::errors::Error;
@@ -223,20 +223,20 @@ struct Archive {
 fn archive(bundle: &SelfBundle) -> anyhow::Result<Archive> {
     let layer = bundle.layer()?;
     let digest = sha256(&layer);
-    let mut tar = Tar::default();
-    tar.file("layer.tar", &layer)?;
+    let mut tar = tar::Builder::new(Vec::new());
+    append_file(&mut tar, "layer.tar", &layer)?;
     drop(layer);
     let (mut manifest, mut images) = (Vec::new(), Vec::new());
     for greeter in Greeter::ALL {
         let config = config(bundle, greeter, &digest).to_string();
         let id = sha256(config.as_bytes());
         let name = format!("{REPOSITORY}:{}", greeter.tag());
-        tar.file(&format!("{id}.json"), config.as_bytes())?;
+        append_file(&mut tar, &format!("{id}.json"), config.as_bytes())?;
         manifest.push(json!({"Config": format!("{id}.json"), "RepoTags": [name], "Layers": ["layer.tar"]}));
         images.push((name, format!("sha256:{id}")));
     }
-    tar.file("manifest.json", Value::from(manifest).to_string().as_bytes())?;
-    Ok(Archive { bytes: tar.finish(), images })
+    append_file(&mut tar, "manifest.json", Value::from(manifest).to_string().as_bytes())?;
+    Ok(Archive { bytes: tar.into_inner()?, images })
 }
 
 fn config(bundle: &SelfBundle, greeter: Greeter, layer: &str) -> Value {
@@ -267,8 +267,7 @@ fn config(bundle: &SelfBundle, greeter: Greeter, layer: &str) -> Value {
 }
 
 fn sha256(bytes: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
-    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
 }
 
 #[cfg(test)]

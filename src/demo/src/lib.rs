@@ -5,10 +5,10 @@
 //! agents in one process on the built-in engine.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
+mod archive;
 pub mod greeter;
 pub mod image;
 mod self_bundle;
-mod tar;
 
 use anyhow::{Context, bail};
 use peer_agent::{Agent, AgentConfig, DashboardChoice, EngineChoice, JoinTarget, MeshChoice, MeshTransport};

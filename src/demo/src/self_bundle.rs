@@ -1,7 +1,7 @@
 //! A self-contained copy of the running binary. A dynamically linked binary is bundled with its
 //! loader and shared libraries.
 
-use super::tar::Tar;
+use super::archive::{append_dir, append_file};
 use anyhow::{Context, bail, ensure};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -42,13 +42,13 @@ impl SelfBundle {
 
     /// Returns an image layer that contains only the bundle.
     pub fn layer(&self) -> anyhow::Result<Vec<u8>> {
-        let mut tar = Tar::default();
-        tar.file("peer", &self.binary)?;
-        tar.dir(LIB_DIR)?;
+        let mut tar = tar::Builder::new(Vec::new());
+        append_file(&mut tar, "peer", &self.binary)?;
+        append_dir(&mut tar, LIB_DIR)?;
         for (name, content) in &self.libraries {
-            tar.file(&format!("{LIB_DIR}/{name}"), content)?;
+            append_file(&mut tar, &format!("{LIB_DIR}/{name}"), content)?;
         }
-        Ok(tar.finish())
+        Ok(tar.into_inner()?)
     }
 
     /// Returns a bundle with placeholder contents.
