@@ -42,7 +42,7 @@ pub async fn run(config: AgentConfig, shutdown: impl Future<Output = ()> + Send)
         EngineChoice::Docker(socket) => AnyEngine::parse(&socket.display().to_string(), &config.hostname),
         EngineChoice::Demo => AnyEngine::parse("demo", &config.hostname),
     };
-    let engine = engine.map_err(anyhow::Error::msg)?;
+    let engine = engine?;
     let mut term = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let shutdown = async move {

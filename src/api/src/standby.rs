@@ -316,7 +316,8 @@ fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {
     let addr = match bare_port {
         Some(port) => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port),
         None => {
-            let (ip, port) = parse_ip_and_port(text).map_err(|reason| invalid_addr("listen", text, &reason))?;
+            let (ip, port) =
+                parse_ip_and_port(text).map_err(|reason| invalid_addr("listen", text, &reason.to_string()))?;
             SocketAddr::new(ip, port.unwrap_or(SWARM_PORT))
         }
     };
@@ -327,7 +328,7 @@ fn listen_addr(text: &str) -> Result<SocketAddr, ApiError> {
 }
 
 fn advertise_addr(text: &str) -> Result<(IpAddr, Option<u16>), ApiError> {
-    let (ip, port) = parse_ip_and_port(text).map_err(|reason| invalid_addr("advertise", text, &reason))?;
+    let (ip, port) = parse_ip_and_port(text).map_err(|reason| invalid_addr("advertise", text, &reason.to_string()))?;
     if ip.is_unspecified() || ip.is_multicast() || port == Some(0) {
         return Err(ApiError::invalid(
             "advertise address must be a non-zero IP address or network interface (with optional port number)",

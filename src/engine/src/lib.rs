@@ -2,9 +2,11 @@
 //!
 //! - [`docker`] drives a Docker Engine over its Unix socket.
 //! - [`demo`] simulates an engine in this process.
-//! - [`runner`] executes the core's operations and reports the results as events.
+//! - `runner` executes the core's operations and reports the results as events.
 //! - `watch` keeps the core's view of the containers current. Lists are authoritative, and events
 //!   only trigger a new list.
+//! - `readiness` probes the port of a container that has no health check.
+//! - [`logs`] defines requests for container logs and their lines.
 //!
 //! This code is independent of services, slots and policies. It never modifies a container that
 //! lacks any of the owner's labels.
@@ -14,7 +16,7 @@ pub mod demo;
 pub mod docker;
 pub mod logs;
 mod readiness;
-pub mod runner;
+mod runner;
 #[cfg(test)]
 mod runner_tests;
 mod watch;
@@ -68,22 +70,25 @@ pub enum AnyEngine {
     Demo(DemoEngine),
 }
 
+/// The error for a value that [`AnyEngine::parse`] does not accept.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid engine {0:?}: expected unix:///path/to/docker.sock or demo")]
+pub struct InvalidEngine(String);
+
 impl AnyEngine {
     /// Parses `demo`, `unix:///path/to/docker.sock` or an absolute path. The socket does not have
     /// to exist yet.
-    pub fn parse(text: &str, hostname: &str) -> Result<Self, String> {
+    pub fn parse(text: &str, hostname: &str) -> Result<Self, InvalidEngine> {
         if text == "demo" {
             return Ok(Self::Demo(DemoEngine::new().on_host(hostname)));
         }
         let path = text.strip_prefix("unix://").unwrap_or(text);
         if !Path::new(path).is_absolute() {
-            return Err(format!("invalid engine {text:?}: expected unix:///path/to/docker.sock or demo"));
+            return Err(InvalidEngine(text.to_owned()));
         }
         Ok(Self::Docker(DockerEngine::new(path)))
     }
-}
 
-impl AnyEngine {
     /// Returns the handle for managing networks, or `None` if the engine has no networks.
     pub fn bridges(&self, owner: ContainerOwner) -> Option<Bridges> {
         match self {
@@ -155,8 +160,8 @@ fn owned_task<'a>(owner: ContainerOwner, label: impl Fn(&str) -> Option<&'a str>
 }
 
 /// Builds a refusal whose message is short enough to store in a task status.
-fn refused(message: impl AsRef<str>) -> OpError {
-    OpError::Refused(truncate_message(message.as_ref()))
+fn refused(message: impl ToString) -> OpError {
+    OpError::Refused(truncate_message(&message.to_string()))
 }
 
 fn truncate_message(message: &str) -> String {

@@ -3,6 +3,7 @@
 use super::refused;
 use peer_model::engine::OpError;
 use std::future::Future;
+use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -42,7 +43,7 @@ where
                 for _ in 0..ATTEMPTS_PER_INSPECTION {
                     match try_connect(ip, port).await {
                         Ok(()) => return Ok(()),
-                        Err(reason) => last_error = reason,
+                        Err(error) => last_error = error.to_string(),
                     }
                     if Instant::now() >= deadline {
                         break;
@@ -60,10 +61,9 @@ where
     }
 }
 
-async fn try_connect(ip: IpAddr, port: u16) -> Result<(), String> {
+async fn try_connect(ip: IpAddr, port: u16) -> io::Result<()> {
     match timeout(CONNECT_TIMEOUT, TcpStream::connect((ip, port))).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("connection timed out".to_owned()),
+        Ok(result) => result.map(drop),
+        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, "connection timed out")),
     }
 }

@@ -72,7 +72,7 @@ impl<E: Engine> Watcher<E> {
         loop {
             match self.try_connect().await {
                 Ok(changes) => return changes,
-                Err(error) => self.report_down(error.to_string()).await,
+                Err(error) => self.report_down(outage_reason(error)).await,
             }
             self.back_off(backoff).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
@@ -88,7 +88,6 @@ impl<E: Engine> Watcher<E> {
 
     /// Reports the engine as unreachable, once per outage, and fails the pending `List` operations.
     async fn report_down(&mut self, reason: String) {
-        let reason = strip_unreachable_prefix(reason);
         if self.shared.down_reason().is_none() {
             self.shared.set_down(Some(reason.clone()));
             self.send(EngineEvent::Unreachable(reason.clone())).await;
@@ -151,7 +150,7 @@ impl<E: Engine> Watcher<E> {
                 _ = ping.tick() => self.check_alive().await,
             };
             if let Err(error) = result {
-                return error.to_string();
+                return outage_reason(error);
             }
         }
     }
@@ -245,7 +244,10 @@ async fn with_timeout<T>(limit: Duration, call: impl Future<Output = Result<T, O
     }
 }
 
-/// Removes the prefix that [`OpError`] adds, which is redundant in an `Unreachable` event.
-fn strip_unreachable_prefix(reason: String) -> String {
-    reason.strip_prefix("engine unreachable: ").map_or(reason.clone(), str::to_owned)
+/// Returns the reason for an `Unreachable` event, without repeating that the engine is unreachable.
+fn outage_reason(error: OpError) -> String {
+    match error {
+        OpError::Unreachable(reason) => reason,
+        OpError::Refused(_) | OpError::TimedOut(_) => error.to_string(),
+    }
 }

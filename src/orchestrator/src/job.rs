@@ -11,9 +11,15 @@
 //! after a day. A new leader reads the completed slots from the task records, whereas Swarm reruns
 //! jobs after a leader change (moby#53632).
 
+use super::ServiceReconciler;
 use super::slots::DesiredSlots;
-use super::*;
-use peer_model::spec::Mode;
+use super::soft_state::SoftState;
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::node::Availability;
+use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_scheduler::Scheduler;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The state of one slot in the current run.
 #[derive(Debug, Default)]

@@ -2,7 +2,9 @@
 //!
 //! The leader calls [`reconcile`], which performs no I/O and returns the records to write.
 //! `rolling_update` handles long-running services, and `job` handles services that run to
-//! completion.
+//! completion. Both use `slots` to group tasks, `placement` to assign them to nodes, and
+//! `task_overlay` to collect their changes. `rollout_status` tracks the progress of an update,
+//! `fencing` implements at-most-once tasks, and `task_reaper` deletes old tasks.
 //!
 //! A new spec, a rollback, a drain, a changed constraint, a lost node and a task that keeps failing
 //! on its node all lead to the same action: replace the task. They share one disruption budget per
@@ -35,7 +37,7 @@ pub use soft_state::SoftState;
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::node::{Availability, EngineState, Liveness};
+use peer_model::node::Liveness;
 use peer_model::object::FileRef;
 use peer_model::record::RevisionId;
 use peer_model::rollout::Rollout;
@@ -43,7 +45,7 @@ use peer_model::service::Service;
 use peer_model::spec::{ServiceSpec, UpdateConfig};
 use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
 use peer_model::time::{MonoTime, Now, earlier_deadline};
-use peer_scheduler::{NodeInfo, PlacementRequest, ReplacedTask, Scheduler};
+use peer_scheduler::{NodeInfo, Scheduler};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;

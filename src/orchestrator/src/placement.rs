@@ -2,10 +2,29 @@
 //!
 //! If no node is suitable, the reason is stored in the task's message.
 
-use super::*;
+use super::{ServiceReconciler, holds_reservation};
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::record::RevisionId;
+use peer_model::spec::ServiceSpec;
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_scheduler::{NoSuitableNode, PlacementRequest, ReplacedTask, Scheduler, UnsuitableNode};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// How long a node is still avoided after a task that failed there has recovered.
 const FAILURE_PENALTY_DURATION: Duration = Duration::from_secs(10 * 60);
+
+/// The reason why a task could not be placed.
+#[derive(Debug, thiserror::Error)]
+enum PlacementError {
+    /// The task belongs to one node, which cannot run it.
+    #[error(transparent)]
+    FixedNode(UnsuitableNode),
+    /// The task may run on any node, but none is suitable.
+    #[error(transparent)]
+    AnyNode(NoSuitableNode),
+}
 
 impl ServiceReconciler<'_> {
     pub(super) fn place(&self, task: &mut Task, scheduler: &mut Scheduler) {
@@ -21,11 +40,11 @@ impl ServiceReconciler<'_> {
                     false => scheduler.reserve(node, task.service, spec),
                 }
             }
-            Err(reason) => task.message = reason,
+            Err(error) => task.message = error.to_string(),
         }
     }
 
-    fn find_node(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> Result<NodeId, String> {
+    fn find_node(&self, task: &Task, spec: &ServiceSpec, scheduler: &Scheduler) -> Result<NodeId, PlacementError> {
         let recent_failures = self.failures_by_node(task.revision);
         let old = task
             .replaces
@@ -40,9 +59,9 @@ impl ServiceReconciler<'_> {
         let request = PlacementRequest { service: task.service, spec, recent_failures: &recent_failures, replaces };
         match task.slot {
             Slot::Node(node) => {
-                scheduler.check_new_task(node, &request).map(|()| node).map_err(|error| error.to_string())
+                scheduler.check_new_task(node, &request).map(|()| node).map_err(PlacementError::FixedNode)
             }
-            Slot::Replica(_) => scheduler.select_node(&request).map_err(|error| error.to_string()),
+            Slot::Replica(_) => scheduler.select_node(&request).map_err(PlacementError::AnyNode),
         }
     }
 

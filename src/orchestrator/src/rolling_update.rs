@@ -24,10 +24,20 @@
 //! is replaced stop-first. Otherwise failing tasks could occupy the nodes forever. The old task is
 //! checked again before it is stopped, and is kept if it is serving by then.
 
+use super::ServiceReconciler;
 use super::slots::{DesiredSlots, SlotTasks};
-use super::*;
+use super::soft_state::SoftState;
+use peer_model::ids::{NodeId, TaskId};
 use peer_model::injected_bugs::{Bug, is_injected};
-use peer_model::spec::{DEFAULT_STOP_GRACE, Order};
+use peer_model::node::Availability;
+use peer_model::record::RevisionId;
+use peer_model::spec::{DEFAULT_STOP_GRACE, Order, ServiceSpec};
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase};
+use peer_model::time::MonoTime;
+use peer_scheduler::{NodeInfo, PlacementRequest, Scheduler};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Number of failures on one node after which a task is moved to another node.
 const MOVE_AFTER_FAILURES: usize = 3;

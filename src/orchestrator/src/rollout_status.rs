@@ -3,13 +3,20 @@
 //! The rollout record stores no progress. Progress is derived from the revisions that the slots
 //! run. The tasks themselves are replaced in `rolling_update`.
 
+use super::ServiceReconciler;
 use super::slots::DesiredSlots;
-use super::*;
+use super::soft_state::SoftState;
+use peer_model::ids::TaskId;
 use peer_model::injected_bugs::{Bug, is_injected};
 use peer_model::limits::START_TIMEOUT;
-use peer_model::rollout::RolloutState;
-use peer_model::spec::FailureAction;
-use peer_model::time::WallTime;
+use peer_model::record::RevisionId;
+use peer_model::rollout::{Rollout, RolloutState};
+use peer_model::spec::{FailureAction, ServiceSpec, UpdateConfig};
+use peer_model::task::{Slot, Task};
+use peer_model::time::{MonoTime, WallTime};
+use peer_scheduler::Scheduler;
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// How long to wait for the rollback target's record to be replicated before treating it as lost.
 const ROLLBACK_TARGET_GRACE: Duration = Duration::from_secs(10);

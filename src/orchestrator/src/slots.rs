@@ -1,7 +1,13 @@
 //! Slots: the set that a service should have, and the role of each task within a slot.
 
-use super::*;
-use peer_model::spec::Mode;
+use super::ServiceReconciler;
+use super::soft_state::SoftState;
+use peer_model::ids::{NodeId, TaskId};
+use peer_model::node::{Availability, EngineState, Liveness};
+use peer_model::spec::{Mode, ServiceSpec};
+use peer_model::task::{DesiredState, Slot, Task};
+use peer_scheduler::{NodeInfo, Scheduler};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The slots that a service should have. Live tasks in any other slot are stopped.
 pub(super) struct DesiredSlots {

@@ -4,7 +4,13 @@
 //! case it repeats a wait that the previous leader had begun.
 
 use super::fencing::PermitTable;
-use super::*;
+use super::{ENGINE_GRACE, ReconcileInput};
+use peer_model::ids::{NodeId, ServiceId, TaskId};
+use peer_model::node::{EngineState, Liveness};
+use peer_model::task::{DesiredState, Task, TaskPhase, TaskStatus};
+use peer_model::time::MonoTime;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 /// Losing more than a third of the nodes within this window is a mass failure. It more likely
 /// indicates a problem on the leader itself.

@@ -1,8 +1,15 @@
 //! The task reaper, which keeps a limited history of ended tasks and deletes the rest.
 
 use super::slots::DesiredSlots;
-use super::*;
+use super::soft_state::SoftState;
+use super::{Change, Orphan, Plan, ReconcileInput, ServiceReconciler};
+use peer_model::ids::NodeId;
+use peer_model::task::{DesiredState, Slot, Task, TaskPhase, TaskStatus};
+use peer_model::time::{MonoTime, Now, earlier_deadline};
+use peer_scheduler::NodeInfo;
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Shut-down tasks are deleted after their node has been down for this long. If the node returns,
 /// the tombstones make it stop the containers.

@@ -4,6 +4,7 @@
 
 use super::*;
 use peer_model::limits::START_TIMEOUT;
+use peer_model::node::Availability;
 use peer_model::record::Hlc;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::parse;

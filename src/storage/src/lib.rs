@@ -1,4 +1,4 @@
-//! Durable key-value storage in one redb file. Keys and values are opaque to this module.
+//! Durable key-value storage in one redb file. Keys and values are opaque to this crate.
 //!
 //! One writer thread performs group commit: the queued requests share one transaction and one
 //! fsync, and are then reported in order. A failed commit fails every request in it. Later requests
@@ -6,7 +6,8 @@
 //! requested writes.
 //!
 //! A file that is corrupt, belongs to another program or has a newer version is rejected
-//! unmodified. It is first opened, checked and read through an in-memory copy-on-write view.
+//! unmodified. It is first opened, checked and read through an in-memory copy-on-write view, which
+//! `overlay` implements.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 #[cfg(test)]
@@ -185,6 +186,17 @@ enum ReopenMode {
     Rebuild,
 }
 
+/// The reason why a group commit failed.
+#[derive(Debug, thiserror::Error)]
+enum CommitError {
+    #[error(transparent)]
+    Reopen(DiskError),
+    #[error(transparent)]
+    Database(redb::Error),
+    #[error("the database panicked: {message}")]
+    Panic { message: String },
+}
+
 type Opener = Box<dyn FnMut(ReopenMode) -> Result<Database, DiskError> + Send>;
 
 struct Writer {
@@ -216,7 +228,7 @@ impl Writer {
             for Job { id, .. } in group {
                 report(match &result {
                     Ok(()) => DiskEvent::Done(id),
-                    Err(reason) => DiskEvent::Failed { id, reason: reason.clone() },
+                    Err(reason) => DiskEvent::Failed { id, reason: reason.to_string() },
                 });
             }
         }
@@ -224,10 +236,10 @@ impl Writer {
 
     /// Commits a group. On failure, drops the database, because redb cannot continue after an I/O
     /// error.
-    fn commit(&mut self, group: &[Job]) -> Result<(), String> {
+    fn commit(&mut self, group: &[Job]) -> Result<(), CommitError> {
         let database = match self.database.take() {
             Some(database) => database,
-            None => (self.reopen)(self.reopen_mode).map_err(|e| e.to_string())?,
+            None => (self.reopen)(self.reopen_mode).map_err(CommitError::Reopen)?,
         };
         let attempt = catch_unwind(AssertUnwindSafe(|| apply(&database, group)));
         match attempt {
@@ -238,17 +250,17 @@ impl Writer {
             }
             Ok(Err(error)) if is_out_of_space(&error) => {
                 drop_quietly(database);
-                Err(error.to_string())
+                Err(CommitError::Database(error))
             }
             Ok(Err(error)) => {
                 self.reopen_mode = ReopenMode::Rebuild;
                 drop_quietly(database);
-                Err(error.to_string())
+                Err(CommitError::Database(error))
             }
             Err(panic) => {
                 self.reopen_mode = ReopenMode::Rebuild;
                 drop_quietly(database);
-                Err(format!("the database panicked: {}", panic_text(&*panic)))
+                Err(CommitError::Panic { message: panic_text(&*panic).to_owned() })
             }
         }
     }

@@ -1,13 +1,46 @@
 //! Parser for address arguments: an IP address or a network interface name, with an optional port.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
+
+/// The reason why an address argument is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum AddressError {
+    /// This text follows the colon, but is not a port number.
+    #[error("{0:?} is not a valid port")]
+    InvalidPort(String),
+    /// The network interfaces could not be listed.
+    #[error("can't list the interfaces: {0}")]
+    ListInterfaces(io::Error),
+    /// The argument is not an IP address and names no interface.
+    #[error("neither an IP address nor a network interface of this machine ({})", known.join(", "))]
+    UnknownInterface {
+        /// The names of this machine's interfaces.
+        known: Vec<String>,
+    },
+    /// The interface with this name has only link-local addresses.
+    #[error("the interface {0} has no address that other nodes can reach")]
+    NoUsableAddress(String),
+    /// The interface has more than one usable address.
+    #[error("the interface {name} has several addresses; specify one of: {}", comma_separated(candidates))]
+    Ambiguous {
+        /// The interface.
+        name: String,
+        /// Its usable addresses.
+        candidates: Vec<IpAddr>,
+    },
+}
+
+fn comma_separated(ips: &[IpAddr]) -> String {
+    ips.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ")
+}
 
 /// Parses `IP`, `IP:PORT`, `[IPv6]:PORT`, `INTERFACE` or `INTERFACE:PORT`.
 ///
 /// # Errors
-/// Returns a message for the user if `text` has none of these forms, or if the interface does not
-/// have exactly one usable address.
-pub fn parse_ip_and_port(text: &str) -> Result<(IpAddr, Option<u16>), String> {
+/// Fails if `text` has none of these forms, or if the interface does not have exactly one usable
+/// address.
+pub fn parse_ip_and_port(text: &str) -> Result<(IpAddr, Option<u16>), AddressError> {
     if let Ok(addr) = text.parse::<SocketAddr>() {
         return Ok((addr.ip(), Some(addr.port())));
     }
@@ -15,17 +48,17 @@ pub fn parse_ip_and_port(text: &str) -> Result<(IpAddr, Option<u16>), String> {
         return Ok((ip, None));
     }
     let (name, port) = match text.rsplit_once(':') {
-        Some((name, port)) => (name, Some(port.parse().map_err(|_| format!("{port:?} is not a valid port"))?)),
+        Some((name, port)) => (name, Some(port.parse().map_err(|_| AddressError::InvalidPort(port.to_owned()))?)),
         None => (text, None),
     };
-    let interfaces = if_addrs::get_if_addrs().map_err(|error| format!("can't list the interfaces: {error}"))?;
+    let interfaces = if_addrs::get_if_addrs().map_err(AddressError::ListInterfaces)?;
     let addresses: Vec<(String, IpAddr)> = interfaces.into_iter().map(|i| (i.name.clone(), i.ip())).collect();
     Ok((interface_address(name, &addresses)?, port))
 }
 
 /// Selects the address of an interface as Swarm does: its only IPv4 address or, if it has none, its
 /// only IPv6 address that is not link-local.
-fn interface_address(name: &str, addresses: &[(String, IpAddr)]) -> Result<IpAddr, String> {
+fn interface_address(name: &str, addresses: &[(String, IpAddr)]) -> Result<IpAddr, AddressError> {
     let interface_ips = || addresses.iter().filter(|(interface, _)| interface == name).map(|(_, ip)| *ip);
     let v4: Vec<IpAddr> = interface_ips().filter(IpAddr::is_ipv4).collect();
     let v6: Vec<IpAddr> =
@@ -33,19 +66,14 @@ fn interface_address(name: &str, addresses: &[(String, IpAddr)]) -> Result<IpAdd
     let candidates = if v4.is_empty() { v6 } else { v4 };
     match candidates[..] {
         [ip] => Ok(ip),
-        [] if interface_ips().next().is_some() => {
-            Err(format!("the interface {name} has no address that other nodes can reach"))
-        }
+        [] if interface_ips().next().is_some() => Err(AddressError::NoUsableAddress(name.to_owned())),
         [] => {
-            let mut names: Vec<&str> = addresses.iter().map(|(name, _)| name.as_str()).collect();
+            let mut names: Vec<String> = addresses.iter().map(|(name, _)| name.clone()).collect();
             names.sort_unstable();
             names.dedup();
-            Err(format!("neither an IP address nor a network interface of this machine ({})", names.join(", ")))
+            Err(AddressError::UnknownInterface { known: names })
         }
-        _ => {
-            let listed: Vec<String> = candidates.iter().map(IpAddr::to_string).collect();
-            Err(format!("the interface {name} has several addresses; specify one of: {}", listed.join(", ")))
-        }
+        _ => Err(AddressError::Ambiguous { name: name.to_owned(), candidates }),
     }
 }
 
@@ -59,10 +87,10 @@ mod tests {
 
     #[test]
     fn literal_addresses_are_parsed() {
-        assert_eq!(parse_ip_and_port("10.0.0.1"), Ok((ip("10.0.0.1"), None)));
-        assert_eq!(parse_ip_and_port("10.0.0.1:80"), Ok((ip("10.0.0.1"), Some(80))));
-        assert_eq!(parse_ip_and_port("::1"), Ok((ip("::1"), None)));
-        assert_eq!(parse_ip_and_port("[::1]:80"), Ok((ip("::1"), Some(80))));
+        assert_eq!(parse_ip_and_port("10.0.0.1").unwrap(), (ip("10.0.0.1"), None));
+        assert_eq!(parse_ip_and_port("10.0.0.1:80").unwrap(), (ip("10.0.0.1"), Some(80)));
+        assert_eq!(parse_ip_and_port("::1").unwrap(), (ip("::1"), None));
+        assert_eq!(parse_ip_and_port("[::1]:80").unwrap(), (ip("::1"), Some(80)));
     }
 
     #[test]
@@ -83,18 +111,18 @@ mod tests {
             .map(|(name, text)| (name.to_owned(), ip(text)))
             .collect();
         let resolve = |name| interface_address(name, &addresses);
-        assert_eq!(resolve("lo"), Ok(ip("127.0.0.1")));
-        assert_eq!(resolve("eth0"), Ok(ip("10.0.0.5")));
-        assert_eq!(resolve("six"), Ok(ip("fd00::7")));
-        assert!(resolve("eth1").unwrap_err().ends_with("specify one of: 10.0.1.5, 10.0.1.6"));
-        assert!(resolve("link").unwrap_err().contains("no address that other nodes can reach"));
-        assert!(resolve("wlan0").unwrap_err().ends_with("(eth0, eth1, link, lo, six)"));
+        assert_eq!(resolve("lo").unwrap(), ip("127.0.0.1"));
+        assert_eq!(resolve("eth0").unwrap(), ip("10.0.0.5"));
+        assert_eq!(resolve("six").unwrap(), ip("fd00::7"));
+        assert!(resolve("eth1").unwrap_err().to_string().ends_with("specify one of: 10.0.1.5, 10.0.1.6"));
+        assert!(resolve("link").unwrap_err().to_string().contains("no address that other nodes can reach"));
+        assert!(resolve("wlan0").unwrap_err().to_string().ends_with("(eth0, eth1, link, lo, six)"));
     }
 
     #[test]
     fn interface_name_is_looked_up_on_this_host() {
-        assert_eq!(parse_ip_and_port("lo:7"), Ok((ip("127.0.0.1"), Some(7))));
-        assert!(parse_ip_and_port("lo:http").unwrap_err().contains("not a valid port"));
-        assert!(parse_ip_and_port("nowhere").unwrap_err().starts_with("neither"));
+        assert_eq!(parse_ip_and_port("lo:7").unwrap(), (ip("127.0.0.1"), Some(7)));
+        assert!(parse_ip_and_port("lo:http").unwrap_err().to_string().contains("not a valid port"));
+        assert!(parse_ip_and_port("nowhere").unwrap_err().to_string().starts_with("neither"));
     }
 }

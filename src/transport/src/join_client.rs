@@ -192,7 +192,7 @@ async fn join_at(
 }
 
 async fn exchange(addr: SocketAddr, token: &Token, request: &JoinRequest) -> Result<Box<JoinGrant>, JoinError> {
-    let endpoint = client_endpoint(addr, token).map_err(JoinError::Local)?;
+    let endpoint = client_endpoint(addr, token)?;
     // The server name is not verified. The CA digest in the token authenticates the server.
     let connecting =
         endpoint.connect(addr, "join.peer.internal").map_err(|e| unreachable_error(addr, e.to_string()))?;
@@ -232,11 +232,11 @@ async fn send_request(addr: SocketAddr, conn: &Connection, request: &JoinRequest
     codec::decode(&bytes, MAX_MESSAGE_BYTES).map_err(|e| JoinError::InvalidResponse { addr, reason: e.to_string() })
 }
 
-fn client_endpoint(addr: SocketAddr, token: &Token) -> Result<Endpoint, String> {
+fn client_endpoint(addr: SocketAddr, token: &Token) -> Result<Endpoint, JoinError> {
     let bind_ip: IpAddr =
         if addr.ip().to_canonical().is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let mut endpoint = Endpoint::client(SocketAddr::new(bind_ip, 0)).map_err(|e| e.to_string())?;
-    let tls = tls::join_client_config(*token.ca()).map_err(|e| e.to_string())?;
+    let mut endpoint = Endpoint::client(SocketAddr::new(bind_ip, 0)).map_err(|e| JoinError::Local(e.to_string()))?;
+    let tls = tls::join_client_config(*token.ca()).map_err(|e| JoinError::Local(e.to_string()))?;
     let mut config = quinn::ClientConfig::new(Arc::new(tls));
     config.transport_config(Arc::new(quic_config::join_client(&Timing::default())));
     endpoint.set_default_client_config(config);

@@ -11,13 +11,36 @@ use super::join_client::{
 use super::join_rate_limit::JoinRateLimiter;
 use super::state::NetState;
 use super::{JoinAttempt, JoinRejection};
+use peer_identity::IdentityError;
 use peer_model::wire::codec;
 use peer_model::wire::message::MemberEntry;
 use peer_runtime::clock::wall;
 use quinn::Connection;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::time::{Instant, timeout};
+
+/// The reason why a join request is refused. The client receives its text.
+#[derive(Debug, thiserror::Error)]
+enum Refusal {
+    #[error("too many wrong tokens from {ip}: try again in {} s", wait.as_secs() + 1)]
+    RateLimited { ip: IpAddr, wait: Duration },
+    #[error("can't read the request: {0}")]
+    Malformed(codec::CodecError),
+    #[error("the host name is empty, too long or not printable")]
+    InvalidHostname,
+    #[error("the node's advertised address has no port")]
+    NoPort,
+    #[error("this node id is already in use")]
+    NodeIdInUse,
+    #[error("wrong token (it may have been rotated: run `peer token` on a member)")]
+    WrongToken,
+    #[error("{reason}")]
+    RejectedByAgent { reason: String },
+    #[error(transparent)]
+    Certificate(IdentityError),
+}
 
 /// Serves one join connection and then closes it.
 pub async fn serve(state: Arc<NetState>, conn: Connection, from: SocketAddr) {
@@ -41,7 +64,7 @@ async fn exchange(state: &NetState, conn: &Connection, from: SocketAddr) -> Opti
         Ok(grant) => JoinResponse::Accepted(Box::new(grant)),
         Err(reason) => {
             state.log_rejection(from, &format!("join request: {reason}"));
-            JoinResponse::Refused(reason)
+            JoinResponse::Refused(reason.to_string())
         }
     };
     send.write_all(&codec::encode(&response)).await.ok()?;
@@ -51,17 +74,16 @@ async fn exchange(state: &NetState, conn: &Connection, from: SocketAddr) -> Opti
     Some(())
 }
 
-async fn handle_request(state: &NetState, bytes: &[u8], from: SocketAddr) -> Result<JoinGrant, String> {
+async fn handle_request(state: &NetState, bytes: &[u8], from: SocketAddr) -> Result<JoinGrant, Refusal> {
     let source = from.ip();
     if let Some(wait) = rate_limiter(state).blocked_for(source, Instant::now()) {
-        return Err(format!("too many wrong tokens from {source}: try again in {} s", wait.as_secs() + 1));
+        return Err(Refusal::RateLimited { ip: source, wait });
     }
-    let request: JoinRequest =
-        codec::decode(bytes, MAX_JOIN_REQUEST_BYTES).map_err(|e| format!("can't read the request: {e}"))?;
+    let request: JoinRequest = codec::decode(bytes, MAX_JOIN_REQUEST_BYTES).map_err(Refusal::Malformed)?;
     validate(&request)?;
     let node = request.node;
     if node == state.local_id || state.banned.contains(node) {
-        return Err("this node id is already in use".to_owned());
+        return Err(Refusal::NodeIdInUse);
     }
     let addr =
         if request.addr.ip().is_unspecified() { SocketAddr::new(source, request.addr.port()) } else { request.addr };
@@ -72,25 +94,25 @@ async fn handle_request(state: &NetState, bytes: &[u8], from: SocketAddr) -> Res
 }
 
 /// Validates the hostname and the port before the request is passed to the agent.
-fn validate(request: &JoinRequest) -> Result<(), String> {
+fn validate(request: &JoinRequest) -> Result<(), Refusal> {
     let hostname = &request.hostname;
     if hostname.is_empty() || hostname.len() > MAX_HOSTNAME_BYTES || hostname.chars().any(char::is_control) {
-        return Err("the host name is empty, too long or not printable".to_owned());
+        return Err(Refusal::InvalidHostname);
     }
     if request.addr.port() == 0 {
-        return Err("the node's advertised address has no port".to_owned());
+        return Err(Refusal::NoPort);
     }
     Ok(())
 }
 
-fn handle_rejection(state: &NetState, from: SocketAddr, rejection: JoinRejection) -> String {
+fn handle_rejection(state: &NetState, from: SocketAddr, rejection: JoinRejection) -> Refusal {
     match rejection {
-        JoinRejection::Other(reason) => reason,
+        JoinRejection::Other(reason) => Refusal::RejectedByAgent { reason },
         JoinRejection::WrongToken => {
             if rate_limiter(state).record_failure(from.ip(), Instant::now()) {
                 tracing::warn!(source = %from.ip(), "too many wrong join tokens; temporarily blocking joins from this source");
             }
-            "wrong token (it may have been rotated: run `peer token` on a member)".to_owned()
+            Refusal::WrongToken
         }
     }
 }
@@ -101,10 +123,10 @@ fn build_grant(
     node: peer_model::ids::NodeId,
     members: Vec<MemberEntry>,
     from: SocketAddr,
-) -> Result<JoinGrant, String> {
+) -> Result<JoinGrant, Refusal> {
     let identity = state.credentials().identity;
     // The certificate request is parsed only here, after the secret was verified.
-    let cert_pem = identity.admit(node, csr_der, wall()).map_err(|e| e.to_string())?;
+    let cert_pem = identity.admit(node, csr_der, wall()).map_err(Refusal::Certificate)?;
     Ok(JoinGrant {
         cluster: identity.cluster(),
         ca_pem: identity.pem().ca.clone(),

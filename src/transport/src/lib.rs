@@ -3,11 +3,13 @@
 //! - The sender of a message is identified only by the certificate of its connection.
 //! - Sending is best effort and never blocks. Queues are bounded and drop their oldest messages.
 //! - Connections are opened on demand and then kept open.
-//! - Messages are opaque bytes to this module.
+//! - Messages are opaque bytes to this crate.
 //!
 //! `dial` and `accept` create links, `recv` reads from them, and `send` writes to them.
 //! `maintenance` checks them periodically, and `state` tracks them. `join_client` and `join_server`
-//! implement joining a cluster.
+//! implement joining a cluster, with `join_rate_limit` against guessed tokens. `tls` and
+//! `quic_config` configure connections, and `close_reason` classifies their errors. [`interface`]
+//! parses address arguments.
 
 mod accept;
 mod close_reason;

@@ -22,12 +22,22 @@ pub(super) struct NamedResources {
     allocated: BTreeMap<TaskId, ResourceNames>,
 }
 
+/// The node has too few free names of one kind.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot allocate {requested} {kind}: only {free} of {total} are free on this node")]
+pub(super) struct AllocationError {
+    kind: String,
+    requested: u64,
+    free: usize,
+    total: usize,
+}
+
 impl NamedResources {
     /// Allocates names to the task for each requested kind that has names. Fails if too few are
     /// free.
     ///
     /// Repeated calls return the same names until they are released.
-    pub fn allocate(&mut self, task: &Task, requested: &GenericResources) -> Result<ResourceNames, String> {
+    pub fn allocate(&mut self, task: &Task, requested: &GenericResources) -> Result<ResourceNames, AllocationError> {
         if let Some(allocated) = self.allocated.get(&task.id) {
             return Ok(allocated.clone());
         }
@@ -47,11 +57,12 @@ impl NamedResources {
             let names = free.chain(in_use.filter(|n| !used_by_others.contains(*n)));
             let names: Vec<String> = names.take(usize::try_from(*count).unwrap_or(usize::MAX)).cloned().collect();
             if (names.len() as u64) < *count {
-                return Err(format!(
-                    "cannot allocate {count} {kind}: only {} of {} are free on this node",
-                    names.len(),
-                    advertised_names.len()
-                ));
+                return Err(AllocationError {
+                    kind: kind.clone(),
+                    requested: *count,
+                    free: names.len(),
+                    total: advertised_names.len(),
+                });
             }
             allocation.insert(kind.clone(), names);
         }
@@ -121,7 +132,7 @@ mod tests {
             "a repeated call returns the same names"
         );
         assert_eq!(
-            allocate(2, DesiredState::Running, Some(1), 2).unwrap_err(),
+            allocate(2, DesiredState::Running, Some(1), 2).unwrap_err().to_string(),
             "cannot allocate 2 gpu: only 1 of 3 are free on this node"
         );
         assert_eq!(

@@ -454,8 +454,8 @@ impl TaskMachine {
                 let named_resources =
                     match ctx.named_resources.allocate(&assignment.task, &spec.task.resources.reserve_generic) {
                         Ok(named_resources) => named_resources,
-                        Err(reason) => {
-                            self.reject(&reason, ctx);
+                        Err(error) => {
+                            self.reject(&error.to_string(), ctx);
                             return true;
                         }
                     };

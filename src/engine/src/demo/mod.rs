@@ -228,9 +228,21 @@ enum Image {
     Job,
 }
 
+const AVAILABLE_IMAGES: &str = "(the demo engine has only demo/greeter:1, :2, :bad, :sick and demo/job:1)";
+
+/// The reason why an image does not exist, in the words of the Docker Engine.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum PullError {
+    #[error("manifest for {name} not found: manifest unknown {AVAILABLE_IMAGES}")]
+    UnknownTag { name: String },
+    #[error(
+        "pull access denied for {repository}, repository does not exist or may require 'docker login' {AVAILABLE_IMAGES}"
+    )]
+    UnknownRepository { repository: String },
+}
+
 impl Image {
-    fn find(reference: &str) -> Result<Self, String> {
-        const AVAILABLE_IMAGES: &str = "(the demo engine has only demo/greeter:1, :2, :bad, :sick and demo/job:1)";
+    fn find(reference: &str) -> Result<Self, PullError> {
         let name = reference.split('@').next().unwrap_or_default();
         let name = name.strip_prefix("docker.io/").unwrap_or(name);
         let repository = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
@@ -240,12 +252,8 @@ impl Image {
             "demo/greeter:bad" => Ok(Self::Bad),
             "demo/greeter:sick" => Ok(Self::Sick),
             "demo/job:1" => Ok(Self::Job),
-            _ if repository == "demo/greeter" => {
-                Err(format!("manifest for {name} not found: manifest unknown {AVAILABLE_IMAGES}"))
-            }
-            _ => Err(format!(
-                "pull access denied for {repository}, repository does not exist or may require 'docker login' {AVAILABLE_IMAGES}"
-            )),
+            _ if repository == "demo/greeter" => Err(PullError::UnknownTag { name: name.to_owned() }),
+            _ => Err(PullError::UnknownRepository { repository: repository.to_owned() }),
         }
     }
 }
@@ -258,7 +266,9 @@ mod tests {
     fn image_lookup_uses_docker_error_messages() {
         assert_eq!(Image::find("demo/greeter:2"), Ok(Image::Greeter(2)));
         assert_eq!(Image::find("docker.io/demo/greeter:1@sha256:ab"), Ok(Image::Greeter(1)));
-        assert!(Image::find("nginx:1").unwrap_err().starts_with("pull access denied for nginx, repository"));
-        assert!(Image::find("demo/greeter").unwrap_err().contains("manifest unknown"));
+        assert!(
+            Image::find("nginx:1").unwrap_err().to_string().starts_with("pull access denied for nginx, repository")
+        );
+        assert!(Image::find("demo/greeter").unwrap_err().to_string().contains("manifest unknown"));
     }
 }

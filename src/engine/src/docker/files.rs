@@ -10,7 +10,7 @@
 use super::refused;
 use bollard::models::{Mount, MountType};
 use peer_model::engine::{ContainerOwner, ContainerPlan, ObservedContainer, OpError};
-use peer_model::object::PlannedFile;
+use peer_model::object::{FileRef, PlannedFile};
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -23,10 +23,42 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 const TMPFS: u64 = 0x0102_1994;
 const RAMFS: u64 = 0x8584_58f6;
 
+/// The reason why a container's files could not be stored.
+#[derive(Debug, thiserror::Error)]
+enum MountError {
+    #[error("cannot store the container's secrets: {0:?} is not a valid container name")]
+    InvalidName(String),
+    #[error(transparent)]
+    NoBase(NoBaseDir),
+    #[error("cannot store the container's secrets in {}: {error}", dir.display())]
+    CreateDir { dir: PathBuf, error: io::Error },
+    #[error("cannot write {} {} for user {} and group {}: {error}", file.kind.as_str(), file.name, file.uid, file.gid)]
+    Write { file: Box<FileRef>, error: io::Error },
+}
+
+/// None of the candidates for the base directory is usable.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("secrets and configs need a directory in memory, but none is available ({})", failures.join("; "))]
+struct NoBaseDir {
+    /// Each candidate with the reason why it was rejected.
+    failures: Vec<String>,
+}
+
+/// The reason why one candidate for the base directory was rejected.
+#[derive(Debug, thiserror::Error)]
+enum UnusableDir {
+    #[error("not in memory")]
+    NotInMemory,
+    #[error("{} is not private to this user", .0.display())]
+    NotPrivate(PathBuf),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Manages the secret and config files of one agent's containers.
 #[derive(Default)]
 pub(super) struct MountedFiles {
-    base: OnceLock<Result<PathBuf, String>>,
+    base: OnceLock<Result<PathBuf, NoBaseDir>>,
     swept: AtomicBool,
     /// Held while directories are created or removed, because the node's directory is removed with
     /// its last container.
@@ -41,22 +73,18 @@ impl MountedFiles {
         }
         let dir = self.create_container_dir(owner, &plan.name).map_err(refused)?;
         let written = plan.files.iter().enumerate().map(|(number, file)| write_planned_file(&dir, number, file));
-        let mounts: Result<Vec<Mount>, String> = written.collect();
-        mounts.map_err(|reason| {
-            self.remove(owner, &plan.name);
-            refused(reason)
-        })
+        let mounts: Result<Vec<Mount>, OpError> = written.collect();
+        mounts.inspect_err(|_| self.remove(owner, &plan.name))
     }
 
     /// Creates an empty directory for the container, replacing any existing one.
-    fn create_container_dir(&self, owner: ContainerOwner, name: &str) -> Result<PathBuf, String> {
+    fn create_container_dir(&self, owner: ContainerOwner, name: &str) -> Result<PathBuf, MountError> {
         if !is_single_component(name) {
-            return Err(format!("cannot store the container's secrets: {name:?} is not a valid container name"));
+            return Err(MountError::InvalidName(name.to_owned()));
         }
         let _guard = self.dir_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let dir = self.base()?.join(owner.node.to_string()).join(name);
-        let describe_error =
-            |error: io::Error| format!("cannot store the container's secrets in {}: {error}", dir.display());
+        let describe_error = |error| MountError::CreateDir { dir: dir.clone(), error };
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(describe_error(error)),
             _ => {}
@@ -102,11 +130,8 @@ impl MountedFiles {
         }
     }
 
-    fn base(&self) -> Result<&Path, String> {
-        match self.base.get_or_init(find_base) {
-            Ok(base) => Ok(base),
-            Err(reason) => Err(reason.clone()),
-        }
+    fn base(&self) -> Result<&Path, MountError> {
+        self.base.get_or_init(find_base).as_deref().map_err(|error| MountError::NoBase(error.clone()))
     }
 }
 
@@ -118,7 +143,7 @@ fn is_single_component(name: &str) -> bool {
 }
 
 /// Returns a private directory in the first usable memory-backed location.
-fn find_base() -> Result<PathBuf, String> {
+fn find_base() -> Result<PathBuf, NoBaseDir> {
     let user = rustix::process::geteuid().as_raw();
     let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
     let candidates = [Some(PathBuf::from("/run")), runtime, Some(PathBuf::from("/dev/shm"))];
@@ -130,36 +155,35 @@ fn find_base() -> Result<PathBuf, String> {
             Err(reason) => failures.push(format!("{}: {reason}", parent.display())),
         }
     }
-    Err(format!("secrets and configs need a directory in memory, but none is available ({})", failures.join("; ")))
+    Err(NoBaseDir { failures })
 }
 
 /// Creates `base` if needed. Fails unless it is memory-backed, owned by `user` and inaccessible to
 /// others.
-fn ensure_private_dir(parent: &Path, base: &Path, user: u32) -> Result<(), String> {
-    let kind = rustix::fs::statfs(parent).map_err(|error| error.to_string())?.f_type;
+fn ensure_private_dir(parent: &Path, base: &Path, user: u32) -> Result<(), UnusableDir> {
+    let kind = rustix::fs::statfs(parent).map_err(io::Error::from)?.f_type;
     #[allow(clippy::cast_sign_loss)]
     let in_memory = [TMPFS, RAMFS].contains(&(kind as u64 & 0xffff_ffff));
     if !in_memory {
-        return Err("not in memory".to_owned());
+        return Err(UnusableDir::NotInMemory);
     }
     match DirBuilder::new().mode(0o700).create(base) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.to_string()),
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error.into()),
         _ => {}
     }
-    let metadata = fs::symlink_metadata(base).map_err(|error| error.to_string())?;
+    let metadata = fs::symlink_metadata(base)?;
     if !metadata.is_dir() || metadata.uid() != user || metadata.mode() & 0o077 != 0 {
-        return Err(format!("{} is not private to this user", base.display()));
+        return Err(UnusableDir::NotPrivate(base.to_owned()));
     }
     Ok(())
 }
 
-fn write_planned_file(dir: &Path, number: usize, planned: &PlannedFile) -> Result<Mount, String> {
+fn write_planned_file(dir: &Path, number: usize, planned: &PlannedFile) -> Result<Mount, OpError> {
     let file = &planned.file;
-    let (kind, name) = (file.kind.as_str(), &file.name);
-    let bytes = planned.bytes()?;
+    let bytes = planned.bytes().map_err(refused)?;
     let path = dir.join(number.to_string());
     write(&path, bytes, file.uid, file.gid, file.mode)
-        .map_err(|error| format!("cannot write {kind} {name} for user {} and group {}: {error}", file.uid, file.gid))?;
+        .map_err(|error| refused(MountError::Write { file: Box::new(file.clone()), error }))?;
     Ok(Mount {
         typ: Some(MountType::BIND),
         source: Some(path.display().to_string()),
@@ -191,7 +215,7 @@ fn write(path: &Path, bytes: &[u8], uid: u32, gid: u32, mode: u32) -> io::Result
 mod tests {
     use super::*;
     use peer_model::ids::ObjectId;
-    use peer_model::object::{FileContent, FileRef, ObjectKind};
+    use peer_model::object::{FileContent, ObjectKind};
 
     fn planned(content: FileContent) -> PlannedFile {
         let user = rustix::process::geteuid().as_raw();
@@ -233,6 +257,7 @@ mod tests {
             MountedFiles::default()
                 .create_container_dir(owner, "../x")
                 .unwrap_err()
+                .to_string()
                 .contains("not a valid container name")
         );
     }
@@ -240,14 +265,16 @@ mod tests {
     #[test]
     fn sealed_or_removed_secret_is_not_mounted() {
         let dir = tempfile::tempdir().unwrap();
-        let gone = write_planned_file(dir.path(), 0, &planned(FileContent::Removed)).unwrap_err();
+        let gone = write_planned_file(dir.path(), 0, &planned(FileContent::Removed)).unwrap_err().to_string();
         assert_eq!(gone, "secret token was removed");
-        let unfilled =
-            write_planned_file(dir.path(), 0, &planned(FileContent::TemplateError("no secret x".into()))).unwrap_err();
+        let unfilled = write_planned_file(dir.path(), 0, &planned(FileContent::TemplateError("no secret x".into())))
+            .unwrap_err()
+            .to_string();
         assert_eq!(unfilled, "failed to expand the template in secret token: no secret x");
         assert!(
             write_planned_file(dir.path(), 0, &planned(FileContent::Encrypted(vec![1])))
                 .unwrap_err()
+                .to_string()
                 .contains("decrypted")
         );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
@@ -264,9 +291,16 @@ mod tests {
         let base = shm.path().join("base");
         ensure_private_dir(shm.path(), &base, user).unwrap();
         ensure_private_dir(shm.path(), &base, user).unwrap();
-        assert!(ensure_private_dir(shm.path(), &base, user + 1).unwrap_err().contains("not private to this user"));
+        assert!(
+            ensure_private_dir(shm.path(), &base, user + 1)
+                .unwrap_err()
+                .to_string()
+                .contains("not private to this user")
+        );
         fs::set_permissions(&base, Permissions::from_mode(0o755)).unwrap();
-        assert!(ensure_private_dir(shm.path(), &base, user).unwrap_err().contains("not private to this user"));
-        assert_eq!(ensure_private_dir(Path::new("/proc"), &base, user).unwrap_err(), "not in memory");
+        assert!(
+            ensure_private_dir(shm.path(), &base, user).unwrap_err().to_string().contains("not private to this user")
+        );
+        assert_eq!(ensure_private_dir(Path::new("/proc"), &base, user).unwrap_err().to_string(), "not in memory");
     }
 }
