@@ -303,7 +303,8 @@ fn with_saved_overrides(config: &AgentConfig) -> anyhow::Result<AgentConfig> {
     let error_context = || format!("cannot use {}; it was not modified", dir.path().join(MEMBER).display());
     let overrides: MemberOverrides = serde_json::from_slice(&bytes).with_context(error_context)?;
     if overrides.version != MEMBER_VERSION {
-        return Err(anyhow::anyhow!("its version {} is newer than this build reads", overrides.version)
+        let age = if overrides.version > MEMBER_VERSION { "newer" } else { "older" };
+        return Err(anyhow::anyhow!("its version {} is {age} than this build reads", overrides.version)
             .context(error_context()));
     }
     Ok(overrides.apply_to(config.clone()))

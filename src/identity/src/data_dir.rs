@@ -67,9 +67,17 @@ pub enum DataDirError {
         /// The problem that was detected.
         reason: String,
     },
-    /// The identity file has a format version that this build cannot read.
+    /// The identity file was written by a newer build.
     #[error("{} has version {found}, but this build reads only version {VERSION}: upgrade peer on this node", path.display())]
-    UnsupportedVersion {
+    NewerVersion {
+        /// The identity file.
+        path: PathBuf,
+        /// The file's format version.
+        found: u64,
+    },
+    /// The identity file has an old format that this build no longer reads.
+    #[error("{} has version {found}, which is older than this build reads ({VERSION}): use the peer version that wrote it, or start with an empty directory", path.display())]
+    OlderVersion {
         /// The identity file.
         path: PathBuf,
         /// The file's format version.
@@ -239,7 +247,10 @@ impl DataDir {
         let value: serde_json::Value = serde_json::from_str(text).map_err(|e| self.corrupt(IDENTITY, e.to_string()))?;
         match value.get("version").and_then(serde_json::Value::as_u64) {
             Some(VERSION) => {}
-            Some(found) => return Err(DataDirError::UnsupportedVersion { path: self.path.join(IDENTITY), found }),
+            Some(found @ ..VERSION) => {
+                return Err(DataDirError::OlderVersion { path: self.path.join(IDENTITY), found });
+            }
+            Some(found) => return Err(DataDirError::NewerVersion { path: self.path.join(IDENTITY), found }),
             None => return Err(self.corrupt(IDENTITY, "not a peer identity file: it has no version".to_owned())),
         }
         serde_json::from_value(value).map_err(|e| self.corrupt(IDENTITY, e.to_string()))
@@ -432,12 +443,14 @@ mod tests {
     #[test]
     fn invalid_files_are_reported_and_not_modified() {
         let newer = br#"{"version": 2, "shape": "unknown"}"#.as_slice();
-        let cases: [(&str, &[u8]); 8] = [
+        let older = br#"{"version": 0}"#.as_slice();
+        let cases: [(&str, &[u8]); 9] = [
             (IDENTITY, b""),
             (IDENTITY, b"[1]"),
             (IDENTITY, b"\xff\xfe"),
             (IDENTITY, br#"{"version": 1, "cluster_id": "x"}"#),
             (IDENTITY, newer),
+            (IDENTITY, older),
             (CERT, b"not a certificate"),
             (KEY, b""),
             (CA, &[b'x'; 1_100_000]),
@@ -447,7 +460,8 @@ mod tests {
             let path = dir.path().join(name);
             fs::write(&path, bytes).unwrap();
             let error = dir.load().unwrap_err();
-            assert_eq!(matches!(error, DataDirError::UnsupportedVersion { found: 2, .. }), bytes == newer, "{error}");
+            assert_eq!(matches!(error, DataDirError::NewerVersion { found: 2, .. }), bytes == newer, "{error}");
+            assert_eq!(matches!(error, DataDirError::OlderVersion { found: 0, .. }), bytes == older, "{error}");
             assert!(error.to_string().contains(&path.display().to_string()), "{error}");
             assert_eq!(fs::read(&path).unwrap(), bytes);
         }

@@ -6,7 +6,11 @@
 //! key. A cluster created before this rule has a random id, and its node ids are not checked
 //! against keys.
 //!
-//! Keys never appear in `Debug` output or errors. [`data_dir`] stores the identity on disk.
+//! Keys never appear in `Debug` output or errors.
+//!
+//! [`certs`] creates and parses certificates, and [`data_dir`] stores the identity on disk.
+//! [`token`] defines the join token, [`secret_cipher`] encrypts the cluster's secrets, and
+//! [`random`] reads the operating system's random number generator.
 
 pub mod certs;
 pub mod data_dir;

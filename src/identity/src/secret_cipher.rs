@@ -14,6 +14,7 @@ use peer_model::spec::{target_path, template};
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::rand::{SecureRandom, SystemRandom};
+use std::cmp::Ordering;
 
 const VERSION: u8 = 1;
 const SALT: &[u8] = b"peer";
@@ -25,9 +26,12 @@ pub enum CipherError {
     /// The ciphertext is damaged, or belongs to another key or secret id.
     #[error("encrypted with another cluster's key, or damaged")]
     InvalidCiphertext,
-    /// The ciphertext has this unknown format version.
+    /// The ciphertext has this format version, which is newer than this build.
     #[error("encrypted with format version {0}, which this build does not support: upgrade peer on this node")]
-    UnsupportedVersion(u8),
+    NewerVersion(u8),
+    /// The ciphertext has this format version, which is older than this build reads.
+    #[error("encrypted with format version {0}, which this build no longer supports: create the secret again")]
+    OlderVersion(u8),
     /// The plaintext exceeds the AES-GCM limit.
     #[error("the secret is too long to encrypt")]
     TooLong,
@@ -66,8 +70,10 @@ impl SecretCipher {
     /// Decrypts and authenticates the secret `id`.
     pub fn open(&self, id: ObjectId, sealed: &[u8]) -> Result<Vec<u8>, CipherError> {
         let (version, rest) = sealed.split_first().ok_or(CipherError::InvalidCiphertext)?;
-        if *version != VERSION {
-            return Err(CipherError::UnsupportedVersion(*version));
+        match version.cmp(&VERSION) {
+            Ordering::Less => return Err(CipherError::OlderVersion(*version)),
+            Ordering::Greater => return Err(CipherError::NewerVersion(*version)),
+            Ordering::Equal => {}
         }
         let (nonce, body) = rest.split_at_checked(NONCE_LEN).ok_or(CipherError::InvalidCiphertext)?;
         let nonce = Nonce::try_assume_unique_for_key(nonce).map_err(|_| CipherError::InvalidCiphertext)?;
@@ -240,6 +246,8 @@ mod tests {
             assert_eq!(cipher.open(ID, &sealed[..cut]), Err(CipherError::InvalidCiphertext), "cut to {cut}");
         }
         let newer = [&[2], &sealed[1..]].concat();
-        assert_eq!(cipher.open(ID, &newer), Err(CipherError::UnsupportedVersion(2)));
+        assert_eq!(cipher.open(ID, &newer), Err(CipherError::NewerVersion(2)));
+        let older = [&[0], &sealed[1..]].concat();
+        assert_eq!(cipher.open(ID, &older), Err(CipherError::OlderVersion(0)));
     }
 }

@@ -9,7 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 const PREFIX: &str = "PEERTKN";
-const VERSION: &str = "1";
+const VERSION: u32 = 1;
 const DIGEST_TEXT_LEN: usize = 2 * ID_TEXT_LEN;
 
 /// SHA-256 of the CA certificate's DER bytes.
@@ -34,9 +34,14 @@ pub enum TokenError {
     /// The prefix or the version is missing.
     #[error("not a join token (expected {PREFIX}-{VERSION}-…)")]
     Prefix,
-    /// The token has this unsupported version.
+    /// The token has this version, which is newer than this build or not a number.
     #[error("a token of version {0:?}, but this build reads only version {VERSION}: upgrade peer on this node")]
     Version(String),
+    /// The token has this version, which is older than this build reads.
+    #[error(
+        "a token of version {0}, which is older than this build reads ({VERSION}): upgrade peer on the node that printed it"
+    )]
+    OlderVersion(u32),
     /// The digest or the secret is too short.
     #[error("the token is cut short: its {part} has {actual} of {expected} characters")]
     Truncated {
@@ -82,9 +87,14 @@ impl Token {
             _ => return Err(TokenError::Prefix),
         }
         match parts.next() {
-            Some(VERSION) => {}
+            Some(version) if version == VERSION.to_string() => {}
             Some("") | None => return Err(TokenError::Prefix),
-            Some(other) => return Err(TokenError::Version(other.chars().take(8).collect())),
+            Some(other) => {
+                return Err(match other.parse() {
+                    Ok(older @ ..VERSION) => TokenError::OlderVersion(older),
+                    _ => TokenError::Version(other.chars().take(8).collect()),
+                });
+            }
         }
         let digest = parts.next().unwrap_or_default();
         let secret = parts.next().unwrap_or_default();
@@ -197,6 +207,7 @@ mod tests {
         assert_eq!(Token::parse("SWMTKN-1-abc-def"), Err(TokenError::Swarm));
         assert_eq!(Token::parse("hello"), Err(TokenError::Prefix));
         assert_eq!(Token::parse(&text.replacen("-1-", "-2-", 1)), Err(TokenError::Version("2".to_owned())));
+        assert_eq!(Token::parse(&text.replacen("-1-", "-0-", 1)), Err(TokenError::OlderVersion(0)));
         assert_eq!(Token::parse(&format!("{text}x")), Err(TokenError::Malformed("secret")));
         assert_eq!(Token::parse(&format!("{text}-x")), Err(TokenError::Malformed("end")));
         assert_eq!(Token::parse(&text.to_uppercase()), Err(TokenError::Malformed("CA digest")));
