@@ -2,7 +2,12 @@
 //!
 //! The loop owns the core, and all other tasks reach it through channels. The core therefore needs
 //! no lock and never awaits while it handles an event.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+//!
+//! - `run` is the lifecycle of the process, and `options` holds its configuration.
+//! - `preflight`, `bootstrap`, `data_plane` and `api_tls` are steps of the startup.
+//! - [`trace`] records the agent's events in a file.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod api_tls;
 mod bootstrap;

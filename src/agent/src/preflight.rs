@@ -1,7 +1,6 @@
 //! Engine check before a first start, and cleanup after a failed one.
 //!
 //! A failed first start leaves no files behind, so the next attempt does not inherit its settings.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::options::SETTINGS_FILE;
 use super::{AgentConfig, DASHBOARD_TOKEN_FILE, EngineChoice, StartError};

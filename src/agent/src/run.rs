@@ -3,7 +3,6 @@
 //! The identity file alone determines whether the node is a member. It is written last on init or
 //! join, and removed first on leave. After a crash during any of these, the node is either on
 //! standby or a full member.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::options::check_address_family;
 use super::{Agent, AgentConfig, EngineChoice, ExitReason, JoinTarget};

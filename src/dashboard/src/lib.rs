@@ -5,8 +5,14 @@
 //! token. Changes always need the token, because permission to change a service is equivalent to
 //! root on every node. Reads without a token never include a spec's environment, so they reveal no
 //! secrets.
+//!
+//! - `auth` enforces these rules.
+//! - `snapshot` and `stream` send the cluster state to the web UI in `assets/`. `details` serves
+//!   data on demand, and `actions` applies changes.
+//! - `metrics` serves Prometheus metrics.
+//! - [`node_stats`] reads resource usage and reachability from any node.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod actions;
 mod auth;

@@ -3,7 +3,8 @@
 //!
 //! The command runs each agent as a separate process. For tests, [`DemoCluster`] runs several real
 //! agents in one process on the built-in engine.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 mod archive;
 pub mod greeter;

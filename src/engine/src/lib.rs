@@ -10,7 +10,8 @@
 //!
 //! This code is independent of services, slots and policies. It never modifies a container that
 //! lacks any of the owner's labels.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 pub mod demo;
 pub mod docker;

@@ -4,7 +4,6 @@
 //! - Files have mode 0600 and are replaced atomically: write a temporary file, fsync, rename.
 //! - `identity.json` is written last, so its presence implies that the other files are complete.
 //! - An unreadable file is reported by name and never modified.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use super::{Identity, IdentityError, IdentityPart, NodeName, PemBundle};
 use peer_model::ids::{ClusterId, NodeId};

@@ -12,6 +12,8 @@
 //! [`token`] defines the join token, [`secret_cipher`] encrypts the cluster's secrets, and
 //! [`random`] reads the operating system's random number generator.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+
 pub mod certs;
 pub mod data_dir;
 pub mod random;

@@ -15,7 +15,8 @@
 //!   first. The two sides of a healed partition therefore do not mark each other's members as down.
 //!
 //! `suspicion` decides when a suspect is down, `heartbeat` reduces probing, `rejoin` repairs
-//! partitions, and `timers` compensates for local stalls.
+//! partitions, and `timers` compensates for local stalls. `table` holds the members, `push_pull`
+//! exchanges whole tables, and `foca_adapter` and `identity` connect this crate to foca.
 
 mod foca_adapter;
 #[cfg(test)]

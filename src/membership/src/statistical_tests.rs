@@ -11,7 +11,7 @@ fn percentile(sorted: &[Duration], fraction: f64) -> Duration {
     sorted[((sorted.len() - 1) as f64 * fraction) as usize]
 }
 
-#[allow(clippy::disallowed_methods)] // The variable configures only these tests.
+#[allow(clippy::disallowed_methods, reason = "the variable configures only these tests")]
 fn sample_scale() -> u64 {
     std::env::var("PEER_SWEEP").ok().and_then(|n| n.parse().ok()).unwrap_or(1)
 }

@@ -7,7 +7,7 @@
 //! - A replica on a suspected node is used only if no replica on a healthier node exists. Suspicion
 //!   alone never leaves a port without backends.
 //!
-//! This module does not open sockets, apply tables or track which nodes have applied them.
+//! This crate does not open sockets, apply tables or track which nodes have applied them.
 
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::limits::NODE_PORT_RANGE;

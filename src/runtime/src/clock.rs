@@ -2,7 +2,6 @@
 //!
 //! On Linux, the monotonic clock is `CLOCK_BOOTTIME`, which keeps running during suspend. Rust's
 //! `Instant` does not. A leader that was suspended must detect that its lease has expired.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use peer_model::time::{MonoTime, Now, WallTime};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! Limiter for concurrent unauthenticated connections, and a throttle for log messages about them.
+//! Limiter for concurrent unauthenticated connections.
 //!
 //! When the limit is reached and one source holds many slots, a new connection evicts that source's
 //! oldest connection. A legitimate client authenticates within milliseconds. A flood of silent
@@ -7,8 +7,6 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// A source with at least this many slots can have connections evicted. When a whole cluster starts
@@ -121,27 +119,6 @@ pub fn source_network(source: IpAddr) -> IpAddr {
     }
 }
 
-/// Rate limiter for log messages about unauthenticated clients, so that they cannot flood the log.
-#[derive(Debug, Default)]
-pub struct LogThrottle {
-    window_start: Option<Instant>,
-    count: u32,
-}
-
-impl LogThrottle {
-    const MAX_PER_WINDOW: u32 = 20;
-    const WINDOW: Duration = Duration::from_secs(10);
-
-    /// Counts one message and returns true if it may be logged. Allows 20 messages per 10 seconds.
-    pub fn allow(&mut self, now: Instant) -> bool {
-        if self.window_start.is_none_or(|window_start| now >= window_start + Self::WINDOW) {
-            *self = Self { window_start: Some(now), count: 0 };
-        }
-        self.count += 1;
-        self.count <= Self::MAX_PER_WINDOW
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -186,15 +163,5 @@ mod tests {
         drop(other);
         assert_eq!(limiter.available(), EVICTION_THRESHOLD);
         assert!(limiter.slots().by_source.is_empty());
-    }
-
-    #[test]
-    fn log_throttle_limits_messages_per_window() {
-        let mut throttle = LogThrottle::default();
-        let start = Instant::now();
-        let count_allowed = |throttle: &mut LogThrottle, now| (0..100).filter(|_| throttle.allow(now)).count();
-        assert_eq!(count_allowed(&mut throttle, start), 20);
-        assert_eq!(count_allowed(&mut throttle, start + Duration::from_secs(9)), 0);
-        assert_eq!(count_allowed(&mut throttle, start + Duration::from_secs(10)), 20);
     }
 }

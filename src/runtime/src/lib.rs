@@ -1,5 +1,11 @@
-//! Small building blocks shared by the I/O crates: the clock, an accept loop and connection limits.
+//! Small building blocks shared by the I/O crates.
+//!
+//! [`clock`] reads the time. [`accept_loop`], [`conn_limit`] and [`log_throttle`] protect listeners
+//! from transient errors and from floods of unauthenticated clients.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 pub mod accept_loop;
 pub mod clock;
 pub mod conn_limit;
+pub mod log_throttle;

@@ -10,7 +10,8 @@
 //!    service, the total load, and a hash that differs per service.
 //!
 //! The scheduler is independent of slots, rollouts and time. A caller that places several tasks
-//! must call [`Scheduler::reserve`] after each placement.
+//! must call [`Scheduler::reserve`] after each placement. `node` describes a candidate node, and
+//! `reservations` tracks the resources in use on it.
 
 mod filter;
 mod node;

@@ -7,8 +7,10 @@ use peer_model::spec::{ServiceSpec, parse};
 use peer_model::time::WallTime;
 use std::collections::BTreeMap;
 
+/// One gibibyte, in bytes.
 pub const GIB: u64 = 1 << 30;
 
+/// Returns the id of node `n`.
 pub fn id(n: u128) -> NodeId {
     NodeId::from_u128(n)
 }
@@ -38,6 +40,7 @@ pub fn node(n: u128) -> NodeInfo {
     }
 }
 
+/// Returns nodes 1 to `count`, each modified by `customize`.
 pub fn cluster(count: u128, customize: impl Fn(u128, &mut NodeInfo)) -> BTreeMap<NodeId, NodeInfo> {
     let build_node = |n| {
         let mut node = node(n);
@@ -54,16 +57,19 @@ pub fn spec_with(task: serde_json::Value, ports: serde_json::Value) -> ServiceSp
     parse(&text.to_string()).unwrap()
 }
 
+/// Returns a spec without constraints, reservations or ports.
 pub fn spec() -> ServiceSpec {
     spec_with(serde_json::json!({}), serde_json::json!([]))
 }
 
+/// Returns the id of service `n`.
 pub fn service(n: u128) -> ServiceId {
     ServiceId::from_u128(n)
 }
 
 static NO_FAILURES: BTreeMap<NodeId, u32> = BTreeMap::new();
 
+/// Returns a request for a new task of a service that has no recent failures.
 pub fn placement_request(service: ServiceId, spec: &ServiceSpec) -> PlacementRequest<'_> {
     PlacementRequest { service, spec, recent_failures: &NO_FAILURES, replaces: None }
 }

@@ -8,7 +8,8 @@
 //! A file that is corrupt, belongs to another program or has a newer version is rejected
 //! unmodified. It is first opened, checked and read through an in-memory copy-on-write view, which
 //! `overlay` implements.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
 
 #[cfg(test)]
 mod conformance;

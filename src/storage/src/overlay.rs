@@ -2,7 +2,6 @@
 //!
 //! redb repairs a file when it opens it. With this view, the file can be repaired and validated
 //! before anything on disk is modified.
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use redb::StorageBackend;
 use std::collections::BTreeMap;

@@ -11,7 +11,8 @@
 //! - The version vector only covers records that are stored, or that a stored record has
 //!   superseded.
 //!
-//! Replication uses Scuttlebutt (van Renesse et al., 2008). See the `anti_entropy` module.
+//! Replication uses Scuttlebutt (van Renesse et al., 2008). See the `anti_entropy` module, which
+//! builds on `version_vector`, `delta` and `peer_progress`. `records` indexes the stored records.
 //!
 //! Each generation of an agent numbers its writes from 1 in its own log ([`LogId`]). Only one
 //! process assigns the numbers of a log, so a disk that was restored from a snapshot cannot produce

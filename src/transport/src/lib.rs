@@ -11,6 +11,8 @@
 //! `quic_config` configure connections, and `close_reason` classifies their errors. [`interface`]
 //! parses address arguments.
 
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "this crate performs I/O")]
+
 mod accept;
 mod close_reason;
 mod dial;

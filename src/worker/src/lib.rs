@@ -18,6 +18,11 @@
 //! The worker is level-triggered. It receives complete container listings, so a lost response costs
 //! only one extra listing. It must stay independent of the engine driver, status replication and
 //! routing.
+//!
+//! `state_machine` drives one task, with `attempt`, `restart` and `stop` for the stages of its
+//! life. `engine_ops` tracks engine operations, and `status` reports the results. `adopt` takes
+//! over existing containers. `container_config` and `named_resources` prepare new ones. `fencing`
+//! implements at-most-once tasks.
 
 mod adopt;
 mod attempt;

@@ -6,8 +6,6 @@
 //! Invariants: a response has a bounded size, an unreachable node affects only its own stats, and
 //! an unavailable value is absent rather than zero.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
 mod machine;
 mod remote;
 

@@ -84,6 +84,7 @@ fn policy_strategy() -> impl Strategy<Value = Deployment> {
 /// Returns the proptest configuration. Set `PROPTEST_CASES` to run more cases.
 ///
 /// Failing cases are shrunk, saved under `proptest-regressions/` and replayed first on later runs.
+#[allow(clippy::disallowed_methods, reason = "the variable configures only these tests")]
 fn config() -> ProptestConfig {
     match std::env::var_os("PROPTEST_CASES") {
         Some(_) => ProptestConfig::default(),
