@@ -17,14 +17,12 @@
 mod actions;
 mod auth;
 mod details;
-mod histograms;
 mod metrics;
 pub mod node_stats;
 mod snapshot;
 mod stream;
 
-pub use histograms::MetricsRecorder;
-pub use metrics::NoticeCounters;
+pub use metrics::{MetricsRecorder, NoticeCounters};
 
 use crate::node_stats::NodeStats;
 use anyhow::Context;

@@ -248,8 +248,9 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
     stream.read_until("three replicas", |s| running_tasks(s, "1") == 3).await;
     let http::Response { status, body: text } = http::get("/metrics").send(addr).await;
     assert_eq!(status, 200);
+    let body = text.strip_suffix("# EOF\n").expect("OpenMetrics text ends with an EOF marker");
     let mut kinds = std::collections::BTreeMap::new();
-    for line in text.lines() {
+    for line in body.lines() {
         if let Some(comment) = line.strip_prefix("# TYPE ") {
             let (name, kind) = comment.split_once(' ').unwrap();
             assert!(kinds.insert(name, kind).is_none(), "{name} is declared twice");
@@ -262,9 +263,11 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
         let series = series.split('{').next().unwrap();
         let base_name = ["_bucket", "_sum", "_count"].iter().find_map(|suffix| series.strip_suffix(suffix));
         let name = base_name.filter(|name| kinds.get(name) == Some(&"histogram")).unwrap_or(series);
+        // OpenMetrics declares a counter without the suffix of its samples.
+        let name = name.strip_suffix("_total").unwrap_or(name);
         assert!(name.starts_with("peer_"), "{line}");
         let kind = kinds.get(name).unwrap_or_else(|| panic!("{line} has no type"));
-        assert_eq!(*kind == "counter", name.ends_with("_total"), "{line}");
+        assert_eq!(*kind == "counter", series.ends_with("_total"), "{line}");
         assert!(value.parse::<f64>().is_ok(), "{line}");
     }
     for line in [
@@ -274,8 +277,8 @@ async fn metrics_are_valid_prometheus_text_with_correct_values() {
         "peer_quorum 1",
         "peer_request_seconds_count{result=\"acknowledged\"} 1",
         "peer_engine_call_errors_total{call=\"create\"} 0",
-        "# TYPE peer_mesh_connections_total counter",
-        "# TYPE peer_mesh_failures_total counter",
+        "# TYPE peer_mesh_connections counter",
+        "# TYPE peer_mesh_failures counter",
         "# TYPE peer_mesh_connections_open gauge",
     ] {
         assert!(text.lines().any(|l| l == line), "{line} is missing in\n{text}");
@@ -313,12 +316,22 @@ fn metric_names_in(text: &str) -> std::collections::BTreeSet<String> {
     names.collect()
 }
 
+/// Converts OpenMetrics text to the older Prometheus format, which is all that `promtool` reads.
+/// That format declares a counter with its `_total` suffix.
+fn to_prometheus_format(text: &str) -> String {
+    let counters = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"));
+    counters.fold(text.to_owned(), |text, name| {
+        text.replace(&format!("# HELP {name} "), &format!("# HELP {name}_total "))
+            .replace(&format!("# TYPE {name} "), &format!("# TYPE {name}_total "))
+    })
+}
+
 /// The Grafana dashboard and alert rules in `deploy/` may only query metrics that exist.
 #[tokio::test(flavor = "multi_thread")]
 async fn grafana_dashboard_and_alerts_query_only_exported_metrics() {
     let demo = start_cluster(1).await;
     let (addr, _) = dashboard_link(&demo, 0);
-    let text = http::get("/metrics").send(addr).await.body;
+    let text = to_prometheus_format(&http::get("/metrics").send(addr).await.body);
     let exported: std::collections::BTreeSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE peer_")?.split(' ').next()).collect();
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy");

@@ -1,0 +1,167 @@
+//! Metrics that are read from the core, the data plane and the operating system at scrape time.
+
+use super::scrape::{Scrape, labels};
+use peer_api::Snapshot;
+use peer_core::view::{HealthView, ServiceView};
+use peer_mesh::{MeshView, PortView};
+use peer_model::ids::NodeId;
+use peer_model::node::Liveness;
+use peer_model::task::TaskPhase;
+use peer_runtime::clock::wall;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Adds the state of the members, the lease, the store, the tasks and the services.
+pub fn cluster(scrape: &mut Scrape, snapshot: &Snapshot) {
+    let cluster = &snapshot.cluster;
+    scrape.gauges(
+        "build_info",
+        "Always 1; the agent's version",
+        [(labels(&[("version", env!("CARGO_PKG_VERSION"))]), 1)],
+    );
+
+    let mut members =
+        BTreeMap::from([Liveness::Alive, Liveness::Suspect, Liveness::Away, Liveness::Down].map(|l| (l, 0u64)));
+    for node in &snapshot.nodes {
+        *members.entry(node.liveness).or_default() += 1;
+    }
+    let rows = members.into_iter().map(|(liveness, count)| (labels(&[("state", liveness_name(liveness))]), count));
+    scrape.gauges("members", "Cluster nodes by state, as seen from this node", rows);
+
+    scrape.gauge("quorum", "1 while this node sees a majority of the voters alive", u64::from(cluster.has_quorum));
+    let is_leader = cluster.leader.is_some_and(|(node, _)| node == cluster.node);
+    scrape.gauge("is_leader", "1 while this node is the leader", u64::from(is_leader));
+    let round = cluster.leader.map_or(0, |(_, term)| term.round);
+    scrape.gauge("leader_term", "The current leader's term, as seen from this node; 0 without a leader", round);
+    let age = cluster.leader_since.map_or(Duration::ZERO, |since| wall().since(since.at));
+    scrape.add(
+        "leader_age_seconds",
+        "How long the current leader has held the lease, as seen from this node; 0 without a leader",
+        ConstGauge::new(age.as_secs_f64()),
+    );
+    scrape.gauge("voter_set_size", "Number of voters", cluster.voters.len());
+    scrape.gauge(
+        "voter_set_epoch",
+        "Epoch of the voter set. It increases when the voter set is rebuilt by `peer cluster recover`",
+        cluster.voter_set_epoch,
+    );
+    scrape.gauge("records", "Replicated records stored on this node", cluster.records);
+    scrape.counter("records_refused", "Records from other nodes that this node rejected", cluster.rejected_records);
+    scrape.gauge("disk_failing", "1 while the agent's disk writes fail", u64::from(cluster.disk_error.is_some()));
+
+    let mut phases: BTreeMap<(&str, bool), u64> = BTreeMap::new();
+    for task in &snapshot.tasks {
+        let phase = task.status.as_ref().map_or(TaskPhase::Pending, |s| s.phase).as_str();
+        *phases.entry((phase, task.task.node == Some(cluster.node))).or_default() += 1;
+    }
+    let rows = phases.into_iter().map(|((phase, is_local), count)| {
+        (labels(&[("phase", phase), ("local", if is_local { "true" } else { "false" })]), count)
+    });
+    scrape.gauges("tasks", "Tasks in the cluster, by phase and by whether they are assigned to this node", rows);
+
+    let per_service = |value: fn(&ServiceView) -> u64| {
+        snapshot.services.iter().map(move |s| (labels(&[("service", &s.service.name)]), value(s))).collect::<Vec<_>>()
+    };
+    scrape.gauges("service_replicas_desired", "Desired number of replicas", per_service(|s| s.desired_now().into()));
+    scrape.gauges("service_replicas_running", "Number of running replicas", per_service(|s| s.running.into()));
+    scrape.gauges(
+        "service_rollout_paused",
+        "1 while the service's update is paused",
+        per_service(|s| u64::from(s.rollout.as_ref().is_some_and(|r| r.state.is_paused()))),
+    );
+    scrape.gauges(
+        "service_write_pending",
+        "1 while a majority of the voters has not acknowledged the service's last change",
+        per_service(|s| u64::from(s.pending.is_some())),
+    );
+}
+
+/// Adds the state of failure detection and replication.
+pub fn health(scrape: &mut Scrape, health: &HealthView, snapshot: &Snapshot) {
+    scrape.counter("suspicions", "Times this node started to suspect another node", health.suspicions);
+    scrape.counter("suspicions_refuted", "Suspicions that were refuted because the node was alive", health.refuted);
+    scrape.gauge(
+        "local_health_multiplier",
+        "Factor by which this node slows its probes because it may be unhealthy itself; 1 is healthy",
+        health.local_health_multiplier,
+    );
+    let name = |id: &NodeId| {
+        let description = snapshot.node(*id).and_then(|node| node.description.as_ref());
+        description.map_or_else(|| id.to_string(), |description| description.hostname.clone())
+    };
+    // Host names are not unique. Report the largest lag for each name.
+    let mut lags: BTreeMap<String, u32> = BTreeMap::new();
+    for (node, lag) in &health.replication_lags {
+        let worst = lags.entry(name(node)).or_default();
+        *worst = (*worst).max(*lag);
+    }
+    let rows = lags.into_iter().map(|(name, lag)| (labels(&[("node", &name)]), u64::from(lag)));
+    scrape.gauges("replication_lag_records", "Writes of this node that each other node has not acknowledged", rows);
+}
+
+/// Adds the traffic metrics of this node's published ports, by service, port and protocol.
+pub fn mesh(scrape: &mut Scrape, view: &MeshView, snapshot: &Snapshot) {
+    let per_port = |value: fn(&PortView) -> u64| {
+        let row = move |port: &PortView| {
+            let owns = |s: &&ServiceView| {
+                s.service.ports.iter().any(|p| (p.protocol, p.published) == (port.protocol, port.port))
+            };
+            let service = snapshot.services.iter().find(owns).map_or("", |s| s.service.name.as_str());
+            let protocol = port.protocol.as_str();
+            (labels(&[("service", service), ("port", &port.port.to_string()), ("protocol", protocol)]), value(port))
+        };
+        view.ports.iter().map(row).collect::<Vec<_>>()
+    };
+    let mut counter = |name, help, value| scrape.counters(name, help, per_port(value));
+    counter(
+        "mesh_connections",
+        "Connections (on an HTTP-aware port: requests) sent to replicas through this node's port",
+        |port| port.totals.connections,
+    );
+    counter("mesh_retries", "Retries on another replica", |port| port.totals.retries);
+    counter("mesh_failures", "Client connections that could not be routed to a replica", |port| port.totals.failures);
+    counter("mesh_sent_bytes", "Bytes sent to replicas. HTTP-aware ports count only bodies", |port| {
+        port.totals.sent_bytes
+    });
+    counter("mesh_received_bytes", "Bytes received from replicas", |port| port.totals.received_bytes);
+    scrape.gauges(
+        "mesh_connections_open",
+        "Connections (on an HTTP-aware port: requests) that are open",
+        per_port(|port| port.totals.open),
+    );
+    scrape.gauges(
+        "mesh_port_blocked",
+        "1 while the port can't be opened on this node",
+        per_port(|port| u64::from(port.blocked.is_some())),
+    );
+}
+
+/// Adds the standard process metrics with the `peer_` prefix. Metrics that need `/proc` are
+/// omitted without it.
+pub fn process(scrape: &mut Scrape) {
+    if let Some(kilobytes) = status_field("VmRSS:") {
+        scrape.gauge("process_resident_memory_bytes", "Resident memory of the agent", kilobytes * 1024);
+    }
+    let times = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
+    let seconds = times.tv_sec as f64 + times.tv_nsec as f64 / 1e9;
+    scrape.add("process_cpu_seconds", "CPU time of the agent", ConstCounter::new(seconds));
+    if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
+        scrape.gauge("process_open_fds", "Open file descriptors of the agent", open.count());
+    }
+}
+
+fn status_field(name: &str) -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    status.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
+}
+
+fn liveness_name(liveness: Liveness) -> &'static str {
+    match liveness {
+        Liveness::Alive => "alive",
+        Liveness::Suspect => "suspect",
+        Liveness::Away => "away",
+        Liveness::Down => "down",
+    }
+}
