@@ -389,7 +389,7 @@ fn api_extra(
     let (signer, issuer) = (identity.clone(), identity.clone());
     peer_api::ApiDependencies {
         token: Arc::new(move |secret| signer.token(secret).map_or_else(|_| String::new(), |t| t.to_string())),
-        new_secret: Arc::new(|| random::secret().unwrap_or_default()),
+        new_secret: Arc::new(random::secret),
         ca: identity.pem().ca.as_str().into(),
         secret_cipher: cipher,
         logs,

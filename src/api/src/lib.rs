@@ -73,7 +73,7 @@ pub struct ApiDependencies {
     /// Builds the join token from the cluster's join secret.
     pub token: Arc<dyn Fn(&str) -> String + Send + Sync>,
     /// Generates a random join secret.
-    pub new_secret: Arc<dyn Fn() -> String + Send + Sync>,
+    pub new_secret: Arc<dyn Fn() -> Result<String, peer_identity::random::RandomError> + Send + Sync>,
     /// The cluster's CA certificate, in PEM.
     pub ca: Arc<str>,
     /// Encrypts secrets before they are stored.

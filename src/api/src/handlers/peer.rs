@@ -37,7 +37,8 @@ pub async fn rotate_token(api: &Api) -> ApiResult {
 
 /// Replaces the cluster's join secret, which invalidates the old join token.
 pub async fn rotate(api: &Api) -> Result<WriteReceipt, ApiError> {
-    Ok(api.backend.request(CoreRequest::RotateToken { secret: (api.deps.new_secret)() }).await?)
+    let secret = (api.deps.new_secret)().map_err(|error| ApiError::unavailable(error.to_string()))?;
+    Ok(api.backend.request(CoreRequest::RotateToken { secret }).await?)
 }
 
 /// Handles `GET /peer/mesh`: returns the published ports as this node's data plane reports them.

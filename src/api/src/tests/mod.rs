@@ -100,7 +100,7 @@ impl Server {
         let config = ApiConfig { socket: dir.path().join("peer.sock"), engine, agent_version: "0.1.0".to_owned() };
         let deps = ApiDependencies {
             token: Arc::new(|secret| format!("PEERTKN-1-{secret}")),
-            new_secret: Arc::new(|| "fresh".to_owned()),
+            new_secret: Arc::new(|| Ok("fresh".to_owned())),
             ca: "-----BEGIN CERTIFICATE-----\n".into(),
             secret_cipher: Arc::new(SecretCipher::new("test")),
             logs: Arc::new(FakeLogs),
