@@ -59,6 +59,8 @@ pub(super) enum JoinResponse {
     Accepted(Box<JoinGrant>),
     /// The node was rejected. Contains a message for the operator.
     Refused(String),
+    /// Like `Refused`, but the cause is a wrong token.
+    TokenRefused(String),
 }
 
 /// The credentials and the cluster state for an admitted node.
@@ -124,6 +126,14 @@ pub enum JoinError {
     /// The server rejected the connection or the request.
     #[error("refused by {addr}: {reason}")]
     Refused {
+        /// The server's address.
+        addr: SocketAddr,
+        /// The server's reason, safe to print.
+        reason: String,
+    },
+    /// The token is wrong, or this address has sent too many wrong tokens.
+    #[error("refused by {addr}: {reason}")]
+    TokenRefused {
         /// The server's address.
         addr: SocketAddr,
         /// The server's reason, safe to print.
@@ -213,6 +223,9 @@ async fn exchange(addr: SocketAddr, token: &Token, request: &JoinRequest) -> Res
     match result? {
         JoinResponse::Accepted(grant) => Ok(grant),
         JoinResponse::Refused(reason) => Err(JoinError::Refused { addr, reason: printable(reason.as_bytes()) }),
+        JoinResponse::TokenRefused(reason) => {
+            Err(JoinError::TokenRefused { addr, reason: printable(reason.as_bytes()) })
+        }
     }
 }
 

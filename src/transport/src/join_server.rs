@@ -64,7 +64,10 @@ async fn exchange(state: &NetState, conn: &Connection, from: SocketAddr) -> Opti
         Ok(grant) => JoinResponse::Accepted(Box::new(grant)),
         Err(reason) => {
             state.log_rejection(from, &format!("join request: {reason}"));
-            JoinResponse::Refused(reason.to_string())
+            match reason {
+                Refusal::WrongToken | Refusal::RateLimited { .. } => JoinResponse::TokenRefused(reason.to_string()),
+                _ => JoinResponse::Refused(reason.to_string()),
+            }
         }
     };
     send.write_all(&codec::encode(&response)).await.ok()?;

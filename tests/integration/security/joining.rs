@@ -8,7 +8,7 @@ use peer_transport::JoinError;
 
 fn rejection_reason(error: JoinError) -> String {
     match error {
-        JoinError::Refused { reason, .. } => reason,
+        JoinError::TokenRefused { reason, .. } => reason,
         other => panic!("{other:?}"),
     }
 }
