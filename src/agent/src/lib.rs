@@ -395,7 +395,7 @@ fn api_extra(
         logs,
         events,
         client_cert: Arc::new(move |name, generation| {
-            issuer.issue_client(name, generation, clock.now().wall).map_err(|error| error.to_string())
+            Ok(issuer.issue_client(name, generation, clock.now().wall)?)
         }),
         dashboard_link: dashboard_url,
         mesh,

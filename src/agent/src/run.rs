@@ -223,7 +223,7 @@ async fn wait_for_membership(
                 let reopened = DataDir::open(&config.data_dir)?;
                 reopened.remove_private(MEMBER)?;
                 dir = Some(reopened);
-                let _ = reply.send(Err(format!("{error:#}")));
+                let _ = reply.send(Err(error));
             }
         }
     }

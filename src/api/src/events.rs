@@ -6,8 +6,8 @@
 //! Invariants: the log is bounded, a listener never slows down the agent, and a slow listener
 //! receives the number of events that it missed.
 
+use peer_api_types::{Actor, Event, Scope, StringMap};
 use peer_core::cluster_events::ClusterEvent;
-use serde_json::{Value, json};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
@@ -29,21 +29,23 @@ pub struct RecordedEvent {
 
 impl RecordedEvent {
     /// Returns the event as Docker's `Message`.
-    pub fn json(&self) -> Value {
+    fn to_api(&self) -> Event {
         let ClusterEvent { kind, action, id, attributes, .. } = &self.cluster_event;
-        message(kind.as_str(), action, id, &json!(attributes), self.time_nano)
+        let attributes = attributes.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
+        message(kind.as_str(), action, Actor { id: id.clone(), attributes }, self.time_nano)
     }
 }
 
-fn message(kind: &str, action: &str, id: &str, attributes: &Value, time_nano: u64) -> Value {
-    json!({
-        "Type": kind,
-        "Action": action,
-        "Actor": { "ID": id, "Attributes": attributes },
-        "scope": "swarm",
-        "time": time_nano / 1_000_000_000,
-        "timeNano": time_nano,
-    })
+fn message(kind: &str, action: &str, actor: Actor, time_nano: u64) -> Event {
+    Event {
+        kind: kind.into(),
+        action: action.to_owned(),
+        actor,
+        scope: Scope::Swarm,
+        time: time_nano / 1_000_000_000,
+        time_nano,
+        ..Event::default()
+    }
 }
 
 /// Handle to the event log. Clones are cheap and share the same log.
@@ -84,11 +86,13 @@ pub struct EventBatch {
 impl EventBatch {
     /// Returns the events that pass `filter` as Docker messages. If events were lost, a `lost`
     /// message comes first.
-    pub fn messages(&self, filter: impl Fn(&RecordedEvent) -> bool) -> Vec<Value> {
+    pub fn messages(&self, filter: impl Fn(&RecordedEvent) -> bool) -> Vec<Event> {
         let at = self.events.first().map_or(0, |event| event.time_nano.saturating_sub(1));
-        let lost =
-            (self.lost > 0).then(|| message("events", "lost", "", &json!({ "count": self.lost.to_string() }), at));
-        let events = self.events.iter().filter(|event| filter(event)).map(|event| event.json());
+        let lost = (self.lost > 0).then(|| {
+            let attributes = StringMap::from([("count".to_owned(), self.lost.to_string())]);
+            message("events", "lost", Actor { id: String::new(), attributes }, at)
+        });
+        let events = self.events.iter().filter(|event| filter(event)).map(|event| event.to_api());
         lost.into_iter().chain(events).collect()
     }
 }
@@ -175,6 +179,7 @@ mod tests {
     use super::*;
     use peer_core::cluster_events::ClusterEventKind;
     use peer_model::time::WallTime;
+    use serde_json::json;
     use std::collections::BTreeMap;
 
     fn cluster_event(at: u64) -> ClusterEvent {
@@ -218,7 +223,7 @@ mod tests {
         }
         let batch = slow.take();
         assert_eq!((batch.lost, batch.events.len(), ids(&batch)[0]), (10, MAX_BATCH, "10"));
-        let messages = batch.messages(|_| true);
+        let messages = json!(batch.messages(|_| true));
         assert_eq!(
             (&messages[0]["Action"], &messages[0]["Actor"]["Attributes"]["count"]),
             (&json!("lost"), &json!("10"))

@@ -1,11 +1,22 @@
 //! The Docker Engine API for nodes, services and tasks, plus extensions under `/peer`.
 //!
-//! Handlers make no decisions about the cluster. They parse the request, read a
-//! [`backend::Snapshot`] or submit a request to the core, and render the result. All other requests
-//! are forwarded unmodified to the local Docker Engine (see [`passthrough`]), so this API is a
-//! superset of Docker's.
+//! Handlers make no decisions about the cluster. They parse the request, read a [`Snapshot`] or
+//! submit a request to the core, and render the result with the types of `peer-api-types`. All
+//! other requests are forwarded unmodified to the local Docker Engine, so this API is a superset of
+//! Docker's.
+//!
+//! - Listeners: `socket` and [`tls_listener`]. `mode_switch` selects `standby` or `router`,
+//!   depending on whether the node is a member of a cluster.
+//! - Requests: `router` dispatches to `handlers`, or to the engine through `passthrough`. Handlers
+//!   read their input with `request`, `filters`, `lookup` and `swarm_settings`.
+//! - Responses: `render` and `response`. [`request_id`] links a response to its log lines.
+//! - Data sources: `backend` and [`agent_handle`] for the core, [`events`] and [`logs`].
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this crate performs I/O; the bans protect the sans-IO crates"
+)]
 
 pub mod agent_handle;
 mod backend;
@@ -23,6 +34,7 @@ mod response;
 mod router;
 mod socket;
 mod standby;
+mod swarm_settings;
 #[cfg(test)]
 mod tests;
 pub mod tls_listener;
@@ -34,7 +46,6 @@ use backend::Backend;
 pub use backend::{Snapshot, SnapshotScope};
 pub use mode_switch::ModeSwitch;
 use passthrough::EngineProxy;
-use peer_api_types::escaped;
 use peer_engine::Bridges;
 use peer_identity::secret_cipher::SecretCipher;
 use peer_mesh::DataPlane;
@@ -64,8 +75,8 @@ pub struct ApiConfig {
 }
 
 /// Issues a certificate for a client name and generation. Returns the certificate and its key as
-/// PEM, or an error message.
-pub type ClientCertIssuer = Arc<dyn Fn(&str, u64) -> Result<(String, String), String> + Send + Sync>;
+/// PEM.
+pub type ClientCertIssuer = Arc<dyn Fn(&str, u64) -> anyhow::Result<(String, String)> + Send + Sync>;
 
 /// The parts of the agent, other than the core, that the handlers use.
 #[derive(Clone)]

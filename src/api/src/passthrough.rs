@@ -48,6 +48,26 @@ pub struct EngineProxy {
     api_version: Mutex<Option<ApiVersion>>,
 }
 
+/// The reason why a response could not be read from the engine.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    /// The request could not be sent.
+    #[error("{}", .0.body.message)]
+    Send(ApiError),
+    /// The status is not 200.
+    #[error("the engine returned {0}")]
+    Status(StatusCode),
+    /// The body is incomplete or too large.
+    #[error(transparent)]
+    Body(#[from] axum::Error),
+    /// The body is not the expected JSON.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// The response did not end within this time.
+    #[error("the engine did not respond within {} ms", .0.as_millis())]
+    Timeout(Duration),
+}
+
 impl EngineProxy {
     /// Creates a proxy for the engine at `socket`. Open streams end when `stop` is cancelled.
     pub fn new(socket: PathBuf, stop: CancellationToken) -> Self {
@@ -66,25 +86,24 @@ impl EngineProxy {
         Some(response.headers().clone())
     }
 
-    /// Sends `GET path` and parses the JSON response. The error describes the failure.
-    pub async fn get_json<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, String> {
+    /// Sends `GET path` and parses the JSON response.
+    pub async fn get_json<T: serde::de::DeserializeOwned>(&self, path: &str) -> Result<T, FetchError> {
         let bytes = self.fetch_body(empty_request(Method::GET, path), REQUEST_TIMEOUT).await?;
-        serde_json::from_slice(&bytes).map_err(|error| error.to_string())
+        Ok(serde_json::from_slice(&bytes)?)
     }
 
     /// Sends a request and returns the whole body. Fails unless the status is 200 and the body ends
     /// within `limit`.
-    pub async fn fetch_body(&self, request: Request, limit: Duration) -> Result<Bytes, String> {
+    pub async fn fetch_body(&self, request: Request, limit: Duration) -> Result<Bytes, FetchError> {
         let sending = async {
-            let response = self.send(request).await.map_err(|failure| failure.body.message)?;
+            let response = self.send(request).await.map_err(FetchError::Send)?;
             if response.status() != StatusCode::OK {
-                return Err(format!("the engine returned {}", response.status()));
+                return Err(FetchError::Status(response.status()));
             }
             let body = Body::new(response.into_body());
-            axum::body::to_bytes(body, MAX_API_BODY_BYTES).await.map_err(|error| error.to_string())
+            Ok(axum::body::to_bytes(body, MAX_API_BODY_BYTES).await?)
         };
-        let timed_out = |_| Err(format!("the engine did not respond within {} ms", limit.as_millis()));
-        tokio::time::timeout(limit, sending).await.unwrap_or_else(timed_out)
+        tokio::time::timeout(limit, sending).await.unwrap_or(Err(FetchError::Timeout(limit)))
     }
 
     /// Forwards a request and streams the response back. After a protocol upgrade, relays data in

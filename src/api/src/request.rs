@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use peer_model::limits::MAX_API_BODY_BYTES;
 use peer_model::record::Hlc;
+use percent_encoding::percent_decode_str;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -64,37 +65,11 @@ impl ParsedRequest {
 pub fn segments(uri: &Uri) -> Vec<String> {
     let mut segments = uri.path().split('/').filter(|segment| !segment.is_empty()).peekable();
     segments.next_if(|first| version(first).is_some());
-    segments.map(percent_decoded).collect()
+    segments.map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned()).collect()
 }
 
 fn version(segment: &str) -> Option<ApiVersion> {
     segment.strip_prefix('v').and_then(ApiVersion::parse)
-}
-
-fn percent_decoded(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((first, tail)) = rest.split_first() {
-        let escaped = match tail {
-            [high, low, ..] if *first == b'%' => hex(*high).zip(hex(*low)),
-            _ => None,
-        };
-        match escaped {
-            Some((high, low)) => {
-                bytes.push(high << 4 | low);
-                rest = tail.get(2..).unwrap_or_default();
-            }
-            None => {
-                bytes.push(*first);
-                rest = tail;
-            }
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
 }
 
 /// Query parameters. If a key is repeated, the last value wins.

@@ -44,13 +44,16 @@ mod tests {
         let id_for = |text: &str| {
             from_headers(&HeaderMap::from_iter([("x-request-id".parse().unwrap(), text.parse().unwrap())]))
         };
-        for good in ["deploy-17", "0af7651916cd43dd8448eb211c80319c", "a.b_c:d"] {
-            assert_eq!(id_for(good), good);
+        for valid in ["deploy-17", "0af7651916cd43dd8448eb211c80319c", "a.b_c:d"] {
+            assert_eq!(id_for(valid), valid);
         }
-        for bad in ["", "two words", "x\"y", &"long".repeat(20)] {
-            let generated = id_for(bad);
-            assert!(generated.len() == 16 && generated.bytes().all(|b| b.is_ascii_hexdigit()), "{bad}: {generated}");
-            assert_ne!(generated, id_for(bad), "each generated id is different");
+        for invalid in ["", "two words", "x\"y", &"long".repeat(20)] {
+            let generated = id_for(invalid);
+            assert!(
+                generated.len() == 16 && generated.bytes().all(|b| b.is_ascii_hexdigit()),
+                "{invalid}: {generated}"
+            );
+            assert_ne!(generated, id_for(invalid), "each generated id is different");
         }
     }
 }

@@ -7,17 +7,15 @@ use super::handlers::system;
 use super::mode_switch::ModeSwitch;
 use super::request::{self, ParsedRequest};
 use super::response::{self, ApiError, ApiResult};
-use super::{API_VERSION, ApiVersion, router};
+use super::{API_VERSION, ApiVersion, router, swarm_settings};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
 use futures_util::StreamExt;
-use peer_api_types::ErrorCode;
+use peer_api_types::{self as api, EmptyResponse, ErrorCode, InitRequest, JoinRequest, LocalNodeState, SwarmInfo};
 use peer_model::ids::NodeId;
 use peer_model::node::Availability;
 use peer_transport::interface::parse_ip_and_port;
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -36,8 +34,8 @@ const MAX_REMOTES: usize = 16;
 pub struct StandbyRequest {
     /// The operation to perform.
     pub command: StandbyCommand,
-    /// Receives the node id on success, or an error message for the client.
-    pub reply: oneshot::Sender<Result<NodeId, String>>,
+    /// Receives the node id on success, or an error that is sent to the client.
+    pub reply: oneshot::Sender<anyhow::Result<NodeId>>,
 }
 
 /// An operation that a node on standby accepts.
@@ -115,12 +113,14 @@ async fn handle_agent_path(switch: &ModeSwitch, segments: &[&str], request: Requ
         }
         ("POST", ["swarm", "join"]) => {
             init_or_join(switch, parse_join(&call)?).await?;
-            response::ok(&json!({}))
+            response::ok(&EmptyResponse {})
         }
         ("POST", ["swarm", "leave" | "unlock"]) => Err(standby_error(NOT_IN_SWARM)),
         ("POST", ["peer", "stop"]) => {
-            send_command(switch, StandbyCommand::Stop).await?.map_err(ApiError::unavailable)?;
-            response::ok(&json!({}))
+            send_command(switch, StandbyCommand::Stop)
+                .await?
+                .map_err(|error| ApiError::unavailable(format!("{error:#}")))?;
+            response::ok(&EmptyResponse {})
         }
         (_, ["peer", ..]) => Err(standby_error(ON_STANDBY)),
         _ => Err(standby_error(NOT_A_MANAGER)),
@@ -132,30 +132,21 @@ fn standby_error(message: &str) -> ApiError {
 }
 
 async fn info(switch: &ModeSwitch) -> ApiResult {
-    let mut info: Map<String, Value> = match &switch.engine {
-        Some(engine) => engine.get_json("/info").await.unwrap_or_else(|reason| {
-            let mut info = system::agent_only_info(&switch.hostname, &switch.agent_version);
-            system::add_engine_warning(&mut info, &reason);
-            info
-        }),
-        None => system::agent_only_info(&switch.hostname, &switch.agent_version),
-    };
-    info.insert(
-        "Swarm".to_owned(),
-        json!({ "NodeID": "", "NodeAddr": "", "LocalNodeState": "inactive", "ControlAvailable": false, "Error": "",
-            "RemoteManagers": null }),
-    );
-    response::ok(&info)
+    let swarm = SwarmInfo { local_node_state: LocalNodeState::Inactive, ..SwarmInfo::default() };
+    system::info_response(switch.engine.as_ref(), swarm, || {
+        system::agent_only_info(&switch.hostname, &switch.agent_version)
+    })
+    .await
 }
 
 async fn init_or_join(switch: &ModeSwitch, params: BootstrapParams) -> Result<NodeId, ApiError> {
     match send_command(switch, StandbyCommand::InitOrJoin(params)).await? {
         Ok(node) => Ok(node),
-        Err(reason) => Err(ApiError::invalid(reason)),
+        Err(error) => Err(ApiError::invalid(format!("{error:#}"))),
     }
 }
 
-async fn send_command(switch: &ModeSwitch, command: StandbyCommand) -> Result<Result<NodeId, String>, ApiError> {
+async fn send_command(switch: &ModeSwitch, command: StandbyCommand) -> Result<anyhow::Result<NodeId>, ApiError> {
     let (reply, receiver) = oneshot::channel();
     if switch.requests.try_send(StandbyRequest { command, reply }).is_err() {
         return Err(ApiError::unavailable("this node is about to become part of a swarm: try again in a moment"));
@@ -168,25 +159,10 @@ async fn send_command(switch: &ModeSwitch, command: StandbyCommand) -> Result<Re
     })
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-#[derive(Default)]
-struct InitRequest {
-    listen_addr: Option<String>,
-    advertise_addr: Option<String>,
-    data_path_addr: Option<String>,
-    data_path_port: u32,
-    default_addr_pool: Option<Vec<Value>>,
-    subnet_size: u32,
-    force_new_cluster: bool,
-    auto_lock_managers: bool,
-    availability: Option<String>,
-    spec: Option<Value>,
-}
-
 fn parse_init(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     let body: InitRequest = request::json(&call.body)?;
-    let reject = |field: &str, reason: &str| Err(ApiError::unsupported(format!("{field}: {reason}")));
+    let reject = |field: &str, reason: &str| Err(ApiError::unsupported_field(field, reason));
+    let spec = body.spec.unwrap_or_default();
     if body.force_new_cluster {
         return reject(
             "ForceNewCluster",
@@ -194,7 +170,7 @@ fn parse_init(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
         );
     }
     if body.auto_lock_managers
-        || body.spec.as_ref().is_some_and(|spec| spec["EncryptionConfig"]["AutoLockManagers"] == true)
+        || spec.encryption_config.as_ref().is_some_and(|config| config.auto_lock_managers == Some(true))
     {
         return reject("AutoLockManagers", "a peer cluster has no lock");
     }
@@ -203,52 +179,26 @@ fn parse_init(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
         return reject("DefaultAddrPool", "networks get their addresses from each node's own engine");
     }
     check_data_path(body.data_path_addr.as_deref(), body.data_path_port)?;
-    if body.spec.as_ref().and_then(|spec| spec.pointer(TASK_HISTORY)).is_some_and(|limit| !limit.is_null()) {
-        return reject("--task-history-limit", "set it with `docker swarm update` after the cluster is created");
+    if swarm_settings::task_history_limit(&spec).is_some_and(|limit| !limit.is_null()) {
+        return Err(ApiError::unsupported(
+            "--task-history-limit: set it with `docker swarm update` after the cluster is created",
+        ));
     }
-    if let Some(flag) = body.spec.as_ref().and_then(first_unsupported_setting) {
-        return reject(flag, "not supported in a peer cluster; certificates renew automatically");
+    if let Some(flag) = swarm_settings::first_set(&spec) {
+        return Err(ApiError::unsupported(format!(
+            "{flag}: not supported in a peer cluster; certificates renew automatically"
+        )));
     }
-    parse_params(body.listen_addr.as_deref(), body.advertise_addr.as_deref(), body.availability.as_deref())
-}
-
-/// Unsupported `SwarmSpec` settings, as pairs of JSON pointer and docker CLI flag.
-pub(super) const UNSUPPORTED_SETTINGS: [(&str, &str); 5] = [
-    ("/Raft/SnapshotInterval", "--snapshot-interval"),
-    ("/Raft/KeepOldSnapshots", "--max-snapshots"),
-    ("/Dispatcher/HeartbeatPeriod", "--dispatcher-heartbeat"),
-    ("/CAConfig/NodeCertExpiry", "--cert-expiry"),
-    ("/CAConfig/ExternalCAs", "--external-ca"),
-];
-pub(super) const TASK_HISTORY: &str = "/Orchestration/TaskHistoryRetentionLimit";
-
-/// Returns the flag of the first unsupported setting that has a value in `spec`.
-fn first_unsupported_setting(spec: &Value) -> Option<&'static str> {
-    let is_set = |pointer: &str| match spec.pointer(pointer) {
-        None | Some(Value::Null) => false,
-        Some(Value::Number(number)) => number.as_f64() != Some(0.0),
-        Some(Value::Array(list)) => !list.is_empty(),
-        Some(Value::String(text)) => !text.is_empty(),
-        Some(_) => true,
-    };
-    UNSUPPORTED_SETTINGS.into_iter().find(|(pointer, _)| is_set(pointer)).map(|(_, flag)| flag)
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-#[derive(Default)]
-struct JoinRequest {
-    listen_addr: Option<String>,
-    advertise_addr: Option<String>,
-    data_path_addr: Option<String>,
-    remote_addrs: Option<Vec<String>>,
-    join_token: Option<String>,
-    availability: Option<String>,
+    parse_params(
+        body.listen_addr.as_deref(),
+        body.advertise_addr.as_deref(),
+        body.availability.as_ref().map(api::Availability::as_str),
+    )
 }
 
 fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
     let body: JoinRequest = request::json(&call.body)?;
-    let remotes = body.remote_addrs.unwrap_or_default();
+    let remotes = body.remote_addrs;
     let token = body.join_token.unwrap_or_default();
     if remotes.is_empty() || remotes.iter().any(|addr| addr.trim().is_empty()) {
         return Err(ApiError::invalid_field(
@@ -273,8 +223,11 @@ fn parse_join(call: &ParsedRequest) -> Result<BootstrapParams, ApiError> {
         return Err(ApiError::invalid("invalid join token: it is empty"));
     }
     check_data_path(body.data_path_addr.as_deref(), 0)?;
-    let params =
-        parse_params(body.listen_addr.as_deref(), body.advertise_addr.as_deref(), body.availability.as_deref())?;
+    let params = parse_params(
+        body.listen_addr.as_deref(),
+        body.advertise_addr.as_deref(),
+        body.availability.as_ref().map(api::Availability::as_str),
+    )?;
     Ok(BootstrapParams { join: Some((remotes, token.trim().to_owned())), ..params })
 }
 
@@ -376,13 +329,5 @@ mod tests {
         let params = parse_params(Some("lo:7400"), Some("lo"), None).unwrap();
         assert_eq!(params.listen, Some("127.0.0.1:7400".parse().unwrap()));
         assert_eq!(params.advertise, Some(("127.0.0.1".parse().unwrap(), None)));
-    }
-
-    #[test]
-    fn unsupported_setting_is_reported_by_flag() {
-        let recorded = json!({ "Labels": null, "Orchestration": {}, "Raft": { "ElectionTick": 0, "HeartbeatTick": 0 },
-            "Dispatcher": {}, "CAConfig": {}, "TaskDefaults": {}, "EncryptionConfig": { "AutoLockManagers": false } });
-        assert_eq!(first_unsupported_setting(&recorded), None);
-        assert_eq!(first_unsupported_setting(&json!({ "CAConfig": { "NodeCertExpiry": 1 } })), Some("--cert-expiry"));
     }
 }

@@ -6,12 +6,12 @@ use base64::Engine;
 use base64::engine::general_purpose::{GeneralPurpose, STANDARD, URL_SAFE};
 use peer_api_types::{DistributionInspect, OciPlatform, Platform, ServiceSpec, omit_empty};
 use serde::{Deserialize, Serialize};
+use peer_model::image::{DOCKER_HUB, ImageRef};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const DOCKER_HUB: &str = "docker.io";
 /// The key for Docker Hub in Docker's `config.json`.
 const DOCKER_HUB_CONFIG_KEY: &str = "https://index.docker.io/v1/";
 /// A registry that does not respond within this time is treated as unreachable.
@@ -21,33 +21,18 @@ const AUTH_ENCODING: &GeneralPurpose = &STANDARD;
 
 /// Appends `:latest` if the image has neither a tag nor a digest.
 pub fn with_default_tag(image: &str) -> String {
-    if image.contains('@') || has_tag(image) { image.to_owned() } else { format!("{image}:latest") }
-}
-
-fn has_tag(image: &str) -> bool {
-    let name = image.rsplit('/').next().unwrap_or(image);
-    name.contains(':')
+    ImageRef::parse(image).with_default_tag().to_string()
 }
 
 /// Returns the short form that tables show. It omits the Docker Hub prefix, and the digest if there
 /// is a tag.
 pub fn familiar_name(image: &str) -> String {
-    let Some((name, digest)) = image.split_once('@') else { return strip_hub_prefix(image) };
-    if has_tag(name) { strip_hub_prefix(name) } else { format!("{}@{digest}", strip_hub_prefix(name)) }
+    ImageRef::parse(image).familiar().to_string()
 }
 
-fn strip_hub_prefix(image: &str) -> String {
-    let rest = image.strip_prefix("docker.io/").unwrap_or(image);
-    rest.strip_prefix("library/").filter(|_| rest.len() < image.len()).unwrap_or(rest).to_owned()
-}
-
-/// Returns the image's registry. The first component is a host if it is `localhost` or contains a
-/// dot or a colon. Otherwise the registry is Docker Hub.
+/// Returns the image's registry.
 pub fn registry(image: &str) -> &str {
-    match image.split_once('/') {
-        Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
-        _ => DOCKER_HUB,
-    }
+    ImageRef::parse(image).registry()
 }
 
 /// The registry returned no digest for this image. The text is the docker CLI's warning.
@@ -67,7 +52,7 @@ pub async fn pin_digest(client: &Client, spec: &mut ServiceSpec, auth: Option<&s
     let Some(distribution) = response.ok().filter(|response| !response.descriptor.digest.is_empty()) else {
         return Err(UnresolvedImage(image));
     };
-    if !image.contains('@') {
+    if ImageRef::parse(&image).digest.is_none() {
         spec.container_mut().image = Some(format!("{image}@{}", distribution.descriptor.digest));
     }
     if !distribution.platforms.is_empty() {
@@ -190,21 +175,6 @@ mod tests {
     use super::*;
     use crate::testing::{FakeAgent, typed};
     use serde_json::Value;
-
-    #[test]
-    fn image_names_are_expanded_and_shortened() {
-        assert_eq!(with_default_tag("nginx"), "nginx:latest");
-        assert_eq!(with_default_tag("localhost:5000/a"), "localhost:5000/a:latest");
-        assert_eq!(with_default_tag("a:1"), "a:1");
-        assert_eq!(with_default_tag("a@sha256:0"), "a@sha256:0");
-        assert_eq!(familiar_name("localhost:5000/a:1@sha256:0"), "localhost:5000/a:1");
-        assert_eq!(familiar_name("a@sha256:0"), "a@sha256:0");
-        assert_eq!(familiar_name("docker.io/library/nginx:1"), "nginx:1");
-        assert_eq!(
-            (registry("nginx"), registry("acme/x"), registry("localhost:5000/x")),
-            ("docker.io", "docker.io", "localhost:5000")
-        );
-    }
 
     #[test]
     fn credentials_are_selected_by_registry() {

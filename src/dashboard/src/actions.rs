@@ -11,7 +11,7 @@ use peer_core::io::Request;
 use peer_core::view::ServiceView;
 use peer_model::ids::{NodeId, ServiceId};
 use peer_model::node::Availability;
-use peer_model::spec::with_required_defaults;
+use peer_model::spec::{self, Mode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -63,17 +63,15 @@ pub async fn perform(
     let Json(action) = body.map_err(|error| ApiError::invalid(error.body_text()))?;
     let request = match action {
         Action::Scale { service, replicas } => {
-            let reason = "only a replicated service can be scaled";
-            update_request(&find(&dashboard, service).await?, "/Mode/Replicated/Replicas", json!(replicas), reason)?
+            let view = find(&dashboard, service).await?;
+            if !matches!(view.spec.mode, Mode::Replicated(_)) {
+                return Err(ApiError::invalid("only a replicated service can be scaled"));
+            }
+            update_request(&view, spec::with_replicas(&view.spec_json, replicas.into()))
         }
         Action::UpdateImage { service, image } => {
-            let reason = "this service has no image";
-            update_request(
-                &find(&dashboard, service).await?,
-                "/TaskTemplate/ContainerSpec/Image",
-                json!(image),
-                reason,
-            )?
+            let view = find(&dashboard, service).await?;
+            update_request(&view, spec::with_image(&view.spec_json, &image))
         }
         Action::Rollback { service } => {
             let view = find(&dashboard, service).await?;
@@ -102,14 +100,8 @@ async fn find(dashboard: &DashboardState, id: ServiceId) -> Result<ServiceView, 
     view.ok_or_else(|| ApiError::not_found(format!("service {id} not found")))
 }
 
-/// Builds an update that replaces the spec's value at `pointer`. Fails with `reason` if the spec
-/// has no such value.
-fn update_request(view: &ServiceView, pointer: &str, value: Value, reason: &str) -> Result<Request, ApiError> {
-    let spec = with_required_defaults(&view.spec_json);
-    let mut spec: Value = serde_json::from_str(&spec).map_err(|error| ApiError::invalid(error.to_string()))?;
-    *spec.pointer_mut(pointer).ok_or_else(|| ApiError::invalid(reason))? = value;
-    let (id, version) = (view.service.id, Some(view.index));
-    Ok(Request::UpdateService { id, version, spec_json: spec.to_string(), auth: None })
+fn update_request(view: &ServiceView, spec_json: String) -> Request {
+    Request::UpdateService { id: view.service.id, version: Some(view.index), spec_json, auth: None }
 }
 
 /// Handles `GET /history/SERVICE`: returns the revisions, oldest first. Requires the token, because

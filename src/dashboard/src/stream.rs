@@ -186,7 +186,7 @@ impl Broadcaster {
 
 /// Encodes a batch as a JSON array of Docker messages.
 fn events_message(batch: &EventBatch) -> Event {
-    event("events", &serde_json::Value::from(batch.messages(|_| true)).to_string())
+    event("events", &serde_json::json!(batch.messages(|_| true)).to_string())
 }
 
 fn event(name: &str, data: &str) -> Event {

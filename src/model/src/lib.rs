@@ -1,11 +1,20 @@
 //! Data types shared by all other parts: services, tasks, nodes, rollouts, engine operations, and
 //! the keys and values of the replicated records.
 //!
-//! This module contains only data and its validation. It has no scheduling or replication logic.
+//! This crate contains only data and its validation. It has no scheduling or replication logic.
+//!
+//! - What an operator declares: [`spec`], [`service`], [`object`], [`image`] and
+//!   [`generic_resources`].
+//! - What the cluster decides and observes: [`task`], [`rollout`], [`node`] and [`voter_set`].
+//! - How it is stored and sent: [`record`] and [`wire`].
+//! - The interface to the container engine: [`engine`].
+//! - Basic types: [`ids`], [`time`] and [`limits`].
+//! - Support for the simulator: [`invariants`] and [`injected_bugs`].
 
 pub mod engine;
 pub mod generic_resources;
 pub mod ids;
+pub mod image;
 pub mod injected_bugs;
 pub mod invariants;
 pub mod limits;

@@ -2,6 +2,7 @@
 
 use crate::ids::NodeId;
 use crate::time::WallTime;
+use peer_api_types as api;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -85,13 +86,18 @@ pub enum Availability {
 }
 
 impl Availability {
+    /// Returns the same value in the API's type.
+    pub fn to_api(self) -> &'static api::Availability {
+        match self {
+            Self::Active => &api::Availability::Active,
+            Self::Pause => &api::Availability::Pause,
+            Self::Drain => &api::Availability::Drain,
+        }
+    }
+
     /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Availability::Active => "active",
-            Availability::Pause => "pause",
-            Availability::Drain => "drain",
-        }
+        self.to_api().as_str()
     }
 }
 

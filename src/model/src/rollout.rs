@@ -5,6 +5,7 @@
 use crate::ids::{ServiceId, TaskId};
 use crate::record::RevisionId;
 use crate::time::WallTime;
+use peer_api_types::UpdateState;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -53,16 +54,21 @@ pub enum RolloutState {
 }
 
 impl RolloutState {
-    /// Returns the name that Docker uses in `UpdateStatus.State`.
-    pub fn as_str(self) -> &'static str {
+    /// Returns the same value in the API's type.
+    pub fn to_api(self) -> &'static UpdateState {
         match self {
-            RolloutState::Updating => "updating",
-            RolloutState::Paused => "paused",
-            RolloutState::Completed => "completed",
-            RolloutState::RollbackStarted => "rollback_started",
-            RolloutState::RollbackPaused => "rollback_paused",
-            RolloutState::RollbackCompleted => "rollback_completed",
+            Self::Updating => &UpdateState::Updating,
+            Self::Paused => &UpdateState::Paused,
+            Self::Completed => &UpdateState::Completed,
+            Self::RollbackStarted => &UpdateState::RollbackStarted,
+            Self::RollbackPaused => &UpdateState::RollbackPaused,
+            Self::RollbackCompleted => &UpdateState::RollbackCompleted,
         }
+    }
+
+    /// Returns the name that Docker's API uses.
+    pub fn as_str(self) -> &'static str {
+        self.to_api().as_str()
     }
 
     /// Returns true for the three rollback states.

@@ -10,6 +10,7 @@ use crate::ids::{NodeId, ServiceId, TaskId};
 use crate::record::RevisionId;
 use crate::spec::Protocol;
 use crate::time::WallTime;
+use peer_api_types::TaskState;
 use serde::{Deserialize, Serialize};
 
 /// The position in a service that a task fills.
@@ -90,34 +91,45 @@ pub enum TaskPhase {
 }
 
 impl TaskPhase {
+    /// Returns the same value in the API's type.
+    pub fn to_api(self) -> &'static TaskState {
+        match self {
+            Self::Pending => &TaskState::Pending,
+            Self::Assigned => &TaskState::Assigned,
+            Self::Accepted => &TaskState::Accepted,
+            Self::Preparing => &TaskState::Preparing,
+            Self::Ready => &TaskState::Ready,
+            Self::Starting => &TaskState::Starting,
+            Self::Running => &TaskState::Running,
+            Self::Complete => &TaskState::Complete,
+            Self::Shutdown => &TaskState::Shutdown,
+            Self::Failed => &TaskState::Failed,
+            Self::Rejected => &TaskState::Rejected,
+        }
+    }
+
     /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
-        match self {
-            TaskPhase::Pending => "pending",
-            TaskPhase::Assigned => "assigned",
-            TaskPhase::Accepted => "accepted",
-            TaskPhase::Preparing => "preparing",
-            TaskPhase::Ready => "ready",
-            TaskPhase::Starting => "starting",
-            TaskPhase::Running => "running",
-            TaskPhase::Complete => "complete",
-            TaskPhase::Shutdown => "shutdown",
-            TaskPhase::Failed => "failed",
-            TaskPhase::Rejected => "rejected",
-        }
+        self.to_api().as_str()
     }
 }
 
 impl DesiredState {
-    /// Returns the name that Docker's API uses.
-    pub fn as_str(self) -> &'static str {
+    /// Returns the same value in the API's type.
+    pub fn to_api(self) -> &'static TaskState {
         match self {
-            DesiredState::Ready => "ready",
-            DesiredState::Running => "running",
-            DesiredState::Shutdown => "shutdown",
-            DesiredState::Remove => "remove",
+            Self::Ready => &TaskState::Ready,
+            Self::Running => &TaskState::Running,
+            Self::Shutdown => &TaskState::Shutdown,
+            Self::Remove => &TaskState::Remove,
         }
     }
+
+    /// Returns the name that Docker's API uses.
+    pub fn as_str(self) -> &'static str {
+        self.to_api().as_str()
+    }
+
     /// Returns true if the task should run now or soon (`Ready` or `Running`).
     pub fn is_live(self) -> bool {
         self <= DesiredState::Running

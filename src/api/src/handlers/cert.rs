@@ -8,12 +8,11 @@ use crate::Api;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use axum::http::StatusCode;
-use peer_api_types::{IssueCertResponse, UpdateResponse, Warning, Warnings};
+use peer_api_types::{ClientCert, IssueCertRequest, IssueCertResponse, UpdateResponse, Warning, Warnings};
 use peer_core::io::{Request as CoreRequest, RequestError, WriteReceipt};
 use peer_core::view::ObjectView;
 use peer_identity::ClientName;
 use peer_model::object::ObjectKind;
-use serde::Deserialize;
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -22,23 +21,15 @@ const ISSUED: &str = "issued";
 /// Attempts per write. A write fails if another node changes the same client concurrently.
 const ATTEMPTS: usize = 4;
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct IssueRequest {
-    name: String,
-}
-
 /// Lists the known clients, sorted by name.
 pub async fn list(api: &Api) -> ApiResult {
     let mut clients = api.backend.objects(ObjectKind::Client).await?;
     clients.sort_by(|a, b| a.object.name.cmp(&b.object.name));
-    let render = |view: &ObjectView| {
-        json!({
-            "Name": view.object.name,
-            "Revoked": issued(view).is_none_or(|issued| issued < generation(view)),
-            "CreatedAt": view.object.created.rfc3339(),
-            "UpdatedAt": view.object.updated.rfc3339(),
-        })
+    let render = |view: &ObjectView| ClientCert {
+        name: view.object.name.clone(),
+        revoked: issued(view).is_none_or(|issued| issued < generation(view)),
+        created_at: view.object.created.rfc3339(),
+        updated_at: view.object.updated.rfc3339(),
     };
     response::ok(&clients.iter().map(render).collect::<Vec<_>>())
 }
@@ -46,14 +37,15 @@ pub async fn list(api: &Api) -> ApiResult {
 /// Issues a certificate. The name is recorded so that a later revocation can detect a misspelt
 /// name.
 pub async fn issue(api: &Api, call: &ParsedRequest) -> ApiResult {
-    let name = validate_name(&request::json::<IssueRequest>(&call.body)?.name)?;
+    let name = validate_name(&request::json::<IssueCertRequest>(&call.body)?.name)?;
     let (generation, warnings) = update_client(api, &name, |existing| {
         let generation = existing.map_or(0, generation);
         let already_recorded = existing.is_some_and(|view| issued(view) == Some(generation));
         Ok(ClientUpdate { generation, issued: Some(generation), needs_write: !already_recorded })
     })
     .await?;
-    let (cert, key) = (api.deps.client_cert)(&name, generation).map_err(ApiError::unavailable)?;
+    let (cert, key) =
+        (api.deps.client_cert)(&name, generation).map_err(|error| ApiError::unavailable(error.to_string()))?;
     tracing::info!(client = name, "issued an API client certificate");
     response::ok(&IssueCertResponse {
         ca: api.deps.ca.to_string(),

@@ -4,18 +4,20 @@
 //! automatically. A request whose filters match only engine events is forwarded unmodified.
 
 use super::logs::parse_timestamp;
+use crate::Api;
 use crate::events::{EventBatch, EventListener, RecordedEvent};
 use crate::filters::Filters;
 use crate::request::Query;
 use crate::response::{ApiError, ApiResult};
-use crate::{Api, escaped};
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::extract::Request;
 use axum::http::header::{CONTENT_TYPE, HOST};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use futures_util::StreamExt;
+use peer_api_types::{Event, percent_encode};
 use peer_core::cluster_events::ClusterEventKind;
+use serde_json::json;
 use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,7 +142,10 @@ async fn load_history<'a>(
             break;
         }
         past.extend(
-            batch.messages(|event| params.matches(event)).iter().map(|message| with_timestamp(message.to_string())),
+            batch
+                .messages(|event| params.matches(event))
+                .iter()
+                .map(|message| (message.time_nano, json!(message).to_string())),
         );
     }
     past.sort_by_key(|(at, _)| *at);
@@ -155,7 +160,7 @@ fn engine_request(path: &str, params: &EventParams, since: u64, until: Option<u6
     let time = |nano: u64| format!("{}.{:09}", nano / 1_000_000_000, nano % 1_000_000_000);
     let until = until.map(|until| params.until.map_or(until, |last| last.min(until)));
     let mut uri = format!("{path}?since={}", time(since));
-    for (key, value) in [("until", until.map(time)), ("filters", Some(escaped(&params.filters_text)))] {
+    for (key, value) in [("until", until.map(time)), ("filters", Some(percent_encode(&params.filters_text)))] {
         if let Some(value) = value.filter(|value| !value.is_empty()) {
             // Writing to a string can't fail.
             let _ = write!(uri, "&{key}={value}");
@@ -176,8 +181,7 @@ async fn fetch_engine_history(
 }
 
 fn with_timestamp(line: String) -> (u64, String) {
-    let event: serde_json::Value = serde_json::from_str(&line).unwrap_or_default();
-    (event.get("timeNano").and_then(serde_json::Value::as_u64).unwrap_or_default(), line)
+    (serde_json::from_str(&line).map_or(0, |event: Event| event.time_nano), line)
 }
 
 /// The parameters of an `/events` request.
@@ -379,7 +383,7 @@ impl EventForwarder {
         let mut text = String::new();
         for message in batch.messages(|event| self.params.matches(event)) {
             // Writing to a string can't fail.
-            let _ = writeln!(text, "{message}");
+            let _ = writeln!(text, "{}", json!(message));
         }
         text.is_empty() || self.send(Bytes::from(text)).await
     }
@@ -422,7 +426,7 @@ mod tests {
     use peer_model::time::WallTime;
 
     fn params_with(filters: &str) -> EventParams {
-        let uri = format!("/events?filters={}", escaped(filters));
+        let uri = format!("/events?filters={}", percent_encode(filters));
         EventParams::parse(&Query::from_uri(&uri.parse().unwrap()).unwrap()).unwrap()
     }
 

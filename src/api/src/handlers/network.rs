@@ -16,13 +16,17 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::Response;
-use peer_api_types::{ErrorBody, ErrorCode, NetworkCreateResponse, ResourceKind, Warning, WarningCode};
+use peer_api_types::{
+    ErrorBody, ErrorCode, Ipam, Network, NetworkCreateRequest, NetworkCreateResponse, ResourceKind, Scope, Warning,
+    WarningCode,
+};
 use peer_core::io::{Request as CoreRequest, RequestError};
 use peer_core::view::{NodeView, ObjectView};
 use peer_engine::docker::networks::{MTU, NetworkGuard};
 use peer_model::engine::LABEL_NETWORK;
 use peer_model::object::{ObjectKind, PlannedNetwork};
 use peer_model::spec::{HOST_NETWORK, LOCAL_NETWORKS_WARNING, is_in_network};
+use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -135,8 +139,16 @@ async fn find(api: &Api, reference: &str) -> Result<Option<ObjectView>, ApiError
 /// an id prefix.
 async fn engine_has_network(api: &Api, reference: &str) -> bool {
     let Some(engine) = &api.engine else { return false };
-    let engine_network = engine.get_json::<Value>(&format!("/networks/{reference}")).await;
-    engine_network.is_ok_and(|network| network.get("Name").and_then(Value::as_str) == Some(reference))
+    let engine_network = engine.get_json::<Network>(&format!("/networks/{reference}")).await;
+    engine_network.is_ok_and(|network| network.name == reference)
+}
+
+/// An entry of the network list. The engine's entries are relayed verbatim.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum ListedNetwork {
+    Cluster(Box<Network>),
+    Engine(RawObject),
 }
 
 async fn list(api: &Api, request: Request) -> ApiResult {
@@ -146,7 +158,7 @@ async fn list(api: &Api, request: Request) -> ApiResult {
     let ids: BTreeSet<String> = cluster_networks.iter().map(|view| view.object.id.to_string()).collect();
     let mut listed = Vec::new();
     for view in cluster_networks.iter().filter(|view| matches(&filters, view)) {
-        listed.push(network(view));
+        listed.push(ListedNetwork::Cluster(Box::new(network(view))));
     }
     if let Some(engine) = &api.engine {
         let path = request.uri().path_and_query().map_or("/networks", |path| path.as_str()).to_owned();
@@ -158,7 +170,9 @@ async fn list(api: &Api, request: Request) -> ApiResult {
             let id: Option<String> = labels.get(LABEL_NETWORK).and_then(|text| serde_json::from_str(text).ok());
             id.is_some_and(|id| ids.contains(&id))
         };
-        listed.extend(engine_networks.into_iter().filter(|network| !is_cluster_bridge(network)));
+        listed.extend(
+            engine_networks.into_iter().filter(|network| !is_cluster_bridge(network)).map(ListedNetwork::Engine),
+        );
     }
     response::ok(&listed)
 }
@@ -277,8 +291,8 @@ async fn ensure_bridges(api: &Api, names: BTreeSet<&str>) -> Result<Option<Netwo
     let Some(bridges) = api.deps.bridges.as_ref().filter(|_| !names.is_empty()) else { return Ok(None) };
     let mut planned = Vec::new();
     for ObjectView { object, .. } in networks(api).await?.into_iter().filter(|v| names.contains(&*v.object.name)) {
-        let spec: Value = serde_json::from_str(&object.spec_json).unwrap_or_default();
-        if spec.get("Attachable") != Some(&Value::Bool(true)) {
+        let spec: NetworkCreateRequest = serde_json::from_str(&object.spec_json).unwrap_or_default();
+        if spec.attachable != Some(true) {
             let reason = format!("network {} not manually attachable: create it with --attachable", object.name);
             return Err(ApiError::new(StatusCode::FORBIDDEN, reason));
         }
@@ -296,16 +310,21 @@ async fn ensure_bridges(api: &Api, names: BTreeSet<&str>) -> Result<Option<Netwo
 
 /// Rejects settings that would otherwise fail only when a task uses the network. Returns warnings
 /// for ignored options.
-fn validate_spec(spec: &Value, nodes: &[NodeView]) -> Result<Vec<Warning>, ApiError> {
-    let driver = spec.pointer("/IPAM/Driver").and_then(Value::as_str).unwrap_or_default();
+fn validate_spec(spec: &NetworkCreateRequest, nodes: &[NodeView]) -> Result<Vec<Warning>, ApiError> {
+    let default_ipam = Ipam::default();
+    let ipam = spec.ipam.as_ref().unwrap_or(&default_ipam);
+    let driver = ipam.driver.as_deref().unwrap_or_default();
     if !["", "default"].contains(&driver) {
         return Err(ApiError::unsupported_field(
             "IPAM.Driver",
             format!("{driver:?}: only the default driver is supported"),
         ));
     }
-    let subnets = spec.pointer("/IPAM/Config").and_then(Value::as_array).into_iter().flatten();
-    for subnet in subnets.filter_map(|config| config.get("Subnet")?.as_str()).filter(|subnet| !subnet.is_empty()) {
+    if ipam.extra.get("Config").is_some_and(|config| !config.is_null()) {
+        return Err(ApiError::invalid_field("IPAM.Config", "expected a list of objects"));
+    }
+    let subnets = ipam.config.iter().flatten().filter_map(|config| config.subnet.as_deref());
+    for subnet in subnets.filter(|subnet| !subnet.is_empty()) {
         if subnet.split_once('/').is_none_or(|(base, _)| !base.parse().is_ok_and(|base| is_in_network(base, subnet))) {
             return Err(ApiError::invalid(format!(
                 "invalid subnet {subnet}: expected ADDRESS/BITS, such as 10.9.0.0/24"
@@ -317,7 +336,7 @@ fn validate_spec(spec: &Value, nodes: &[NodeView]) -> Result<Vec<Warning>, ApiEr
             return Err(ApiError::invalid(format!("subnet {subnet} contains the node address {node}: {reason}")));
         }
     }
-    let options = spec.get("Options").and_then(Value::as_object).into_iter().flat_map(|options| options.keys());
+    let options = spec.options.iter().flat_map(|options| options.keys());
     Ok(options
         .filter(|key| *key != MTU)
         .map(|key| Warning::new(WarningCode::NoEffect, format!("option {key} has no effect")))
@@ -328,36 +347,31 @@ async fn create(api: &Api, segments: &[&str], request: Request) -> ApiResult {
     let (parts, body) = request.into_parts();
     // The API version is not checked here. The engine checks it for forwarded requests.
     let call = ParsedRequest::read(Request::from_parts(parts.clone(), body)).await?;
-    let spec: Value = request::json(&call.body)?;
-    let string_field = |key: &str| spec.get(key).and_then(Value::as_str).unwrap_or_default();
-    if string_field("Driver") != "overlay" && string_field("Scope") != "swarm" {
-        if networks(api).await?.iter().any(|view| view.object.name == string_field("Name")) {
-            let reason = format!("network with name {} already exists: it is a cluster network", string_field("Name"));
-            let body = ErrorBody::new(ErrorCode::AlreadyExists, reason)
-                .with_resource(ResourceKind::Network, string_field("Name"));
+    let spec: NetworkCreateRequest = request::json(&call.body)?;
+    let (name, driver) = (spec.name.as_deref().unwrap_or_default(), spec.driver.as_deref().unwrap_or_default());
+    if driver != "overlay" && spec.scope != Some(Scope::Swarm) {
+        if networks(api).await?.iter().any(|view| view.object.name == name) {
+            let reason = format!("network with name {name} already exists: it is a cluster network");
+            let body = ErrorBody::new(ErrorCode::AlreadyExists, reason).with_resource(ResourceKind::Network, name);
             return Err(ApiError::with_body(StatusCode::CONFLICT, body));
         }
         return forward(api, segments, Request::from_parts(parts, Body::from(call.body))).await;
     }
-    if string_field("Driver") != "overlay" {
+    if driver != "overlay" {
         return Err(ApiError::unsupported_field(
             "Driver",
-            format!("{:?} is not supported for cluster networks: use overlay", string_field("Driver")),
+            format!("{driver:?} is not supported for cluster networks: use overlay"),
         ));
     }
-    let bool_field = |key: &str| spec.get(key).and_then(Value::as_bool).unwrap_or(false);
-    if bool_field("Ingress") {
+    if spec.ingress == Some(true) {
         return Err(ApiError::unsupported_field(
             "Ingress",
             "a peer cluster has no ingress network; published ports need none",
         ));
     }
-    if bool_field("ConfigOnly")
-        || spec.pointer("/ConfigFrom/Network").and_then(Value::as_str).is_some_and(|n| !n.is_empty())
-    {
+    if spec.config_only == Some(true) || spec.config_from.as_ref().is_some_and(|from| !from.network.is_empty()) {
         return Err(ApiError::unsupported_field("ConfigOnly", "not supported for networks of the cluster"));
     }
-    let name = string_field("Name");
     if PREDEFINED.contains(&name) {
         let reason = format!("operation is not permitted on predefined {name} network");
         return Err(ApiError::new(StatusCode::FORBIDDEN, reason));

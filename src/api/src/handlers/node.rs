@@ -5,9 +5,9 @@ use crate::filters::Filters;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup, render};
+use peer_api_types::{NodeRole, NodeSpec};
 use peer_core::io::Request as CoreRequest;
 use peer_model::node::Availability;
-use serde::Deserialize;
 use std::collections::BTreeMap;
 
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
@@ -37,23 +37,10 @@ pub async fn inspect(api: &Api, node: &str) -> ApiResult {
     response::ok(&render::node::node(lookup::node(&snapshot, node)?, &api.deps.ca))
 }
 
-/// Docker's `NodeSpec`: the body of a node update.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct NodeUpdateBody {
-    #[serde(default)]
-    name: String,
-    labels: Option<BTreeMap<String, String>>,
-    #[serde(default)]
-    role: String,
-    #[serde(default)]
-    availability: String,
-}
-
 /// Handles `POST /nodes/ID/update`. Only availability and labels can change.
 pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
     let query = &call.query;
-    let spec: NodeUpdateBody = request::json(&call.body)?;
+    let spec: NodeSpec = request::json(&call.body)?;
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
     let node = lookup::node(&snapshot, node)?;
     let hostname = node.description.as_ref().map_or("", |description| &description.hostname);
@@ -63,25 +50,25 @@ pub async fn update(api: &Api, node: &str, call: &ParsedRequest) -> ApiResult {
             format!("a node's name is its host name ({hostname}), which can't be changed here"),
         ));
     }
-    match spec.role.to_ascii_lowercase().as_str() {
-        "manager" => {}
-        "worker" => {
+    match NodeRole::from(spec.role.as_str().to_ascii_lowercase().as_str()) {
+        NodeRole::Manager => {}
+        NodeRole::Worker => {
             return Err(ApiError::invalid_field(
                 "Role",
                 "there is nothing to demote: every node can lead, and the voters are chosen among the live nodes; \
                  to keep tasks off a node use --availability drain",
             ));
         }
-        _ => return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role))),
+        NodeRole::Other(_) => return Err(ApiError::invalid(format!("invalid Role: {:?}", spec.role.as_str()))),
     }
-    let availability: Availability = spec.availability.parse().map_err(ApiError::invalid)?;
+    let availability: Availability = spec.availability.as_str().parse().map_err(ApiError::invalid)?;
     let accepted = api
         .backend
         .request(CoreRequest::UpdateNode {
             id: node.id,
             version: Some(query.version("node", node.index)?),
             availability: Some(availability),
-            labels: Some(spec.labels.unwrap_or_default()),
+            labels: Some(spec.labels),
         })
         .await?;
     response::updated(accepted)

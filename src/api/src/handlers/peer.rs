@@ -5,12 +5,11 @@ use crate::render::spec::spec;
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup, render};
+use peer_api_types::{DashboardResponse, Revision, RotateTokenResponse, TokenResponse, Warnings};
 use peer_core::cluster_events::change_id;
 use peer_core::io::{Request as CoreRequest, WriteReceipt};
 use peer_core::view::RevisionView;
 use peer_model::record::RevisionId;
-use serde::Serialize;
-use serde_json::json;
 
 /// Handles `GET /peer/status`.
 pub async fn status(api: &Api) -> ApiResult {
@@ -21,7 +20,7 @@ pub async fn status(api: &Api) -> ApiResult {
 /// Handles `GET /peer/token`: returns the join token.
 pub async fn token(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
-    response::ok(&json!({ "Token": (api.deps.token)(&snapshot.cluster.join_secret) }))
+    response::ok(&TokenResponse { token: (api.deps.token)(&snapshot.cluster.join_secret) })
 }
 
 /// Handles `POST /peer/token/rotate`: returns the new join token.
@@ -29,10 +28,7 @@ pub async fn rotate_token(api: &Api) -> ApiResult {
     let accepted = rotate(api).await?;
     let snapshot = api.backend.snapshot(SnapshotScope::CLUSTER).await?;
     let token = (api.deps.token)(&snapshot.cluster.join_secret);
-    response::ok(&peer_api_types::RotateTokenResponse {
-        token,
-        warnings: peer_api_types::Warnings::never_null(accepted.warnings),
-    })
+    response::ok(&RotateTokenResponse { token, warnings: Warnings::never_null(accepted.warnings) })
 }
 
 /// Replaces the cluster's join secret, which invalidates the old join token.
@@ -45,27 +41,6 @@ pub async fn rotate(api: &Api) -> Result<WriteReceipt, ApiError> {
 pub async fn mesh(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::ALL).await?;
     response::ok(&render::mesh::mesh(&api.deps.mesh.view(), &snapshot))
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Revision {
-    number: u16,
-    current: bool,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    rolled_back_from: bool,
-    /// The revision is known to run, so it is a safe rollback target.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    fallback: bool,
-    /// The current revision replaced this one.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    replaced: bool,
-    /// The id of this change in logs and events.
-    change: String,
-    /// The node that accepted the change.
-    author: String,
-    created_at: String,
-    spec: render::raw_object::RawObject,
 }
 
 /// Returns the retained revisions of a service, oldest first.
@@ -128,7 +103,7 @@ fn find_revision(revisions: &[RevisionView], service: &str, reference: &str) -> 
 /// Handles `GET /peer/dashboard`: returns the dashboard link, including its token.
 pub fn dashboard(api: &Api) -> ApiResult {
     match &api.deps.dashboard_link {
-        Some(link) => response::ok(&json!({ "Link": link })),
+        Some(link) => response::ok(&DashboardResponse { link: link.clone() }),
         None => Err(ApiError::not_found(
             "this node serves no dashboard: start it with --dashboard IP:PORT, or check its log if you already did",
         )),

@@ -4,10 +4,9 @@
 use crate::backend::SnapshotScope;
 use crate::request::{self, ParsedRequest};
 use crate::response::{self, ApiError, ApiResult};
-use crate::standby::{TASK_HISTORY, UNSUPPORTED_SETTINGS};
-use crate::{Api, handlers::peer, render};
+use crate::{Api, handlers::peer, render, swarm_settings};
+use peer_api_types::{CaConfig, EmptyResponse, ErrorCode, SwarmSpec, UnlockKeyResponse};
 use peer_core::io::Request as CoreRequest;
-use serde_json::{Value, json};
 
 /// Handles `GET /swarm`.
 pub async fn inspect(api: &Api) -> ApiResult {
@@ -22,7 +21,8 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
     if query.flag("rotateWorkerToken") || query.flag("rotateManagerToken") {
         return response::updated(peer::rotate(api).await?);
     }
-    if requests_ca_rotation(call) {
+    let spec: SwarmSpec = request::json(&call.body)?;
+    if spec.ca_config.as_ref().is_some_and(requests_ca_rotation) {
         return Err(ApiError::unsupported(
             "the CA can't be rotated, and nothing was changed: all node certificates, all join tokens and the \
                  encryption key for secrets depend on it, and staged rotation is not implemented. To revoke access, use \
@@ -30,17 +30,13 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
                  or `peer cert revoke NAME` for a client. If the CA key itself has leaked, create a new cluster",
         ));
     }
-    let spec: Value = request::json(&call.body)?;
     let current = render::cluster::spec(api.backend.snapshot(SnapshotScope::CLUSTER).await?.cluster.task_history);
-    let differs =
-        |pointer: &str| spec.pointer(pointer).is_some_and(|requested| Some(requested) != current.pointer(pointer));
-    let unsupported = UNSUPPORTED_SETTINGS.into_iter().chain([("/EncryptionConfig/AutoLockManagers", "--autolock")]);
-    if let Some((_, flag)) = unsupported.into_iter().find(|(pointer, _)| differs(pointer)) {
+    if let Some(flag) = swarm_settings::first_changed(&spec, &current) {
         return Err(ApiError::unsupported(format!(
             "{flag}: not supported in a peer cluster, and nothing was changed; you can change only `--task-history-limit` and the join token (`docker swarm join-token --rotate worker`)"
         )));
     }
-    let limit = spec.pointer(TASK_HISTORY).or(current.pointer(TASK_HISTORY)).unwrap_or(&Value::Null);
+    let limit = [&spec, &current].into_iter().find_map(swarm_settings::task_history_limit).unwrap_or_default();
     let Some(limit) = limit.as_u64().and_then(|limit| usize::try_from(limit).ok()) else {
         return Err(ApiError::invalid(format!("--task-history-limit: expected a non-negative integer, got {limit}")));
     };
@@ -48,11 +44,9 @@ pub async fn update(api: &Api, call: &ParsedRequest) -> ApiResult {
 }
 
 /// Detects `docker swarm ca --rotate`, which sends a non-zero `ForceRotate` or a new certificate.
-fn requests_ca_rotation(call: &ParsedRequest) -> bool {
-    let spec: Value = serde_json::from_str(&call.body).unwrap_or_default();
-    let ca = &spec["CAConfig"];
-    ca["ForceRotate"].as_u64().is_some_and(|count| count > 0)
-        || ["SigningCACert", "SigningCAKey"].iter().any(|key| ca[*key].as_str().is_some_and(|pem| !pem.is_empty()))
+fn requests_ca_rotation(ca: &CaConfig) -> bool {
+    ca.force_rotate.is_some_and(|count| count > 0)
+        || ca.signing_ca_cert.iter().chain(&ca.signing_ca_key).any(|pem| !pem.is_empty())
 }
 
 /// Rejects `swarm init` and `swarm join` on a node that is already a member.
@@ -79,10 +73,10 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
         Ok(accepted) => response::updated(accepted),
         // The agent shut down before it replied, so the node has left.
         Err(error)
-            if error.code() == peer_api_types::ErrorCode::Unavailable
+            if error.code() == ErrorCode::Unavailable
                 && api.backend.snapshot(SnapshotScope::CLUSTER).await.is_err() =>
         {
-            response::ok(&json!({}))
+            response::ok(&EmptyResponse {})
         }
         Err(refused) => Err(refused.into()),
     }
@@ -90,7 +84,7 @@ pub async fn leave(api: &Api, call: &ParsedRequest) -> ApiResult {
 
 /// Handles `GET /swarm/unlockkey`. The key is always empty because autolock is not supported.
 pub fn unlock_key() -> ApiResult {
-    response::ok(&json!({ "UnlockKey": "" }))
+    response::ok(&UnlockKeyResponse::default())
 }
 
 /// Handles `POST /swarm/unlock`, which is not supported.

@@ -10,6 +10,7 @@ use crate::{API_VERSION, Api, ApiVersion, MIN_API_VERSION, render};
 use axum::body::Body;
 use axum::http::HeaderValue;
 use axum::response::Response;
+use peer_api_types::{ComponentVersion, PluginsInfo, ProductInfo, SwarmInfo, SystemInfo, SystemVersion};
 use serde_json::{Map, Value, json};
 
 /// Handles `/_ping`, which the docker CLI uses to negotiate the API version. `swarm` is the value
@@ -48,46 +49,63 @@ pub async fn version(engine: Option<&EngineProxy>, agent_version: &str, api: imp
         Some(engine) => merged_version(engine, agent_version, api()),
         None => agent_only_version(agent_version),
     };
-    response::ok(&version)
+    // `json!` sorts all keys, including those that only the engine knows.
+    response::ok(&json!(version))
 }
 
-fn merged_version(mut engine: Map<String, Value>, agent_version: &str, api: ApiVersion) -> Value {
-    engine.insert("ApiVersion".to_owned(), json!(api.to_string()));
-    let oldest = engine.get("MinAPIVersion").and_then(Value::as_str).and_then(ApiVersion::parse);
+fn merged_version(mut engine: SystemVersion, agent_version: &str, api: ApiVersion) -> SystemVersion {
+    let oldest = engine.min_api_version.as_deref().and_then(ApiVersion::parse);
     let oldest = oldest.map_or(MIN_API_VERSION, |engine_min| engine_min.max(MIN_API_VERSION));
-    engine.insert("MinAPIVersion".to_owned(), json!(oldest.to_string()));
-    let agent =
-        json!({ "Name": "peer", "Version": agent_version, "Details": { "ApiVersion": API_VERSION.to_string() } });
-    if let Some(Value::Array(components)) = engine.get_mut("Components") {
-        components.push(agent);
-    } else {
-        engine.insert("Components".to_owned(), json!([agent]));
-    }
-    Value::Object(engine)
+    let agent = component("peer", agent_version, &[("ApiVersion", &API_VERSION.to_string())]);
+    engine.components.get_or_insert_default().push(agent);
+    SystemVersion { api_version: Some(api.to_string()), min_api_version: Some(oldest.to_string()), ..engine }
 }
 
-fn agent_only_version(agent_version: &str) -> Value {
-    let system = rustix::system::uname();
-    let (kernel, arch) = (system.release().to_string_lossy(), go_arch());
+fn agent_only_version(agent_version: &str) -> SystemVersion {
+    let kernel = kernel_release();
     let (api, oldest) = (API_VERSION.to_string(), MIN_API_VERSION.to_string());
-    json!({
-        "Platform": { "Name": "peer" },
-        "Components": [{
-            "Name": "Engine",
-            "Version": agent_version,
-            "Details": { "ApiVersion": api, "Arch": arch, "BuildTime": "", "Experimental": "false", "GitCommit": "",
-                "GoVersion": "", "KernelVersion": kernel, "MinAPIVersion": oldest, "Os": "linux" },
-        }],
-        "Version": agent_version,
-        "ApiVersion": api,
-        "MinAPIVersion": oldest,
-        "GitCommit": "",
-        "GoVersion": "",
-        "Os": "linux",
-        "Arch": arch,
-        "KernelVersion": kernel,
-        "BuildTime": "",
-    })
+    let details = [
+        ("ApiVersion", api.as_str()),
+        ("Arch", go_arch()),
+        ("BuildTime", ""),
+        ("Experimental", "false"),
+        ("GitCommit", ""),
+        ("GoVersion", ""),
+        ("KernelVersion", &kernel),
+        ("MinAPIVersion", &oldest),
+        ("Os", "linux"),
+    ];
+    SystemVersion {
+        platform: Some(ProductInfo { name: text("peer"), ..ProductInfo::default() }),
+        components: Some(vec![component("Engine", agent_version, &details)]),
+        version: text(agent_version),
+        api_version: Some(api),
+        min_api_version: Some(oldest),
+        git_commit: text(""),
+        go_version: text(""),
+        os: text("linux"),
+        arch: text(go_arch()),
+        kernel_version: Some(kernel),
+        build_time: text(""),
+        ..SystemVersion::default()
+    }
+}
+
+fn component(name: &str, version: &str, details: &[(&str, &str)]) -> ComponentVersion {
+    ComponentVersion {
+        name: text(name),
+        version: text(version),
+        details: Some(details.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()),
+        ..ComponentVersion::default()
+    }
+}
+
+fn text(value: &str) -> Option<String> {
+    Some(value.to_owned())
+}
+
+fn kernel_release() -> String {
+    rustix::system::uname().release().to_string_lossy().into_owned()
 }
 
 /// Returns this machine's architecture under its Go name, which Docker uses in `/version`.
@@ -102,79 +120,84 @@ fn go_arch() -> &'static str {
 /// Handles `GET /info`.
 pub async fn info(api: &Api) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope::NODES).await?;
-    let mut info = match &api.engine {
+    let swarm = render::cluster::swarm(&snapshot, &api.deps.ca);
+    info_response(api.engine.as_ref(), swarm, || member_info(&snapshot, &api.agent_version)).await
+}
+
+/// Responds with the engine's `/info` and this node's `swarm` section. `fallback` replaces the
+/// engine's part if there is no engine or it is unreachable.
+pub async fn info_response(
+    engine: Option<&EngineProxy>,
+    swarm: SwarmInfo,
+    fallback: impl Fn() -> SystemInfo,
+) -> ApiResult {
+    let info = match engine {
         Some(engine) => engine.get_json("/info").await.unwrap_or_else(|reason| {
-            let mut info = member_info(&snapshot, &api.agent_version);
-            add_engine_warning(&mut info, &reason);
-            info
+            let warning = format!("WARNING: this node's Docker Engine is unreachable: {reason}");
+            SystemInfo { warnings: Some(vec![warning]), ..fallback() }
         }),
-        None => member_info(&snapshot, &api.agent_version),
+        None => fallback(),
     };
-    info.insert("Swarm".to_owned(), json!(render::cluster::swarm(&snapshot, &api.deps.ca)));
-    response::ok(&info)
+    // `json!` sorts all keys, including those that only the engine knows.
+    response::ok(&json!(SystemInfo { swarm: Some(swarm), ..info }))
 }
 
-/// Adds a warning to `info` that the engine is unreachable.
-pub fn add_engine_warning(info: &mut Map<String, Value>, reason: &str) {
-    let warning = format!("WARNING: this node's Docker Engine is unreachable: {reason}");
-    info.insert("Warnings".to_owned(), json!([warning]));
-}
-
-fn member_info(snapshot: &Snapshot, agent_version: &str) -> Map<String, Value> {
+fn member_info(snapshot: &Snapshot, agent_version: &str) -> SystemInfo {
     let description = snapshot.local_node().and_then(|node| node.description.as_ref());
     let mut info = agent_only_info(description.map_or("", |description| &description.hostname), agent_version);
-    info.insert("ID".to_owned(), json!(snapshot.cluster.node.to_string()));
+    info.id = Some(snapshot.cluster.node.to_string());
     if let Some(description) = description {
-        info.insert("Architecture".to_owned(), json!(description.arch));
-        info.insert("NCPU".to_owned(), json!(description.nano_cpus / 1_000_000_000));
-        info.insert("MemTotal".to_owned(), json!(description.memory_bytes));
+        info.architecture = text(&description.arch);
+        info.ncpu = Some(description.nano_cpus / 1_000_000_000);
+        info.mem_total = Some(description.memory_bytes);
     }
     info
 }
 
 /// Builds `/info` without an engine. It has only the fields that the docker CLI needs.
-pub fn agent_only_info(hostname: &str, agent_version: &str) -> Map<String, Value> {
-    let system = rustix::system::uname();
-    let info = json!({
-        "ID": "",
-        "Containers": 0,
-        "ContainersRunning": 0,
-        "ContainersPaused": 0,
-        "ContainersStopped": 0,
-        "Images": 0,
-        "Driver": "",
-        "DriverStatus": [],
-        "Plugins": { "Volume": [], "Network": [], "Authorization": null, "Log": [] },
-        "MemoryLimit": true,
-        "SwapLimit": true,
-        "CpuCfsPeriod": true,
-        "CpuCfsQuota": true,
-        "CPUShares": true,
-        "CPUSet": true,
-        "PidsLimit": true,
-        "IPv4Forwarding": true,
-        "OomKillDisable": true,
-        "Debug": false,
-        "LoggingDriver": "",
-        "CgroupDriver": "",
-        "KernelVersion": system.release().to_string_lossy(),
-        "OperatingSystem": operating_system(),
-        "OSType": "linux",
-        "Architecture": std::env::consts::ARCH,
-        "NCPU": 0,
-        "MemTotal": 0,
-        "Name": hostname,
-        "Labels": [],
-        "ExperimentalBuild": false,
-        "ServerVersion": agent_version,
-        "Runtimes": {},
-        "DefaultRuntime": "",
-        "SecurityOptions": [],
-        "Warnings": null,
-    });
-    match info {
-        Value::Object(info) => info,
-        _ => Map::new(),
+pub fn agent_only_info(hostname: &str, agent_version: &str) -> SystemInfo {
+    SystemInfo {
+        id: text(""),
+        containers: Some(0),
+        containers_running: Some(0),
+        containers_paused: Some(0),
+        containers_stopped: Some(0),
+        images: Some(0),
+        driver: text(""),
+        driver_status: Some(Vec::new()),
+        plugins: Some(PluginsInfo {
+            volume: Some(Vec::new()),
+            network: Some(Vec::new()),
+            log: Some(Vec::new()),
+            ..PluginsInfo::default()
+        }),
+        memory_limit: Some(true),
+        swap_limit: Some(true),
+        cpu_cfs_period: Some(true),
+        cpu_cfs_quota: Some(true),
+        cpu_shares: Some(true),
+        cpu_set: Some(true),
+        pids_limit: Some(true),
+        ipv4_forwarding: Some(true),
+        oom_kill_disable: Some(true),
+        debug: Some(false),
+        logging_driver: text(""),
+        cgroup_driver: text(""),
+        kernel_version: Some(kernel_release()),
+        operating_system: Some(operating_system()),
+        os_type: text("linux"),
+        architecture: text(std::env::consts::ARCH),
+        ncpu: Some(0),
+        mem_total: Some(0),
+        name: text(hostname),
+        labels: Some(Vec::new()),
+        experimental_build: Some(false),
+        server_version: text(agent_version),
+        runtimes: Some(Map::new()),
+        default_runtime: text(""),
+        security_options: Some(Vec::new()),
+        extra: Map::from_iter([("Warnings".to_owned(), Value::Null)]),
+        ..SystemInfo::default()
     }
 }
 
@@ -197,8 +220,8 @@ mod tests {
     fn version_keeps_engine_fields_and_adds_agent() {
         let engine = json!({ "Version": "20.10.24", "ApiVersion": "1.41", "MinAPIVersion": "1.12",
             "Components": [{ "Name": "Engine" }] });
-        let Value::Object(engine) = engine else { unreachable!() };
-        let version = merged_version(engine, "0.1.0", ApiVersion { major: 1, minor: 41 });
+        let engine = serde_json::from_value(engine).unwrap();
+        let version = json!(merged_version(engine, "0.1.0", ApiVersion { major: 1, minor: 41 }));
         assert_eq!(version["Version"], "20.10.24");
         assert_eq!((&version["ApiVersion"], &version["MinAPIVersion"]), (&json!("1.41"), &json!("1.24")));
         assert_eq!(version["Components"][1]["Name"], "peer");

@@ -6,6 +6,7 @@ use crate::render::task::{TaskRow, TemplateCache, rows, task};
 use crate::request::ParsedRequest;
 use crate::response::{self, ApiError, ApiResult};
 use crate::{Api, lookup};
+use peer_api_types::{ResourceKind, TaskState};
 use peer_core::view::TaskView;
 use peer_model::ids::{NodeId, ServiceId, TaskId};
 use peer_model::node::Availability;
@@ -13,28 +14,13 @@ use peer_model::task::{DesiredState, Slot};
 use std::collections::{BTreeMap, BTreeSet};
 
 const FILTERS: &[&str] = &["_up-to-date", "desired-state", "id", "label", "name", "node", "runtime", "service"];
-/// Swarm's task states, which are the valid values of the `desired-state` filter.
-const DESIRED_STATES: &[&str] = &[
-    "new",
-    "pending",
-    "assigned",
-    "accepted",
-    "preparing",
-    "ready",
-    "starting",
-    "running",
-    "complete",
-    "shutdown",
-    "failed",
-    "rejected",
-    "remove",
-    "orphaned",
-];
 
 /// Handles `GET /tasks`.
 pub async fn list(api: &Api, call: &ParsedRequest) -> ApiResult {
     let filters = Filters::from_query(&call.query, FILTERS)?;
-    filters.validate("desired-state", DESIRED_STATES)?;
+    // Docker's filter does not accept `allocated`.
+    let states = TaskState::ALL.iter().filter(|state| **state != TaskState::Allocated);
+    filters.validate("desired-state", &states.map(TaskState::as_str).collect::<Vec<_>>())?;
     let snapshot = api.backend.snapshot(required_scope(&filters)).await?;
     let services = services(&filters, &snapshot)?;
     let nodes = nodes(&filters, &snapshot)?;
@@ -98,7 +84,7 @@ fn required_scope(filters: &Filters) -> SnapshotScope {
 }
 
 fn matches(filters: &Filters, row: &TaskRow<'_>) -> bool {
-    filters.equals("desired-state", row.desired())
+    filters.equals("desired-state", row.desired().as_str())
         && filters.has_prefix("id", &row.id.to_string())
         && (filters.values("name").is_none() || filters.has_prefix("name", &row.name()))
 }
@@ -127,12 +113,7 @@ fn nodes(filters: &Filters, snapshot: &Snapshot) -> Result<Option<BTreeSet<NodeI
 pub async fn inspect(api: &Api, reference: &str) -> ApiResult {
     let snapshot = api.backend.snapshot(SnapshotScope { tasks: true, ..SnapshotScope::CLUSTER }).await?;
     let rows: Vec<TaskRow<'_>> = snapshot.tasks.iter().flat_map(rows).collect();
-    let row = lookup::find(
-        &rows,
-        peer_api_types::ResourceKind::Task,
-        reference,
-        |row| row.id.to_string(),
-        |row| row.name() == reference,
-    )?;
+    let row =
+        lookup::find(&rows, ResourceKind::Task, reference, |row| row.id.to_string(), |row| row.name() == reference)?;
     response::ok(&task(row, &mut TemplateCache::default()))
 }

@@ -7,8 +7,6 @@
 //! This module does no authorization. Every API client and every member can read the logs of every
 //! task.
 
-#![allow(clippy::disallowed_methods, clippy::disallowed_types)]
-
 mod local;
 mod merge;
 mod remote;

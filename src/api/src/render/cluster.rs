@@ -1,123 +1,81 @@
 //! Cluster JSON for `/swarm`, the `Swarm` section of `/info`, and `/peer/status`.
 
-use super::Version;
 use super::node::{liveness, state};
+use super::{tls_info, version};
 use crate::backend::Snapshot;
-use peer_api_types::PendingWrite;
+use peer_api_types::{
+    self as api, CaConfig, ClusterStatus, DispatcherConfig, EncryptionConfig, JoinTokens, LeaderSummary,
+    LocalNodeState, NodeCounts, NodeState, NodeSummary, OrchestrationConfig, PendingWrite, RaftConfig, RemoteManager,
+    StringMap, Swarm, SwarmInfo, SwarmSpec, TaskDefaults,
+};
 use peer_core::view::{NodeView, PendingNote, ServiceView, TaskView};
 use peer_model::ids::NodeId;
 use peer_model::node::Liveness;
 use peer_model::task::TaskPhase;
-use serde::Serialize;
-use serde_json::{Value, json};
 
 /// Node certificates are valid for 90 days, as in Swarm.
 const CERTIFICATE_VALIDITY_NS: u64 = 90 * 24 * 3600 * 1_000_000_000;
 
-/// Docker's `Swarm` object, which `/info` includes without the join tokens.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Cluster {
-    #[serde(rename = "ID")]
-    id: String,
-    version: Version,
-    created_at: String,
-    updated_at: String,
-    spec: Value,
-    #[serde(rename = "TLSInfo")]
-    tls_info: Value,
-    root_rotation_in_progress: bool,
-    default_addr_pool: Option<()>,
-    subnet_size: u32,
-    data_path_port: u32,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    join_tokens: Option<JoinTokens>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct JoinTokens {
-    worker: String,
-    manager: String,
-}
-
 /// Renders the cluster. `trust_root` is the CA certificate as PEM.
 ///
 /// Pass `token` only for `/swarm`. Both roles share one token because all nodes are equal.
-pub fn cluster(snapshot: &Snapshot, token: Option<String>, trust_root: &str) -> Cluster {
+pub fn cluster(snapshot: &Snapshot, token: Option<String>, trust_root: &str) -> Swarm {
     let cluster = &snapshot.cluster;
-    Cluster {
+    Swarm {
         id: cluster.id.to_string(),
-        version: cluster.index.into(),
+        version: version(cluster.index),
         created_at: cluster.created.rfc3339(),
         updated_at: cluster.index.wall().max(cluster.created).rfc3339(),
         spec: spec(cluster.task_history),
-        tls_info: json!({ "TrustRoot": trust_root }),
-        root_rotation_in_progress: false,
-        default_addr_pool: None,
-        subnet_size: 0,
-        data_path_port: 0,
+        tls_info: tls_info(trust_root),
         join_tokens: token.map(|token| JoinTokens { worker: token.clone(), manager: token }),
+        ..Swarm::default()
     }
 }
 
 /// Returns Docker's `SwarmSpec`. The docker CLI prints all of these fields without checking that
 /// they exist.
-pub fn spec(task_history: usize) -> Value {
-    json!({
-        "Name": "default",
-        "Labels": {},
-        "Orchestration": { "TaskHistoryRetentionLimit": task_history + 1 },
-        "Raft": { "SnapshotInterval": 0, "KeepOldSnapshots": 0, "LogEntriesForSlowFollowers": 0,
-            "ElectionTick": 0, "HeartbeatTick": 0 },
-        "Dispatcher": { "HeartbeatPeriod": 0 },
-        "CAConfig": { "NodeCertExpiry": CERTIFICATE_VALIDITY_NS },
-        "TaskDefaults": {},
-        "EncryptionConfig": { "AutoLockManagers": false },
-    })
-}
-
-/// The `Swarm` section of `/info`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Swarm {
-    #[serde(rename = "NodeID")]
-    node_id: String,
-    node_addr: String,
-    local_node_state: &'static str,
-    control_available: bool,
-    error: String,
-    remote_managers: Vec<RemoteManager>,
-    nodes: usize,
-    managers: usize,
-    cluster: Cluster,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RemoteManager {
-    #[serde(rename = "NodeID")]
-    node_id: String,
-    addr: String,
+pub fn spec(task_history: usize) -> SwarmSpec {
+    SwarmSpec {
+        name: Some("default".to_owned()),
+        labels: Some(StringMap::new()),
+        orchestration: Some(OrchestrationConfig {
+            task_history_retention_limit: i64::try_from(task_history + 1).ok(),
+            ..Default::default()
+        }),
+        raft: Some(RaftConfig {
+            snapshot_interval: Some(0),
+            keep_old_snapshots: Some(0),
+            log_entries_for_slow_followers: Some(0),
+            election_tick: Some(0),
+            heartbeat_tick: Some(0),
+            ..Default::default()
+        }),
+        dispatcher: Some(DispatcherConfig { heartbeat_period: Some(0), ..Default::default() }),
+        ca_config: Some(CaConfig { node_cert_expiry: Some(CERTIFICATE_VALIDITY_NS), ..Default::default() }),
+        task_defaults: Some(TaskDefaults::default()),
+        encryption_config: Some(EncryptionConfig { auto_lock_managers: Some(false), ..Default::default() }),
+        ..Default::default()
+    }
 }
 
 /// Renders the `Swarm` section of `/info`. `trust_root` is the CA certificate as PEM.
-pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> Swarm {
+pub fn swarm(snapshot: &Snapshot, trust_root: &str) -> SwarmInfo {
     let local = snapshot.local_node().and_then(|node| node.description.as_ref());
     let remote = |node: &NodeView| {
         let description = node.description.as_ref().filter(|_| node.liveness != Liveness::Down)?;
         Some(RemoteManager { node_id: node.id.to_string(), addr: description.addr.to_string() })
     };
-    Swarm {
+    SwarmInfo {
         node_id: snapshot.cluster.node.to_string(),
         node_addr: local.map(|description| description.addr.ip().to_string()).unwrap_or_default(),
-        local_node_state: "active",
+        local_node_state: LocalNodeState::Active,
         control_available: true,
         error: warnings(snapshot).join("; "),
-        remote_managers: snapshot.nodes.iter().filter_map(remote).collect(),
-        nodes: snapshot.nodes.len(),
-        managers: snapshot.nodes.len(),
-        cluster: cluster(snapshot, None, trust_root),
+        remote_managers: Some(snapshot.nodes.iter().filter_map(remote).collect()),
+        nodes: Some(snapshot.nodes.len()),
+        managers: Some(snapshot.nodes.len()),
+        cluster: Some(cluster(snapshot, None, trust_root)),
     }
 }
 
@@ -146,70 +104,10 @@ fn warnings(snapshot: &Snapshot) -> Vec<String> {
     warnings
 }
 
-/// The response of `/peer/status`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Status<'a> {
-    #[serde(rename = "ClusterID")]
-    cluster_id: String,
-    created_at: String,
-    agent_version: &'a str,
-    mesh: &'a str,
-    node: NodeSummary<'a>,
-    quorum: bool,
-    leader: Option<Leader<'a>>,
-    voter_set_epoch: u32,
-    voters: Vec<NodeSummary<'a>>,
-    nodes: NodeCounts,
-    services: usize,
-    /// The number of stored tasks, including those that have ended.
-    tasks: usize,
-    tasks_here: usize,
-    tasks_running: usize,
-    tasks_running_here: usize,
-    tasks_ended: usize,
-    /// Tasks on down nodes whose last known state is not terminal.
-    tasks_on_down_nodes: usize,
-    /// Changes that a majority of the voters has not acknowledged yet.
-    pending: Vec<PendingWrite>,
-    records: usize,
-    refused_records: u64,
-    warnings: Vec<String>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NodeSummary<'a> {
-    #[serde(rename = "ID")]
-    id: String,
-    hostname: &'a str,
-    addr: String,
-    state: &'static str,
-    liveness: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Leader<'a> {
-    term: u64,
-    #[serde(flatten)]
-    node: NodeSummary<'a>,
-}
-
-#[derive(Debug, Default, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NodeCounts {
-    total: usize,
-    ready: usize,
-    /// Nodes that shut down gracefully and are expected to return.
-    away: usize,
-    down: usize,
-}
-
 /// Renders `/peer/status`. `mesh` is a description of the data plane.
-pub fn status<'a>(snapshot: &'a Snapshot, agent_version: &'a str, mesh: &'a str) -> Status<'a> {
+pub fn status(snapshot: &Snapshot, agent_version: &str, mesh: &str) -> ClusterStatus {
     let cluster = &snapshot.cluster;
-    let count_in_state = |node_state: &str| snapshot.nodes.iter().filter(|node| state(node) == node_state).count();
+    let count_in_state = |node_state: NodeState| snapshot.nodes.iter().filter(|node| state(node) == node_state).count();
     let is_local = |view: &TaskView| view.task.node == Some(cluster.node);
     let pending_write = |service, change, note: PendingNote| PendingWrite {
         service,
@@ -219,21 +117,23 @@ pub fn status<'a>(snapshot: &'a Snapshot, agent_version: &'a str, mesh: &'a str)
     };
     let pending = |view: &ServiceView| Some(pending_write(Some(view.service.name.clone()), None, view.pending?));
     let others = snapshot.pending.iter().map(|(change, note)| pending_write(None, Some(change.clone()), *note));
-    Status {
+    ClusterStatus {
         cluster_id: cluster.id.to_string(),
         created_at: cluster.created.rfc3339(),
-        agent_version,
-        mesh,
+        agent_version: agent_version.to_owned(),
+        mesh: mesh.to_owned(),
         node: node_summary(snapshot, cluster.node),
         quorum: cluster.has_quorum,
-        leader: cluster.leader.map(|(node, term)| Leader { term: term.round, node: node_summary(snapshot, node) }),
+        leader: cluster
+            .leader
+            .map(|(node, term)| LeaderSummary { term: term.round, node: node_summary(snapshot, node) }),
         voter_set_epoch: cluster.voter_set_epoch,
         voters: cluster.voters.iter().map(|node| node_summary(snapshot, *node)).collect(),
         nodes: NodeCounts {
             total: snapshot.nodes.len(),
-            ready: count_in_state("ready"),
-            away: count_in_state("disconnected"),
-            down: count_in_state("down"),
+            ready: count_in_state(NodeState::Ready),
+            away: count_in_state(NodeState::Disconnected),
+            down: count_in_state(NodeState::Down),
         },
         services: snapshot.services.len(),
         tasks: snapshot.tasks.len(),
@@ -250,6 +150,7 @@ pub fn status<'a>(snapshot: &'a Snapshot, agent_version: &'a str, mesh: &'a str)
         records: cluster.records,
         refused_records: cluster.rejected_records,
         warnings: warnings(snapshot),
+        ..ClusterStatus::default()
     }
 }
 
@@ -258,15 +159,15 @@ fn has_ended(view: &TaskView) -> bool {
     view.status.as_ref().map_or(!view.task.desired.is_live(), |status| status.phase > TaskPhase::Running)
 }
 
-fn node_summary(snapshot: &Snapshot, id: NodeId) -> NodeSummary<'_> {
+fn node_summary(snapshot: &Snapshot, id: NodeId) -> NodeSummary {
     let node = snapshot.node(id);
     let description = node.and_then(|node| node.description.as_ref());
     NodeSummary {
         id: id.to_string(),
-        hostname: description.map_or("", |description| &description.hostname),
+        hostname: description.map(|description| description.hostname.clone()).unwrap_or_default(),
         addr: description.map(|description| description.addr.to_string()).unwrap_or_default(),
-        state: node.map_or("unknown", state),
-        liveness: node.map_or("unknown", |node| liveness(node.liveness)),
+        state: node.map_or(NodeState::Unknown, state),
+        liveness: node.map_or(api::Liveness::Unknown, |node| liveness(node.liveness)),
     }
 }
 
@@ -274,6 +175,7 @@ fn node_summary(snapshot: &Snapshot, id: NodeId) -> NodeSummary<'_> {
 mod tests {
     use super::super::super::tests::views;
     use super::*;
+    use serde_json::json;
 
     #[test]
     fn all_nodes_are_managers_with_one_token() {

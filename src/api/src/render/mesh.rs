@@ -2,73 +2,30 @@
 //! added.
 
 use crate::Snapshot;
+use peer_api_types::{self as api, Mesh, MeshPort, MeshReplica};
 use peer_core::view::{ServiceView, TaskView};
 use peer_mesh::{MeshView, PortView, ReplicaState, ReplicaView};
 use peer_model::task::Slot;
-use serde::Serialize;
-
-/// The response of `GET /peer/mesh`.
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Mesh {
-    /// The name of the data plane in use.
-    data_plane: &'static str,
-    ports: Vec<Port>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Port {
-    port: u16,
-    protocol: &'static str,
-    options: String,
-    /// `kernel` or `userspace`. The kernel path counts only open connections.
-    path: &'static str,
-    service: String,
-    /// Why the port could not be opened on this node. Empty if it is open.
-    blocked: String,
-    connections: u64,
-    open: u64,
-    retries: u64,
-    failures: u64,
-    sent_bytes: u64,
-    received_bytes: u64,
-    replicas: Vec<Replica>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Replica {
-    #[serde(rename = "TaskID")]
-    task_id: String,
-    name: String,
-    #[serde(rename = "NodeID")]
-    node_id: String,
-    hostname: String,
-    local: bool,
-    target_port: u16,
-    state: &'static str,
-    open: u64,
-    total: u64,
-    failures: u64,
-}
 
 /// Renders the data plane's state, using `snapshot` to resolve names.
 pub fn mesh(view: &MeshView, snapshot: &Snapshot) -> Mesh {
-    Mesh { data_plane: view.plane, ports: view.ports.iter().map(|port_view| port(port_view, snapshot)).collect() }
+    Mesh {
+        data_plane: view.plane.to_owned(),
+        ports: view.ports.iter().map(|port_view| port(port_view, snapshot)).collect(),
+    }
 }
 
-fn port(port_view: &PortView, snapshot: &Snapshot) -> Port {
+fn port(port_view: &PortView, snapshot: &Snapshot) -> MeshPort {
     let port_key = (port_view.protocol, port_view.port);
     let publishes_port =
         |view: &&ServiceView| view.service.ports.iter().any(|port| (port.protocol, port.published) == port_key);
     let owner =
         snapshot.services.iter().filter(publishes_port).find(|view| !view.port_conflicts.contains_key(&port_key));
-    Port {
+    MeshPort {
         port: port_view.port,
-        protocol: port_view.protocol.as_str(),
+        protocol: port_view.protocol.to_api().clone(),
         options: port_view.options.to_string(),
-        path: port_view.path,
+        path: port_view.path.into(),
         service: owner.map(|s| s.service.name.clone()).unwrap_or_default(),
         blocked: port_view.blocked.clone().unwrap_or_default(),
         connections: port_view.totals.connections,
@@ -81,14 +38,14 @@ fn port(port_view: &PortView, snapshot: &Snapshot) -> Port {
     }
 }
 
-fn replica(replica_view: &ReplicaView, snapshot: &Snapshot) -> Replica {
+fn replica(replica_view: &ReplicaView, snapshot: &Snapshot) -> MeshReplica {
     let task = snapshot.tasks.iter().find(|view| view.task.id == replica_view.task);
     let node = snapshot.node(replica_view.node);
     let name = |view: &TaskView| match view.task.slot {
         Slot::Replica(number) => format!("{}.{number}", view.service_name),
         Slot::Node(node) => format!("{}.{node}", view.service_name),
     };
-    Replica {
+    MeshReplica {
         task_id: replica_view.task.to_string(),
         name: task.map(name).unwrap_or_default(),
         node_id: replica_view.node.to_string(),
@@ -99,8 +56,8 @@ fn replica(replica_view: &ReplicaView, snapshot: &Snapshot) -> Replica {
         local: replica_view.local,
         target_port: replica_view.target,
         state: match replica_view.state {
-            ReplicaState::Routable => "routable",
-            ReplicaState::Draining => "draining",
+            ReplicaState::Routable => api::ReplicaState::Routable,
+            ReplicaState::Draining => api::ReplicaState::Draining,
         },
         open: replica_view.open,
         total: replica_view.total,

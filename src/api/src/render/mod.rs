@@ -1,4 +1,4 @@
-//! Pure functions that convert the core's views to Docker's JSON types.
+//! Pure functions that convert the core's views to the types of `peer-api-types`.
 //!
 //! Field names and order match responses recorded from a real swarm. Extension fields start with
 //! `Peer`.
@@ -12,48 +12,26 @@ pub mod service;
 pub mod spec;
 pub mod task;
 
+use peer_api_types::{PortConfig, TlsInfo, Version};
 use peer_model::record::Hlc;
 use peer_model::spec::PublishedPort;
-use serde::Serialize;
 
-/// Docker's `Version`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Version {
-    index: u64,
+fn version(index: Hlc) -> Version {
+    Version { index: index.0 }
 }
 
-impl From<Hlc> for Version {
-    fn from(index: Hlc) -> Self {
-        Self { index: index.0 }
+fn port_config(port: &PublishedPort) -> PortConfig {
+    PortConfig {
+        name: Some(port.name.clone()).filter(|name| !name.is_empty()),
+        protocol: Some(port.protocol.to_api().clone()),
+        target_port: Some(port.target),
+        published_port: Some(port.published).filter(|number| *number != 0),
+        publish_mode: Some(port.mode.to_api().clone()),
+        ..PortConfig::default()
     }
 }
 
-/// Docker's `PortConfig`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Port<'a> {
-    #[serde(skip_serializing_if = "str::is_empty")]
-    name: &'a str,
-    protocol: &'static str,
-    target_port: u16,
-    #[serde(skip_serializing_if = "is_zero")]
-    published_port: u16,
-    publish_mode: &'static str,
-}
-
-fn is_zero(port: &u16) -> bool {
-    *port == 0
-}
-
-impl<'a> From<&'a PublishedPort> for Port<'a> {
-    fn from(port: &'a PublishedPort) -> Self {
-        Self {
-            name: &port.name,
-            protocol: port.protocol.as_str(),
-            target_port: port.target,
-            published_port: port.published,
-            publish_mode: port.mode.as_str(),
-        }
-    }
+/// The docker CLI compares each node's `TLSInfo` with the cluster's.
+fn tls_info(trust_root: &str) -> TlsInfo {
+    TlsInfo { trust_root: trust_root.to_owned(), ..TlsInfo::default() }
 }

@@ -1,185 +1,76 @@
 //! Docker's `Node` object. Every node is reported as a manager.
 
-use super::Version;
+use super::{tls_info, version};
+use peer_api_types::{
+    self as api, EngineDescription, GenericResource, ManagerStatus, Node, NodeRole, NodeSpec, NodeState, NodeStatus,
+    PeerNodeStatus, Platform, Reachability, Resources,
+};
 use peer_core::view::NodeView;
 use peer_model::generic_resources;
 use peer_model::node::{EngineState, Liveness, NodeDescription};
-use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Docker's `Node`, with an added `PeerStatus`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Node<'a> {
-    #[serde(rename = "ID")]
-    id: String,
-    version: Version,
-    created_at: String,
-    updated_at: String,
-    spec: Spec<'a>,
-    description: Description<'a>,
-    status: Status,
-    manager_status: ManagerStatus,
-    peer_status: PeerStatus<'a>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Spec<'a> {
-    labels: &'a BTreeMap<String, String>,
-    role: &'static str,
-    availability: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Description<'a> {
-    hostname: &'a str,
-    platform: Platform<'a>,
-    resources: Resources,
-    engine: Engine<'a>,
-    #[serde(rename = "TLSInfo")]
-    tls_info: TlsInfo<'a>,
-}
-
-/// The docker CLI compares this with the cluster's `TLSInfo`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct TlsInfo<'a> {
-    trust_root: &'a str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Platform<'a> {
-    architecture: &'a str,
-    #[serde(rename = "OS")]
-    os: &'a str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Resources {
-    #[serde(rename = "NanoCPUs")]
-    nano_cpus: u64,
-    memory_bytes: u64,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    generic_resources: Vec<GenericResource>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct GenericResource {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    named_resource_spec: Option<NamedResource>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    discrete_resource_spec: Option<DiscreteResource>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct NamedResource {
-    kind: String,
-    value: String,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct DiscreteResource {
-    kind: String,
-    value: u64,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Engine<'a> {
-    engine_version: &'a str,
-    labels: BTreeMap<&'a str, &'a str>,
-    plugins: [(); 0],
-}
-
-#[derive(Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Status {
-    state: &'static str,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    message: String,
-    addr: String,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ManagerStatus {
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    leader: bool,
-    reachability: &'static str,
-    addr: String,
-}
-
-/// Node state for which Docker has no field.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct PeerStatus<'a> {
-    liveness: &'static str,
-    voter: bool,
-    #[serde(rename = "Self")]
-    is_local: bool,
-    agent_version: &'a str,
-    blocked_ports: BTreeMap<u16, &'a str>,
-}
-
 /// Renders a node. `trust_root` is the CA certificate as PEM.
-pub fn node<'a>(view: &'a NodeView, trust_root: &'a str) -> Node<'a> {
+pub fn node(view: &NodeView, trust_root: &str) -> Node {
     let description = view.description.as_ref();
     let joined = description.map(|description| description.joined).unwrap_or_default();
     Node {
         id: view.id.to_string(),
-        version: view.index.into(),
+        version: version(view.index),
         created_at: joined.rfc3339(),
         updated_at: view.index.wall().max(joined).rfc3339(),
-        spec: Spec { labels: &view.spec.labels, role: "manager", availability: view.spec.availability.as_str() },
+        spec: NodeSpec {
+            labels: view.spec.labels.clone(),
+            role: NodeRole::Manager,
+            availability: view.spec.availability.to_api().clone(),
+            ..NodeSpec::default()
+        },
         description: render_description(description, trust_root),
         status: status(view),
-        manager_status: ManagerStatus {
+        manager_status: Some(ManagerStatus {
             leader: view.is_leader,
-            reachability: if view.liveness <= Liveness::Suspect { "reachable" } else { "unreachable" },
+            reachability: if view.liveness <= Liveness::Suspect {
+                Reachability::Reachable
+            } else {
+                Reachability::Unreachable
+            },
             addr: description.map(|description| description.addr.to_string()).unwrap_or_default(),
-        },
-        peer_status: PeerStatus {
+        }),
+        peer_status: Some(PeerNodeStatus {
             liveness: liveness(view.liveness),
             voter: view.is_voter,
-            is_local: view.is_self,
-            agent_version: description.map_or("", |description| &description.agent_version),
-            blocked_ports: description
-                .map(|description| {
-                    description.blocked_ports.iter().map(|(port, reason)| (*port, reason.as_str())).collect()
-                })
-                .unwrap_or_default(),
-        },
+            is_self: view.is_self,
+            agent_version: description.map(|description| description.agent_version.clone()).unwrap_or_default(),
+            blocked_ports: description.map(|description| description.blocked_ports.clone()).unwrap_or_default(),
+        }),
+        ..Node::default()
     }
 }
 
-fn render_description<'a>(description: Option<&'a NodeDescription>, trust_root: &'a str) -> Description<'a> {
-    let engine_labels = description.into_iter().flat_map(|description| &description.engine_labels);
-    Description {
-        hostname: description.map_or("", |description| &description.hostname),
+/// Renders a node's description. If none has arrived yet, every field is present and empty.
+fn render_description(description: Option<&NodeDescription>, trust_root: &str) -> api::NodeDescription {
+    let text = |field: fn(&NodeDescription) -> &String| description.map(field).cloned().unwrap_or_default();
+    let engine_labels = description.map(|node| node.engine_labels.clone()).unwrap_or_default();
+    api::NodeDescription {
+        hostname: text(|node| &node.hostname),
         platform: Platform {
-            architecture: description.map_or("", |description| &description.arch),
-            os: description.map_or("", |description| &description.os),
+            architecture: Some(text(|node| &node.arch)),
+            os: Some(text(|node| &node.os)),
+            ..Platform::default()
         },
         resources: Resources {
-            nano_cpus: description.map_or(0, |description| description.nano_cpus),
-            memory_bytes: description.map_or(0, |description| description.memory_bytes),
-            generic_resources: description
-                .map(|description| generic_resources(&description.engine_labels))
-                .unwrap_or_default(),
+            nano_cpus: Some(description.map_or(0, |node| node.nano_cpus)),
+            memory_bytes: Some(description.map_or(0, |node| node.memory_bytes)),
+            generic_resources: Some(generic_resources(&engine_labels)).filter(|list| !list.is_empty()),
+            ..Resources::default()
         },
-        engine: Engine {
-            engine_version: description.map_or("", |description| &description.engine_version),
-            labels: engine_labels.map(|(key, value)| (key.as_str(), value.as_str())).collect(),
-            plugins: [],
+        engine: EngineDescription {
+            engine_version: text(|node| &node.engine_version),
+            labels: Some(engine_labels),
+            plugins: Some(Vec::new()),
         },
-        tls_info: TlsInfo { trust_root },
+        tls_info: Some(tls_info(trust_root)),
+        ..api::NodeDescription::default()
     }
 }
 
@@ -191,41 +82,31 @@ fn generic_resources(labels: &BTreeMap<String, String>) -> Vec<GenericResource> 
         .unwrap_or_default();
     let counted =
         generic_resources::from_engine_labels(labels).into_iter().filter(|(kind, _)| !names.contains_key(kind));
-    let discrete = |(kind, value)| GenericResource {
-        named_resource_spec: None,
-        discrete_resource_spec: Some(DiscreteResource { kind, value }),
-    };
-    let counted: Vec<GenericResource> = counted.map(discrete).collect();
-    let named = names.into_iter().flat_map(|(kind, names)| names.into_iter().map(move |value| (kind.clone(), value)));
-    let named = named.map(|(kind, value)| GenericResource {
-        named_resource_spec: Some(NamedResource { kind, value }),
-        discrete_resource_spec: None,
-    });
-    named.chain(counted).collect()
+    let named = names.iter().flat_map(|(kind, names)| names.iter().map(move |name| GenericResource::named(kind, name)));
+    named.chain(counted.map(|(kind, count)| GenericResource::discrete(kind, count))).collect()
 }
 
-/// Returns the API name of a liveness state.
-pub fn liveness(liveness: Liveness) -> &'static str {
+/// Converts a liveness state to the API's type.
+pub fn liveness(liveness: Liveness) -> api::Liveness {
     match liveness {
-        Liveness::Alive => "alive",
-        Liveness::Suspect => "suspect",
-        Liveness::Away => "away",
-        Liveness::Down => "down",
+        Liveness::Alive => api::Liveness::Alive,
+        Liveness::Suspect => api::Liveness::Suspect,
+        Liveness::Away => api::Liveness::Away,
+        Liveness::Down => api::Liveness::Down,
     }
 }
 
-/// Returns Docker's node state: `ready`, `down`, `disconnected` or `unknown`. The docker CLI counts
-/// tasks on all nodes that are not `down`.
-pub fn state(view: &NodeView) -> &'static str {
+/// Returns Docker's node state. The docker CLI counts tasks on all nodes that are not `down`.
+pub fn state(view: &NodeView) -> NodeState {
     match (view.liveness, view.description.as_ref().map(|description| &description.engine)) {
-        (Liveness::Down, _) => "down",
-        (Liveness::Away, _) => "disconnected",
-        (_, Some(EngineState::Ready)) => "ready",
-        (_, Some(EngineState::Unknown | EngineState::Unreachable(_)) | None) => "unknown",
+        (Liveness::Down, _) => NodeState::Down,
+        (Liveness::Away, _) => NodeState::Disconnected,
+        (_, Some(EngineState::Ready)) => NodeState::Ready,
+        (_, Some(EngineState::Unknown | EngineState::Unreachable(_)) | None) => NodeState::Unknown,
     }
 }
 
-fn status(view: &NodeView) -> Status {
+fn status(view: &NodeView) -> NodeStatus {
     let mut notes = Vec::new();
     match view.liveness {
         Liveness::Alive => {}
@@ -243,7 +124,7 @@ fn status(view: &NodeView) -> Status {
     }
     let blocked = view.description.iter().flat_map(|description| &description.blocked_ports);
     notes.extend(blocked.map(|(port, reason)| format!("port {port} can't be opened here: {reason}")));
-    Status {
+    NodeStatus {
         state: state(view),
         message: notes.join("; "),
         addr: view.description.as_ref().map(|description| description.addr.ip().to_string()).unwrap_or_default(),

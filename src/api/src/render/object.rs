@@ -1,29 +1,16 @@
 //! Docker's `Secret`, `Config` and `NetworkResource` objects.
 
-use super::Version;
 use super::raw_object::RawObject;
+use super::version;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use peer_api_types::{Ipam, Network, NetworkCreateRequest, Object, Scope};
 use peer_core::view::ObjectView;
 use peer_model::object::ObjectKind;
 use peer_model::spec::HOST_NETWORK;
-use serde::Serialize;
-use serde_json::{Value, json};
-
-/// A secret or a config.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Object {
-    #[serde(rename = "ID")]
-    id: String,
-    version: Version,
-    created_at: String,
-    updated_at: String,
-    spec: RawObject,
-}
 
 /// Renders a secret or a config. A secret's content is never included.
-pub fn object(view: &ObjectView) -> Object {
+pub fn object(view: &ObjectView) -> Object<RawObject> {
     let mut spec = RawObject::parse(&view.object.spec_json).unwrap_or_default();
     spec.set_default("Labels", &serde_json::Map::new());
     if view.object.kind == ObjectKind::Config {
@@ -31,62 +18,55 @@ pub fn object(view: &ObjectView) -> Object {
     }
     Object {
         id: view.object.id.to_string(),
-        version: view.index.into(),
+        version: version(view.index),
         created_at: view.object.created.rfc3339(),
         updated_at: view.object.updated.rfc3339(),
         spec,
+        ..Object::default()
     }
 }
 
 /// Renders Docker's `NetworkResource`. Clients see an overlay network, although each node
 /// implements it with a local bridge.
-pub fn network(view: &ObjectView) -> RawObject {
-    let spec = RawObject::parse(&view.object.spec_json).unwrap_or_default();
-    let mut network: RawObject = Default::default();
-    network.set("Name", &view.object.name);
-    network.set("Id", &view.object.id.to_string());
-    network.set("Created", &view.object.created.rfc3339());
-    network.set("Scope", &"swarm");
-    network.set("Driver", &"overlay");
-    for (key, default) in [
-        ("EnableIPv4", json!(true)),
-        ("EnableIPv6", json!(false)),
-        ("IPAM", json!({ "Driver": "default", "Options": null, "Config": [] })),
-        ("Internal", json!(false)),
-        ("Attachable", json!(false)),
-        ("Ingress", json!(false)),
-    ] {
-        match spec.get(key) {
-            Some(text) => network.set_raw(key, text),
-            None => network.set(key, &default),
-        }
+pub fn network(view: &ObjectView) -> Network {
+    let spec: NetworkCreateRequest = serde_json::from_str(&view.object.spec_json).unwrap_or_default();
+    Network {
+        name: view.object.name.clone(),
+        id: view.object.id.to_string(),
+        created: view.object.created.rfc3339(),
+        scope: Scope::Swarm,
+        driver: "overlay".to_owned(),
+        enable_ipv4: spec.enable_ipv4.unwrap_or(true),
+        enable_ipv6: spec.enable_ipv6.unwrap_or(false),
+        ipam: spec.ipam.unwrap_or_else(Ipam::docker_default),
+        internal: spec.internal.unwrap_or(false),
+        attachable: spec.attachable.unwrap_or(false),
+        options: spec.options.unwrap_or_default(),
+        labels: spec.labels.unwrap_or_default(),
+        ..Network::default()
     }
-    network.set("ConfigFrom", &json!({ "Network": "" }));
-    network.set("ConfigOnly", &false);
-    network.set("Containers", &json!(null));
-    for key in ["Options", "Labels"] {
-        match spec.get(key) {
-            Some(text) => network.set_raw(key, text),
-            None => network.set(key, &json!({})),
-        }
-    }
-    network
 }
 
 /// Renders the predefined `host` network, which Swarm also reports with scope `swarm`.
-pub fn host_network() -> Value {
-    json!({
-        "Name": HOST_NETWORK, "Id": HOST_NETWORK, "Created": "0001-01-01T00:00:00Z", "Scope": "swarm", "Driver": "host",
-        "EnableIPv4": true, "EnableIPv6": false, "IPAM": { "Driver": "default", "Options": null, "Config": [] },
-        "Internal": false, "Attachable": false, "Ingress": false, "ConfigFrom": { "Network": "" }, "ConfigOnly": false,
-        "Containers": null, "Options": {}, "Labels": {},
-    })
+pub fn host_network() -> Network {
+    Network {
+        name: HOST_NETWORK.to_owned(),
+        id: HOST_NETWORK.to_owned(),
+        created: "0001-01-01T00:00:00Z".to_owned(),
+        scope: Scope::Swarm,
+        driver: "host".to_owned(),
+        enable_ipv4: true,
+        ipam: Ipam::docker_default(),
+        ..Network::default()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::super::tests::views;
     use super::*;
+    use serde::Serialize;
+    use serde_json::{Value, json};
 
     fn to_json(value: impl Serialize) -> Value {
         serde_json::to_value(value).unwrap()

@@ -60,9 +60,9 @@ impl RawObject {
     }
 
     /// Sets a field if it is absent, null or an empty string.
-    pub fn set_if_empty(&mut self, key: &str, text: &str) {
+    pub fn set_if_empty(&mut self, key: &str, value: &impl Serialize) {
         if self.get(key).is_none_or(|current| current == "\"\"") {
-            self.set(key, &text);
+            self.set(key, value);
         }
     }
 

@@ -1,72 +1,18 @@
 //! Docker's `Service` object.
 
 use super::raw_object::RawObject;
-use super::{Port, Version, spec};
-use peer_api_types::UpdateStatus;
+use super::{port_config, spec, version};
+use peer_api_types::{Endpoint, JobStatus, Service, ServiceStatus, UpdateStatus};
 use peer_core::view::ServiceView;
 use peer_model::rollout::RolloutState;
 use peer_model::spec::PublishedPort;
-use serde::Serialize;
-
-/// Docker's `Service`, with extension fields.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Service<'a> {
-    #[serde(rename = "ID")]
-    id: String,
-    version: Version,
-    created_at: String,
-    updated_at: String,
-    spec: RawObject,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    previous_spec: Option<RawObject>,
-    endpoint: Endpoint<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    update_status: Option<UpdateStatus>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    service_status: Option<ServiceStatus>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    job_status: Option<JobStatus>,
-    /// Extension: set until a majority of the voters has acknowledged the last write.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    peer_pending: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    peer_pending_detail: Option<String>,
-    /// Extension: one message for each published port that routes to another service.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    peer_port_conflicts: Vec<&'a str>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Endpoint<'a> {
-    spec: RawObject,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    ports: Vec<Port<'a>>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ServiceStatus {
-    running_tasks: u32,
-    desired_tasks: u32,
-    completed_tasks: u32,
-}
-
-/// The current run of a job. Clients compare its iteration with each task's iteration.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct JobStatus {
-    job_iteration: Version,
-    last_execution: String,
-}
 
 /// Renders a service. `with_status` adds task counts. For `insert_defaults`, see [`spec::spec`].
-pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> Service<'_> {
+pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> Service<RawObject, RawObject> {
     let rendered_spec = spec::spec(&view.spec_json, insert_defaults);
     Service {
         id: view.service.id.to_string(),
-        version: view.index.into(),
+        version: version(view.index),
         created_at: view.service.created.rfc3339(),
         updated_at: view.service.updated.rfc3339(),
         endpoint: endpoint(&rendered_spec, &view.service.ports),
@@ -74,23 +20,28 @@ pub fn service(view: &ServiceView, with_status: bool, insert_defaults: bool) -> 
         previous_spec: view.previous_json.as_deref().map(|text| spec::spec(text, false)),
         update_status: update_status(view),
         service_status: with_status.then_some(ServiceStatus {
-            running_tasks: view.running,
-            desired_tasks: view.desired,
-            completed_tasks: view.completed,
+            running_tasks: view.running.into(),
+            desired_tasks: view.desired.into(),
+            completed_tasks: view.completed.into(),
         }),
         job_status: view.spec.mode.is_job().then(|| JobStatus {
-            job_iteration: view.effective.hlc.into(),
+            job_iteration: version(view.effective.hlc),
             last_execution: view.effective.hlc.wall().rfc3339(),
         }),
         peer_pending: view.pending.map(|note| note.to_string()),
         peer_pending_detail: view.pending.map(|note| note.detail()),
-        peer_port_conflicts: view.port_conflicts.values().map(String::as_str).collect(),
+        peer_port_conflicts: view.port_conflicts.values().cloned().collect(),
+        ..Service::default()
     }
 }
 
 /// Renders the endpoint. It has no virtual IPs; every node serves the published ports instead.
-fn endpoint<'a>(spec: &RawObject, ports: &'a [PublishedPort]) -> Endpoint<'a> {
-    Endpoint { spec: spec.object("EndpointSpec").unwrap_or_default(), ports: ports.iter().map(Port::from).collect() }
+fn endpoint(spec: &RawObject, ports: &[PublishedPort]) -> Endpoint<RawObject> {
+    Endpoint {
+        spec: spec.object("EndpointSpec").unwrap_or_default(),
+        ports: ports.iter().map(port_config).collect(),
+        ..Endpoint::default()
+    }
 }
 
 /// Returns the status of the current spec's rollout. An earlier rollout must be hidden, because the
@@ -100,7 +51,7 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
         // Report "paused". Otherwise the docker CLI would wait until the quorum returns.
         let state = reported_state(RolloutState::Paused, view.service.rolled_back);
         return Some(UpdateStatus {
-            state: state.as_str().into(),
+            state: state.to_api().clone(),
             started_at: Some(view.service.updated.rfc3339()),
             completed_at: None,
             message: format!("{reason}; it will be applied when a majority of the voters is reachable"),
@@ -114,7 +65,7 @@ fn update_status(view: &ServiceView) -> Option<UpdateStatus> {
     }
     let state = reported_state(rollout.state, view.service.rolled_back);
     Some(UpdateStatus {
-        state: state.as_str().into(),
+        state: state.to_api().clone(),
         started_at: Some(rollout.started.rfc3339()),
         completed_at: rollout.completed.map(|at| at.rfc3339()),
         message: if rollout.message.is_empty() { default_message(state).to_owned() } else { rollout.message.clone() },

@@ -1,14 +1,12 @@
 //! Docker's `ServiceSpec` as it is returned to clients.
 //!
 //! The submitted spec is preserved, and the fields that Docker always sets are added.
-//! `insertDefaults` also adds the defaults from Swarm's api/defaults/service.go.
+//! `insertDefaults` also adds Swarm's default values, which `peer-model` defines.
 
 use super::raw_object::RawObject;
-use serde::Serialize;
+use peer_api_types::{Protocol, PublishMode, ResolutionMode};
+use peer_model::spec::{DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, default_restart_policy, default_update_config};
 use serde_json::json;
-
-/// One second in nanoseconds, Docker's unit for durations.
-const SECOND: u64 = 1_000_000_000;
 
 /// Renders a stored spec. `insert_defaults` adds Swarm's default values. Specs are validated on
 /// write, so invalid text is simply treated as an empty object.
@@ -32,85 +30,61 @@ pub fn task_template(text: Option<&str>, image: &str) -> RawObject {
 /// Adds the fields that Docker always returns. For example, the docker CLI omits the replica count
 /// when it is 1, but fails with "no replica count" if the response omits it. For a job, it panics.
 fn normalise(spec: &mut RawObject) {
-    let no_labels = serde_json::Map::new();
-    spec.set_default("Labels", &no_labels);
-    spec.set_default("TaskTemplate", &no_labels);
-    spec.set_default("Mode", &json!({ "Replicated": { "Replicas": 1 } }));
+    let (empty, update) = (serde_json::Map::new(), default_update_config());
+    spec.set_default("Labels", &empty);
+    spec.set_default("TaskTemplate", &empty);
+    spec.set_default("Mode", &json!({ "Replicated": { "Replicas": DEFAULT_REPLICAS } }));
     // `docker stack deploy` omits these fields. Swarm always returns them, and clients compare and
     // print them.
     spec.edit_object("EndpointSpec", |endpoint| {
         endpoint.edit_each("Ports", |port| {
-            port.set_if_empty("Protocol", "tcp");
-            port.set_if_empty("PublishMode", "ingress");
+            port.set_if_empty("Protocol", &Protocol::Tcp);
+            port.set_if_empty("PublishMode", &PublishMode::Ingress);
         });
     });
     for config in ["UpdateConfig", "RollbackConfig"] {
         spec.edit_object(config, |config| {
-            config.set_if_empty("FailureAction", "pause");
-            config.set_if_empty("Order", "stop-first");
+            config.set_if_empty("FailureAction", &update.failure_action);
+            config.set_if_empty("Order", &update.order);
         });
     }
     spec.edit_object("Mode", |mode| {
-        mode.edit_object("Replicated", |replicated| replicated.set_default("Replicas", &1));
+        mode.edit_object("Replicated", |replicated| replicated.set_default("Replicas", &DEFAULT_REPLICAS));
         mode.edit_object("ReplicatedJob", |job| {
-            job.set_default("MaxConcurrent", &1);
-            let max_concurrent = job.get("MaxConcurrent").unwrap_or("1").to_owned();
-            if job.get("TotalCompletions").is_none() {
+            job.set_default("MaxConcurrent", &DEFAULT_REPLICAS);
+            if job.get("TotalCompletions").is_none()
+                && let Some(max_concurrent) = job.get("MaxConcurrent").map(str::to_owned)
+            {
                 job.set_raw("TotalCompletions", &max_concurrent);
             }
         });
     });
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct UpdateDefaults {
-    parallelism: u64,
-    failure_action: &'static str,
-    monitor: u64,
-    max_failure_ratio: u64,
-    order: &'static str,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct RestartDefaults {
-    condition: &'static str,
-    delay: u64,
-    max_attempts: u64,
-}
-
 /// Adds the default values for `insertDefaults`.
 fn defaults(spec: &mut RawObject) {
-    const UPDATE: UpdateDefaults = UpdateDefaults {
-        parallelism: 1,
-        failure_action: "pause",
-        monitor: 5 * SECOND,
-        max_failure_ratio: 0,
-        order: "stop-first",
-    };
-    const RESTART: RestartDefaults = RestartDefaults { condition: "any", delay: 5 * SECOND, max_attempts: 0 };
+    let (update, restart) = (default_update_config(), default_restart_policy());
     spec.edit_object("TaskTemplate", |task| {
         task.edit_object("ContainerSpec", |container| {
-            container.set_default("StopGracePeriod", &(10 * SECOND));
+            container.set_default("StopGracePeriod", &DEFAULT_STOP_GRACE.as_nanos());
             container.set_default("DNSConfig", &serde_json::Map::new());
         });
-        task.set_default("RestartPolicy", &RESTART);
-        task.edit_object("RestartPolicy", |restart| {
-            restart.set_default("Condition", &RESTART.condition);
-            restart.set_default("Delay", &RESTART.delay);
+        task.set_default("RestartPolicy", &restart);
+        task.edit_object("RestartPolicy", |policy| {
+            policy.set_default("Condition", &restart.condition);
+            policy.set_default("Delay", &restart.delay);
         });
         task.set_default("Placement", &serde_json::Map::new());
     });
     for config in ["UpdateConfig", "RollbackConfig"] {
-        spec.set_default(config, &UPDATE);
+        spec.set_default(config, &update);
         spec.edit_object(config, |config| {
-            config.set_default("Monitor", &UPDATE.monitor);
-            config.set_default("MaxFailureRatio", &UPDATE.max_failure_ratio);
+            config.set_default("Monitor", &update.monitor);
+            config.set_default("MaxFailureRatio", &update.max_failure_ratio);
         });
     }
     spec.set_default("EndpointSpec", &serde_json::Map::new());
-    spec.edit_object("EndpointSpec", |endpoint| endpoint.set_default("Mode", &"vip"));
+    spec.edit_object("EndpointSpec", |endpoint| endpoint.set_default("Mode", &ResolutionMode::Vip));
 }
 
 #[cfg(test)]
@@ -151,6 +125,26 @@ mod tests {
         );
         assert_eq!(spec["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"], 10_000_000_000u64);
         assert_eq!(value(RECORDED_SPEC, false).get("UpdateConfig"), None);
+    }
+
+    #[test]
+    fn inserting_defaults_preserves_meaning() {
+        use peer_model::spec::{Order, parse};
+        for text in [
+            RECORDED_SPEC,
+            r#"{"Name":"a","TaskTemplate":{"ContainerSpec":{"Image":"x"}}}"#,
+            r#"{"Name":"a","TaskTemplate":{"ContainerSpec":{"Image":"x"}},"Mode":{"Global":{}},"UpdateConfig":{"Order":""}}"#,
+            r#"{"Name":"a","TaskTemplate":{"ContainerSpec":{"Image":"x"},"RestartPolicy":{"MaxAttempts":3}},"EndpointSpec":null}"#,
+        ] {
+            let mut expected = parse(text).unwrap();
+            assert_eq!(parse(&value(text, false).to_string()).unwrap(), expected);
+            expected.update.order.get_or_insert(Order::StopFirst);
+            expected.rollback.order.get_or_insert(Order::StopFirst);
+            expected.task.container.stop_grace = Some(expected.task.container.stop_grace());
+            let full = value(text, true);
+            assert_eq!(parse(&full.to_string()).unwrap(), expected);
+            assert_eq!(value(&full.to_string(), true), full, "inserting defaults is idempotent");
+        }
     }
 
     /// Regression test: `docker stack deploy` left these fields empty, and `service inspect

@@ -5,13 +5,13 @@
 //! `service ps` lists it below the current one.
 
 use super::raw_object::RawObject;
-use super::{Port, Version, spec};
+use super::{port_config, spec, version};
+use peer_api_types::{ContainerStatus, PortConfig, PortStatus, Task, TaskState, TaskStatus};
 use peer_core::view::TaskView;
 use peer_model::ids::{ServiceId, TaskId};
 use peer_model::record::RevisionId;
 use peer_model::task::{PastAttempt, Slot, TaskPhase};
 use peer_model::time::WallTime;
-use serde::Serialize;
 use std::collections::BTreeMap;
 
 /// One row of `service ps`.
@@ -60,11 +60,11 @@ fn past_id(task: TaskId, attempt: u32) -> TaskId {
 
 impl TaskRow<'_> {
     /// Returns Docker's `DesiredState` for this row.
-    pub fn desired(&self) -> &'static str {
+    pub fn desired(&self) -> &'static TaskState {
         match self.attempt {
-            Attempt::Last if self.view.task.desired.is_live() && is_job_task(self.view) => "complete",
-            Attempt::Last => self.view.task.desired.as_str(),
-            Attempt::Past(_) => "shutdown",
+            Attempt::Last if self.view.task.desired.is_live() && is_job_task(self.view) => &TaskState::Complete,
+            Attempt::Last => self.view.task.desired.to_api(),
+            Attempt::Past(_) => &TaskState::Shutdown,
         }
     }
 
@@ -82,64 +82,6 @@ fn is_job_task(view: &TaskView) -> bool {
     view.spec.as_ref().is_some_and(|spec| spec.mode.is_job())
 }
 
-/// Docker's `Task`, with one extension field.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Task<'a> {
-    #[serde(rename = "ID")]
-    id: String,
-    version: Version,
-    created_at: String,
-    updated_at: String,
-    labels: BTreeMap<(), ()>,
-    spec: RawObject,
-    #[serde(rename = "ServiceID")]
-    service_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    slot: Option<u32>,
-    #[serde(rename = "NodeID", skip_serializing_if = "Option::is_none")]
-    node_id: Option<String>,
-    status: Status<'a>,
-    desired_state: &'static str,
-    /// The run of the job that the task belongs to.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    job_iteration: Option<Version>,
-    /// Extension: the restart policy allows no further attempts.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    peer_restarts_exhausted: bool,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct Status<'a> {
-    timestamp: String,
-    state: &'static str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    message: &'a str,
-    #[serde(skip_serializing_if = "str::is_empty")]
-    err: &'a str,
-    /// Always present, because the Swarm visualizer fails without it.
-    container_status: ContainerStatus<'a>,
-    port_status: PortStatus<'a>,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct ContainerStatus<'a> {
-    #[serde(rename = "ContainerID")]
-    container_id: &'a str,
-    #[serde(rename = "PID")]
-    pid: i64,
-    exit_code: i64,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "PascalCase")]
-struct PortStatus<'a> {
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    ports: Vec<Port<'a>>,
-}
-
 /// Cache of rendered task templates by revision. Thousands of tasks share a few templates.
 #[derive(Default)]
 pub struct TemplateCache(BTreeMap<(ServiceId, RevisionId), RawObject>);
@@ -153,112 +95,105 @@ impl TemplateCache {
 }
 
 /// Renders one row as a Docker task.
-pub fn task<'a>(row: &TaskRow<'a>, templates: &mut TemplateCache) -> Task<'a> {
+pub fn task(row: &TaskRow<'_>, templates: &mut TemplateCache) -> Task<RawObject> {
     let task = &row.view.task;
-    let status = status(row);
+    let (since, status) = status(row);
     Task {
         id: row.id.to_string(),
-        version: row.view.index.into(),
+        version: version(row.view.index),
         created_at: row.created.rfc3339(),
-        updated_at: status.since.max(task.updated).rfc3339(),
-        labels: BTreeMap::new(),
+        updated_at: since.max(task.updated).rfc3339(),
         spec: templates.get(row.view),
         service_id: task.service.to_string(),
         slot: match task.slot {
-            Slot::Replica(slot) => Some(slot),
+            Slot::Replica(slot) => Some(slot.into()),
             Slot::Node(_) => None,
         },
-        node_id: task.node.map(|node| node.to_string()),
-        status: status.rendered,
-        desired_state: row.desired(),
-        job_iteration: is_job_task(row.view).then(|| task.revision.hlc.into()),
+        node_id: task.node.map(|node| node.to_string()).unwrap_or_default(),
+        status,
+        desired_state: row.desired().clone(),
+        job_iteration: is_job_task(row.view).then(|| version(task.revision.hlc)),
         peer_restarts_exhausted: matches!(row.attempt, Attempt::Last)
             && row.view.status.as_ref().is_some_and(|s| s.will_not_restart()),
+        ..Task::default()
     }
 }
 
-struct TimedStatus<'a> {
-    since: WallTime,
-    rendered: Status<'a>,
+/// Returns a row's status and the time since which it has applied.
+fn status(row: &TaskRow<'_>) -> (WallTime, TaskStatus) {
+    match (row.attempt, &row.view.status) {
+        (Attempt::Past(past), _) => {
+            let container = container_status(past.container_id.as_deref(), None, past.exit_code);
+            (past.since, plain_status(past.since, past.phase, &past.error, container))
+        }
+        (Attempt::Last, Some(reported)) => (reported.since, reported_status(row.view, reported)),
+        (Attempt::Last, None) => (row.view.task.created, unreported_status(row.view)),
+    }
 }
 
-fn status<'a>(row: &TaskRow<'a>) -> TimedStatus<'a> {
-    let view = row.view;
-    match (row.attempt, &view.status) {
-        (Attempt::Past(past), _) => TimedStatus {
-            since: past.since,
-            rendered: Status {
-                timestamp: past.since.rfc3339(),
-                state: past.phase.as_str(),
-                message: default_message(past.phase),
-                err: &past.error,
-                container_status: ContainerStatus {
-                    container_id: past.container_id.as_deref().unwrap_or_default(),
-                    pid: 0,
-                    exit_code: past.exit_code.unwrap_or(0),
-                },
-                port_status: PortStatus { ports: Vec::new() },
-            },
-        },
-        (Attempt::Last, Some(status)) => TimedStatus {
-            since: status.since,
-            rendered: Status {
-                timestamp: status.since.rfc3339(),
-                state: status.phase.as_str(),
-                message: match (&*status.message, &*view.task.message) {
-                    // The reason for the shutdown is more useful than the generic message.
-                    ("", reason) if status.phase == TaskPhase::Shutdown && !reason.is_empty() => reason,
-                    ("", _) => default_message(status.phase),
-                    (message, _) => message,
-                },
-                // The state is the last one that the node reported. If the node is unreachable,
-                // `Err` explains that the state may be stale.
-                err: match &view.stale_reason {
-                    Some(reason) => reason,
-                    // The docker CLI shows only `Err`, so put messages such as "waiting for port
-                    // 80" there. The generic "starting" message would only repeat the state.
-                    None if status.phase == TaskPhase::Starting
-                        && status.error.is_empty()
-                        && status.message != default_message(TaskPhase::Starting) =>
-                    {
-                        &status.message
-                    }
-                    None => &status.error,
-                },
-                container_status: ContainerStatus {
-                    container_id: status.container_id.as_deref().unwrap_or_default(),
-                    pid: status.pid.unwrap_or(0),
-                    exit_code: status.exit_code.unwrap_or(0),
-                },
-                port_status: PortStatus { ports: host_ports(view, status.phase) },
-            },
-        },
-        (Attempt::Last, None) => unreported_status(view),
+/// Returns the last status that the task's node reported.
+fn reported_status(view: &TaskView, status: &peer_model::task::TaskStatus) -> TaskStatus {
+    let message = match (&*status.message, &*view.task.message) {
+        // The reason for the shutdown is more useful than the generic message.
+        ("", reason) if status.phase == TaskPhase::Shutdown && !reason.is_empty() => reason,
+        ("", _) => default_message(status.phase),
+        (message, _) => message,
+    };
+    let error = match &view.stale_reason {
+        // The node is unreachable, so the state may be stale.
+        Some(reason) => reason,
+        // The docker CLI shows only `Err`, so put messages such as "waiting for port 80" there. The
+        // generic "starting" message would only repeat the state.
+        None if status.phase == TaskPhase::Starting
+            && status.error.is_empty()
+            && status.message != default_message(TaskPhase::Starting) =>
+        {
+            &status.message
+        }
+        None => &status.error,
+    };
+    let container = container_status(status.container_id.as_deref(), status.pid, status.exit_code);
+    TaskStatus {
+        message: message.to_owned(),
+        port_status: PortStatus { ports: host_ports(view, status.phase) },
+        ..plain_status(status.since, status.phase, error, container)
     }
 }
 
 /// Returns the status of a task that no node has reported on, because it is unassigned or was just
 /// assigned.
-fn unreported_status(view: &TaskView) -> TimedStatus<'_> {
-    let task = &view.task;
-    let phase = if task.node.is_some() { TaskPhase::Assigned } else { TaskPhase::Pending };
-    TimedStatus {
-        since: task.created,
-        rendered: Status {
-            timestamp: task.created.rfc3339(),
-            state: phase.as_str(),
-            message: default_message(phase),
-            // The docker CLI shows "no suitable node (...)" in its error column.
-            err: if task.node.is_none() { &task.message } else { view.stale_reason.as_deref().unwrap_or_default() },
-            container_status: ContainerStatus { container_id: "", pid: 0, exit_code: 0 },
-            port_status: PortStatus { ports: Vec::new() },
-        },
+fn unreported_status(view: &TaskView) -> TaskStatus {
+    let (phase, error) = match view.task.node {
+        Some(_) => (TaskPhase::Assigned, view.stale_reason.as_deref().unwrap_or_default()),
+        // The docker CLI shows "no suitable node (...)" in its error column.
+        None => (TaskPhase::Pending, view.task.message.as_str()),
+    };
+    plain_status(view.task.created, phase, error, ContainerStatus::default())
+}
+
+/// Returns a status with Swarm's default message and no ports.
+fn plain_status(since: WallTime, phase: TaskPhase, error: &str, container: ContainerStatus) -> TaskStatus {
+    TaskStatus {
+        timestamp: since.rfc3339(),
+        state: phase.to_api().clone(),
+        message: default_message(phase).to_owned(),
+        err: error.to_owned(),
+        container_status: Some(container),
+        ..TaskStatus::default()
     }
 }
 
-fn host_ports(view: &TaskView, phase: TaskPhase) -> Vec<Port<'_>> {
+fn container_status(id: Option<&str>, pid: Option<i64>, exit_code: Option<i64>) -> ContainerStatus {
+    ContainerStatus {
+        container_id: id.unwrap_or_default().to_owned(),
+        pid: pid.unwrap_or(0),
+        exit_code: exit_code.unwrap_or(0),
+    }
+}
+
+fn host_ports(view: &TaskView, phase: TaskPhase) -> Vec<PortConfig> {
     let spec = view.spec.as_ref().filter(|_| phase == TaskPhase::Running);
-    spec.map(|spec| spec.host_ports().map(Port::from).collect()).unwrap_or_default()
+    spec.map(|spec| spec.host_ports().map(port_config).collect()).unwrap_or_default()
 }
 
 /// Returns Swarm's default status message for a phase.

@@ -29,6 +29,7 @@ use futures_util::{StreamExt, stream};
 use peer_model::engine::{ContainerOwner, ContainerState, EngineInfo, EngineOp, ObservedContainer, OpError};
 use peer_model::generic_resources;
 use peer_model::ids::TaskId;
+use peer_model::image::ImageRef;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -243,16 +244,15 @@ enum PullError {
 
 impl Image {
     fn find(reference: &str) -> Result<Self, PullError> {
-        let name = reference.split('@').next().unwrap_or_default();
-        let name = name.strip_prefix("docker.io/").unwrap_or(name);
-        let repository = name.rsplit_once(':').map_or(name, |(repository, _)| repository);
-        match name {
+        let image = ImageRef { digest: None, ..ImageRef::parse(reference) }.familiar();
+        let (name, repository) = (image.to_string(), image.name);
+        match name.as_str() {
             "demo/greeter:1" => Ok(Self::Greeter(1)),
             "demo/greeter:2" => Ok(Self::Greeter(2)),
             "demo/greeter:bad" => Ok(Self::Bad),
             "demo/greeter:sick" => Ok(Self::Sick),
             "demo/job:1" => Ok(Self::Job),
-            _ if repository == "demo/greeter" => Err(PullError::UnknownTag { name: name.to_owned() }),
+            _ if repository == "demo/greeter" => Err(PullError::UnknownTag { name }),
             _ => Err(PullError::UnknownRepository { repository: repository.to_owned() }),
         }
     }

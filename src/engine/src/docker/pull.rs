@@ -9,6 +9,7 @@ use bollard::query_parameters::{CreateImageOptions, CreateImageOptionsBuilder};
 use futures_util::StreamExt;
 use hyper::header::{HeaderName, HeaderValue};
 use peer_model::engine::OpError;
+use peer_model::image::ImageRef;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex as StdMutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -77,14 +78,14 @@ fn is_fresh(at: Instant) -> bool {
 impl DockerEngine {
     /// Ensures that `image` is present. `auth` is the client's `X-Registry-Auth` header.
     pub(super) async fn pull(&self, image: &str, auth: Option<String>) -> Result<(), OpError> {
-        let reference = Reference::parse(image);
+        let reference = ImageRef::parse(image);
         let resolved_at = self.inner.pulls.entry(image, auth.as_deref());
         let mut resolved_at = resolved_at.lock().await;
         // If the image was deleted since, creating the container fails and calls `invalidate`.
         if reference.digest.is_some() && resolved_at.is_some_and(is_fresh) {
             return Ok(());
         }
-        let present = self.has_image(&reference.local_name()).await?;
+        let present = self.has_image(&local_name(reference)).await?;
         if present && reference.digest.is_some() {
             *resolved_at = Some(Instant::now());
             return Ok(());
@@ -96,7 +97,7 @@ impl DockerEngine {
         let _permit = self.inner.pulls.fetches.acquire().await;
         let (first_response_timeout, progress_timeout) =
             if present { (FIRST_RESPONSE_TIMEOUT, PROGRESS_TIMEOUT) } else { (STALL_TIMEOUT, STALL_TIMEOUT) };
-        match self.fetch(&reference, auth, first_response_timeout, progress_timeout).await {
+        match self.fetch(reference, auth, first_response_timeout, progress_timeout).await {
             Ok(()) => {}
             Err(error) if present => tracing::warn!(image, %error, "pull failed; using the local image"),
             Err(error) => return Err(error),
@@ -118,7 +119,7 @@ impl DockerEngine {
     /// `progress_timeout` the wait between later messages.
     async fn fetch(
         &self,
-        reference: &Reference<'_>,
+        reference: ImageRef<'_>,
         auth: Option<String>,
         first_response_timeout: Duration,
         progress_timeout: Duration,
@@ -132,7 +133,7 @@ impl DockerEngine {
                 request
             });
         }
-        let mut progress = client.create_image(Some(reference.options()), None, None).boxed();
+        let mut progress = client.create_image(Some(pull_options(reference)), None, None).boxed();
         let mut current_timeout = first_response_timeout;
         loop {
             let Ok(line) = timeout(current_timeout, progress.next()).await else {
@@ -156,45 +157,15 @@ impl DockerEngine {
     }
 }
 
-/// An image reference, split into the parts that the engine's API takes.
-#[derive(Debug, PartialEq, Eq)]
-struct Reference<'a> {
-    repository: &'a str,
-    tag: Option<&'a str>,
-    digest: Option<&'a str>,
+/// Returns the name for a local lookup. A digest takes precedence over the tag.
+fn local_name(image: ImageRef<'_>) -> String {
+    ImageRef { tag: image.tag.filter(|_| image.digest.is_none()), ..image }.with_default_tag().to_string()
 }
 
-impl<'a> Reference<'a> {
-    fn parse(text: &'a str) -> Self {
-        let (name, digest) = match text.split_once('@') {
-            Some((name, digest)) => (name, Some(digest)),
-            None => (text, None),
-        };
-        // A colon before a slash introduces the registry's port, not a tag.
-        match name.rsplit_once(':') {
-            Some((repository, tag)) if !tag.contains('/') => Self { repository, tag: Some(tag), digest },
-            _ => Self { repository: name, tag: None, digest },
-        }
-    }
-
-    /// Returns the name for a local lookup. A digest takes precedence over the tag.
-    fn local_name(&self) -> String {
-        match self.digest {
-            Some(digest) => format!("{}@{digest}", self.repository),
-            None => format!("{}:{}", self.repository, self.tag_or_latest()),
-        }
-    }
-
-    /// Returns the pull options. They always include a tag, because the engine would otherwise pull
-    /// all tags.
-    fn options(&self) -> CreateImageOptions {
-        let tag = self.digest.unwrap_or_else(|| self.tag_or_latest());
-        CreateImageOptionsBuilder::default().from_image(self.repository).tag(tag).build()
-    }
-
-    fn tag_or_latest(&self) -> &'a str {
-        self.tag.unwrap_or("latest")
-    }
+/// Returns the pull options. They always include a tag, because the engine would otherwise pull all
+/// tags.
+fn pull_options(image: ImageRef<'_>) -> CreateImageOptions {
+    CreateImageOptionsBuilder::default().from_image(image.name).tag(image.version()).build()
 }
 
 #[cfg(test)]
@@ -203,25 +174,12 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[test]
-    fn reference_splits_into_repository_tag_and_digest() {
-        let parts = |text| {
-            let r = Reference::parse(text);
-            (r.repository, r.tag, r.digest)
-        };
-        assert_eq!(parts("nginx"), ("nginx", None, None));
-        assert_eq!(parts("nginx:1.25"), ("nginx", Some("1.25"), None));
-        assert_eq!(parts("host:5000/team/app"), ("host:5000/team/app", None, None));
-        assert_eq!(parts("host:5000/team/app:v2"), ("host:5000/team/app", Some("v2"), None));
-        assert_eq!(parts("app:v2@sha256:ab"), ("app", Some("v2"), Some("sha256:ab")));
-    }
-
-    #[test]
     fn tag_defaults_to_latest_and_digest_takes_precedence() {
-        assert_eq!(Reference::parse("nginx").local_name(), "nginx:latest");
-        assert_eq!(Reference::parse("app:v2@sha256:ab").local_name(), "app@sha256:ab");
-        let options = Reference::parse("h:1/app:v2@sha256:ab").options();
+        assert_eq!(local_name(ImageRef::parse("nginx")), "nginx:latest");
+        assert_eq!(local_name(ImageRef::parse("app:v2@sha256:ab")), "app@sha256:ab");
+        let options = pull_options(ImageRef::parse("h:1/app:v2@sha256:ab"));
         assert_eq!((options.from_image.as_deref(), options.tag.as_deref()), (Some("h:1/app"), Some("sha256:ab")));
-        assert_eq!(Reference::parse("app").options().tag.as_deref(), Some("latest"));
+        assert_eq!(pull_options(ImageRef::parse("app")).tag.as_deref(), Some("latest"));
     }
 
     type RequestHeads = Arc<StdMutex<Vec<String>>>;

@@ -2,9 +2,8 @@
 
 use super::json_cursor::{JsonCursor, quoted};
 use super::references::parse_file_refs;
-use super::{
-    ContainerSpec, DnsConfig, HardwareAccess, Healthcheck, Mount, MountKind, SpecError, Ulimit, image, template,
-};
+use super::{ContainerSpec, DnsConfig, HardwareAccess, Healthcheck, Mount, MountKind, SpecError, Ulimit, template};
+use crate::image::ImageRef;
 use peer_api_types::{Warning, WarningCode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -75,9 +74,9 @@ fn parse_image(field: &JsonCursor<'_>) -> Result<String, SpecError> {
     if text.is_empty() {
         return Err(field.error("missing: expected an image, for example nginx:1.27"));
     }
-    match image::syntax_error(text) {
-        Some(reason) => Err(field.error(format!("{} is not an image reference: {reason}", quoted(text)))),
-        None => Ok(text.to_owned()),
+    match ImageRef::parse(text).validate() {
+        Err(reason) => Err(field.error(format!("{} is not an image reference: {reason}", quoted(text)))),
+        Ok(()) => Ok(text.to_owned()),
     }
 }
 

@@ -8,7 +8,7 @@ mod at_most_once;
 mod container;
 mod defaults;
 pub mod devices;
-mod image;
+mod edit;
 mod json_cursor;
 mod parse;
 mod placement;
@@ -16,8 +16,11 @@ mod port_options;
 mod references;
 pub mod template;
 pub use at_most_once::{STOP_AFTER_DISCONNECT_LABEL, parse_stop_after_disconnect};
-pub use defaults::{is_unnamed, with_all_defaults, with_name, with_replaced_file_refs, with_required_defaults};
+pub use defaults::{
+    DEFAULT_MONITOR, DEFAULT_REPLICAS, DEFAULT_STOP_GRACE, default_restart_policy, default_update_config,
+};
 pub use devices::HardwareAccess;
+pub use edit::{is_unnamed, with_image, with_name, with_replaced_file_refs, with_replicas};
 pub use parse::{SpecError, parse, parse_with_warnings};
 pub use placement::is_in_network;
 pub use port_options::{AppProtocol, PortOptions, ProxyProtocol};
@@ -25,6 +28,7 @@ pub use references::{HOST_NETWORK, LOCAL_NETWORKS_WARNING, target_path};
 
 use crate::generic_resources::GenericResources;
 use crate::object::{FileRef, NetworkRef};
+use peer_api_types as api;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -168,9 +172,6 @@ pub struct ContainerSpec {
     pub stop_after_disconnect: Option<Duration>,
 }
 
-/// Swarm's default time between the stop signal and SIGKILL.
-pub const DEFAULT_STOP_GRACE: Duration = Duration::from_secs(10);
-
 impl ContainerSpec {
     /// Returns the time between the stop signal and SIGKILL, with the default applied.
     pub fn stop_grace(&self) -> Duration {
@@ -303,17 +304,6 @@ pub enum RestartCondition {
     Any,
 }
 
-impl Default for RestartPolicy {
-    fn default() -> Self {
-        Self {
-            condition: RestartCondition::Any,
-            delay: Duration::from_secs(5),
-            max_attempts: 0,
-            window: Duration::ZERO,
-        }
-    }
-}
-
 /// Rules for selecting the node of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Placement {
@@ -400,19 +390,6 @@ pub enum Order {
     StartFirst,
 }
 
-impl Default for UpdateConfig {
-    fn default() -> Self {
-        Self {
-            parallelism: 1,
-            delay: Duration::ZERO,
-            failure_action: FailureAction::Pause,
-            monitor: Duration::from_secs(5),
-            max_failure_ratio: 0.0,
-            order: None,
-        }
-    }
-}
-
 /// A port that a service publishes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PublishedPort {
@@ -449,23 +426,33 @@ pub enum PublishMode {
 }
 
 impl Protocol {
+    /// Returns the same value in the API's type.
+    pub fn to_api(self) -> &'static api::Protocol {
+        match self {
+            Self::Tcp => &api::Protocol::Tcp,
+            Self::Udp => &api::Protocol::Udp,
+            Self::Sctp => &api::Protocol::Sctp,
+        }
+    }
+
     /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Protocol::Tcp => "tcp",
-            Protocol::Udp => "udp",
-            Protocol::Sctp => "sctp",
-        }
+        self.to_api().as_str()
     }
 }
 
 impl PublishMode {
+    /// Returns the same value in the API's type.
+    pub fn to_api(self) -> &'static api::PublishMode {
+        match self {
+            Self::Ingress => &api::PublishMode::Ingress,
+            Self::Host => &api::PublishMode::Host,
+        }
+    }
+
     /// Returns the name that Docker's API uses.
     pub fn as_str(self) -> &'static str {
-        match self {
-            PublishMode::Ingress => "ingress",
-            PublishMode::Host => "host",
-        }
+        self.to_api().as_str()
     }
 }
 

@@ -12,8 +12,8 @@ use super::json_cursor::{JsonCursor, quoted};
 use super::placement::parse_placement;
 use super::references::parse_network_refs;
 use super::{
-    FailureAction, HardwareAccess, LogDriver, Mode, Order, PortOptions, Protocol, PublishMode, PublishedPort,
-    Resources, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
+    DEFAULT_REPLICAS, FailureAction, HardwareAccess, LogDriver, Mode, Order, PortOptions, Protocol, PublishMode,
+    PublishedPort, Resources, RestartCondition, RestartPolicy, ServiceSpec, TaskSpec, UpdateConfig,
 };
 use crate::generic_resources::{self, GenericResources};
 use crate::limits::{MAX_REPLICAS, MAX_SPEC_BYTES};
@@ -179,11 +179,11 @@ fn parse_mode(field: &JsonCursor<'_>) -> Result<Mode, SpecError> {
         Some(("Global", _)) => Mode::Global,
         Some(("GlobalJob", _)) => Mode::GlobalJob,
         Some(("ReplicatedJob", job)) => {
-            let concurrent = count(job.field("MaxConcurrent")?)?.unwrap_or(1);
+            let concurrent = count(job.field("MaxConcurrent")?)?.unwrap_or(DEFAULT_REPLICAS);
             Mode::ReplicatedJob { concurrent, total: count(job.field("TotalCompletions")?)?.unwrap_or(concurrent) }
         }
-        Some((_, replicated)) => Mode::Replicated(count(replicated.field("Replicas")?)?.unwrap_or(1)),
-        None => Mode::Replicated(1),
+        Some((_, replicated)) => Mode::Replicated(count(replicated.field("Replicas")?)?.unwrap_or(DEFAULT_REPLICAS)),
+        None => Mode::Replicated(DEFAULT_REPLICAS),
     })
 }
 

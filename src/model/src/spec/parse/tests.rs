@@ -463,7 +463,7 @@ proptest::proptest! {
         let mut remaining = position;
         replace_nth(&mut spec, &mut remaining, &value);
         let _ = parse(&spec.to_string());
-        let _ = super::super::with_all_defaults(&spec.to_string());
+        let _ = super::super::with_replicas(&spec.to_string(), 2);
     }
 }
 

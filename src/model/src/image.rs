@@ -1,0 +1,252 @@
+//! Image references: `[host[:port]/]path[:tag][@algorithm:hex]`.
+//!
+//! The grammar is that of distribution/reference. Splitting a reference never fails, so that any
+//! text can be displayed. [`ImageRef::validate`] rejects clearly invalid references early. The
+//! engine makes the final decision.
+
+/// The registry of an image whose reference names none.
+pub const DOCKER_HUB: &str = "docker.io";
+const DEFAULT_TAG: &str = "latest";
+const MAX_NAME_CHARS: usize = 255;
+const MAX_TAG_CHARS: usize = 128;
+
+/// An image reference, split into its parts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ImageRef<'a> {
+    /// The registry, if the reference names one, and the repository.
+    pub name: &'a str,
+    /// The tag, without the colon.
+    pub tag: Option<&'a str>,
+    /// The digest, such as `sha256:...`.
+    pub digest: Option<&'a str>,
+}
+
+/// The reason why an image reference is invalid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ImageRefError {
+    /// The digest is malformed.
+    #[error("expected a digest like sha256:<hex> after the @")]
+    Digest,
+    /// The tag is malformed.
+    #[error("expected a tag of letters, digits, _ . - after the colon, at most {MAX_TAG_CHARS}")]
+    Tag,
+    /// The name is too long.
+    #[error("the name is longer than {MAX_NAME_CHARS} characters")]
+    NameTooLong,
+    /// The registry is not a valid host and port.
+    #[error("the registry's host is malformed")]
+    Registry,
+    /// The repository contains an uppercase letter.
+    #[error("the repository's name must be lower case")]
+    Uppercase,
+    /// The repository is malformed in another way.
+    #[error("expected [HOST[:PORT]/]NAME[:TAG][@DIGEST]")]
+    Repository,
+}
+
+impl<'a> ImageRef<'a> {
+    /// Splits a reference into its parts without validating them.
+    pub fn parse(text: &'a str) -> Self {
+        let (rest, digest) = text.split_once('@').map_or((text, None), |(rest, digest)| (rest, Some(digest)));
+        // A colon after the last slash starts the tag. A colon before it starts the registry's port.
+        let last_component = rest.rfind('/').map_or(0, |slash| slash + 1);
+        match rest[last_component..].find(':').map(|colon| last_component + colon) {
+            Some(colon) => Self { name: &rest[..colon], tag: Some(&rest[colon + 1..]), digest },
+            None => Self { name: rest, tag: None, digest },
+        }
+    }
+
+    /// Returns the registry's host and port, or [`DOCKER_HUB`].
+    pub fn registry(self) -> &'a str {
+        self.split_registry().map_or(DOCKER_HUB, |(registry, _)| registry)
+    }
+
+    /// Returns the name without the registry.
+    pub fn repository(self) -> &'a str {
+        self.split_registry().map_or(self.name, |(_, repository)| repository)
+    }
+
+    /// The first component is a registry if it is `localhost` or contains a dot or a colon.
+    fn split_registry(self) -> Option<(&'a str, &'a str)> {
+        self.name.split_once('/').filter(|(first, _)| *first == "localhost" || first.contains(['.', ':']))
+    }
+
+    /// Returns what selects the image in its repository: the digest, or else the tag, or else
+    /// `latest`.
+    pub fn version(self) -> &'a str {
+        self.digest.or(self.tag).unwrap_or(DEFAULT_TAG)
+    }
+
+    /// Adds the tag `latest` if the reference has neither a tag nor a digest.
+    pub fn with_default_tag(self) -> Self {
+        if self.digest.is_some() { self } else { Self { tag: Some(self.version()), ..self } }
+    }
+
+    /// Returns the short form that tables show. It omits Docker Hub's prefix, and the digest if
+    /// there is a tag.
+    pub fn familiar(self) -> Self {
+        let on_hub = self.split_registry().filter(|(registry, _)| *registry == DOCKER_HUB);
+        let name = on_hub.map_or(self.name, |(_, path)| path.strip_prefix("library/").unwrap_or(path));
+        Self { name, tag: self.tag, digest: self.digest.filter(|_| self.tag.is_none()) }
+    }
+
+    /// Checks the syntax of every part.
+    pub fn validate(self) -> Result<(), ImageRefError> {
+        let require = |is_valid: bool, error| if is_valid { Ok(()) } else { Err(error) };
+        require(self.digest.is_none_or(is_digest), ImageRefError::Digest)?;
+        require(self.tag.is_none_or(is_tag), ImageRefError::Tag)?;
+        require(self.name.len() <= MAX_NAME_CHARS, ImageRefError::NameTooLong)?;
+        // The grammar also allows a host such as `HOST`, which cannot be part of a repository.
+        let cannot_be_path = |(first, _): &(&str, &str)| first.contains(|c: char| c == '[' || c.is_ascii_uppercase());
+        let split = self.split_registry().or_else(|| self.name.split_once('/').filter(cannot_be_path));
+        require(split.is_none_or(|(host, _)| is_host(host)), ImageRefError::Registry)?;
+        let path = split.map_or(self.name, |(_, path)| path);
+        require(!path.contains(|c: char| c.is_ascii_uppercase()), ImageRefError::Uppercase)?;
+        require(path.split('/').all(is_component), ImageRefError::Repository)
+    }
+}
+
+impl std::fmt::Display for ImageRef<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name)?;
+        if let Some(tag) = self.tag {
+            write!(f, ":{tag}")?;
+        }
+        self.digest.map_or(Ok(()), |digest| write!(f, "@{digest}"))
+    }
+}
+
+fn is_host(text: &str) -> bool {
+    let (host, port) = match text.strip_prefix('[') {
+        Some(inner) => match inner.split_once(']') {
+            Some((v6, rest)) if v6.parse::<std::net::Ipv6Addr>().is_ok() => {
+                (None, rest.strip_prefix(':').or(if rest.is_empty() { None } else { Some("") }))
+            }
+            _ => return false,
+        },
+        None => match text.split_once(':') {
+            Some((host, port)) => (Some(host), Some(port)),
+            None => (Some(text), None),
+        },
+    };
+    let is_dns_label = |l: &str| {
+        !l.is_empty()
+            && l.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
+            && !l.starts_with('-')
+            && !l.ends_with('-')
+    };
+    host.is_none_or(|h| h.split('.').all(is_dns_label)) && port.is_none_or(|p| p.parse::<u16>().is_ok())
+}
+
+/// Returns true if `text` consists of lowercase letters and digits, separated by `.`, `_`, `__` or
+/// dashes.
+fn is_component(text: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let is_separator = |run: &str| run.is_empty() || matches!(run, "." | "_" | "__") || run.chars().all(|c| c == '-');
+    text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text.split(is_alphanumeric).all(is_separator)
+}
+
+fn is_tag(text: &str) -> bool {
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    text.len() <= MAX_TAG_CHARS
+        && text.starts_with(is_word_char)
+        && text.chars().all(|c| is_word_char(c) || c == '.' || c == '-')
+}
+
+fn is_digest(text: &str) -> bool {
+    let Some((algorithm, hex)) = text.split_once(':') else { return false };
+    algorithm.starts_with(|c: char| c.is_ascii_alphabetic())
+        && algorithm.chars().all(|c| c.is_ascii_alphanumeric() || "+._-".contains(c))
+        && hex.len() >= 32
+        && hex.len() <= 256
+        && hex.chars().all(|c| c.is_ascii_hexdigit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn syntax_error(text: &str) -> Option<ImageRefError> {
+        ImageRef::parse(text).validate().err()
+    }
+
+    #[test]
+    fn reference_splits_into_its_parts() {
+        for (text, expected) in [
+            ("nginx", ("docker.io", "nginx", None, None)),
+            ("acme/web:1.25", ("docker.io", "acme/web", Some("1.25"), None)),
+            ("host:5000/team/app", ("host:5000", "team/app", None, None)),
+            ("localhost/app:v2", ("localhost", "app", Some("v2"), None)),
+            ("app:v2@sha256:ab", ("docker.io", "app", Some("v2"), Some("sha256:ab"))),
+        ] {
+            let image = ImageRef::parse(text);
+            assert_eq!((image.registry(), image.repository(), image.tag, image.digest), expected);
+            assert_eq!(image.to_string(), text);
+        }
+    }
+
+    #[test]
+    fn references_are_expanded_and_shortened() {
+        let tagged = |text| ImageRef::parse(text).with_default_tag().to_string();
+        assert_eq!(tagged("nginx"), "nginx:latest");
+        assert_eq!(tagged("localhost:5000/a"), "localhost:5000/a:latest");
+        assert_eq!(tagged("a:1"), "a:1");
+        assert_eq!(tagged("a@sha256:0"), "a@sha256:0");
+        let familiar = |text| ImageRef::parse(text).familiar().to_string();
+        assert_eq!(familiar("localhost:5000/a:1@sha256:0"), "localhost:5000/a:1");
+        assert_eq!(familiar("a@sha256:0"), "a@sha256:0");
+        assert_eq!(familiar("docker.io/library/nginx:1"), "nginx:1");
+        assert_eq!(familiar("library/nginx:1"), "library/nginx:1");
+    }
+
+    #[test]
+    fn valid_references_are_accepted() {
+        let digest = "sha256:89bf70a62683777aabfb609f05f83103e0ec999a04dd4c6d596a1e8e77070ec8";
+        for image in [
+            "nginx",
+            "nginx:1",
+            "library/nginx:1.27-alpine",
+            "localhost/a/b/c",
+            "registry.example:5555/greeter:1",
+            "10.0.0.1:5000/x__y/z-w--v:T_1.0",
+            "[2001:db8::1]:5000/x",
+            "[::1]/x",
+            "HOST/x",
+        ] {
+            assert_eq!(syntax_error(image), None, "{image}");
+            assert_eq!(syntax_error(&format!("{image}@{digest}")), None, "{image}");
+        }
+    }
+
+    #[test]
+    fn invalid_references_are_rejected() {
+        for image in [
+            "",
+            " nginx",
+            "Nginx",
+            "a/B",
+            "nginx:",
+            "nginx:la test",
+            "nginx@sha256:123",
+            "nginx@",
+            "/nginx",
+            "a//b",
+            "a/",
+            "-a",
+            "a..b",
+            "a___b",
+            "host.:80/x",
+            "h:99999/x",
+            "[::1/x",
+            "[::1]x/y",
+            "https://host.example/x",
+            "ünïx",
+        ] {
+            assert!(syntax_error(image).is_some(), "{image}");
+        }
+        assert!(syntax_error(&"a".repeat(256)).is_some());
+        assert!(syntax_error(&format!("a:{}", "t".repeat(129))).is_some());
+    }
+}
